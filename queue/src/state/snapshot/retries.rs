@@ -13,12 +13,13 @@ use std::thread;
 use bytes::Bytes;
 use millpond_protocol::SubscriptionId;
 
+pub(in crate::state) use self::rows::glances as glances_of;
 use self::rows::{FailureRow, Row};
 use super::read::{ORPHAN, Result};
 use crate::effect::RestoreError;
 use crate::queue::Queue;
 use crate::state::dirty;
-use crate::state::redelivery::{Failure, Glance, Retry, Told};
+use crate::state::redelivery::{Failure, Retry, Told};
 
 impl Queue {
     /// Reads the retries of all subscriptions, and pins what they need.
@@ -85,22 +86,6 @@ fn told(chunks: &[(u64, &Bytes)]) -> Result<Vec<(Told, Bytes)>> {
 pub(in crate::state) fn entries_of(shelf: &[u8]) -> impl Iterator<Item = Option<(u64, Retry)>> {
     let mut names = BTreeMap::new();
     rows::read(shelf).map(move |row| row.map(|row| (row.offset, retry(row, &mut names))))
-}
-
-/// What there is to know of the same entries without making them: the same bytes are good for both.
-pub(in crate::state) fn glances_of(shelf: &[u8]) -> impl Iterator<Item = Option<(u64, Glance)>> {
-    let glance = |row: Row<'_>| {
-        let has_more = row.redrives > 0 || row.own.is_some();
-        let failures = row.before.len() + usize::from(row.last.is_some());
-        let glance = Glance {
-            due: row.due,
-            place: row.place,
-            is_suspect: row.suspect || row.lost,
-            bytes: Retry::bytes_with(has_more, row.earlier.len(), failures),
-        };
-        (row.offset, glance)
-    };
-    rows::read(shelf).map(move |row| row.map(glance))
 }
 
 /// The bytes of a shelf with these entries; none without any.

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::effect::Place;
 use crate::record::FailureKind;
-use crate::state::redelivery::Answer;
+use crate::state::redelivery::{Answer, Glance, Retry};
 use crate::state::topic::Extra;
 
 /// What is told of an entry.
@@ -108,6 +108,7 @@ const KINDS: [FailureKind; 4] = [
     FailureKind::ProcessingTimeout,
     FailureKind::SessionLost,
 ];
+const _: () = assert!(STATE_END >> KIND_SHIFT == KINDS.len() as u64);
 
 /// Whether these bytes are a shelf in this form; in the one before they began with the number of entries.
 pub fn is_shelf(chunk: &[u8]) -> bool {
@@ -241,31 +242,51 @@ fn kind_number(kind: FailureKind) -> u64 {
 
 /// The entries of a shelf, one by one; `None` where it is none, and then nothing more.
 pub fn read(chunk: &[u8]) -> impl Iterator<Item = Option<Row<'_>>> {
-    let mut shelf = Some(Reader {
+    read_as(chunk, Reader::row)
+}
+
+/// What there is to know of the same entries without making them: the same bytes are good for both.
+pub fn glances(chunk: &[u8]) -> impl Iterator<Item = Option<(u64, Glance)>> {
+    read_as(chunk, |reader| (reader.offset(), reader.glance()))
+}
+
+fn read_as<'a, T>(
+    chunk: &'a [u8],
+    view: impl Fn(&Reader<'a>) -> T,
+) -> impl Iterator<Item = Option<T>> {
+    let mut reader = Reader {
         rest: chunk.get(1..).unwrap_or_default(),
-        nth: 0,
-        columns: Columns::default(),
-        consumers: Vec::new(),
-    });
+        ..Reader::default()
+    };
     std::iter::from_fn(move || {
-        let reader = shelf.as_mut().filter(|reader| !reader.rest.is_empty())?;
-        let row = reader.row();
-        if row.is_none() {
-            shelf = None;
+        if reader.rest.is_empty() {
+            return None;
         }
-        Some(row)
+        let stepped = reader.step();
+        if stepped.is_none() {
+            reader.rest = &[];
+        }
+        Some(stepped.map(|()| view(&reader)))
     })
 }
 
+/// Stands at an entry, all of which has been found good.
+#[derive(Default)]
 struct Reader<'a> {
     rest: &'a [u8],
-    nth: u64,
+    /// Entries up to this one.
+    count: u64,
     columns: Columns,
     consumers: Vec<&'a str>,
+    /// Of the last failure, if there is one.
+    consumer: &'a str,
+    earlier: Vec<(u32, SessionId)>,
+    before: Vec<FailureRow<'a>>,
 }
 
 impl<'a> Reader<'a> {
-    fn row(&mut self) -> Option<Row<'a>> {
+    /// Goes on to the next entry; `None` if the bytes are none.
+    fn step(&mut self) -> Option<()> {
         let mut mask: u32 = self.take()?;
         if mask >> COLUMNS != 0 {
             return None;
@@ -276,69 +297,115 @@ impl<'a> Reader<'a> {
             *column = column.wrapping_add(difference as u64);
             mask &= mask - 1;
         }
-        let columns = self.columns;
-        let state = columns[STATE];
-        let has = |what: u64| state & what != 0;
-        if state >= STATE_END || (state >> KIND_SHIFT != 0 && !has(HAS_FAILED)) {
+        if !self.are_columns_good() {
             return None;
         }
-        let number = |column: usize| u32::try_from(columns[column]).ok();
-        let last = match has(HAS_FAILED) {
-            false => None,
-            true => Some(FailureRow {
-                at: Stamp(columns[AT]),
-                duration_ms: columns[DURATION],
-                consumer: self.consumer(columns[CONSUMER])?,
-                kind: *KINDS.get((state >> KIND_SHIFT) as usize)?,
-                code: number(CODE)?,
-            }),
+        if self.has(HAS_FAILED) {
+            self.consumer = self.consumer(self.columns[CONSUMER])?;
+        }
+        // Each takes two bytes or more: there are no more of them than bytes.
+        self.earlier.clear();
+        for _ in 0..self.columns[EARLIER] {
+            let lease = self.lease(self.number(DELIVERY), SessionId(self.columns[SESSION]))?;
+            self.earlier.push(lease);
+        }
+        self.before.clear();
+        for _ in 0..self.columns[BEFORE] {
+            let failure = self.failure()?;
+            self.before.push(failure);
+        }
+        self.count += 1;
+        Some(())
+    }
+
+    /// Whether all that the entry has is within its range.
+    fn are_columns_good(&self) -> bool {
+        let state = self.columns[STATE];
+        let fits = |column: usize| u32::try_from(self.columns[column]).is_ok();
+        let is_failure_good = match self.has(HAS_FAILED) {
+            true => fits(CODE),
+            false => state >> KIND_SHIFT == 0 && self.columns[BEFORE] == 0,
         };
-        let place = match has(HAS_PLACE) {
-            false => None,
-            true => Some(Place {
-                index: LogIndex(columns[INDEX]),
-                record: number(RECORD)?,
-            }),
-        };
-        let own = match has(HAS_OWN) {
-            false => None,
-            true => Some(Extra {
-                max_attempts: u16::try_from(columns[OWN_ATTEMPTS]).ok()?,
-                backoff_initial_ms: number(OWN_BACKOFF)?,
-                expires_at: None,
-            }),
-        };
-        let due = Stamp(columns[DUE].wrapping_add(columns[AT]));
-        let (delivery, session) = (number(DELIVERY)?, SessionId(columns[SESSION]));
-        let nth = self.nth;
-        self.nth += 1;
-        Some(Row {
-            offset: columns[OFFSET].wrapping_add(nth),
-            failures: number(FAILURES)?,
-            deliveries: number(DELIVERIES)?,
-            releases: number(RELEASES)?,
-            redrives: number(REDRIVES)?,
-            delivery,
-            session,
-            answered: match (state & ANSWER_MASK) as usize {
+        let is_own_good = u16::try_from(self.columns[OWN_ATTEMPTS]).is_ok() && fits(OWN_BACKOFF);
+        state < STATE_END
+            && is_failure_good
+            && (!self.has(HAS_PLACE) || fits(RECORD))
+            && (!self.has(HAS_OWN) || is_own_good)
+            && [DELIVERY, FAILURES, DELIVERIES, RELEASES, REDRIVES]
+                .into_iter()
+                .all(fits)
+    }
+
+    fn row(&self) -> Row<'a> {
+        let columns = &self.columns;
+        Row {
+            offset: self.offset(),
+            failures: self.number(FAILURES),
+            deliveries: self.number(DELIVERIES),
+            releases: self.number(RELEASES),
+            redrives: self.number(REDRIVES),
+            delivery: self.number(DELIVERY),
+            session: SessionId(columns[SESSION]),
+            answered: match (columns[STATE] & ANSWER_MASK) as usize {
                 0 => None,
                 answer => Some(ANSWERS[answer - 1]),
             },
-            suspect: has(SUSPECT),
-            lost: has(LOST),
-            due: has(WAITS).then_some(due),
-            first_attempt_at: has(HAS_BEGUN).then_some(Stamp(columns[FIRST_ATTEMPT])),
-            place,
-            own,
-            // Each takes two bytes or more: there are no more of them than bytes.
-            earlier: (0..columns[EARLIER])
-                .map(|_| self.lease(delivery, session))
-                .collect::<Option<_>>()?,
-            before: (0..columns[BEFORE])
-                .map(|_| self.failure().filter(|_| last.is_some()))
-                .collect::<Option<_>>()?,
-            last,
+            suspect: self.has(SUSPECT),
+            lost: self.has(LOST),
+            due: self.due(),
+            first_attempt_at: self.has(HAS_BEGUN).then_some(Stamp(columns[FIRST_ATTEMPT])),
+            place: self.place(),
+            own: self.has(HAS_OWN).then_some(Extra {
+                max_attempts: columns[OWN_ATTEMPTS] as u16,
+                backoff_initial_ms: self.number(OWN_BACKOFF),
+                expires_at: None,
+            }),
+            earlier: self.earlier.clone(),
+            before: self.before.clone(),
+            last: self.has(HAS_FAILED).then_some(FailureRow {
+                at: Stamp(columns[AT]),
+                duration_ms: columns[DURATION],
+                consumer: self.consumer,
+                kind: KINDS[(columns[STATE] >> KIND_SHIFT) as usize],
+                code: self.number(CODE),
+            }),
+        }
+    }
+
+    fn glance(&self) -> Glance {
+        let has_more = self.columns[REDRIVES] > 0 || self.has(HAS_OWN);
+        let failures = self.before.len() + usize::from(self.has(HAS_FAILED));
+        Glance {
+            due: self.due(),
+            place: self.place(),
+            is_suspect: self.has(SUSPECT | LOST),
+            bytes: Retry::bytes_with(has_more, self.earlier.len(), failures),
+        }
+    }
+
+    fn offset(&self) -> u64 {
+        self.columns[OFFSET].wrapping_add(self.count - 1)
+    }
+
+    fn due(&self) -> Option<Stamp> {
+        let due = Stamp(self.columns[DUE].wrapping_add(self.columns[AT]));
+        self.has(WAITS).then_some(due)
+    }
+
+    fn place(&self) -> Option<Place> {
+        self.has(HAS_PLACE).then_some(Place {
+            index: LogIndex(self.columns[INDEX]),
+            record: self.number(RECORD),
         })
+    }
+
+    /// Whether the state has any of these.
+    fn has(&self, what: u64) -> bool {
+        self.columns[STATE] & what != 0
+    }
+
+    fn number(&self, column: usize) -> u32 {
+        self.columns[column] as u32
     }
 
     fn lease(&mut self, delivery: u32, session: SessionId) -> Option<(u32, SessionId)> {
@@ -464,6 +531,20 @@ mod tests {
             let shelf = write(rows.iter().cloned()).unwrap();
             prop_assert!(is_shelf(&shelf));
             prop_assert_eq!(told(&shelf), Some(rows));
+        }
+
+        #[test]
+        fn a_glance_tells_what_the_entry_has(rows in vec(row(), 1..20)) {
+            let shelf = write(rows.iter().cloned()).unwrap();
+            let found: Vec<_> = glances(&shelf).flatten().collect();
+            prop_assert_eq!(found.len(), rows.len());
+            for ((offset, glance), row) in found.into_iter().zip(rows) {
+                let has_more = row.redrives > 0 || row.own.is_some();
+                let failures = row.before.iter().chain(&row.last).count();
+                prop_assert_eq!((offset, glance.due, glance.place), (row.offset, row.due, row.place));
+                prop_assert_eq!(glance.is_suspect, row.suspect || row.lost);
+                prop_assert_eq!(glance.bytes, Retry::bytes_with(has_more, row.earlier.len(), failures));
+            }
         }
 
         #[test]

@@ -22,8 +22,8 @@ use crate::clock::Clock;
 pub(super) const UPKEEP_EVERY_US: u64 = 1_000_000;
 /// A segment is cleaned when at most this share of its messages is still needed, in percent.
 const CLEAN_LIVE_PERCENT: u64 = 25;
-/// A nack or another end of a lease takes as long to replay as so many bytes of messages, at least.
-const REPLAY_BYTES_OF_ITEM: u64 = 256;
+/// A nack or another end of a lease takes about as long to replay as so many bytes of messages: 0.7 us.
+const REPLAY_BYTES_OF_ITEM: u64 = 1_024;
 /// With more segments that the kept snapshots do not cover, a start takes another snapshot: each start leaves a
 /// segment, and what is in them may never be enough for one to be due.
 const UNCOVERED_MAX: usize = 64;

@@ -24,7 +24,7 @@ fn a_snapshot_follows_many_nacks_although_they_are_few_bytes() {
     let mut rig = Rig::new();
     let nacks = nacks_until_a_snapshot(&mut rig, usize::MAX);
     assert!(
-        nacks <= 4_096,
+        nacks <= 1_024,
         "{nacks}, a mebibyte by what they take to replay"
     );
 }
@@ -49,11 +49,11 @@ fn a_snapshot_follows_what_the_log_takes_on_disk_also_before_a_start() {
 #[test]
 fn nacks_that_a_start_had_to_replay_count_for_the_next_snapshot() {
     let mut rig = Rig::new();
-    let before = nacks_until_a_snapshot(&mut rig, 3_000);
+    let before = nacks_until_a_snapshot(&mut rig, 750);
     rig.storage.restart_process();
     rig.shard = open(&rig.storage, &rig.clock);
     let nacks = before + nacks_until_a_snapshot(&mut rig, usize::MAX);
-    assert!(nacks <= 4_096, "{nacks} since the last snapshot");
+    assert!(nacks <= 1_024, "{nacks} since the last snapshot");
 }
 
 #[test]

@@ -31,6 +31,9 @@ const UNCOVERED_MAX: usize = 64;
 const SNAPSHOT_AGAIN_US: u64 = 60_000_000;
 /// Shelves of retries that a round tells a snapshot, at most: 512 retries each, at 0.1 us each.
 const SHELVES_TOLD_MAX: usize = 8;
+/// Between two such rounds the shard rests so long unless something comes, in microseconds: the sessions may need
+/// its core.
+const TELL_REST_US: u64 = 1_000;
 /// A look for something to do stops behind the segment in which it has met so many topics: to ask the queue about one
 /// takes up to 1.5 us, and nothing is committed meanwhile.
 const LOOK_TOPICS_MAX: usize = 5_000;
@@ -157,17 +160,14 @@ impl Maintenance {
     }
 
     pub(super) fn wait_us(&self, clock_us: u64) -> u64 {
-        if self
-            .telling
-            .as_ref()
-            .is_some_and(|telling| telling.delta.is_none())
-        {
-            return 0;
-        }
+        let most = match self.telling {
+            Some(Telling { delta: None, .. }) => TELL_REST_US,
+            _ => UPKEEP_EVERY_US,
+        };
         self.next_unlink_us
             .map_or(self.next_us, |at| at.min(self.next_us))
             .saturating_sub(clock_us)
-            .clamp(1, UPKEEP_EVERY_US)
+            .clamp(1, most)
     }
 
     /// What a job made, unless the disk was full.

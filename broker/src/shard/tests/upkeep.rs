@@ -57,6 +57,15 @@ fn nacks_that_a_start_had_to_replay_count_for_the_next_snapshot() {
 }
 
 #[test]
+fn between_the_parts_of_a_snapshot_the_shard_rests_for_a_moment() {
+    let mut rig = Rig::new();
+    keep_up_for(&mut rig, 5);
+    rig.shard.begin_snapshot().unwrap();
+    let clock_us = rig.clock.boottime_us();
+    assert_eq!(rig.shard.maintenance.wait_us(clock_us), 1_000);
+}
+
+#[test]
 fn a_broker_that_starts_again_and_again_keeps_few_segments() {
     let mut rig = Rig::new();
     for _ in 0..300 {

@@ -7,11 +7,12 @@ use std::task::Poll;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use millpond_client::{Delivery, SettleReceipt, StartAt, Subscription, SubscriptionConfig};
+use millpond_client::{Client, Delivery, SettleReceipt, StartAt, Subscription, SubscriptionConfig};
 
 use crate::publish::{self, Pump};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::{Bench, as_task};
+use crate::turns::{self, Load};
 
 /// Publishes a million messages, or what it can in the time of a measurement if that is more, then consumes them.
 pub async fn consume(bench: &Bench<'_>, message_bytes: usize) -> Result<Sample> {
@@ -40,25 +41,16 @@ pub async fn take(
 ) -> Result<Sample> {
     let pace = bench.plan.pace;
     let client = bench.connect("bench-consumer").await?;
-    let deliveries = client
-        .subscribe(topic, "load")
-        .create(SubscriptionConfig::default(), StartAt::Earliest)
-        .prefetch(PREFETCH)
-        .open()
-        .await?;
-    let mut intake = Intake {
-        deliveries,
-        left: backlog,
-        taken: 0,
-        waiting: VecDeque::new(),
-    };
+    let mut intake = Intake::open(&client, topic, backlog).await?;
     let server = bench.server();
     // A task of the runtime, as a service's handlers are.
     let measured = as_task(async move {
-        intake.run(Instant::now() + pace.warm_up, None).await?;
+        intake
+            .work(Instant::now() + pace.warm_up, u64::MAX, None)
+            .await?;
         let mut meter = Meter::start(server)?;
         intake
-            .run(Instant::now() + pace.measured, Some(&mut meter))
+            .work(Instant::now() + pace.measured, u64::MAX, Some(&mut meter))
             .await?;
         let sample = meter.stop(message_bytes as u64);
         intake.deliveries.close().await;
@@ -67,6 +59,36 @@ pub async fn take(
     let sample = measured.await;
     client.close().await;
     sample
+}
+
+/// The same of two brokers, in turns: each with its topic and the backlog there.
+pub async fn take_in_turns(
+    sides: [(&Bench<'_>, &str, u64); 2],
+    message_bytes: usize,
+) -> Result<[Sample; 2]> {
+    let [
+        (one, one_topic, one_backlog),
+        (other, other_topic, other_backlog),
+    ] = sides;
+    let clients = [
+        one.connect("bench-consumer").await?,
+        other.connect("bench-consumer").await?,
+    ];
+    let mut first = Intake::open(&clients[0], one_topic, one_backlog).await?;
+    let mut second = Intake::open(&clients[1], other_topic, other_backlog).await?;
+    let (pace, servers) = (one.plan.pace, [one.server(), other.server()]);
+    let measured = as_task(async move {
+        let loads = [(&mut first, servers[0]), (&mut second, servers[1])];
+        let samples = turns::measure(pace, message_bytes, loads).await;
+        first.deliveries.close().await;
+        second.deliveries.close().await;
+        samples
+    });
+    let samples = measured.await;
+    for client in clients {
+        client.close().await;
+    }
+    samples
 }
 
 /// A consumer and the acknowledgements that it has not had an answer to.
@@ -90,10 +112,16 @@ enum Event {
     Durable,
 }
 
-impl Intake {
-    /// Consumes until a time, or until no more is left than it holds: a warm consumer begins with as much at hand.
-    async fn run(&mut self, end: Instant, mut meter: Option<&mut Meter>) -> Result<()> {
-        while self.left > u64::from(PREFETCH) {
+impl Load for Intake {
+    /// Also until no more is left than it holds: a warm consumer begins with as much at hand.
+    async fn work(
+        &mut self,
+        end: Instant,
+        messages_max: u64,
+        mut meter: Option<&mut Meter>,
+    ) -> Result<()> {
+        let least = self.left.saturating_sub(messages_max).max(PREFETCH.into());
+        while self.left > least {
             match self.next().await? {
                 Event::Came(delivery) => {
                     let since = self.taken.is_multiple_of(SAMPLE_EVERY).then(Instant::now);
@@ -120,6 +148,30 @@ impl Intake {
             }
         }
         Ok(())
+    }
+
+    async fn rest(&mut self) -> Result<()> {
+        while let Some(Waiting { receipt, .. }) = self.waiting.pop_front() {
+            receipt.await?;
+        }
+        Ok(())
+    }
+}
+
+impl Intake {
+    async fn open(client: &Client, topic: &str, backlog: u64) -> Result<Self> {
+        let deliveries = client
+            .subscribe(topic, "load")
+            .create(SubscriptionConfig::default(), StartAt::Earliest)
+            .prefetch(PREFETCH)
+            .open()
+            .await?;
+        Ok(Self {
+            deliveries,
+            left: backlog,
+            taken: 0,
+            waiting: VecDeque::new(),
+        })
     }
 
     /// The next delivery, or now and then an answer before it.

@@ -9,7 +9,7 @@ use crate::args::{Plan, Role};
 use crate::child::Child;
 use crate::floors::synced_rate;
 use crate::proc_stat::anon_bytes;
-use crate::publish::{MESSAGE_BYTES_SMALL, open};
+use crate::publish::open;
 use crate::raw_quic::{Idle, Raw};
 use crate::sample::Sample;
 use crate::scenarios::Bench;
@@ -18,7 +18,7 @@ use crate::waiting::rate;
 pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     let count = bench.plan.size.connections;
     let raw = RawCrowd::measure(bench.plan).await?;
-    let without = rate(bench, "without", MESSAGE_BYTES_SMALL).await?;
+    let without = rate(bench, "without").await?;
     let admin = bench.connect("bench-admin").await?;
     open(&admin, TOPIC).await?.close().await;
     admin
@@ -37,7 +37,7 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .try_collect()
         .await?;
     let after = anon_bytes(bench.broker.pid)?;
-    let with = rate(bench, "with", MESSAGE_BYTES_SMALL).await?;
+    let with = rate(bench, "with").await?;
     let each = after.saturating_sub(before) as f64 / count as f64;
     let ratio = with.per_second() / without.per_second();
     let mut leaving = stream::iter(crowd)

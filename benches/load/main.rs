@@ -45,6 +45,7 @@ mod scenarios;
 mod scheduled;
 mod server;
 mod spread;
+mod turns;
 mod verdict;
 mod waiting;
 

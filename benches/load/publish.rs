@@ -11,6 +11,7 @@ use millpond_client::{Client, Message, Producer, Receipt, TopicConfig};
 use crate::floors::WINDOW_DEEP;
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Bench;
+use crate::turns::Load;
 
 /// Keeps a window of messages on their way to one topic, turn by turn from so many producers.
 pub async fn pipelined(
@@ -205,6 +206,21 @@ impl Pump {
             self.turn = 0;
         }
         Ok(())
+    }
+}
+
+impl Load for Pump {
+    async fn work(
+        &mut self,
+        end: Instant,
+        messages_max: u64,
+        meter: Option<&mut Meter>,
+    ) -> Result<()> {
+        self.run(end, messages_max, meter).await.map(drop)
+    }
+
+    async fn rest(&mut self) -> Result<()> {
+        self.drain().await.map(drop)
     }
 }
 

@@ -8,12 +8,11 @@ use crate::proc_stat::anon_bytes;
 use crate::publish::{MESSAGE_BYTES_SMALL, Pump, message};
 use crate::sample::Sample;
 use crate::scenarios::Bench;
-use crate::waiting::rate;
+use crate::waiting::{rates, with_empty_twin};
 
 pub async fn beside(bench: &Bench<'_>) -> Result<Sample> {
     let count = bench.plan.size.scheduled;
     let client = bench.connect("bench-publisher").await?;
-    let without = rate(bench, "without", MESSAGE_BYTES_SMALL).await?;
     let before = anon_bytes(bench.broker.pid)?;
     let waiting = message(MESSAGE_BYTES_SMALL);
     let mut pump = Pump::open(&client, 1, MESSAGE_BYTES_SMALL, WINDOW_DEEP as usize)
@@ -25,16 +24,17 @@ pub async fn beside(bench: &Bench<'_>) -> Result<Sample> {
         });
     pump.publish(count).await?;
     let after = anon_bytes(bench.broker.pid)?;
-    // What the broker still writes of them is no part of the publishes beside them.
-    bench.broker.settle().await?;
-    let with = rate(bench, "with", MESSAGE_BYTES_SMALL).await?;
     pump.close().await?;
     client.close().await;
     let each = after.saturating_sub(before) as f64 / count as f64;
-    Ok(with
-        .with("bytes_each", each)
-        .with("without_per_second", without.per_second())
-        .with("scheduled", count as f64))
+    with_empty_twin(bench, async |empty| {
+        let [with, without] = rates(bench, empty).await?;
+        Ok(with
+            .with("bytes_each", each)
+            .with("without_per_second", without.per_second())
+            .with("scheduled", count as f64))
+    })
+    .await
 }
 
 const DAY_MS: u64 = 86_400_000;

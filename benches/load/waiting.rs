@@ -1,52 +1,91 @@
-//! A deep backlog: publishing and consuming beside many waiting messages, against an empty broker.
+//! A deep backlog: publishing and consuming beside many waiting messages, in turns with a broker that has none.
 
-use std::time::Instant;
+use anyhow::Result;
+use millpond_client::Client;
 
-use anyhow::{Context, Result};
-
-use crate::backlog;
+use crate::args::Role;
 use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, MESSAGE_BYTES_SMALL, Pump, message, open};
-use crate::sample::{Meter, Sample};
-use crate::scenarios::Bench;
+use crate::sample::Sample;
+use crate::scenarios::{Bench, with_fresh_broker};
+use crate::{backlog, turns};
 
-/// One topic is published to and consumed from, another holds the backlog and then is too.
+/// Both brokers are published to. Then one is consumed from its backlog, the other from what it has just been given.
 pub async fn deep(bench: &Bench<'_>) -> Result<Sample> {
-    let size = bench.plan.size;
-    let publish_empty = rate(bench, "empty", MESSAGE_BYTES_SMALL).await?;
-    let shallow = publish_empty.operations;
-    let consume_empty = backlog::take(bench, "empty", shallow, MESSAGE_BYTES_SMALL).await?;
+    let waiting = bench.plan.size.backlog;
     let client = bench.connect("bench-publisher").await?;
-    let window = WINDOW_DEEP as usize;
-    let mut pump = Pump::open(&client, 1, MESSAGE_BYTES_SMALL, window).await?;
-    pump.publish(size.backlog).await?;
+    let mut pump = Pump::open(&client, 1, MESSAGE_BYTES_SMALL, WINDOW_DEEP as usize).await?;
+    pump.publish(waiting).await?;
     pump.close().await?;
     client.close().await;
-    // What the broker still writes of them is no part of what is measured beside them.
-    bench.broker.settle().await?;
-    let publish = rate(bench, "deep", MESSAGE_BYTES_SMALL).await?;
-    let topic = publish::topic(0);
-    let consume = backlog::take(bench, &topic, size.backlog, MESSAGE_BYTES_SMALL).await?;
-    let publish_ratio = publish.per_second() / publish_empty.per_second();
-    Ok(consume
-        .with("publish_ratio", publish_ratio)
-        .with("consume_empty_per_second", consume_empty.per_second())
-        .with("waiting", size.backlog as f64))
+    with_empty_twin(bench, async |empty| {
+        let [publish, publish_empty] = rates(bench, empty).await?;
+        let topic = publish::topic(0);
+        let sides = [
+            (bench, &*topic, waiting),
+            (empty, BESIDE, publish_empty.operations),
+        ];
+        let [consume, consume_empty] = backlog::take_in_turns(sides, MESSAGE_BYTES_SMALL).await?;
+        Ok(consume
+            .with(
+                "publish_ratio",
+                publish.per_second() / publish_empty.per_second(),
+            )
+            .with("consume_empty_per_second", consume_empty.per_second())
+            .with("waiting", waiting as f64))
+    })
+    .await
 }
 
-/// The rate of publishing to a topic of its own, by a producer of its own.
-pub async fn rate(bench: &Bench<'_>, topic: &str, message_bytes: usize) -> Result<Sample> {
-    let pace = bench.plan.pace;
-    let client = bench.connect("bench-beside").await?;
-    let producer = open(&client, topic).await?;
-    let mut pump = Pump::over(vec![producer], message(message_bytes), WINDOW_DEEP as usize);
-    pump.run(Instant::now() + pace.warm_up, u64::MAX, None)
-        .await?;
-    let mut meter = Meter::start(bench.server())?;
-    pump.run(Instant::now() + pace.measured, u64::MAX, Some(&mut meter))
-        .await?;
-    let sample = meter.stop(message_bytes as u64);
-    pump.close().await?;
-    client.close().await;
-    sample.context("the rate beside")
+/// Compares a broker that was filled with a second one that has nothing.
+pub async fn with_empty_twin(
+    bench: &Bench<'_>,
+    compare: impl AsyncFnOnce(&Bench<'_>) -> Result<Sample>,
+) -> Result<Sample> {
+    // What it still writes of its filling is no part of what is measured beside that.
+    bench.broker.settle().await?;
+    let plan = bench.plan;
+    with_fresh_broker(plan, Role::Broker, plan.mtu, async |empty| {
+        compare(empty).await
+    })
+    .await
 }
+
+/// The rates of publishing small messages to two brokers, in turns.
+pub async fn rates(one: &Bench<'_>, other: &Bench<'_>) -> Result<[Sample; 2]> {
+    let (one_client, mut one_pump) = pump(one, BESIDE).await?;
+    let (other_client, mut other_pump) = pump(other, BESIDE).await?;
+    let loads = [
+        (&mut one_pump, one.server()),
+        (&mut other_pump, other.server()),
+    ];
+    let samples = turns::measure(one.plan.pace, MESSAGE_BYTES_SMALL, loads).await?;
+    for (client, pump) in [(one_client, one_pump), (other_client, other_pump)] {
+        pump.close().await?;
+        client.close().await;
+    }
+    Ok(samples)
+}
+
+/// The same of one broker, to a topic of this name.
+pub async fn rate(bench: &Bench<'_>, topic: &str) -> Result<Sample> {
+    let (client, pump) = pump(bench, topic).await?;
+    let sample = publish::warm_then_measure(bench, pump, MESSAGE_BYTES_SMALL).await;
+    client.close().await;
+    sample
+}
+
+/// With a topic, a connection and a producer of its own.
+async fn pump(bench: &Bench<'_>, topic: &str) -> Result<(Client, Pump)> {
+    let client = bench.connect("bench-beside").await?;
+    let producers = vec![open(&client, topic).await?];
+    let pump = Pump::over(
+        producers,
+        message(MESSAGE_BYTES_SMALL),
+        WINDOW_DEEP as usize,
+    );
+    Ok((client, pump))
+}
+
+/// The topic that is measured beside what waits.
+pub const BESIDE: &str = "beside";

@@ -4,11 +4,12 @@ use anyhow::Result;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_client::{Client, StartAt, SubscriptionConfig};
 
+use crate::backlog;
 use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, MESSAGE_BYTES_SMALL, OPENING_MAX, Pump};
 use crate::sample::Sample;
 use crate::scenarios::Bench;
-use crate::{backlog, waiting};
+use crate::waiting::{self, BESIDE};
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Series {
@@ -95,11 +96,11 @@ impl Series {
             Self::Subscriptions => publish_subscribed(bench, number).await,
             Self::PublishBacklog => {
                 fill(bench, value).await?;
-                waiting::rate(bench, BESIDE, MESSAGE_BYTES_SMALL).await
+                waiting::rate(bench, BESIDE).await
             }
             Self::ConsumeBacklog => {
                 fill(bench, value).await?;
-                let published = waiting::rate(bench, BESIDE, MESSAGE_BYTES_SMALL).await?;
+                let published = waiting::rate(bench, BESIDE).await?;
                 backlog::take(bench, BESIDE, published.operations, MESSAGE_BYTES_SMALL).await
             }
         }
@@ -166,5 +167,3 @@ const BACKLOGS: [u64; 5] = [0, 10_000, 100_000, 1_000_000, 10_000_000];
 const MESSAGE_BYTES: usize = 1_024;
 /// The same for one topic and for many, so that only their number differs.
 const TOPICS_WINDOW: usize = 16_000;
-/// The topic that is measured beside a backlog.
-const BESIDE: &str = "beside";

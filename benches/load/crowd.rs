@@ -1,9 +1,20 @@
 //! Many connections, each with a consumer that has nothing to do, and as many to a server that is nothing
 //! but quinn.
+//!
+//! The crowd has a thread of its own, as other programs have. It shares the cores with the publisher and the server,
+//! but does not stand in the publisher's queue of tasks. It cannot take turns with its absence, so the rate without it
+//! is the mean of that before it came and that after it has left.
+//!
+//! Its keep-alives cost the crowd more than the broker. So the rate is measured once more while the crowd gives way to
+//! all others: that is nearer to consumers on other machines.
+
+use std::future::poll_fn;
+use std::pin::pin;
 
 use anyhow::{Context, Result};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_client::{Client, StartAt, Subscription, SubscriptionConfig};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::args::{Plan, Role};
 use crate::child::Child;
@@ -17,8 +28,9 @@ use crate::waiting::rate;
 
 pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     let count = bench.plan.size.connections;
-    let raw = RawCrowd::measure(bench.plan).await?;
-    let without = rate(bench, "without").await?;
+    let apart = Apart::start()?;
+    let raw = RawCrowd::measure(bench.plan, &apart).await?;
+    let earlier = rate(bench, "earlier").await?.per_second();
     let admin = bench.connect("bench-admin").await?;
     open(&admin, TOPIC).await?.close().await;
     admin
@@ -32,14 +44,15 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     bench.broker.settle().await?;
     let before = anon_bytes(bench.broker.pid)?;
     let crowd: Vec<(Client, Subscription)> = stream::iter(0..count)
-        .map(|nth| idle_consumer(bench, nth))
+        .map(|nth| apart.begin(idle_consumer(bench, nth)))
         .buffer_unordered(CONNECTING_MAX)
         .try_collect()
         .await?;
     let after = anon_bytes(bench.broker.pid)?;
     let with = rate(bench, "with").await?;
+    apart.give_way().await?;
+    let with_yielding = rate(bench, "with-yielding").await?.per_second();
     let each = after.saturating_sub(before) as f64 / count as f64;
-    let ratio = with.per_second() / without.per_second();
     let mut leaving = stream::iter(crowd)
         .map(|(client, subscription)| async move {
             subscription.close().await;
@@ -48,10 +61,15 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .buffer_unordered(LEAVING_MAX);
     while leaving.next().await.is_some() {}
     admin.close().await;
+    bench.broker.settle().await?;
+    let later = rate(bench, "later").await?.per_second();
+    let without = f64::midpoint(earlier, later);
+    let ratio = with.per_second() / without;
     Ok(with
         .with("kib_each", each / 1_024.0)
         .with("quinn_kib_each", raw.bytes_each / 1_024.0)
         .with("publish_ratio", ratio)
+        .with("publish_ratio_yielding", with_yielding / without)
         .with("quinn_publish_ratio", raw.rate_ratio)
         .with("connections", count as f64))
 }
@@ -78,21 +96,23 @@ struct RawCrowd {
 }
 
 impl RawCrowd {
-    async fn measure(plan: &Plan) -> Result<Self> {
+    async fn measure(plan: &Plan, apart: &Apart) -> Result<Self> {
         let count = plan.size.connections;
         let sink = Child::start(Role::BareSink, plan.dir(), plan.mtu).await?;
         let ca = std::fs::read(&sink.greeting.ca)?;
         let connect = || Raw::connect(Role::BareSink, sink.greeting.address, &ca, plan.mtu);
         let beside = connect().await?;
-        let without = synced_rate(&beside, sink.pid, plan).await?;
+        let earlier = synced_rate(&beside, sink.pid, plan).await?;
         // The rate's buffers go after it has ended. Counted here they would be taken off the crowd's memory.
         sink.settle().await?;
         let before = anon_bytes(sink.pid)?;
         let crowd: Vec<(Raw, Vec<Idle>)> = stream::iter(0..count)
-            .map(|_| async {
-                let raw = connect().await?;
-                let streams = raw.idle(STREAMS).await?;
-                anyhow::Ok((raw, streams))
+            .map(|_| {
+                apart.begin(async {
+                    let raw = connect().await?;
+                    let streams = raw.idle(STREAMS).await?;
+                    anyhow::Ok((raw, streams))
+                })
             })
             .buffer_unordered(CONNECTING_MAX)
             .try_collect()
@@ -103,16 +123,59 @@ impl RawCrowd {
             .map(|(raw, _)| raw.close())
             .buffer_unordered(LEAVING_MAX);
         while leaving.next().await.is_some() {}
+        sink.settle().await?;
+        let later = synced_rate(&beside, sink.pid, plan).await?;
         beside.close().await;
         sink.stop().await?;
         Ok(Self {
             bytes_each: after.saturating_sub(before) as f64 / count as f64,
-            rate_ratio: with / without,
+            rate_ratio: with / f64::midpoint(earlier, later),
         })
     }
 }
 
+/// The crowd's runtime; none once it has ended.
+struct Apart(Option<Runtime>);
+
+impl Apart {
+    fn start() -> Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
+        Ok(Self(Some(runtime)))
+    }
+
+    /// The tasks, sockets and timers that this work makes are of the crowd's runtime.
+    async fn begin<T>(&self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            let _within = self.0.as_ref().map(Runtime::enter);
+            work.as_mut().poll(context)
+        })
+        .await
+    }
+
+    /// From now on it has the lowest priority.
+    async fn give_way(&self) -> Result<()> {
+        // On Linux that is of the thread that asks.
+        let lower = async { rustix::process::setpriority_process(None, NICE_MAX) };
+        let runtime = self.0.as_ref().context("the crowd's runtime has ended")?;
+        Ok(runtime.spawn(lower).await??)
+    }
+}
+
+impl Drop for Apart {
+    /// Dropping a runtime waits, which is not allowed within another.
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
 const TOPIC: &str = "crowd";
+const NICE_MAX: i32 = 19;
 /// For control, deliveries and settlements.
 const STREAMS: usize = 3;
 const CONNECTING_MAX: usize = 32;

@@ -369,10 +369,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let maintenance = &self.maintenance;
         let log_bytes = self.log.bytes_behind(maintenance.snapshot_index);
         // It ends a segment, and what was reserved in there is all the room that commits have on a full disk.
-        let is_time = !self.gates.no_leases
-            && maintenance
-                .next_snapshot_us
-                .is_some_and(|at| clock_us >= at);
+        if self.gates.no_leases {
+            return log_bytes >= maintenance.snapshot_every_bytes;
+        }
+        let is_time = maintenance
+            .next_snapshot_us
+            .is_some_and(|at| clock_us >= at);
         is_time || log_bytes + maintenance.extra_bytes >= maintenance.snapshot_every_bytes
     }
 

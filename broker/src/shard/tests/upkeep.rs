@@ -57,6 +57,15 @@ fn nacks_that_a_start_had_to_replay_count_for_the_next_snapshot() {
 }
 
 #[test]
+fn nacks_alone_end_no_segment_once_the_reserve_is_used_up() {
+    let mut rig = Rig::new();
+    rig.shard.set_gates(true, true);
+    assert_eq!(nacks_until_a_snapshot(&mut rig, 2_048), 2_048);
+    rig.shard.set_gates(false, false);
+    assert_eq!(keep_up_for(&mut rig, 3), 1, "it follows when there is room");
+}
+
+#[test]
 fn between_the_parts_of_a_snapshot_the_shard_rests_for_a_moment() {
     let mut rig = Rig::new();
     keep_up_for(&mut rig, 5);

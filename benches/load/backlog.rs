@@ -156,6 +156,10 @@ impl Load for Intake {
         }
         Ok(())
     }
+
+    fn is_spent(&self) -> bool {
+        self.left <= PREFETCH.into()
+    }
 }
 
 impl Intake {

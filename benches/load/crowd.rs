@@ -6,14 +6,18 @@
 //! is the mean of that before it came and that after it has left.
 //!
 //! Its keep-alives cost the crowd more than the broker. So the rate is measured once more while the crowd gives way to
-//! all others: that is nearer to consumers on other machines.
+//! all others: that is nearer to consumers on other machines, as long as its share of a core shows that it kept up.
+//! That figure judges nothing.
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_client::{Client, StartAt, Subscription, SubscriptionConfig};
+use rustix::process::setpriority_process;
+use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::args::{Plan, Role};
@@ -49,9 +53,10 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .try_collect()
         .await?;
     let after = anon_bytes(bench.broker.pid)?;
-    let with = rate(bench, "with").await?;
-    apart.give_way().await?;
-    let with_yielding = rate(bench, "with-yielding").await?.per_second();
+    let (with, core_percent) = apart.beside(rate(bench, "with")).await?;
+    // On Linux that is of the thread that asks.
+    apart.ask(|| setpriority_process(None, NICE_MAX)).await??;
+    let (yielding, core_percent_yielding) = apart.beside(rate(bench, "yielding")).await?;
     let each = after.saturating_sub(before) as f64 / count as f64;
     let mut leaving = stream::iter(crowd)
         .map(|(client, subscription)| async move {
@@ -69,7 +74,11 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .with("kib_each", each / 1_024.0)
         .with("quinn_kib_each", raw.bytes_each / 1_024.0)
         .with("publish_ratio", ratio)
-        .with("publish_ratio_yielding", with_yielding / without)
+        .with("publish_ratio_yielding", yielding.per_second() / without)
+        .with("earlier_per_second", earlier)
+        .with("later_per_second", later)
+        .with("crowd_core_percent", core_percent)
+        .with("crowd_core_percent_yielding", core_percent_yielding)
         .with("quinn_publish_ratio", raw.rate_ratio)
         .with("connections", count as f64))
 }
@@ -156,12 +165,19 @@ impl Apart {
         .await
     }
 
-    /// From now on it has the lowest priority.
-    async fn give_way(&self) -> Result<()> {
-        // On Linux that is of the thread that asks.
-        let lower = async { rustix::process::setpriority_process(None, NICE_MAX) };
+    /// A measurement, and how much of a core the crowd took meanwhile, in percent.
+    async fn beside(&self, work: impl Future<Output = Result<Sample>>) -> Result<(Sample, f64)> {
+        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime));
+        let (before, began) = (self.ask(cpu_time).await??, Instant::now());
+        let sample = work.await?;
+        let spent = self.ask(cpu_time).await?? - before;
+        Ok((sample, 100.0 * spent.div_duration_f64(began.elapsed())))
+    }
+
+    /// Has the crowd's thread do something.
+    async fn ask<T: Send + 'static>(&self, act: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let runtime = self.0.as_ref().context("the crowd's runtime has ended")?;
-        Ok(runtime.spawn(lower).await??)
+        Ok(runtime.spawn(async { act() }).await?)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Loads that are compared take turns of a fraction of a second: the machine drifts more from one second to the
 //! next than they are apart.
+//!
+//! What a resting broker still does by itself, such as deleting files, falls into the other's turn.
 
 use std::time::{Duration, Instant};
 
@@ -20,6 +22,11 @@ pub trait Load {
 
     /// Waits until nothing of it is on its way.
     async fn rest(&mut self) -> Result<()>;
+
+    /// Whether it has nothing left to do. Then all end: the others would be measured at other times.
+    fn is_spent(&self) -> bool {
+        false
+    }
 }
 
 /// A sample of each load, which stands beside the process that serves it. Getting up to speed before a turn and
@@ -40,6 +47,9 @@ pub async fn measure<L: Load, const N: usize>(
         sides.push((load, meter));
     }
     for _ in 0..TURNS {
+        if sides.iter().any(|(load, _)| load.is_spent()) {
+            break;
+        }
         for (load, meter) in &mut sides {
             load.work(Instant::now() + LEAD_IN, messages_max, None)
                 .await?;

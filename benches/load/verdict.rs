@@ -438,12 +438,6 @@ const CLAIMS: &[Claim] = &[
     )
     .beside(|r| r.figure(S::Connections, "quinn_publish_ratio"))
     .among(S::Connections, CONNECTIONS),
-    claim(
-        "publishing beside idle consumers of the lowest priority, of without",
-        AtLeast(0.9),
-        |r| r.figure(S::Connections, "publish_ratio_yielding"),
-    )
-    .among(S::Connections, CONNECTIONS),
     claim("idle broker, percent of a core", AtMost(0.5), |r| {
         r.value(S::Idle)
     }),

@@ -11,7 +11,7 @@ use crate::args::{Plan, Role};
 use crate::child::Child;
 use crate::disk;
 use crate::open_loop;
-use crate::raw_quic::Answer::{self, WhenDurable, WhenRead};
+use crate::raw_quic::Answer::{self, WhenDurable, WhenRead, WhenStored};
 use crate::raw_quic::{ECHO_BYTES, Raw};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Scenario;
@@ -26,8 +26,9 @@ pub enum Floor {
     Quinn128Deep,
     SyncedAlone,
     Synced1k,
-    Synced1kDeep,
-    Synced1kBulk,
+    Stored1k,
+    Stored1kDeep,
+    Stored1kBulk,
     Synced128,
     Synced128Deep,
     SyncedPaced,
@@ -40,7 +41,7 @@ pub enum Floor {
 }
 
 impl Floor {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::QuinnBulk,
         Self::QuinnRoundTrip,
         Self::Quinn1k,
@@ -49,8 +50,9 @@ impl Floor {
         Self::Quinn128Deep,
         Self::SyncedAlone,
         Self::Synced1k,
-        Self::Synced1kDeep,
-        Self::Synced1kBulk,
+        Self::Stored1k,
+        Self::Stored1kDeep,
+        Self::Stored1kBulk,
         Self::Synced128,
         Self::Synced128Deep,
         Self::SyncedPaced,
@@ -72,8 +74,9 @@ impl Floor {
             Self::Quinn128Deep => "quinn_128_deep",
             Self::SyncedAlone => "synced_alone",
             Self::Synced1k => "synced_1k",
-            Self::Synced1kDeep => "synced_1k_deep",
-            Self::Synced1kBulk => "synced_1k_bulk",
+            Self::Stored1k => "stored_1k",
+            Self::Stored1kDeep => "stored_1k_deep",
+            Self::Stored1kBulk => "stored_1k_bulk",
             Self::Synced128 => "synced_128",
             Self::Synced128Deep => "synced_128_deep",
             Self::SyncedPaced => "synced_paced",
@@ -95,13 +98,14 @@ impl Floor {
             Self::Quinn128 => "128 B messages on one stream, 256 unanswered",
             Self::Quinn128Deep => "128 B messages on one stream, 4,096 unanswered",
             Self::SyncedAlone => {
-                "1 KiB on one stream, answered once a thread has it on disk, 1 in flight"
+                "1 KiB on one stream, answered once a thread has overwritten blocks with it, 1 in flight"
             }
             Self::Synced1k => "as synced_alone, 256 unanswered",
-            Self::Synced1kDeep => "as synced_alone, 4,096 unanswered",
-            Self::Synced1kBulk => "as synced_alone, 16,000 unanswered",
+            Self::Stored1k => "as synced_1k into new blocks, as a log that grows",
+            Self::Stored1kDeep => "as stored_1k, 4,096 unanswered",
+            Self::Stored1kBulk => "as stored_1k, 16,000 unanswered",
             Self::Synced128 => "as synced_1k with 128 B",
-            Self::Synced128Deep => "as synced_1k_deep with 128 B",
+            Self::Synced128Deep => "as synced_128, 4,096 unanswered",
             Self::SyncedPaced => "as synced_alone, 2,000 a second whatever the answers do",
             Self::ReadBulk => "one QUIC stream of what is read from the disk",
             Self::QuinnBulk6400 => "as quinn_bulk at MTU 6400",
@@ -115,11 +119,11 @@ impl Floor {
     /// The scenario right before which it is measured: a machine may drift by a third within minutes.
     pub fn precedes(self) -> Scenario {
         match self {
-            Self::Quinn1k | Self::Synced1k | Self::Sync64k => Scenario::Publish1k,
-            Self::Quinn1kDeep | Self::Synced1kDeep => Scenario::Publish1kDeep,
+            Self::Quinn1k | Self::Synced1k | Self::Stored1k | Self::Sync64k => Scenario::Publish1k,
+            Self::Quinn1kDeep | Self::Stored1kDeep => Scenario::Publish1kDeep,
             Self::Quinn128 | Self::Synced128 => Scenario::Publish128,
             Self::Quinn128Deep | Self::Synced128Deep => Scenario::Publish128Deep,
-            Self::Synced1kBulk | Self::Sync1m => Scenario::BulkIn,
+            Self::Stored1kBulk | Self::Sync1m => Scenario::BulkIn,
             Self::QuinnBulk | Self::ReadBulk => Scenario::BulkOut,
             Self::QuinnBulk6400 | Self::ReadBulk6400 => Scenario::BulkOut6400,
             Self::QuinnRoundTrip | Self::SyncedAlone | Self::Sync4k => Scenario::AckAlone,
@@ -174,8 +178,9 @@ impl Floor {
             Self::Quinn128Deep => bench.windowed(WhenRead, 128, WINDOW_DEEP).await,
             Self::SyncedAlone => bench.windowed(WhenDurable, 1_024, 1).await,
             Self::Synced1k => bench.windowed(WhenDurable, 1_024, WINDOW).await,
-            Self::Synced1kDeep => bench.windowed(WhenDurable, 1_024, WINDOW_DEEP).await,
-            Self::Synced1kBulk => bench.windowed(WhenDurable, 1_024, WINDOW_BULK).await,
+            Self::Stored1k => bench.windowed(WhenStored, 1_024, WINDOW).await,
+            Self::Stored1kDeep => bench.windowed(WhenStored, 1_024, WINDOW_DEEP).await,
+            Self::Stored1kBulk => bench.windowed(WhenStored, 1_024, WINDOW_BULK).await,
             Self::Synced128 => bench.windowed(WhenDurable, 128, WINDOW).await,
             Self::Synced128Deep => bench.windowed(WhenDurable, 128, WINDOW_DEEP).await,
             Self::SyncedPaced => bench.paced(1_024).await,

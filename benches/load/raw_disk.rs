@@ -6,8 +6,9 @@
 //! a file, read past the page cache by the megabyte and up to three of them ahead, as the broker does. There are no
 //! frames, checksums, offsets or topics.
 //!
-//! It writes blocks that were written before. A log that grows has those for small entries only, so this is more than
-//! it can reach: in new blocks a message alone took 1.3 to 1.6 times as long (AMD EPYC, 2026-12-22, three turns).
+//! A sync into blocks that were written before is faster than one into new ones. A log that grows can have the first for
+//! small entries, by writing zeros ahead; for large ones that would double what the disk takes. So small entries are
+//! compared with a file that is overwritten round and round, and large ones with a file that grows.
 
 use std::path::Path;
 
@@ -22,14 +23,24 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::raw_quic::READY;
 
+/// Where it writes.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub enum Blocks {
+    /// Round and round over the same.
+    Written,
+    /// Their space is reserved, as that of a segment.
+    New,
+}
+
 /// Makes what a stream brings durable, messages of this many bytes, until it ends.
 pub async fn synced(
     dir: &Path,
+    blocks: Blocks,
     message_bytes: u64,
     send: &mut SendStream,
     receive: &mut RecvStream,
 ) -> Result<()> {
-    let disk = Disk::prepare(dir).await?;
+    let disk = Disk::prepare(dir, blocks).await?;
     send.write_all(&READY).await?;
     let (give, pieces) = mpsc::channel(PIECES_MAX);
     let (tell, mut durable) = watch::channel(0);
@@ -60,7 +71,7 @@ pub async fn synced(
 
 /// Sends what it reads, round and round, until the other side has enough.
 pub async fn read(dir: &Path, send: &mut SendStream) -> Result<()> {
-    let disk = Disk::prepare(dir).await?;
+    let disk = Disk::prepare(dir, Blocks::Written).await?;
     send.write_all(&READY).await?;
     let (give, mut pieces) = mpsc::channel(READ_AHEAD - 1);
     let reader: JoinHandle<Result<()>> = spawn_blocking(move || disk.read(&give));
@@ -73,30 +84,34 @@ pub async fn read(dir: &Path, send: &mut SendStream) -> Result<()> {
     reader.await?
 }
 
-/// A file whose blocks have been written before.
+/// A file without a name.
 struct Disk {
     file: FolderFile,
+    blocks: Blocks,
     pool: BufferPool,
 }
 
 impl Disk {
-    async fn prepare(dir: &Path) -> Result<Self> {
+    async fn prepare(dir: &Path, blocks: Blocks) -> Result<Self> {
         let dir = dir.join("raw-disk");
-        spawn_blocking(move || Self::make(&dir)).await?
+        spawn_blocking(move || Self::make(&dir, blocks)).await?
     }
 
-    fn make(dir: &Path) -> Result<Self> {
+    fn make(dir: &Path, blocks: Blocks) -> Result<Self> {
         let storage = FolderStorage::open(dir, Mapping::Off)?;
         let file = storage.create(FILE)?;
         // It stays good while it is open, and nothing is left behind.
         storage.remove(FILE)?;
         let pool = BufferPool::new(POOL_BYTES);
-        let mut block = pool.take(GROUP_BYTES_MAX);
-        block.resize(GROUP_BYTES_MAX);
-        for place in (0..FILE_BYTES).step_by(GROUP_BYTES_MAX) {
-            file.write_durable_at(place, &block)?;
+        file.preallocate(FILE_BYTES)?;
+        if blocks == Blocks::Written {
+            let mut block = pool.take(GROUP_BYTES_MAX);
+            block.resize(GROUP_BYTES_MAX);
+            for place in (0..FILE_BYTES).step_by(GROUP_BYTES_MAX) {
+                file.write_durable_at(place, &block)?;
+            }
         }
-        Ok(Self { file, pool })
+        Ok(Self { file, blocks, pool })
     }
 
     /// Writes what has gathered, again and again, and tells how many bytes are durable.
@@ -105,7 +120,7 @@ impl Disk {
         mut pieces: mpsc::Receiver<Vec<Bytes>>,
         tell: &watch::Sender<u64>,
     ) -> Result<()> {
-        let (mut place, mut bytes) = (0, 0);
+        let (mut place, mut end, mut bytes) = (0, FILE_BYTES, 0);
         while let Some(first) = pieces.blocking_recv() {
             let mut group = self.pool.take(BUFFER_BYTES);
             // Room for an entry's header.
@@ -124,8 +139,14 @@ impl Disk {
                 };
             }
             group.pad_to_block();
-            if place + group.len() as u64 > FILE_BYTES {
-                place = 0;
+            if place + group.len() as u64 > end {
+                match self.blocks {
+                    Blocks::Written => place = 0,
+                    Blocks::New => {
+                        end += FILE_BYTES;
+                        self.file.preallocate(end)?;
+                    }
+                }
             }
             self.file.write_durable_at(place, &group)?;
             place += group.len() as u64;
@@ -150,6 +171,7 @@ impl Disk {
 }
 
 const FILE: &str = "blocks";
+/// Of one that grows, each step.
 const FILE_BYTES: u64 = 256 << 20;
 /// What is written at once, or little more, and what is read at once.
 const GROUP_BYTES_MAX: usize = 1 << 20;

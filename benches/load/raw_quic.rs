@@ -30,7 +30,7 @@ use rustls::version::TLS13;
 use tokio::sync::mpsc;
 
 use crate::args::Role;
-use crate::raw_disk;
+use crate::raw_disk::{self, Blocks};
 use crate::sample::Meter;
 
 /// A listening endpoint on a free port, and its certificate as PEM.
@@ -82,7 +82,10 @@ pub type Idle = (quinn::SendStream, quinn::RecvStream);
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     WhenRead,
+    /// In blocks that were written before.
     WhenDurable,
+    /// Durable in new blocks, so that nothing is overwritten.
+    WhenStored,
 }
 
 /// The client's side of one connection.
@@ -156,6 +159,7 @@ impl Raw {
         let kind = match answer {
             Answer::WhenRead => WINDOW,
             Answer::WhenDurable => SYNCED,
+            Answer::WhenStored => STORED,
         };
         send.write_all(&[kind]).await?;
         let size = u32::try_from(message_bytes)?;
@@ -316,9 +320,13 @@ async fn serve(
             let size = message_bytes(&mut receive).await?;
             count(size, &mut send, &mut receive).await?;
         }
-        [SYNCED] => {
+        [SYNCED | STORED] => {
             let size = message_bytes(&mut receive).await?;
-            raw_disk::synced(dir, size, &mut send, &mut receive).await?;
+            let blocks = match kind {
+                [SYNCED] => Blocks::Written,
+                _ => Blocks::New,
+            };
+            raw_disk::synced(dir, blocks, size, &mut send, &mut receive).await?;
         }
         [READ] => raw_disk::read(dir, &mut send).await?,
         _ => {
@@ -403,6 +411,7 @@ const BULK: u8 = b'b';
 const ECHO: u8 = b'e';
 const WINDOW: u8 = b'w';
 const SYNCED: u8 = b's';
+const STORED: u8 = b'n';
 const READ: u8 = b'r';
 /// What the serving side of a window, or of a read stream, says first.
 pub const READY: [u8; 1] = [b'y'];

@@ -164,12 +164,12 @@ impl Round<'_> {
     /// The same unit from [`crate::raw_disk`], with as many messages unanswered.
     fn bare(&self, kind: Scenario) -> Option<f64> {
         match kind {
-            Scenario::Publish1k => self.quinn(Floor::Synced1k),
-            Scenario::Publish1kDeep => self.quinn(Floor::Synced1kDeep),
-            Scenario::Topics1000 => self.quinn(Floor::Synced1kBulk),
+            Scenario::Publish1k => self.quinn(Floor::Stored1k),
+            Scenario::Publish1kDeep => self.quinn(Floor::Stored1kDeep),
+            Scenario::Topics1000 => self.quinn(Floor::Stored1kBulk),
             Scenario::Publish128 => self.quinn(Floor::Synced128),
             Scenario::Publish128Deep => self.quinn(Floor::Synced128Deep),
-            Scenario::BulkIn => Some(self.floor(Floor::Synced1kBulk)?.mb_per_second()),
+            Scenario::BulkIn => Some(self.floor(Floor::Stored1kBulk)?.mb_per_second()),
             Scenario::BulkOut => Some(self.floor(Floor::ReadBulk)?.mb_per_second()),
             Scenario::BulkOut6400 => Some(self.floor(Floor::ReadBulk6400)?.mb_per_second()),
             Scenario::ConsumeAck1k => self.quinn(Floor::ReadBulk),
@@ -340,7 +340,7 @@ const CLAIMS: &[Claim] = &[
         AtLeast(0.5),
         |r| r.of_bulk(r.scenario(S::Publish1kDeep)?.mb_per_second()),
     )
-    .beside(|r| r.of_bulk(r.floor(Floor::Synced1kDeep)?.mb_per_second())),
+    .beside(|r| r.of_bulk(r.floor(Floor::Stored1kDeep)?.mb_per_second())),
     claim("publish_128 a second", AtLeast(0.7e6), |r| {
         r.rate(S::Publish128)
     })

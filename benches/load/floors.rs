@@ -214,7 +214,7 @@ impl Bench<'_> {
         let pace = &self.plan.pace;
         self.raw.bulk(BULK_WARM_UP_BYTES, pace.warm_up).await?;
         let mut meter = Meter::start(Some(self.server))?;
-        let bytes = self.raw.bulk(pace.bytes_max, time(self.plan)).await?;
+        let bytes = self.raw.bulk(pace.bytes_max, pace.measured).await?;
         meter.count(bytes / 1_024);
         meter.stop(1_024)
     }
@@ -223,7 +223,7 @@ impl Bench<'_> {
         let mut stream = self.raw.open_read().await?;
         stream.run(self.plan.pace.warm_up).await?;
         let mut meter = Meter::start(Some(self.server))?;
-        let bytes = stream.run(time(self.plan)).await?;
+        let bytes = stream.run(self.plan.pace.measured).await?;
         meter.count(bytes / 1_024);
         meter.stop(1_024)
     }
@@ -233,7 +233,9 @@ impl Bench<'_> {
         let warm = self.plan.pace.warm_up;
         self.raw.round_trips(warm, &mut warm_up).await?;
         let mut meter = Meter::start(Some(self.server))?;
-        self.raw.round_trips(time(self.plan), &mut meter).await?;
+        self.raw
+            .round_trips(self.plan.pace.measured, &mut meter)
+            .await?;
         meter.stop(ECHO_BYTES as u64)
     }
 
@@ -242,7 +244,7 @@ impl Bench<'_> {
         let pace = self.plan.pace;
         let stream = self.raw.open_window(WhenDurable, message_bytes).await?;
         let warm = open_loop::messages_in(pace.warm_up);
-        let all = warm + open_loop::messages_in(time(self.plan));
+        let all = warm + open_loop::messages_in(pace.measured);
         let (tell, due) = mpsc::channel(DUE_MAX);
         let pacer = spawn_blocking(move || {
             let origin = Instant::now();
@@ -266,19 +268,16 @@ impl Bench<'_> {
         let warm = self.plan.pace.warm_up;
         stream.run(window, warm, &mut warm_up).await?;
         let mut meter = Meter::start(Some(self.server))?;
-        stream.run(window, time(self.plan), &mut meter).await?;
+        stream
+            .run(window, self.plan.pace.measured, &mut meter)
+            .await?;
         meter.stop(message_bytes as u64)
     }
 }
 
 async fn sync(plan: &Plan, write_bytes: usize) -> Result<Sample> {
-    let (dir, time) = (plan.dir().to_owned(), time(plan));
+    let (dir, time) = (plan.dir().to_owned(), plan.pace.measured);
     spawn_blocking(move || disk::write_and_sync(&dir, write_bytes, time)).await?
-}
-
-/// Floors are steadier than what stands on them.
-fn time(plan: &Plan) -> Duration {
-    plan.pace.measured / 2
 }
 
 /// The largest MTU that is measured here; loopback and many data centres have more.

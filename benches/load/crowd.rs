@@ -2,22 +2,14 @@
 //! but quinn.
 //!
 //! The crowd has a thread of its own, as other programs have. It shares the cores with the publisher and the server,
-//! but does not stand in the publisher's queue of tasks. It cannot take turns with its absence, so the rate without it
-//! is the mean of that before it came and that after it has left.
-//!
-//! Its keep-alives cost the crowd more than the broker. So the rate is measured once more while the crowd gives way to
-//! all others: that is nearer to consumers on other machines, as long as its share of a core shows that it kept up.
-//! That figure judges nothing.
+//! but does not stand in the publisher's queue of tasks.
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_client::{Client, StartAt, Subscription, SubscriptionConfig};
-use rustix::process::setpriority_process;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::args::{Plan, Role};
@@ -34,7 +26,7 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     let count = bench.plan.size.connections;
     let apart = Apart::start()?;
     let raw = RawCrowd::measure(bench.plan, &apart).await?;
-    let earlier = rate(bench, "earlier").await?.per_second();
+    let without = rate(bench, "without").await?;
     let admin = bench.connect("bench-admin").await?;
     open(&admin, TOPIC).await?.close().await;
     admin
@@ -53,11 +45,9 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .try_collect()
         .await?;
     let after = anon_bytes(bench.broker.pid)?;
-    let (with, core_percent) = apart.beside(rate(bench, "with")).await?;
-    // On Linux that is of the thread that asks.
-    apart.ask(|| setpriority_process(None, NICE_MAX)).await??;
-    let (yielding, core_percent_yielding) = apart.beside(rate(bench, "yielding")).await?;
+    let with = rate(bench, "with").await?;
     let each = after.saturating_sub(before) as f64 / count as f64;
+    let ratio = with.per_second() / without.per_second();
     let mut leaving = stream::iter(crowd)
         .map(|(client, subscription)| async move {
             subscription.close().await;
@@ -66,19 +56,10 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .buffer_unordered(LEAVING_MAX);
     while leaving.next().await.is_some() {}
     admin.close().await;
-    bench.broker.settle().await?;
-    let later = rate(bench, "later").await?.per_second();
-    let without = f64::midpoint(earlier, later);
-    let ratio = with.per_second() / without;
     Ok(with
         .with("kib_each", each / 1_024.0)
         .with("quinn_kib_each", raw.bytes_each / 1_024.0)
         .with("publish_ratio", ratio)
-        .with("publish_ratio_yielding", yielding.per_second() / without)
-        .with("earlier_per_second", earlier)
-        .with("later_per_second", later)
-        .with("crowd_core_percent", core_percent)
-        .with("crowd_core_percent_yielding", core_percent_yielding)
         .with("quinn_publish_ratio", raw.rate_ratio)
         .with("connections", count as f64))
 }
@@ -111,7 +92,7 @@ impl RawCrowd {
         let ca = std::fs::read(&sink.greeting.ca)?;
         let connect = || Raw::connect(Role::BareSink, sink.greeting.address, &ca, plan.mtu);
         let beside = connect().await?;
-        let earlier = synced_rate(&beside, sink.pid, plan).await?;
+        let without = synced_rate(&beside, sink.pid, plan).await?;
         // The rate's buffers go after it has ended. Counted here they would be taken off the crowd's memory.
         sink.settle().await?;
         let before = anon_bytes(sink.pid)?;
@@ -132,13 +113,11 @@ impl RawCrowd {
             .map(|(raw, _)| raw.close())
             .buffer_unordered(LEAVING_MAX);
         while leaving.next().await.is_some() {}
-        sink.settle().await?;
-        let later = synced_rate(&beside, sink.pid, plan).await?;
         beside.close().await;
         sink.stop().await?;
         Ok(Self {
             bytes_each: after.saturating_sub(before) as f64 / count as f64,
-            rate_ratio: with / f64::midpoint(earlier, later),
+            rate_ratio: with / without,
         })
     }
 }
@@ -164,21 +143,6 @@ impl Apart {
         })
         .await
     }
-
-    /// A measurement, and how much of a core the crowd took meanwhile, in percent.
-    async fn beside(&self, work: impl Future<Output = Result<Sample>>) -> Result<(Sample, f64)> {
-        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime));
-        let (before, began) = (self.ask(cpu_time).await??, Instant::now());
-        let sample = work.await?;
-        let spent = self.ask(cpu_time).await?? - before;
-        Ok((sample, 100.0 * spent.div_duration_f64(began.elapsed())))
-    }
-
-    /// Has the crowd's thread do something.
-    async fn ask<T: Send + 'static>(&self, act: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-        let runtime = self.0.as_ref().context("the crowd's runtime has ended")?;
-        Ok(runtime.spawn(async { act() }).await?)
-    }
 }
 
 impl Drop for Apart {
@@ -191,7 +155,6 @@ impl Drop for Apart {
 }
 
 const TOPIC: &str = "crowd";
-const NICE_MAX: i32 = 19;
 /// For control, deliveries and settlements.
 const STREAMS: usize = 3;
 const CONNECTING_MAX: usize = 32;

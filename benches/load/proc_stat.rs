@@ -18,6 +18,19 @@ pub fn cpu_time(pid: u32) -> Result<Duration> {
     Ok(Duration::from_millis(ticks * 1_000 / TICKS_PER_SECOND))
 }
 
+/// How long the host has kept this machine's cores waiting, on the average of them, in steps of 10 ms.
+pub fn stolen_time() -> Result<Duration> {
+    let text = fs::read_to_string("/proc/stat").context("/proc/stat cannot be read")?;
+    let cores = text.lines().skip(1).filter(|line| line.starts_with("cpu"));
+    let stolen = cores.map(|core| core.split(' ').nth(STOLEN_FIELD)?.parse().ok());
+    let ticks: Option<Vec<u64>> = stolen.collect();
+    let ticks = ticks
+        .filter(|ticks| !ticks.is_empty())
+        .context("/proc/stat has no stolen time")?;
+    let all = Duration::from_millis(ticks.iter().sum::<u64>() * 1_000 / TICKS_PER_SECOND);
+    Ok(all / u32::try_from(ticks.len())?)
+}
+
 /// How long each thread of a process has run, to the nanosecond: for what is too little to be counted in steps.
 pub fn running_times(pid: u32) -> Result<BTreeMap<OsString, Duration>> {
     let path = format!("/proc/{pid}/task");
@@ -101,3 +114,5 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
 
 /// What Linux shows to programs, whatever it counts in itself.
 const TICKS_PER_SECOND: u64 = 100;
+/// In a core's line of `/proc/stat`, counted from its name.
+const STOLEN_FIELD: usize = 8;

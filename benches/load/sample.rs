@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::latency::{Latencies, Percentiles};
-use crate::proc_stat::{AnonPeak, cpu_time};
+use crate::proc_stat::{AnonPeak, cpu_time, stolen_time};
 
 /// One measurement of one floor or scenario.
 #[derive(Clone, Debug, serde::Serialize)]
@@ -75,6 +75,8 @@ struct Spent {
     time: Duration,
     server_cpu: Duration,
     client_cpu: Duration,
+    /// Of a virtual machine, by its host.
+    stolen: Duration,
 }
 
 impl Spent {
@@ -82,6 +84,7 @@ impl Spent {
         Ok(Self {
             server_cpu: server.map(cpu_time).transpose()?.unwrap_or_default(),
             client_cpu: cpu_time(std::process::id())?,
+            stolen: stolen_time()?,
             time: origin.elapsed(),
         })
     }
@@ -90,6 +93,7 @@ impl Spent {
         self.time += to.time.saturating_sub(from.time);
         self.server_cpu += to.server_cpu.saturating_sub(from.server_cpu);
         self.client_cpu += to.client_cpu.saturating_sub(from.client_cpu);
+        self.stolen += to.stolen.saturating_sub(from.stolen);
     }
 }
 
@@ -139,6 +143,7 @@ impl Meter {
             self.operations > 0,
             "nothing was done within {seconds:.1} s"
         );
+        let stolen_percent = 100.0 * self.spent.stolen.div_duration_f64(self.spent.time);
         Ok(Sample {
             operations: self.operations,
             bytes: self.operations * operation_bytes,
@@ -147,7 +152,7 @@ impl Meter {
             server_cpu_s: self.server.map(|_| self.spent.server_cpu.as_secs_f64()),
             client_cpu_s: self.spent.client_cpu.as_secs_f64(),
             server_anon_mib: self.anon.map(|peak| peak.end() as f64 / f64::from(1 << 20)),
-            figures: BTreeMap::new(),
+            figures: BTreeMap::from([("stolen_percent", stolen_percent)]),
         })
     }
 }

@@ -16,6 +16,7 @@ pub fn print(report: &Report) -> Result<()> {
         out,
         "medians of the rounds, (lowest-highest); CPU s per million, server + client; MiB, server's anonymous peak;\n\
          floor: what the aim compares with; bare: without a broker, see benches/load/raw_disk.rs;\n\
+         stolen_percent: of the cores' time, what the host of a virtual machine kept for others;\n\
          beyond: not met, nor by what is bare;\n\
          smaller: the run had less than what the claim is made for, and does not judge it\n"
     )?;

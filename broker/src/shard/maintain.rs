@@ -24,6 +24,8 @@ pub(super) const UPKEEP_EVERY_US: u64 = 1_000_000;
 const CLEAN_LIVE_PERCENT: u64 = 25;
 /// A nack or another end of a lease takes about as long to replay as so many bytes of messages: 0.7 us.
 const REPLAY_BYTES_OF_ITEM: u64 = 1_024;
+/// A snapshot that is due only for those waits so long, in microseconds: they come in bursts, and would wait for it.
+const SNAPSHOT_AFTER_NACKS_US: u64 = 250_000;
 /// With more segments that the kept snapshots do not cover, a start takes another snapshot: each start leaves a
 /// segment, and what is in them may never be enough for one to be due.
 const UNCOVERED_MAX: usize = 64;
@@ -164,8 +166,12 @@ impl Maintenance {
             Some(Telling { delta: None, .. }) => TELL_REST_US,
             _ => UPKEEP_EVERY_US,
         };
-        self.next_unlink_us
-            .map_or(self.next_us, |at| at.min(self.next_us))
+        // One whose time has come waits for something else.
+        let snapshot_us = self.next_snapshot_us.filter(|at| *at > clock_us);
+        [self.next_unlink_us, snapshot_us]
+            .into_iter()
+            .flatten()
+            .fold(self.next_us, u64::min)
             .saturating_sub(clock_us)
             .clamp(1, most)
     }
@@ -365,17 +371,20 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Whether a start would have too much to replay. The log counts by what it takes on disk: before there are
     /// snapshots no space comes back, however little is in its blocks.
-    fn is_snapshot_due(&self, clock_us: u64) -> bool {
-        let maintenance = &self.maintenance;
+    fn is_snapshot_due(&mut self, clock_us: u64) -> bool {
+        let maintenance = &mut self.maintenance;
         let log_bytes = self.log.bytes_behind(maintenance.snapshot_index);
-        // It ends a segment, and what was reserved in there is all the room that commits have on a full disk.
-        if self.gates.no_leases {
-            return log_bytes >= maintenance.snapshot_every_bytes;
+        if log_bytes + maintenance.extra_bytes >= maintenance.snapshot_every_bytes {
+            let soon_us = clock_us + SNAPSHOT_AFTER_NACKS_US;
+            let at = maintenance.next_snapshot_us.get_or_insert(soon_us);
+            *at = soon_us.min(*at);
         }
-        let is_time = maintenance
-            .next_snapshot_us
-            .is_some_and(|at| clock_us >= at);
-        is_time || log_bytes + maintenance.extra_bytes >= maintenance.snapshot_every_bytes
+        // It ends a segment, and what was reserved in there is all the room that commits have on a full disk.
+        let is_time = !self.gates.no_leases
+            && maintenance
+                .next_snapshot_us
+                .is_some_and(|at| clock_us >= at);
+        is_time || log_bytes >= maintenance.snapshot_every_bytes
     }
 
     /// Begins a snapshot of the state as it stands, unless one is being written; upkeep goes on with it. The segment

@@ -2,6 +2,8 @@
 
 use super::*;
 
+const QUARTER_US: u64 = SECOND_US / 4;
+
 #[test]
 fn spares_are_made_one_after_the_other_until_there_are_enough() {
     let mut shard = open_with_spares(&SimStorage::new(1), &ManualClock::new(1), 2);
@@ -22,7 +24,7 @@ fn spares_are_made_one_after_the_other_until_there_are_enough() {
 #[test]
 fn a_snapshot_follows_many_nacks_although_they_are_few_bytes() {
     let mut rig = Rig::new();
-    let nacks = nacks_until_a_snapshot(&mut rig, usize::MAX);
+    let nacks = nacks_until_a_snapshot(&mut rig, usize::MAX, QUARTER_US);
     assert!(
         nacks <= 1_024,
         "{nacks}, a mebibyte by what they take to replay"
@@ -49,18 +51,29 @@ fn a_snapshot_follows_what_the_log_takes_on_disk_also_before_a_start() {
 #[test]
 fn nacks_that_a_start_had_to_replay_count_for_the_next_snapshot() {
     let mut rig = Rig::new();
-    let before = nacks_until_a_snapshot(&mut rig, 750);
+    let before = nacks_until_a_snapshot(&mut rig, 750, QUARTER_US);
     rig.storage.restart_process();
     rig.shard = open(&rig.storage, &rig.clock);
-    let nacks = before + nacks_until_a_snapshot(&mut rig, usize::MAX);
+    let nacks = before + nacks_until_a_snapshot(&mut rig, usize::MAX, QUARTER_US);
     assert!(nacks <= 1_024, "{nacks} since the last snapshot");
+}
+
+#[test]
+fn a_snapshot_that_is_due_for_a_burst_of_nacks_comes_a_quarter_of_a_second_later() {
+    let mut rig = Rig::new();
+    keep_up_for(&mut rig, 5);
+    assert_eq!(nacks_until_a_snapshot(&mut rig, 2_048, 0), 2_048);
+    let clock_us = rig.clock.boottime_us();
+    assert_eq!(rig.shard.maintenance.wait_us(clock_us), QUARTER_US);
+    rig.clock.advance_us(QUARTER_US);
+    assert_eq!(keep_up(&mut rig) + keep_up(&mut rig), 1);
 }
 
 #[test]
 fn nacks_alone_end_no_segment_once_the_reserve_is_used_up() {
     let mut rig = Rig::new();
     rig.shard.set_gates(true, true);
-    assert_eq!(nacks_until_a_snapshot(&mut rig, 2_048), 2_048);
+    assert_eq!(nacks_until_a_snapshot(&mut rig, 2_048, QUARTER_US), 2_048);
     rig.shard.set_gates(false, false);
     assert_eq!(keep_up_for(&mut rig, 3), 1, "it follows when there is room");
 }
@@ -88,8 +101,8 @@ fn a_broker_that_starts_again_and_again_keeps_few_segments() {
     }
 }
 
-/// Nacks, with upkeep and its jobs beside them, until there is a snapshot, or so many were sent; how many.
-fn nacks_until_a_snapshot(rig: &mut Rig, most: usize) -> usize {
+/// Nacks, 64 and a rest at a time, with upkeep and its jobs beside them, until there is a snapshot, or so many were sent; how many.
+fn nacks_until_a_snapshot(rig: &mut Rig, most: usize, rest_us: u64) -> usize {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     let nack = |offset| SettleItem {
         lease: LeaseName {
@@ -113,6 +126,8 @@ fn nacks_until_a_snapshot(rig: &mut Rig, most: usize) -> usize {
             awaited: true,
         });
         nacks += 64;
+        snapshots += keep_up(rig);
+        rig.clock.advance_us(rest_us);
         snapshots += keep_up(rig);
     }
     nacks

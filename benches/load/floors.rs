@@ -11,7 +11,8 @@ use crate::args::{Plan, Role};
 use crate::child::Child;
 use crate::disk;
 use crate::open_loop;
-use crate::raw_quic::Answer::{self, WhenDurable, WhenRead, WhenStored};
+use crate::raw_disk::Blocks::{New, Written};
+use crate::raw_quic::Answer::{self, WhenDurable, WhenRead};
 use crate::raw_quic::{ECHO_BYTES, Raw};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Scenario;
@@ -176,13 +177,13 @@ impl Floor {
             Self::Quinn1kDeep => bench.windowed(WhenRead, 1_024, WINDOW_DEEP).await,
             Self::Quinn128 => bench.windowed(WhenRead, 128, WINDOW).await,
             Self::Quinn128Deep => bench.windowed(WhenRead, 128, WINDOW_DEEP).await,
-            Self::SyncedAlone => bench.windowed(WhenDurable, 1_024, 1).await,
-            Self::Synced1k => bench.windowed(WhenDurable, 1_024, WINDOW).await,
-            Self::Stored1k => bench.windowed(WhenStored, 1_024, WINDOW).await,
-            Self::Stored1kDeep => bench.windowed(WhenStored, 1_024, WINDOW_DEEP).await,
-            Self::Stored1kBulk => bench.windowed(WhenStored, 1_024, WINDOW_BULK).await,
-            Self::Synced128 => bench.windowed(WhenDurable, 128, WINDOW).await,
-            Self::Synced128Deep => bench.windowed(WhenDurable, 128, WINDOW_DEEP).await,
+            Self::SyncedAlone => bench.windowed(WhenDurable(Written), 1_024, 1).await,
+            Self::Synced1k => bench.windowed(WhenDurable(Written), 1_024, WINDOW).await,
+            Self::Stored1k => bench.windowed(WhenDurable(New), 1_024, WINDOW).await,
+            Self::Stored1kDeep => bench.windowed(WhenDurable(New), 1_024, WINDOW_DEEP).await,
+            Self::Stored1kBulk => bench.windowed(WhenDurable(New), 1_024, WINDOW_BULK).await,
+            Self::Synced128 => bench.windowed(WhenDurable(Written), 128, WINDOW).await,
+            Self::Synced128Deep => bench.windowed(WhenDurable(Written), 128, WINDOW_DEEP).await,
             Self::SyncedPaced => bench.paced(1_024).await,
             Self::ReadBulk | Self::ReadBulk6400 => bench.read().await,
             Self::QuinnRoundTrip => bench.round_trip().await,
@@ -197,7 +198,9 @@ impl Floor {
 /// The rate of small messages that are answered once they are on disk, over this connection to a sink.
 pub async fn synced_rate(raw: &Raw, server: u32, plan: &Plan) -> Result<f64> {
     let bench = Bench { raw, server, plan };
-    let sample = bench.windowed(WhenDurable, 128, WINDOW_DEEP).await?;
+    let sample = bench
+        .windowed(WhenDurable(Written), 128, WINDOW_DEEP)
+        .await?;
     Ok(sample.per_second())
 }
 
@@ -242,7 +245,10 @@ impl Bench<'_> {
     /// As `end_to_end` does it, down to the threads: one keeps the pace, and a task takes what comes.
     async fn paced(&self, message_bytes: usize) -> Result<Sample> {
         let pace = self.plan.pace;
-        let stream = self.raw.open_window(WhenDurable, message_bytes).await?;
+        let stream = self
+            .raw
+            .open_window(WhenDurable(Written), message_bytes)
+            .await?;
         let warm = open_loop::messages_in(pace.warm_up);
         let all = warm + open_loop::messages_in(pace.measured);
         let (tell, due) = mpsc::channel(DUE_MAX);

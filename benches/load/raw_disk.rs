@@ -24,7 +24,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 use crate::raw_quic::READY;
 
 /// Where it writes.
-#[derive(Copy, Clone, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Blocks {
     /// Round and round over the same.
     Written,

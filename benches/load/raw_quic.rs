@@ -82,10 +82,7 @@ pub type Idle = (quinn::SendStream, quinn::RecvStream);
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     WhenRead,
-    /// In blocks that were written before.
-    WhenDurable,
-    /// Durable in new blocks, so that nothing is overwritten.
-    WhenStored,
+    WhenDurable(Blocks),
 }
 
 /// The client's side of one connection.
@@ -158,8 +155,8 @@ impl Raw {
         let (mut send, mut receive) = self.connection.open_bi().await?;
         let kind = match answer {
             Answer::WhenRead => WINDOW,
-            Answer::WhenDurable => SYNCED,
-            Answer::WhenStored => STORED,
+            Answer::WhenDurable(Blocks::Written) => SYNCED,
+            Answer::WhenDurable(Blocks::New) => STORED,
         };
         send.write_all(&[kind]).await?;
         let size = u32::try_from(message_bytes)?;

@@ -190,6 +190,7 @@ pub struct TopicSeen {
     pub topic: TopicNo,
     /// From here on it was read.
     pub from: u64,
+    /// When the look was over.
     pub first_kept: u64,
     pub next: u64,
     pub messages: Vec<Seen>,

@@ -559,10 +559,12 @@ async fn look_at(client: &Client, topic: TopicNo, from: u64) -> Result<TopicSeen
         at = page.next;
     }
     messages.retain(|seen| seen.offset < view.next.0);
+    // Consumers work meanwhile, and what they finish is let go.
+    let after = client.topic(TOPICS[topic]).await?;
     Ok(TopicSeen {
         topic,
         from,
-        first_kept: view.first.0,
+        first_kept: after.first.0,
         next: view.next.0,
         messages,
     })

@@ -30,8 +30,8 @@ struct Topic {
     acknowledged_until: u64,
     /// One above the highest offset that was looked at on the disk.
     looked_until: u64,
-    /// The last look began behind something that was let go before anybody saw it: what is not known to
-    /// stand elsewhere may have stood there.
+    /// The last look passed something that was let go before anybody saw it: what is not known to stand
+    /// elsewhere may have stood there.
     is_unsure: bool,
     is_purged: bool,
 }
@@ -278,8 +278,6 @@ impl Published {
                 seen.next
             )
         });
-        let topic = &mut self.topics[no];
-        topic.is_unsure = (topic.looked_until..seen.from).any(|at| !topic.at.contains_key(&at));
         let mut expected = seen.from;
         for message in &seen.messages {
             verdict.check(message.offset >= expected, I4, || {
@@ -300,6 +298,8 @@ impl Published {
             self.found(now, no, message.offset, message.digest, verdict);
         }
         let topic = &mut self.topics[no];
+        let mut let_go = topic.looked_until..seen.first_kept.min(seen.next);
+        topic.is_unsure = let_go.any(|at| !topic.at.contains_key(&at));
         topic.looked_until = topic.looked_until.max(expected);
         if self.rules[no].keeps_all && !self.topics[no].is_purged {
             verdict.check(seen.first_kept == 0, I1, || {

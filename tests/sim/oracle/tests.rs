@@ -404,6 +404,29 @@ fn what_was_let_go_before_it_was_looked_at_was_not_cut_off() {
     assert_eq!(broken(1), []);
 }
 
+#[test]
+fn what_was_let_go_while_it_was_looked_at_was_not_cut_off() {
+    // The second message was not found, and comes later at offset 1.
+    let broken = |first_kept, next| {
+        let mut topics = seen(&[1]);
+        (topics[0].first_kept, topics[0].next) = (first_kept, next);
+        let mut history = good();
+        history.topics[0].keeps_all = false;
+        history.events = vec![
+            started(&[]),
+            send(&[1, 2]),
+            taken(&[1, 2], 0),
+            Event::Stopped,
+            Event::Started { at: 0, topics },
+            delivered(2, 1, 1, SECOND),
+        ];
+        broken_by(&history)
+    };
+    assert_eq!(broken(2, 2), []);
+    assert_eq!(broken(1, 2), [Invariant::I2], "all that went was seen");
+    assert_eq!(broken(2, 1), [Invariant::I2], "it came after the look");
+}
+
 /// A stream subscription reads three messages and commits two.
 fn stream(offsets: &[u64]) -> History {
     let mut events = vec![

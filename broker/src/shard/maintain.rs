@@ -92,6 +92,8 @@ pub(super) struct Maintenance {
     extra_bytes: u64,
     /// When the next one is due, however little there is to replay.
     next_snapshot_us: Option<u64>,
+    /// When upkeep last asked whether it is.
+    snapshot_asked_us: u64,
     snapshot_running: bool,
     /// The snapshot that was begun and waits for its job.
     telling: Option<Telling>,
@@ -166,8 +168,9 @@ impl Maintenance {
             Some(Telling { delta: None, .. }) => TELL_REST_US,
             _ => UPKEEP_EVERY_US,
         };
-        // One whose time has come waits for something else.
-        let snapshot_us = self.next_snapshot_us.filter(|at| *at > clock_us);
+        // One whose time had come by then waits for something else.
+        let asked_us = self.snapshot_asked_us;
+        let snapshot_us = self.next_snapshot_us.filter(|at| *at > asked_us);
         [self.next_unlink_us, snapshot_us]
             .into_iter()
             .flatten()
@@ -214,9 +217,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         self.tell_snapshot(out)?;
         let clock_us = self.stamper.clock().boottime_us();
-        if self.is_snapshot_due(clock_us) {
-            self.begin_snapshot()?;
-        }
+        self.plan_snapshot(clock_us)?;
         self.plan_seal(clock_us, out);
         self.plan_unlink(clock_us, out);
         if clock_us < self.maintenance.next_us {
@@ -369,10 +370,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             || self.log.unlinkable_bytes() > UNLINKABLE_BYTES_MAX
     }
 
-    /// Whether a start would have too much to replay. The log counts by what it takes on disk: before there are
-    /// snapshots no space comes back, however little is in its blocks.
-    fn is_snapshot_due(&mut self, clock_us: u64) -> bool {
+    /// Begins one, or sets its time, if a start would have too much to replay. The log counts by what it takes on
+    /// disk: before there are snapshots no space comes back, however little is in its blocks.
+    fn plan_snapshot(&mut self, clock_us: u64) -> Result<(), Fatal> {
         let maintenance = &mut self.maintenance;
+        maintenance.snapshot_asked_us = clock_us;
         let log_bytes = self.log.bytes_behind(maintenance.snapshot_index);
         if log_bytes + maintenance.extra_bytes >= maintenance.snapshot_every_bytes {
             let soon_us = clock_us + SNAPSHOT_AFTER_NACKS_US;
@@ -384,7 +386,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             && maintenance
                 .next_snapshot_us
                 .is_some_and(|at| clock_us >= at);
-        is_time || log_bytes >= maintenance.snapshot_every_bytes
+        if is_time || log_bytes >= maintenance.snapshot_every_bytes {
+            self.begin_snapshot()?;
+        }
+        Ok(())
     }
 
     /// Begins a snapshot of the state as it stands, unless one is being written; upkeep goes on with it. The segment

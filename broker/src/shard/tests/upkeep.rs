@@ -66,6 +66,8 @@ fn a_snapshot_that_is_due_for_a_burst_of_nacks_comes_a_quarter_of_a_second_later
     let clock_us = rig.clock.boottime_us();
     assert_eq!(rig.shard.maintenance.wait_us(clock_us), QUARTER_US);
     rig.clock.advance_us(QUARTER_US);
+    let wait_us = rig.shard.maintenance.wait_us(clock_us + QUARTER_US);
+    assert_eq!(wait_us, 1, "its time has come since the last upkeep");
     assert_eq!(keep_up(&mut rig) + keep_up(&mut rig), 1);
 }
 

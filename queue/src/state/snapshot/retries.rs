@@ -13,7 +13,7 @@ use std::thread;
 use bytes::Bytes;
 use millpond_protocol::SubscriptionId;
 
-pub(in crate::state) use self::rows::glances as glances_of;
+pub(in crate::state) use self::rows::glances_of;
 use self::rows::{FailureRow, Row};
 use super::read::{ORPHAN, Result};
 use crate::effect::RestoreError;

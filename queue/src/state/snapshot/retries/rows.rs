@@ -246,7 +246,7 @@ pub fn read(chunk: &[u8]) -> impl Iterator<Item = Option<Row<'_>>> {
 }
 
 /// What there is to know of the same entries without making them: the same bytes are good for both.
-pub fn glances(chunk: &[u8]) -> impl Iterator<Item = Option<(u64, Glance)>> {
+pub fn glances_of(chunk: &[u8]) -> impl Iterator<Item = Option<(u64, Glance)>> {
     read_as(chunk, |reader| (reader.offset(), reader.glance()))
 }
 
@@ -536,7 +536,7 @@ mod tests {
         #[test]
         fn a_glance_tells_what_the_entry_has(rows in vec(row(), 1..20)) {
             let shelf = write(rows.iter().cloned()).unwrap();
-            let found: Vec<_> = glances(&shelf).flatten().collect();
+            let found: Vec<_> = glances_of(&shelf).flatten().collect();
             prop_assert_eq!(found.len(), rows.len());
             for ((offset, glance), row) in found.into_iter().zip(rows) {
                 let has_more = row.redrives > 0 || row.own.is_some();

@@ -3,30 +3,37 @@
 //!
 //! The crowd has a thread of its own, as other programs have. It shares the cores with the publisher and the server,
 //! but does not stand in the publisher's queue of tasks.
+//!
+//! Publishing beside it takes turns with publishing to a server that has no crowd. For that turn the crowd's thread
+//! is held, so that its keep-alives take no core from anybody.
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_client::{Client, StartAt, Subscription, SubscriptionConfig};
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
 
-use crate::args::{Plan, Role};
+use crate::args::{Pace, Plan, Role};
 use crate::child::Child;
-use crate::floors::synced_rate;
+use crate::floors::WINDOW_DEEP;
 use crate::proc_stat::anon_bytes;
-use crate::publish::open;
-use crate::raw_quic::{Idle, Raw};
-use crate::sample::Sample;
+use crate::publish::{MESSAGE_BYTES_SMALL, open};
+use crate::raw_disk::Blocks;
+use crate::raw_quic::{Answer, Idle, Raw, Window};
+use crate::sample::{Meter, Sample};
 use crate::scenarios::Bench;
-use crate::waiting::rate;
+use crate::turns::{self, Load, Turn};
+use crate::waiting::{pump, with_empty_twin};
 
 pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     let count = bench.plan.size.connections;
     let apart = Apart::start()?;
     let raw = RawCrowd::measure(bench.plan, &apart).await?;
-    let without = rate(bench, "without").await?;
     let admin = bench.connect("bench-admin").await?;
     open(&admin, TOPIC).await?.close().await;
     admin
@@ -45,9 +52,19 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .try_collect()
         .await?;
     let after = anon_bytes(bench.broker.pid)?;
-    let with = rate(bench, "with").await?;
+    let with = with_empty_twin(bench, async |empty| {
+        let (client, mut crowded) = pump(bench).await?;
+        let (other_client, mut alone) = pump(empty).await?;
+        let loads = [(&mut crowded, bench.server()), (&mut alone, empty.server())];
+        let (with, ratio) = compare(&apart, bench.plan.pace, loads).await?;
+        for (client, pump) in [(client, crowded), (other_client, alone)] {
+            pump.close().await?;
+            client.close().await;
+        }
+        Ok(with.with("publish_ratio", ratio))
+    })
+    .await?;
     let each = after.saturating_sub(before) as f64 / count as f64;
-    let ratio = with.per_second() / without.per_second();
     let mut leaving = stream::iter(crowd)
         .map(|(client, subscription)| async move {
             subscription.close().await;
@@ -59,7 +76,6 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
     Ok(with
         .with("kib_each", each / 1_024.0)
         .with("quinn_kib_each", raw.bytes_each / 1_024.0)
-        .with("publish_ratio", ratio)
         .with("quinn_publish_ratio", raw.rate_ratio)
         .with("connections", count as f64))
 }
@@ -77,6 +93,61 @@ async fn idle_consumer(bench: &Bench<'_>, nth: usize) -> Result<(Client, Subscri
     Ok((client, subscription))
 }
 
+/// The sample of the first load, whose server has the crowd, and its rate of that of the second.
+async fn compare<L: Load>(
+    apart: &Apart,
+    pace: Pace,
+    loads: [(&mut L, Option<u32>); 2],
+) -> Result<(Sample, f64)> {
+    let [(crowded, server), (alone, other_server)] = loads;
+    let side = |load, holds| Side {
+        load,
+        holds,
+        hold: None,
+    };
+    let sides = [
+        (&mut side(crowded, None), server),
+        (&mut side(alone, Some(apart)), other_server),
+    ];
+    let turns = (pace.measured.div_duration_f64(TURN_EVERY)) as u32;
+    let lengths = [TURN_WITH, TURN_WITHOUT];
+    let [with, without] =
+        turns::measure_in(turns.max(1), lengths, pace, MESSAGE_BYTES_SMALL, sides).await?;
+    let ratio = with.per_second() / without.per_second();
+    Ok((with, ratio))
+}
+
+/// A load, and the crowd if that stands still while the load works.
+struct Side<'a, L> {
+    load: &'a mut L,
+    holds: Option<&'a Apart>,
+    hold: Option<Hold>,
+}
+
+impl<L: Load> Load for Side<'_, L> {
+    async fn begin_turn(&mut self) -> Result<()> {
+        if let Some(apart) = self.holds {
+            self.hold = Some(apart.hold().await?);
+        }
+        Ok(())
+    }
+
+    async fn work(
+        &mut self,
+        end: Instant,
+        messages_max: u64,
+        meter: Option<&mut Meter>,
+    ) -> Result<()> {
+        self.load.work(end, messages_max, meter).await
+    }
+
+    async fn rest(&mut self) -> Result<()> {
+        self.load.rest().await?;
+        self.hold = None;
+        Ok(())
+    }
+}
+
 /// What as many connections cost a server that is nothing but quinn and a file.
 struct RawCrowd {
     /// Of memory, with as many streams.
@@ -89,17 +160,14 @@ impl RawCrowd {
     async fn measure(plan: &Plan, apart: &Apart) -> Result<Self> {
         let count = plan.size.connections;
         let sink = Child::start(Role::BareSink, plan.dir(), plan.mtu).await?;
-        let ca = std::fs::read(&sink.greeting.ca)?;
-        let connect = || Raw::connect(Role::BareSink, sink.greeting.address, &ca, plan.mtu);
-        let beside = connect().await?;
-        let without = synced_rate(&beside, sink.pid, plan).await?;
-        // The rate's buffers go after it has ended. Counted here they would be taken off the crowd's memory.
+        let folder = tempfile::tempdir_in(plan.dir())?;
+        let empty = Child::start(Role::BareSink, folder.path(), plan.mtu).await?;
         sink.settle().await?;
         let before = anon_bytes(sink.pid)?;
         let crowd: Vec<(Raw, Vec<Idle>)> = stream::iter(0..count)
             .map(|_| {
                 apart.begin(async {
-                    let raw = connect().await?;
+                    let raw = connect(&sink, plan).await?;
                     let streams = raw.idle(STREAMS).await?;
                     anyhow::Ok((raw, streams))
                 })
@@ -108,17 +176,56 @@ impl RawCrowd {
             .try_collect()
             .await?;
         let after = anon_bytes(sink.pid)?;
-        let with = synced_rate(&beside, sink.pid, plan).await?;
+        let mut crowded = RawPump::open(&sink, plan).await?;
+        let mut alone = RawPump::open(&empty, plan).await?;
+        let loads = [
+            (&mut crowded, Some(sink.pid)),
+            (&mut alone, Some(empty.pid)),
+        ];
+        let (_, rate_ratio) = compare(apart, plan.pace, loads).await?;
         let mut leaving = stream::iter(crowd)
             .map(|(raw, _)| raw.close())
             .buffer_unordered(LEAVING_MAX);
         while leaving.next().await.is_some() {}
-        beside.close().await;
-        sink.stop().await?;
+        for (pump, sink) in [(crowded, sink), (alone, empty)] {
+            pump.raw.close().await;
+            sink.stop().await?;
+        }
         Ok(Self {
             bytes_each: after.saturating_sub(before) as f64 / count as f64,
-            rate_ratio: with / without,
+            rate_ratio,
         })
+    }
+}
+
+async fn connect(sink: &Child, plan: &Plan) -> Result<Raw> {
+    let ca = std::fs::read(&sink.greeting.ca)?;
+    Raw::connect(Role::BareSink, sink.greeting.address, &ca, plan.mtu).await
+}
+
+/// Small messages that are answered once they are on disk, over a connection of their own.
+struct RawPump {
+    raw: Raw,
+    window: Window,
+}
+
+impl RawPump {
+    async fn open(sink: &Child, plan: &Plan) -> Result<Self> {
+        let raw = connect(sink, plan).await?;
+        let answer = Answer::WhenDurable(Blocks::Written);
+        let window = raw.open_window(answer, MESSAGE_BYTES_SMALL).await?;
+        Ok(Self { raw, window })
+    }
+}
+
+impl Load for RawPump {
+    /// Its file does not grow, so that only the time counts.
+    async fn work(&mut self, end: Instant, _: u64, meter: Option<&mut Meter>) -> Result<()> {
+        self.window.run(WINDOW_DEEP, end, meter).await
+    }
+
+    async fn rest(&mut self) -> Result<()> {
+        self.window.drain().await
     }
 }
 
@@ -143,7 +250,23 @@ impl Apart {
         })
         .await
     }
+
+    /// Returns once its thread stands still.
+    async fn hold(&self) -> Result<Hold> {
+        let (hold, released) = mpsc::channel();
+        let (tell, held) = oneshot::channel();
+        let runtime = self.0.as_ref().context("the crowd has ended")?;
+        runtime.spawn(async move {
+            let _ = tell.send(());
+            let _ = released.recv();
+        });
+        held.await?;
+        Ok(hold)
+    }
 }
+
+/// The crowd goes on when it is dropped.
+type Hold = mpsc::Sender<()>;
 
 impl Drop for Apart {
     /// Dropping a runtime waits, which is not allowed within another.
@@ -160,3 +283,15 @@ const STREAMS: usize = 3;
 const CONNECTING_MAX: usize = 32;
 /// Each only waits for its last packets.
 const LEAVING_MAX: usize = 256;
+/// Most of the time, so that most keep-alives go when they are due. Those that were held go within the lead-in.
+const TURN_WITH: Turn = Turn {
+    lead_in: Duration::from_millis(50),
+    measured: Duration::from_millis(200),
+};
+/// Shorter than the 100 ms by which a client's ping comes before the broker's, so that the broker is silent too.
+const TURN_WITHOUT: Turn = Turn {
+    lead_in: Duration::from_millis(15),
+    measured: Duration::from_millis(60),
+};
+/// There is a turn of each for so much of the time that other scenarios measure.
+const TURN_EVERY: Duration = Duration::from_millis(100);

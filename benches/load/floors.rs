@@ -195,15 +195,6 @@ impl Floor {
     }
 }
 
-/// The rate of small messages that are answered once they are on disk, over this connection to a sink.
-pub async fn synced_rate(raw: &Raw, server: u32, plan: &Plan) -> Result<f64> {
-    let bench = Bench { raw, server, plan };
-    let sample = bench
-        .windowed(WhenDurable(Written), 128, WINDOW_DEEP)
-        .await?;
-    Ok(sample.per_second())
-}
-
 /// A connection to the sink, and what is measured over it.
 struct Bench<'a> {
     raw: &'a Raw,
@@ -270,13 +261,11 @@ impl Bench<'_> {
 
     async fn windowed(&self, answer: Answer, message_bytes: usize, window: u64) -> Result<Sample> {
         let mut stream = self.raw.open_window(answer, message_bytes).await?;
-        let mut warm_up = Meter::start(None)?;
-        let warm = self.plan.pace.warm_up;
-        stream.run(window, warm, &mut warm_up).await?;
+        let warm = Instant::now() + self.plan.pace.warm_up;
+        stream.run(window, warm, None).await?;
         let mut meter = Meter::start(Some(self.server))?;
-        stream
-            .run(window, self.plan.pace.measured, &mut meter)
-            .await?;
+        let end = Instant::now() + self.plan.pace.measured;
+        stream.run(window, end, Some(&mut meter)).await?;
         meter.stop(message_bytes as u64)
     }
 }

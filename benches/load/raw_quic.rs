@@ -233,9 +233,13 @@ pub struct Window {
 impl Window {
     /// Keeps so many messages without an answer; what may go goes as one write, as a client that batches
     /// would do it. With a single one, its latency is recorded.
-    pub async fn run(&mut self, window: u64, time: Duration, meter: &mut Meter) -> Result<()> {
+    pub async fn run(
+        &mut self,
+        window: u64,
+        end: Instant,
+        mut meter: Option<&mut Meter>,
+    ) -> Result<()> {
         let messages = Bytes::from(vec![0x5a; window as usize * self.message_bytes]);
-        let end = Instant::now() + time;
         while Instant::now() < end {
             let began = Instant::now();
             let free = (self.answered + window - self.sent) as usize;
@@ -243,20 +247,33 @@ impl Window {
                 .write_chunk(messages.slice(..free * self.message_bytes))
                 .await?;
             self.sent += free as u64;
-            let mut told = [0; size_of::<u64>()];
-            self.receive.read_exact(&mut told).await?;
-            let told = u64::from_le_bytes(told);
-            meter.count(told - self.answered);
-            self.answered = told;
-            if window == 1 {
-                meter.record(began.elapsed());
+            let answered = self.hear().await?;
+            if let Some(meter) = &mut meter {
+                meter.count(answered);
+                if window == 1 {
+                    meter.record(began.elapsed());
+                }
             }
         }
         Ok(())
     }
-}
 
-impl Window {
+    /// Waits for what is still on its way.
+    pub async fn drain(&mut self) -> Result<()> {
+        while self.answered < self.sent {
+            self.hear().await?;
+        }
+        Ok(())
+    }
+
+    /// The next answer: of how many messages more it tells.
+    async fn hear(&mut self) -> Result<u64> {
+        let mut told = [0; size_of::<u64>()];
+        self.receive.read_exact(&mut told).await?;
+        let before = std::mem::replace(&mut self.answered, u64::from_le_bytes(told));
+        Ok(self.answered - before)
+    }
+
     /// Sends a message whenever `due` says so, whatever the answers do, and records how long each was on its way
     /// to its answer; until there is no more to send. The first `warm` are not recorded: the meter, which pauses, goes
     /// on when they are answered.

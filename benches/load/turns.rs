@@ -12,6 +12,11 @@ use crate::sample::{Meter, Sample};
 
 /// Work that can be taken up again.
 pub trait Load {
+    /// Before each turn; a turn ends with [`Load::rest`].
+    async fn begin_turn(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     /// Works until a time, or until so many messages are done.
     async fn work(
         &mut self,
@@ -29,14 +34,36 @@ pub trait Load {
     }
 }
 
-/// A sample of each load, which stands beside the process that serves it. Getting up to speed before a turn and
-/// coming to rest after it are not counted.
+/// How long a load works each time.
+#[derive(Copy, Clone)]
+pub struct Turn {
+    /// To get up to speed; not counted, nor is coming to rest.
+    pub lead_in: Duration,
+    pub measured: Duration,
+}
+
+/// A sample of each load, which stands beside the process that serves it, in turns of the same length.
 pub async fn measure<L: Load, const N: usize>(
     pace: Pace,
     message_bytes: usize,
     loads: [(&mut L, Option<u32>); N],
 ) -> Result<[Sample; N]> {
-    let messages_max = pace.bytes_max / message_bytes as u64 / u64::from(TURNS);
+    let turn = Turn {
+        lead_in: LEAD_IN,
+        measured: pace.measured / TURNS,
+    };
+    measure_in(TURNS, [turn; N], pace, message_bytes, loads).await
+}
+
+/// The same in so many turns, each load with a length of its own.
+pub async fn measure_in<L: Load, const N: usize>(
+    turns: u32,
+    lengths: [Turn; N],
+    pace: Pace,
+    message_bytes: usize,
+    loads: [(&mut L, Option<u32>); N],
+) -> Result<[Sample; N]> {
+    let messages_max = pace.bytes_max / message_bytes as u64 / u64::from(turns);
     let mut sides = Vec::new();
     for (load, server) in loads {
         let warm = Instant::now() + pace.warm_up;
@@ -46,15 +73,16 @@ pub async fn measure<L: Load, const N: usize>(
         meter.pause()?;
         sides.push((load, meter));
     }
-    for _ in 0..TURNS {
+    for _ in 0..turns {
         if sides.iter().any(|(load, _)| load.is_spent()) {
             break;
         }
-        for (load, meter) in &mut sides {
-            load.work(Instant::now() + LEAD_IN, messages_max, None)
+        for ((load, meter), turn) in sides.iter_mut().zip(lengths) {
+            load.begin_turn().await?;
+            load.work(Instant::now() + turn.lead_in, messages_max, None)
                 .await?;
             meter.go_on()?;
-            let end = Instant::now() + pace.measured / TURNS;
+            let end = Instant::now() + turn.measured;
             load.work(end, messages_max, Some(meter)).await?;
             meter.pause()?;
             load.rest().await?;

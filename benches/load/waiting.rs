@@ -53,8 +53,8 @@ pub async fn with_empty_twin(
 
 /// The rates of publishing small messages to two brokers, in turns.
 pub async fn rates(one: &Bench<'_>, other: &Bench<'_>) -> Result<[Sample; 2]> {
-    let (one_client, mut one_pump) = pump(one, BESIDE).await?;
-    let (other_client, mut other_pump) = pump(other, BESIDE).await?;
+    let (one_client, mut one_pump) = pump(one).await?;
+    let (other_client, mut other_pump) = pump(other).await?;
     let loads = [
         (&mut one_pump, one.server()),
         (&mut other_pump, other.server()),
@@ -67,18 +67,18 @@ pub async fn rates(one: &Bench<'_>, other: &Bench<'_>) -> Result<[Sample; 2]> {
     Ok(samples)
 }
 
-/// The same of one broker, to a topic of this name.
-pub async fn rate(bench: &Bench<'_>, topic: &str) -> Result<Sample> {
-    let (client, pump) = pump(bench, topic).await?;
+/// The same of one broker.
+pub async fn rate(bench: &Bench<'_>) -> Result<Sample> {
+    let (client, pump) = pump(bench).await?;
     let sample = publish::warm_then_measure(bench, pump, MESSAGE_BYTES_SMALL).await;
     client.close().await;
     sample
 }
 
-/// With a topic, a connection and a producer of its own.
-async fn pump(bench: &Bench<'_>, topic: &str) -> Result<(Client, Pump)> {
+/// Of small messages, with a topic, a connection and a producer of its own.
+pub async fn pump(bench: &Bench<'_>) -> Result<(Client, Pump)> {
     let client = bench.connect("bench-beside").await?;
-    let producers = vec![open(&client, topic).await?];
+    let producers = vec![open(&client, BESIDE).await?];
     let pump = Pump::over(
         producers,
         message(MESSAGE_BYTES_SMALL),

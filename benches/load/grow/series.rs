@@ -96,11 +96,11 @@ impl Series {
             Self::Subscriptions => publish_subscribed(bench, number).await,
             Self::PublishBacklog => {
                 fill(bench, value).await?;
-                waiting::rate(bench, BESIDE).await
+                waiting::rate(bench).await
             }
             Self::ConsumeBacklog => {
                 fill(bench, value).await?;
-                let published = waiting::rate(bench, BESIDE).await?;
+                let published = waiting::rate(bench).await?;
                 backlog::take(bench, BESIDE, published.operations, MESSAGE_BYTES_SMALL).await
             }
         }

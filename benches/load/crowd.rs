@@ -19,12 +19,12 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
 use crate::args::{Pace, Plan, Role};
-use crate::child::Child;
 use crate::floors::WINDOW_DEEP;
 use crate::proc_stat::anon_bytes;
 use crate::publish::{MESSAGE_BYTES_SMALL, open};
 use crate::raw_disk::Blocks;
-use crate::raw_quic::{Answer, Idle, Raw, Window};
+use crate::raw_pump::{RawPump, Sending, Sink};
+use crate::raw_quic::{Answer, Idle, Raw};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Bench;
 use crate::turns::{self, Load, Turn};
@@ -159,15 +159,14 @@ struct RawCrowd {
 impl RawCrowd {
     async fn measure(plan: &Plan, apart: &Apart) -> Result<Self> {
         let count = plan.size.connections;
-        let sink = Child::start(Role::BareSink, plan.dir(), plan.mtu).await?;
-        let folder = tempfile::tempdir_in(plan.dir())?;
-        let empty = Child::start(Role::BareSink, folder.path(), plan.mtu).await?;
-        sink.settle().await?;
-        let before = anon_bytes(sink.pid)?;
+        let sink = Sink::start(plan, Role::BareSink, plan.mtu).await?;
+        let empty = Sink::start(plan, Role::BareSink, plan.mtu).await?;
+        sink.child.settle().await?;
+        let before = anon_bytes(sink.child.pid)?;
         let crowd: Vec<(Raw, Vec<Idle>)> = stream::iter(0..count)
             .map(|_| {
                 apart.begin(async {
-                    let raw = connect(&sink, plan).await?;
+                    let raw = sink.connect().await?;
                     let streams = raw.idle(STREAMS).await?;
                     anyhow::Ok((raw, streams))
                 })
@@ -175,12 +174,14 @@ impl RawCrowd {
             .buffer_unordered(CONNECTING_MAX)
             .try_collect()
             .await?;
-        let after = anon_bytes(sink.pid)?;
-        let mut crowded = RawPump::open(&sink, plan).await?;
-        let mut alone = RawPump::open(&empty, plan).await?;
+        let after = anon_bytes(sink.child.pid)?;
+        let answer = Answer::WhenDurable(Blocks::Written);
+        let sending = Sending::Window(answer, MESSAGE_BYTES_SMALL, WINDOW_DEEP);
+        let mut crowded = RawPump::open(&sink, sending).await?;
+        let mut alone = RawPump::open(&empty, sending).await?;
         let loads = [
-            (&mut crowded, Some(sink.pid)),
-            (&mut alone, Some(empty.pid)),
+            (&mut crowded, Some(sink.child.pid)),
+            (&mut alone, Some(empty.child.pid)),
         ];
         let (_, rate_ratio) = compare(apart, plan.pace, loads).await?;
         let mut leaving = stream::iter(crowd)
@@ -188,44 +189,13 @@ impl RawCrowd {
             .buffer_unordered(LEAVING_MAX);
         while leaving.next().await.is_some() {}
         for (pump, sink) in [(crowded, sink), (alone, empty)] {
-            pump.raw.close().await;
+            pump.close().await;
             sink.stop().await?;
         }
         Ok(Self {
             bytes_each: after.saturating_sub(before) as f64 / count as f64,
             rate_ratio,
         })
-    }
-}
-
-async fn connect(sink: &Child, plan: &Plan) -> Result<Raw> {
-    let ca = std::fs::read(&sink.greeting.ca)?;
-    Raw::connect(Role::BareSink, sink.greeting.address, &ca, plan.mtu).await
-}
-
-/// Small messages that are answered once they are on disk, over a connection of their own.
-struct RawPump {
-    raw: Raw,
-    window: Window,
-}
-
-impl RawPump {
-    async fn open(sink: &Child, plan: &Plan) -> Result<Self> {
-        let raw = connect(sink, plan).await?;
-        let answer = Answer::WhenDurable(Blocks::Written);
-        let window = raw.open_window(answer, MESSAGE_BYTES_SMALL).await?;
-        Ok(Self { raw, window })
-    }
-}
-
-impl Load for RawPump {
-    /// Its file does not grow, so that only the time counts.
-    async fn work(&mut self, end: Instant, _: u64, meter: Option<&mut Meter>) -> Result<()> {
-        self.window.run(WINDOW_DEEP, end, meter).await
-    }
-
-    async fn rest(&mut self) -> Result<()> {
-        self.window.drain().await
     }
 }
 

@@ -8,14 +8,15 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::args::{Plan, Role};
-use crate::child::Child;
 use crate::disk;
 use crate::open_loop;
 use crate::raw_disk::Blocks::{New, Written};
-use crate::raw_quic::Answer::{self, WhenDurable, WhenRead};
+use crate::raw_pump::{RawPump, Sending, Sink};
+use crate::raw_quic::Answer::{WhenDurable, WhenRead};
 use crate::raw_quic::{ECHO_BYTES, Raw};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Scenario;
+use crate::turns::Load;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Floor {
@@ -124,8 +125,8 @@ impl Floor {
             Self::Quinn1kDeep | Self::Stored1kDeep => Scenario::Publish1kDeep,
             Self::Quinn128 | Self::Synced128 => Scenario::Publish128,
             Self::Quinn128Deep | Self::Synced128Deep => Scenario::Publish128Deep,
-            Self::Stored1kBulk | Self::Sync1m => Scenario::BulkIn,
-            Self::QuinnBulk | Self::ReadBulk => Scenario::BulkOut,
+            Self::QuinnBulk | Self::Stored1kBulk | Self::Sync1m => Scenario::BulkIn,
+            Self::ReadBulk => Scenario::BulkOut,
             Self::QuinnBulk6400 | Self::ReadBulk6400 => Scenario::BulkOut6400,
             Self::QuinnRoundTrip | Self::SyncedAlone | Self::Sync4k => Scenario::AckAlone,
             Self::SyncedPaced => Scenario::EndToEnd,
@@ -148,7 +149,8 @@ impl Floor {
         }
     }
 
-    async fn measure_quinn(self, plan: &Plan) -> Result<Sample> {
+    /// The other side of a floor that is measured over QUIC.
+    pub async fn sink(self, plan: &Plan) -> Result<Sink> {
         let mtu = match self {
             Self::QuinnBulk6400 | Self::ReadBulk6400 => MTU_LARGE,
             _ => plan.mtu,
@@ -164,35 +166,67 @@ impl Floor {
             | Self::Quinn128Deep => Role::QuinnSink,
             _ => Role::BareSink,
         };
-        let child = Child::start(role, plan.dir(), mtu).await?;
-        let ca = std::fs::read(&child.greeting.ca)?;
-        let raw = Raw::connect(role, child.greeting.address, &ca, mtu).await?;
+        Sink::start(plan, role, mtu).await
+    }
+
+    /// What is sent as fast as it is taken, if that is what it measures.
+    pub fn sending(self) -> Option<Sending> {
+        let window = Sending::Window;
+        Some(match self {
+            Self::QuinnBulk | Self::QuinnBulk6400 => Sending::Bulk,
+            Self::Quinn1k => window(WhenRead, 1_024, WINDOW),
+            Self::Quinn1kDeep => window(WhenRead, 1_024, WINDOW_DEEP),
+            Self::Quinn128 => window(WhenRead, 128, WINDOW),
+            Self::Quinn128Deep => window(WhenRead, 128, WINDOW_DEEP),
+            Self::SyncedAlone => window(WhenDurable(Written), 1_024, 1),
+            Self::Synced1k => window(WhenDurable(Written), 1_024, WINDOW),
+            Self::Stored1k => window(WhenDurable(New), 1_024, WINDOW),
+            Self::Stored1kDeep => window(WhenDurable(New), 1_024, WINDOW_DEEP),
+            Self::Stored1kBulk => window(WhenDurable(New), 1_024, WINDOW_BULK),
+            Self::Synced128 => window(WhenDurable(Written), 128, WINDOW),
+            Self::Synced128Deep => window(WhenDurable(Written), 128, WINDOW_DEEP),
+            _ => return None,
+        })
+    }
+
+    async fn measure_quinn(self, plan: &Plan) -> Result<Sample> {
+        let sink = self.sink(plan).await?;
+        let sample = match self.sending() {
+            Some(sending) => pumped(plan, &sink, sending).await,
+            None => self.measure_other(plan, &sink).await,
+        };
+        sink.stop().await?;
+        sample
+    }
+
+    async fn measure_other(self, plan: &Plan, sink: &Sink) -> Result<Sample> {
+        let raw = sink.connect().await?;
         let bench = Bench {
             raw: &raw,
-            server: child.pid,
+            server: sink.child.pid,
             plan,
         };
         let sample = match self {
-            Self::Quinn1k => bench.windowed(WhenRead, 1_024, WINDOW).await,
-            Self::Quinn1kDeep => bench.windowed(WhenRead, 1_024, WINDOW_DEEP).await,
-            Self::Quinn128 => bench.windowed(WhenRead, 128, WINDOW).await,
-            Self::Quinn128Deep => bench.windowed(WhenRead, 128, WINDOW_DEEP).await,
-            Self::SyncedAlone => bench.windowed(WhenDurable(Written), 1_024, 1).await,
-            Self::Synced1k => bench.windowed(WhenDurable(Written), 1_024, WINDOW).await,
-            Self::Stored1k => bench.windowed(WhenDurable(New), 1_024, WINDOW).await,
-            Self::Stored1kDeep => bench.windowed(WhenDurable(New), 1_024, WINDOW_DEEP).await,
-            Self::Stored1kBulk => bench.windowed(WhenDurable(New), 1_024, WINDOW_BULK).await,
-            Self::Synced128 => bench.windowed(WhenDurable(Written), 128, WINDOW).await,
-            Self::Synced128Deep => bench.windowed(WhenDurable(Written), 128, WINDOW_DEEP).await,
             Self::SyncedPaced => bench.paced(1_024).await,
-            Self::ReadBulk | Self::ReadBulk6400 => bench.read().await,
             Self::QuinnRoundTrip => bench.round_trip().await,
-            _ => bench.bulk().await,
+            _ => bench.read().await,
         };
         raw.close().await;
-        child.stop().await?;
         sample
     }
+}
+
+async fn pumped(plan: &Plan, sink: &Sink, sending: Sending) -> Result<Sample> {
+    let (pace, bytes) = (plan.pace, sending.operation_bytes() as u64);
+    let most = pace.bytes_max / bytes;
+    let mut pump = RawPump::open(sink, sending).await?;
+    pump.work(Instant::now() + pace.warm_up, most, None).await?;
+    let mut meter = Meter::start(Some(sink.child.pid))?;
+    let end = Instant::now() + pace.measured;
+    pump.work(end, most, Some(&mut meter)).await?;
+    let sample = meter.stop(bytes);
+    pump.close().await;
+    sample
 }
 
 /// A connection to the sink, and what is measured over it.
@@ -203,16 +237,6 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// An operation is one KiB here, so that the rate reads like that of messages.
-    async fn bulk(&self) -> Result<Sample> {
-        let pace = &self.plan.pace;
-        self.raw.bulk(BULK_WARM_UP_BYTES, pace.warm_up).await?;
-        let mut meter = Meter::start(Some(self.server))?;
-        let bytes = self.raw.bulk(pace.bytes_max, pace.measured).await?;
-        meter.count(bytes / 1_024);
-        meter.stop(1_024)
-    }
-
     async fn read(&self) -> Result<Sample> {
         let mut stream = self.raw.open_read().await?;
         stream.run(self.plan.pace.warm_up).await?;
@@ -238,7 +262,7 @@ impl Bench<'_> {
         let pace = self.plan.pace;
         let stream = self
             .raw
-            .open_window(WhenDurable(Written), message_bytes)
+            .open_window(WhenDurable(Written), message_bytes, 1)
             .await?;
         let warm = open_loop::messages_in(pace.warm_up);
         let all = warm + open_loop::messages_in(pace.measured);
@@ -258,16 +282,6 @@ impl Bench<'_> {
         pacer.await??;
         Ok(sample)
     }
-
-    async fn windowed(&self, answer: Answer, message_bytes: usize, window: u64) -> Result<Sample> {
-        let mut stream = self.raw.open_window(answer, message_bytes).await?;
-        let warm = Instant::now() + self.plan.pace.warm_up;
-        stream.run(window, warm, None).await?;
-        let mut meter = Meter::start(Some(self.server))?;
-        let end = Instant::now() + self.plan.pace.measured;
-        stream.run(window, end, Some(&mut meter)).await?;
-        meter.stop(message_bytes as u64)
-    }
 }
 
 async fn sync(plan: &Plan, write_bytes: usize) -> Result<Sample> {
@@ -281,7 +295,6 @@ pub const MTU_LARGE: u16 = 6_400;
 const DUE_MAX: usize = 1_024;
 /// To start the sink, write its file, and end it.
 const SLACK: Duration = Duration::from_secs(90);
-const BULK_WARM_UP_BYTES: u64 = 64 << 20;
 /// Messages without an answer, as in the scenarios that stand on these floors.
 pub const WINDOW: u64 = 256;
 pub const WINDOW_DEEP: u64 = 4_096;

@@ -18,6 +18,7 @@
 //! Every acknowledgement waits for the disk: there is no setting to the contrary, here or in the
 //! broker. Not here: other systems, and brokers on other machines.
 
+mod abreast;
 mod args;
 mod backlog;
 mod child;
@@ -34,6 +35,7 @@ mod open_loop;
 mod proc_stat;
 mod publish;
 mod raw_disk;
+mod raw_pump;
 mod raw_quic;
 mod replay;
 mod report;

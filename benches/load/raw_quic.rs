@@ -115,13 +115,12 @@ impl Raw {
 
     /// Sends until so many bytes or so much time are over, and waits for the other side's word that
     /// it has all of them; how many they were.
-    pub async fn bulk(&self, bytes_max: u64, time_max: Duration) -> Result<u64> {
+    pub async fn bulk(&self, end: Instant, bytes_max: u64) -> Result<u64> {
         let (mut send, mut receive) = self.connection.open_bi().await?;
         let chunk = Bytes::from(vec![0x5a; BULK_CHUNK_BYTES]);
         send.write_all(&[BULK]).await?;
-        let began = Instant::now();
         let mut bytes = 0;
-        while bytes < bytes_max && began.elapsed() < time_max {
+        while bytes < bytes_max && Instant::now() < end {
             send.write_chunk(chunk.clone()).await?;
             bytes += BULK_CHUNK_BYTES as u64;
         }
@@ -150,8 +149,13 @@ impl Raw {
         Ok(())
     }
 
-    /// Opens a stream for messages of one size, once the other side is ready to take them.
-    pub async fn open_window(&self, answer: Answer, message_bytes: usize) -> Result<Window> {
+    /// Opens a stream for messages of one size and so many without an answer, once the other side is ready.
+    pub async fn open_window(
+        &self,
+        answer: Answer,
+        message_bytes: usize,
+        window: u64,
+    ) -> Result<Window> {
         let (mut send, mut receive) = self.connection.open_bi().await?;
         let kind = match answer {
             Answer::WhenRead => WINDOW,
@@ -165,7 +169,9 @@ impl Raw {
         Ok(Window {
             send,
             receive,
+            messages: Bytes::from(vec![0x5a; window as usize * message_bytes]),
             message_bytes,
+            window,
             sent: 0,
             answered: 0,
         })
@@ -225,32 +231,35 @@ impl Reading {
 pub struct Window {
     send: quinn::SendStream,
     receive: quinn::RecvStream,
+    /// As many as the window has.
+    messages: Bytes,
     message_bytes: usize,
+    window: u64,
     sent: u64,
     answered: u64,
 }
 
 impl Window {
-    /// Keeps so many messages without an answer; what may go goes as one write, as a client that batches
-    /// would do it. With a single one, its latency is recorded.
+    /// Keeps the window full until a time, or until so many are answered; what may go goes as one write, as a client
+    /// that batches would do it. With a single one, its latency is recorded.
     pub async fn run(
         &mut self,
-        window: u64,
         end: Instant,
+        messages_max: u64,
         mut meter: Option<&mut Meter>,
     ) -> Result<()> {
-        let messages = Bytes::from(vec![0x5a; window as usize * self.message_bytes]);
-        while Instant::now() < end {
+        let last = self.answered + messages_max;
+        while self.answered < last && Instant::now() < end {
             let began = Instant::now();
-            let free = (self.answered + window - self.sent) as usize;
+            let free = (self.answered + self.window - self.sent) as usize;
             self.send
-                .write_chunk(messages.slice(..free * self.message_bytes))
+                .write_chunk(self.messages.slice(..free * self.message_bytes))
                 .await?;
             self.sent += free as u64;
             let answered = self.hear().await?;
             if let Some(meter) = &mut meter {
                 meter.count(answered);
-                if window == 1 {
+                if self.window == 1 {
                     meter.record(began.elapsed());
                 }
             }
@@ -283,7 +292,7 @@ impl Window {
         warm: u64,
         meter: &mut Meter,
     ) -> Result<()> {
-        let message = Bytes::from(vec![0x5a; self.message_bytes]);
+        let message = self.messages.slice(..self.message_bytes);
         let (sent, mut waiting) = mpsc::channel(PACED_MAX);
         let sending = async {
             while let Some(since) = due.recv().await {

@@ -1,7 +1,8 @@
-//! A run: rounds, each of every scenario, behind the floors that it is compared with.
+//! A run: rounds, each of every scenario, behind the floors that it is compared with or in turns with them.
 
-use anyhow::Result;
+use anyhow::{Result, anyhow};
 
+use crate::abreast;
 use crate::args::Plan;
 use crate::floors::Floor;
 use crate::sample::Sample;
@@ -27,6 +28,36 @@ impl Measured {
     pub fn scenario(&self, kind: Scenario) -> Option<&Row<Scenario>> {
         self.scenarios.iter().find(|row| row.kind == kind)
     }
+
+    /// What is planned of a scenario and its floors.
+    async fn measure(&mut self, plan: &Plan, scenario: Scenario, round: u32) {
+        let row = self.scenarios.iter_mut().find(|row| row.kind == scenario);
+        let abreast = scenario.abreast().filter(|floors| {
+            row.is_some() && floors.iter().all(|floor| plan.floors.contains(floor))
+        });
+        let is_abreast = |floor| abreast.is_some_and(|floors| floors.contains(&floor));
+        for row in &mut self.floors {
+            if row.kind.precedes() == scenario && !is_abreast(row.kind) {
+                let found = row.kind.measure(plan).await;
+                row.push(row.kind.name(), round, found);
+            }
+        }
+        let Some(row) = row else { return };
+        let Some(floors) = abreast else {
+            return row.push(scenario.name(), round, scenario.measure(plan).await);
+        };
+        let found = abreast::measure(plan, floors).await;
+        for row in &mut self.floors {
+            if let Some(nth) = floors.iter().position(|floor| *floor == row.kind) {
+                let found = match &found {
+                    Ok((samples, _)) => Ok(samples[nth].clone()),
+                    Err(error) => Err(anyhow!("{error:#}")),
+                };
+                row.push(row.kind.name(), round, found);
+            }
+        }
+        row.push(scenario.name(), round, found.map(|(_, sample)| sample));
+    }
 }
 
 /// Measures what is planned. What fails is reported with the rest, and the run goes on.
@@ -37,16 +68,7 @@ pub async fn run(plan: &Plan) -> Result<Measured> {
     };
     for round in 1..=plan.rounds {
         for scenario in Scenario::ALL {
-            let floors = measured.floors.iter_mut();
-            for row in floors.filter(|row| row.kind.precedes() == scenario) {
-                let found = row.kind.measure(plan).await;
-                row.push(row.kind.name(), round, found);
-            }
-            let mut scenarios = measured.scenarios.iter_mut();
-            if let Some(row) = scenarios.find(|row| row.kind == scenario) {
-                let found = scenario.measure(plan).await;
-                row.push(scenario.name(), round, found);
-            }
+            measured.measure(plan, scenario, round).await;
         }
     }
     Ok(measured)

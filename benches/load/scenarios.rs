@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::args::{Plan, Role};
 use crate::child::Child;
-use crate::floors::{MTU_LARGE, WINDOW, WINDOW_BULK, WINDOW_DEEP};
+use crate::floors::{Floor, MTU_LARGE, WINDOW, WINDOW_BULK, WINDOW_DEEP};
 use crate::sample::Sample;
 use crate::{
     backlog, crowd, idle, open_loop, publish, replay, restart, retries, scheduled, spread, waiting,
@@ -110,6 +110,18 @@ impl Scenario {
         }
     }
 
+    /// Raw quinn and the bare program, if it takes turns with them where all three are measured.
+    pub fn abreast(self) -> Option<[Floor; 2]> {
+        match self {
+            Self::Publish1k => Some([Floor::Quinn1k, Floor::Stored1k]),
+            Self::Publish1kDeep => Some([Floor::Quinn1kDeep, Floor::Stored1kDeep]),
+            Self::Publish128 => Some([Floor::Quinn128, Floor::Synced128]),
+            Self::Publish128Deep => Some([Floor::Quinn128Deep, Floor::Synced128Deep]),
+            Self::BulkIn => Some([Floor::QuinnBulk, Floor::Stored1kBulk]),
+            _ => None,
+        }
+    }
+
     /// Measures it against a broker with an empty folder, which goes afterwards.
     pub async fn measure(self, plan: &Plan) -> Result<Sample> {
         let mtu = match self {
@@ -149,12 +161,12 @@ impl Scenario {
 }
 
 /// Measures something against a broker with an empty folder, which goes afterwards.
-pub async fn with_fresh_broker(
+pub async fn with_fresh_broker<T>(
     plan: &Plan,
     role: Role,
     mtu: u16,
-    run: impl AsyncFnOnce(&mut Bench<'_>) -> Result<Sample>,
-) -> Result<Sample> {
+    run: impl AsyncFnOnce(&mut Bench<'_>) -> Result<T>,
+) -> Result<T> {
     let folder = tempfile::Builder::new()
         .prefix("broker-")
         .tempdir_in(plan.dir())

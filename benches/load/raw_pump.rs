@@ -1,0 +1,113 @@
+//! What is sent to a sink without a broker, as a load that can take turns with a broker's.
+
+use std::time::Instant;
+
+use anyhow::Result;
+use tempfile::TempDir;
+
+use crate::args::{Plan, Role};
+use crate::child::Child;
+use crate::raw_quic::{Answer, Raw, Window};
+use crate::sample::Meter;
+use crate::turns::Load;
+
+/// What is sent.
+#[derive(Copy, Clone)]
+pub enum Sending {
+    /// An operation is one KiB of it, so that the rate reads like that of messages.
+    Bulk,
+    /// Messages of so many bytes, and how many of them are without an answer.
+    Window(Answer, usize, u64),
+}
+
+impl Sending {
+    pub fn operation_bytes(self) -> usize {
+        match self {
+            Self::Bulk => KIB,
+            Self::Window(_, message_bytes, _) => message_bytes,
+        }
+    }
+}
+
+/// A process that is nothing but quinn and perhaps a file, in a folder of its own.
+pub struct Sink {
+    pub child: Child,
+    role: Role,
+    mtu: u16,
+    ca: Vec<u8>,
+    _folder: TempDir,
+}
+
+impl Sink {
+    pub async fn start(plan: &Plan, role: Role, mtu: u16) -> Result<Self> {
+        let folder = tempfile::tempdir_in(plan.dir())?;
+        let child = Child::start(role, folder.path(), mtu).await?;
+        Ok(Self {
+            ca: std::fs::read(&child.greeting.ca)?,
+            child,
+            role,
+            mtu,
+            _folder: folder,
+        })
+    }
+
+    pub async fn connect(&self) -> Result<Raw> {
+        let address = self.child.greeting.address;
+        Raw::connect(self.role, address, &self.ca, self.mtu).await
+    }
+
+    pub async fn stop(self) -> Result<()> {
+        self.child.stop().await
+    }
+}
+
+/// Sends over a connection of its own.
+pub struct RawPump {
+    raw: Raw,
+    /// None in bulk.
+    window: Option<Window>,
+}
+
+impl RawPump {
+    pub async fn open(sink: &Sink, sending: Sending) -> Result<Self> {
+        let raw = sink.connect().await?;
+        let window = match sending {
+            Sending::Bulk => None,
+            Sending::Window(answer, message_bytes, window) => {
+                Some(raw.open_window(answer, message_bytes, window).await?)
+            }
+        };
+        Ok(Self { raw, window })
+    }
+
+    pub async fn close(self) {
+        self.raw.close().await;
+    }
+}
+
+impl Load for RawPump {
+    async fn work(
+        &mut self,
+        end: Instant,
+        messages_max: u64,
+        meter: Option<&mut Meter>,
+    ) -> Result<()> {
+        if let Some(window) = &mut self.window {
+            return window.run(end, messages_max, meter).await;
+        }
+        let bytes = self.raw.bulk(end, messages_max * KIB as u64).await?;
+        if let Some(meter) = meter {
+            meter.count(bytes / KIB as u64);
+        }
+        Ok(())
+    }
+
+    async fn rest(&mut self) -> Result<()> {
+        match &mut self.window {
+            Some(window) => window.drain().await,
+            None => Ok(()),
+        }
+    }
+}
+
+const KIB: usize = 1_024;

@@ -257,11 +257,13 @@ const LEAVING_MAX: usize = 256;
 const TURN_WITH: Turn = Turn {
     lead_in: Duration::from_millis(50),
     measured: Duration::from_millis(200),
+    varies: Duration::from_millis(100),
 };
 /// Shorter than the 100 ms by which a client's ping comes before the broker's, so that the broker is silent too.
 const TURN_WITHOUT: Turn = Turn {
     lead_in: Duration::from_millis(15),
     measured: Duration::from_millis(60),
+    varies: Duration::ZERO,
 };
 /// There is a turn of each for so much of the time that other scenarios measure.
 const TURN_EVERY: Duration = Duration::from_millis(100);

@@ -173,7 +173,12 @@ pub async fn with_fresh_broker<T>(
         .context("no folder can be made for the broker")?;
     let broker = Child::start(role, folder.path(), mtu).await?;
     broker.settle().await?;
-    let mut bench = Bench { plan, mtu, broker };
+    let mut bench = Bench {
+        plan,
+        role,
+        mtu,
+        broker,
+    };
     let limit = plan.pace.total() * 3 + plan.size.slack;
     let measured = timeout(limit, run(&mut bench)).await;
     let stopped = bench.broker.stop().await;
@@ -195,6 +200,7 @@ pub async fn as_task<T: Send + 'static>(
 /// What a scenario works with.
 pub struct Bench<'a> {
     pub plan: &'a Plan,
+    pub role: Role,
     mtu: u16,
     pub broker: Child,
 }

@@ -39,7 +39,18 @@ pub trait Load {
 pub struct Turn {
     /// To get up to speed; not counted, nor is coming to rest.
     pub lead_in: Duration,
+    /// On the average.
     pub measured: Duration,
+    /// By so much a turn is longer or shorter, at most: what comes at regular times must not keep in step with the turns.
+    pub varies: Duration,
+}
+
+impl Turn {
+    /// Multiples of the golden ratio spread evenly, however few they are.
+    fn length(self, nth: u32) -> Duration {
+        let part = (f64::from(nth) * 0.618_034).fract();
+        self.measured.saturating_sub(self.varies) + self.varies.mul_f64(2.0 * part)
+    }
 }
 
 /// A sample of each load, which stands beside the process that serves it, in turns of the same length.
@@ -51,6 +62,7 @@ pub async fn measure<L: Load, const N: usize>(
     let turn = Turn {
         lead_in: LEAD_IN,
         measured: pace.measured / TURNS,
+        varies: Duration::ZERO,
     };
     measure_in(TURNS, [turn; N], pace, message_bytes, loads).await
 }
@@ -73,7 +85,7 @@ pub async fn measure_in<L: Load, const N: usize>(
         meter.pause()?;
         sides.push((load, meter));
     }
-    for _ in 0..turns {
+    for nth in 0..turns {
         if sides.iter().any(|(load, _)| load.is_spent()) {
             break;
         }
@@ -82,7 +94,7 @@ pub async fn measure_in<L: Load, const N: usize>(
             load.work(Instant::now() + turn.lead_in, messages_max, None)
                 .await?;
             meter.go_on()?;
-            let end = Instant::now() + turn.measured;
+            let end = Instant::now() + turn.length(nth);
             load.work(end, messages_max, Some(meter)).await?;
             meter.pause()?;
             load.rest().await?;

@@ -3,7 +3,6 @@
 use anyhow::Result;
 use millpond_client::Client;
 
-use crate::args::Role;
 use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, MESSAGE_BYTES_SMALL, Pump, message, open};
 use crate::sample::Sample;
@@ -45,7 +44,7 @@ pub async fn with_empty_twin(
     // What it still writes of its filling is no part of what is measured beside that.
     bench.broker.settle().await?;
     let plan = bench.plan;
-    with_fresh_broker(plan, Role::Broker, plan.mtu, async |empty| {
+    with_fresh_broker(plan, bench.role, plan.mtu, async |empty| {
         compare(empty).await
     })
     .await

@@ -535,6 +535,10 @@ fn a_worker_takes_as_many_descriptors_as_its_commands_need() {
 
 #[test]
 fn a_worker_whose_terminal_closes_ends_in_order_unless_it_is_to_outlive_it() {
+    // Under `nohup` every child would ignore the signal too. One that is caught here is not inherited.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let _within = runtime.enter();
+    let _caught = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).unwrap();
     let broker = Broker::fresh();
     broker.good("topic create orders");
     broker.good("subscription create orders work");

@@ -39,8 +39,8 @@ struct Inner {
     starts: u64,
     reach: BTreeMap<u64, Reach>,
     next_id: u64,
-    /// A stop that is not written down yet: what clients still hand out until the next start comes from
-    /// the process before.
+    /// A stop that is not written down yet. What clients hand out until the next start is written down comes
+    /// from the process before, or from the next one if they were quicker.
     is_stopped: bool,
     counts: Counts,
     /// What a client was told that it should never be told.
@@ -149,6 +149,10 @@ impl Record {
     pub fn delivered(&self, delivery: Delivery) {
         let mut inner = self.lock();
         inner.counts.delivered += 1;
+        if inner.is_stopped && !inner.subs[delivery.sub].is_stream {
+            // It may be of the next process, and have the name of a lease that was lost.
+            inner.push(Event::Stopped);
+        }
         let lease = (delivery.sub, delivery.session, delivery.offset);
         let starts = inner.starts;
         inner.out.insert(lease, (delivery.delivery, starts));
@@ -179,7 +183,7 @@ impl Record {
     pub fn settled(&self, id: u64, is_refused: bool) {
         let mut inner = self.lock();
         inner.counts.settled += u64::from(!is_refused);
-        if inner.settling.remove(&id) != Some(inner.starts) {
+        if inner.settling.remove(&id) != Some(inner.starts) || inner.is_stopped {
             // The lease may have been lost in a crash, and the message be on its way to another consumer when the
             // late answer becomes durable. Who writes first here says nothing: it counts as not answered.
             return;
@@ -282,19 +286,23 @@ impl Record {
         self.lock().events[place] = Some(Event::Floor { sub, floor });
     }
 
-    /// All that is wrong, in words.
-    pub fn judged(&self, end: Option<End>) -> Vec<String> {
+    fn history(&self, end: Option<End>) -> History {
         let inner = self.lock();
         let mut events: Vec<Event> = inner.events.iter().flatten().cloned().collect();
         events.extend(inner.is_stopped.then_some(Event::Stopped));
         events.extend(end.map(Event::End));
-        let history = History {
+        History {
             topics: inner.topics.clone(),
             subs: inner.subs.clone(),
             events,
-        };
+        }
+    }
+
+    /// All that is wrong, in words.
+    pub fn judged(&self, end: Option<End>) -> Vec<String> {
+        let history = self.history(end);
         let broken = judge(&history).into_iter().map(|broken| broken.to_string());
-        let faults = inner.faults.iter().cloned();
+        let faults = self.faults().into_iter();
         let mut wrong: Vec<String> = faults.chain(broken).collect();
         if !wrong.is_empty() {
             wrong.push(format!("all that happened: {}", keep(&history)));
@@ -354,4 +362,41 @@ pub fn settling(offset: u64, delivery: u32, how: How) -> Settling {
         delivery,
         how,
     }
+}
+
+#[test]
+fn a_lease_may_be_given_again_before_the_next_start_is_written_down() {
+    let given_twice = |is_stopped: bool| {
+        let rules = SubRules {
+            max_attempts: 1,
+            max_deliveries: 1,
+            ..SubRules::default()
+        };
+        let record = Record::new(vec![TopicRules::default()], vec![rules]);
+        let sent = Sent {
+            sequence: 1,
+            digest: 1,
+            delay_ms: 0,
+            ttl_ms: 0,
+        };
+        record.sent(Identity { key: 1, epoch: 0 }, 0, sent, Lasting::Yes);
+        let lease = |session| Delivery {
+            sub: 0,
+            session,
+            offset: 0,
+            delivery: 1,
+            attempt: 1,
+            digest: Some(sent.digest),
+            at: 0,
+        };
+        record.delivered(lease(1));
+        if is_stopped {
+            record.stopped();
+        }
+        record.delivered(lease(2));
+        let broken = judge(&record.history(None)).into_iter();
+        broken.map(|broken| broken.invariant).collect::<Vec<_>>()
+    };
+    assert_eq!(given_twice(true), []);
+    assert_eq!(given_twice(false), [crate::oracle::Invariant::I6]);
 }

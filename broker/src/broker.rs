@@ -51,7 +51,7 @@ type Store = FolderStorage;
 /// Why a running broker stopped by itself. The process should end: start it again.
 #[derive(Debug, thiserror::Error)]
 pub enum BrokerError {
-    #[error(transparent)]
+    #[error("{0}; the broker has stopped: mend the cause, then start it again")]
     Fatal(Arc<Fatal>),
     #[error("the broker could not finish its last commit: {0}")]
     Close(Fatal),

@@ -69,7 +69,7 @@ pub enum OpenError {
         value: u64,
         min: u64,
     },
-    #[error("cannot {what} {file}")]
+    #[error("cannot {what} {file}: {source}")]
     Io {
         what: &'static str,
         file: String,
@@ -98,7 +98,8 @@ pub enum LogError {
         "an earlier write or sync of the log failed; the process must be stopped and started again"
     )]
     Poisoned,
-    #[error("cannot {what} {file}; what the disk holds is unknown, the process must stop now")]
+    /// What the disk holds is unknown: the process must stop.
+    #[error("cannot {what} {file}: {source}")]
     Disk {
         what: &'static str,
         file: String,
@@ -148,7 +149,7 @@ pub enum ReadError {
     NewerFormat { file: String, found: u16 },
     #[error("the record has {bytes} bytes, more than were asked for")]
     TooLarge { bytes: usize },
-    #[error("cannot read {file}")]
+    #[error("cannot read {file}: {source}")]
     Io {
         file: String,
         #[source]
@@ -159,7 +160,7 @@ pub enum ReadError {
 /// Why a background job failed. Its effect counts for nothing; after anything but a full disk the
 /// process should stop, because what the disk holds is unknown.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {what} {file}")]
+#[error("cannot {what} {file}: {source}")]
 pub struct JobError {
     pub what: &'static str,
     pub file: String,

@@ -80,7 +80,7 @@ pub enum SnapshotError {
     /// The caller has their content and gives them as dirty next time.
     #[error("{} parts of the last snapshot cannot be read", .chunks.len())]
     Unreadable { chunks: Vec<ChunkId> },
-    #[error("cannot {what} {file}")]
+    #[error("cannot {what} {file}: {source}")]
     Io {
         what: &'static str,
         file: String,

@@ -62,13 +62,13 @@ const HELD_AWAY_US: u64 = HANDLERS_AWAY_MS * 1_000;
 /// Why the shard must stop at once. The process ends; nothing unacknowledged is claimed.
 #[derive(Debug, thiserror::Error)]
 pub enum Fatal {
-    #[error("the log failed and nothing more may be acknowledged: {0}")]
+    #[error("the log failed: {0}")]
     Log(#[from] millpond_wal::LogError),
     #[error("a record that was just written cannot be read back: {0}")]
     Record(#[from] millpond_queue::RecordError),
-    #[error("upkeep failed, and what the disk holds is unknown: {0}")]
+    #[error("upkeep failed: {0}")]
     Job(#[from] millpond_wal::JobError),
-    #[error("a snapshot failed, and what the disk holds is unknown: {0}")]
+    #[error("a snapshot failed: {0}")]
     Snapshot(#[from] millpond_wal::snapshot::SnapshotError),
     #[error("the record at {0:?} that was just written is not there")]
     Vanished(Place),

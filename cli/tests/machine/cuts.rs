@@ -26,7 +26,7 @@ fn after_500_power_cuts_nothing_acknowledged_is_lost_or_doubled() {
                 let ended = world.ended();
                 assert_eq!(ended.code, Some(1), "{ended:?}");
                 let said = ended.stderr.lines().last().unwrap_or_default();
-                assert!(said.contains("the process must stop now"), "{ended:?}");
+                assert!(said.contains("the broker has stopped"), "{ended:?}");
             } else {
                 world.kill();
             }

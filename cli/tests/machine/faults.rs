@@ -48,12 +48,7 @@ const MET_WITHIN: Duration = Duration::from_secs(15);
 const WELL_EVERY: u64 = 4;
 
 /// What a process says that ends because of its disk.
-const SENTENCES: [&str; 4] = [
-    "the process must stop now",
-    "what the disk holds is unknown",
-    "cannot ",
-    "the disk of ",
-];
+const SENTENCES: [&str; 3] = ["the broker has stopped", "cannot ", "the disk of "];
 
 #[derive(Debug, Default)]
 struct Figures {

@@ -253,6 +253,40 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
 }
 
 #[test]
+fn whoever_meets_a_failing_disk_first_tells_its_error_and_what_to_do() {
+    let source = || std::io::Error::other("the cable is pulled");
+    let (what, file) = ("write", || "a file".to_owned());
+    let job = || millpond_wal::JobError {
+        what,
+        file: file(),
+        source: source(),
+    };
+    let snapshot = millpond_wal::snapshot::SnapshotError::Io {
+        what,
+        file: file(),
+        source: source(),
+    };
+    let commit = millpond_wal::LogError::Disk {
+        what,
+        file: file(),
+        source: source(),
+    };
+    let jobs = [
+        Done::Seal(Err(job())),
+        Done::Spare(Err(job())),
+        Done::Clean(Err(job())),
+        Done::Snapshot(Err(snapshot)),
+    ];
+    let failed = jobs.map(|done| Rig::new().shard.job_done(done).unwrap_err());
+    for fatal in failed.into_iter().chain([commit.into()]) {
+        let said = crate::BrokerError::Fatal(Arc::new(fatal)).to_string();
+        let end = "cannot write a file: the cable is pulled; \
+                   the broker has stopped: mend the cause, then start it again";
+        assert!(said.ends_with(end), "{said}");
+    }
+}
+
+#[test]
 fn what_a_full_disk_refuses_every_second_is_told_once() {
     let mut rig = Rig::new();
     let lines = told(|| {

@@ -388,10 +388,10 @@ impl Queue {
         let mut at = sub.lease_next(rest(first), topic, &mut self.dirty);
         let mut leased = at - first;
         while at < end {
-            let next = match sub.lease_again(at, id, delivery, stamp, &mut self.dirty) {
-                true => at + 1,
-                false => sub.lease_next(rest(at), topic, &mut self.dirty),
-            };
+            let mut next = sub.lease_again(rest(at), stamp, &mut self.dirty);
+            if next == at {
+                next = sub.lease_next(rest(at), topic, &mut self.dirty);
+            }
             if next == at {
                 lost.extend(names(&run_of(at, at + 1, id, delivery)));
             }

@@ -151,10 +151,15 @@ impl Queue {
         while from < end
             && let Some(offset) = sub.retries.next_in(from, end)
         {
-            if let Some(retry) = sub.take_retry(offset, &mut self.dirty) {
+            // What failed together comes back together: the next one need not be looked for.
+            from = offset;
+            while from < end
+                && let Some(retry) = sub.take_retry(from, &mut self.dirty)
+            {
                 self.pins.unpin_record(retry.place());
+                from += 1;
             }
-            from = offset + 1;
+            from += 1;
         }
     }
 

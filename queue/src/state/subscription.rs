@@ -304,36 +304,28 @@ impl Subscription {
         dirty.mark_sets(self.id, first, end);
     }
 
-    /// Leases a message that is ready although it is not the cursor's next; false if it is not.
-    pub fn lease_again(
-        &mut self,
-        offset: u64,
-        session: SessionId,
-        delivery: u32,
-        now: Stamp,
-        dirty: &mut Dirty,
-    ) -> bool {
-        let base = self.delivery_base;
+    /// Leases messages from the first of these on that are ready although they are not the cursor's next; returns where
+    /// that ends. More of them may be ready.
+    pub fn lease_again(&mut self, run: LeaseRun, now: Stamp, dirty: &mut Dirty) -> u64 {
+        let (first, base) = (run.first, self.delivery_base);
         let may = |retry: &Retry| {
             let is_due = retry.due().is_some_and(|due| due <= due_by(now));
-            is_due && delivery == retry.delivery.max(base) + 1
+            is_due && run.delivery == retry.delivery.max(base) + 1
         };
-        match self.retries.lease(offset, session, delivery, may) {
-            Some(true) => dirty.mark(dirty::retries(self.id, offset)),
-            None if delivery == base + 1 && self.again.remove(offset) => {
-                dirty.mark_sets(self.id, offset, offset + 1);
+        let end = match self.retries.lease(run, may) {
+            Some(end) if end > first => {
+                dirty.mark(dirty::retries(self.id, first));
+                end
             }
-            Some(false) | None => return false,
-        }
-        self.delivery_top = self.delivery_top.max(delivery);
-        self.leases.insert(LeaseRun {
-            first: offset,
-            end: offset + 1,
-            session,
-            delivery,
-            begun: None,
-        });
-        true
+            None if run.delivery == base + 1 && self.again.remove(first) => {
+                dirty.mark_sets(self.id, first, first + 1);
+                first + 1
+            }
+            _ => return first,
+        };
+        self.delivery_top = self.delivery_top.max(run.delivery);
+        self.leases.insert(LeaseRun { end, ..run });
+        end
     }
 
     /// Makes a message wait as its entry says.

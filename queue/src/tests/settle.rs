@@ -38,6 +38,47 @@ fn acks_in_any_order_move_the_floor_when_the_gap_closes() {
     }
 }
 
+#[test]
+fn a_run_of_retries_is_leased_and_acknowledged_over_shelves_and_past_what_does_not_wait() {
+    const COUNT: u32 = 530;
+    let (acked, later) = (100, 511);
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish(topic, COUNT.into());
+    rig.open(sub, 1);
+    rig.lease(sub, 1, 0, COUNT);
+    rig.ack(sub, 1, acked, 1);
+    for offset in (0..COUNT.into()).filter(|offset| *offset != acked) {
+        let delay_ms = (offset == later).then_some(60_000);
+        rig.settle(sub, 1, offset, 1, Verdict::Release { delay_ms });
+    }
+    rig.take_effects();
+    rig.apply(&Record::Lease {
+        subscription: sub,
+        session: SessionId(1),
+        ranges: vec![LeaseRange {
+            offset: Offset(0),
+            count: COUNT,
+            delivery: Delivery(2),
+        }],
+    });
+    let effects = rig.take_effects();
+    let [Effect::LeasesLost { leases, .. }] = &effects[..] else {
+        panic!("{effects:?}");
+    };
+    assert_eq!(leases[..], [lease(acked, 2), lease(later, 2)]);
+    assert_eq!(rig.view(sub).in_flight, u64::from(COUNT) - 2);
+    rig.acks(sub, 1, &[(0, 2, COUNT)]);
+    let view = rig.view(sub);
+    assert_eq!(
+        (view.backlog, view.in_flight, view.floor),
+        (1, 0, Offset(later))
+    );
+    let waiting = rig.queue.subscriptions[&sub].retries.iter();
+    assert!(waiting.map(|(offset, _)| offset).eq([later]));
+}
+
 // SEMANTICS 1.1, 2
 #[test]
 fn a_nacked_message_comes_again_after_its_backoff_and_not_before() {

@@ -12,12 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use millpond_protocol::{SessionId, Stamp};
+use millpond_protocol::Stamp;
 
 use super::Retry;
 use crate::effect::Place;
 use crate::planted::{self, Bug};
 use crate::state::dirty::ENTRIES_SHIFT;
+use crate::state::lease::LeaseRun;
 use crate::state::snapshot::retries::{self, entries_of, glances_of};
 
 #[derive(Debug, Default)]
@@ -233,31 +234,33 @@ impl Retries {
         }
         self.bytes -= retry.bytes();
         if let Some(due) = retry.due() {
-            self.wait_no_more(due, offset);
+            wait_no_more([&mut self.due, &mut self.alone], due, offset);
         }
         Some(retry)
     }
 
-    /// Leases an entry that waits, where it stands, if it `may` be; whether it was. `None`: there is no entry.
-    pub fn lease(
-        &mut self,
-        offset: u64,
-        session: SessionId,
-        delivery: u32,
-        may: impl FnOnce(&Retry) -> bool,
-    ) -> Option<bool> {
-        let retry = self.open(shelf_of(offset))?.get_mut(&offset)?;
-        if !may(retry) {
-            return Some(false);
+    /// Leases the entries that follow one another on a shelf from the run's first on, where they stand, as long as they
+    /// `may` be; returns where that ends. `None`: there is no entry at its first.
+    pub fn lease(&mut self, run: LeaseRun, may: impl Fn(&Retry) -> bool) -> Option<u64> {
+        let shelf = shelf_of(run.first);
+        self.open(shelf)?.get(&run.first)?;
+        let Some(Shelf::Open(entries)) = self.shelves.get_mut(&shelf) else {
+            unreachable!("opened above");
+        };
+        let mut end = run.first;
+        for (&offset, retry) in entries.range_mut(run.first..run.end) {
+            if offset != end || !may(retry) {
+                break;
+            }
+            if let Some(due) = retry.due() {
+                wait_no_more([&mut self.due, &mut self.alone], due, offset);
+            }
+            self.bytes -= retry.bytes();
+            retry.lease(run.session, run.delivery);
+            self.bytes += retry.bytes();
+            end += 1;
         }
-        let before = (retry.bytes(), retry.due());
-        retry.lease(session, delivery);
-        let after = retry.bytes();
-        self.bytes = self.bytes - before.0 + after;
-        if let Some(due) = before.1 {
-            self.wait_no_more(due, offset);
-        }
-        Some(true)
+        Some(end)
     }
 
     /// Opens the closed shelf on which an entry is due first.
@@ -355,12 +358,6 @@ impl Retries {
         match held {
             Shelf::Open(entries) => Some(entries),
             Shelf::Closed(_) => None,
-        }
-    }
-
-    fn wait_no_more(&mut self, due: Stamp, offset: u64) {
-        if !self.due.remove(&(due, offset)) {
-            self.alone.remove(&(due, offset));
         }
     }
 
@@ -545,6 +542,13 @@ fn due_in(order: &BTreeSet<(Stamp, u64)>, now: Stamp) -> usize {
         counted
     } else {
         order.len() - counted
+    }
+}
+
+/// Takes an entry out of the one of the two orders that it stands in.
+fn wait_no_more([usual, alone]: [&mut BTreeSet<(Stamp, u64)>; 2], due: Stamp, offset: u64) {
+    if !usual.remove(&(due, offset)) {
+        alone.remove(&(due, offset));
     }
 }
 

@@ -178,7 +178,7 @@ impl<S: Storage> Bodies<S> {
             .await
     }
 
-    /// As `read`, for who reads on behind it: what is at hand of about [`piece::BYTES`]. `paid` is kept for
+    /// As `read`, for who reads on behind it: what is at hand of about the bytes wanted. `paid` is kept for
     /// as long as what was read takes memory. See [`piece::read`].
     pub async fn read_on(
         &self,
@@ -187,7 +187,7 @@ impl<S: Storage> Bodies<S> {
         tell_end: oneshot::Sender<Offset>,
     ) -> Result<Piece, BodyError> {
         let Wanted { topic, offset, .. } = wanted;
-        if let Some(runs) = self.cache.read(topic, offset, u32::MAX, piece::BYTES) {
+        if let Some(runs) = self.cache.read(topic, offset, u32::MAX, wanted.bytes) {
             if let Some(last) = runs.last() {
                 let _ = tell_end.send(last.end());
             }

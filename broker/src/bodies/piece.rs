@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::{BodyError, RECORD_BYTES_FREE, ROWS_MAX, Run, read_log, run_of};
 use crate::memory::Permit;
 
-/// Bytes that are read at once, if entries end there.
+/// Bytes of a whole piece.
 pub const BYTES: usize = 1 << 20;
 /// Bytes that a piece may take: its last entry or record is read whole.
 pub const BYTES_MAX: usize = BYTES + RECORD_BYTES_FREE;
@@ -29,6 +29,8 @@ pub struct Wanted {
     pub offset: Offset,
     /// About what a message has.
     pub message_bytes: usize,
+    /// Bytes that are read at once, if entries end there; at most [`BYTES`].
+    pub bytes: usize,
 }
 
 /// What follows there; at least one message. Says where that should end as soon as it is known, mostly before
@@ -58,7 +60,7 @@ pub fn read<S: Storage>(
             }
         }
     }
-    let runs = read_log(reader, topic, offset, u32::MAX, BYTES)?;
+    let runs = read_log(reader, topic, offset, u32::MAX, wanted.bytes)?;
     if let Some(last) = runs.last() {
         tell(last.end());
         if let Ok(Some(row)) = reader.find(topic.0, last.base.0) {
@@ -78,7 +80,7 @@ fn side_by_side<S: Storage>(
         .rows(wanted.topic.0, wanted.offset.0, ROWS_MAX)
         .ok()?;
     let (first, last) = (rows.first()?.place.index, rows.last()?.place.index);
-    let entries = reader.side_by_side(first, last, BYTES, BYTES_MAX)?;
+    let entries = reader.side_by_side(first, last, wanted.bytes, BYTES_MAX)?;
     rows.retain(|row| row.place.index <= entries.last());
     let messages: u64 = rows.iter().map(|row| u64::from(row.count)).sum();
     let expected = messages.saturating_mul(wanted.message_bytes as u64);
@@ -103,7 +105,7 @@ fn runs_of(stretch: &Stretch, rows: &[Row], offset: Offset) -> Vec<Run> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use bytes::BytesMut;
     use millpond_protocol::{Message, Sequence};
     use millpond_queue::PUBLISH_FIXED_BYTES;
@@ -115,11 +117,11 @@ mod tests {
     use crate::config::MemoryConfig;
     use crate::memory::{Class, MemoryBudget};
 
-    const MINE: TopicId = TopicId(3);
+    pub const MINE: TopicId = TopicId(3);
     const MESSAGE_BYTES: usize = 1_000;
 
     /// A log in small segments, an entry for each of these batches of messages.
-    fn log(batches: impl IntoIterator<Item = (TopicId, u32)>) -> Log<SimStorage> {
+    pub fn log(batches: impl IntoIterator<Item = (TopicId, u32)>) -> Log<SimStorage> {
         let options = Options {
             segment_bytes: 1 << 20,
             ..Options::default()
@@ -160,6 +162,7 @@ mod tests {
             topic: MINE,
             offset: Offset(offset),
             message_bytes: MESSAGE_BYTES,
+            bytes: BYTES,
         }
     }
 

@@ -3,7 +3,8 @@
 //! Only for who reads one topic in offset order and misses the cache of recent bodies; retries and
 //! consumers at the tail read what they need and no more. A disk gives its best when it is asked for
 //! several pieces at once, so up to `PIECES_MAX` are read or held beyond the one that is being sent. Each is
-//! paid for from the memory budget; where there is no memory, nothing is read ahead.
+//! paid for from the memory budget; where there is no memory, nothing is read ahead. Pieces are small until
+//! the consumer has shown that it is faster than they come.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,6 +21,11 @@ use crate::memory::{Class, MemoryBudget, Permit, Share};
 
 /// Pieces that are being read or wait to be sent.
 const PIECES_MAX: usize = 3;
+/// Bytes of a piece for a consumer that the disk keeps up with. A whole one lies in a huge page, whose first use takes a
+/// virtual machine up to 10 ms.
+const SMALL_PIECE_BYTES: usize = 256 << 10;
+/// A consumer that has had to wait for so many pieces gets whole ones. Everybody waits for the first.
+const WAITS_BEFORE_WHOLE: usize = 8;
 
 /// One consumer's reading position and what has been read beyond it.
 pub struct Ahead<S: Storage> {
@@ -29,13 +35,37 @@ pub struct Ahead<S: Storage> {
     topic: TopicId,
     /// The end of the last read: who asks for it reads on.
     end: Offset,
-    /// About what a message has, by the last read; who reads ahead looks there.
-    message_bytes: Arc<AtomicUsize>,
+    seen: Arc<Seen>,
     held: VecDeque<Run>,
     /// Pays for what is held.
     paid: Option<Arc<Permit>>,
     /// The pieces behind it, in order.
     coming: Option<mpsc::Receiver<Coming>>,
+}
+
+/// What the consumer's reads have shown; who reads ahead looks there.
+#[derive(Default)]
+struct Seen {
+    /// About what a message has, by the last read.
+    message_bytes: AtomicUsize,
+    /// How often a piece was wanted before it was read.
+    waits: AtomicUsize,
+}
+
+impl Seen {
+    fn wanted(&self, topic: TopicId, offset: Offset) -> piece::Wanted {
+        let is_fast = self.waits.load(Ordering::Relaxed) >= WAITS_BEFORE_WHOLE;
+        piece::Wanted {
+            topic,
+            offset,
+            message_bytes: self.message_bytes.load(Ordering::Relaxed),
+            bytes: if is_fast {
+                piece::BYTES
+            } else {
+                SMALL_PIECE_BYTES
+            },
+        }
+    }
 }
 
 /// A piece that is being read, and the offset it begins with.
@@ -49,7 +79,7 @@ impl<S: Storage> Ahead<S> {
             share,
             topic: TopicId(0),
             end: Offset(0),
-            message_bytes: Arc::default(),
+            seen: Arc::default(),
             held: VecDeque::new(),
             paid: None,
             coming: None,
@@ -97,7 +127,9 @@ impl<S: Storage> Ahead<S> {
         let Some(last) = runs.last() else { return };
         self.end = last.end();
         let message_bytes = last.messages.len() / (last.count as usize).max(1);
-        self.message_bytes.store(message_bytes, Ordering::Relaxed);
+        self.seen
+            .message_bytes
+            .store(message_bytes, Ordering::Relaxed);
     }
 
     /// Waits for the piece at `offset`. One that could not be read counts for nothing: it was asked for
@@ -110,14 +142,19 @@ impl<S: Storage> Ahead<S> {
                 memory: self.memory.clone(),
                 share: self.share.clone(),
                 topic: self.topic,
-                message_bytes: self.message_bytes.clone(),
+                seen: self.seen.clone(),
                 pieces,
             };
             tokio::spawn(next.on_from(offset));
             coming
         });
         let piece = match coming.recv().await {
-            Some((at, task)) if at == offset => task.await,
+            Some((at, task)) if at == offset => {
+                if !task.is_finished() {
+                    self.seen.waits.fetch_add(1, Ordering::Relaxed);
+                }
+                task.await
+            }
             _ => {
                 self.coming = None;
                 return;
@@ -179,7 +216,7 @@ struct Reading<S: Storage> {
     memory: MemoryBudget,
     share: Share,
     topic: TopicId,
-    message_bytes: Arc<AtomicUsize>,
+    seen: Arc<Seen>,
     pieces: mpsc::Sender<Coming>,
 }
 
@@ -192,11 +229,7 @@ impl<S: Storage> Reading<S> {
                 return;
             };
             let (tell_end, end) = oneshot::channel();
-            let wanted = piece::Wanted {
-                topic: self.topic,
-                offset,
-                message_bytes: self.message_bytes.load(Ordering::Relaxed),
-            };
+            let wanted = self.seen.wanted(self.topic, offset);
             let bodies = self.bodies.clone();
             let read = async move { bodies.read_on(wanted, paid, tell_end).await };
             slot.send((offset, AbortOnDropHandle::new(tokio::spawn(read))));
@@ -205,5 +238,40 @@ impl<S: Storage> Reading<S> {
                 Err(_) => return,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use millpond_wal::sim::SimStorage;
+
+    use super::*;
+    use crate::bodies::piece::tests::{MINE, log};
+    use crate::config::MemoryConfig;
+
+    /// Reads one message, and then the next, which begins a piece; the bytes of that.
+    async fn first_piece(ahead: &mut Ahead<SimStorage>) -> usize {
+        for offset in [0, 1] {
+            ahead.read(MINE, Offset(offset), 1, 1).await.unwrap();
+        }
+        ahead.held.iter().map(|run| run.messages.len()).sum()
+    }
+
+    #[tokio::test]
+    async fn pieces_are_small_until_their_consumer_has_waited_for_many() {
+        let log = log((0..40).map(|_| (MINE, 50)));
+        let memory = MemoryBudget::new(&MemoryConfig::default());
+        let share = memory.connection(None);
+        let mut ahead = Ahead::new(Bodies::new(log.reader(), 0, 1), memory, share);
+        let small = first_piece(&mut ahead).await;
+        assert!(small.abs_diff(SMALL_PIECE_BYTES) < 64 << 10, "{small}");
+        // A piece is asked for and waited for at once; only now and then is it read in between.
+        for _ in 0..100 * WAITS_BEFORE_WHOLE {
+            if first_piece(&mut ahead).await > 3 * SMALL_PIECE_BYTES {
+                assert!(ahead.seen.waits.load(Ordering::Relaxed) >= WAITS_BEFORE_WHOLE);
+                return;
+            }
+        }
+        panic!("they stay small");
     }
 }

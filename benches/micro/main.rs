@@ -10,8 +10,8 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use millpond_protocol::control::{LeaseName, Outcome as Verdict};
 use millpond_protocol::frame::HEADER_BYTES;
 use millpond_protocol::hot::{
-    AckRun, ConsumerCredit, Credit, DeliverHead, DeliverMeta, Publish, decode_acks, decode_deliver,
-    encode_acks,
+    AckRun, Behind, ConsumerCredit, Credit, DeliverHead, DeliverMeta, Publish, decode_acks,
+    decode_deliver, encode_acks,
 };
 use millpond_protocol::{
     Delivery, Epoch, LogIndex, Message, MessageView, Offset, ProducerHandle, ProducerKey, Sequence,
@@ -60,7 +60,13 @@ fn codec(criterion: &mut Criterion) {
         group.bench_function(format!("verify messages, {size} B"), |bench| {
             bench.iter(|| verify(black_box(&messages)));
         });
-        let prefix = Publish::prefix(ProducerHandle(1), Sequence(0), BATCH as u32, messages.len());
+        let prefix = Publish::prefix(
+            ProducerHandle(1),
+            Sequence(0),
+            BATCH as u32,
+            Behind::Little,
+            messages.len(),
+        );
         let publish = Bytes::from([&prefix[HEADER_BYTES..], &messages].concat());
         group.bench_function(format!("decode a publish, {size} B"), |bench| {
             bench.iter(|| Publish::decode(black_box(&publish)));

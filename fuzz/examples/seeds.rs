@@ -14,8 +14,8 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::frame::{FrameType, empty, encode};
 use millpond_protocol::hot::{
-    AckKind, AckRow, AckRun, ConsumerCredit, Credit, DeliverHead, DeliverMeta, Publish, PublishAck,
-    encode_acks, encode_commit,
+    AckKind, AckRow, AckRun, Behind, ConsumerCredit, Credit, DeliverHead, DeliverMeta, Publish,
+    PublishAck, encode_acks, encode_commit,
 };
 use millpond_protocol::{
     Delivery, Epoch, ErrorCode, LogIndex, Message, Offset, ProducerHandle, ProducerKey, Sequence,
@@ -81,7 +81,8 @@ fn messages() -> Vec<Vec<u8>> {
 fn publish() -> Bytes {
     let mut bodies = encoded(&Message::new("a"), 4);
     bodies.extend_from_slice(&encoded(&message(), 5));
-    let mut out = BytesMut::from(&Publish::prefix(HANDLE, Sequence(3), 2, bodies.len())[..]);
+    let prefix = Publish::prefix(HANDLE, Sequence(3), 2, Behind::Much, bodies.len());
+    let mut out = BytesMut::from(&prefix[..]);
     out.extend_from_slice(&bodies);
     out.freeze()
 }

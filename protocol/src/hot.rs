@@ -1,13 +1,13 @@
 //! The hot frames: publishes, their acknowledgements, deliveries, acks, credit. Fixed layouts.
 //!
 //! ```text
-//! Publish        0 u64 previous | 8 u32 count | 12 u32 handle | 16 messages
+//! Publish        0 u64 previous | 8 u16 count | 10 u16 `Behind` | 12 u32 handle | 16 messages
 //! PublishAck     0 u64 max_messages | 8 u64 max_bytes | 16 u32 handle | 20 u16 pressure | 22 u16 zero
 //!                24 u32 retry_after_ms | 28 u32 zero
 //!                32 rows of 24: u64 last_sequence, u64 offset, u32 count, u32 kind
 //! ConsumerCredit 0 u64 max_messages | 8 u64 max_bytes | 16 u64 begun
 //! Deliver        0 u32 runs | 4 u32 messages | 8 what `DeliverHead` tells | messages
-//! Acks           0 u32 count | 4 u32 zero | 8 rows of 16: u64 offset, u32 delivery, u32 run
+//! Acks           0 u32 count | 4 u32 1 if nobody waits | 8 rows of 16: u64 offset, u32 delivery, u32 run
 //! Commit         0 u64 next offset
 //! ```
 //!
@@ -33,8 +33,18 @@ pub struct Publish {
     /// The last sequence sent before this batch; 0 if none ever was.
     pub previous: Sequence,
     pub count: u32,
+    pub behind: Behind,
     /// The messages, one behind the other. Not yet verified.
     pub messages: Bytes,
+}
+
+/// What a producer has ready behind a batch, and may send without an answer.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Behind {
+    /// It may soon have nothing to send until this is answered.
+    Little = 0,
+    /// At least [`BEHIND_BYTES_MUCH`](crate::limits::BEHIND_BYTES_MUCH): the batch may wait to share its sync with that.
+    Much = 1,
 }
 
 /// Bytes of a publish frame before its messages, without the frame header.
@@ -47,12 +57,16 @@ impl Publish {
         handle: ProducerHandle,
         previous: Sequence,
         count: u32,
+        behind: Behind,
         messages_bytes: usize,
     ) -> [u8; HEADER_BYTES + PUBLISH_FIXED] {
+        // Too many stay too many.
+        let count = u16::try_from(count).unwrap_or(u16::MAX);
         let mut out = [0; HEADER_BYTES + PUBLISH_FIXED];
         out[..8].copy_from_slice(&header(FrameType::Publish, PUBLISH_FIXED + messages_bytes));
         out[8..16].copy_from_slice(&previous.0.to_le_bytes());
-        out[16..20].copy_from_slice(&count.to_le_bytes());
+        out[16..18].copy_from_slice(&count.to_le_bytes());
+        out[18..20].copy_from_slice(&(behind as u16).to_le_bytes());
         out[20..24].copy_from_slice(&handle.0.to_le_bytes());
         out
     }
@@ -66,14 +80,20 @@ impl Publish {
     /// Reads the fixed part; the messages are checked by whoever walks them.
     pub fn decode(body: &Bytes) -> Result<Self, FrameError> {
         let (fixed, _) = prefix_of::<PublishFixed>(body)?;
-        let count = fixed.count.get();
+        let count = u32::from(fixed.count.get());
         if count == 0 || count > BATCH_MESSAGES_MAX {
             return Err(FrameError::Body("a publish has 1 to 4,096 messages"));
         }
+        let behind = match fixed.behind.get() {
+            0 => Behind::Little,
+            1 => Behind::Much,
+            _ => return Err(FrameError::Body("what is behind a publish is 0 or 1")),
+        };
         Ok(Self {
             handle: ProducerHandle(fixed.handle.get()),
             previous: Sequence(fixed.previous.get()),
             count,
+            behind,
             messages: body.slice(PUBLISH_FIXED..),
         })
     }
@@ -83,7 +103,8 @@ impl Publish {
 #[repr(C)]
 struct PublishFixed {
     previous: U64,
-    count: U32,
+    count: U16,
+    behind: U16,
     handle: U32,
 }
 
@@ -553,17 +574,21 @@ mod tests {
 
     #[test]
     fn a_publish_and_its_ack_have_these_bytes() {
-        let prefix = Publish::prefix(ProducerHandle(0x0a), Sequence(3), 2, 4);
+        let prefix = Publish::prefix(ProducerHandle(0x0a), Sequence(3), 2, Behind::Much, 4);
         #[rustfmt::skip]
         let golden = [
             20, 0, 0, 0, 18, 0, 0, 0,
-            3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0x0a, 0, 0, 0,
+            3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1, 0, 0x0a, 0, 0, 0,
         ];
         assert_eq!(prefix, golden);
         let body = [&prefix[HEADER_BYTES..], b"mess"].concat();
         assert_eq!(Publish::peek_handle(&body), Ok(ProducerHandle(0x0a)));
         assert!(Publish::peek_handle(&body[..PUBLISH_FIXED - 1]).is_err());
+        let mut unknown = body.clone();
+        unknown[10] = 2;
+        assert!(Publish::decode(&Bytes::from(unknown)).is_err());
         let publish = Publish::decode(&Bytes::from(body)).unwrap();
+        assert_eq!(publish.behind, Behind::Much);
         assert_eq!(publish.handle, ProducerHandle(0x0a));
         assert_eq!((publish.previous, publish.count), (Sequence(3), 2));
         assert_eq!(&publish.messages[..], b"mess");

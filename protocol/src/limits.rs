@@ -45,6 +45,8 @@ pub const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 pub const BATCH_MESSAGES_MAX: u32 = 4096;
 /// Bytes of messages after which a client closes a publish batch (one larger message goes alone).
 pub const BATCH_BYTES_TARGET: usize = 256 << 10;
+/// Bytes of messages behind a batch from which its producer says that much follows.
+pub const BEHIND_BYTES_MUCH: usize = 2 * BATCH_BYTES_TARGET;
 /// Most deliveries in one deliver frame.
 pub const DELIVER_MESSAGES_MAX: u32 = 4096;
 /// Most acknowledgements in one frame.

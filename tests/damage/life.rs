@@ -6,7 +6,7 @@ use millpond_broker::shard::io::{
 };
 use millpond_broker::shard::{OpenShardError, Outbox, Recovered, Shard, ShardOptions};
 use millpond_protocol::control::{LeaseName, OpenConsumer, OpenProducer, SettleItem};
-use millpond_protocol::hot::{AckRun, ConsumerCredit, Credit};
+use millpond_protocol::hot::{AckRun, Behind, ConsumerCredit, Credit};
 use millpond_protocol::{
     Epoch, Message, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId,
 };
@@ -168,6 +168,7 @@ impl Life {
             epoch: producer.epoch,
             previous,
             count: messages.len() as u32,
+            behind: Behind::Little,
             messages: bytes.freeze(),
             keep: (),
         }]);

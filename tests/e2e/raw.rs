@@ -11,7 +11,7 @@ use millpond_protocol::control::{
     ProducerEnded, ProducerOpened, Request, RequestFrame, Response, ResponseFrame, Welcome,
 };
 use millpond_protocol::frame::{self, Frame, FrameType, HEADER_BYTES};
-use millpond_protocol::hot::Publish;
+use millpond_protocol::hot::{Behind, Publish};
 use millpond_protocol::{ALPN, Message, ProducerHandle, Sequence, StartAt, WireError};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, VarInt};
@@ -357,6 +357,7 @@ pub fn publish_of(
         handle,
         Sequence(previous),
         messages.len() as u32,
+        Behind::Little,
         bodies.len(),
     ));
     out.put_slice(&bodies);

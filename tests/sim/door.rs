@@ -5,7 +5,7 @@
 use millpond_broker::shard::io::{Handout, Input, Output, ResolvedRequest, StreamId};
 use millpond_protocol::Offset;
 use millpond_protocol::control::{ConsumerNotice, Request};
-use millpond_protocol::hot::AckKind;
+use millpond_protocol::hot::{AckKind, Behind};
 use millpond_queue::StartPosition;
 
 use crate::history::{Admin, Delivery, Event, Identity, Placed, Sent, Settling, SubNo, TopicNo};
@@ -73,6 +73,11 @@ impl World {
                     epoch,
                     previous,
                     count,
+                    // True or not, it may change nothing but when it is answered.
+                    behind: match previous.0 % 4 {
+                        3 => Behind::Much,
+                        _ => Behind::Little,
+                    },
                     messages,
                     keep: (),
                 };

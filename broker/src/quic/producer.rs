@@ -229,6 +229,7 @@ impl<S: Storage> Session<'_, S> {
             epoch: producer.epoch,
             previous: publish.previous,
             count: publish.count,
+            behind: publish.behind,
             messages: publish.messages,
             keep: Some(permit),
         };
@@ -301,6 +302,7 @@ fn refused(error: MessageError) -> WireError {
 mod tests {
     use super::*;
     use bytes::BytesMut;
+    use millpond_protocol::hot::Behind;
     use millpond_protocol::{Message, Sequence};
 
     fn batch(sequences: &[u64]) -> Publish {
@@ -309,6 +311,7 @@ mod tests {
             Message::new("x").encode(Sequence(sequence), &mut messages);
         }
         Publish {
+            behind: Behind::Little,
             handle: ProducerHandle(1),
             previous: Sequence(4),
             count: sequences.len() as u32,

@@ -1,7 +1,7 @@
 //! From inputs to records in the open group. Checks here are a courtesy: `apply` decides.
 
 use millpond_protocol::control::{LeaseName, OpenConsumer, OpenProducer, Outcome, SettleItem};
-use millpond_protocol::hot::AckRun;
+use millpond_protocol::hot::{AckRun, Behind};
 use millpond_protocol::{
     ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId, WireError,
 };
@@ -18,6 +18,8 @@ const DISK_RETRY_MS: u32 = 1_000;
 /// Acknowledgements whose answer nobody waits for are committed within this time: most go with the publish that
 /// follows them, and need no sync of their own.
 const ACK_COMMIT_US: u64 = 300;
+/// So is a batch behind which its producer has much more, within this time: as a rule that fills the group before.
+const PUBLISH_COMMIT_US: u64 = 2_500;
 
 /// A publish that never came near the log.
 pub(super) struct Refused {
@@ -42,6 +44,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 epoch,
                 previous,
                 count,
+                behind,
                 messages,
                 keep: _,
             } => {
@@ -69,16 +72,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     count,
                     messages: &messages,
                 };
-                self.push(
-                    &record,
-                    Origin::Publish {
-                        stream,
-                        handle,
-                        previous,
-                        count,
-                        bytes,
-                    },
-                );
+                let origin = Origin::Publish {
+                    stream,
+                    handle,
+                    previous,
+                    count,
+                    bytes,
+                };
+                match behind {
+                    Behind::Little => self.push(&record, origin),
+                    Behind::Much => self.push_within(&record, origin, PUBLISH_COMMIT_US),
+                }
             }
             Input::Settle {
                 stream,

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use millpond_protocol::control::{
     ConsumerNotice, ConsumerOpened, OpenConsumer, OpenProducer, Request, Response, SettleItem,
 };
-use millpond_protocol::hot::{AckRow, AckRun, ConsumerCredit};
+use millpond_protocol::hot::{AckRow, AckRun, Behind, ConsumerCredit};
 use millpond_protocol::{
     Delivery, Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, Stamp,
     TopicId, WireError,
@@ -32,6 +32,7 @@ pub enum Input<K> {
         epoch: Epoch,
         previous: Sequence,
         count: u32,
+        behind: Behind,
         /// Verified messages, one behind the other.
         messages: Bytes,
         keep: K,

@@ -13,7 +13,7 @@ use millpond_protocol::control::{
     OpenProducer, Outcome as Verdict, ProducerResume, RedriveTarget, RejectKind, Request,
     SessionResume, SettleItem, SubscriptionView,
 };
-use millpond_protocol::hot::{AckRun, ConsumerCredit, Credit};
+use millpond_protocol::hot::{AckRun, Behind, ConsumerCredit, Credit};
 use millpond_protocol::{
     Backoff, Delivery, Epoch, ErrorCode, Message, Offset, ProducerHandle, ProducerKey, Sequence,
     StartAt, SubscriptionConfig, SubscriptionMode, TopicConfig,
@@ -170,6 +170,7 @@ impl Rig {
             epoch,
             previous: Sequence(0),
             count,
+            behind: Behind::Little,
             messages: messages.freeze(),
             keep: (),
         });
@@ -240,16 +241,21 @@ fn ledger(resume: Option<ProducerResume>) -> Input<()> {
 
 /// What the producer of the first `Rig::publish` sends next.
 fn second_publish(rig: &Rig) -> Input<()> {
+    nth_publish(rig, 2, Behind::Little)
+}
+
+fn nth_publish(rig: &Rig, nth: u64, behind: Behind) -> Input<()> {
     let mut messages = BytesMut::new();
-    Message::new("m").encode(Sequence(2), &mut messages);
+    Message::new("m").encode(Sequence(nth), &mut messages);
     Input::Publish {
         stream: StreamId(100),
         handle: ProducerHandle(1),
         topic: rig.shard.queue().topic_id("orders").unwrap(),
         producer: ProducerKey(1),
         epoch: Epoch(1),
-        previous: Sequence(1),
+        previous: Sequence(nth - 1),
         count: 1,
+        behind,
         messages: messages.freeze(),
         keep: (),
     }
@@ -667,6 +673,31 @@ fn acks_that_nobody_waits_for_go_with_what_follows_or_soon_by_themselves() {
     }
     let waited = rig.clock.boottime_us() - begun;
     assert!((1..=300).contains(&waited), "{waited}");
+}
+
+#[test]
+fn a_batch_that_much_follows_goes_with_that_or_soon_by_itself() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let mut take = |nth, behind| {
+        let mut out = Outbox::default();
+        rig.shard.input(nth_publish(&rig, nth, behind), &mut out);
+        rig.shard.commit_if_due(&mut out).unwrap();
+        (out.commits.len(), out.replies.len())
+    };
+    assert_eq!(take(2, Behind::Much), (0, 0));
+    assert_eq!(take(3, Behind::Little), (1, 2));
+    assert_eq!(take(4, Behind::Much), (0, 0));
+
+    let mut out = Outbox::default();
+    let begun = rig.clock.boottime_us();
+    while out.replies.is_empty() {
+        rig.shard.dispatch(&mut out);
+        rig.shard.upkeep(&mut out).unwrap();
+        rig.clock.advance_us(rig.shard.wait_us());
+        rig.shard.commit_if_due(&mut out).unwrap();
+    }
+    assert_eq!(rig.clock.boottime_us() - begun, 2_500);
 }
 
 /// The disk has room again while the group is open, which has nothing but a lease.

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use millpond_protocol::control::ProducerOpened;
-use millpond_protocol::hot::Credit;
-use millpond_protocol::limits::BATCH_MESSAGES_MAX;
+use millpond_protocol::hot::{Behind, Credit};
+use millpond_protocol::limits::{BATCH_MESSAGES_MAX, BEHIND_BYTES_MUCH};
 use millpond_protocol::{ErrorCode, Message, ProducerKey, Sequence};
 
 use super::batch::{Accepted, Batch, Filling, Outcome};
@@ -49,6 +49,7 @@ pub struct PipelineConfig {
 pub struct PublishFrame {
     pub previous: Sequence,
     pub count: u32,
+    pub behind: Behind,
     pub messages: Bytes,
     /// Something is left to be asked for.
     pub more: bool,
@@ -288,7 +289,7 @@ impl Pipeline {
             self.close_filling(now);
         }
         match self.take_fitting(credit) {
-            Some(batch) => Next::Write(self.send(batch)),
+            Some(batch) => Next::Write(self.send(batch, credit)),
             None => Next::Wait(None),
         }
     }
@@ -527,7 +528,7 @@ impl Pipeline {
         Some(front)
     }
 
-    fn send(&mut self, mut batch: Batch) -> PublishFrame {
+    fn send(&mut self, mut batch: Batch, credit: Credit) -> PublishFrame {
         let (count, bytes) = (u64::from(batch.count), batch.bytes.len());
         // A batch that may be there already names what came before it, not what came after.
         batch.previous = self.tip.min(Sequence(batch.first.0.saturating_sub(1)));
@@ -538,11 +539,24 @@ impl Pipeline {
         let frame = PublishFrame {
             previous: batch.previous,
             count: batch.count,
+            behind: self.behind(credit),
             messages: batch.bytes.clone(),
             more: self.has_unsent(),
         };
         self.sent.push_back(batch);
         frame
+    }
+
+    /// What can follow what was sent before any of that is answered. More than the credit waits only on a new stream.
+    fn behind(&self, credit: Credit) -> Behind {
+        let may_follow = !self.is_limited()
+            && self.used.messages + self.unsent.messages <= credit.max_messages
+            && self.used.bytes + self.unsent.bytes <= credit.max_bytes;
+        if may_follow && self.unsent.bytes >= BEHIND_BYTES_MUCH as u64 {
+            Behind::Much
+        } else {
+            Behind::Little
+        }
     }
 
     /// Puts an unanswered batch aside to be sent again.

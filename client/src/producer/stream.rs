@@ -422,7 +422,8 @@ impl Outgoing {
 
     fn publish(&mut self, handle: ProducerHandle, frame: PublishFrame) {
         let bytes = frame.messages.len();
-        self.put(&Publish::prefix(handle, frame.previous, frame.count, bytes));
+        let prefix = Publish::prefix(handle, frame.previous, frame.count, frame.behind, bytes);
+        self.put(&prefix);
         if bytes <= COPY_BYTES_MAX {
             self.put(&frame.messages);
         } else {

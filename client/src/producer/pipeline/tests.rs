@@ -66,7 +66,7 @@ fn frame(pipeline: &mut Pipeline, now: Instant) -> Option<Publish> {
         Next::Wait(_) => None,
         Next::Write(frame) => {
             let bytes = frame.messages.len();
-            let prefix = Publish::prefix(HANDLE, frame.previous, frame.count, bytes);
+            let prefix = Publish::prefix(HANDLE, frame.previous, frame.count, frame.behind, bytes);
             let mut body = BytesMut::from(&prefix[HEADER_BYTES..]);
             body.put_slice(&frame.messages);
             Some(Publish::decode(&body.freeze()).unwrap())
@@ -102,6 +102,32 @@ fn good(offset: u64) -> Option<Outcome> {
         offset: Some(Offset(offset)),
         duplicate: false,
     }))
+}
+
+#[test]
+fn a_batch_says_that_much_follows_only_if_that_can_be_sent_without_its_answer() {
+    let now = Instant::now();
+    let credit = |max_messages, max_bytes| Credit {
+        max_messages,
+        max_bytes,
+    };
+    // Eight messages, each a batch by itself.
+    let quarter = "m".repeat(BEHIND_BYTES_MUCH / 4);
+    for (credit, much) in [
+        (credit(8, 1 << 40), 4),
+        (credit(7, 1 << 40), 0),
+        (credit(8, 7 * quarter.len() as u64), 0),
+    ] {
+        let mut pipeline = pipeline(0, WIDE);
+        (0..8).for_each(|_| drop(push(&mut pipeline, &quarter, now)));
+        pipeline.credit = Some(credit);
+        let frames = std::iter::from_fn(|| frame(&mut pipeline, now));
+        let said: Vec<_> = frames.map(|frame| frame.behind).collect();
+        assert!(said.len() > 5, "{credit:?}: {said:?}");
+        let (first, last) = said.split_at(much);
+        assert!(!first.contains(&Behind::Little), "{credit:?}: {said:?}");
+        assert!(!last.contains(&Behind::Much), "{credit:?}: {said:?}");
+    }
 }
 
 #[test]

@@ -4,13 +4,14 @@
 //! What a synced stream brings goes to a thread, which writes all that has gathered at once and durably, past the
 //! page cache as the broker does, and then has the number of whole messages told to the other side. A read stream sends
 //! a file, read past the page cache by the megabyte and up to three of them ahead, as the broker does. There are no
-//! frames, checksums, offsets or topics.
+//! frames, checksums, offsets or topics. Of a deep window it gathers a whole group before it writes, as the broker does.
 //!
 //! A sync into blocks that were written before is faster than one into new ones. A log that grows can have the first for
 //! small entries, by writing zeros ahead; for large ones that would double what the disk takes. So small entries are
 //! compared with a file that is overwritten round and round, and large ones with a file that grows.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use millpond_wal::storage::{FolderFile, FolderStorage, Mapping, Storage, Storage
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{Instant, timeout_at};
 
 use crate::raw_quic::READY;
 
@@ -32,11 +34,12 @@ pub enum Blocks {
     New,
 }
 
-/// Makes what a stream brings durable, messages of this many bytes, until it ends.
+/// Makes what a stream brings durable, messages of this many bytes and so many unanswered, until it ends.
 pub async fn synced(
     dir: &Path,
     blocks: Blocks,
     message_bytes: u64,
+    window: u64,
     send: &mut SendStream,
     receive: &mut RecvStream,
 ) -> Result<()> {
@@ -46,9 +49,10 @@ pub async fn synced(
     let (tell, mut durable) = watch::channel(0);
     let log = spawn_blocking(move || disk.write(pieces, &tell));
     let bring = async {
+        let is_deep = message_bytes * window >= DEEP_BYTES;
+        let wanted = if is_deep { GROUP_BYTES_MAX } else { 0 };
         let mut chunks = vec![Bytes::new(); limits::READ_CHUNKS];
-        while let Some(read) = receive.read_chunks(&mut chunks).await? {
-            let piece: Vec<Bytes> = chunks[..read].iter_mut().map(std::mem::take).collect();
+        while let Some(piece) = piece(receive, &mut chunks, wanted).await? {
             give.send(piece).await?;
         }
         drop(give);
@@ -67,6 +71,27 @@ pub async fn synced(
     };
     tokio::try_join!(bring, answer)?;
     log.await?
+}
+
+/// What one read brings, and what follows in time until that is so many bytes; `None` at the end.
+async fn piece(
+    receive: &mut RecvStream,
+    chunks: &mut [Bytes],
+    wanted: usize,
+) -> Result<Option<Vec<Bytes>>> {
+    let mut next = receive.read_chunks(chunks).await?;
+    let (mut piece, mut bytes) = (Vec::new(), 0);
+    let until = Instant::now() + GATHER_MAX;
+    while let Some(read) = next.take() {
+        bytes += chunks[..read].iter().map(Bytes::len).sum::<usize>();
+        piece.extend(chunks[..read].iter_mut().map(std::mem::take));
+        if bytes < wanted
+            && let Ok(read) = timeout_at(until, receive.read_chunks(chunks)).await
+        {
+            next = read?;
+        }
+    }
+    Ok((bytes > 0).then_some(piece))
 }
 
 /// Sends what it reads, round and round, until the other side has enough.
@@ -175,6 +200,9 @@ const FILE: &str = "blocks";
 const FILE_BYTES: u64 = 256 << 20;
 /// What is written at once, or little more, and what is read at once.
 const GROUP_BYTES_MAX: usize = 1 << 20;
+/// A window of so many bytes has more to send while a group gathers and another is written.
+const DEEP_BYTES: u64 = 4 << 20;
+const GATHER_MAX: Duration = Duration::from_micros(2_500);
 /// From here on the pool's buffers lie in huge pages.
 const BUFFER_BYTES: usize = 2 << 20;
 const HEADER_BYTES: usize = 128;

@@ -2,9 +2,9 @@
 //!
 //! A bidirectional stream begins with one byte that says what it is: a bulk stream is read to its end
 //! and answered with one byte, an echo stream gets back what it sends, a window stream names the size
-//! of its messages and is told, after each read, how many whole ones have come, a synced stream how many of
-//! them are durable, and a read stream brings a file (both [`crate::raw_disk`]). The transport is the broker's
-//! and the client's own (windows, MTU, offload, acknowledgement frequency), the cipher AES-128-GCM.
+//! of its messages and how many are unanswered, and is told after each read how many whole ones have come, a synced
+//! stream how many of them are durable, and a read stream brings a file (both [`crate::raw_disk`]). The transport is
+//! the broker's and the client's own (windows, MTU, offload, acknowledgement frequency), the cipher AES-128-GCM.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -27,6 +27,7 @@ use rustls::crypto::ring::{self, cipher_suite};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::TLS13;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
 use crate::args::Role;
@@ -163,8 +164,8 @@ impl Raw {
             Answer::WhenDurable(Blocks::New) => STORED,
         };
         send.write_all(&[kind]).await?;
-        let size = u32::try_from(message_bytes)?;
-        send.write_all(&size.to_le_bytes()).await?;
+        send.write_u32_le(u32::try_from(message_bytes)?).await?;
+        send.write_u32_le(u32::try_from(window)?).await?;
         receive.read_exact(&mut [0; READY.len()]).await?;
         Ok(Window {
             send,
@@ -340,16 +341,16 @@ async fn serve(
             send.write_all(&[BULK]).await?;
         }
         [WINDOW] => {
-            let size = message_bytes(&mut receive).await?;
+            let (size, _) = size_and_window(&mut receive).await?;
             count(size, &mut send, &mut receive).await?;
         }
         [SYNCED | STORED] => {
-            let size = message_bytes(&mut receive).await?;
+            let (size, window) = size_and_window(&mut receive).await?;
             let blocks = match kind {
                 [SYNCED] => Blocks::Written,
                 _ => Blocks::New,
             };
-            raw_disk::synced(dir, blocks, size, &mut send, &mut receive).await?;
+            raw_disk::synced(dir, blocks, size, window, &mut send, &mut receive).await?;
         }
         [READ] => raw_disk::read(dir, &mut send).await?,
         _ => {
@@ -364,12 +365,10 @@ async fn serve(
     Ok(())
 }
 
-async fn message_bytes(receive: &mut quinn::RecvStream) -> Result<u64> {
-    let mut size = [0; size_of::<u32>()];
-    receive.read_exact(&mut size).await?;
-    let size = u64::from(u32::from_le_bytes(size));
+async fn size_and_window(receive: &mut quinn::RecvStream) -> Result<(u64, u64)> {
+    let size = receive.read_u32_le().await?;
     ensure!(size > 0, "a message has bytes");
-    Ok(size)
+    Ok((size.into(), receive.read_u32_le().await?.into()))
 }
 
 /// Tells the other side, after each read, how many whole messages have come.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::args::{Plan, Role};
 use crate::floors::Floor;
 use crate::publish::Pump;
-use crate::raw_pump::{RawPump, Sending};
+use crate::raw_pump::RawPump;
 use crate::sample::{Meter, Sample};
 use crate::scenarios::with_fresh_broker;
 use crate::turns::{self, Load};
@@ -17,9 +17,7 @@ use crate::turns::{self, Load};
 /// The samples of both floors, and of a producer that sends what the bare program is sent.
 pub async fn measure(plan: &Plan, floors: [Floor; 2]) -> Result<([Sample; 2], Sample)> {
     let [quinn, bare] = floors;
-    let Some(Sending::Window(_, message_bytes, window)) = bare.sending() else {
-        anyhow::bail!("{} has no window", bare.name());
-    };
+    let (message_bytes, window) = bare.size_and_window()?;
     with_fresh_broker(plan, Role::Broker, plan.mtu, async |bench| {
         let (quinn_sink, bare_sink) = (quinn.sink(plan).await?, bare.sink(plan).await?);
         let raw = async |floor: Floor, sink| {
@@ -27,7 +25,7 @@ pub async fn measure(plan: &Plan, floors: [Floor; 2]) -> Result<([Sample; 2], Sa
             anyhow::Ok(Either::Raw(RawPump::open(sink, sending).await?))
         };
         let client = bench.connect("bench-publisher").await?;
-        let pump = Pump::open(&client, 1, message_bytes, window as usize).await?;
+        let pump = Pump::open(&client, 1, message_bytes, window).await?;
         let mut sides = [
             (raw(quinn, &quinn_sink).await?, quinn_sink.child.pid),
             (raw(bare, &bare_sink).await?, bare_sink.child.pid),

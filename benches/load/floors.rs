@@ -16,7 +16,7 @@ use crate::raw_quic::Answer::{WhenDurable, WhenRead};
 use crate::raw_quic::{ECHO_BYTES, Raw};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Scenario;
-use crate::turns::Load;
+use crate::turns;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Floor {
@@ -189,6 +189,14 @@ impl Floor {
         })
     }
 
+    /// The bytes of its messages, and how many are unanswered.
+    pub fn size_and_window(self) -> Result<(usize, usize)> {
+        match self.sending() {
+            Some(Sending::Window(_, message_bytes, window)) => Ok((message_bytes, window as usize)),
+            _ => anyhow::bail!("{} has no window", self.name()),
+        }
+    }
+
     async fn measure_quinn(self, plan: &Plan) -> Result<Sample> {
         let sink = self.sink(plan).await?;
         let sample = match self.sending() {
@@ -217,14 +225,9 @@ impl Floor {
 }
 
 async fn pumped(plan: &Plan, sink: &Sink, sending: Sending) -> Result<Sample> {
-    let (pace, bytes) = (plan.pace, sending.operation_bytes() as u64);
-    let most = pace.bytes_max / bytes;
     let mut pump = RawPump::open(sink, sending).await?;
-    pump.work(Instant::now() + pace.warm_up, most, None).await?;
-    let mut meter = Meter::start(Some(sink.child.pid))?;
-    let end = Instant::now() + pace.measured;
-    pump.work(end, most, Some(&mut meter)).await?;
-    let sample = meter.stop(bytes);
+    let bytes = sending.operation_bytes();
+    let sample = turns::measure_alone(plan.pace, bytes, &mut pump, Some(sink.child.pid)).await;
     pump.close().await;
     sample
 }
@@ -298,4 +301,4 @@ const SLACK: Duration = Duration::from_secs(90);
 /// Messages without an answer, as in the scenarios that stand on these floors.
 pub const WINDOW: u64 = 256;
 pub const WINDOW_DEEP: u64 = 4_096;
-pub const WINDOW_BULK: u64 = 16_000;
+const WINDOW_BULK: u64 = 16_000;

@@ -11,7 +11,7 @@ use millpond_client::{Client, Message, Producer, Receipt, TopicConfig};
 use crate::floors::WINDOW_DEEP;
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Bench;
-use crate::turns::Load;
+use crate::turns::{self, Load};
 
 /// Keeps a window of messages on their way to one topic, turn by turn from so many producers.
 pub async fn pipelined(
@@ -34,14 +34,8 @@ pub async fn warm_then_measure(
     mut pump: Pump,
     message_bytes: usize,
 ) -> Result<Sample> {
-    let pace = bench.plan.pace;
-    let messages_max = pace.bytes_max / message_bytes as u64;
-    pump.run(Instant::now() + pace.warm_up, messages_max, None)
-        .await?;
-    let mut meter = Meter::start(bench.server())?;
-    let end = Instant::now() + pace.measured;
-    pump.run(end, messages_max, Some(&mut meter)).await?;
-    let sample = meter.stop(message_bytes as u64);
+    let sample =
+        turns::measure_alone(bench.plan.pace, message_bytes, &mut pump, bench.server()).await;
     pump.close().await?;
     sample
 }

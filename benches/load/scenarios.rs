@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::args::{Plan, Role};
 use crate::child::Child;
-use crate::floors::{Floor, MTU_LARGE, WINDOW, WINDOW_BULK, WINDOW_DEEP};
+use crate::floors::{Floor, MTU_LARGE, WINDOW};
 use crate::sample::Sample;
 use crate::{
     backlog, crowd, idle, open_loop, publish, replay, restart, retries, scheduled, spread, waiting,
@@ -136,17 +136,20 @@ impl Scenario {
     }
 
     async fn run(self, bench: &mut Bench<'_>) -> Result<Sample> {
-        let (window, deep) = (WINDOW as usize, WINDOW_DEEP as usize);
         match self {
-            Self::Publish1k => publish::pipelined(bench, 1, 1_024, window).await,
-            Self::Publish1kDeep => publish::pipelined(bench, 1, 1_024, deep).await,
-            Self::Publish1k8 => publish::pipelined(bench, 8, 1_024, 8 * window).await,
+            Self::Publish1k
+            | Self::Publish1kDeep
+            | Self::Publish128
+            | Self::Publish128Deep
+            | Self::BulkIn => {
+                let [_, bare] = self.abreast().context("it has no bare program")?;
+                let (message_bytes, window) = bare.size_and_window()?;
+                publish::pipelined(bench, 1, message_bytes, window).await
+            }
+            Self::Publish1k8 => publish::pipelined(bench, 8, 1_024, 8 * WINDOW as usize).await,
             Self::Topics1000 => spread::beside_one(bench, TOPICS_MANY, 1_024, TOPICS_WINDOW).await,
             Self::ConsumeAck1k => backlog::consume(bench, 1_024).await,
-            Self::Publish128 => publish::pipelined(bench, 1, 128, window).await,
-            Self::Publish128Deep => publish::pipelined(bench, 1, 128, deep).await,
             Self::ConsumeAck128 => backlog::consume(bench, 128).await,
-            Self::BulkIn => publish::pipelined(bench, 1, 1_024, WINDOW_BULK as usize).await,
             Self::BulkOut | Self::BulkOut6400 => replay::from_the_start(bench).await,
             Self::AckAlone => publish::alone(bench, 1_024).await,
             Self::EndToEnd => open_loop::end_to_end(bench, 1_024).await,

@@ -53,6 +53,22 @@ impl Turn {
     }
 }
 
+/// A sample of one load that has no other to take turns with, once it is warm.
+pub async fn measure_alone(
+    pace: Pace,
+    message_bytes: usize,
+    load: &mut impl Load,
+    server: Option<u32>,
+) -> Result<Sample> {
+    let messages_max = pace.bytes_max / message_bytes as u64;
+    load.work(Instant::now() + pace.warm_up, messages_max, None)
+        .await?;
+    let mut meter = Meter::start(server)?;
+    let end = Instant::now() + pace.measured;
+    load.work(end, messages_max, Some(&mut meter)).await?;
+    meter.stop(message_bytes as u64)
+}
+
 /// A sample of each load, which stands beside the process that serves it, in turns of the same length.
 pub async fn measure<L: Load, const N: usize>(
     pace: Pace,

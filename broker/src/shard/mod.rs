@@ -400,6 +400,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// No new leases and no publishes from now on; settlements are still taken.
     pub fn drain(&mut self) {
         self.gates.draining = true;
+        // What waits for more to follow is answered before its connection is closed.
+        self.awaited |= !self.pending.is_empty();
         self.queue.drain();
     }
 

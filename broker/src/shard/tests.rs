@@ -700,6 +700,32 @@ fn a_batch_that_much_follows_goes_with_that_or_soon_by_itself() {
     assert_eq!(rig.clock.boottime_us() - begun, 2_500);
 }
 
+#[test]
+fn a_batch_that_much_follows_is_answered_at_once_when_the_broker_stops() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let mut out = Outbox::default();
+    let publish = nth_publish(&rig, 2, Behind::Much);
+    rig.shard.input(publish, &mut out);
+    rig.shard.drain();
+    rig.shard.commit_if_due(&mut out).unwrap();
+    assert_eq!((out.commits.len(), out.replies.len()), (1, 1));
+}
+
+#[test]
+fn what_is_asked_for_leaves_before_the_commit_of_a_group_that_is_full_of_such_batches() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    let mut publish = nth_publish(&rig, 2, Behind::Much);
+    if let Input::Publish { messages, .. } = &mut publish {
+        let mut large = BytesMut::new();
+        Message::new(vec![1; GROUP_BYTES_TARGET]).encode(Sequence(2), &mut large);
+        *messages = large.freeze();
+    }
+    assert_eq!(rig.grant_behind(publish, session, stream), 1);
+}
+
 /// The disk has room again while the group is open, which has nothing but a lease.
 #[test]
 fn a_publish_that_is_refused_is_answered_before_those_that_come_later() {

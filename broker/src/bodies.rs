@@ -187,7 +187,10 @@ impl<S: Storage> Bodies<S> {
         tell_end: oneshot::Sender<Offset>,
     ) -> Result<Piece, BodyError> {
         let Wanted { topic, offset, .. } = wanted;
-        if let Some(runs) = self.cache.read(topic, offset, u32::MAX, wanted.bytes) {
+        if let Some(runs) = self
+            .cache
+            .read(topic, offset, u32::MAX, wanted.size.bytes())
+        {
             if let Some(last) = runs.last() {
                 let _ = tell_end.send(last.end());
             }

@@ -12,9 +12,33 @@ use super::{BodyError, RECORD_BYTES_FREE, ROWS_MAX, Run, read_log, run_of};
 use crate::memory::Permit;
 
 /// Bytes of a whole piece.
-pub const BYTES: usize = 1 << 20;
-/// Bytes that a piece may take: its last entry or record is read whole.
-pub const BYTES_MAX: usize = BYTES + RECORD_BYTES_FREE;
+const BYTES: usize = 1 << 20;
+
+/// How much is read at once.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Size {
+    /// Not in a huge page, whose first use takes a virtual machine up to 10 ms.
+    Half,
+    /// Takes the disk and the cores less for a byte.
+    Whole,
+}
+
+impl Size {
+    /// What is read, if entries end there.
+    pub const fn bytes(self) -> usize {
+        match self {
+            Self::Half => BYTES / 2,
+            Self::Whole => BYTES,
+        }
+    }
+
+    /// What a piece may take: its last entry or record is read whole.
+    pub const fn bytes_max(self) -> usize {
+        self.bytes() + RECORD_BYTES_FREE
+    }
+}
+
+const _: () = assert!(2 * BYTES <= Size::Whole.bytes_max());
 
 /// Runs without holes, and what pays for their memory.
 pub struct Piece {
@@ -29,8 +53,7 @@ pub struct Wanted {
     pub offset: Offset,
     /// About what a message has.
     pub message_bytes: usize,
-    /// Bytes that are read at once, if entries end there; at most [`BYTES`].
-    pub bytes: usize,
+    pub size: Size,
 }
 
 /// What follows there; at least one message. Says where that should end as soon as it is known, mostly before
@@ -60,7 +83,7 @@ pub fn read<S: Storage>(
             }
         }
     }
-    let runs = read_log(reader, topic, offset, u32::MAX, wanted.bytes)?;
+    let runs = read_log(reader, topic, offset, u32::MAX, wanted.size.bytes())?;
     if let Some(last) = runs.last() {
         tell(last.end());
         if let Ok(Some(row)) = reader.find(topic.0, last.base.0) {
@@ -80,7 +103,8 @@ fn side_by_side<S: Storage>(
         .rows(wanted.topic.0, wanted.offset.0, ROWS_MAX)
         .ok()?;
     let (first, last) = (rows.first()?.place.index, rows.last()?.place.index);
-    let entries = reader.side_by_side(first, last, wanted.bytes, BYTES_MAX)?;
+    let bytes = wanted.size.bytes();
+    let entries = reader.side_by_side(first, last, bytes, 2 * bytes)?;
     rows.retain(|row| row.place.index <= entries.last());
     let messages: u64 = rows.iter().map(|row| u64::from(row.count)).sum();
     let expected = messages.saturating_mul(wanted.message_bytes as u64);
@@ -119,6 +143,7 @@ pub(crate) mod tests {
 
     pub const MINE: TopicId = TopicId(3);
     const MESSAGE_BYTES: usize = 1_000;
+    const BYTES_MAX: usize = Size::Whole.bytes_max();
 
     /// A log in small segments, an entry for each of these batches of messages.
     pub fn log(batches: impl IntoIterator<Item = (TopicId, u32)>) -> Log<SimStorage> {
@@ -162,7 +187,7 @@ pub(crate) mod tests {
             topic: MINE,
             offset: Offset(offset),
             message_bytes: MESSAGE_BYTES,
-            bytes: BYTES,
+            size: Size::Whole,
         }
     }
 

@@ -3,7 +3,7 @@
 //! Only for who reads one topic in offset order and misses the cache of recent bodies; retries and
 //! consumers at the tail read what they need and no more. A disk gives its best when it is asked for
 //! several pieces at once, so up to `PIECES_MAX` are read or held beyond the one that is being sent. Each is
-//! paid for from the memory budget; where there is no memory, nothing is read ahead. Pieces are small until
+//! paid for from the memory budget; where there is no memory, nothing is read ahead. Pieces are half ones until
 //! the consumer has shown that it is faster than they come.
 
 use std::collections::VecDeque;
@@ -15,15 +15,12 @@ use millpond_wal::storage::Storage;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::bodies::piece::{self, Piece};
+use crate::bodies::piece::{self, Piece, Size};
 use crate::bodies::{Bodies, BodyError, Run};
 use crate::memory::{Class, MemoryBudget, Permit, Share};
 
 /// Pieces that are being read or wait to be sent.
 const PIECES_MAX: usize = 3;
-/// Bytes of a piece for a consumer that the disk keeps up with. A whole one lies in a huge page, whose first use takes a
-/// virtual machine up to 10 ms.
-const SMALL_PIECE_BYTES: usize = 256 << 10;
 /// A consumer that has had to wait for so many pieces gets whole ones. Everybody waits for the first.
 const WAITS_BEFORE_WHOLE: usize = 8;
 
@@ -48,7 +45,7 @@ pub struct Ahead<S: Storage> {
 struct Seen {
     /// About what a message has, by the last read.
     message_bytes: AtomicUsize,
-    /// How often a piece was wanted before it was read.
+    /// How often a piece was wanted before it was read, since it began to read on.
     waits: AtomicUsize,
 }
 
@@ -59,11 +56,7 @@ impl Seen {
             topic,
             offset,
             message_bytes: self.message_bytes.load(Ordering::Relaxed),
-            bytes: if is_fast {
-                piece::BYTES
-            } else {
-                SMALL_PIECE_BYTES
-            },
+            size: if is_fast { Size::Whole } else { Size::Half },
         }
     }
 }
@@ -207,6 +200,7 @@ impl<S: Storage> Ahead<S> {
         self.held.clear();
         self.paid = None;
         self.coming = None;
+        self.seen.waits.store(0, Ordering::Relaxed);
     }
 }
 
@@ -223,13 +217,13 @@ struct Reading<S: Storage> {
 impl<S: Storage> Reading<S> {
     async fn on_from(self, mut offset: Offset) {
         while let Ok(slot) = self.pieces.reserve().await {
-            let bytes = piece::BYTES_MAX as u64;
+            let wanted = self.seen.wanted(self.topic, offset);
+            let bytes = wanted.size.bytes_max() as u64;
             let paid = self.memory.try_spare(bytes, Class::Outbound, &self.share);
             let Some(paid) = paid.map(Arc::new) else {
                 return;
             };
             let (tell_end, end) = oneshot::channel();
-            let wanted = self.seen.wanted(self.topic, offset);
             let bodies = self.bodies.clone();
             let read = async move { bodies.read_on(wanted, paid, tell_end).await };
             slot.send((offset, AbortOnDropHandle::new(tokio::spawn(read))));
@@ -249,29 +243,30 @@ mod tests {
     use crate::bodies::piece::tests::{MINE, log};
     use crate::config::MemoryConfig;
 
-    /// Reads one message, and then the next, which begins a piece; the bytes of that.
-    async fn first_piece(ahead: &mut Ahead<SimStorage>) -> usize {
-        for offset in [0, 1] {
-            ahead.read(MINE, Offset(offset), 1, 1).await.unwrap();
+    /// Reads on until a new piece is held; the bytes of that.
+    async fn next_piece(ahead: &mut Ahead<SimStorage>) -> usize {
+        while !ahead.held.is_empty() {
+            ahead.read(MINE, ahead.end, 1, 1).await.unwrap();
         }
+        ahead.read(MINE, ahead.end, 1, 1).await.unwrap();
         ahead.held.iter().map(|run| run.messages.len()).sum()
     }
 
+    /// On this runtime nothing is read but while the consumer waits, so it waits for one piece in four at least.
     #[tokio::test]
-    async fn pieces_are_small_until_their_consumer_has_waited_for_many() {
-        let log = log((0..40).map(|_| (MINE, 50)));
+    async fn pieces_are_half_ones_until_their_consumer_has_waited_for_many() {
+        let log = log((0..600).map(|_| (MINE, 50)));
         let memory = MemoryBudget::new(&MemoryConfig::default());
         let share = memory.connection(None);
         let mut ahead = Ahead::new(Bodies::new(log.reader(), 0, 1), memory, share);
-        let small = first_piece(&mut ahead).await;
-        assert!(small.abs_diff(SMALL_PIECE_BYTES) < 64 << 10, "{small}");
-        // A piece is asked for and waited for at once; only now and then is it read in between.
-        for _ in 0..100 * WAITS_BEFORE_WHOLE {
-            if first_piece(&mut ahead).await > 3 * SMALL_PIECE_BYTES {
-                assert!(ahead.seen.waits.load(Ordering::Relaxed) >= WAITS_BEFORE_WHOLE);
-                return;
+        for _ in 0..2 {
+            ahead.read(MINE, Offset(0), 1, 1).await.unwrap();
+            let mut halves = 0;
+            while next_piece(&mut ahead).await < Size::Half.bytes() * 3 / 2 {
+                halves += 1;
+                assert!(halves <= 6 * WAITS_BEFORE_WHOLE, "they stay half ones");
             }
+            assert!(halves >= WAITS_BEFORE_WHOLE, "{halves}");
         }
-        panic!("they stay small");
     }
 }

@@ -8,15 +8,19 @@ mod common;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
-use common::{Broker, CONFIG, Run, millpond, run, serve_command, text};
+use common::{Broker, CONFIG, Run, WAIT_MAX, millpond, run, serve_command, text};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Segments and snapshots as small as they come: three messages of four lie below a snapshot.
+/// Snapshots as small as they come: three messages of four lie below one. Only they end a segment. One that ended by
+/// its size just before would leave one of a single entry, which is removed if that is no message.
 const SMALL: &str =
-    "[log]\nsegment_bytes = 1048576\nsnapshot_every_bytes = 1048576\nspare_segments = 1\n";
+    "[log]\nsegment_bytes = 2097152\nsnapshot_every_bytes = 1048576\nspare_segments = 1\n";
 const MESSAGES: u64 = 36;
+/// So many of them are sent once the second snapshot is there.
+const LATE_MESSAGES: u64 = 4;
 const BODY_BYTES: usize = 60_000;
 const BLOCK: u64 = 4_096;
 /// What a broker keeps back by default.
@@ -49,6 +53,9 @@ fn golden() -> &'static Golden {
         let broker = Broker::with(SMALL);
         broker.good("topic create orders");
         for nth in 0..MESSAGES {
+            if nth == MESSAGES - LATE_MESSAGES {
+                wait_for_file(&broker.data.join("log/snapshot-0000000000000002"));
+            }
             broker.good(&format!("send orders {}", payload(nth)));
         }
         let mut broker = broker;
@@ -57,6 +64,14 @@ fn golden() -> &'static Golden {
         drop(broker);
         look(folder)
     })
+}
+
+fn wait_for_file(path: &Path) {
+    let deadline = Instant::now() + WAIT_MAX;
+    while !path.exists() {
+        assert!(Instant::now() < deadline, "no {}", path.display());
+        std::thread::sleep(Duration::from_millis(10));
+    }
 }
 
 fn payload(nth: u64) -> String {
@@ -95,6 +110,8 @@ fn look(folder: TempDir) -> Golden {
     }
     assert_eq!(messages.len() as u64, MESSAGES);
     assert!(messages.iter().any(|place| !place.covered));
+    let holds_message = |file: &String| messages.iter().any(|place| place.file == *file);
+    assert!(segments.keys().all(holds_message), "{segments:?}");
     let files = files(&data.join("log"));
     let snapshots = files.keys().filter(|name| name.starts_with("snapshot-"));
     let snapshots: Vec<_> = snapshots.cloned().collect();

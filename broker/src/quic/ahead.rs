@@ -141,9 +141,10 @@ impl<S: Storage> Ahead<S> {
             tokio::spawn(next.on_from(offset));
             coming
         });
+        let is_unasked = coming.is_empty();
         let piece = match coming.recv().await {
             Some((at, task)) if at == offset => {
-                if !task.is_finished() {
+                if is_unasked || !task.is_finished() {
                     self.seen.waits.fetch_add(1, Ordering::Relaxed);
                 }
                 task.await
@@ -252,7 +253,7 @@ mod tests {
         ahead.held.iter().map(|run| run.messages.len()).sum()
     }
 
-    /// On this runtime nothing is read but while the consumer waits, so it waits for one piece in four at least.
+    /// On this runtime no piece is asked for but while the consumer waits, so it waits for one piece in four at least.
     #[tokio::test]
     async fn pieces_are_half_ones_until_their_consumer_has_waited_for_many() {
         let log = log((0..600).map(|_| (MINE, 50)));

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a helper of tests fails as a test does")]
 #![allow(dead_code, reason = "each test file uses its own part of the harness")]
 
+mod port;
+
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
@@ -103,7 +105,8 @@ impl Broker {
 
     /// Starts one on the `data` in this folder, with the configuration file beside it.
     pub fn of(folder: TempDir) -> Self {
-        let command = configured(&folder.path().join("data"), "127.0.0.1:0");
+        let listen = port::lasting_address().to_string();
+        let command = configured(&folder.path().join("data"), &listen);
         Self::started(folder, command)
     }
 

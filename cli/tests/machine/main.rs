@@ -27,6 +27,8 @@ mod faults;
 mod full;
 mod kills;
 mod order;
+#[path = "../common/port.rs"]
+mod port;
 mod record;
 mod stopped;
 mod strace;

@@ -9,7 +9,7 @@
 //! ```
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -80,7 +80,7 @@ impl World {
         let launch = Launch {
             data,
             config,
-            listen: SocketAddr::from(([127, 0, 0, 1], 0)),
+            listen: crate::port::lasting_address(),
             stderr: scratch.path().join("stderr"),
         };
         let mut world = Self {
@@ -107,7 +107,6 @@ impl World {
     /// Starts the broker behind these words; it is under load when this returns.
     pub fn start(&mut self, before: &[String]) -> Result<(), Ended> {
         let mut process = self.launch.start(before)?;
-        self.launch.listen = process.listen;
         let place = self.record.started();
         let floors = [READER, HANDS].map(|_| self.record.reserve());
         let passing = runtime(1);
@@ -293,7 +292,6 @@ impl World {
     fn begin(&mut self) {
         let process = self.launch.start(&[]);
         let process = process.unwrap_or_else(|ended| panic!("it does not start: {ended:?}"));
-        self.launch.listen = process.listen;
         self.process = Some(process);
         self.ca = std::fs::read(self.launch.data.join("tls/ca.pem")).expect("the CA");
         let place = self.record.started();

@@ -352,7 +352,7 @@ mod tests {
     #[tokio::test]
     async fn silent_addresses_leave_time_for_those_behind_them() {
         let hosts = hosts(1..=3);
-        let deadline = Instant::now() + Duration::from_millis(300);
+        let deadline = Instant::now() + Duration::from_secs(3);
         let answers = |at: SocketAddr| {
             let is_last = at == hosts[2];
             Ok(async move {

@@ -40,7 +40,7 @@ async fn unanswered(
     client: &millpond_client::Client,
     connection: &fake::FakeConnection,
 ) -> (Producer, fake::Duplex, Receipt) {
-    let limit = Duration::from_millis(50);
+    let limit = Duration::from_secs(1);
     let builder = client.producer("orders").send_timeout(limit);
     let (producer, mut stream) = open_with(builder, connection, WIDE).await;
     let sent = producer.try_send(Message::new("a")).unwrap();

@@ -192,8 +192,10 @@ async fn a_redrive_to_the_topic_reaches_every_subscription_as_a_new_message() {
 async fn a_redrive_keeps_to_its_rate_and_can_be_stopped_half_way() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(1, 1)).await;
-    publish(&client, &["a", "b", "c", "d", "e", "f"]).await;
-    for _ in 0..6 {
+    let total = 20;
+    publish(&client, &["a", "b", "c"]).await;
+    publish(&client, &vec!["more"; total as usize - 3]).await;
+    for _ in 0..total {
         next(&mut consumer)
             .await
             .nack(Nack::new("no"))
@@ -212,7 +214,7 @@ async fn a_redrive_keeps_to_its_rate_and_can_be_stopped_half_way() {
         )
         .await
         .unwrap();
-    assert_eq!(job.total, 6);
+    assert_eq!(job.total, total);
     for want in ["a", "b", "c"] {
         let delivery = next(&mut consumer).await;
         assert_eq!(text(&delivery), want);
@@ -225,14 +227,14 @@ async fn a_redrive_keeps_to_its_rate_and_can_be_stopped_half_way() {
         began.elapsed()
     );
     let stopped = client.cancel_redrive(job.job).await.unwrap();
-    assert!(stopped.cancelled && stopped.done < 6, "{stopped:?}");
+    assert!(stopped.cancelled && stopped.done < total, "{stopped:?}");
     let mut redriven = 3;
     while stopped.done > redriven {
         next(&mut consumer).await.ack().await.unwrap();
         redriven += 1;
     }
     nothing_for(&mut consumer, Duration::from_millis(400)).await;
-    assert_eq!(letters(&client).await.len() as u64, 6 - redriven);
+    assert_eq!(letters(&client).await.len() as u64, total - redriven);
     broker.shutdown().await.unwrap();
 }
 

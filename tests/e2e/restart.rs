@@ -129,9 +129,9 @@ async fn retries_keep_their_attempts_their_due_times_and_their_history() {
     let (broker, client) = broker().await;
     let mut consumer = subscribe(&client, "billing", quick_retries(10, 3)).await;
     publish(&client, &["bad"]).await;
-    let first = Nack::new("first")
-        .code(1)
-        .delay(Duration::from_millis(1_500));
+    // Longer than a restart takes: only a time to come is told as due.
+    let delay = Duration::from_secs(5);
+    let first = Nack::new("first").code(1).delay(delay);
     let nacked = Instant::now();
     next(&mut consumer).await.nack(first).await.unwrap();
     let due = billing(&client).await.next_due.unwrap();
@@ -139,11 +139,7 @@ async fn retries_keep_their_attempts_their_due_times_and_their_history() {
     let broker = broker.restart().await.unwrap();
     assert_eq!(billing(&client).await.next_due, Some(due));
     let delivery = next(&mut consumer).await;
-    assert!(
-        nacked.elapsed() >= Duration::from_millis(1_500),
-        "{:?}",
-        nacked.elapsed()
-    );
+    assert!(nacked.elapsed() >= delay, "{:?}", nacked.elapsed());
     assert!(wall_us() >= due.0);
     assert_eq!((delivery.attempt(), delivery.delivery()), (2, 2));
     delivery.nack(Nack::new("second").code(2)).await.unwrap();

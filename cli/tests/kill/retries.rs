@@ -59,7 +59,13 @@ async fn fail_and_kill(broker: &mut Broker) -> Told {
             }
             delivery = next(&mut subscription) => delivery,
         };
-        let ticket = told.delivered(&delivery);
+        let came_at = Instant::now();
+        // After a commit that took as long as the backoff, the retry leaves with the answer and may overtake it.
+        while told.is_owed_answer(&delivery) {
+            let (ticket, answer) = nacking.next().await.expect("its nack");
+            told.answered(ticket, answer);
+        }
+        let ticket = told.delivered(&delivery, came_at);
         let receipt = delivery.nack(Nack::new("no"));
         nacking.push(async move { (ticket, receipt.await) });
         came += 1;
@@ -77,7 +83,7 @@ async fn fail_and_kill(broker: &mut Broker) -> Told {
     }
     for _ in 0..MESSAGES {
         let delivery = next(&mut subscription).await;
-        told.delivered(&delivery);
+        told.delivered(&delivery, Instant::now());
         delivery.ack().await.unwrap();
     }
     subscription.close().await;
@@ -124,12 +130,18 @@ enum Word {
 }
 
 impl Told {
-    fn delivered(&mut self, delivery: &Delivery) -> Ticket {
+    /// Whether the last nack of this message went to the broker that runs now, and has no answer yet.
+    fn is_owed_answer(&self, delivery: &Delivery) -> bool {
+        let last = self.messages.get(&delivery.offset().0);
+        last.is_some_and(|(last, word)| *word == Word::Nothing && last.survived == self.kills)
+    }
+
+    fn delivered(&mut self, delivery: &Delivery, came_at: Instant) -> Ticket {
         let mut ticket = Ticket {
             offset: delivery.offset().0,
             delivery: delivery.delivery(),
             attempt: delivery.attempt(),
-            sent_at: Instant::now(),
+            sent_at: came_at,
             survived: self.survived,
         };
         let mut told = Word::Nothing;

@@ -35,6 +35,7 @@ fn on_a_full_disk_only_publishing_stops_and_all_goes_on_once_there_is_space() {
     assert!(died > 0, "retries and dead letters at the hard limit");
     world.ask(async |client| client.delete_topic("scrap", true).await.expect("deletion"));
 
+    wait_for_spares(&disk);
     // As much again as the reserve gives back.
     fill_up(&disk, &world);
     let said = world.wait_for_ready(503);
@@ -139,6 +140,26 @@ fn wait_for_refusal(world: &World) {
             Instant::now() < deadline,
             "it publishes on a disk that is nearly full"
         );
+    }
+}
+
+/// Waits until the log has made up for the spares that it took. The last is left for a start, so without another a
+/// snapshot that ends the segment just as the disk fills up would hold every commit.
+fn wait_for_spares(disk: &SmallDisk) {
+    let deadline = Instant::now() + PATIENCE;
+    let is_spare = |name: &str| name.starts_with("spare-") && !name.ends_with(".new");
+    loop {
+        let files = std::fs::read_dir(disk.path().join("data/log")).expect("the log");
+        let names = files.map(|file| file.expect("a file").file_name());
+        if names
+            .filter(|name| is_spare(&name.to_string_lossy()))
+            .count()
+            > 1
+        {
+            return;
+        }
+        assert!(Instant::now() < deadline, "no spare is made");
+        std::thread::sleep(Duration::from_millis(50));
     }
 }
 

@@ -1,0 +1,187 @@
+//! When the open group is committed, and what leaves before that.
+
+use super::*;
+
+#[test]
+fn what_is_asked_for_beside_settlements_leaves_before_their_commit() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    let run = AckRun {
+        offset: Offset(0),
+        delivery: Delivery(9),
+        run: 1,
+    };
+    let stale = Input::Settle {
+        stream,
+        session,
+        acks: vec![run],
+        items: Vec::new(),
+        awaited: true,
+    };
+    assert_eq!(rig.grant_behind(stale, session, stream), 1);
+}
+
+#[test]
+fn an_ack_that_the_next_message_waits_for_is_committed_at_once() {
+    let mut rig = Rig::new();
+    rig.publish_to("orders", 2);
+    let config = SubscriptionConfig {
+        max_in_flight: 1,
+        ..SubscriptionConfig::default()
+    };
+    let (stream, ConsumerOpened { session, .. }) = rig.consume_by(config, None);
+    assert_eq!(rig.grant(session, stream), 1);
+    rig.round();
+    let mut out = Outbox::default();
+    rig.shard.input(ack(stream, session, 0, false), &mut out);
+    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.dispatch(&mut out);
+    assert_eq!((out.commits.len(), deliveries(&out)), (1, 1));
+}
+
+/// What a consumer had begun when it was lost comes one by one.
+#[test]
+fn an_ack_of_what_is_delivered_alone_is_committed_at_once() {
+    let mut rig = Rig::new();
+    rig.publish_to("orders", 2);
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    assert!(rig.grant(session, stream) > 0);
+    rig.round();
+    rig.ask(room(session, stream, 10, 2));
+    rig.ask(Input::Detach { session, stream });
+    rig.rest(12 * SECOND_US);
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    assert_eq!(rig.grant(session, stream), 1);
+    rig.round();
+    let mut out = Outbox::default();
+    let mut alone = ack(stream, session, 0, false);
+    if let Input::Settle { acks, .. } = &mut alone {
+        acks[0].delivery = Delivery(2);
+    }
+    rig.shard.input(alone, &mut out);
+    rig.shard.commit_if_due(&mut out).unwrap();
+    rig.shard.dispatch(&mut out);
+    assert_eq!((out.commits.len(), deliveries(&out)), (1, 1));
+}
+
+#[test]
+fn acks_that_nobody_waits_for_go_with_what_follows_or_soon_by_themselves() {
+    let mut rig = Rig::new();
+    rig.publish_to("orders", 2);
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    assert!(rig.grant(session, stream) > 0);
+    rig.round();
+    let ack = |offset, awaited| ack(stream, session, offset, awaited);
+    let settled = |out: &Outbox<SimStorage>| {
+        let told = out.replies.iter().map(|(_, output)| output);
+        told.filter(
+            |output| matches!(output, Output::Settled { refused, .. } if refused.is_empty()),
+        )
+        .count()
+    };
+    let mut out = Outbox::default();
+    rig.shard.input(ack(0, false), &mut out);
+    rig.shard.commit_if_due(&mut out).unwrap();
+    assert_eq!((out.commits.len(), settled(&out)), (0, 0));
+    rig.shard.input(ack(1, true), &mut out);
+    rig.shard.commit_if_due(&mut out).unwrap();
+    assert_eq!((out.commits.len(), settled(&out)), (1, 2));
+
+    let mut out = Outbox::default();
+    rig.shard.input(ack(0, false), &mut out);
+    let begun = rig.clock.boottime_us();
+    while out.commits.is_empty() {
+        rig.shard.dispatch(&mut out);
+        rig.clock.advance_us(rig.shard.wait_us());
+        rig.shard.commit_if_due(&mut out).unwrap();
+    }
+    let waited = rig.clock.boottime_us() - begun;
+    assert!((1..=300).contains(&waited), "{waited}");
+}
+
+#[test]
+fn a_batch_that_much_follows_goes_with_that_or_soon_by_itself() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let mut take = |nth, behind| {
+        let mut out = Outbox::default();
+        rig.shard.input(nth_publish(&rig, nth, behind), &mut out);
+        rig.shard.commit_if_due(&mut out).unwrap();
+        (out.commits.len(), out.replies.len())
+    };
+    assert_eq!(take(2, Behind::Much), (0, 0));
+    assert_eq!(take(3, Behind::Little), (1, 2));
+    assert_eq!(take(4, Behind::Much), (0, 0));
+
+    let mut out = Outbox::default();
+    let begun = rig.clock.boottime_us();
+    while out.replies.is_empty() {
+        rig.shard.dispatch(&mut out);
+        rig.shard.upkeep(&mut out).unwrap();
+        rig.clock.advance_us(rig.shard.wait_us());
+        rig.shard.commit_if_due(&mut out).unwrap();
+    }
+    assert_eq!(rig.clock.boottime_us() - begun, 2_500);
+}
+
+#[test]
+fn a_batch_that_much_follows_is_answered_at_once_when_the_broker_stops() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let mut out = Outbox::default();
+    let publish = nth_publish(&rig, 2, Behind::Much);
+    rig.shard.input(publish, &mut out);
+    rig.shard.drain();
+    rig.shard.commit_if_due(&mut out).unwrap();
+    assert_eq!((out.commits.len(), out.replies.len()), (1, 1));
+}
+
+#[test]
+fn what_is_asked_for_leaves_before_the_commit_of_a_group_that_is_full_of_such_batches() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    let mut publish = nth_publish(&rig, 2, Behind::Much);
+    if let Input::Publish { messages, .. } = &mut publish {
+        let mut large = BytesMut::new();
+        Message::new(vec![1; GROUP_BYTES_TARGET]).encode(Sequence(2), &mut large);
+        *messages = large.freeze();
+    }
+    assert_eq!(rig.grant_behind(publish, session, stream), 1);
+}
+
+/// Found by the simulator: a lease behind the end of its session is void, and its name was given again.
+#[test]
+fn nothing_is_handed_out_behind_what_may_make_it_void() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    let close = Input::CloseSession { stream, session };
+    assert_eq!(rig.grant_behind(close, session, stream), 0);
+}
+
+#[test]
+fn a_group_is_full_of_acknowledgements_that_cover_many_offsets() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    let never_leased = || Input::<()>::Settle {
+        stream,
+        session,
+        acks: vec![AckRun {
+            offset: Offset(1 << 40),
+            delivery: Delivery(1),
+            run: 65_536,
+        }],
+        items: Vec::new(),
+        awaited: true,
+    };
+    let mut out = Outbox::default();
+    for full in [false, false, false, true] {
+        rig.shard.input(never_leased(), &mut out);
+        assert_eq!(rig.shard.is_group_full(), full);
+    }
+    rig.shard.commit(&mut out).unwrap();
+    assert!(!rig.shard.is_group_full());
+}

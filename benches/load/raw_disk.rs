@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use millpond_broker::shard::{GROUP_BYTES_TARGET, PUBLISH_COMMIT_US};
 use millpond_client::limits;
 use millpond_wal::buffer::BufferPool;
 use millpond_wal::storage::{FolderFile, FolderStorage, Mapping, Storage, StorageFile};
@@ -199,10 +200,10 @@ const FILE: &str = "blocks";
 /// Of one that grows, each step.
 const FILE_BYTES: u64 = 256 << 20;
 /// What is written at once, or little more, and what is read at once.
-const GROUP_BYTES_MAX: usize = 1 << 20;
+const GROUP_BYTES_MAX: usize = GROUP_BYTES_TARGET;
 /// A window of so many bytes has more to send while a group gathers and another is written.
 const DEEP_BYTES: u64 = 4 << 20;
-const GATHER_MAX: Duration = Duration::from_micros(2_500);
+const GATHER_MAX: Duration = Duration::from_micros(PUBLISH_COMMIT_US);
 /// From here on the pool's buffers lie in huge pages.
 const BUFFER_BYTES: usize = 2 << 20;
 const HEADER_BYTES: usize = 128;

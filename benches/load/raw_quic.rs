@@ -341,11 +341,11 @@ async fn serve(
             send.write_all(&[BULK]).await?;
         }
         [WINDOW] => {
-            let (size, _) = size_and_window(&mut receive).await?;
+            let (size, _) = read_shape(&mut receive).await?;
             count(size, &mut send, &mut receive).await?;
         }
         [SYNCED | STORED] => {
-            let (size, window) = size_and_window(&mut receive).await?;
+            let (size, window) = read_shape(&mut receive).await?;
             let blocks = match kind {
                 [SYNCED] => Blocks::Written,
                 _ => Blocks::New,
@@ -365,7 +365,8 @@ async fn serve(
     Ok(())
 }
 
-async fn size_and_window(receive: &mut quinn::RecvStream) -> Result<(u64, u64)> {
+/// The size of a message and the window, with which a stream begins.
+async fn read_shape(receive: &mut quinn::RecvStream) -> Result<(u64, u64)> {
     let size = receive.read_u32_le().await?;
     ensure!(size > 0, "a message has bytes");
     Ok((size.into(), receive.read_u32_le().await?.into()))

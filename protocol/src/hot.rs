@@ -581,6 +581,12 @@ mod tests {
             3, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1, 0, 0x0a, 0, 0, 0,
         ];
         assert_eq!(prefix, golden);
+        let mut little = golden;
+        little[HEADER_BYTES + 10] = 0;
+        assert_eq!(
+            Publish::prefix(ProducerHandle(0x0a), Sequence(3), 2, Behind::Little, 4),
+            little
+        );
         let body = [&prefix[HEADER_BYTES..], b"mess"].concat();
         assert_eq!(Publish::peek_handle(&body), Ok(ProducerHandle(0x0a)));
         assert!(Publish::peek_handle(&body[..PUBLISH_FIXED - 1]).is_err());

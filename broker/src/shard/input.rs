@@ -10,7 +10,7 @@ use millpond_wal::storage::Storage;
 
 use super::answer::{Origin, SettlePlan};
 use super::io::{Input, Output, StreamId};
-use super::{Moved, Outbox, Shard};
+use super::{Moved, Outbox, PUBLISH_COMMIT_US, Shard};
 use crate::clock::Clock;
 
 /// How long a producer should wait before it tries a full disk again, in milliseconds.
@@ -18,8 +18,6 @@ const DISK_RETRY_MS: u32 = 1_000;
 /// Acknowledgements whose answer nobody waits for are committed within this time: most go with the publish that
 /// follows them, and need no sync of their own.
 const ACK_COMMIT_US: u64 = 300;
-/// So is a batch behind which its producer has much more, within this time: as a rule that fills the group before.
-const PUBLISH_COMMIT_US: u64 = 2_500;
 
 /// A publish that never came near the log.
 pub(super) struct Refused {

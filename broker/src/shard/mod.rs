@@ -48,6 +48,8 @@ pub const GROUP_OFFSETS_MAX: u64 = 4 * SETTLE_OFFSETS_MAX;
 const DISPATCH_BUDGET: usize = 8_192;
 /// A group with nothing but hand-outs, which nobody waits for, is committed within this time.
 pub const LEASE_COMMIT_US: u64 = 5_000;
+/// A batch behind which its producer has much more is committed within this time: as a rule that fills the group before.
+pub const PUBLISH_COMMIT_US: u64 = 2_500;
 /// A group that a full disk holds back is tried again after this time.
 const HELD_RETRY_US: u64 = 20_000;
 /// A commit with nothing behind it is vouched for after this time.
@@ -243,10 +245,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
+    /// Whether the open group is committed in this round, whatever the time.
+    fn is_commit_wanted(&self) -> bool {
+        self.awaited || self.is_group_full()
+    }
+
     /// Commits if somebody waits, or if what nobody waits for has waited long enough.
     pub fn commit_if_due(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         let is_due = |by_us| self.stamper.clock().boottime_us() >= by_us;
-        if self.awaited || self.is_group_full() || is_due(self.commit_by_us) {
+        if self.is_commit_wanted() || is_due(self.commit_by_us) {
             self.commit_if_room(out)?;
         }
         Ok(())

@@ -68,7 +68,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// The same before the open group is committed: what a consumer has just asked for is on its way during
     /// the sync, and its leases are in this group. Not if what the group holds might make them void.
     pub fn dispatch_early(&mut self, out: &mut Outbox<S>) {
-        if (self.awaited || self.is_group_full()) && !self.upsets {
+        if self.is_commit_wanted() && !self.upsets {
             self.dispatch(out);
         }
     }

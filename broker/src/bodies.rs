@@ -362,7 +362,7 @@ impl Cache {
     pub fn fill(&self, fresh: impl IntoIterator<Item = Fresh>, share: Share) {
         let mut held = self.held.write();
         for item in fresh {
-            // A group's buffer has at most twice the bytes of its records.
+            // A buffer that is shared has at most twice the bytes of its records.
             let (messages, bytes, pinned) = match share {
                 Share::Buffer(group) => (item.messages.clone(), 2 * item.messages.len(), 2 * group),
                 Share::Copy => {
@@ -424,11 +424,11 @@ pub enum Share {
 const SHARE_BYTES_MIN: usize = 512 << 10;
 
 impl Share {
-    /// What is cheaper for a group of this size, whose buffer holds at least a megabyte. It stays as long as any of it
-    /// does, so most of it must be wanted: that is what the cache counts.
+    /// What is cheaper for a group of this size, in a buffer of that one. The buffer stays as long as any of it does,
+    /// so half of it must be used and most of that wanted: that is what the cache counts.
     #[must_use]
-    pub fn of_group(bytes: usize, wanted_bytes: usize) -> Self {
-        if bytes >= SHARE_BYTES_MIN && wanted_bytes >= bytes / 4 * 3 {
+    pub fn of_group(bytes: usize, buffer_bytes: usize, wanted_bytes: usize) -> Self {
+        if bytes >= SHARE_BYTES_MIN.max(buffer_bytes / 2) && wanted_bytes >= bytes / 4 * 3 {
             Self::Buffer(bytes)
         } else {
             Self::Copy
@@ -508,8 +508,18 @@ mod tests {
     #[test]
     fn a_group_of_which_little_is_wanted_is_not_kept_for_it() {
         let group = 1 << 20;
-        assert_eq!(Share::of_group(group, group - 1_000), Share::Buffer(group));
-        assert_eq!(Share::of_group(group, 1_000), Share::Copy);
+        assert_eq!(
+            Share::of_group(group, 2 * group, group - 1_000),
+            Share::Buffer(group)
+        );
+        assert_eq!(Share::of_group(group, 2 * group, 1_000), Share::Copy);
+    }
+
+    #[test]
+    fn a_buffer_of_which_little_is_used_is_not_kept_for_it() {
+        let group = 768 << 10;
+        assert_eq!(Share::of_group(group, 1 << 20, group), Share::Buffer(group));
+        assert_eq!(Share::of_group(group, 2 << 20, group), Share::Copy);
     }
 
     #[test]

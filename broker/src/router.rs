@@ -33,14 +33,14 @@ impl<S: Storage> Router<S> {
 
     /// Lets everything out that the round has produced.
     pub fn flush(&mut self, out: &mut Outbox<S>) {
-        let mut group_bytes = 0;
+        let (mut group_bytes, mut buffer_bytes) = (0, 0);
         for commit in out.commits.drain(..) {
             self.metrics.observe_commit(
                 commit.records,
                 commit.bytes,
                 Duration::from_micros(commit.sync_us),
             );
-            group_bytes = commit.bytes;
+            (group_bytes, buffer_bytes) = (commit.bytes, commit.buffer_bytes);
         }
         for (stream, output) in out.replies.drain(..) {
             self.send(stream, output);
@@ -49,7 +49,7 @@ impl<S: Storage> Router<S> {
         out.fresh.retain(|fresh| fresh.is_wanted);
         if !out.fresh.is_empty() {
             let wanted_bytes = out.fresh.iter().map(|fresh| fresh.messages.len()).sum();
-            let share = Share::of_group(group_bytes, wanted_bytes);
+            let share = Share::of_group(group_bytes, buffer_bytes, wanted_bytes);
             self.cache.fill(out.fresh.drain(..), share);
         }
         for name in out.revoked.drain(..) {

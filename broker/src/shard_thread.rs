@@ -15,7 +15,6 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
-use millpond_protocol::limits::BATCH_BYTES_TARGET;
 use millpond_wal::storage::Storage;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
@@ -445,8 +444,7 @@ impl<S: Storage, C: Clock> Rounds<S, C> {
             bytes += message.publish_bytes();
             self.taken.push_back(message);
         }
-        // No more than the group takes and the batch that fills it: what is kept of a group keeps all of its buffer.
-        self.shard.expect(bytes.min(room + BATCH_BYTES_TARGET));
+        self.shard.expect(bytes);
     }
 
     fn close(mut self, reply: Option<StopReply>) {

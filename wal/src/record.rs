@@ -60,6 +60,11 @@ impl Group {
         self.buf.reserve(bytes + BLOCK_BYTES);
     }
 
+    /// Bytes of the memory that it lies in, all of which any slice of the entry keeps alive.
+    pub fn capacity(&self) -> usize {
+        self.buf.capacity()
+    }
+
     pub fn records(&self) -> u32 {
         // `push_numbered` keeps every offset, and so every count, within u32.
         self.offsets.len() as u32

@@ -79,7 +79,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 };
                 match behind {
                     Behind::Little => self.push(&record, origin),
-                    Behind::Much => self.push_within(&record, origin, PUBLISH_COMMIT_US),
+                    Behind::Much => {
+                        // What follows fills the group, which would else be moved twice as it grows.
+                        self.expect(usize::MAX);
+                        self.push_within(&record, origin, PUBLISH_COMMIT_US);
+                    }
                 }
             }
             Input::Settle {

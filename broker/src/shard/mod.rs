@@ -23,7 +23,7 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millpond_protocol::limits::SETTLE_OFFSETS_MAX;
+use millpond_protocol::limits::{BATCH_BYTES_TARGET, SETTLE_OFFSETS_MAX};
 use millpond_protocol::{LogIndex, Offset, ProducerKey, SessionId, Stamp, SubscriptionId, TopicId};
 use millpond_queue::{Effect, HANDLERS_AWAY_MS, Place, Proposal, Queue, Record, publish_header};
 use millpond_wal::storage::Storage;
@@ -105,6 +105,8 @@ impl<S: Storage> Default for Outbox<S> {
 pub struct CommitFigures {
     pub records: u32,
     pub bytes: usize,
+    /// Of the buffer that it lies in.
+    pub buffer_bytes: usize,
     pub sync_us: u64,
 }
 
@@ -198,9 +200,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         GROUP_BYTES_TARGET.saturating_sub(self.group.bytes())
     }
 
-    /// Prepares the open group for so many bytes more.
+    /// Prepares the open group for so many bytes more, but for no more than it takes and the batch that fills it.
     pub fn expect(&mut self, bytes: usize) {
-        self.group.reserve(bytes);
+        self.group
+            .reserve(bytes.min(self.group_room() + BATCH_BYTES_TARGET));
     }
 
     /// False while a full disk holds back a group that is full: more would be too much for one entry.
@@ -225,7 +228,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         self.put_mark();
         let group = std::mem::replace(&mut self.group, self.log.new_group());
-        let (records, bytes) = (group.records(), group.bytes());
+        let (records, bytes, buffer_bytes) = (group.records(), group.bytes(), group.capacity());
         let before = self.stamper.clock().boottime_us();
         let appended = self.log.append_durable(group)?;
         let after = self.stamper.clock().boottime_us();
@@ -233,6 +236,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out.commits.push(CommitFigures {
             records,
             bytes,
+            buffer_bytes,
             sync_us,
         });
         (self.awaited, self.upsets) = (false, false);

@@ -185,3 +185,17 @@ fn a_group_is_full_of_acknowledgements_that_cover_many_offsets() {
     rig.shard.commit(&mut out).unwrap();
     assert!(!rig.shard.is_group_full());
 }
+
+#[test]
+fn a_group_has_all_its_room_from_the_first_batch_that_much_follows() {
+    let mut rig = Rig::new();
+    rig.publish();
+    let mut buffer_bytes = |nth, behind| {
+        let mut out = Outbox::default();
+        rig.shard.input(nth_publish(&rig, nth, behind), &mut out);
+        rig.shard.commit(&mut out).unwrap();
+        out.commits[0].buffer_bytes
+    };
+    assert!(buffer_bytes(2, Behind::Little) < BATCH_BYTES_TARGET);
+    assert!(buffer_bytes(3, Behind::Much) > GROUP_BYTES_TARGET + BATCH_BYTES_TARGET);
+}

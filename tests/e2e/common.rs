@@ -36,11 +36,11 @@ pub async fn connect(broker: &EmbeddedBroker) -> Client {
     builder(broker).connect(&broker.url()).await.unwrap()
 }
 
-/// A client that trusts this broker. Its circuit stays closed: a slow restart refuses enough dials to open it.
+/// A client that trusts this broker. Its circuit opens later than by default: a slow restart refuses five dials.
 pub fn builder(broker: &EmbeddedBroker) -> ClientBuilder {
     Client::builder()
         .ca_pem(broker.ca_pem().unwrap())
-        .circuit_breaker(u32::MAX, Duration::from_millis(1))
+        .circuit_breaker(10, Duration::from_secs(1))
 }
 
 /// Retries at once after `wait_ms`, at most `max_attempts` times.

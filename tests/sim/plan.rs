@@ -289,7 +289,7 @@ fn log(rng: &mut Rng) -> ShardOptions {
             segment_bytes: *rng.pick(&[64, 64, 96, 256]) << 10,
             entry_bytes_max: 2 << 20,
             spare_segments: rng.below(3) as usize,
-            buffer_bytes_idle: 1 << 20,
+            buffer_bytes_idle: 4 << 20,
             manifest_bytes: 64 << 10,
             fresh_store_id: store,
         },

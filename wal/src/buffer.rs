@@ -6,7 +6,7 @@
 //!
 //! Invariants: `len <= capacity`; the first byte lies on a [`BLOCK_BYTES`] address; capacity is a
 //! multiple of it; idle bytes of a pool never exceed its bound. A buffer grows by moving to the next
-//! class, so an entry that is kept for long pins at most twice its bytes from 512 KiB on.
+//! class, so from 512 KiB on it has at most twice the bytes that room was made for.
 //!
 //! It deliberately does not bound the buffers in use: those hold what callers were allowed to
 //! put in, and their admission is bounded before.

@@ -18,6 +18,8 @@ const DISK_RETRY_MS: u32 = 1_000;
 /// Acknowledgements whose answer nobody waits for are committed within this time: most go with the publish that
 /// follows them, and need no sync of their own.
 const ACK_COMMIT_US: u64 = 300;
+/// So many are worth a sync of their own.
+const ACKS_MANY: u64 = 32;
 
 /// A publish that never came near the log.
 pub(super) struct Refused {
@@ -419,8 +421,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if awaited {
             self.push(&record, origin);
         } else {
-            self.push_within(&record, origin, ACK_COMMIT_US);
+            self.push_within(&record, origin, self.ack_wait_us());
         }
+    }
+
+    /// How long acknowledgements whose answer nobody waits for may wait for what follows. Many only keep that distance
+    /// from the last commit: a consumer that bounds its unanswered ones sends no more before it is answered.
+    fn ack_wait_us(&self) -> u64 {
+        if self.group_offsets < ACKS_MANY {
+            return ACK_COMMIT_US;
+        }
+        (self.committed_us + ACK_COMMIT_US).saturating_sub(self.stamper.clock().boottime_us())
     }
 
     fn extend(

@@ -157,7 +157,9 @@ pub struct Shard<S: Storage, C: Clock> {
     commit_by_us: u64,
     /// When the open group is tried again, while a full disk holds it back.
     held_until_us: Option<u64>,
-    /// When the last commit ended, while it is not vouched for.
+    /// When the last commit ended.
+    committed_us: u64,
+    /// The same, while it is not vouched for.
     vouch_since_us: Option<u64>,
     /// Until when the shard was awake, or meant to rest.
     expected_us: u64,
@@ -243,6 +245,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.commit_by_us = u64::MAX;
         self.group_offsets = 0;
         self.opened.clear();
+        self.committed_us = after;
         self.vouch_since_us = Some(after);
         self.apply_group(&appended, out)?;
         self.log.set_applied(appended.index);

@@ -129,6 +129,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             upsets: false,
             commit_by_us: u64::MAX,
             held_until_us: None,
+            committed_us: 0,
             vouch_since_us: None,
             expected_us,
             attached: std::collections::BTreeMap::new(),

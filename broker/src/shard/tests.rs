@@ -209,6 +209,20 @@ impl Rig {
         self.shard.vouch_if_due().unwrap();
     }
 
+    /// Rests as often as the shard wants to, until it commits; how long that took, in microseconds.
+    fn wait_for_commit(&mut self) -> u64 {
+        let mut out = Outbox::default();
+        let begun = self.clock.boottime_us();
+        while out.commits.is_empty() {
+            self.shard.dispatch(&mut out);
+            self.shard.upkeep(&mut out).unwrap();
+            self.clock.advance_us(self.shard.wait_us());
+            self.shard.commit_if_due(&mut out).unwrap();
+        }
+        assert!(!out.replies.is_empty(), "the commit answers");
+        self.clock.boottime_us() - begun
+    }
+
     /// Rests as often as the shard wants to, until so much time has passed.
     fn rest(&mut self, us: u64) {
         let until = self.clock.boottime_us() + us;

@@ -88,16 +88,28 @@ fn acks_that_nobody_waits_for_go_with_what_follows_or_soon_by_themselves() {
     rig.shard.commit_if_due(&mut out).unwrap();
     assert_eq!((out.commits.len(), settled(&out)), (1, 2));
 
-    let mut out = Outbox::default();
     rig.shard.input(ack(0, false), &mut out);
-    let begun = rig.clock.boottime_us();
-    while out.commits.is_empty() {
-        rig.shard.dispatch(&mut out);
-        rig.clock.advance_us(rig.shard.wait_us());
-        rig.shard.commit_if_due(&mut out).unwrap();
-    }
-    let waited = rig.clock.boottime_us() - begun;
+    let waited = rig.wait_for_commit();
     assert!((1..=300).contains(&waited), "{waited}");
+}
+
+#[test]
+fn many_acks_wait_only_until_the_last_commit_is_a_while_ago() {
+    let waited_us = |count, rested_us| {
+        let mut rig = Rig::new();
+        rig.publish();
+        let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+        rig.clock.advance_us(rested_us);
+        let mut out = Outbox::default();
+        for offset in 0..count {
+            rig.shard
+                .input(ack(stream, session, offset, false), &mut out);
+        }
+        rig.wait_for_commit()
+    };
+    assert_eq!(waited_us(32, 100), 200);
+    assert_eq!(waited_us(32, 1_000), 0);
+    assert_eq!(waited_us(31, 1_000), 300);
 }
 
 #[test]
@@ -114,15 +126,7 @@ fn a_batch_that_much_follows_goes_with_that_or_soon_by_itself() {
     assert_eq!(take(3, Behind::Little), (1, 2));
     assert_eq!(take(4, Behind::Much), (0, 0));
 
-    let mut out = Outbox::default();
-    let begun = rig.clock.boottime_us();
-    while out.replies.is_empty() {
-        rig.shard.dispatch(&mut out);
-        rig.shard.upkeep(&mut out).unwrap();
-        rig.clock.advance_us(rig.shard.wait_us());
-        rig.shard.commit_if_due(&mut out).unwrap();
-    }
-    assert_eq!(rig.clock.boottime_us() - begun, 2_500);
+    assert_eq!(rig.wait_for_commit(), 2_500);
 }
 
 #[test]

@@ -82,8 +82,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 match behind {
                     Behind::Little => self.push(&record, origin),
                     Behind::Much => {
-                        // What follows fills the group, which would else be moved twice as it grows.
-                        self.expect(usize::MAX);
+                        self.expect_whole_group();
                         self.push_within(&record, origin, PUBLISH_COMMIT_US);
                     }
                 }

@@ -208,6 +208,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             .reserve(bytes.min(self.group_room() + BATCH_BYTES_TARGET));
     }
 
+    /// Prepares the open group for all that it takes, or it would be moved twice as it grows.
+    fn expect_whole_group(&mut self) {
+        self.expect(GROUP_BYTES_TARGET + BATCH_BYTES_TARGET);
+    }
+
     /// False while a full disk holds back a group that is full: more would be too much for one entry.
     #[must_use]
     pub fn takes_more(&self) -> bool {

@@ -8,9 +8,8 @@ mod common;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
-use std::time::{Duration, Instant};
 
-use common::{Broker, CONFIG, Run, WAIT_MAX, millpond, run, serve_command, text};
+use common::{Broker, CONFIG, Run, WAIT_MAX, millpond, run, serve_command, text, wait};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -67,11 +66,10 @@ fn golden() -> &'static Golden {
 }
 
 fn wait_for_file(path: &Path) {
-    let deadline = Instant::now() + WAIT_MAX;
-    while !path.exists() {
-        assert!(Instant::now() < deadline, "no {}", path.display());
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    wait::until(WAIT_MAX, || {
+        let found = path.metadata();
+        found.map_err(|error| format!("{}: {error}", path.display()))
+    });
 }
 
 fn payload(nth: u64) -> String {

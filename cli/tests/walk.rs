@@ -5,7 +5,7 @@ mod common;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use common::{Broker, Run, Running, WAIT_MAX, text};
+use common::{Broker, Run, Running, WAIT_MAX, text, wait};
 use serde_json::{Value, json};
 
 #[test]
@@ -141,14 +141,11 @@ fn a_redrive_that_is_cancelled_is_done_in_part() {
     broker.good("receive orders work --nack --count 6");
     let mut redrive = broker.command("dead-letters redrive orders work --all --rate 1 --wait");
     let redrive = redrive.spawn().unwrap();
-    let deadline = Instant::now() + WAIT_MAX;
-    let cancelled = loop {
-        let run = broker.run("dead-letters cancel 1 --output json");
-        if run.code == 0 {
-            break run.json();
-        }
-        assert!(Instant::now() < deadline, "{run:?}");
+    let cancel = || match broker.run("dead-letters cancel 1 --output json") {
+        run if run.code == 0 => Ok(run.json()),
+        run => Err(format!("{run:?}")),
     };
+    let cancelled = wait::until(WAIT_MAX, cancel);
     assert_eq!(cancelled["cancelled"], true);
     let waited = Run::of(&redrive.wait_with_output().unwrap());
     assert_eq!(waited.code, 5, "{waited:?}");

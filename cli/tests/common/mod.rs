@@ -4,11 +4,12 @@
 #![allow(dead_code, reason = "each test file uses its own part of the harness")]
 
 mod port;
+pub mod wait;
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -175,32 +176,28 @@ impl Broker {
 
     /// Waits until the topic has a message at this offset.
     pub fn wait_for_offset(&self, topic: &str, offset: u64) {
-        let deadline = Instant::now() + WAIT_MAX;
-        while self.json(&format!("topic show {topic}"))["next_offset"].as_u64() <= Some(offset) {
-            assert!(Instant::now() < deadline, "no message at offset {offset}");
-        }
+        let is_there = |view: &Value| view["next_offset"].as_u64() > Some(offset);
+        self.wait_for(&format!("topic show {topic}"), is_there);
     }
 
     /// Waits until a subscription has nothing more to do; how it looks then.
     pub fn wait_for_empty(&self, topic: &str, name: &str) -> Value {
-        self.wait_for(topic, name, |view| view["backlog"] == 0)
+        let show = format!("subscription show {topic} {name}");
+        self.wait_for(&show, |view| view["backlog"] == 0)
     }
 
     /// Waits until a subscription has so many consumers.
     pub fn wait_for_consumers(&self, topic: &str, name: &str, count: u64) {
-        self.wait_for(topic, name, |view| view["consumers"] == count);
+        let show = format!("subscription show {topic} {name}");
+        self.wait_for(&show, |view| view["consumers"] == count);
     }
 
-    /// Waits until a subscription looks like this.
-    fn wait_for(&self, topic: &str, name: &str, looks: impl Fn(&Value) -> bool) -> Value {
-        let deadline = Instant::now() + WAIT_MAX;
-        loop {
-            let view = self.json(&format!("subscription show {topic} {name}"));
-            if looks(&view) {
-                return view;
-            }
-            assert!(Instant::now() < deadline, "it stays {view}");
-        }
+    /// Waits until what a command shows looks like this.
+    fn wait_for(&self, show: &str, looks: impl Fn(&Value) -> bool) -> Value {
+        wait::until(WAIT_MAX, || match self.json(show) {
+            view if looks(&view) => Ok(view),
+            view => Err(format!("`{show}` stays {view}")),
+        })
     }
 
     /// Every message that the topic keeps, as (offset, payload).

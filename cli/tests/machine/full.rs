@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use crate::broker::{Ended, Launch, write_config};
 use crate::disk::SmallDisk;
+use crate::wait;
 use crate::world::World;
 
 const DISK_MIB: u64 = 64;
@@ -146,21 +147,16 @@ fn wait_for_refusal(world: &World) {
 /// Waits until the log has made up for the spares that it took. The last is left for a start, so without another a
 /// snapshot that ends the segment just as the disk fills up would hold every commit.
 fn wait_for_spares(disk: &SmallDisk) {
-    let deadline = Instant::now() + PATIENCE;
     let is_spare = |name: &str| name.starts_with("spare-") && !name.ends_with(".new");
-    loop {
+    wait::until(PATIENCE, || {
         let files = std::fs::read_dir(disk.path().join("data/log")).expect("the log");
         let names = files.map(|file| file.expect("a file").file_name());
-        if names
-            .filter(|name| is_spare(&name.to_string_lossy()))
-            .count()
-            > 1
-        {
-            return;
+        let spares = names.filter(|name| is_spare(&name.to_string_lossy()));
+        match spares.count() {
+            2.. => Ok(()),
+            spares => Err(format!("the spares stay {spares}")),
         }
-        assert!(Instant::now() < deadline, "no spare is made");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    });
 }
 
 /// Fills the disk until the reserve has been given up and eaten.

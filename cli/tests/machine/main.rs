@@ -32,6 +32,8 @@ mod port;
 mod record;
 mod stopped;
 mod strace;
+#[path = "../common/wait.rs"]
+mod wait;
 mod world;
 
 #[allow(dead_code, reason = "the simulator does more")]

@@ -224,15 +224,10 @@ impl World {
 
     /// Waits until readiness is as wanted; what it says then.
     pub fn wait_for_ready(&self, wanted: u16) -> String {
-        let deadline = Instant::now() + WAIT_MAX;
-        loop {
-            let (status, body) = self.get("/ready");
-            if status == wanted {
-                return body;
-            }
-            assert!(Instant::now() < deadline, "/ready stays {status}: {body}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        crate::wait::until(WAIT_MAX, || match self.get("/ready") {
+            (status, body) if status == wanted => Ok(body),
+            (status, body) => Err(format!("/ready stays {status}: {body}")),
+        })
     }
 
     /// A client command for this broker: its exit code and what it says.

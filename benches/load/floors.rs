@@ -108,7 +108,9 @@ impl Floor {
             Self::Stored1kBulk => "as stored_1k, 16,000 unanswered",
             Self::Synced128 => "as synced_1k with 128 B",
             Self::Synced128Deep => "as synced_128, 4,096 unanswered",
-            Self::SyncedPaced => "as synced_alone, 2,000 a second whatever the answers do",
+            Self::SyncedPaced => {
+                "as synced_alone, 2,000 a second; latency: until a consumer has it"
+            }
             Self::ReadBulk => "one QUIC stream of what is read from the disk",
             Self::QuinnBulk6400 => "as quinn_bulk at MTU 6400",
             Self::ReadBulk6400 => "as read_bulk at MTU 6400",
@@ -215,7 +217,7 @@ impl Floor {
             plan,
         };
         let sample = match self {
-            Self::SyncedPaced => bench.paced(1_024).await,
+            Self::SyncedPaced => bench.paced(sink, 1_024).await,
             Self::QuinnRoundTrip => bench.round_trip().await,
             _ => bench.read().await,
         };
@@ -260,9 +262,11 @@ impl Bench<'_> {
         meter.stop(ECHO_BYTES as u64)
     }
 
-    /// As `end_to_end` does it, down to the threads: one keeps the pace, and a task takes what comes.
-    async fn paced(&self, message_bytes: usize) -> Result<Sample> {
+    /// As `end_to_end` does it, down to connections and threads: one keeps the pace, and a task takes what comes.
+    async fn paced(&self, sink: &Sink, message_bytes: usize) -> Result<Sample> {
         let pace = self.plan.pace;
+        let other = sink.connect().await?;
+        let consumer = other.open_consumer(message_bytes).await?;
         let stream = self
             .raw
             .open_window(WhenDurable(Written), message_bytes, 1)
@@ -277,12 +281,13 @@ impl Bench<'_> {
         let mut meter = Meter::start(Some(self.server))?;
         meter.pause()?;
         let running = tokio::spawn(async move {
-            stream.run_paced(due, warm, &mut meter).await?;
+            stream.run_paced(consumer, due, warm, &mut meter).await?;
             meter.stop(message_bytes as u64)
         });
         // Where it fails the pacer does too, and knows no cause.
         let sample = running.await??;
         pacer.await??;
+        other.close().await;
         Ok(sample)
     }
 }

@@ -34,6 +34,7 @@ mod machine;
 mod open_loop;
 mod proc_stat;
 mod publish;
+mod raw_consumer;
 mod raw_disk;
 mod raw_pump;
 mod raw_quic;

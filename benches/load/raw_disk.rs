@@ -35,12 +35,14 @@ pub enum Blocks {
     New,
 }
 
-/// Makes what a stream brings durable, messages of this many bytes and so many unanswered, until it ends.
+/// Makes what a stream brings durable, messages of this many bytes and so many unanswered, until it ends. Tells the
+/// other side how many are, and then `messages`.
 pub async fn synced(
     dir: &Path,
     blocks: Blocks,
     message_bytes: u64,
     window: u64,
+    messages: &watch::Sender<u64>,
     send: &mut SendStream,
     receive: &mut RecvStream,
 ) -> Result<()> {
@@ -66,6 +68,7 @@ pub async fn synced(
             if whole > told {
                 told = whole;
                 send.write_all(&whole.to_le_bytes()).await?;
+                messages.send_replace(whole);
             }
         }
         anyhow::Ok(())

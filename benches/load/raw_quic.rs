@@ -3,8 +3,9 @@
 //! A bidirectional stream begins with one byte that says what it is: a bulk stream is read to its end
 //! and answered with one byte, an echo stream gets back what it sends, a window stream names the size
 //! of its messages and how many are unanswered, and is told after each read how many whole ones have come, a synced
-//! stream how many of them are durable, and a read stream brings a file (both [`crate::raw_disk`]). The transport is
-//! the broker's and the client's own (windows, MTU, offload, acknowledgement frequency), the cipher AES-128-GCM.
+//! stream how many of them are durable, a read stream brings a file (both [`crate::raw_disk`]), and a consuming one the
+//! messages of a synced one ([`crate::raw_consumer`]). The transport is the broker's and the client's own (windows, MTU,
+//! offload, acknowledgement frequency), the cipher AES-128-GCM.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -28,9 +29,10 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::TLS13;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::args::Role;
+use crate::raw_consumer::{self, Consumer};
 use crate::raw_disk::{self, Blocks};
 use crate::sample::Meter;
 
@@ -60,17 +62,18 @@ pub fn server(role: Role, mtu: u16) -> Result<(Endpoint, String)> {
 
 /// Serves every connection.
 pub async fn accept(endpoint: &Endpoint, dir: &Path) {
+    let durable = watch::Sender::new(0);
     while let Some(incoming) = endpoint.accept().await {
-        let dir = dir.to_owned();
+        let (dir, durable) = (dir.to_owned(), durable.clone());
         tokio::spawn(async move {
             let Ok(connection) = incoming.await else {
                 return;
             };
             transport::admit(&connection, &QuicConfig::default());
             while let Ok((send, receive)) = connection.accept_bi().await {
-                let dir = dir.clone();
+                let (dir, durable) = (dir.clone(), durable.clone());
                 // A stream that breaks is missed by the client, which reports it.
-                tokio::spawn(async move { serve(send, receive, &dir).await.ok() });
+                tokio::spawn(async move { serve(send, receive, &dir, &durable).await.ok() });
             }
         });
     }
@@ -189,6 +192,13 @@ impl Raw {
         })
     }
 
+    /// A stream that brings the messages of a synced one when they are durable.
+    pub async fn open_consumer(&self, message_bytes: usize) -> Result<Consumer> {
+        let (mut send, receive) = self.connection.open_bi().await?;
+        send.write_all(&[CONSUME]).await?;
+        Consumer::open(send, receive, message_bytes).await
+    }
+
     /// Opens so many streams that have been used once, each way, and then say nothing.
     pub async fn idle(&self, streams: usize) -> Result<Vec<Idle>> {
         let mut idle = Vec::new();
@@ -285,10 +295,11 @@ impl Window {
     }
 
     /// Sends a message whenever `due` says so, whatever the answers do, and records how long each was on its way
-    /// to its answer; until there is no more to send. The first `warm` are not recorded: the meter, which pauses, goes
-    /// on when they are answered.
+    /// to the consumer; until there is no more to send. The first `warm` are not recorded: the meter, which pauses, goes
+    /// on when they are delivered.
     pub async fn run_paced(
         mut self,
+        mut consumer: Consumer,
         mut due: mpsc::Receiver<Instant>,
         warm: u64,
         meter: &mut Meter,
@@ -303,34 +314,38 @@ impl Window {
             drop(sent);
             anyhow::Ok(())
         };
-        let answering = async {
-            let (mut answered, mut told) = (0, 0);
+        let consuming = async {
+            let mut delivered = 0;
             while let Some(since) = waiting.recv().await {
-                while told == answered {
-                    let mut next = [0; size_of::<u64>()];
-                    self.receive.read_exact(&mut next).await?;
-                    told = u64::from_le_bytes(next);
-                }
-                answered += 1;
-                if answered == warm {
+                consumer.next().await?;
+                delivered += 1;
+                if delivered == warm {
                     meter.go_on()?;
                 }
-                if answered > warm {
+                if delivered > warm {
                     meter.record(since.elapsed());
                     meter.count(1);
                 }
+                consumer.ack(delivered).await?;
             }
             anyhow::Ok(())
         };
-        tokio::try_join!(sending, answering)?;
-        Ok(())
+        tokio::select! {
+            done = async { tokio::try_join!(sending, consuming) } => done.map(drop),
+            ended = raw_consumer::pass_over(&mut self.receive) => {
+                ended?;
+                anyhow::bail!("the sink ended before it was told to")
+            }
+        }
     }
 }
 
+/// `durable`: how many messages of the synced stream are; a sink has one at a time.
 async fn serve(
     mut send: quinn::SendStream,
     mut receive: quinn::RecvStream,
     dir: &Path,
+    durable: &watch::Sender<u64>,
 ) -> Result<()> {
     let mut kind = [0; 1];
     receive.read_exact(&mut kind).await?;
@@ -350,8 +365,9 @@ async fn serve(
                 [SYNCED] => Blocks::Written,
                 _ => Blocks::New,
             };
-            raw_disk::synced(dir, blocks, size, window, &mut send, &mut receive).await?;
+            raw_disk::synced(dir, blocks, size, window, durable, &mut send, &mut receive).await?;
         }
+        [CONSUME] => raw_consumer::deliver(durable.subscribe(), &mut send, &mut receive).await?,
         [READ] => raw_disk::read(dir, &mut send).await?,
         _ => {
             while let Some(chunk) = receive.read_chunk(ECHO_BYTES, true).await? {
@@ -436,9 +452,10 @@ const WINDOW: u8 = b'w';
 const SYNCED: u8 = b's';
 const STORED: u8 = b'n';
 const READ: u8 = b'r';
-/// What the serving side of a window, or of a read stream, says first.
+const CONSUME: u8 = b'c';
+/// What the serving side of a window, a read stream or a consuming one says first.
 pub const READY: [u8; 1] = [b'y'];
-/// Messages of a paced stream without an answer: several seconds of them.
+/// Messages of a paced stream that are not delivered: several seconds of them.
 const PACED_MAX: usize = 16 << 10;
 const BULK_CHUNK_BYTES: usize = 256 << 10;
 /// The size of a round trip's message.

@@ -93,6 +93,10 @@ pub const COPY_BYTES_MAX: usize = 8 << 10;
 pub const GATHER_FRAMES: usize = 4;
 /// Bytes of a batch that goes out however many are unanswered.
 pub const GATHER_BYTES: usize = 16 << 10;
+/// Receipts of a producer's pending messages that take of their task's budget: twice the 128 that tokio gives a turn.
+pub const COUNTED_RECEIPTS: u64 = 256;
+/// Pending bytes below which none does: a second frame and commit would cost more than they gain.
+pub const COUNTED_BYTES_MIN: u64 = 128 << 10;
 /// The least capacity of a batch's buffer, in bytes.
 pub const BATCH_CAPACITY_MIN: usize = 4 << 10;
 

@@ -85,6 +85,42 @@ async fn messages_get_their_offsets() {
     }
 }
 
+/// The messages of the first frame that a task sends by following each receipt of an answered window with a new one.
+async fn first_frame_behind_a_window(window: u32, bytes: usize) -> u32 {
+    let broker = FakeBroker::start();
+    let (client, connection) = broker.connected().await;
+    let (producer, mut stream) = open(&client, &connection).await;
+    let send = || producer.try_send(Message::new(vec![0; bytes])).unwrap();
+    let mut receipts = Vec::new();
+    // By the first answer the producer learns how large its window is.
+    for first in [0, u64::from(window)] {
+        receipts = (0..window).map(|_| send()).collect();
+        assert_eq!(stream.publish().await.count, window);
+        let last = first + u64::from(window);
+        stream.ack(last, first, window, AckKind::Appended).await;
+        patient(producer.flush()).await.unwrap();
+    }
+    for receipt in receipts {
+        receipt.await.unwrap();
+        drop(send());
+    }
+    stream.publish().await.count
+}
+
+#[tokio::test]
+async fn a_task_gives_way_to_the_writer_halfway_through_its_window() {
+    for (window, bytes) in [(256, 800), (4_096, 32)] {
+        let count = first_frame_behind_a_window(window, bytes).await;
+        let about_half = window * 2 / 5..=window * 3 / 5;
+        assert!(about_half.contains(&count), "{count} of {window}");
+    }
+}
+
+#[tokio::test]
+async fn a_window_of_few_bytes_goes_out_in_one_frame() {
+    assert_eq!(first_frame_behind_a_window(256, 128).await, 256);
+}
+
 #[tokio::test]
 async fn what_was_in_doubt_is_sent_again_and_is_no_duplicate_to_its_sender() {
     let broker = FakeBroker::start();

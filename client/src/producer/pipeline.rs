@@ -77,6 +77,8 @@ pub struct Slot {
     pub slots: Arc<Slots<Outcome>>,
     pub index: u32,
     pub sequence: Sequence,
+    /// Its receipt takes of its task's budget.
+    pub is_counted: bool,
 }
 
 pub struct Pipeline {
@@ -113,6 +115,8 @@ pub struct Pipeline {
     frame_messages: u64,
     flushing: bool,
     last_batch_bytes: usize,
+    /// One receipt in so many takes of its task's budget; 0: none does.
+    counted_every: u32,
     failures: Failures,
     /// The user gives the numbers, and may send what failed again under its own.
     numbered: bool,
@@ -200,6 +204,7 @@ impl Pipeline {
             frame_messages: u64::MAX,
             flushing: false,
             last_batch_bytes: BATCH_CAPACITY_MIN,
+            counted_every: 0,
             failures: Failures::default(),
             numbered: first.is_some(),
             broken: false,
@@ -252,6 +257,7 @@ impl Pipeline {
             slots,
             index,
             sequence,
+            is_counted: index.checked_rem(self.counted_every) == Some(0),
         })
     }
 

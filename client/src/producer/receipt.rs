@@ -3,9 +3,10 @@
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use millpond_protocol::{Offset, Sequence};
+use tokio::task::coop;
 
 use super::pipeline::Slot;
 use crate::error::Error;
@@ -22,6 +23,8 @@ pub struct SendReceipt {
 }
 
 /// The outcome of an enqueued message. Dropping it changes nothing for the message.
+///
+/// Like tokio's own futures it is cooperative: of many that are ready, one now and then lets other tasks run first.
 #[must_use = "the message may still fail; await the receipt, or flush the producer"]
 pub struct Receipt {
     slot: Slot,
@@ -52,7 +55,14 @@ impl Future for Receipt {
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let slot = &self.slot;
+        let budget = match slot.is_counted {
+            true => Some(ready!(coop::poll_proceed(context))),
+            false => None,
+        };
         slot.slots.poll(slot.index, context).map(|(nth, outcome)| {
+            if let Some(budget) = &budget {
+                budget.made_progress();
+            }
             let accepted = outcome?;
             let plus = |first: Offset| Offset(first.0.saturating_add(u64::from(nth)));
             Ok(SendReceipt {

@@ -7,11 +7,11 @@ use millpond_protocol::hot::{AckKind, AckRow, PublishAck};
 use millpond_protocol::{ErrorClass, ErrorCode, Sequence};
 
 use super::super::batch::Accepted;
-use super::{Pipeline, Pressure, Verdict};
+use super::{Pipeline, Pressure, Totals, Verdict};
 use crate::backoff::retry_after;
 use crate::completion::Wakeups;
 use crate::error::Error;
-use crate::limits::REFUSED_WAIT;
+use crate::limits::{COUNTED_BYTES_MIN, COUNTED_RECEIPTS, REFUSED_WAIT};
 
 impl Pipeline {
     /// Acknowledgements and credit.
@@ -20,6 +20,7 @@ impl Pipeline {
             credit.max_messages = credit.max_messages.max(ack.credit.max_messages);
             credit.max_bytes = credit.max_bytes.max(ack.credit.max_bytes);
         }
+        self.counted_every = counted_every(self.pending);
         for row in &ack.rows {
             self.row(row, wakeups)?;
         }
@@ -158,4 +159,13 @@ impl Pipeline {
             self.requeue();
         }
     }
+}
+
+/// A task that sends a message for each receipt is to give way to the writer halfway through its window. Then one half
+/// is under way while the other is made durable, and else each step would wait for all of the one before.
+fn counted_every(pending: Totals) -> u32 {
+    if pending.bytes < COUNTED_BYTES_MIN {
+        return 0;
+    }
+    u32::try_from(pending.messages / COUNTED_RECEIPTS).map_or(u32::MAX, |every| every.max(1))
 }

@@ -9,7 +9,7 @@ use quinn::{RecvStream, SendStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 
-use crate::raw_quic::READY;
+use crate::raw_quic::{READY, pass_over};
 
 /// Sends a message for each that becomes durable, until the consumer has gone.
 pub async fn deliver(
@@ -31,12 +31,6 @@ pub async fn deliver(
         failed = delivering => failed,
         ended = pass_over(receive) => ended,
     }
-}
-
-/// Reads a stream to its end, and keeps nothing.
-pub async fn pass_over(receive: &mut RecvStream) -> Result<()> {
-    while receive.read_chunk(usize::MAX, true).await?.is_some() {}
-    Ok(())
 }
 
 /// The client's side.

@@ -332,7 +332,7 @@ impl Window {
         };
         tokio::select! {
             done = async { tokio::try_join!(sending, consuming) } => done.map(drop),
-            ended = raw_consumer::pass_over(&mut self.receive) => {
+            ended = pass_over(&mut self.receive) => {
                 ended?;
                 anyhow::bail!("the sink ended before it was told to")
             }
@@ -351,8 +351,7 @@ async fn serve(
     receive.read_exact(&mut kind).await?;
     match kind {
         [BULK] => {
-            let mut chunks = vec![Bytes::new(); limits::READ_CHUNKS];
-            while receive.read_chunks(&mut chunks).await?.is_some() {}
+            pass_over(&mut receive).await?;
             send.write_all(&[BULK]).await?;
         }
         [WINDOW] => {
@@ -378,6 +377,13 @@ async fn serve(
     send.finish()?;
     // Lets the last bytes arrive before the stream is dropped.
     send.stopped().await?;
+    Ok(())
+}
+
+/// Reads a stream to its end, and keeps nothing.
+pub async fn pass_over(receive: &mut quinn::RecvStream) -> Result<()> {
+    let mut chunks = vec![Bytes::new(); limits::READ_CHUNKS];
+    while receive.read_chunks(&mut chunks).await?.is_some() {}
     Ok(())
 }
 

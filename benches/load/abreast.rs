@@ -26,19 +26,12 @@ pub async fn measure(plan: &Plan, floors: [Floor; 2]) -> Result<([Sample; 2], Sa
         };
         let client = bench.connect("bench-publisher").await?;
         let pump = Pump::open(&client, 1, message_bytes, window).await?;
-        let mut sides = [
-            (raw(quinn, &quinn_sink).await?, quinn_sink.child.pid),
-            (raw(bare, &bare_sink).await?, bare_sink.child.pid),
-            (Either::Broker(pump), bench.broker.pid),
+        let loads = [
+            (raw(quinn, &quinn_sink).await?, Some(quinn_sink.child.pid)),
+            (raw(bare, &bare_sink).await?, Some(bare_sink.child.pid)),
+            (Either::Broker(pump), bench.server()),
         ];
-        let loads = sides.each_mut().map(|(load, pid)| (load, Some(*pid)));
         let [quinn, bare, broker] = turns::measure(plan.pace, message_bytes, loads).await?;
-        for (load, _) in sides {
-            match load {
-                Either::Raw(pump) => pump.close().await,
-                Either::Broker(pump) => pump.close().await?,
-            }
-        }
         client.close().await;
         quinn_sink.stop().await?;
         bare_sink.stop().await?;
@@ -69,6 +62,13 @@ impl Load for Either {
         match self {
             Self::Raw(pump) => pump.rest().await,
             Self::Broker(pump) => pump.rest().await,
+        }
+    }
+
+    async fn close(self) -> Result<()> {
+        match self {
+            Self::Raw(pump) => pump.close().await,
+            Self::Broker(pump) => pump.close().await,
         }
     }
 }

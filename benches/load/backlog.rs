@@ -11,7 +11,7 @@ use millpond_client::{Client, Delivery, SettleReceipt, StartAt, Subscription, Su
 
 use crate::publish::{self, Pump};
 use crate::sample::{Meter, Sample};
-use crate::scenarios::{Bench, as_task};
+use crate::scenarios::Bench;
 use crate::turns::{self, Load};
 
 /// Publishes a million messages, or what it can in the time of a measurement if that is more, then consumes them.
@@ -41,22 +41,8 @@ pub async fn take(
 ) -> Result<Sample> {
     let pace = bench.plan.pace;
     let client = bench.connect("bench-consumer").await?;
-    let mut intake = Intake::open(&client, topic, backlog).await?;
-    let server = bench.server();
-    // A task of the runtime, as a service's handlers are.
-    let measured = as_task(async move {
-        intake
-            .work(Instant::now() + pace.warm_up, u64::MAX, None)
-            .await?;
-        let mut meter = Meter::start(server)?;
-        intake
-            .work(Instant::now() + pace.measured, u64::MAX, Some(&mut meter))
-            .await?;
-        let sample = meter.stop(message_bytes as u64);
-        intake.deliveries.close().await;
-        sample
-    });
-    let sample = measured.await;
+    let intake = Intake::open(&client, topic, backlog).await?;
+    let sample = turns::measure_alone(pace, message_bytes, intake, bench.server()).await;
     client.close().await;
     sample
 }
@@ -74,17 +60,10 @@ pub async fn take_in_turns(
         one.connect("bench-consumer").await?,
         other.connect("bench-consumer").await?,
     ];
-    let mut first = Intake::open(&clients[0], one_topic, one_backlog).await?;
-    let mut second = Intake::open(&clients[1], other_topic, other_backlog).await?;
-    let (pace, servers) = (one.plan.pace, [one.server(), other.server()]);
-    let measured = as_task(async move {
-        let loads = [(&mut first, servers[0]), (&mut second, servers[1])];
-        let samples = turns::measure(pace, message_bytes, loads).await;
-        first.deliveries.close().await;
-        second.deliveries.close().await;
-        samples
-    });
-    let samples = measured.await;
+    let first = Intake::open(&clients[0], one_topic, one_backlog).await?;
+    let second = Intake::open(&clients[1], other_topic, other_backlog).await?;
+    let loads = [(first, one.server()), (second, other.server())];
+    let samples = turns::measure(one.plan.pace, message_bytes, loads).await;
     for client in clients {
         client.close().await;
     }
@@ -154,6 +133,11 @@ impl Load for Intake {
         while let Some(Waiting { receipt, .. }) = self.waiting.pop_front() {
             receipt.await?;
         }
+        Ok(())
+    }
+
+    async fn close(self) -> Result<()> {
+        self.deliveries.close().await;
         Ok(())
     }
 

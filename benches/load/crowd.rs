@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_client::{Client, StartAt, Subscription, SubscriptionConfig};
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
 use crate::args::{Pace, Plan, Role};
@@ -53,14 +53,12 @@ pub async fn idle_consumers(bench: &Bench<'_>) -> Result<Sample> {
         .await?;
     let after = anon_bytes(bench.broker.pid)?;
     let with = with_empty_twin(bench, async |empty| {
-        let (client, mut crowded) = pump(bench).await?;
-        let (other_client, mut alone) = pump(empty).await?;
-        let loads = [(&mut crowded, bench.server()), (&mut alone, empty.server())];
+        let (client, crowded) = pump(bench).await?;
+        let (other_client, alone) = pump(empty).await?;
+        let loads = [(crowded, bench.server()), (alone, empty.server())];
         let (with, ratio) = compare(&apart, bench.plan.pace, loads).await?;
-        for (client, pump) in [(client, crowded), (other_client, alone)] {
-            pump.close().await?;
-            client.close().await;
-        }
+        client.close().await;
+        other_client.close().await;
         Ok(with.with("publish_ratio", ratio))
     })
     .await?;
@@ -97,7 +95,7 @@ async fn idle_consumer(bench: &Bench<'_>, nth: usize) -> Result<(Client, Subscri
 async fn compare<L: Load>(
     apart: &Apart,
     pace: Pace,
-    loads: [(&mut L, Option<u32>); 2],
+    loads: [(L, Option<u32>); 2],
 ) -> Result<(Sample, f64)> {
     let [(crowded, server), (alone, other_server)] = loads;
     let side = |load, holds| Side {
@@ -106,8 +104,8 @@ async fn compare<L: Load>(
         hold: None,
     };
     let sides = [
-        (&mut side(crowded, None), server),
-        (&mut side(alone, Some(apart)), other_server),
+        (side(crowded, None), server),
+        (side(alone, Some(apart.handle()?)), other_server),
     ];
     let turns = (pace.measured.div_duration_f64(TURN_EVERY)) as u32;
     let lengths = [TURN_WITH, TURN_WITHOUT];
@@ -118,16 +116,16 @@ async fn compare<L: Load>(
 }
 
 /// A load, and the crowd if that stands still while the load works.
-struct Side<'a, L> {
-    load: &'a mut L,
-    holds: Option<&'a Apart>,
+struct Side<L> {
+    load: L,
+    holds: Option<Handle>,
     hold: Option<Hold>,
 }
 
-impl<L: Load> Load for Side<'_, L> {
+impl<L: Load> Load for Side<L> {
     async fn begin_turn(&mut self) -> Result<()> {
-        if let Some(apart) = self.holds {
-            self.hold = Some(apart.hold().await?);
+        if let Some(crowd) = &self.holds {
+            self.hold = Some(hold(crowd).await?);
         }
         Ok(())
     }
@@ -145,6 +143,10 @@ impl<L: Load> Load for Side<'_, L> {
         self.load.rest().await?;
         self.hold = None;
         Ok(())
+    }
+
+    async fn close(self) -> Result<()> {
+        self.load.close().await
     }
 }
 
@@ -177,21 +179,19 @@ impl RawCrowd {
         let after = anon_bytes(sink.child.pid)?;
         let answer = Answer::WhenDurable(Blocks::Written);
         let sending = Sending::Window(answer, MESSAGE_BYTES_SMALL, WINDOW_DEEP);
-        let mut crowded = RawPump::open(&sink, sending).await?;
-        let mut alone = RawPump::open(&empty, sending).await?;
+        let crowded = RawPump::open(&sink, sending).await?;
+        let alone = RawPump::open(&empty, sending).await?;
         let loads = [
-            (&mut crowded, Some(sink.child.pid)),
-            (&mut alone, Some(empty.child.pid)),
+            (crowded, Some(sink.child.pid)),
+            (alone, Some(empty.child.pid)),
         ];
         let (_, rate_ratio) = compare(apart, plan.pace, loads).await?;
         let mut leaving = stream::iter(crowd)
             .map(|(raw, _)| raw.close())
             .buffer_unordered(LEAVING_MAX);
         while leaving.next().await.is_some() {}
-        for (pump, sink) in [(crowded, sink), (alone, empty)] {
-            pump.close().await;
-            sink.stop().await?;
-        }
+        sink.stop().await?;
+        empty.stop().await?;
         Ok(Self {
             bytes_each: after.saturating_sub(before) as f64 / count as f64,
             rate_ratio,
@@ -221,18 +221,22 @@ impl Apart {
         .await
     }
 
-    /// Returns once its thread stands still.
-    async fn hold(&self) -> Result<Hold> {
-        let (hold, released) = mpsc::channel();
-        let (tell, held) = oneshot::channel();
+    fn handle(&self) -> Result<Handle> {
         let runtime = self.0.as_ref().context("the crowd has ended")?;
-        runtime.spawn(async move {
-            let _ = tell.send(());
-            let _ = released.recv();
-        });
-        held.await?;
-        Ok(hold)
+        Ok(runtime.handle().clone())
     }
+}
+
+/// Returns once the crowd's thread stands still.
+async fn hold(crowd: &Handle) -> Result<Hold> {
+    let (hold, released) = mpsc::channel();
+    let (tell, held) = oneshot::channel();
+    crowd.spawn(async move {
+        let _ = tell.send(());
+        let _ = released.recv();
+    });
+    held.await?;
+    Ok(hold)
 }
 
 /// The crowd goes on when it is dropped.

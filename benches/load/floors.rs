@@ -7,7 +7,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::args::{Plan, Role};
+use crate::args::{Pace, Plan, Role};
 use crate::disk;
 use crate::open_loop;
 use crate::raw_disk::Blocks::{New, Written};
@@ -15,7 +15,7 @@ use crate::raw_pump::{RawPump, Sending, Sink};
 use crate::raw_quic::Answer::{WhenDurable, WhenRead};
 use crate::raw_quic::{ECHO_BYTES, Raw};
 use crate::sample::{Meter, Sample};
-use crate::scenarios::Scenario;
+use crate::scenarios::{Scenario, as_task};
 use crate::turns;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -212,14 +212,14 @@ impl Floor {
     async fn measure_other(self, plan: &Plan, sink: &Sink) -> Result<Sample> {
         let raw = sink.connect().await?;
         let bench = Bench {
-            raw: &raw,
+            raw: raw.clone(),
             server: sink.child.pid,
-            plan,
+            pace: plan.pace,
         };
         let sample = match self {
             Self::SyncedPaced => bench.paced(sink, 1_024).await,
-            Self::QuinnRoundTrip => bench.round_trip().await,
-            _ => bench.read().await,
+            Self::QuinnRoundTrip => as_task(bench.round_trip()).await,
+            _ => as_task(bench.read()).await,
         };
         raw.close().await;
         sample
@@ -227,44 +227,40 @@ impl Floor {
 }
 
 async fn pumped(plan: &Plan, sink: &Sink, sending: Sending) -> Result<Sample> {
-    let mut pump = RawPump::open(sink, sending).await?;
+    let pump = RawPump::open(sink, sending).await?;
     let bytes = sending.operation_bytes();
-    let sample = turns::measure_alone(plan.pace, bytes, &mut pump, Some(sink.child.pid)).await;
-    pump.close().await;
-    sample
+    turns::measure_alone(plan.pace, bytes, pump, Some(sink.child.pid)).await
 }
 
 /// A connection to the sink, and what is measured over it.
-struct Bench<'a> {
-    raw: &'a Raw,
+struct Bench {
+    raw: Raw,
     server: u32,
-    plan: &'a Plan,
+    pace: Pace,
 }
 
-impl Bench<'_> {
-    async fn read(&self) -> Result<Sample> {
+impl Bench {
+    async fn read(self) -> Result<Sample> {
         let mut stream = self.raw.open_read().await?;
-        stream.run(self.plan.pace.warm_up).await?;
+        stream.run(self.pace.warm_up).await?;
         let mut meter = Meter::start(Some(self.server))?;
-        let bytes = stream.run(self.plan.pace.measured).await?;
+        let bytes = stream.run(self.pace.measured).await?;
         meter.count(bytes / 1_024);
         meter.stop(1_024)
     }
 
-    async fn round_trip(&self) -> Result<Sample> {
+    async fn round_trip(self) -> Result<Sample> {
         let mut warm_up = Meter::start(None)?;
-        let warm = self.plan.pace.warm_up;
+        let warm = self.pace.warm_up;
         self.raw.round_trips(warm, &mut warm_up).await?;
         let mut meter = Meter::start(Some(self.server))?;
-        self.raw
-            .round_trips(self.plan.pace.measured, &mut meter)
-            .await?;
+        self.raw.round_trips(self.pace.measured, &mut meter).await?;
         meter.stop(ECHO_BYTES as u64)
     }
 
     /// As `end_to_end` does it, down to connections and threads: one keeps the pace, and a task takes what comes.
     async fn paced(&self, sink: &Sink, message_bytes: usize) -> Result<Sample> {
-        let pace = self.plan.pace;
+        let pace = self.pace;
         let other = sink.connect().await?;
         let consumer = other.open_consumer(message_bytes).await?;
         let stream = self

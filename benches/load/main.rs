@@ -84,8 +84,7 @@ fn run(args: &Args) -> Result<ExitCode> {
     let facts = Facts::gather(&plan)?;
     let ends = [SignalKind::interrupt(), SignalKind::terminate()];
     let (runtime, stopped) = common::runtime(&ends)?;
-    // Publishing is driven from this thread, which is no worker of the runtime: a task that enqueues
-    // without a pause would hold back the tasks that it wakes. What consumes much is a task.
+    // This thread is no worker of the runtime. It prepares; what is measured as fast as it goes is a task.
     let is_complete = if let Some(grow) = &plan.grow {
         let measuring = Abortable::new(grow::run(&plan, &grow.series), stopped);
         let measured = runtime.block_on(measuring).ok().context(INTERRUPTED)?;

@@ -10,7 +10,7 @@ use millpond_client::{Client, Message, Producer, Receipt, TopicConfig};
 
 use crate::floors::WINDOW_DEEP;
 use crate::sample::{Meter, Sample};
-use crate::scenarios::Bench;
+use crate::scenarios::{Bench, as_task};
 use crate::turns::{self, Load};
 
 /// Keeps a window of messages on their way to one topic, turn by turn from so many producers.
@@ -31,35 +31,34 @@ pub async fn pipelined(
 /// Lets a pump run until it is warm, then measures it.
 pub async fn warm_then_measure(
     bench: &Bench<'_>,
-    mut pump: Pump,
+    pump: Pump,
     message_bytes: usize,
 ) -> Result<Sample> {
-    let sample =
-        turns::measure_alone(bench.plan.pace, message_bytes, &mut pump, bench.server()).await;
-    pump.close().await?;
-    sample
+    turns::measure_alone(bench.plan.pace, message_bytes, pump, bench.server()).await
 }
 
 /// Sends a message, waits until it is durable, sends the next.
 pub async fn alone(bench: &Bench<'_>, message_bytes: usize) -> Result<Sample> {
     let client = bench.connect("bench-publisher").await?;
-    let pace = bench.plan.pace;
+    let (pace, server) = (bench.plan.pace, bench.server());
     let producer = open(&client, "alone").await?;
     let message = message(message_bytes);
-    let warm = Instant::now() + pace.warm_up;
-    while Instant::now() < warm {
-        producer.send(message.clone()).await?;
-    }
-    let mut meter = Meter::start(bench.server())?;
-    let end = Instant::now() + pace.measured;
-    while Instant::now() < end {
-        let began = Instant::now();
-        producer.send(message.clone()).await?;
-        meter.record(began.elapsed());
-        meter.count(1);
-    }
-    let sample = meter.stop(message_bytes as u64);
-    producer.close().await;
+    let measuring = as_task(async move {
+        let warm = Instant::now() + pace.warm_up;
+        while Instant::now() < warm {
+            producer.send(message.clone()).await?;
+        }
+        let mut meter = Meter::start(server)?;
+        let end = Instant::now() + pace.measured;
+        while Instant::now() < end {
+            let began = Instant::now();
+            producer.send(message.clone()).await?;
+            meter.record(began.elapsed());
+            meter.count(1);
+        }
+        meter.stop(message_bytes as u64)
+    });
+    let sample = measuring.await;
     client.close().await;
     sample
 }
@@ -174,14 +173,6 @@ impl Pump {
         Ok(acked)
     }
 
-    pub async fn close(mut self) -> Result<()> {
-        self.drain().await?;
-        for producer in self.producers {
-            producer.close().await;
-        }
-        Ok(())
-    }
-
     async fn fill(&mut self) -> Result<()> {
         while self.waiting.len() < self.window {
             self.push().await?;
@@ -215,6 +206,14 @@ impl Load for Pump {
 
     async fn rest(&mut self) -> Result<()> {
         self.drain().await.map(drop)
+    }
+
+    async fn close(mut self) -> Result<()> {
+        self.drain().await?;
+        for producer in self.producers {
+            producer.close().await;
+        }
+        Ok(())
     }
 }
 

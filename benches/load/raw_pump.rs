@@ -79,10 +79,6 @@ impl RawPump {
         };
         Ok(Self { raw, window })
     }
-
-    pub async fn close(self) {
-        self.raw.close().await;
-    }
 }
 
 impl Load for RawPump {
@@ -107,6 +103,11 @@ impl Load for RawPump {
             Some(window) => window.drain().await,
             None => Ok(()),
         }
+    }
+
+    async fn close(self) -> Result<()> {
+        self.raw.close().await;
+        Ok(())
     }
 }
 

@@ -90,6 +90,7 @@ pub enum Answer {
 }
 
 /// The client's side of one connection.
+#[derive(Clone)]
 pub struct Raw {
     endpoint: Endpoint,
     connection: Connection,

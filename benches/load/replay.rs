@@ -10,6 +10,7 @@ use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, Pump};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::{Bench, as_task};
+use crate::turns::Load;
 
 /// Counts messages as they come; the last commit is awaited.
 pub async fn from_the_start(bench: &Bench<'_>) -> Result<Sample> {

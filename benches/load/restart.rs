@@ -11,6 +11,7 @@ use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, MESSAGE_BYTES_SMALL, Pump};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Bench;
+use crate::turns::Load;
 
 pub async fn under_load(bench: &mut Bench<'_>) -> Result<Sample> {
     let size = bench.plan.size;

@@ -15,6 +15,7 @@ use millpond_client::{Backoff, Nack, StartAt, SubscriptionConfig};
 use crate::publish::{self, Pump};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::Bench;
+use crate::turns::Load;
 
 pub async fn storm(bench: &Bench<'_>) -> Result<Sample> {
     let count = bench.plan.size.retries;

@@ -8,6 +8,7 @@ use crate::proc_stat::anon_bytes;
 use crate::publish::{MESSAGE_BYTES_SMALL, Pump, message};
 use crate::sample::Sample;
 use crate::scenarios::Bench;
+use crate::turns::Load;
 use crate::waiting::{rates, with_empty_twin};
 
 pub async fn beside(bench: &Bench<'_>) -> Result<Sample> {

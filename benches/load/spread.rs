@@ -21,16 +21,13 @@ pub async fn beside_one(
     let client = bench.connect("bench-publisher").await?;
     let crowd = open_crowd(&client, "one", topics).await?;
     let alone = vec![client.producer("one").open().await?];
-    let mut pumps = [
+    let pumps = [
         Pump::open(&client, topics, message_bytes, window).await?,
         Pump::over(crowd, message(message_bytes), window),
         Pump::over(alone, message(message_bytes), window),
     ];
-    let loads = pumps.each_mut().map(|pump| (pump, bench.server()));
+    let loads = pumps.map(|pump| (pump, bench.server()));
     let [many, crowd, alone] = turns::measure(bench.plan.pace, message_bytes, loads).await?;
-    for pump in pumps {
-        pump.close().await?;
-    }
     client.close().await;
     let of_one_producer = many.per_second() / alone.per_second();
     Ok(many

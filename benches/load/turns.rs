@@ -2,6 +2,8 @@
 //! next than they are apart.
 //!
 //! What a resting broker still does by itself, such as deleting files, falls into the other's turn.
+//!
+//! Loads run as a task of the runtime, as a service's do.
 
 use std::time::{Duration, Instant};
 
@@ -9,24 +11,28 @@ use anyhow::Result;
 
 use crate::args::Pace;
 use crate::sample::{Meter, Sample};
+use crate::scenarios::as_task;
 
 /// Work that can be taken up again.
-pub trait Load {
+pub trait Load: Send + 'static {
     /// Before each turn; a turn ends with [`Load::rest`].
-    async fn begin_turn(&mut self) -> Result<()> {
-        Ok(())
+    fn begin_turn(&mut self) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
     }
 
     /// Works until a time, or until so many messages are done.
-    async fn work(
+    fn work(
         &mut self,
         end: Instant,
         messages_max: u64,
         meter: Option<&mut Meter>,
-    ) -> Result<()>;
+    ) -> impl Future<Output = Result<()>> + Send;
 
     /// Waits until nothing of it is on its way.
-    async fn rest(&mut self) -> Result<()>;
+    fn rest(&mut self) -> impl Future<Output = Result<()>> + Send;
+
+    /// After its last turn.
+    fn close(self) -> impl Future<Output = Result<()>> + Send;
 
     /// Whether it has nothing left to do. Then all end: the others would be measured at other times.
     fn is_spent(&self) -> bool {
@@ -57,23 +63,28 @@ impl Turn {
 pub async fn measure_alone(
     pace: Pace,
     message_bytes: usize,
-    load: &mut impl Load,
+    mut load: impl Load,
     server: Option<u32>,
 ) -> Result<Sample> {
     let messages_max = pace.bytes_max / message_bytes as u64;
-    load.work(Instant::now() + pace.warm_up, messages_max, None)
-        .await?;
-    let mut meter = Meter::start(server)?;
-    let end = Instant::now() + pace.measured;
-    load.work(end, messages_max, Some(&mut meter)).await?;
-    meter.stop(message_bytes as u64)
+    as_task(async move {
+        load.work(Instant::now() + pace.warm_up, messages_max, None)
+            .await?;
+        let mut meter = Meter::start(server)?;
+        let end = Instant::now() + pace.measured;
+        load.work(end, messages_max, Some(&mut meter)).await?;
+        let sample = meter.stop(message_bytes as u64);
+        load.close().await?;
+        sample
+    })
+    .await
 }
 
 /// A sample of each load, which stands beside the process that serves it, in turns of the same length.
 pub async fn measure<L: Load, const N: usize>(
     pace: Pace,
     message_bytes: usize,
-    loads: [(&mut L, Option<u32>); N],
+    loads: [(L, Option<u32>); N],
 ) -> Result<[Sample; N]> {
     let turn = Turn {
         lead_in: LEAD_IN,
@@ -89,11 +100,21 @@ pub async fn measure_in<L: Load, const N: usize>(
     lengths: [Turn; N],
     pace: Pace,
     message_bytes: usize,
-    loads: [(&mut L, Option<u32>); N],
+    loads: [(L, Option<u32>); N],
+) -> Result<[Sample; N]> {
+    as_task(take_turns(turns, lengths, pace, message_bytes, loads)).await
+}
+
+async fn take_turns<L: Load, const N: usize>(
+    turns: u32,
+    lengths: [Turn; N],
+    pace: Pace,
+    message_bytes: usize,
+    loads: [(L, Option<u32>); N],
 ) -> Result<[Sample; N]> {
     let messages_max = pace.bytes_max / message_bytes as u64 / u64::from(turns);
     let mut sides = Vec::new();
-    for (load, server) in loads {
+    for (mut load, server) in loads {
         let warm = Instant::now() + pace.warm_up;
         load.work(warm, messages_max, None).await?;
         load.rest().await?;
@@ -116,8 +137,11 @@ pub async fn measure_in<L: Load, const N: usize>(
             load.rest().await?;
         }
     }
-    let stop = |(_, meter): (_, Meter)| meter.stop(message_bytes as u64);
-    let samples = sides.into_iter().map(stop).collect::<Result<Vec<_>>>()?;
+    let mut samples = Vec::new();
+    for (load, meter) in sides {
+        samples.push(meter.stop(message_bytes as u64)?);
+        load.close().await?;
+    }
     Ok(samples.try_into().expect("there is one of each load"))
 }
 

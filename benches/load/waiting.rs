@@ -3,11 +3,12 @@
 use anyhow::Result;
 use millpond_client::Client;
 
+use crate::backlog;
 use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, MESSAGE_BYTES_SMALL, Pump, message, open};
 use crate::sample::Sample;
 use crate::scenarios::{Bench, with_fresh_broker};
-use crate::{backlog, turns};
+use crate::turns::{self, Load};
 
 /// Both brokers are published to. Then one is consumed from its backlog, the other from what it has just been given.
 pub async fn deep(bench: &Bench<'_>) -> Result<Sample> {
@@ -52,17 +53,12 @@ pub async fn with_empty_twin(
 
 /// The rates of publishing small messages to two brokers, in turns.
 pub async fn rates(one: &Bench<'_>, other: &Bench<'_>) -> Result<[Sample; 2]> {
-    let (one_client, mut one_pump) = pump(one).await?;
-    let (other_client, mut other_pump) = pump(other).await?;
-    let loads = [
-        (&mut one_pump, one.server()),
-        (&mut other_pump, other.server()),
-    ];
+    let (one_client, one_pump) = pump(one).await?;
+    let (other_client, other_pump) = pump(other).await?;
+    let loads = [(one_pump, one.server()), (other_pump, other.server())];
     let samples = turns::measure(one.plan.pace, MESSAGE_BYTES_SMALL, loads).await?;
-    for (client, pump) in [(one_client, one_pump), (other_client, other_pump)] {
-        pump.close().await?;
-        client.close().await;
-    }
+    one_client.close().await;
+    other_client.close().await;
     Ok(samples)
 }
 

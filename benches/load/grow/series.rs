@@ -9,6 +9,7 @@ use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, MESSAGE_BYTES_SMALL, OPENING_MAX, Pump};
 use crate::sample::Sample;
 use crate::scenarios::Bench;
+use crate::turns::Load;
 use crate::waiting::{self, BESIDE};
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

@@ -32,7 +32,7 @@ pub enum Floor {
     Stored1kDeep,
     Stored1kBulk,
     Synced128,
-    Synced128Deep,
+    Stored128Deep,
     SyncedPaced,
     ReadBulk,
     QuinnBulk6400,
@@ -56,7 +56,7 @@ impl Floor {
         Self::Stored1kDeep,
         Self::Stored1kBulk,
         Self::Synced128,
-        Self::Synced128Deep,
+        Self::Stored128Deep,
         Self::SyncedPaced,
         Self::ReadBulk,
         Self::QuinnBulk6400,
@@ -80,7 +80,7 @@ impl Floor {
             Self::Stored1kDeep => "stored_1k_deep",
             Self::Stored1kBulk => "stored_1k_bulk",
             Self::Synced128 => "synced_128",
-            Self::Synced128Deep => "synced_128_deep",
+            Self::Stored128Deep => "stored_128_deep",
             Self::SyncedPaced => "synced_paced",
             Self::ReadBulk => "read_bulk",
             Self::QuinnBulk6400 => "quinn_bulk_6400",
@@ -107,7 +107,7 @@ impl Floor {
             Self::Stored1kDeep => "as stored_1k, 4,096 unanswered",
             Self::Stored1kBulk => "as stored_1k, 16,000 unanswered",
             Self::Synced128 => "as synced_1k with 128 B",
-            Self::Synced128Deep => "as synced_128, 4,096 unanswered",
+            Self::Stored128Deep => "as stored_1k with 128 B, 4,096 unanswered",
             Self::SyncedPaced => {
                 "as synced_alone, 2,000 a second; latency: until a consumer has it"
             }
@@ -126,7 +126,7 @@ impl Floor {
             Self::Quinn1k | Self::Synced1k | Self::Stored1k | Self::Sync64k => Scenario::Publish1k,
             Self::Quinn1kDeep | Self::Stored1kDeep => Scenario::Publish1kDeep,
             Self::Quinn128 | Self::Synced128 => Scenario::Publish128,
-            Self::Quinn128Deep | Self::Synced128Deep => Scenario::Publish128Deep,
+            Self::Quinn128Deep | Self::Stored128Deep => Scenario::Publish128Deep,
             Self::QuinnBulk | Self::Stored1kBulk | Self::Sync1m => Scenario::BulkIn,
             Self::ReadBulk => Scenario::BulkOut,
             Self::QuinnBulk6400 | Self::ReadBulk6400 => Scenario::BulkOut6400,
@@ -186,7 +186,7 @@ impl Floor {
             Self::Stored1kDeep => window(WhenDurable(New), 1_024, WINDOW_DEEP),
             Self::Stored1kBulk => window(WhenDurable(New), 1_024, WINDOW_BULK),
             Self::Synced128 => window(WhenDurable(Written), 128, WINDOW),
-            Self::Synced128Deep => window(WhenDurable(Written), 128, WINDOW_DEEP),
+            Self::Stored128Deep => window(WhenDurable(New), 128, WINDOW_DEEP),
             _ => return None,
         })
     }

@@ -23,18 +23,9 @@ pub async fn pipelined(
     let client = bench.connect("bench-publisher").await?;
     let crowd = open_crowd(&client, &topic(0), producers).await?;
     let pump = Pump::over(crowd, message(message_bytes), window);
-    let sample = warm_then_measure(bench, pump, message_bytes).await;
+    let sample = turns::measure_alone(bench.plan.pace, message_bytes, pump, bench.server()).await;
     client.close().await;
     sample
-}
-
-/// Lets a pump run until it is warm, then measures it.
-pub async fn warm_then_measure(
-    bench: &Bench<'_>,
-    pump: Pump,
-    message_bytes: usize,
-) -> Result<Sample> {
-    turns::measure_alone(bench.plan.pace, message_bytes, pump, bench.server()).await
 }
 
 /// Sends a message, waits until it is durable, sends the next.

@@ -65,7 +65,8 @@ pub async fn rates(one: &Bench<'_>, other: &Bench<'_>) -> Result<[Sample; 2]> {
 /// The same of one broker.
 pub async fn rate(bench: &Bench<'_>) -> Result<Sample> {
     let (client, pump) = pump(bench).await?;
-    let sample = publish::warm_then_measure(bench, pump, MESSAGE_BYTES_SMALL).await;
+    let sample =
+        turns::measure_alone(bench.plan.pace, MESSAGE_BYTES_SMALL, pump, bench.server()).await;
     client.close().await;
     sample
 }

@@ -9,7 +9,7 @@ use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, MESSAGE_BYTES_SMALL, OPENING_MAX, Pump};
 use crate::sample::Sample;
 use crate::scenarios::Bench;
-use crate::turns::Load;
+use crate::turns::{self, Load};
 use crate::waiting::{self, BESIDE};
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -112,7 +112,7 @@ impl Series {
 async fn publish_spread(bench: &Bench<'_>, topics: usize) -> Result<Sample> {
     let client = bench.connect("bench-publisher").await?;
     let pump = Pump::open(&client, topics, MESSAGE_BYTES, TOPICS_WINDOW).await?;
-    let sample = publish::warm_then_measure(bench, pump, MESSAGE_BYTES).await;
+    let sample = turns::measure_alone(bench.plan.pace, MESSAGE_BYTES, pump, bench.server()).await;
     client.close().await;
     sample
 }
@@ -122,7 +122,7 @@ async fn publish_subscribed(bench: &Bench<'_>, subscriptions: usize) -> Result<S
     let client = bench.connect("bench-publisher").await?;
     let pump = Pump::open(&client, 1, MESSAGE_BYTES, WINDOW_DEEP as usize).await?;
     subscribe(&client, subscriptions).await?;
-    let sample = publish::warm_then_measure(bench, pump, MESSAGE_BYTES).await;
+    let sample = turns::measure_alone(bench.plan.pace, MESSAGE_BYTES, pump, bench.server()).await;
     client.close().await;
     sample
 }

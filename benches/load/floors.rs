@@ -34,6 +34,7 @@ pub enum Floor {
     Synced128,
     Stored128Deep,
     SyncedPaced,
+    QuinnBulkOut,
     ReadBulk,
     QuinnBulk6400,
     ReadBulk6400,
@@ -43,7 +44,7 @@ pub enum Floor {
 }
 
 impl Floor {
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::QuinnBulk,
         Self::QuinnRoundTrip,
         Self::Quinn1k,
@@ -58,6 +59,7 @@ impl Floor {
         Self::Synced128,
         Self::Stored128Deep,
         Self::SyncedPaced,
+        Self::QuinnBulkOut,
         Self::ReadBulk,
         Self::QuinnBulk6400,
         Self::ReadBulk6400,
@@ -82,6 +84,7 @@ impl Floor {
             Self::Synced128 => "synced_128",
             Self::Stored128Deep => "stored_128_deep",
             Self::SyncedPaced => "synced_paced",
+            Self::QuinnBulkOut => "quinn_bulk_out",
             Self::ReadBulk => "read_bulk",
             Self::QuinnBulk6400 => "quinn_bulk_6400",
             Self::ReadBulk6400 => "read_bulk_6400",
@@ -111,6 +114,7 @@ impl Floor {
             Self::SyncedPaced => {
                 "as synced_alone, 2,000 a second; latency: until a consumer has it"
             }
+            Self::QuinnBulkOut => "as quinn_bulk, at the time of bulk_out",
             Self::ReadBulk => "one QUIC stream of what is read from the disk",
             Self::QuinnBulk6400 => "as quinn_bulk at MTU 6400",
             Self::ReadBulk6400 => "as read_bulk at MTU 6400",
@@ -128,7 +132,7 @@ impl Floor {
             Self::Quinn128 | Self::Synced128 => Scenario::Publish128,
             Self::Quinn128Deep | Self::Stored128Deep => Scenario::Publish128Deep,
             Self::QuinnBulk | Self::Stored1kBulk | Self::Sync1m => Scenario::BulkIn,
-            Self::ReadBulk => Scenario::BulkOut,
+            Self::QuinnBulkOut | Self::ReadBulk => Scenario::BulkOut,
             Self::QuinnBulk6400 | Self::ReadBulk6400 => Scenario::BulkOut6400,
             Self::QuinnRoundTrip | Self::SyncedAlone | Self::Sync4k => Scenario::AckAlone,
             Self::SyncedPaced => Scenario::EndToEnd,
@@ -160,6 +164,7 @@ impl Floor {
         // What is bare shows what is beyond a broker, so it must not send in a slower way.
         let role = match self {
             Self::QuinnBulk
+            | Self::QuinnBulkOut
             | Self::QuinnBulk6400
             | Self::QuinnRoundTrip
             | Self::Quinn1k
@@ -175,7 +180,8 @@ impl Floor {
     pub fn sending(self) -> Option<Sending> {
         let window = Sending::Window;
         Some(match self {
-            Self::QuinnBulk | Self::QuinnBulk6400 => Sending::Bulk,
+            Self::QuinnBulk | Self::QuinnBulkOut | Self::QuinnBulk6400 => Sending::Bulk,
+            Self::ReadBulk | Self::ReadBulk6400 => Sending::Read,
             Self::Quinn1k => window(WhenRead, 1_024, WINDOW),
             Self::Quinn1kDeep => window(WhenRead, 1_024, WINDOW_DEEP),
             Self::Quinn128 => window(WhenRead, 128, WINDOW),
@@ -218,8 +224,7 @@ impl Floor {
         };
         let sample = match self {
             Self::SyncedPaced => bench.paced(sink, 1_024).await,
-            Self::QuinnRoundTrip => as_task(bench.round_trip()).await,
-            _ => as_task(bench.read()).await,
+            _ => as_task(bench.round_trip()).await,
         };
         raw.close().await;
         sample
@@ -240,15 +245,6 @@ struct Bench {
 }
 
 impl Bench {
-    async fn read(self) -> Result<Sample> {
-        let mut stream = self.raw.open_read().await?;
-        stream.run(self.pace.warm_up).await?;
-        let mut meter = Meter::start(Some(self.server))?;
-        let bytes = stream.run(self.pace.measured).await?;
-        meter.count(bytes / 1_024);
-        meter.stop(1_024)
-    }
-
     async fn round_trip(self) -> Result<Sample> {
         let mut warm_up = Meter::start(None)?;
         let warm = self.pace.warm_up;

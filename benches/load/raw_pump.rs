@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::args::{Plan, Role};
 use crate::child::Child;
-use crate::raw_quic::{Answer, Raw, Window};
+use crate::raw_quic::{Answer, Raw, Reading, Window};
 use crate::sample::Meter;
 use crate::turns::Load;
 
@@ -16,6 +16,8 @@ use crate::turns::Load;
 pub enum Sending {
     /// An operation is one KiB of it, so that the rate reads like that of messages.
     Bulk,
+    /// By the sink, what it reads from its disk; counted likewise.
+    Read,
     /// Messages of so many bytes, and how many of them are without an answer.
     Window(Answer, usize, u64),
 }
@@ -23,7 +25,7 @@ pub enum Sending {
 impl Sending {
     pub fn operation_bytes(self) -> usize {
         match self {
-            Self::Bulk => KIB,
+            Self::Bulk | Self::Read => KIB,
             Self::Window(_, message_bytes, _) => message_bytes,
         }
     }
@@ -64,20 +66,27 @@ impl Sink {
 /// Sends over a connection of its own.
 pub struct RawPump {
     raw: Raw,
-    /// None in bulk.
-    window: Option<Window>,
+    stream: Stream,
+}
+
+enum Stream {
+    /// A new one each time.
+    Bulk,
+    Read(Reading),
+    Window(Window),
 }
 
 impl RawPump {
     pub async fn open(sink: &Sink, sending: Sending) -> Result<Self> {
         let raw = sink.connect().await?;
-        let window = match sending {
-            Sending::Bulk => None,
+        let stream = match sending {
+            Sending::Bulk => Stream::Bulk,
+            Sending::Read => Stream::Read(raw.open_read().await?),
             Sending::Window(answer, message_bytes, window) => {
-                Some(raw.open_window(answer, message_bytes, window).await?)
+                Stream::Window(raw.open_window(answer, message_bytes, window).await?)
             }
         };
-        Ok(Self { raw, window })
+        Ok(Self { raw, stream })
     }
 }
 
@@ -88,10 +97,12 @@ impl Load for RawPump {
         messages_max: u64,
         meter: Option<&mut Meter>,
     ) -> Result<()> {
-        if let Some(window) = &mut self.window {
-            return window.run(end, messages_max, meter).await;
-        }
-        let bytes = self.raw.bulk(end, messages_max * KIB as u64).await?;
+        let bytes_max = messages_max * KIB as u64;
+        let bytes = match &mut self.stream {
+            Stream::Bulk => self.raw.bulk(end, bytes_max).await?,
+            Stream::Read(reading) => reading.run(end, bytes_max).await?,
+            Stream::Window(window) => return window.run(end, messages_max, meter).await,
+        };
         if let Some(meter) = meter {
             meter.count(bytes / KIB as u64);
         }
@@ -99,9 +110,10 @@ impl Load for RawPump {
     }
 
     async fn rest(&mut self) -> Result<()> {
-        match &mut self.window {
-            Some(window) => window.drain().await,
-            None => Ok(()),
+        match &mut self.stream {
+            Stream::Window(window) => window.drain().await,
+            // What is read fills QUIC's window within the next one's lead-in.
+            Stream::Bulk | Stream::Read(_) => Ok(()),
         }
     }
 

@@ -225,12 +225,11 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// Takes what comes for so long; how many bytes.
-    pub async fn run(&mut self, time: Duration) -> Result<u64> {
+    /// Takes what comes until a time, or so many bytes; how many they were.
+    pub async fn run(&mut self, end: Instant, bytes_max: u64) -> Result<u64> {
         let mut chunks = vec![Bytes::new(); limits::READ_CHUNKS];
-        let end = Instant::now() + time;
         let mut bytes = 0;
-        while Instant::now() < end {
+        while bytes < bytes_max && Instant::now() < end {
             let read = self.receive.read_chunks(&mut chunks).await?;
             let read = read.context("the sink ended before it was told to")?;
             bytes += chunks[..read].iter().map(|c| c.len() as u64).sum::<u64>();

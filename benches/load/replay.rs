@@ -1,73 +1,121 @@
-//! Replay: a topic is read from its start in stream mode, committed as it goes.
+//! Replay: a topic that keeps its messages is read from its start in stream mode, committed as it goes.
 
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use millpond_client::{Client, Offset, StartAt, SubscriptionConfig};
+use millpond_client::{
+    Client, Offset, StartAt, StreamSubscription, SubscriptionConfig, TopicConfig,
+};
 
-use crate::args::Pace;
 use crate::floors::WINDOW_DEEP;
 use crate::publish::{self, Pump};
 use crate::sample::{Meter, Sample};
-use crate::scenarios::{Bench, as_task};
-use crate::turns::Load;
+use crate::scenarios::Bench;
+use crate::turns::{self, Load};
 
-/// Counts messages as they come; the last commit is awaited.
+/// Counts messages as they come.
 pub async fn from_the_start(bench: &Bench<'_>) -> Result<Sample> {
-    let pace = bench.plan.pace;
-    let publisher = bench.connect("bench-publisher").await?;
-    let mut pump = Pump::open(&publisher, 1, MESSAGE_BYTES, WINDOW_DEEP as usize).await?;
-    let messages_max = pace.bytes_max / MESSAGE_BYTES as u64;
-    let published = pump
-        .run(Instant::now() + pace.total() * 2, messages_max, None)
-        .await?;
-    let total = published + pump.drain().await?;
-    pump.close().await?;
-    publisher.close().await;
-
-    let client = bench.connect("bench-reader").await?;
-    // A task of the runtime, as a service's readers are.
-    as_task(read(client, total, pace, bench.server())).await
+    let replay = Replay::prepare(bench).await?;
+    turns::measure_alone(bench.plan.pace, MESSAGE_BYTES, replay, bench.server()).await
 }
 
-async fn read(client: Client, total: u64, pace: Pace, server: Option<u32>) -> Result<Sample> {
-    let mut messages = client
-        .subscribe(publish::topic(0), "replay")
-        .create(SubscriptionConfig::default(), StartAt::Earliest)
-        .prefetch(PREFETCH)
-        .open_stream()
-        .await?;
-    let warm_until = Instant::now() + pace.warm_up;
-    let (mut end, mut meter) = (None, None);
-    let mut next = Offset(0);
-    for nth in 0..total {
-        let message = messages.next().await.context("the replay ended early")??;
-        next = message.next_offset();
-        if let Some(meter) = &mut meter {
-            Meter::count(meter, 1);
-        }
-        if nth % COMMIT_EVERY == 0 {
-            // Commits are cumulative: only the last one's answer matters.
-            drop(messages.commit(next));
-            let now = Instant::now();
-            if meter.is_none() && now >= warm_until {
-                meter = Some(Meter::start(server)?);
-                end = Some(now + pace.measured);
-            }
-            if end.is_some_and(|end| now >= end) {
-                break;
-            }
-        }
+/// A reader. It leaves when it rests, or its prefetch would be filled in another's turn.
+pub struct Replay {
+    client: Client,
+    messages: Option<StreamSubscription>,
+    /// Of the message that comes next, and of the topic's end.
+    next: Offset,
+    end: Offset,
+}
+
+impl Replay {
+    /// Publishes for twice as long as will be read.
+    pub async fn prepare(bench: &Bench<'_>) -> Result<Self> {
+        let pace = bench.plan.pace;
+        let publisher = bench.connect("bench-publisher").await?;
+        let config = TopicConfig {
+            retention_ms: RETENTION_MS,
+            ..TopicConfig::default()
+        };
+        publisher.create_topic(TOPIC, config).await?;
+        let producers = vec![publisher.producer(TOPIC).open().await?];
+        let message = publish::message(MESSAGE_BYTES);
+        let mut pump = Pump::over(producers, message, WINDOW_DEEP as usize);
+        let messages_max = pace.bytes_max / MESSAGE_BYTES as u64;
+        let until = Instant::now() + pace.total() * 2;
+        let published = pump.run(until, messages_max, None).await? + pump.drain().await?;
+        pump.close().await?;
+        publisher.close().await;
+        Ok(Self {
+            client: bench.connect("bench-reader").await?,
+            messages: None,
+            next: Offset(0),
+            end: Offset(published),
+        })
     }
-    let sample = meter
-        .context("nothing was left to measure after the warm-up")?
-        .stop(MESSAGE_BYTES as u64);
-    messages.commit(next).await?;
-    messages.close().await;
-    client.close().await;
-    sample
+
+    async fn subscribe(&self) -> Result<StreamSubscription> {
+        let subscribing = self
+            .client
+            .subscribe(TOPIC, "replay")
+            .create(SubscriptionConfig::default(), StartAt::Earliest)
+            .prefetch(PREFETCH);
+        Ok(subscribing.open_stream().await?)
+    }
 }
 
-const MESSAGE_BYTES: usize = 1_024;
+impl Load for Replay {
+    async fn work(
+        &mut self,
+        end: Instant,
+        messages_max: u64,
+        meter: Option<&mut Meter>,
+    ) -> Result<()> {
+        let messages = match self.messages.take() {
+            Some(messages) => messages,
+            None => self.subscribe().await?,
+        };
+        let messages = self.messages.insert(messages);
+        let (first, last) = (self.next.0, self.end.0.min(self.next.0 + messages_max));
+        while self.next.0 < last {
+            let message = messages.next().await.context("the replay ended early")??;
+            self.next = message.next_offset();
+            if self.next.0.is_multiple_of(COMMIT_EVERY) {
+                // Commits are cumulative: only the last one's answer matters.
+                drop(messages.commit(self.next));
+                if Instant::now() >= end {
+                    break;
+                }
+            }
+        }
+        if let Some(meter) = meter {
+            meter.count(self.next.0 - first);
+        }
+        Ok(())
+    }
+
+    async fn rest(&mut self) -> Result<()> {
+        if let Some(messages) = self.messages.take() {
+            messages.commit(self.next).await?;
+            messages.close().await;
+        }
+        Ok(())
+    }
+
+    async fn close(mut self) -> Result<()> {
+        self.rest().await?;
+        self.client.close().await;
+        Ok(())
+    }
+
+    fn is_spent(&self) -> bool {
+        self.next == self.end
+    }
+}
+
+pub const MESSAGE_BYTES: usize = 1_024;
+const TOPIC: &str = "replayed";
+/// What has been read stays. Deleting it would go on while the reader rests, and slow down what it is compared with.
+const RETENTION_MS: u64 = 24 * 3_600 * 1_000;
 const PREFETCH: u32 = 16_384;
 const COMMIT_EVERY: u64 = 4_096;

@@ -46,7 +46,7 @@ impl Measured {
         let Some(floors) = abreast else {
             return row.push(scenario.name(), round, scenario.measure(plan).await);
         };
-        let found = abreast::measure(plan, floors).await;
+        let found = abreast::measure(plan, scenario, floors).await;
         for row in &mut self.floors {
             if let Some(nth) = floors.iter().position(|floor| *floor == row.kind) {
                 let found = match &found {

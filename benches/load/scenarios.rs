@@ -118,16 +118,22 @@ impl Scenario {
             Self::Publish128 => Some([Floor::Quinn128, Floor::Synced128]),
             Self::Publish128Deep => Some([Floor::Quinn128Deep, Floor::Stored128Deep]),
             Self::BulkIn => Some([Floor::QuinnBulk, Floor::Stored1kBulk]),
+            Self::BulkOut => Some([Floor::QuinnBulkOut, Floor::ReadBulk]),
+            Self::BulkOut6400 => Some([Floor::QuinnBulk6400, Floor::ReadBulk6400]),
             _ => None,
+        }
+    }
+
+    pub fn mtu(self, plan: &Plan) -> u16 {
+        match self {
+            Self::BulkOut6400 => MTU_LARGE,
+            _ => plan.mtu,
         }
     }
 
     /// Measures it against a broker with an empty folder, which goes afterwards.
     pub async fn measure(self, plan: &Plan) -> Result<Sample> {
-        let mtu = match self {
-            Self::BulkOut6400 => MTU_LARGE,
-            _ => plan.mtu,
-        };
+        let mtu = self.mtu(plan);
         let role = match self {
             Self::Connections => Role::BrokerForMany,
             _ => Role::Broker,

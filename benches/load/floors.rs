@@ -32,6 +32,7 @@ pub enum Floor {
     Stored1kDeep,
     Stored1kBulk,
     Synced128,
+    Stored128,
     Stored128Deep,
     SyncedPaced,
     QuinnBulkOut,
@@ -44,7 +45,7 @@ pub enum Floor {
 }
 
 impl Floor {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::QuinnBulk,
         Self::QuinnRoundTrip,
         Self::Quinn1k,
@@ -57,6 +58,7 @@ impl Floor {
         Self::Stored1kDeep,
         Self::Stored1kBulk,
         Self::Synced128,
+        Self::Stored128,
         Self::Stored128Deep,
         Self::SyncedPaced,
         Self::QuinnBulkOut,
@@ -82,6 +84,7 @@ impl Floor {
             Self::Stored1kDeep => "stored_1k_deep",
             Self::Stored1kBulk => "stored_1k_bulk",
             Self::Synced128 => "synced_128",
+            Self::Stored128 => "stored_128",
             Self::Stored128Deep => "stored_128_deep",
             Self::SyncedPaced => "synced_paced",
             Self::QuinnBulkOut => "quinn_bulk_out",
@@ -110,7 +113,8 @@ impl Floor {
             Self::Stored1kDeep => "as stored_1k, 4,096 unanswered",
             Self::Stored1kBulk => "as stored_1k, 16,000 unanswered",
             Self::Synced128 => "as synced_1k with 128 B",
-            Self::Stored128Deep => "as stored_1k with 128 B, 4,096 unanswered",
+            Self::Stored128 => "as stored_1k with 128 B",
+            Self::Stored128Deep => "as stored_128, 4,096 unanswered",
             Self::SyncedPaced => {
                 "as synced_alone, 2,000 a second; latency: until a consumer has it"
             }
@@ -129,7 +133,7 @@ impl Floor {
         match self {
             Self::Quinn1k | Self::Synced1k | Self::Stored1k | Self::Sync64k => Scenario::Publish1k,
             Self::Quinn1kDeep | Self::Stored1kDeep => Scenario::Publish1kDeep,
-            Self::Quinn128 | Self::Synced128 => Scenario::Publish128,
+            Self::Quinn128 | Self::Synced128 | Self::Stored128 => Scenario::Publish128,
             Self::Quinn128Deep | Self::Stored128Deep => Scenario::Publish128Deep,
             Self::QuinnBulk | Self::Stored1kBulk | Self::Sync1m => Scenario::BulkIn,
             Self::QuinnBulkOut | Self::ReadBulk => Scenario::BulkOut,
@@ -192,6 +196,7 @@ impl Floor {
             Self::Stored1kDeep => window(WhenDurable(New), 1_024, WINDOW_DEEP),
             Self::Stored1kBulk => window(WhenDurable(New), 1_024, WINDOW_BULK),
             Self::Synced128 => window(WhenDurable(Written), 128, WINDOW),
+            Self::Stored128 => window(WhenDurable(New), 128, WINDOW),
             Self::Stored128Deep => window(WhenDurable(New), 128, WINDOW_DEEP),
             _ => return None,
         })

@@ -7,8 +7,8 @@
 //! frames, checksums, offsets or topics. Of a deep window it gathers a whole group before it writes, as the broker does.
 //!
 //! A sync into blocks that were written before is faster than one into new ones. A log that grows can have the first for
-//! small entries, by writing zeros ahead; for large ones that would double what the disk takes. So small entries are
-//! compared with a file that is overwritten round and round, and large ones with a file that grows.
+//! small entries, by writing zeros ahead; for large ones that would double what the disk takes. So single messages are
+//! compared with a file that is overwritten round and round, and windows of them with a file that grows.
 
 use std::path::Path;
 use std::time::Duration;

@@ -115,7 +115,7 @@ impl Scenario {
         match self {
             Self::Publish1k => Some([Floor::Quinn1k, Floor::Stored1k]),
             Self::Publish1kDeep => Some([Floor::Quinn1kDeep, Floor::Stored1kDeep]),
-            Self::Publish128 => Some([Floor::Quinn128, Floor::Synced128]),
+            Self::Publish128 => Some([Floor::Quinn128, Floor::Stored128]),
             Self::Publish128Deep => Some([Floor::Quinn128Deep, Floor::Stored128Deep]),
             Self::BulkIn => Some([Floor::QuinnBulk, Floor::Stored1kBulk]),
             Self::BulkOut => Some([Floor::QuinnBulkOut, Floor::ReadBulk]),

@@ -168,7 +168,7 @@ impl Round<'_> {
             Scenario::Publish1k => self.quinn(Floor::Stored1k),
             Scenario::Publish1kDeep => self.quinn(Floor::Stored1kDeep),
             Scenario::Topics1000 => self.quinn(Floor::Stored1kBulk),
-            Scenario::Publish128 => self.quinn(Floor::Synced128),
+            Scenario::Publish128 => self.quinn(Floor::Stored128),
             Scenario::Publish128Deep => self.quinn(Floor::Stored128Deep),
             Scenario::BulkIn => Some(self.floor(Floor::Stored1kBulk)?.mb_per_second()),
             Scenario::BulkOut => Some(self.floor(Floor::ReadBulk)?.mb_per_second()),

@@ -46,7 +46,8 @@ async fn in_turns<L: Load>(
     let (quinn_sink, bare_sink) = (quinn.sink(plan).await?, bare.sink(plan).await?);
     let raw = async |floor: Floor, sink| {
         let sending = floor.sending().context("nothing is sent in it")?;
-        anyhow::Ok(Either::Raw(RawPump::open(sink, sending).await?))
+        let pump = RawPump::open(sink, sending).await?;
+        anyhow::Ok(Either::Raw(Box::new(pump)))
     };
     let loads = [
         (raw(quinn, &quinn_sink).await?, Some(quinn_sink.child.pid)),
@@ -60,7 +61,7 @@ async fn in_turns<L: Load>(
 }
 
 enum Either<L> {
-    Raw(RawPump),
+    Raw(Box<RawPump>),
     Broker(L),
 }
 

@@ -10,24 +10,25 @@
 //! ```
 //!
 //! A share keeps one user from taking everything: whoever waits because of their own share holds
-//! nothing of the others'. Each of the four places has three lanes: small requests in, small ones out,
-//! and large ones. Whoever is small may take of the large lane what is free and nobody waits for, but
-//! waits in their own; so small ones wait for small ones only, and a large one only for what was there
-//! before it. A lane is first come, first served. The places are entered in one order (connection,
-//! token, topic, all), so nobody waits in a circle.
+//! nothing of the others'. The places are entered in one order (connection, token, topic, all), so nobody
+//! waits in a circle.
 //!
 //! It counts bytes, it allocates none.
 
-use std::borrow::Borrow;
-use std::collections::BTreeMap;
+mod bulkheads;
+mod part;
+mod pool;
+
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
 
-use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, TopicId, WireError};
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
 
+use self::bulkheads::Bulkheads;
+use self::part::Part;
+pub use self::pool::Loan;
+use self::pool::{Pool, PoolBytes};
 use crate::config::MemoryConfig;
 
 /// The whole budget and its shares. Clones are the same budget.
@@ -93,13 +94,6 @@ pub struct Permit {
 }
 
 type Held = [Option<OwnedSemaphorePermit>; 4];
-
-/// Bytes for as long as a connection, stream or window lasts; given back when it is dropped.
-#[derive(Debug)]
-pub struct Loan {
-    pool: Pool,
-    bytes: u64,
-}
 
 /// What a connection or stream is lent: of its token's part, and of everybody's.
 pub type Room = (Option<Loan>, Loan);
@@ -171,7 +165,7 @@ impl MemoryBudget {
     #[must_use]
     pub fn stranger(&self, bytes: u64) -> Option<Loan> {
         let sessions = &self.0.sessions;
-        sessions.take(bytes, sessions.0.all / KNOWN_PART)
+        sessions.take(bytes, sessions.bytes() / KNOWN_PART)
     }
 
     /// What a connection or stream of `share` costs by being there.
@@ -195,7 +189,7 @@ impl MemoryBudget {
     /// As `receive_window`, for streams with little to say, which leave half to the others.
     #[must_use]
     pub fn small_receive_window(&self, wanted: u64) -> Loan {
-        self.0.receive.spare(wanted, self.0.receive.0.all / 2)
+        self.0.receive.spare(wanted, self.0.receive.bytes() / 2)
     }
 
     /// Room for bytes that were written and not acknowledged, likewise.
@@ -240,12 +234,10 @@ impl MemoryBudget {
     #[must_use]
     pub fn try_spare(&self, bytes: u64, class: Class, share: &Share) -> Option<Permit> {
         let permit = self.try_acquire(bytes, class, share)?;
-        let has_room = |part: &Arc<Part>| {
-            let left = (part.large_bytes / 2).min(FRAME_BYTES_MAX as u64);
-            part.large.available_permits() as u64 >= left
-        };
         let mut shared = share.token.iter().chain([&self.0.whole]);
-        shared.all(has_room).then_some(permit)
+        shared
+            .all(|part| part.has_room_to_spare())
+            .then_some(permit)
     }
 
     /// Waits for a permit, first come, first served. Dropping the future gives everything back.
@@ -305,14 +297,14 @@ impl MemoryBudget {
     pub fn is_wanted(&self, share: &Share) -> bool {
         let [_own, others @ ..] = self.parts(share);
         let mut others = others.into_iter().flatten();
-        others.any(|part| part.waiting.load(Ordering::Relaxed) > 0)
+        others.any(|part| part.is_waited_for())
     }
 
     /// Whether anybody waits for what `share` has, itself included.
     #[must_use]
     pub fn is_short(&self, share: &Share) -> bool {
         let mut parts = self.parts(share).into_iter().flatten();
-        parts.any(|part| part.waiting.load(Ordering::Relaxed) > 0)
+        parts.any(|part| part.is_waited_for())
     }
 
     /// Whether 90 % are taken: senders should slow down.
@@ -375,154 +367,6 @@ pub fn resident_bytes() -> u64 {
     kib.unwrap_or(0) << 10
 }
 
-/// A number of bytes that is given out and taken back, in three lanes.
-#[derive(Debug)]
-struct Part {
-    /// Of requests of up to `SMALL_BYTES_MAX`, by class.
-    small: [Arc<Semaphore>; Class::ALL.len()],
-    large: Arc<Semaphore>,
-    limit: u64,
-    large_bytes: u64,
-    waiting: AtomicUsize,
-}
-
-impl Part {
-    fn new(limit: u64) -> Arc<Self> {
-        let lane = |bytes: u64| {
-            let permits = usize::try_from(bytes).unwrap_or(Semaphore::MAX_PERMITS);
-            Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)))
-        };
-        let small_bytes = limit.saturating_sub(FRAME_BYTES_MAX as u64) / 2;
-        let small_bytes = small_bytes.min(limit / 4);
-        let large_bytes = limit - 2 * small_bytes;
-        Arc::new(Self {
-            small: [lane(small_bytes), lane(small_bytes)],
-            large: lane(large_bytes),
-            limit,
-            large_bytes,
-            waiting: AtomicUsize::new(0),
-        })
-    }
-
-    fn used(&self) -> u64 {
-        let lanes = self.small.iter().chain([&self.large]);
-        let free: u64 = lanes.map(|lane| lane.available_permits() as u64).sum();
-        self.limit.saturating_sub(free)
-    }
-
-    fn try_take(&self, bytes: u32, class: Class) -> Option<OwnedSemaphorePermit> {
-        let take = |lane: &Arc<Semaphore>| lane.clone().try_acquire_many_owned(bytes).ok();
-        let small = is_small(bytes).then(|| take(&self.small[class as usize]));
-        // While somebody waits in a lane, nothing is free in it.
-        small.flatten().or_else(|| take(&self.large))
-    }
-
-    async fn take(&self, bytes: u32, class: Class) -> OwnedSemaphorePermit {
-        if let Some(taken) = self.try_take(bytes, class) {
-            return taken;
-        }
-        let lane = if is_small(bytes) {
-            &self.small[class as usize]
-        } else {
-            &self.large
-        };
-        let _waiter = Waiter::new(&self.waiting);
-        let taken = lane.clone().acquire_many_owned(bytes).await;
-        taken.expect("a part's semaphore is never closed")
-    }
-}
-
-fn is_small(bytes: u32) -> bool {
-    u64::from(bytes) <= SMALL_BYTES_MAX
-}
-
-/// A number of bytes that is lent for long. Nobody waits for it. Clones are the same.
-#[derive(Clone, Debug)]
-struct Pool(Arc<PoolBytes>);
-
-#[derive(Debug)]
-struct PoolBytes {
-    free: AtomicU64,
-    all: u64,
-}
-
-impl PoolBytes {
-    fn new(bytes: u64) -> Arc<Self> {
-        Arc::new(Self {
-            free: AtomicU64::new(bytes),
-            all: bytes,
-        })
-    }
-}
-
-impl Pool {
-    fn new(bytes: u64) -> Self {
-        Self(PoolBytes::new(bytes))
-    }
-
-    fn lent(&self) -> u64 {
-        self.0.all - self.0.free.load(Ordering::Relaxed)
-    }
-
-    /// All of it, if so much is left then.
-    fn take(&self, bytes: u64, left: u64) -> Option<Loan> {
-        let taken = self.change(|free| free.checked_sub(bytes).filter(|free| *free >= left));
-        taken.then(|| Loan {
-            pool: self.clone(),
-            bytes,
-        })
-    }
-
-    /// As much as is wanted, but at most a sixteenth of what is free beyond what is to be left: the next
-    /// one shall have some too.
-    fn spare(&self, wanted: u64, left: u64) -> Loan {
-        let mut bytes = 0;
-        self.change(|free| {
-            bytes = wanted.min(free.saturating_sub(left) / SPARE_PART);
-            Some(free - bytes)
-        });
-        Loan {
-            pool: self.clone(),
-            bytes,
-        }
-    }
-
-    fn change(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
-        let order = Ordering::Relaxed;
-        self.0.free.fetch_update(order, order, change).is_ok()
-    }
-}
-
-impl Loan {
-    /// The bytes that were lent.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.bytes
-    }
-}
-
-impl Drop for Loan {
-    fn drop(&mut self) {
-        self.pool.0.free.fetch_add(self.bytes, Ordering::Relaxed);
-    }
-}
-
-/// Counts who waits for one part.
-struct Waiter<'a>(&'a AtomicUsize);
-
-impl<'a> Waiter<'a> {
-    fn new(waiting: &'a AtomicUsize) -> Self {
-        waiting.fetch_add(1, Ordering::Relaxed);
-        Self(waiting)
-    }
-}
-
-impl Drop for Waiter<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 /// A place among those who wait.
 struct Seat<'a>(&'a Budget);
 
@@ -542,52 +386,6 @@ impl Drop for Seat<'_> {
     }
 }
 
-/// Parts by key: made when first asked for, gone when nobody holds them.
-#[derive(Debug)]
-struct Bulkheads<K, P> {
-    limit: u64,
-    make: fn(u64) -> Arc<P>,
-    table: Mutex<Table<K, P>>,
-}
-
-#[derive(Debug)]
-struct Table<K, P> {
-    by_key: BTreeMap<K, Weak<P>>,
-    /// Length at which dead entries are swept out, so that sweeping is paid for by inserting.
-    sweep_at: usize,
-}
-
-impl<K: Ord, P> Bulkheads<K, P> {
-    fn new(limit: u64, make: fn(u64) -> Arc<P>) -> Self {
-        Self {
-            limit,
-            make,
-            table: Mutex::new(Table {
-                by_key: BTreeMap::new(),
-                sweep_at: SWEEP_AT_MIN,
-            }),
-        }
-    }
-
-    /// All who ask while somebody holds the part of `key` get the same one.
-    fn part<Q: Ord + ToOwned<Owned = K> + ?Sized>(&self, key: &Q) -> Arc<P>
-    where
-        K: Borrow<Q>,
-    {
-        let mut table = self.table.lock();
-        if let Some(part) = table.by_key.get(key).and_then(Weak::upgrade) {
-            return part;
-        }
-        if table.by_key.len() >= table.sweep_at {
-            table.by_key.retain(|_, part| part.strong_count() > 0);
-            table.sweep_at = (table.by_key.len() * 2).max(SWEEP_AT_MIN);
-        }
-        let part = (self.make)(self.limit);
-        table.by_key.insert(key.to_owned(), Arc::downgrade(&part));
-        part
-    }
-}
-
 /// What a connection costs by being there: its state in the QUIC and TLS libraries, the tasks of it and
 /// of its control stream, and the windows that it has before it uses any (`transport::BASE_WINDOW_BYTES`
 /// in each direction).
@@ -600,21 +398,18 @@ const OTHERS_PART: u64 = 8;
 /// The part of it that is left to those who have said who they are.
 const KNOWN_PART: u64 = 16;
 const _: () = assert!(OTHERS_PART < KNOWN_PART, "others begin as strangers");
-/// The part of what a pool has left that one loan may take.
-const SPARE_PART: u64 = 16;
-/// Requests up to here are small. A batch of small messages is.
-const SMALL_BYTES_MAX: u64 = 1 << 20;
 /// Deliver frames for which the messages' part has room.
 const FRAMES_IN_ALL: u64 = 512;
 /// Bytes of messages after which a deliver frame is closed, at the smallest budget and at a large one.
 const FRAME_BYTES: std::ops::Range<u64> = 32 << 10..256 << 10;
 /// Most requests that may wait for memory at once; each is a stream that has read a frame header.
 pub const WAITING_MAX: usize = 65_536;
-const SWEEP_AT_MIN: usize = 64;
 const CROWDED_RETRY_MS: u32 = 1_000;
 
 #[cfg(test)]
 mod tests {
+    use millpond_protocol::limits::FRAME_BYTES_MAX;
+
     use super::*;
 
     /// 64 MiB in all; 20, 20 and 40 for a connection, a topic and a token.
@@ -901,17 +696,6 @@ mod tests {
         );
         drop((held, known, strangers));
         assert_eq!(budget.lent()[0], ("sessions", 0));
-    }
-
-    #[test]
-    fn parts_that_nobody_holds_are_swept_out() {
-        let topics = Bulkheads::<TopicId, _>::new(50, Part::new);
-        let kept = topics.part(&TopicId(0));
-        for id in 1..10_000 {
-            drop(topics.part(&TopicId(id)));
-        }
-        assert!(topics.table.lock().by_key.len() <= SWEEP_AT_MIN);
-        assert!(Arc::ptr_eq(&kept, &topics.part(&TopicId(0))));
     }
 
     async fn is_pending<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {

@@ -1,0 +1,73 @@
+//! A limit of its own for each token or topic that is in use.
+
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+/// Parts by key: made when first asked for, gone when nobody holds them.
+#[derive(Debug)]
+pub struct Bulkheads<K, P> {
+    limit: u64,
+    make: fn(u64) -> Arc<P>,
+    table: Mutex<Table<K, P>>,
+}
+
+#[derive(Debug)]
+struct Table<K, P> {
+    by_key: BTreeMap<K, Weak<P>>,
+    /// Length at which dead entries are swept out, so that sweeping is paid for by inserting.
+    sweep_at: usize,
+}
+
+impl<K: Ord, P> Bulkheads<K, P> {
+    pub fn new(limit: u64, make: fn(u64) -> Arc<P>) -> Self {
+        Self {
+            limit,
+            make,
+            table: Mutex::new(Table {
+                by_key: BTreeMap::new(),
+                sweep_at: SWEEP_AT_MIN,
+            }),
+        }
+    }
+
+    /// All who ask while somebody holds the part of `key` get the same one.
+    pub fn part<Q: Ord + ToOwned<Owned = K> + ?Sized>(&self, key: &Q) -> Arc<P>
+    where
+        K: Borrow<Q>,
+    {
+        let mut table = self.table.lock();
+        if let Some(part) = table.by_key.get(key).and_then(Weak::upgrade) {
+            return part;
+        }
+        if table.by_key.len() >= table.sweep_at {
+            table.by_key.retain(|_, part| part.strong_count() > 0);
+            table.sweep_at = (table.by_key.len() * 2).max(SWEEP_AT_MIN);
+        }
+        let part = (self.make)(self.limit);
+        table.by_key.insert(key.to_owned(), Arc::downgrade(&part));
+        part
+    }
+}
+
+const SWEEP_AT_MIN: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use millpond_protocol::TopicId;
+
+    use super::*;
+
+    #[test]
+    fn parts_that_nobody_holds_are_swept_out() {
+        let topics = Bulkheads::<TopicId, _>::new(50, Arc::new);
+        let kept = topics.part(&TopicId(0));
+        for id in 1..10_000 {
+            drop(topics.part(&TopicId(id)));
+        }
+        assert!(topics.table.lock().by_key.len() <= SWEEP_AT_MIN);
+        assert!(Arc::ptr_eq(&kept, &topics.part(&TopicId(0))));
+    }
+}

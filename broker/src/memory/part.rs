@@ -1,0 +1,103 @@
+//! The memory for messages of one connection, token or topic, or of all: taken for a moment, and waited for.
+//!
+//! It has three lanes: small requests in, small ones out, and large ones. Whoever is small may take of the large lane
+//! what is free and nobody waits for, but waits in their own; so small ones wait for small ones only, and a large one
+//! only for what was there before it. A lane is first come, first served.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use millpond_protocol::limits::FRAME_BYTES_MAX;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::Class;
+
+/// A number of bytes that is given out and taken back, in three lanes.
+#[derive(Debug)]
+pub struct Part {
+    /// Of requests of up to `SMALL_BYTES_MAX`, by class.
+    small: [Arc<Semaphore>; Class::ALL.len()],
+    large: Arc<Semaphore>,
+    pub limit: u64,
+    pub large_bytes: u64,
+    waiting: AtomicUsize,
+}
+
+impl Part {
+    pub fn new(limit: u64) -> Arc<Self> {
+        let lane = |bytes: u64| {
+            let permits = usize::try_from(bytes).unwrap_or(Semaphore::MAX_PERMITS);
+            Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)))
+        };
+        let small_bytes = limit.saturating_sub(FRAME_BYTES_MAX as u64) / 2;
+        let small_bytes = small_bytes.min(limit / 4);
+        let large_bytes = limit - 2 * small_bytes;
+        Arc::new(Self {
+            small: [lane(small_bytes), lane(small_bytes)],
+            large: lane(large_bytes),
+            limit,
+            large_bytes,
+            waiting: AtomicUsize::new(0),
+        })
+    }
+
+    pub fn used(&self) -> u64 {
+        let lanes = self.small.iter().chain([&self.large]);
+        let free: u64 = lanes.map(|lane| lane.available_permits() as u64).sum();
+        self.limit.saturating_sub(free)
+    }
+
+    pub fn is_waited_for(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether there is room for the largest frame, or half of its lane where that is less.
+    pub fn has_room_to_spare(&self) -> bool {
+        let left = (self.large_bytes / 2).min(FRAME_BYTES_MAX as u64);
+        self.large.available_permits() as u64 >= left
+    }
+
+    pub fn try_take(&self, bytes: u32, class: Class) -> Option<OwnedSemaphorePermit> {
+        let take = |lane: &Arc<Semaphore>| lane.clone().try_acquire_many_owned(bytes).ok();
+        let small = is_small(bytes).then(|| take(&self.small[class as usize]));
+        // While somebody waits in a lane, nothing is free in it.
+        small.flatten().or_else(|| take(&self.large))
+    }
+
+    pub async fn take(&self, bytes: u32, class: Class) -> OwnedSemaphorePermit {
+        if let Some(taken) = self.try_take(bytes, class) {
+            return taken;
+        }
+        let lane = if is_small(bytes) {
+            &self.small[class as usize]
+        } else {
+            &self.large
+        };
+        let _waiter = Waiter::new(&self.waiting);
+        let taken = lane.clone().acquire_many_owned(bytes).await;
+        taken.expect("a part's semaphore is never closed")
+    }
+}
+
+fn is_small(bytes: u32) -> bool {
+    u64::from(bytes) <= SMALL_BYTES_MAX
+}
+
+/// Counts who waits for one part.
+struct Waiter<'a>(&'a AtomicUsize);
+
+impl<'a> Waiter<'a> {
+    fn new(waiting: &'a AtomicUsize) -> Self {
+        waiting.fetch_add(1, Ordering::Relaxed);
+        Self(waiting)
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Requests up to here are small. A batch of small messages is.
+const SMALL_BYTES_MAX: u64 = 1 << 20;

@@ -1,0 +1,89 @@
+//! The memory of connections, streams and QUIC's windows: lent for as long as they last, or refused at once.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Bytes for as long as a connection, stream or window lasts; given back when it is dropped.
+#[derive(Debug)]
+pub struct Loan {
+    pool: Pool,
+    bytes: u64,
+}
+
+/// A number of bytes that is lent for long. Nobody waits for it. Clones are the same.
+#[derive(Clone, Debug)]
+pub struct Pool(pub Arc<PoolBytes>);
+
+#[derive(Debug)]
+pub struct PoolBytes {
+    free: AtomicU64,
+    all: u64,
+}
+
+impl PoolBytes {
+    pub fn new(bytes: u64) -> Arc<Self> {
+        Arc::new(Self {
+            free: AtomicU64::new(bytes),
+            all: bytes,
+        })
+    }
+}
+
+impl Pool {
+    pub fn new(bytes: u64) -> Self {
+        Self(PoolBytes::new(bytes))
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.0.all
+    }
+
+    pub fn lent(&self) -> u64 {
+        self.0.all - self.0.free.load(Ordering::Relaxed)
+    }
+
+    /// All of it, if so much is left then.
+    pub fn take(&self, bytes: u64, left: u64) -> Option<Loan> {
+        let taken = self.change(|free| free.checked_sub(bytes).filter(|free| *free >= left));
+        taken.then(|| Loan {
+            pool: self.clone(),
+            bytes,
+        })
+    }
+
+    /// As much as is wanted, but at most a sixteenth of what is free beyond what is to be left: the next
+    /// one shall have some too.
+    pub fn spare(&self, wanted: u64, left: u64) -> Loan {
+        let mut bytes = 0;
+        self.change(|free| {
+            bytes = wanted.min(free.saturating_sub(left) / SPARE_PART);
+            Some(free - bytes)
+        });
+        Loan {
+            pool: self.clone(),
+            bytes,
+        }
+    }
+
+    fn change(&self, change: impl FnMut(u64) -> Option<u64>) -> bool {
+        let order = Ordering::Relaxed;
+        self.0.free.fetch_update(order, order, change).is_ok()
+    }
+}
+
+impl Loan {
+    /// The bytes that were lent.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
+impl Drop for Loan {
+    fn drop(&mut self) {
+        self.pool.0.free.fetch_add(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The part of what a pool has left that one loan may take.
+const SPARE_PART: u64 = 16;

@@ -133,11 +133,18 @@ impl Queue {
         self.producers.by_name(topic, name).is_some()
     }
 
-    /// Whether anybody is to get what is published there.
+    /// Whether what was published there last may be asked for soon: a subscription has a consumer, or about
+    /// `backlog_bytes_max` at most for the one that comes.
     #[must_use]
-    pub fn has_subscriptions(&self, topic: TopicId) -> bool {
-        let topic = self.topics.get(&topic);
-        topic.is_some_and(|topic| !topic.subscriptions.is_empty())
+    pub fn is_read_soon(&self, topic: TopicId, backlog_bytes_max: u64) -> bool {
+        let Some(topic) = self.topics.get(&topic) else {
+            return false;
+        };
+        let backlog_max = backlog_bytes_max / topic.average_bytes();
+        let from = topic.next.saturating_sub(backlog_max);
+        let ids = topic.subscriptions.values();
+        ids.filter_map(|id| self.subscriptions.get(id))
+            .any(|sub| !sub.sessions.is_empty() || sub.cursor >= from)
     }
 
     /// The subscriptions of these topics, of each by name; at most `limit` in all.

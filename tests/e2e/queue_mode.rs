@@ -359,7 +359,8 @@ async fn publish_five(client: &millpond_client::Client) {
 async fn large_messages_behind_each_other_each_get_a_frame() {
     let (broker, client) = broker().await;
     let sizes = [9_500_000, 9_000_000];
-    // What a subscription waits for goes into the cache, which holds one of them.
+    // What a consumer waits for goes into the cache, which holds one of them.
+    let audit = subscribe(&client, "audit", quick_retries(1, 3)).await;
     drop(subscribe(&client, "billing", quick_retries(1, 3)).await);
     let producer = client.producer("orders").open().await.unwrap();
     for size in sizes {
@@ -371,5 +372,6 @@ async fn large_messages_behind_each_other_each_get_a_frame() {
         assert_eq!((delivery.payload().len(), delivery.delivery()), (size, 1));
         delivery.ack().await.unwrap();
     }
+    audit.close().await;
     broker.shutdown().await.unwrap();
 }

@@ -14,6 +14,9 @@ use super::io::{Answer, Fresh, Output, StreamId};
 use super::{Attachment, Moved, Outbox, Shard};
 use crate::clock::Clock;
 
+/// Of a backlog that has no consumer, so much goes into the cache: its beginning, which is asked for first.
+const CACHED_BACKLOG_BYTES_MAX: u64 = 1 << 20;
+
 /// Who asked for a record, and what the answer needs beside its outcome.
 #[derive(Debug)]
 pub(super) enum Origin {
@@ -144,7 +147,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             stamp,
             place,
             messages: skip_messages(&body.slice(PUBLISH_FIXED_BYTES..), run.skip),
-            is_wanted: self.queue.has_subscriptions(run.topic),
+            is_wanted: self.queue.is_read_soon(run.topic, CACHED_BACKLOG_BYTES_MAX),
         });
     }
 

@@ -246,6 +246,6 @@ pub struct Fresh {
     pub place: Place,
     /// The accepted messages.
     pub messages: Bytes,
-    /// Somebody subscribes to the topic and will ask for the bodies.
+    /// The bodies may be asked for while the cache has them.
     pub is_wanted: bool,
 }

@@ -38,6 +38,31 @@ fn a_subscription_pins_what_no_other_keeps() {
 }
 
 #[test]
+fn a_topic_is_read_soon_while_it_has_a_consumer_or_a_short_backlog() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    assert!(
+        !rig.queue.is_read_soon(topic, u64::MAX),
+        "nobody subscribes"
+    );
+    let subs = ["a", "b"].map(|name| rig.sub(topic, name));
+    rig.publish(topic, 10);
+    let bytes = rig.queue.topic_view(topic).unwrap().bytes;
+    assert!(rig.queue.is_read_soon(topic, bytes));
+    rig.publish(topic, 10);
+    assert!(!rig.queue.is_read_soon(topic, bytes));
+
+    rig.consumer(subs[1], 1, 100);
+    assert!(rig.queue.is_read_soon(topic, 0));
+    rig.run();
+    rig.acks(subs[1], 1, &[(0, 1, 20)]);
+    rig.end(1);
+    rig.publish(topic, 5);
+    assert!(rig.queue.is_read_soon(topic, bytes), "one has caught up");
+    assert!(!rig.queue.is_read_soon(topic, 0));
+}
+
+#[test]
 fn subscriptions_of_several_topics_are_listed_up_to_a_limit() {
     let mut rig = Rig::new();
     let topics = ["t", "u"].map(|name| rig.topic(name));

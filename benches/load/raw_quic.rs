@@ -438,7 +438,10 @@ fn endpoint(role: Role, mtu: u16, server: Option<quinn::ServerConfig>) -> Result
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(mtu.max(UDP_PAYLOAD_MIN))?;
     let runtime: Arc<dyn quinn::Runtime> = match role {
-        Role::BareSink => Arc::new(millpond_udp::BatchingRuntime),
+        Role::BareSink => {
+            config.cid_generator(|| Box::new(millpond_udp::ConnectionIds::default()));
+            Arc::new(millpond_udp::BatchingRuntime)
+        }
         _ => Arc::new(quinn::TokioRuntime),
     };
     Ok(Endpoint::new(config, server, socket, runtime)?)

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::limits::UDP_PAYLOAD_MIN;
-use quinn::{ConnectionIdGenerator, EndpointConfig};
-use quinn_proto::HashedConnectionIdGenerator;
+use millpond_udp::ConnectionIds;
+use quinn::EndpointConfig;
 use ring::hmac;
 
 use crate::config::QuicConfig;
@@ -31,9 +31,7 @@ pub fn endpoint_config(data: &Path, quic: &QuicConfig) -> Result<EndpointConfig,
     let keys = load_or_make(data)?;
     let mut config = EndpointConfig::new(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, &keys.reset)));
     let connection_id_key = keys.connection_id;
-    config.cid_generator(move || -> Box<dyn ConnectionIdGenerator> {
-        Box::new(HashedConnectionIdGenerator::from_key(connection_id_key))
-    });
+    config.cid_generator(move || Box::new(ConnectionIds::from_key(connection_id_key)));
     // Unless told otherwise, quinn answers 50 packets a second. No answer is as long as its packet, and an id that was
     // not made here gets none.
     config.min_reset_interval(Duration::ZERO);
@@ -88,7 +86,7 @@ mod tests {
     use std::time::Instant;
 
     use bytes::BytesMut;
-    use quinn_proto::{DatagramEvent, Endpoint};
+    use quinn_proto::{ConnectionIdGenerator, DatagramEvent, Endpoint};
 
     use super::*;
 
@@ -120,7 +118,7 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let config = endpoint_config(data.path(), &QuicConfig::default()).unwrap();
         let key = load_or_make(data.path()).unwrap().connection_id;
-        let mut made_before = HashedConnectionIdGenerator::from_key(key);
+        let mut made_before = ConnectionIds::from_key(key);
         let mut endpoint = Endpoint::new(Arc::new(config), None, false, None);
         let now = Instant::now();
         for port in 1..=3 {

@@ -295,6 +295,7 @@ fn transport(max_mtu: u16) -> TransportConfig {
 /// The other side sends no larger payloads than are taken here.
 fn endpoint_config(max_mtu: u16) -> EndpointConfig {
     let mut config = EndpointConfig::default();
+    config.cid_generator(|| Box::new(millpond_udp::ConnectionIds::default()));
     config
         .max_udp_payload_size(max_mtu.max(UDP_PAYLOAD_MIN))
         .expect("the larger of a checked MTU and 1,472 is in 1,200..=65,527");

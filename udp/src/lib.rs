@@ -8,6 +8,8 @@
 //!
 //! It deliberately never waits for more to send, and shares nothing between connections.
 
+mod ids;
+
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io::{self, IoSliceMut};
@@ -19,6 +21,8 @@ use std::time::Instant;
 
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
+
+pub use self::ids::ConnectionIds;
 
 /// quinn's runtime on tokio, whose sockets send in larger batches.
 #[derive(Debug)]

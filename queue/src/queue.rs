@@ -233,17 +233,8 @@ impl Queue {
 
     /// The same for every subscription of a topic that has consumers.
     pub(crate) fn wake_topic(&mut self, topic: TopicId) {
-        let Some(topic) = self.topics.get(&topic) else {
-            return;
-        };
-        for id in topic.subscriptions.values() {
-            if self
-                .subscriptions
-                .get(id)
-                .is_some_and(|sub| !sub.sessions.is_empty())
-            {
-                self.work.hot.insert(*id);
-            }
+        if let Some(topic) = self.topics.get(&topic) {
+            self.work.hot.extend(&topic.audience.consumed);
         }
     }
 }

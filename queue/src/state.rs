@@ -1,6 +1,7 @@
 //! The parts of the folded state, each with its own invariants. None of them decides anything that
 //! concerns another: that is `apply`'s.
 
+pub mod audience;
 pub mod dead_letter;
 pub mod dedup;
 pub mod delays;

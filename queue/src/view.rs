@@ -141,10 +141,9 @@ impl Queue {
             return false;
         };
         let backlog_max = backlog_bytes_max / topic.average_bytes();
-        let from = topic.next.saturating_sub(backlog_max);
-        let ids = topic.subscriptions.values();
-        ids.filter_map(|id| self.subscriptions.get(id))
-            .any(|sub| !sub.sessions.is_empty() || sub.cursor >= from)
+        let backlog = topic.next - topic.audience.cursor_max.clamp(topic.first, topic.next);
+        let is_short = !topic.subscriptions.is_empty() && backlog <= backlog_max;
+        is_short || !topic.audience.consumed.is_empty()
     }
 
     /// The subscriptions of these topics, of each by name; at most `limit` in all.

@@ -135,7 +135,7 @@ impl Queue {
         self.work.timers.arm(Timer::Session(id), deadline);
         self.dirty.mark(dirty::subscription(sub_id, 0));
         self.dirty.mark(dirty::sessions(sub_id, 0));
-        Outcome::SessionOpened {
+        let opened = Outcome::SessionOpened {
             session: id,
             topic: sub.topic,
             subscription: sub_id,
@@ -143,7 +143,9 @@ impl Queue {
             lease_ms: sub.config.lease_ms,
             position: sub.position(),
             active,
-        }
+        };
+        self.note_subscription(sub_id);
+        opened
     }
 
     pub(crate) fn session_end(
@@ -182,6 +184,7 @@ impl Queue {
             self.tell_lost(id, &runs, out);
         }
         self.next_active(sub_id, id, out);
+        self.note_subscription(sub_id);
         self.wake(sub_id);
         Outcome::SessionEnded
     }

@@ -82,6 +82,7 @@ impl Queue {
         }
         self.skip_gone(id);
         self.reset_hand(id);
+        self.note_subscription(id);
         self.dirty.mark(dirty::META);
         self.dirty.mark(dirty::topic(topic_id, 0));
         self.dirty.mark(dirty::subscription(id, 0));
@@ -202,6 +203,7 @@ impl Queue {
             }
         }
         self.sort_last_attempts(id);
+        self.note_subscription(id);
         self.dirty.mark(dirty::subscription(id, 0));
         self.work.timers.arm(Timer::Subscription(id), at.stamp);
         self.wake(id);
@@ -304,6 +306,7 @@ impl Queue {
             }
         }
         self.reset_hand(id);
+        self.note_subscription(id);
         self.finished.insert(topic_id);
         self.work.timers.arm(Timer::Subscription(id), self.last);
         self.work.timers.arm(Timer::Topic(topic_id), self.last);
@@ -362,6 +365,7 @@ impl Queue {
         self.unlink_dead_topic(id, sub.dead_topic);
         if let Some(topic) = self.topics.get_mut(&sub.topic) {
             topic.subscriptions.remove(&sub.name);
+            topic.audience.forget(id);
             // What was dead in place for it alone was handled.
             topic.letters_looked = 0;
             if topic.subscriptions.is_empty() {

@@ -43,7 +43,7 @@ impl Queue {
         if let Some(ms) = topic.config.ttl_ms.into_iter().chain(retention).min() {
             self.work.timers.arm(Timer::Topic(id), now.plus_ms(ms));
         }
-        for id in topic.subscriptions.values() {
+        for id in &topic.audience.aging {
             let sub = self.subscriptions.get(id);
             if let Some(ms) = sub.and_then(|sub| sub.config.max_age_ms) {
                 self.work

@@ -1,6 +1,7 @@
 //! What must always hold, across the parts of the state.
 
 use crate::queue::Queue;
+use crate::state::audience::Audience;
 use crate::state::topic::Topic;
 
 impl Queue {
@@ -98,6 +99,16 @@ impl Queue {
             let finished = |at| sub.is_none_or(|sub| sub.is_finished(at));
             assert!(gone.all(finished), "what was let go is finished");
         }
+        let mut audience = Audience::default();
+        let ids = topic.subscriptions.values();
+        for sub in ids.filter_map(|id| self.subscriptions.get(id)) {
+            audience.note(sub);
+        }
+        assert_eq!(
+            (&topic.audience.consumed, &topic.audience.aging),
+            (&audience.consumed, &audience.aging),
+            "a topic knows whom a publish concerns"
+        );
         if let Some(head) = topic.delays.head() {
             assert!(
                 self.delay_heads.contains(&(head, topic.id)),

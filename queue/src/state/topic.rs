@@ -12,6 +12,7 @@ use std::sync::Arc;
 use millpond_protocol::{Offset, Stamp, SubscriptionId, TopicConfig, TopicId};
 use serde::{Deserialize, Serialize};
 
+use crate::state::audience::Audience;
 use crate::state::dead_letter::Letter;
 use crate::state::delays::Delays;
 use crate::state::dirty::{self, Dirty};
@@ -46,6 +47,7 @@ pub struct Topic {
     /// Messages below it without a life of their own have outlived the topic's time to live.
     pub ttl_floor: u64,
     pub subscriptions: BTreeMap<Arc<str>, SubscriptionId>,
+    pub audience: Audience,
     /// Offsets from `first` on that were let go out of turn: their bodies may be cleaned away. Holes too, where
     /// letters were taken away.
     pub gone: OffsetSet,
@@ -94,6 +96,7 @@ impl Topic {
             lives: BTreeSet::new(),
             ttl_floor: 0,
             subscriptions: BTreeMap::new(),
+            audience: Audience::default(),
             gone: OffsetSet::default(),
             letters: BTreeMap::new(),
             aliases: BTreeMap::new(),

@@ -175,6 +175,7 @@ impl Queue {
             ..sub
         };
         self.subscriptions.insert(id, sub);
+        self.note_subscription(id);
         Ok(())
     }
 
@@ -219,6 +220,7 @@ impl Queue {
             };
             self.sessions.insert(read.id, session);
         }
+        self.note_subscription(id);
         Ok(())
     }
 

@@ -1,0 +1,50 @@
+//! Which subscriptions of a topic a publish concerns, so that it need not look at each of thousands.
+//!
+//! Invariant: whoever changes a subscription's sessions or its `max_age` has it noted. All of it follows from the
+//! subscriptions, and none of it is in a snapshot.
+
+use std::collections::BTreeSet;
+
+use millpond_protocol::SubscriptionId;
+
+use crate::queue::Queue;
+use crate::state::subscription::Subscription;
+
+#[derive(Debug, Default)]
+pub struct Audience {
+    /// Those that have a consumer.
+    pub consumed: BTreeSet<SubscriptionId>,
+    /// Those that have a `max_age`.
+    pub aging: BTreeSet<SubscriptionId>,
+    /// The highest cursor that was noted. A hint: that subscription may be gone, or elsewhere.
+    pub cursor_max: u64,
+}
+
+impl Audience {
+    pub fn note(&mut self, sub: &Subscription) {
+        self.forget(sub.id);
+        if !sub.sessions.is_empty() {
+            self.consumed.insert(sub.id);
+        }
+        if sub.config.max_age_ms.is_some() {
+            self.aging.insert(sub.id);
+        }
+        self.cursor_max = self.cursor_max.max(sub.cursor);
+    }
+
+    pub fn forget(&mut self, id: SubscriptionId) {
+        self.consumed.remove(&id);
+        self.aging.remove(&id);
+    }
+}
+
+impl Queue {
+    /// Tells a subscription's topic how it stands now.
+    pub(crate) fn note_subscription(&mut self, id: SubscriptionId) {
+        if let Some(sub) = self.subscriptions.get(&id)
+            && let Some(topic) = self.topics.get_mut(&sub.topic)
+        {
+            topic.audience.note(sub);
+        }
+    }
+}

@@ -52,6 +52,15 @@ pub struct Turn {
 }
 
 impl Turn {
+    /// One of those into which a measurement is divided.
+    pub fn even(pace: Pace) -> Self {
+        Self {
+            lead_in: LEAD_IN,
+            measured: pace.measured / TURNS,
+            varies: Duration::ZERO,
+        }
+    }
+
     /// Multiples of the golden ratio spread evenly, however few they are.
     fn length(self, nth: u32) -> Duration {
         let part = (f64::from(nth) * 0.618_034).fract();
@@ -86,12 +95,7 @@ pub async fn measure<L: Load, const N: usize>(
     message_bytes: usize,
     loads: [(L, Option<u32>); N],
 ) -> Result<[Sample; N]> {
-    let turn = Turn {
-        lead_in: LEAD_IN,
-        measured: pace.measured / TURNS,
-        varies: Duration::ZERO,
-    };
-    measure_in(TURNS, [turn; N], pace, message_bytes, loads).await
+    measure_in(TURNS, [Turn::even(pace); N], pace, message_bytes, loads).await
 }
 
 /// The same in so many turns, each load with a length of its own.
@@ -102,47 +106,71 @@ pub async fn measure_in<L: Load, const N: usize>(
     message_bytes: usize,
     loads: [(L, Option<u32>); N],
 ) -> Result<[Sample; N]> {
-    as_task(take_turns(turns, lengths, pace, message_bytes, loads)).await
+    let sides = loads.into_iter().zip(lengths);
+    let sides = sides.map(|((load, server), turn)| Side {
+        load,
+        server,
+        operation_bytes: message_bytes,
+        turn,
+    });
+    let samples = as_task(take_turns(turns, pace, sides.collect())).await?;
+    Ok(samples.try_into().expect("there is one of each load"))
 }
 
-async fn take_turns<L: Load, const N: usize>(
+/// A sample of each side, in their order.
+pub async fn measure_sides<L: Load>(pace: Pace, sides: Vec<Side<L>>) -> Result<Vec<Sample>> {
+    as_task(take_turns(TURNS, pace, sides)).await
+}
+
+/// A load among those that take turns.
+pub struct Side<L> {
+    pub load: L,
+    /// The process that serves it.
+    pub server: Option<u32>,
+    pub operation_bytes: usize,
+    pub turn: Turn,
+}
+
+async fn take_turns<L: Load>(
     turns: u32,
-    lengths: [Turn; N],
     pace: Pace,
-    message_bytes: usize,
-    loads: [(L, Option<u32>); N],
-) -> Result<[Sample; N]> {
-    let messages_max = pace.bytes_max / message_bytes as u64 / u64::from(turns);
-    let mut sides = Vec::new();
-    for (mut load, server) in loads {
-        let warm = Instant::now() + pace.warm_up;
-        load.work(warm, messages_max, None).await?;
-        load.rest().await?;
-        let mut meter = Meter::start(server)?;
+    mut sides: Vec<Side<L>>,
+) -> Result<Vec<Sample>> {
+    let messages_max = |bytes: usize| pace.bytes_max / bytes as u64 / u64::from(turns);
+    let mut meters = Vec::new();
+    for side in &mut sides {
+        let (warm, most) = (
+            Instant::now() + pace.warm_up,
+            messages_max(side.operation_bytes),
+        );
+        side.load.work(warm, most, None).await?;
+        side.load.rest().await?;
+        let mut meter = Meter::start(side.server)?;
         meter.pause()?;
-        sides.push((load, meter));
+        meters.push(meter);
     }
     for nth in 0..turns {
-        if sides.iter().any(|(load, _)| load.is_spent()) {
+        if sides.iter().any(|side| side.load.is_spent()) {
             break;
         }
-        for ((load, meter), turn) in sides.iter_mut().zip(lengths) {
+        for (side, meter) in sides.iter_mut().zip(&mut meters) {
+            let (load, most) = (&mut side.load, messages_max(side.operation_bytes));
             load.begin_turn().await?;
-            load.work(Instant::now() + turn.lead_in, messages_max, None)
+            load.work(Instant::now() + side.turn.lead_in, most, None)
                 .await?;
             meter.go_on()?;
-            let end = Instant::now() + turn.length(nth);
-            load.work(end, messages_max, Some(meter)).await?;
+            let end = Instant::now() + side.turn.length(nth);
+            load.work(end, most, Some(meter)).await?;
             meter.pause()?;
             load.rest().await?;
         }
     }
     let mut samples = Vec::new();
-    for (load, meter) in sides {
-        samples.push(meter.stop(message_bytes as u64)?);
-        load.close().await?;
+    for (side, meter) in sides.into_iter().zip(meters) {
+        samples.push(meter.stop(side.operation_bytes as u64)?);
+        side.load.close().await?;
     }
-    Ok(samples.try_into().expect("there is one of each load"))
+    Ok(samples)
 }
 
 /// Turns of each.

@@ -1,4 +1,4 @@
-//! One producer or reader in turns with its two floors, raw quinn and the bare program.
+//! One producer or reader in turns with its floors: raw quinn, the bare program, perhaps the disk alone.
 //!
 //! Measured one after the other, the same code had 0.61 to 0.91 of raw quinn.
 
@@ -7,65 +7,91 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 
 use crate::args::{Plan, Role};
+use crate::disk::Syncs;
 use crate::floors::Floor;
-use crate::publish::Pump;
+use crate::publish::{Alone, Pump};
 use crate::raw_pump::RawPump;
 use crate::replay::{self, Replay};
 use crate::sample::{Meter, Sample};
 use crate::scenarios::{Bench, Scenario, with_fresh_broker};
-use crate::turns::{self, Load};
+use crate::turns::{self, Load, Side, Turn};
 
-/// The samples of both floors, and of the broker.
-type Samples = ([Sample; 2], Sample);
+/// The samples of the floors, and of the broker.
+type Samples = (Vec<Sample>, Sample);
 
 /// A replay, or a producer that sends what the bare program is sent.
-pub async fn measure(plan: &Plan, scenario: Scenario, floors: [Floor; 2]) -> Result<Samples> {
-    with_fresh_broker(plan, Role::Broker, scenario.mtu(plan), async |bench| {
-        if matches!(scenario, Scenario::BulkOut | Scenario::BulkOut6400) {
+pub async fn measure(plan: &Plan, scenario: Scenario, floors: &[Floor]) -> Result<Samples> {
+    let run = async |bench: &mut Bench<'_>| match scenario {
+        Scenario::BulkOut | Scenario::BulkOut6400 => {
             let replay = Replay::prepare(bench).await?;
-            return in_turns(bench, floors, replay::MESSAGE_BYTES, replay).await;
+            in_turns(bench, floors, replay::MESSAGE_BYTES, replay).await
         }
-        let [_, bare] = floors;
-        let (message_bytes, window) = bare.size_and_window()?;
-        let client = bench.connect("bench-publisher").await?;
-        let pump = Pump::open(&client, 1, message_bytes, window).await?;
-        let samples = in_turns(bench, floors, message_bytes, pump).await;
-        client.close().await;
-        samples
-    })
-    .await
+        Scenario::AckAlone => {
+            let alone = Alone::open(bench).await?;
+            in_turns(bench, floors, Alone::MESSAGE_BYTES, alone).await
+        }
+        _ => {
+            let (message_bytes, window) = scenario.size_and_window()?;
+            let client = bench.connect("bench-publisher").await?;
+            let pump = Pump::open(&client, 1, message_bytes, window).await?;
+            let samples = in_turns(bench, floors, message_bytes, pump).await;
+            client.close().await;
+            samples
+        }
+    };
+    with_fresh_broker(plan, Role::Broker, scenario.mtu(plan), run).await
 }
 
 async fn in_turns<L: Load>(
     bench: &Bench<'_>,
-    [quinn, bare]: [Floor; 2],
+    floors: &[Floor],
     message_bytes: usize,
     load: L,
 ) -> Result<Samples> {
     let plan = bench.plan;
-    let (quinn_sink, bare_sink) = (quinn.sink(plan).await?, bare.sink(plan).await?);
-    let raw = async |floor: Floor, sink| {
-        let sending = floor.sending().context("nothing is sent in it")?;
-        let pump = RawPump::open(sink, sending).await?;
-        anyhow::Ok(Either::Raw(Box::new(pump)))
+    let side = |load, server, operation_bytes| Side {
+        load,
+        server,
+        operation_bytes,
+        turn: Turn::even(plan.pace),
     };
-    let loads = [
-        (raw(quinn, &quinn_sink).await?, Some(quinn_sink.child.pid)),
-        (raw(bare, &bare_sink).await?, Some(bare_sink.child.pid)),
-        (Either::Broker(load), bench.server()),
-    ];
-    let [quinn, bare, broker] = turns::measure(plan.pace, message_bytes, loads).await?;
-    quinn_sink.stop().await?;
-    bare_sink.stop().await?;
-    Ok(([quinn, bare], broker))
+    let (mut sides, mut sinks) = (Vec::new(), Vec::new());
+    for floor in floors {
+        if let Some(write_bytes) = floor.write_bytes() {
+            let syncs = Syncs::prepare(plan.dir(), write_bytes).await?;
+            sides.push(side(Any::Disk(syncs), None, write_bytes));
+            continue;
+        }
+        let sending = floor.sending().context("nothing is sent in it")?;
+        let sink = floor.sink(plan).await?;
+        let pump = Any::Raw(Box::new(RawPump::open(&sink, sending).await?));
+        sides.push(side(pump, Some(sink.child.pid), sending.operation_bytes()));
+        sinks.push(sink);
+    }
+    sides.push(side(Any::Broker(load), bench.server(), message_bytes));
+    let mut samples = turns::measure_sides(plan.pace, sides).await?;
+    for sink in sinks {
+        sink.stop().await?;
+    }
+    let broker = samples.pop().context("the broker has a sample")?;
+    Ok((samples, broker))
 }
 
-enum Either<L> {
+enum Any<L> {
+    Disk(Syncs),
     Raw(Box<RawPump>),
     Broker(L),
 }
 
-impl<L: Load> Load for Either<L> {
+impl<L: Load> Load for Any<L> {
+    async fn begin_turn(&mut self) -> Result<()> {
+        match self {
+            Self::Disk(syncs) => syncs.begin_turn().await,
+            Self::Raw(pump) => pump.begin_turn().await,
+            Self::Broker(load) => load.begin_turn().await,
+        }
+    }
+
     async fn work(
         &mut self,
         end: Instant,
@@ -73,6 +99,7 @@ impl<L: Load> Load for Either<L> {
         meter: Option<&mut Meter>,
     ) -> Result<()> {
         match self {
+            Self::Disk(syncs) => syncs.work(end, messages_max, meter).await,
             Self::Raw(pump) => pump.work(end, messages_max, meter).await,
             Self::Broker(load) => load.work(end, messages_max, meter).await,
         }
@@ -80,6 +107,7 @@ impl<L: Load> Load for Either<L> {
 
     async fn rest(&mut self) -> Result<()> {
         match self {
+            Self::Disk(syncs) => syncs.rest().await,
             Self::Raw(pump) => pump.rest().await,
             Self::Broker(load) => load.rest().await,
         }
@@ -87,6 +115,7 @@ impl<L: Load> Load for Either<L> {
 
     async fn close(self) -> Result<()> {
         match self {
+            Self::Disk(syncs) => syncs.close().await,
             Self::Raw(pump) => pump.close().await,
             Self::Broker(load) => load.close().await,
         }

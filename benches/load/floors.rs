@@ -8,14 +8,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::args::{Pace, Plan, Role};
-use crate::disk;
+use crate::disk::Syncs;
 use crate::open_loop;
 use crate::raw_disk::Blocks::{New, Written};
 use crate::raw_pump::{RawPump, Sending, Sink};
 use crate::raw_quic::Answer::{WhenDurable, WhenRead};
-use crate::raw_quic::{ECHO_BYTES, Raw};
 use crate::sample::{Meter, Sample};
-use crate::scenarios::{Scenario, as_task};
+use crate::scenarios::Scenario;
 use crate::turns;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,11 +150,20 @@ impl Floor {
     }
 
     async fn run(self, plan: &Plan) -> Result<Sample> {
+        let Some(write_bytes) = self.write_bytes() else {
+            return self.measure_quinn(plan).await;
+        };
+        let syncs = Syncs::prepare(plan.dir(), write_bytes).await?;
+        turns::measure_alone(plan.pace, write_bytes, syncs, None).await
+    }
+
+    /// What is written at once, if it measures the disk alone.
+    pub fn write_bytes(self) -> Option<usize> {
         match self {
-            Self::Sync4k => sync(plan, 4 << 10).await,
-            Self::Sync64k => sync(plan, 64 << 10).await,
-            Self::Sync1m => sync(plan, 1 << 20).await,
-            _ => self.measure_quinn(plan).await,
+            Self::Sync4k => Some(4 << 10),
+            Self::Sync64k => Some(64 << 10),
+            Self::Sync1m => Some(1 << 20),
+            _ => None,
         }
     }
 
@@ -186,6 +194,7 @@ impl Floor {
         Some(match self {
             Self::QuinnBulk | Self::QuinnBulkOut | Self::QuinnBulk6400 => Sending::Bulk,
             Self::ReadBulk | Self::ReadBulk6400 => Sending::Read,
+            Self::QuinnRoundTrip => Sending::Echo,
             Self::Quinn1k => window(WhenRead, 1_024, WINDOW),
             Self::Quinn1kDeep => window(WhenRead, 1_024, WINDOW_DEEP),
             Self::Quinn128 => window(WhenRead, 128, WINDOW),
@@ -214,24 +223,9 @@ impl Floor {
         let sink = self.sink(plan).await?;
         let sample = match self.sending() {
             Some(sending) => pumped(plan, &sink, sending).await,
-            None => self.measure_other(plan, &sink).await,
+            None => paced(plan.pace, &sink, 1_024).await,
         };
         sink.stop().await?;
-        sample
-    }
-
-    async fn measure_other(self, plan: &Plan, sink: &Sink) -> Result<Sample> {
-        let raw = sink.connect().await?;
-        let bench = Bench {
-            raw: raw.clone(),
-            server: sink.child.pid,
-            pace: plan.pace,
-        };
-        let sample = match self {
-            Self::SyncedPaced => bench.paced(sink, 1_024).await,
-            _ => as_task(bench.round_trip()).await,
-        };
-        raw.close().await;
         sample
     }
 }
@@ -242,56 +236,32 @@ async fn pumped(plan: &Plan, sink: &Sink, sending: Sending) -> Result<Sample> {
     turns::measure_alone(plan.pace, bytes, pump, Some(sink.child.pid)).await
 }
 
-/// A connection to the sink, and what is measured over it.
-struct Bench {
-    raw: Raw,
-    server: u32,
-    pace: Pace,
-}
-
-impl Bench {
-    async fn round_trip(self) -> Result<Sample> {
-        let mut warm_up = Meter::start(None)?;
-        let warm = self.pace.warm_up;
-        self.raw.round_trips(warm, &mut warm_up).await?;
-        let mut meter = Meter::start(Some(self.server))?;
-        self.raw.round_trips(self.pace.measured, &mut meter).await?;
-        meter.stop(ECHO_BYTES as u64)
-    }
-
-    /// As `end_to_end` does it, down to connections and threads: one keeps the pace, and a task takes what comes.
-    async fn paced(&self, sink: &Sink, message_bytes: usize) -> Result<Sample> {
-        let pace = self.pace;
-        let other = sink.connect().await?;
-        let consumer = other.open_consumer(message_bytes).await?;
-        let stream = self
-            .raw
-            .open_window(WhenDurable(Written), message_bytes, 1)
-            .await?;
-        let warm = open_loop::messages_in(pace.warm_up);
-        let all = warm + open_loop::messages_in(pace.measured);
-        let (tell, due) = mpsc::channel(DUE_MAX);
-        let pacer = spawn_blocking(move || {
-            let origin = Instant::now();
-            open_loop::at_each(origin, all, |from| Ok(tell.blocking_send(origin + from)?))
-        });
-        let mut meter = Meter::start(Some(self.server))?;
-        meter.pause()?;
-        let running = tokio::spawn(async move {
-            stream.run_paced(consumer, due, warm, &mut meter).await?;
-            meter.stop(message_bytes as u64)
-        });
-        // Where it fails the pacer does too, and knows no cause.
-        let sample = running.await??;
-        pacer.await??;
-        other.close().await;
-        Ok(sample)
-    }
-}
-
-async fn sync(plan: &Plan, write_bytes: usize) -> Result<Sample> {
-    let (dir, time) = (plan.dir().to_owned(), plan.pace.measured);
-    spawn_blocking(move || disk::write_and_sync(&dir, write_bytes, time)).await?
+/// As `end_to_end` does it, down to connections and threads: one keeps the pace, and a task takes what comes.
+async fn paced(pace: Pace, sink: &Sink, message_bytes: usize) -> Result<Sample> {
+    let (raw, other) = (sink.connect().await?, sink.connect().await?);
+    let consumer = other.open_consumer(message_bytes).await?;
+    let stream = raw
+        .open_window(WhenDurable(Written), message_bytes, 1)
+        .await?;
+    let warm = open_loop::messages_in(pace.warm_up);
+    let all = warm + open_loop::messages_in(pace.measured);
+    let (tell, due) = mpsc::channel(DUE_MAX);
+    let pacer = spawn_blocking(move || {
+        let origin = Instant::now();
+        open_loop::at_each(origin, all, |from| Ok(tell.blocking_send(origin + from)?))
+    });
+    let mut meter = Meter::start(Some(sink.child.pid))?;
+    meter.pause()?;
+    let running = tokio::spawn(async move {
+        stream.run_paced(consumer, due, warm, &mut meter).await?;
+        meter.stop(message_bytes as u64)
+    });
+    // Where it fails the pacer does too, and knows no cause.
+    let sample = running.await??;
+    pacer.await??;
+    other.close().await;
+    raw.close().await;
+    Ok(sample)
 }
 
 /// The largest MTU that is measured here; loopback and many data centres have more.

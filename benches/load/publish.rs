@@ -10,7 +10,7 @@ use millpond_client::{Client, Message, Producer, Receipt, TopicConfig};
 
 use crate::floors::WINDOW_DEEP;
 use crate::sample::{Meter, Sample};
-use crate::scenarios::{Bench, as_task};
+use crate::scenarios::Bench;
 use crate::turns::{self, Load};
 
 /// Keeps a window of messages on their way to one topic, turn by turn from so many producers.
@@ -28,30 +28,50 @@ pub async fn pipelined(
     sample
 }
 
+/// One message at a time, of one producer.
+pub async fn alone(bench: &Bench<'_>) -> Result<Sample> {
+    let alone = Alone::open(bench).await?;
+    turns::measure_alone(bench.plan.pace, Alone::MESSAGE_BYTES, alone, bench.server()).await
+}
+
 /// Sends a message, waits until it is durable, sends the next.
-pub async fn alone(bench: &Bench<'_>, message_bytes: usize) -> Result<Sample> {
-    let client = bench.connect("bench-publisher").await?;
-    let (pace, server) = (bench.plan.pace, bench.server());
-    let producer = open(&client, "alone").await?;
-    let message = message(message_bytes);
-    let measuring = as_task(async move {
-        let warm = Instant::now() + pace.warm_up;
-        while Instant::now() < warm {
-            producer.send(message.clone()).await?;
-        }
-        let mut meter = Meter::start(server)?;
-        let end = Instant::now() + pace.measured;
+pub struct Alone {
+    client: Client,
+    producer: Producer,
+}
+
+impl Alone {
+    pub const MESSAGE_BYTES: usize = 1_024;
+
+    pub async fn open(bench: &Bench<'_>) -> Result<Self> {
+        let client = bench.connect("bench-publisher").await?;
+        let producer = open(&client, "alone").await?;
+        Ok(Self { client, producer })
+    }
+}
+
+impl Load for Alone {
+    async fn work(&mut self, end: Instant, _: u64, mut meter: Option<&mut Meter>) -> Result<()> {
+        let message = message(Self::MESSAGE_BYTES);
         while Instant::now() < end {
             let began = Instant::now();
-            producer.send(message.clone()).await?;
-            meter.record(began.elapsed());
-            meter.count(1);
+            self.producer.send(message.clone()).await?;
+            if let Some(meter) = &mut meter {
+                meter.record(began.elapsed());
+                meter.count(1);
+            }
         }
-        meter.stop(message_bytes as u64)
-    });
-    let sample = measuring.await;
-    client.close().await;
-    sample
+        Ok(())
+    }
+
+    async fn rest(&mut self) -> Result<()> {
+        Ok(())
+    }
+
+    async fn close(self) -> Result<()> {
+        self.client.close().await;
+        Ok(())
+    }
 }
 
 /// Some producers and what they have not had an answer to: at most `window` messages.

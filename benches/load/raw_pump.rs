@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::args::{Plan, Role};
 use crate::child::Child;
-use crate::raw_quic::{Answer, Raw, Reading, Window};
+use crate::raw_quic::{Answer, ECHO_BYTES, Raw, Reading, Window};
 use crate::sample::Meter;
 use crate::turns::Load;
 
@@ -18,6 +18,8 @@ pub enum Sending {
     Bulk,
     /// By the sink, what it reads from its disk; counted likewise.
     Read,
+    /// A small message that comes back, and then the next.
+    Echo,
     /// Messages of so many bytes, and how many of them are without an answer.
     Window(Answer, usize, u64),
 }
@@ -26,6 +28,7 @@ impl Sending {
     pub fn operation_bytes(self) -> usize {
         match self {
             Self::Bulk | Self::Read => KIB,
+            Self::Echo => ECHO_BYTES,
             Self::Window(_, message_bytes, _) => message_bytes,
         }
     }
@@ -72,6 +75,8 @@ pub struct RawPump {
 enum Stream {
     /// A new one each time.
     Bulk,
+    /// Likewise.
+    Echo,
     Read(Reading),
     Window(Window),
 }
@@ -81,6 +86,7 @@ impl RawPump {
         let raw = sink.connect().await?;
         let stream = match sending {
             Sending::Bulk => Stream::Bulk,
+            Sending::Echo => Stream::Echo,
             Sending::Read => Stream::Read(raw.open_read().await?),
             Sending::Window(answer, message_bytes, window) => {
                 Stream::Window(raw.open_window(answer, message_bytes, window).await?)
@@ -101,6 +107,7 @@ impl Load for RawPump {
         let bytes = match &mut self.stream {
             Stream::Bulk => self.raw.bulk(end, bytes_max).await?,
             Stream::Read(reading) => reading.run(end, bytes_max).await?,
+            Stream::Echo => return self.raw.round_trips(end, meter).await,
             Stream::Window(window) => return window.run(end, messages_max, meter).await,
         };
         if let Some(meter) = meter {
@@ -113,7 +120,7 @@ impl Load for RawPump {
         match &mut self.stream {
             Stream::Window(window) => window.drain().await,
             // What is read fills QUIC's window within the next one's lead-in.
-            Stream::Bulk | Stream::Read(_) => Ok(()),
+            Stream::Bulk | Stream::Echo | Stream::Read(_) => Ok(()),
         }
     }
 

@@ -10,7 +10,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -136,20 +136,21 @@ impl Raw {
     }
 
     /// One small message there and back at a time.
-    pub async fn round_trips(&self, time: Duration, meter: &mut Meter) -> Result<()> {
+    pub async fn round_trips(&self, end: Instant, mut meter: Option<&mut Meter>) -> Result<()> {
         let (mut send, mut receive) = self.connection.open_bi().await?;
         let message = [0x5a; ECHO_BYTES];
         send.write_all(&[ECHO]).await?;
         let mut back = [0; ECHO_BYTES];
-        let end = Instant::now() + time;
         while Instant::now() < end {
             let began = Instant::now();
             send.write_all(&message).await?;
             receive.read_exact(&mut back).await?;
-            meter.record(began.elapsed());
-            meter.count(1);
+            if let Some(meter) = &mut meter {
+                meter.record(began.elapsed());
+                meter.count(1);
+            }
+            ensure!(back == message, "the sink echoed something else");
         }
-        ensure!(back == message, "the sink echoed something else");
         send.finish()?;
         Ok(())
     }

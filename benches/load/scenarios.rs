@@ -110,18 +110,25 @@ impl Scenario {
         }
     }
 
-    /// Raw quinn and the bare program, if it takes turns with them where all three are measured.
-    pub fn abreast(self) -> Option<[Floor; 2]> {
+    /// The floors with which it takes turns where all of them are measured. The last is the bare program.
+    pub fn abreast(self) -> Option<&'static [Floor]> {
         match self {
-            Self::Publish1k => Some([Floor::Quinn1k, Floor::Stored1k]),
-            Self::Publish1kDeep => Some([Floor::Quinn1kDeep, Floor::Stored1kDeep]),
-            Self::Publish128 => Some([Floor::Quinn128, Floor::Stored128]),
-            Self::Publish128Deep => Some([Floor::Quinn128Deep, Floor::Stored128Deep]),
-            Self::BulkIn => Some([Floor::QuinnBulk, Floor::Stored1kBulk]),
-            Self::BulkOut => Some([Floor::QuinnBulkOut, Floor::ReadBulk]),
-            Self::BulkOut6400 => Some([Floor::QuinnBulk6400, Floor::ReadBulk6400]),
+            Self::Publish1k => Some(&[Floor::Quinn1k, Floor::Stored1k]),
+            Self::Publish1kDeep => Some(&[Floor::Quinn1kDeep, Floor::Stored1kDeep]),
+            Self::Publish128 => Some(&[Floor::Quinn128, Floor::Stored128]),
+            Self::Publish128Deep => Some(&[Floor::Quinn128Deep, Floor::Stored128Deep]),
+            Self::BulkIn => Some(&[Floor::QuinnBulk, Floor::Stored1kBulk]),
+            Self::BulkOut => Some(&[Floor::QuinnBulkOut, Floor::ReadBulk]),
+            Self::BulkOut6400 => Some(&[Floor::QuinnBulk6400, Floor::ReadBulk6400]),
+            Self::AckAlone => Some(&[Floor::QuinnRoundTrip, Floor::Sync4k, Floor::SyncedAlone]),
             _ => None,
         }
+    }
+
+    /// Of one producer, which sends what its bare program is sent.
+    pub fn size_and_window(self) -> Result<(usize, usize)> {
+        let bare = self.abreast().and_then(<[Floor]>::last);
+        bare.context("it has no bare program")?.size_and_window()
     }
 
     pub fn mtu(self, plan: &Plan) -> u16 {
@@ -148,8 +155,7 @@ impl Scenario {
             | Self::Publish128
             | Self::Publish128Deep
             | Self::BulkIn => {
-                let [_, bare] = self.abreast().context("it has no bare program")?;
-                let (message_bytes, window) = bare.size_and_window()?;
+                let (message_bytes, window) = self.size_and_window()?;
                 publish::pipelined(bench, 1, message_bytes, window).await
             }
             Self::Publish1k8 => publish::pipelined(bench, 8, 1_024, 8 * WINDOW as usize).await,
@@ -157,7 +163,7 @@ impl Scenario {
             Self::ConsumeAck1k => backlog::consume(bench, 1_024).await,
             Self::ConsumeAck128 => backlog::consume(bench, 128).await,
             Self::BulkOut | Self::BulkOut6400 => replay::from_the_start(bench).await,
-            Self::AckAlone => publish::alone(bench, 1_024).await,
+            Self::AckAlone => publish::alone(bench).await,
             Self::EndToEnd => open_loop::end_to_end(bench, 1_024).await,
             Self::RetryStorm => retries::storm(bench).await,
             Self::Scheduled => scheduled::beside(bench).await,

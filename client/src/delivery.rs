@@ -18,6 +18,7 @@ pub struct Received {
 }
 
 impl Received {
+    #[inline]
     pub(crate) fn new(delivered: Delivered) -> Self {
         let Delivered {
             meta,

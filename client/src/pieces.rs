@@ -52,6 +52,7 @@ impl Pieces {
     }
 
     /// Bytes of several pieces as one.
+    #[inline]
     fn join(&mut self, bytes: usize) -> Bytes {
         let mut joined = std::mem::take(&mut self.joined);
         if joined.capacity() < bytes {
@@ -101,6 +102,7 @@ impl Buf for Pieces {
         }
     }
 
+    #[inline]
     fn copy_to_bytes(&mut self, bytes: usize) -> Bytes {
         assert!(bytes <= self.bytes, "no more is taken than is there");
         if self.chunk().len() < bytes {

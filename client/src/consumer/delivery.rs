@@ -106,6 +106,7 @@ pub(crate) struct Lease {
 }
 
 impl Delivery {
+    #[inline]
     pub(crate) fn new(session: Arc<Session>, held: Held) -> Self {
         let lease = Lease {
             session,

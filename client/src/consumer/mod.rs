@@ -219,6 +219,7 @@ impl Subscription {
         self.session.close().await;
     }
 
+    #[inline]
     fn poll_delivery(&self, context: &mut Context<'_>) -> Poll<Option<Result<Delivery, Error>>> {
         let session = &self.session.0;
         session

@@ -238,6 +238,7 @@ impl Session {
     }
 
     /// The next item for the user; `None` at the end.
+    #[inline]
     pub fn poll_item(&self, context: &mut Context<'_>) -> Poll<Option<Result<Item, Error>>> {
         let mut state = self.state.lock();
         if let Phase::Ended(error) = &state.phase {

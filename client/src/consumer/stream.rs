@@ -124,6 +124,7 @@ impl StreamSubscription {
         self.session.close().await;
     }
 
+    #[inline]
     fn poll_message(
         &self,
         context: &mut Context<'_>,

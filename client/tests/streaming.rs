@@ -131,6 +131,22 @@ async fn a_resumed_stream_repeats_nothing_and_leaves_nothing_out() {
 }
 
 #[tokio::test]
+async fn credit_follows_an_eighth_of_the_prefetch_and_not_each_message() {
+    let broker = FakeBroker::start();
+    let (client, connection) = broker.connected().await;
+    let subscribe = client.subscribe("orders", "audit").prefetch(80);
+    let (mut subscription, mut deliveries, _settlements) = open_with(subscribe, &connection).await;
+    assert!(gives_credit(&mut deliveries, 80).await);
+    for offset in 0..20 {
+        deliveries.deliver(0, [offset]).await;
+        next(&mut subscription).await.unwrap();
+        if offset % 10 == 9 {
+            assert!(gives_credit(&mut deliveries, 81 + offset).await, "{offset}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn what_a_resumed_stream_repeats_takes_no_credit() {
     let broker = FakeBroker::start();
     let (client, connection) = broker.connected().await;

@@ -267,10 +267,16 @@ impl<S: Storage> Sender<'_, S> {
             .saturating_sub(self.sent.max_bytes)
     }
 
-    /// Whether the shard need not be woken to learn that so many messages were sent: it sees room for more without
-    /// that. Should it see none, the consumer's next credit wakes it.
+    /// Whether the shard need not be woken to learn that so many messages were sent.
     fn may_tell_late(&self, messages: u64) -> bool {
-        self.pending.is_empty() && messages <= FEW_MESSAGES && self.room() >= AMPLE_BYTES
+        match self.mode {
+            // It sees room for more without that. Should it see none, the consumer's next credit wakes it.
+            SubscriptionMode::Queue => {
+                self.pending.is_empty() && messages <= FEW_MESSAGES && self.room() >= AMPLE_BYTES
+            }
+            // No credit need follow, so the last of the frames wakes it.
+            SubscriptionMode::Stream => self.can_send(),
+        }
     }
 
     async fn notice(&mut self, notice: ConsumerNotice) -> Result<(), StreamError> {

@@ -250,15 +250,14 @@ async fn serve_streams(session: &Session, streams: Streams) -> Result<Ended, Err
     }
 }
 
-/// Writes credit, and how far the user has come, whenever either has changed.
+/// Writes credit, and how far the user has come, whenever that is worth a frame.
 async fn grant(session: &Session, send: &mut SendStream) -> StreamEnd {
     let mut written = ConsumerCredit::default();
     loop {
-        let credit = session.credit();
-        if credit == written {
+        let Some(credit) = session.credit_after(written) else {
             session.credit_work().await;
             continue;
-        }
+        };
         if let Err(error) = send.write_chunk(credit.encode()).await {
             return error.into();
         }

@@ -27,7 +27,9 @@ use tokio::time::{Instant, timeout_at};
 use super::settle::{SettleQueue, SettleSlot, Settlement};
 use crate::completion::Wakeups;
 use crate::error::Error;
-use crate::limits::{DROPPED_DELAY_MS, LOST_LEASES_MAX, SETTLEMENTS_PENDING_MAX};
+use crate::limits::{
+    DROPPED_DELAY_MS, LOST_LEASES_MAX, SETTLEMENTS_PENDING_MAX, STREAM_CREDIT_PART,
+};
 
 /// How much a consumer may hold.
 #[derive(Copy, Clone, Debug)]
@@ -417,15 +419,20 @@ impl Session {
         }
     }
 
-    /// The credit frame that should stand now.
-    pub fn credit(&self) -> ConsumerCredit {
+    /// The credit frame that should follow the one that was written last, if there is something to tell.
+    pub fn credit_after(&self, written: ConsumerCredit) -> Option<ConsumerCredit> {
         let mut state = self.state.lock();
         state.told_of.credit = false;
+        // A stream has no leases, for which the broker must know at once what is begun.
+        if state.mode == SubscriptionMode::Stream && state.is_credit_ample(self.prefetch) {
+            return None;
+        }
         state.grant(self.prefetch);
-        ConsumerCredit {
+        let credit = ConsumerCredit {
             credit: state.granted,
             begun: state.begun,
-        }
+        };
+        (credit != written).then_some(credit)
     }
 
     /// A credit frame that tells of so many begun is written.
@@ -443,7 +450,7 @@ impl Session {
         self.credit_work.notified().await;
     }
 
-    /// True if the user has taken or settled something since the last `credit`.
+    /// True if the user has taken or settled something since the last `credit_after`.
     pub fn has_credit_work(&self) -> bool {
         self.state.lock().told_of.credit
     }
@@ -752,6 +759,15 @@ impl State {
         let bytes = self.received_bytes.saturating_add(room);
         self.granted.max_messages = self.granted.max_messages.max(messages);
         self.granted.max_bytes = self.granted.max_bytes.max(bytes);
+    }
+
+    /// Whether nearly all of the prefetch may still come, by what has been granted.
+    fn is_credit_ample(&self, prefetch: Prefetch) -> bool {
+        let is_ample = |granted: u64, received, all: u64| {
+            granted.saturating_sub(received) > all - all / STREAM_CREDIT_PART
+        };
+        is_ample(self.granted.max_messages, self.received, prefetch.messages)
+            && is_ample(self.granted.max_bytes, self.received_bytes, prefetch.bytes)
     }
 
     /// Nothing more is asked for before there are answers to settlements.

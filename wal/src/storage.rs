@@ -22,7 +22,7 @@ pub mod sim;
 
 pub use real::{FolderError, FolderFile, FolderStorage, Mapping};
 
-pub use crate::mmap::Map;
+pub use crate::sys::Map;
 
 /// Direct and durable writes are aligned to this many bytes, in memory and in the file.
 pub const BLOCK_BYTES: usize = 4096;

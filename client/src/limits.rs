@@ -104,7 +104,7 @@ pub const BATCH_CAPACITY_MIN: usize = 4 << 10;
 pub const PREFETCH_MESSAGES: u32 = 1_000;
 /// Bytes of them.
 pub const PREFETCH_BYTES: u64 = 32 << 20;
-/// The part of its prefetch that must have come before a stream's consumer gives more credit.
+/// A stream's consumer gives more credit once the broker lacks this part of the prefetch.
 pub const STREAM_CREDIT_PART: u64 = 8;
 /// Settlements waiting for their answer beyond which no further delivery is asked for.
 pub const SETTLEMENTS_PENDING_MAX: usize = 131_072;

@@ -1,0 +1,65 @@
+"""Fixtures that start brokers, and that kill them when the test ends."""
+
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from harness import Broker, Cluster
+
+# No profile, proxy, real credential or instance metadata may take part, in this process or its children. The default
+# endpoint is a closed loopback port, so that a client without an endpoint of its own reaches nothing.
+for name in list(os.environ):
+    if name != "MILLPOND_BINARY" and (name.startswith(("AWS_", "MILLPOND_")) or name.lower().endswith("_proxy")):
+        del os.environ[name]
+os.environ.update(
+    AWS_ACCESS_KEY_ID="test",
+    AWS_SECRET_ACCESS_KEY="test",
+    AWS_DEFAULT_REGION="us-east-1",
+    AWS_REGION="us-east-1",
+    AWS_ENDPOINT_URL="http://127.0.0.1:1",
+    AWS_EC2_METADATA_DISABLED="true",
+    AWS_CONFIG_FILE=os.devnull,
+    AWS_SHARED_CREDENTIALS_FILE=os.devnull,
+)
+
+
+@pytest.fixture
+def start_broker(tmp_path: Path) -> Iterator[Callable[..., Broker]]:
+    """A function that starts a broker. It takes the keyword arguments of `Broker`."""
+    brokers: list[Broker] = []
+
+    def start(**options: Any) -> Broker:
+        brokers.append(Broker(tmp_path / f"broker-{len(brokers)}", **options))
+        brokers[-1].start()
+        return brokers[-1]
+
+    yield start
+    for started in brokers:
+        started.kill()
+
+
+@pytest.fixture
+def broker(start_broker: Callable[..., Broker]) -> Broker:
+    """A new broker that requires no token."""
+    return start_broker()
+
+
+@pytest.fixture
+def secured(start_broker: Callable[..., Broker]) -> Broker:
+    """A new broker that requires tokens. Its `token` has full rights."""
+    return start_broker(tokens=True)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    """A new cluster of three that requires tokens. Each member's `token` has full rights."""
+    started = Cluster(tmp_path)
+    try:
+        started.start(tokens=True)
+        yield started
+    finally:
+        for member in started.members:
+            member.kill()

@@ -130,7 +130,7 @@ class Cluster:
         founder, *others = self.members
         init = ["cluster", "init", "--config", str(founder.config)]
         init += ["--advertise", founder.listen, "--peer-advertise", self._peers[0]]
-        token = founder.cli(*init, *(["--first-token", "admin"] if tokens else [])).get("token")
+        token = founder.cli(*init, *(["--first-token", "admin"] if tokens else []))["first_token"]
         for member in self.members:
             member.token = token
             if tokens:

@@ -4,13 +4,15 @@
 //! (see `fields.rs`). They share the control stream, and its ids, with the requests of version 1.
 //!
 //! To add a field, add a line to its structure. To add a call, define its two structures, add a line to `methods!`,
-//! and handle it in the broker's `shard/call.rs`. Neither needs a new protocol version: a broker that does not know a
+//! handle it in the broker's `shard/call.rs`, and name the rights that it needs in `service/rights.rs`.
+//! Neither needs a new protocol version: a broker that does not know a
 //! method or a field refuses that one call with `ErrorCode::Version`.
 
 mod browse;
 mod cluster;
 mod configure;
 pub(crate) mod fields;
+mod token;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -25,6 +27,10 @@ pub use self::cluster::{
 pub use self::configure::{Configure, Describe, Described};
 pub(crate) use self::fields::tagged;
 pub use self::fields::{DecodeError, UnknownTags, Value};
+pub use self::token::{
+    CreatedToken, ListTokens, NewToken, ShowSqsKey, SqsKeyPair, TokenDetails, TokenLimits,
+    TokenPage,
+};
 use crate::control::{RedriveTarget, Request, Response};
 use crate::error::{ErrorCode, WireError};
 use crate::ids::Offset;
@@ -97,6 +103,9 @@ methods! {
     11 => TransferLeader -> MemberView, idempotent: false;
     12 => RemoveMember -> MemberView, idempotent: false;
     13 => UpgradeCluster -> ClusterView, idempotent: true;
+    14 => NewToken -> CreatedToken, idempotent: false;
+    15 => ListTokens -> TokenPage, idempotent: true;
+    16 => ShowSqsKey -> SqsKeyPair, idempotent: true;
 }
 
 tagged! {

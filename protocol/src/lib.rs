@@ -22,6 +22,7 @@ pub mod policy;
 #[cfg(test)]
 mod reference_tests;
 pub mod rules;
+pub mod scope;
 
 pub use error::{ErrorClass, ErrorCode, WireError};
 #[doc(hidden)]

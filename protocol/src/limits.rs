@@ -85,6 +85,10 @@ pub const PAGE_ROWS_MAX: u32 = 1000;
 pub const BACKOFF_LIST_MAX: usize = 64;
 /// Size of an API token before it is encoded as text, in bytes.
 pub const TOKEN_BYTES: usize = 32;
+/// Maximum number of scopes of one API token.
+pub const TOKEN_SCOPES_MAX: usize = 32;
+/// Maximum lifetime of an API token that expires, in milliseconds: 3,650 days.
+pub const TOKEN_LIFETIME_MS_MAX: u64 = 3_650 * 24 * 3_600 * 1_000;
 
 const _: () = assert!(CONTROL_BYTES_MAX <= FRAME_BYTES_MAX);
 const _: () = assert!(CONTROL_BYTES_MAX <= RESPONSE_BYTES_MAX);

@@ -58,6 +58,7 @@ pub use record::{
 pub use record::{Rules, WithRules};
 pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, ROWS_CHUNK_BYTES_MAX, RestoreError};
 pub use state::dead_letter::DeadLetter;
+pub use state::token::Token;
 pub use state::usage::Usage;
 pub use view::DeadPage;
 

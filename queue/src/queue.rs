@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use millpond_protocol::call::TokenLimits;
 use millpond_protocol::{SessionId, SubscriptionId, Timestamp, TopicId};
 
 use crate::apply::LimitCheck;
@@ -223,7 +224,12 @@ impl Queue {
                 subscription,
                 filter,
             } => self.dead_purge(*topic, (source_topic, subscription), filter, out),
-            Record::TokenAdd { name, hash } => self.token_add(at, name, hash),
+            Record::TokenAdd { name, hash } => {
+                self.token_add(at, name, hash, &TokenLimits::default())
+            }
+            Record::TokenAddLimited { name, hash, limits } => {
+                self.token_add(at, name, hash, limits)
+            }
             Record::TokenRevoke { name } => self.token_revoke(name),
             Record::Mark(_) => Outcome::Done,
             Record::Skip {

@@ -7,12 +7,14 @@
 mod hot;
 mod publish;
 mod rules;
+mod token;
 
 pub use hot::{LEASE_FIXED_BYTES, PUBLISH_FIXED_BYTES, publish_header};
 pub use publish::PublishRecord;
 pub(crate) use publish::views;
 pub use rules::{Rules, WithRules};
 
+use millpond_protocol::call::{TokenLimits, Value};
 use millpond_protocol::control::{DeadFilter, LeaseName, Outcome, ProducerResume, RedriveTarget};
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::policy::{SubscriptionConfig, SubscriptionPatch, TopicConfig, TopicPatch};
@@ -162,6 +164,12 @@ pub enum Record<'a> {
     },
     TokenRevoke {
         name: &'a str,
+    },
+    /// Adds a token that has scopes, an expiry or a publish rate. See [`Record::add_token`].
+    TokenAddLimited {
+        name: &'a str,
+        hash: [u8; 32],
+        limits: TokenLimits,
     },
     /// Declares that the log entries `from..=to` were corrupt and have been accepted as lost. The records between those
     /// entries and this one were first applied to a state that included them.
@@ -380,7 +388,7 @@ kinds! {
     OpenProducer = 20, CloseProducer = 21, Publish = 22, Admitted = 23,
     SessionOpen = 30, SessionEnd = 31, Lease = 32, Settle = 33, Commit = 34, Expire = 35,
     Trim = 40, Redrive = 41, RedriveStep = 42, RedriveCancel = 43, DeadPurge = 44,
-    TokenAdd = 50, TokenRevoke = 51,
+    TokenAdd = 50, TokenRevoke = 51, TokenAddLimited = 52,
     Skip = 60, Damaged = 61, LetGo = 62, Mark = 63,
     WithRules = 70, Level = 71,
 }
@@ -419,6 +427,7 @@ impl<'a> Record<'a> {
             Self::RedriveCancel { .. } => kind::RedriveCancel,
             Self::DeadPurge { .. } => kind::DeadPurge,
             Self::TokenAdd { .. } => kind::TokenAdd,
+            Self::TokenAddLimited { .. } => kind::TokenAddLimited,
             Self::TokenRevoke { .. } => kind::TokenRevoke,
             Self::Skip { .. } => kind::Skip,
             Self::Damaged { .. } => kind::Damaged,
@@ -501,6 +510,9 @@ impl<'a> Record<'a> {
                 filter,
             } => put(&(topic, source_topic, subscription, filter), out),
             Self::TokenAdd { name, hash } => put(&(name, hash), out),
+            Self::TokenAddLimited { name, hash, limits } => {
+                put(&(name, hash, limits.encode()), out)
+            }
             Self::TokenRevoke { name } => put(name, out),
             Self::Skip {
                 from,
@@ -643,6 +655,7 @@ impl<'a> Record<'a> {
                 let (name, hash) = get(kind, bytes)?;
                 Self::TokenAdd { name, hash }
             }
+            kind::TokenAddLimited => return token::decode_limited(bytes),
             kind::TokenRevoke => {
                 let name = get(kind, bytes)?;
                 Self::TokenRevoke { name }

@@ -8,6 +8,7 @@ mod read;
 mod retries;
 mod rules;
 mod sizes;
+mod tokens;
 
 use std::collections::BTreeSet;
 
@@ -275,7 +276,7 @@ impl Queue {
                 Some(level) => encode(&(self.meta_chunk(), level)),
                 None => encode(&self.meta_chunk()),
             },
-            (0, dirty::TOKENS) => encode_unless_empty(self.tokens.by_name.is_empty(), &self.tokens),
+            (0, dirty::TOKENS) => tokens::encode_tokens(&self.tokens),
             (0, _) => encode_unless_empty(self.jobs.all.is_empty(), &self.jobs.all),
             (1, _) => {
                 let topic = self.topics.get(&topic)?;

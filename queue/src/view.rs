@@ -392,6 +392,25 @@ impl Queue {
         tokens.map(view).collect()
     }
 
+    /// Returns the API tokens whose names follow `after`, in name order.
+    pub fn stored_tokens(
+        &self,
+        after: Option<&str>,
+    ) -> impl Iterator<Item = (&str, &crate::Token)> {
+        let after = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let tokens = self
+            .tokens
+            .by_name
+            .range::<str, _>((after, Bound::Unbounded));
+        tokens.map(|(name, token)| (name.as_str(), token))
+    }
+
+    /// Returns a number that rises whenever a token is added or revoked. It starts at 0 in a restored state.
+    #[must_use]
+    pub fn token_changes(&self) -> u64 {
+        self.tokens.changes
+    }
+
     /// Returns the name of the token with this hash. Every hash is compared in full, so that timing reveals nothing.
     #[must_use]
     pub fn token_by_hash(&self, hash: &[u8; 32]) -> Option<&str> {

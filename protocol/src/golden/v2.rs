@@ -21,6 +21,9 @@ fn protocol_2_has_these_bytes() {
     };
     let topic_rules = || TopicRules { description: Some("d".into()) };
     let subscription_rules = || SubscriptionRules { description: Some("e".into()) };
+    let allow = || ["publish:a", "consume:a.*", "read:*", "admin:b"].map(|scope| scope.parse().unwrap()).to_vec();
+    let limits = || TokenLimits { allow: allow(), expires_at: Some(Timestamp(11)), publish_rate_per_s: Some(12) };
+    let pair = || SqsKeyPair { access_key_id: "i".into(), secret_access_key: "s".into() };
     let calls = every!(Call:
         Preview(Preview { request: request() }),
         Execute(Execute { request: request() }),
@@ -35,6 +38,9 @@ fn protocol_2_has_these_bytes() {
         TransferLeader(TransferLeader { to: Some("a".into()) }),
         RemoveMember(RemoveMember { member: "a".into() }),
         UpgradeCluster(UpgradeCluster {}),
+        NewToken(NewToken { name: "n".into(), allow: allow(), expires_in_ms: Some(11), publish_rate_per_s: Some(12) }),
+        ListTokens(ListTokens { after: Some("n".into()) }),
+        ShowSqsKey(ShowSqsKey {}),
     );
     let member = || MemberView {
         id: "i".into(), address: "a".into(), peer_address: "p".into(), role: "r".into(), lag: 11, silent_ms: Some(12),
@@ -76,6 +82,14 @@ fn protocol_2_has_these_bytes() {
             }
             Call::TransferLeader(arguments) => exchange(&mut listing, name, arguments, &member()),
             Call::RemoveMember(arguments) => exchange(&mut listing, name, arguments, &member()),
+            Call::NewToken(arguments) => {
+                exchange(&mut listing, name, arguments, &CreatedToken { token: "t".into(), limits: limits(), sqs: Some(pair()) })
+            }
+            Call::ListTokens(arguments) => {
+                let token = TokenDetails { name: "n".into(), created_at: Timestamp(13), limits: limits(), expired: true };
+                exchange(&mut listing, name, arguments, &TokenPage { tokens: vec![token], more: true })
+            }
+            Call::ShowSqsKey(arguments) => exchange(&mut listing, name, arguments, &pair()),
             Call::Configure(arguments) => exchange(&mut listing, name, arguments, &Executed::default()),
             Call::Describe(arguments) => {
                 let reply = Described {

@@ -1,14 +1,21 @@
 //! Adds and revokes API tokens.
 
 use millpond_protocol::ErrorCode;
+use millpond_protocol::call::TokenLimits;
 
 use crate::effect::Outcome;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty;
-use crate::state::token::{TOKENS_MAX, Token};
+use crate::state::token::{SCOPES_MAX, TOKENS_MAX, Token};
 
 impl Queue {
-    pub(crate) fn token_add(&mut self, at: RecordMeta, name: &str, hash: &[u8; 32]) -> Outcome {
+    pub(crate) fn token_add(
+        &mut self,
+        at: RecordMeta,
+        name: &str,
+        hash: &[u8; 32],
+        limits: &TokenLimits,
+    ) -> Outcome {
         if self.tokens.by_name.contains_key(name) {
             return Outcome::error(
                 ErrorCode::AlreadyExists,
@@ -21,10 +28,20 @@ impl Queue {
                 format!("the limit of {TOKENS_MAX} tokens is reached; revoke one first"),
             );
         }
+        let others = self.tokens.by_name.values();
+        let scopes: usize = others.map(|token| token.limits.allow.len()).sum();
+        if scopes + limits.allow.len() > SCOPES_MAX {
+            return Outcome::error(
+                ErrorCode::LimitReached,
+                format!("all tokens together may have {SCOPES_MAX} scopes; revoke a token first"),
+            );
+        }
         self.dirty.mark(dirty::TOKENS);
+        self.tokens.changes += 1;
         let token = Token {
             hash: *hash,
             created_at: at.timestamp,
+            limits: limits.clone(),
         };
         self.tokens.by_name.insert(name.to_owned(), token);
         Outcome::Done
@@ -32,6 +49,7 @@ impl Queue {
 
     pub(crate) fn token_revoke(&mut self, name: &str) -> Outcome {
         self.dirty.mark(dirty::TOKENS);
+        self.tokens.changes += 1;
         match self.tokens.by_name.remove(name) {
             Some(_) => Outcome::Done,
             None => Outcome::error(

@@ -74,7 +74,7 @@ impl Queue {
         let entity = dirty::entity(id);
         let (topic, sub) = (TopicId(entity), SubscriptionId(entity));
         match (id >> 60, id) {
-            (0, dirty::TOKENS) => self.tokens = decode(id, bytes)?,
+            (0, dirty::TOKENS) => self.tokens = super::tokens::decode_tokens(id, bytes)?,
             (0, _) => self.jobs.all = decode(id, bytes)?,
             (1, _) => self.read_topic(topic, decode_with_rules(id, bytes)?),
             (2, _) => self.read_rows(topic, decode(id, bytes)?)?,
@@ -336,7 +336,7 @@ fn intern(name: &mut Arc<str>, names: &mut BTreeSet<Arc<str>>) {
     }
 }
 
-fn decode<'a, T: Deserialize<'a>>(chunk: u64, bytes: &'a [u8]) -> Result<T> {
+pub(super) fn decode<'a, T: Deserialize<'a>>(chunk: u64, bytes: &'a [u8]) -> Result<T> {
     match postcard::take_from_bytes(bytes) {
         Ok((value, [])) => Ok(value),
         _ => Err(RestoreError::Chunk { chunk }),

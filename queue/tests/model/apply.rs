@@ -142,10 +142,14 @@ impl Model {
             } => self.commit(*subscription, *session, *next, applied),
             Record::Trim { topic, first } => self.trim(*topic, first.0, applied),
             Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges, applied),
-            Record::TokenAdd { name, hash } => {
+            Record::TokenAdd { name, hash } | Record::TokenAddLimited { name, hash, .. } => {
+                let limits = match record {
+                    Record::TokenAddLimited { limits, .. } => limits.clone(),
+                    _ => Default::default(),
+                };
                 let known = self.tokens.contains_key(*name);
                 if applied.accepted(&reasons(&[(known, ErrorCode::AlreadyExists)])) {
-                    self.tokens.insert((*name).to_owned(), *hash);
+                    self.tokens.insert((*name).to_owned(), (*hash, limits));
                 }
             }
             Record::TokenRevoke { name } => {

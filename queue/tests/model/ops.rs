@@ -215,11 +215,13 @@ impl World {
 
     fn token(&mut self, a: u8, b: u8) {
         let name = ["ops", "app"][usize::from(a % 2)];
+        let mut limits = millpond_protocol::call::TokenLimits::default();
+        if b & 2 != 0 {
+            limits.allow = vec!["consume:orders.*".parse().unwrap()];
+            limits.publish_rate_per_s = Some(u32::from(a) + 1);
+        }
         match b % 2 {
-            0 => self.commit(&Record::TokenAdd {
-                name,
-                hash: [a; 32],
-            }),
+            0 => self.commit(&Record::add_token(name, [a; 32], limits)),
             _ => self.commit(&Record::TokenRevoke { name }),
         };
     }

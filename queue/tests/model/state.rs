@@ -23,7 +23,7 @@ pub struct Model {
     pub producers: BTreeMap<ProducerKey, Producer>,
     pub sessions: BTreeMap<SessionId, Session>,
     pub jobs: BTreeMap<u64, Job>,
-    pub tokens: BTreeMap<String, [u8; 32]>,
+    pub tokens: BTreeMap<String, ([u8; 32], millpond_protocol::call::TokenLimits)>,
     /// Every ID assigned so far, tagged with its kind in the top byte.
     pub ids: BTreeSet<u64>,
     /// Records proposed but not yet applied, in order.

@@ -352,7 +352,10 @@ impl World {
             }
         }
         assert_eq!(core.tokens().len(), model.tokens.len());
-        for (name, hash) in &model.tokens {
+        for ((name, (hash, limits)), (_, stored)) in
+            model.tokens.iter().zip(core.stored_tokens(None))
+        {
+            assert_eq!(&stored.limits, limits, "{name}");
             assert_eq!(core.token_by_hash(hash), Some(name.as_str()));
         }
     }

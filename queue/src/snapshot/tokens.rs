@@ -1,0 +1,52 @@
+//! The snapshot chunk of the API tokens.
+//!
+//! ```text
+//! map of name to (hash, created_at) | list of (name, limits as tagged fields)
+//! ```
+//!
+//! The list names only tokens that have limits. If there are none it is left out, as in the chunks of older formats.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use millpond_protocol::call::{DecodeError, TokenLimits, UnknownTags, Value};
+
+use super::read::Result;
+use super::{FORMAT, RestoreError};
+use crate::state::token::{Token, Tokens};
+
+pub(super) fn encode_tokens(tokens: &Tokens) -> Option<Bytes> {
+    let all = &tokens.by_name;
+    let limited: Vec<_> = all
+        .iter()
+        .filter(|(_, token)| token.limits != TokenLimits::default())
+        .map(|(name, token)| (name, token.limits.encode()))
+        .collect();
+    match limited.is_empty() {
+        true => super::encode_unless_empty(all.is_empty(), all),
+        false => super::encode(&(all, limited)),
+    }
+}
+
+pub(super) fn decode_tokens(chunk: u64, bytes: &[u8]) -> Result<Tokens> {
+    let unreadable = || RestoreError::Chunk { chunk };
+    let (mut by_name, rest): (BTreeMap<String, Token>, _) =
+        postcard::take_from_bytes(bytes).map_err(|_| unreadable())?;
+    let limited: Vec<(&str, &[u8])> = match rest.is_empty() {
+        true => Vec::new(),
+        false => super::read::decode(chunk, rest)?,
+    };
+    for (name, fields) in limited {
+        let token = by_name.get_mut(name).ok_or_else(unreadable)?;
+        token.limits = match TokenLimits::decode(fields, UnknownTags::Refuse) {
+            Ok(limits) => limits,
+            // A newer version wrote a limit that this one would not enforce. That is not corruption.
+            Err(DecodeError::UnknownTag { .. }) => return Err(RestoreError::Format(FORMAT + 1)),
+            Err(_) => return Err(unreadable()),
+        };
+    }
+    Ok(Tokens {
+        by_name,
+        changes: 0,
+    })
+}

@@ -23,7 +23,7 @@ pub use self::builder::BrokerBuilder;
 pub use self::founding::Founded;
 use crate::bodies::Bodies;
 use crate::clock::{self, ANCHOR_BYTES, SystemClock, save_anchor};
-use crate::cluster::{Member, MemberParts};
+use crate::cluster::{Member, MemberParts, setup};
 use crate::cluster_state::Serving;
 #[doc(hidden)]
 pub use crate::compat::broker_aliases::*;
@@ -33,7 +33,9 @@ use crate::health::{Health, Pressure, Stage};
 use crate::memory::allocator;
 use crate::quic::{connection, identity, transport};
 use crate::runner::thread::{ControlMessage, ShardHandle, ShardThread, StopError};
+use crate::service::audit::AuditLog;
 use crate::service::cluster::Cluster;
+use crate::service::sqs_keys::SqsKeys;
 use crate::service::{Context, token};
 use crate::shard::member::MemberError;
 use crate::shard::{Fatal, Shard, ShardOptions};
@@ -169,6 +171,9 @@ impl Broker {
             }
             None => first_token(&config, &mut shard)?,
         };
+        let sqs_keys = open_sqs_keys(&config.data)?;
+        let audit = AuditLog::start(&config.data)
+            .map_err(|e| StartError::io("start threads for", &config.data, e))?;
         let bodies = Bodies::new(
             shard.log().reader(),
             as_usize(config.memory.cache_bytes()),
@@ -217,8 +222,8 @@ impl Broker {
             member
                 .as_ref()
                 .map_or_else(|| Cluster::single(serving), Member::cluster),
-            pressure,
-            draining,
+            (audit, sqs_keys),
+            (pressure, draining),
         ));
         tasks.spawn(health.clone().monitor(thread.handle.clone(), pressure_tx));
         health.set_stage(Stage::Serving);
@@ -333,6 +338,7 @@ impl Broker {
         let _ = tokio::time::timeout(CLOSE_WAIT, self.endpoint.wait_idle()).await;
         self.context.tasks.close();
         let _ = tokio::time::timeout(CLOSE_WAIT, self.context.tasks.wait()).await;
+        let _ = tokio::time::timeout(CLOSE_WAIT, self.context.audit.flush()).await;
         drop((self.tasks, self.endpoint));
         let _ = tokio::time::timeout(CLOSE_WAIT, wait_until_closed(&self.socket)).await;
         if let Some(member) = self.member {
@@ -431,6 +437,18 @@ fn save_first_anchor(data: &Path, anchor: &[u8; ANCHOR_BYTES]) -> Result<(), Sta
             Ok(())
         }
         saved => saved.map_err(|e| StartError::io("write", data, e)),
+    }
+}
+
+/// Loads the SQS key, or creates it. A full disk must not prevent startup, so the broker then runs without key pairs.
+fn open_sqs_keys(data: &Path) -> Result<SqsKeys, StartError> {
+    match setup::sqs_key(data) {
+        Ok(key) => Ok(SqsKeys::new(Some(key))),
+        Err(error) if millpond_wal::storage::is_full(error.kind()) => {
+            tracing::warn!(%error, "the SQS key was not saved, so tokens have no SQS key pairs until the next start");
+            Ok(SqsKeys::new(None))
+        }
+        Err(error) => Err(StartError::io("use the SQS key in", data, error)),
     }
 }
 

@@ -34,6 +34,7 @@ pub mod metrics;
 #[doc(hidden)]
 pub mod planted;
 mod quic;
+mod rate_limit;
 #[cfg(test)]
 mod reference_tests;
 mod runner;
@@ -42,6 +43,7 @@ mod service;
 #[doc(hidden)]
 pub mod shard;
 mod small_file;
+mod sqs_key;
 #[warn(missing_docs)]
 mod start_error;
 mod startup_log;

@@ -23,6 +23,7 @@ use super::upgrade::upgrade;
 use crate::cluster_state::Role;
 use crate::service::cluster::{CallFuture, ClusterAdmin};
 use crate::shard::member::{Addresses, MemberId};
+use crate::sqs_key::SqsKey;
 
 /// The maximum number of members, including learners.
 const MEMBERS_MAX: usize = 9;
@@ -100,6 +101,7 @@ pub async fn admit(
         ));
     }
     let client_authority = client_authority(&node.data).map_err(|error| error.to_string())?;
+    let sqs_key = SqsKey::load(&node.data).map_err(|error| error.to_string())?;
     let id = MemberId(u64::from_le_bytes(random()));
     tracing::info!(%id, address = addresses.client, "a member is joining");
     let added = change(node, ChangeMembers::AddNodes([(id, addresses)].into())).await;
@@ -109,6 +111,7 @@ pub async fn admit(
         id,
         peer_authority: node.authority.pem.clone(),
         client_authority,
+        sqs_key,
     })
 }
 

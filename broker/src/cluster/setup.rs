@@ -10,12 +10,13 @@ use tokio::task::spawn_blocking;
 
 use super::Store;
 use super::invitation::JoinToken;
-use super::peer::credentials::{self, AuthorityPem, random};
+use super::peer::credentials::{self, Authority, AuthorityPem, random};
 use super::peer::messages::{Reply, Request};
 use super::peer::transport;
 use crate::clock::Clock;
 use crate::shard::member::{self, Addresses, ClusterId, MemberId, MemberState};
 use crate::shard::{Shard, create_member_log};
+use crate::sqs_key::SqsKey;
 
 /// The time limit for the leader's reply to a request to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,6 +29,8 @@ pub fn found(
 ) -> io::Result<MemberState> {
     let cluster = ClusterId(u64::from_le_bytes(random()));
     let state = MemberState::new(cluster, MemberId(u64::from_le_bytes(random())), addresses);
+    // The key is saved before the authority from which it might be derived is replaced.
+    sqs_key(data)?;
     AuthorityPem::generate()?.save_for_peers(data)?;
     shard
         .found_cluster(state.clone())
@@ -83,10 +86,30 @@ pub async fn join(
         if let Some(authority) = admission.client_authority {
             authority.save_for_clients(&data)?;
         }
+        if let Some(key) = admission.sqs_key {
+            key.save(&data)?;
+        }
         // The log is last, because it is what makes this directory a member's.
         create_member_log(storage, options, &state).map_err(io::Error::other)
     };
     spawn_blocking(save).await?
+}
+
+/// Returns the SQS key of a data directory, and creates it if there is none.
+///
+/// A member normally gets the key when it founds or joins its cluster. One that has none derives it from the cluster's
+/// authority, so that all members without the file arrive at the same key.
+pub fn sqs_key(data: &Path) -> io::Result<SqsKey> {
+    SqsKey::load_or(data, || {
+        // An authority that cannot be read either stops the member's startup or is about to be replaced.
+        let Ok(authority) = Authority::load(data) else {
+            return Ok(SqsKey::generate());
+        };
+        tracing::warn!(
+            "tls/sqs.key is missing and is being created; if another member has a different one, copy that here and restart"
+        );
+        Ok(authority.sqs_key())
+    })
 }
 
 /// Returns whether a data directory has been prepared for a cluster.

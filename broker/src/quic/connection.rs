@@ -304,7 +304,7 @@ async fn authenticate<S: Storage>(
     let cluster = &context.cluster;
     let serving = cluster.admit().await;
     let checking = auth::authenticate(context, hello.token.as_deref(), connection.clone());
-    let caller = match serving {
+    let mut caller = match serving {
         Some(serving) => tokio::select! {
             caller = checking => caller?,
             error = cluster.ended(serving) => return Err(error.into()),
@@ -312,6 +312,7 @@ async fn authenticate<S: Storage>(
         // A follower may not have applied a new token yet, so it never calls one invalid.
         None => checking.await.map_err(|_| Cluster::not_leader(None))?,
     };
+    caller.address = Some(connection.remote_address());
     let members = cluster.members();
     if let Some(members) = members
         .as_ref()

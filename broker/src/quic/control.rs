@@ -19,8 +19,8 @@ use super::duplex::run_duplex;
 use super::frames::{FrameReader, FrameWriter, StreamError};
 use super::inbound;
 use crate::mailbox::Mailbox;
+use crate::service::Context;
 use crate::service::admin::{AdminRequest, AdminResponse, AdminSession, Completed};
-use crate::service::{Context, auth};
 use crate::shard::io::{Output, ShardResponse};
 
 /// Serves a connection's control stream until it ends. Returns the error with which to close the connection, if any.
@@ -125,7 +125,7 @@ impl<S: Storage> ControlStream<'_, S> {
                     Box::pin(self.respond(writer, id, *answer)).await?;
                 }
                 Output::Revoked { token } if self.peer.caller.token.as_ref() == Some(&token) => {
-                    return Err(auth::revoked_error().into());
+                    self.peer.caller.check_valid()?;
                 }
                 Output::End(error) => return Err(error.into()),
                 _ => {}

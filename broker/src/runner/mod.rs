@@ -3,3 +3,4 @@
 pub mod replica;
 pub mod router;
 pub mod thread;
+pub mod tokens;

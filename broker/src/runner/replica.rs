@@ -168,6 +168,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             self.write_log()?;
             self.apply_committed()?;
             self.install_if_ready()?;
+            self.copy_tokens();
             if self.stop.is_some() {
                 self.shard.step_down();
                 return Ok(self.stop.take());
@@ -187,7 +188,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             if self.replica.install.is_none() || !self.replica.writes.is_empty() {
                 self.shard.maintain(&mut self.out)?;
             }
-            self.router.flush(&mut self.out);
+            self.flush();
             self.shard.confirm_if_due()?;
         }
     }
@@ -253,7 +254,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         let is_waiting = self.shard.is_waiting();
         let mut wait = match is_waiting {
             true => WAIT_MAX,
-            false => Duration::from_micros(self.shard.wait_us()),
+            false => Duration::from_micros(self.wait_us()),
         };
         if !self.replica.writes.is_empty() || self.replica.install.is_some() {
             // Maintenance may be paused or blocked, so its own deadlines must not make this thread spin.
@@ -279,7 +280,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
 
     /// Turns waiting input into records, and proposes them if that is due.
     fn take_input(&mut self) -> Result<(), Fatal> {
-        self.router.flush(&mut self.out);
+        self.flush();
         self.drain_inbox();
         self.shard.check_intact()?;
         if !self.shard.has_unconfirmed_responses() {
@@ -295,10 +296,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
 
     /// Sends the responses, which also fills the body cache, and then the deliveries that have become possible.
     fn dispatch_and_flush(&mut self) {
-        self.router.flush(&mut self.out);
+        self.flush();
         self.shard.dispatch(&mut self.out);
         self.shard.log_reclaim_requests();
-        self.router.flush(&mut self.out);
+        self.flush();
     }
 
     /// Passes the shard's proposal on, and reports the beginning and the end of serving.
@@ -388,6 +389,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         if let Some(install) = self.replica.install.take_if(|_| is_ready) {
             self.shard
                 .install_copy(install.import, install.last, install.membership)?;
+            self.tokens.invalidate();
             let _ = install.done.send(());
         }
         Ok(())

@@ -26,6 +26,7 @@ use crate::memory::Permit;
 use crate::metrics::BrokerMetrics;
 use crate::runner::replica::{ReplicaRequest, ReplicaWork, SharedStatus};
 use crate::runner::router::Router;
+use crate::runner::tokens::{TokenMirror, TokenTable};
 use crate::shard::io::{Input, Output, StreamId};
 use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Outbox, Shard};
 
@@ -124,6 +125,7 @@ pub struct ShardHandle<S: Storage> {
     /// Unparked after every send except a deferred one. The thread parks instead of blocking in `recv`, which spins
     /// before it sleeps and cost 5 % of both cores at 2,000 messages a second.
     thread: Thread,
+    tokens: TokenTable,
 }
 
 impl<S: Storage> Clone for ShardHandle<S> {
@@ -132,6 +134,7 @@ impl<S: Storage> Clone for ShardHandle<S> {
             inbox: self.inbox.clone(),
             controls: self.controls.clone(),
             thread: self.thread.clone(),
+            tokens: self.tokens.clone(),
         }
     }
 }
@@ -171,6 +174,11 @@ impl<S: Storage> ShardHandle<S> {
                 None => Ok(()),
             }
         }
+    }
+
+    /// Returns the copy of the API tokens that the shard thread keeps current.
+    pub fn tokens(&self) -> &TokenTable {
+        &self.tokens
     }
 
     /// Runs `query` on the shard thread between rounds and returns its result.
@@ -264,7 +272,10 @@ impl<S: Storage> ShardThread<S> {
             out: Outbox::default(),
             stop: None,
             replica: ReplicaWork::default(),
+            tokens: TokenMirror::default(),
         };
+        event_loop.copy_tokens();
+        let tokens = event_loop.tokens.table.clone();
         let replica_status = event_loop.replica.status.clone();
         let shard = std::thread::Builder::new().name("millpond-shard".to_owned()).spawn(move || {
             match event_loop.run() {
@@ -279,6 +290,7 @@ impl<S: Storage> ShardThread<S> {
             inbox,
             controls,
             thread: shard.thread().clone(),
+            tokens,
         };
         // Do not clone the whole handle: the shard exits when the last sender to its inbox is dropped.
         let (done, thread) = (handle.controls.clone(), handle.thread.clone());
@@ -349,6 +361,7 @@ pub(super) struct EventLoop<S: Storage, C: Clock> {
     /// Set once a stop has been requested.
     pub stop: Option<StopReply>,
     pub replica: ReplicaWork<S>,
+    pub tokens: TokenMirror,
 }
 
 pub(super) type StopReply = oneshot::Sender<Result<[u8; ANCHOR_BYTES], Fatal>>;
@@ -375,31 +388,53 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             }
             // 3. Send deliveries for new credit, and responses that need no commit, before blocking on the disk.
             self.shard.dispatch_early(&mut self.out);
-            self.router.flush(&mut self.out);
+            self.flush();
             // 4. Write and sync the group, apply it, and send its acknowledgements.
             self.shard.commit_if_due(&mut self.out)?;
             self.shard.detect_stall();
-            self.router.flush(&mut self.out);
+            self.flush();
             // 5. Deliver the messages that the commit made available, and plan maintenance. The records that this adds
             //    go into the next group.
             self.shard.dispatch(&mut self.out);
             self.shard.maintain(&mut self.out)?;
-            self.router.flush(&mut self.out);
+            self.flush();
             // 6. If the last commit is still the end of the log after a while, confirm it.
             self.shard.confirm_if_due()?;
         }
     }
 
+    /// Sends the shard's outputs. The copy of the tokens is updated first, so that it is never behind a response.
+    pub(super) fn flush(&mut self) {
+        self.copy_tokens();
+        self.router.flush(&mut self.out);
+    }
+
+    /// Replaces the copy of the tokens if one has changed or expired.
+    pub(super) fn copy_tokens(&mut self) {
+        let changes = self.shard.queue().token_changes();
+        if !self.tokens.is_current(changes, || self.shard.now()) {
+            let now = self.shard.now();
+            let expired = self.tokens.copy(self.shard.queue(), now);
+            self.out.revoked.extend(expired);
+        }
+    }
+
+    /// Returns the microseconds until the shard has work or a token expires.
+    pub(super) fn wait_us(&mut self) -> u64 {
+        let expiry_us = self.tokens.wait_us(|| self.shard.now());
+        self.shard.wait_us().min(expiry_us)
+    }
+
     /// Parks until a message arrives or the shard has work. Returns false if every sender has been dropped.
     fn wait(&mut self) -> bool {
         if !self.shard.accepts_input() {
-            std::thread::sleep(Duration::from_micros(self.shard.wait_us()));
+            std::thread::sleep(Duration::from_micros(self.wait_us()));
             return true;
         }
         if !self.is_idle() {
             return true;
         }
-        let until = Instant::now() + Duration::from_micros(self.shard.wait_us());
+        let until = Instant::now() + Duration::from_micros(self.wait_us());
         while self.is_idle() {
             match self.messages.try_recv() {
                 Ok(message) => self.received.push_back(message),
@@ -485,7 +520,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
 
     fn close(mut self, reply: Option<StopReply>) {
         let committed = self.shard.commit(&mut self.out);
-        self.router.flush(&mut self.out);
+        self.flush();
         let result = committed.and_then(|()| self.shard.close(&mut Outbox::default()));
         if let Some(reply) = reply {
             // The caller may have timed out. The log is closed either way.
@@ -586,6 +621,7 @@ mod tests {
             out: Outbox::default(),
             stop: None,
             replica: ReplicaWork::default(),
+            tokens: TokenMirror::default(),
         };
         for _ in 0..=ROUND_MESSAGES_MAX {
             let session = SessionId(1);

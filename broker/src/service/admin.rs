@@ -424,8 +424,7 @@ mod tests {
     async fn a_token_is_created_used_and_revoked_without_a_transport() {
         let embedded = EmbeddedBroker::start().await.unwrap();
         let context = embedded.broker().context();
-        let share = context.memory.connection(None);
-        let operator = Caller { token: None, share };
+        let operator = Caller::anonymous(context);
         let mut registration = context.register().await.unwrap();
         let session = AdminSession::new(context, &operator, registration.id);
         let mut run = async |request| {

@@ -1,17 +1,28 @@
-//! Authenticates clients by token, and disconnects them when their token is revoked.
+//! Authenticates clients by token, checks their rights, and disconnects them when their token is revoked or expires.
 //!
-//! The task that looks a token up is also the one that watches it. It registers with the shard before the lookup, so it
-//! cannot miss a revocation, and it does not depend on the client reading anything.
+//! Tokens are looked up in the copy that the shard thread keeps current (see `runner::tokens`). `rights` decides which
+//! rights an administrative request needs.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use millpond_protocol::call::TokenLimits;
+pub use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_wal::storage::Storage;
-use tokio::sync::oneshot;
 
+use super::audit::AuditLog;
+use super::cluster::Cluster;
 use super::{Context, Registration, ServiceError, token};
 use crate::memory::Share;
+use crate::rate_limit::RateLimit;
+use crate::runner::tokens::{Ending, LiveToken};
 use crate::shard::io::{Input, Output};
+
+/// The start of the message of a request that a valid token may not make. `ErrorCode` can gain no variant, so this is
+/// what distinguishes it from other `Unauthorized` errors.
+const FORBIDDEN: &str = "permission denied: ";
 
 /// An authenticated client.
 #[derive(Clone)]
@@ -20,6 +31,109 @@ pub struct Caller {
     pub token: Option<String>,
     /// The limits against which its memory is counted.
     pub share: Share,
+    /// Its network address, for the audit log. The API sets it.
+    pub address: Option<SocketAddr>,
+    pub(super) live: Option<Arc<LiveToken>>,
+    pub(super) audit: AuditLog,
+}
+
+impl Caller {
+    /// Returns a caller without a token, which has full rights.
+    pub fn anonymous<S: Storage>(context: &Context<S>) -> Self {
+        Self::new(context, None)
+    }
+
+    fn new<S: Storage>(context: &Context<S>, live: Option<Arc<LiveToken>>) -> Self {
+        let token = live.as_ref().map(|live| live.name.clone());
+        Self {
+            share: context.memory.connection(token.as_deref()),
+            token,
+            address: None,
+            live,
+            audit: context.audit.clone(),
+        }
+    }
+
+    /// Checks that the token is still valid and allows `action` on `topic`. `None` asks for the whole broker.
+    pub fn authorize(&self, action: Action, topic: Option<&str>) -> Result<(), WireError> {
+        self.check_valid()?;
+        let limits = self.limits();
+        if limits.is_none_or(|limits| limits.allows(action, topic)) {
+            return Ok(());
+        }
+        let topic = topic.map_or("*", displayed);
+        Err(self.forbidden(&format!(
+            "lacks the scope {action}:{topic}; use a token that has it"
+        )))
+    }
+
+    /// Checks that the token is still valid and may see the settings and counts of `topic` and its subscriptions. Any
+    /// scope that covers the topic allows that.
+    pub fn authorize_seeing(&self, topic: &str) -> Result<(), WireError> {
+        self.check_valid()?;
+        if self.sees(Some(topic)) {
+            return Ok(());
+        }
+        let topic = displayed(topic);
+        Err(self.forbidden(&format!(
+            "has no scope for topic {topic:?}; use a token that has one"
+        )))
+    }
+
+    /// Returns whether listings show `topic` to this caller. `None` asks whether they show every topic.
+    pub fn sees(&self, topic: Option<&str>) -> bool {
+        self.limits().is_none_or(|limits| limits.covers(topic))
+    }
+
+    /// Counts messages against the token's publish rate. If they exceed it, counts nothing and fails with `Quota`.
+    pub fn charge_publish(&self, messages: u32) -> Result<(), WireError> {
+        let Some(rate) = self.publish_rate() else {
+            return Ok(());
+        };
+        rate.try_charge(messages, Instant::now()).map_err(|wait| {
+            let text = format!(
+                "token {:?} may publish {} messages a second; send again later",
+                self.name(),
+                rate.per_s()
+            );
+            let wait_ms = (wait + Duration::from_millis(1)).as_millis();
+            WireError::new(ErrorCode::Quota, text)
+                .retry_after(wait_ms.try_into().unwrap_or(u32::MAX))
+        })
+    }
+
+    /// Returns the token's publish rate, for an API that delays publishes instead of refusing them.
+    pub fn publish_rate(&self) -> Option<&RateLimit> {
+        self.live.as_ref()?.publish_rate.as_ref()
+    }
+
+    /// Waits until the token is revoked or expires. Never completes for a caller without a token.
+    pub async fn revoked(&self) -> WireError {
+        match &self.live {
+            Some(live) => ended_error(live.ended().await),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Fails if the token has been revoked or has expired.
+    pub fn check_valid(&self) -> Result<(), WireError> {
+        let ending = self.live.as_ref().and_then(|live| live.ending());
+        ending.map_or(Ok(()), |ending| Err(ended_error(ending)))
+    }
+
+    /// Returns the token's limits, or `None` for a caller without a token.
+    pub(super) fn limits(&self) -> Option<&TokenLimits> {
+        self.live.as_ref().map(|live| &live.limits)
+    }
+
+    /// Returns the error for a request that the token may not make. `reason` continues the sentence "token NAME".
+    pub(super) fn forbidden(&self, reason: &str) -> WireError {
+        unauthorized(&format!("{FORBIDDEN}token {:?} {reason}", self.name()))
+    }
+
+    fn name(&self) -> &str {
+        self.token.as_deref().unwrap_or_default()
+    }
 }
 
 /// A client's connection, as far as authentication needs to know it. Each API implements this for its transport.
@@ -27,102 +141,115 @@ pub trait Revocable: Send + Sync + 'static {
     /// Completes when the connection has ended, so that its token no longer needs watching.
     fn ended(&self) -> impl Future<Output = ()> + Send;
 
-    /// Closes the connection because its token was revoked.
+    /// Closes the connection because its token was revoked or has expired.
     fn revoke(&self, error: WireError) -> impl Future<Output = ()> + Send;
 }
 
-/// Checks the token that a client presented, and watches it until `connection` ends.
-///
-/// Cancel-safe, provided that the connection is closed afterwards.
+/// Checks the token that a client presented, and watches it until `connection` ends. Cancel-safe.
 pub async fn authenticate<S: Storage>(
     context: &Arc<Context<S>>,
     presented: Option<&str>,
     connection: impl Revocable,
 ) -> Result<Caller, ServiceError> {
-    let token = match presented {
-        Some(text) => Some(look_up(context, text, connection).await?),
-        None if context.config.tokens_required() => {
-            let text = "this broker requires a token; give one with --token or MILLPOND_TOKEN, or name its file with --token-file";
-            return Err(unauthorized(text).into());
-        }
-        None => None,
-    };
-    let share = context.memory.connection(token.as_deref());
-    Ok(Caller { token, share })
-}
-
-/// Returns the error for a client whose token was revoked while it was connected.
-pub fn revoked_error() -> WireError {
-    unauthorized("the token of this connection was revoked")
-}
-
-/// Starts watching a token and returns its name.
-async fn look_up<S: Storage>(
-    context: &Arc<Context<S>>,
-    text: &str,
-    connection: impl Revocable,
-) -> Result<String, ServiceError> {
-    let text = millpond_credentials::token::trim(text);
-    let Some(hash) = token::hash(text) else {
-        return Err(unauthorized(&token::explain_malformed(text)).into());
-    };
-    let (name_tx, name_rx) = oneshot::channel();
-    // A separate task unregisters from the shard even if this future is cancelled.
-    context
-        .tasks
-        .spawn(watch(Arc::clone(context), connection, hash, name_tx));
-    match name_rx.await {
-        Ok(Some(name)) => Ok(name),
-        Ok(None) => {
-            Err(unauthorized("the token is not known here; it may have been revoked").into())
-        }
-        // The connection has ended, or the broker is stopping.
-        Err(_) => Err(ServiceError::NoResponse),
+    let cluster = &context.cluster;
+    if presented.is_some() && cluster.members().is_some() && cluster.is_serving_here() {
+        // A separate task unregisters from the shard even if this future is cancelled.
+        let confirming = context.tasks.spawn(confirm_leader(Arc::clone(context)));
+        confirming
+            .await
+            .ok()
+            .flatten()
+            .ok_or(ServiceError::NoResponse)?;
     }
+    let caller = bearer(context, presented)?;
+    if let Some(live) = caller.live.clone() {
+        // This task does not depend on the client reading anything.
+        context.tasks.spawn(async move {
+            tokio::select! {
+                ending = live.ended() => connection.revoke(ended_error(ending)).await,
+                () = connection.ended() => {}
+            }
+        });
+    }
+    Ok(caller)
 }
 
-/// Sends the token's name to `name_tx`, then waits until the token is revoked or the connection ends.
-async fn watch<S: Storage>(
-    context: Arc<Context<S>>,
-    connection: impl Revocable,
-    hash: [u8; 32],
-    name_tx: oneshot::Sender<Option<String>>,
-) {
-    let Ok(Registration {
-        id, mut outputs, ..
-    }) = context.register().await
-    else {
-        return;
+/// Checks the token of one request, without asking the shard.
+///
+/// A cluster member that does not lead may not have applied a new token yet, so it reports an unknown one as
+/// `Recovering`.
+pub fn bearer<S: Storage>(
+    context: &Context<S>,
+    presented: Option<&str>,
+) -> Result<Caller, WireError> {
+    let Some(text) = presented.map(millpond_credentials::token::trim) else {
+        let text = "this broker requires a token; give one with --token or MILLPOND_TOKEN, or name its file with --token-file";
+        return match context.config.tokens_required() {
+            true => Err(unauthorized(text)),
+            false => Ok(Caller::anonymous(context)),
+        };
     };
-    let revocation = async {
+    let hash = token::hash(text).ok_or_else(|| unauthorized(&token::explain_malformed(text)))?;
+    let Some(live) = context.shard.tokens().get(&hash) else {
+        return Err(match context.cluster.is_serving_here() {
+            true => unauthorized("the token is not known here; it may have been revoked"),
+            false => Cluster::not_leader(None),
+        });
+    };
+    let caller = Caller::new(context, Some(live));
+    caller.check_valid().map(|()| caller)
+}
+
+/// Returns the caller that an SQS access key stands for, and the secret with which its requests must be signed.
+/// Returns `None` if the key belongs to no valid token.
+pub fn sqs_key<S: Storage>(context: &Context<S>, access_key: &str) -> Option<(Caller, String)> {
+    let (live, secret) = context.sqs_keys.find(context.shard.tokens(), access_key)?;
+    let is_valid = live.ending().is_none();
+    is_valid.then(|| (Caller::new(context, Some(live)), secret))
+}
+
+/// Returns whether `error` refuses a valid token for lack of rights, as opposed to refusing the token itself.
+pub fn is_forbidden(error: &WireError) -> bool {
+    error.code == ErrorCode::Unauthorized && error.message.starts_with(FORBIDDEN)
+}
+
+/// Waits for a response from the shard. A leader sends it only once a majority has confirmed that it still leads, so a
+/// deposed leader does not judge a token by a stale copy.
+async fn confirm_leader<S: Storage>(context: Arc<Context<S>>) -> Option<()> {
+    let serving = context.cluster.admit().await?;
+    let Registration {
+        id, mut outputs, ..
+    } = context.register().await.ok()?;
+    let confirming = async {
         let input = Input::Authenticate {
             stream: id,
-            hash: Some(hash),
+            hash: None,
         };
         context.shard.input(input).await.ok()?;
-        let name = loop {
-            if let Output::Authenticated { name } = outputs.recv().await {
-                break name;
-            }
-        };
-        // If the caller was cancelled, the connection is being closed, which ends this task.
-        let _ = name_tx.send(name.clone());
-        let name = name?;
-        loop {
-            match outputs.recv().await {
-                Output::Revoked { token } if token == name => return Some(()),
-                _ => {}
-            }
-        }
+        while !matches!(outputs.recv().await, Output::Authenticated { .. }) {}
+        Some(())
     };
-    let revoked = tokio::select! {
-        revoked = revocation => revoked,
-        () = connection.ended() => None,
+    let confirmed = tokio::select! {
+        confirmed = confirming => confirmed,
+        _ = context.cluster.ended(serving) => None,
     };
     context.unregister(id).await;
-    if revoked.is_some() {
-        connection.revoke(revoked_error()).await;
+    confirmed
+}
+
+/// Returns a topic name for an error message. An invalid name may be of any length.
+fn displayed(topic: &str) -> &str {
+    match millpond_protocol::name::check_topic(topic) {
+        Ok(()) => topic,
+        Err(_) => "(invalid name)",
     }
+}
+
+fn ended_error(ending: Ending) -> WireError {
+    unauthorized(match ending {
+        Ending::Revoked => "the token of this connection was revoked",
+        Ending::Expired => "the token has expired; ask for a new one",
+    })
 }
 
 fn unauthorized(text: &str) -> WireError {

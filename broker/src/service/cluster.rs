@@ -54,6 +54,11 @@ impl Cluster {
         self.routing.borrow().serving
     }
 
+    /// Returns whether this broker serves clients at the moment.
+    pub(super) fn is_serving_here(&self) -> bool {
+        self.routing.borrow().serving.is_some()
+    }
+
     /// Returns the members' addresses, or `None` on a single broker.
     pub fn members(&self) -> Option<Members> {
         self.admin

@@ -6,7 +6,8 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `auth` | checks a token and watches for its revocation |
+//! | `audit` | writes the audit log |
+//! | `auth` | checks a token and its scopes, and watches for its revocation |
 //! | `admin` | runs administrative requests and calls |
 //! | `browse` | builds pages of messages and dead letters |
 //! | `cluster` | decides whether this broker serves, and passes on the cluster's calls |
@@ -14,9 +15,11 @@
 //! | `dead_letter` | builds a dead letter's headers and failure history |
 //! | `position` | resolves a start time to an offset |
 //! | `publish` | validates batches |
+//! | `sqs_keys` | finds the token of an SQS access key |
 //! | `token` | generates and hashes tokens |
 
 pub mod admin;
+pub mod audit;
 pub mod auth;
 mod browse;
 pub mod cluster;
@@ -24,6 +27,7 @@ pub mod consume;
 pub mod dead_letter;
 mod position;
 pub mod publish;
+pub mod sqs_keys;
 pub mod token;
 
 use std::sync::Arc;
@@ -35,7 +39,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+use self::audit::AuditLog;
 use self::cluster::Cluster;
+use self::sqs_keys::SqsKeys;
 use crate::bodies::Bodies;
 use crate::config::Config;
 use crate::health::{Health, Pressure};
@@ -60,6 +66,8 @@ pub struct Context<S: Storage> {
     /// Becomes true when a graceful shutdown begins.
     pub draining: watch::Receiver<bool>,
     pub health: Health,
+    pub audit: AuditLog,
+    sqs_keys: SqsKeys,
     next_id: AtomicU64,
 }
 
@@ -70,8 +78,8 @@ impl<S: Storage> Context<S> {
         health: Health,
         config: Config,
         cluster: Cluster,
-        pressure: watch::Receiver<Pressure>,
-        draining: watch::Receiver<bool>,
+        (audit, sqs_keys): (AuditLog, SqsKeys),
+        (pressure, draining): (watch::Receiver<Pressure>, watch::Receiver<bool>),
     ) -> Self {
         Self {
             shard,
@@ -84,6 +92,8 @@ impl<S: Storage> Context<S> {
             pressure,
             draining,
             health,
+            audit,
+            sqs_keys,
             next_id: AtomicU64::new(1),
         }
     }

@@ -33,7 +33,7 @@ pub fn hash(text: &str) -> Option<[u8; 32]> {
 
 /// Explains why `text`, for which [`hash`] returns `None`, is not a token. Never quotes it.
 pub(crate) fn explain_malformed(text: &str) -> String {
-    let length = PREFIX.len() + (TOKEN_BYTES * 4).div_ceil(3);
+    let length = TEXT_BYTES;
     let cause = match text.chars().count() {
         0 => "it is empty".to_owned(),
         _ if text.contains(['"', '\'']) => "it contains quotation marks".to_owned(),
@@ -48,6 +48,24 @@ pub(crate) fn explain_malformed(text: &str) -> String {
     )
 }
 
+/// Replaces everything in `text` that has the form of a token.
+pub(crate) fn redact(text: &str) -> String {
+    let mut redacted = String::new();
+    let mut rest = text;
+    while let Some(start) = rest.find(PREFIX) {
+        let end = start + PREFIX.len();
+        redacted.push_str(&rest[..end]);
+        rest = match rest.get(start..start + TEXT_BYTES).and_then(hash) {
+            Some(_) => {
+                redacted.push_str("***");
+                &rest[start + TEXT_BYTES..]
+            }
+            None => &rest[end..],
+        };
+    }
+    redacted + rest
+}
+
 fn hash_bytes(secret: &[u8; TOKEN_BYTES]) -> [u8; 32] {
     let digest = digest::digest(&digest::SHA256, secret);
     let mut out = [0; 32];
@@ -56,6 +74,8 @@ fn hash_bytes(secret: &[u8; TOKEN_BYTES]) -> [u8; 32] {
 }
 
 const PREFIX: &str = "mp_";
+/// The length of a token.
+const TEXT_BYTES: usize = PREFIX.len() + (TOKEN_BYTES * 4).div_ceil(3);
 
 #[cfg(test)]
 mod tests {

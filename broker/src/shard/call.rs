@@ -40,6 +40,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 ErrorCode::Malformed,
                 "the shard does not handle cluster calls",
             )),
+            Call::NewToken(_) | Call::ListTokens(_) | Call::ShowSqsKey(_) => Err(WireError::new(
+                ErrorCode::Malformed,
+                "the shard does not handle this token call",
+            )),
             Call::Describe(call) => self.describe(&call),
             Call::ListRedrives(filter) => {
                 let jobs = self.queue.redrive_jobs(&filter);

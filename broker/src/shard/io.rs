@@ -194,7 +194,7 @@ pub enum Output {
         /// The token's name, or `None` if no such token exists.
         name: Option<String>,
     },
-    /// A token was revoked. Connections that authenticated with it must close.
+    /// A token was revoked or has expired. Connections that authenticated with it must close.
     Revoked {
         token: String,
     },

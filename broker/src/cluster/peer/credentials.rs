@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::shard::member::MemberId;
 use crate::small_file::{Readers, read_if_exists, replace};
+use crate::sqs_key::SqsKey;
 use crate::tls;
 
 const ALPN: &[u8] = b"millpond-peer/1";
@@ -121,6 +122,11 @@ impl Authority {
             ))
         };
         sign().map_err(io::Error::other)
+    }
+
+    /// Derives an SQS key that is the same on every member.
+    pub fn sqs_key(&self) -> SqsKey {
+        SqsKey::derive(&self.pem.key)
     }
 
     /// Returns a member's secret for QUIC stateless resets. It is the same after a restart, so that peers learn at

@@ -138,6 +138,8 @@ pub struct Admission {
     pub peer_authority: AuthorityPem,
     /// The authority that clients trust, unless the operator supplies the certificates for clients.
     pub client_authority: Option<AuthorityPem>,
+    /// The key from which SQS key pairs are derived.
+    pub sqs_key: Option<crate::sqs_key::SqsKey>,
 }
 
 impl Reply {

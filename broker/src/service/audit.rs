@@ -1,0 +1,268 @@
+//! The audit log: one line of JSON for each administrative action, with the name of the token that asked for it.
+//!
+//! ```text
+//! DATA/audit/actions.jsonl   requests that the token was allowed to make, whatever their result
+//! DATA/audit/denied.jsonl    requests that it was not
+//! ```
+//!
+//! Any token can cause denials without limit. They have their own file and may use only half of the queue, so they
+//! cannot displace the record of an action. A thread writes the files. Requests never wait for it: if its queue is
+//! full or a write fails, the entry is dropped, and a later `audit.gap` entry gives the number.
+
+mod file;
+
+use std::fmt::Display;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crossbeam_channel::{Receiver, Sender, bounded};
+use millpond_protocol::{ErrorClass, WireError};
+use serde::Serialize;
+use tokio::sync::oneshot;
+
+use self::file::RotatingFile;
+use super::auth::{Caller, is_forbidden};
+
+/// The number of entries that may wait for the disk.
+const QUEUE_MAX: usize = 1_024;
+/// The maximum length of a text in an entry. A client chooses some of them, and they may be invalid.
+const TEXT_BYTES_MAX: usize = 1_024;
+/// The maximum size of each file.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Records an administrative action and its result. `action` is a name such as `topic.delete`, and `target` names the
+/// object.
+pub fn record<T>(
+    caller: &Caller,
+    action: &'static str,
+    target: impl Display,
+    result: &Result<T, WireError>,
+) {
+    begin(caller, action, target).finish(result.as_ref().err());
+}
+
+/// Starts the record of an action whose result may never arrive, because the client may leave or the broker may stop.
+pub fn begin(caller: &Caller, action: &'static str, target: impl Display) -> PendingEntry {
+    PendingEntry {
+        log: caller.audit.clone(),
+        entry: Entry {
+            token: caller.token.clone(),
+            address: caller.address,
+            action,
+            target: cut(target.to_string()),
+            ..Entry::default()
+        },
+    }
+}
+
+/// An entry that is written when it is dropped. Its outcome is `unknown` unless it is finished first.
+pub struct PendingEntry {
+    log: AuditLog,
+    entry: Entry,
+}
+
+impl PendingEntry {
+    /// Adds the action's parameters. They must contain no secret.
+    #[must_use]
+    pub fn detail(mut self, detail: Option<String>) -> Self {
+        self.entry.detail = detail.map(cut);
+        self
+    }
+
+    /// Writes the entry with the action's error, or `None` if it succeeded.
+    pub fn finish(mut self, error: Option<&WireError>) {
+        self.entry.outcome = match error {
+            None => Outcome::Done,
+            Some(error) if is_forbidden(error) => Outcome::Denied,
+            Some(error) if error.code.class() == ErrorClass::Ambiguous => Outcome::Unknown,
+            Some(_) => Outcome::Failed,
+        };
+        self.entry.error = error.map(|error| cut(error.message.clone()));
+    }
+}
+
+impl Drop for PendingEntry {
+    fn drop(&mut self) {
+        self.log.queue(std::mem::take(&mut self.entry));
+    }
+}
+
+/// One line of the log. Scripts read these fields, so they keep their names.
+#[derive(Default, Serialize)]
+struct Entry {
+    time: String,
+    token: Option<String>,
+    address: Option<SocketAddr>,
+    action: &'static str,
+    target: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    detail: Option<String>,
+    outcome: Outcome,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+#[derive(Copy, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    Done,
+    Failed,
+    Denied,
+    #[default]
+    Unknown,
+}
+
+/// A handle to the thread that writes the log. The thread ends when the last clone is dropped.
+#[derive(Clone)]
+pub struct AuditLog(Arc<Shared>);
+
+struct Shared {
+    messages: Sender<Message>,
+    /// The number of dropped entries that the log does not mention yet.
+    dropped: Arc<AtomicU64>,
+}
+
+enum Message {
+    Write(Box<Entry>),
+    Flush(oneshot::Sender<()>),
+}
+
+impl AuditLog {
+    /// Starts the thread. It creates the directory with the first entry.
+    pub fn start(data: &Path) -> io::Result<Self> {
+        let file = |name, old_files| RotatingFile {
+            directory: data.join("audit"),
+            name,
+            bytes_max: FILE_BYTES_MAX,
+            old_files,
+        };
+        let (messages, receiver) = bounded(QUEUE_MAX);
+        let dropped = Arc::new(AtomicU64::new(0));
+        let writer = Writer {
+            actions: file("actions.jsonl", 5),
+            denied: file("denied.jsonl", 1),
+            dropped: Arc::clone(&dropped),
+        };
+        std::thread::Builder::new()
+            .name("millpond-audit".to_owned())
+            .spawn(move || writer.run(&receiver))?;
+        Ok(Self(Arc::new(Shared { messages, dropped })))
+    }
+
+    /// Waits until the queued entries are written, unless the queue is full.
+    pub async fn flush(&self) {
+        let (done, flushed) = oneshot::channel();
+        let _ = self.0.messages.try_send(Message::Flush(done));
+        let _ = flushed.await;
+    }
+
+    fn queue(&self, mut entry: Entry) {
+        entry.time = now();
+        let Shared { messages, dropped } = &*self.0;
+        let is_crowded = entry.outcome == Outcome::Denied && messages.len() >= QUEUE_MAX / 2;
+        if is_crowded || messages.try_send(Message::Write(entry.into())).is_err() {
+            dropped.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+struct Writer {
+    actions: RotatingFile,
+    denied: RotatingFile,
+    dropped: Arc<AtomicU64>,
+}
+
+impl Writer {
+    fn run(&self, messages: &Receiver<Message>) {
+        let mut is_failing = false;
+        for message in messages {
+            match message {
+                Message::Write(entry) => match self.write(&entry) {
+                    Ok(()) => is_failing = false,
+                    Err(error) => {
+                        self.dropped.fetch_add(1, Ordering::Relaxed);
+                        if !std::mem::replace(&mut is_failing, true) {
+                            tracing::warn!(%error, "the audit log cannot be written; its entries are dropped");
+                        }
+                    }
+                },
+                Message::Flush(done) => drop(done),
+            }
+        }
+    }
+
+    fn write(&self, entry: &Entry) -> io::Result<()> {
+        if entry.outcome == Outcome::Denied {
+            return self.denied.append(&line(entry));
+        }
+        // A gap is reported only before an action. Otherwise a flood of denials would fill this file with reports.
+        let dropped = self.dropped.load(Ordering::Relaxed);
+        if dropped > 0 {
+            self.actions.append(&line(&Entry {
+                time: entry.time.clone(),
+                action: "audit.gap",
+                detail: Some(format!("{dropped} entries were dropped")),
+                ..Entry::default()
+            }))?;
+            self.dropped.fetch_sub(dropped, Ordering::Relaxed);
+        }
+        self.actions.append(&line(entry))
+    }
+}
+
+fn line(entry: &Entry) -> String {
+    serde_json::to_string(entry).expect("an entry has only text fields") + "\n"
+}
+
+fn now() -> String {
+    format!("{:.3}", jiff::Timestamp::now())
+}
+
+/// Shortens a text to [`TEXT_BYTES_MAX`], and hides anything in it that has the form of a token. An operator may have
+/// typed a secret where a name belongs.
+fn cut(mut text: String) -> String {
+    let is_boundary = |&end: &usize| text.is_char_boundary(end);
+    let end = (0..=TEXT_BYTES_MAX).rev().find(is_boundary);
+    text.truncate(end.unwrap_or(0));
+    super::token::redact(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn entries_that_could_not_be_written_are_counted_in_a_later_one() {
+        let data = tempfile::tempdir().unwrap();
+        let directory = data.path().join("audit");
+        std::fs::write(&directory, "in the way").unwrap();
+        let log = AuditLog::start(data.path()).unwrap();
+        let entry = |action| Entry {
+            action,
+            ..Entry::default()
+        };
+        log.queue(entry("topic.create"));
+        log.queue(entry("topic.purge"));
+        log.flush().await;
+        std::fs::remove_file(&directory).unwrap();
+        log.queue(entry("topic.delete"));
+        log.flush().await;
+        let text = std::fs::read_to_string(directory.join("actions.jsonl")).unwrap();
+        let lines: Vec<_> = text.lines().collect();
+        assert_eq!(lines.len(), 2, "{text}");
+        assert!(lines[0].contains("2 entries were dropped"), "{text}");
+        assert!(lines[1].contains("topic.delete"), "{text}");
+    }
+
+    #[test]
+    fn long_texts_are_cut_and_tokens_are_hidden() {
+        let long = cut(format!("x{}", "é".repeat(TEXT_BYTES_MAX)));
+        assert_eq!(long.len(), TEXT_BYTES_MAX - 1);
+        let (token, _) = crate::service::token::new_token();
+        let text = cut(format!("no token \"{token}\" in mp_topic"));
+        assert_eq!(text, "no token \"mp_***\" in mp_topic");
+    }
+}

@@ -5,6 +5,7 @@
 //! and finally commits and seals the log.
 
 mod builder;
+mod first_token;
 mod founding;
 mod member;
 mod opening;
@@ -34,11 +35,12 @@ use crate::memory::allocator;
 use crate::quic::{connection, identity, transport};
 use crate::runner::thread::{ControlMessage, ShardHandle, ShardThread, StopError};
 use crate::service::audit::AuditLog;
+use crate::service::auth::Caller;
 use crate::service::cluster::Cluster;
 use crate::service::sqs_keys::SqsKeys;
-use crate::service::{Context, token};
+use crate::service::{Context, audit};
 use crate::shard::member::MemberError;
-use crate::shard::{Fatal, Shard, ShardOptions};
+use crate::shard::{Fatal, ShardOptions};
 use crate::start_error::{Listener, StartError};
 use crate::{http, startup_log, tls};
 
@@ -169,7 +171,7 @@ impl Broker {
                 server = transport::server_config(&config, wall_us)?;
                 None
             }
-            None => first_token(&config, &mut shard)?,
+            None => first_token::at_startup(&config, &mut shard)?,
         };
         let sqs_keys = open_sqs_keys(&config.data)?;
         let audit = AuditLog::start(&config.data)
@@ -225,6 +227,9 @@ impl Broker {
             (audit, sqs_keys),
             (pressure, draining),
         ));
+        if let (Some(name), Some(_)) = (&config.first_token, &first_token) {
+            audit::record(&Caller::anonymous(&context), "token.create", name, &Ok(()));
+        }
         tasks.spawn(health.clone().monitor(thread.handle.clone(), pressure_tx));
         health.set_stage(Stage::Serving);
         tasks.spawn(accept(context.clone(), endpoint.clone()));
@@ -262,7 +267,8 @@ impl Broker {
         self.http
     }
 
-    /// Returns the token created during this startup, if the configuration asked for a first token and none existed.
+    /// Returns the token created during this startup, if the configuration asked for a first token and no valid
+    /// token had full rights.
     /// Only its hash is stored, so it cannot be retrieved after a restart.
     #[must_use]
     pub fn first_token(&self) -> Option<&str> {
@@ -495,28 +501,6 @@ async fn renew_certificate(config: Config, endpoint: quinn::Endpoint) {
             Ok(server) => endpoint.set_server_config(Some(server)),
             Err(error) => tracing::error!(%error, "the certificate could not be renewed"),
         }
-    }
-}
-
-/// Creates the first token if configured. Fails if tokens are required and none exists.
-fn first_token(
-    config: &Config,
-    shard: &mut Shard<Store, SystemClock>,
-) -> Result<Option<String>, StartError> {
-    let has_tokens = !shard.queue().tokens().is_empty();
-    match &config.first_token {
-        Some(name) if !has_tokens => {
-            let (text, hash) = token::new_token();
-            shard.add_token(name, hash).map_err(|e| {
-                StartError::io("write a token to", &config.data, std::io::Error::other(e))
-            })?;
-            Ok(Some(text))
-        }
-        _ if config.require_tokens == Some(true) && !has_tokens => Err(StartError::NoRequiredToken),
-        _ if config.tokens_required() && !has_tokens => Err(StartError::NoToken {
-            listen: config.listen,
-        }),
-        _ => Ok(None),
     }
 }
 

@@ -107,7 +107,8 @@ codes! {
     AlreadyExists = 42, RequestFatal;
     /// A message, frame or field exceeds its size limit.
     TooLarge = 43, RequestFatal;
-    /// The API token is missing, wrong or revoked.
+    /// The API token is missing, wrong, revoked or expired, or lacks the scope. In the last case the message starts
+    /// with `permission denied`.
     Unauthorized = 44, RequestFatal;
     /// A header name starts with `mp-`, which is reserved for the broker.
     ReservedHeader = 45, RequestFatal;

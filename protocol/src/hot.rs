@@ -79,6 +79,12 @@ impl Publish {
         Ok(ProducerHandle(fixed.handle.get()))
     }
 
+    /// Reads the number of messages from the start of a publish frame's body. It has not been validated.
+    pub fn peek_count(body: &[u8]) -> Result<u32, FrameError> {
+        let (fixed, _) = prefix_of::<PublishFixed>(body)?;
+        Ok(fixed.count.get().into())
+    }
+
     /// Decodes the fixed part. The caller must verify the messages.
     pub fn decode(body: &Bytes) -> Result<Self, FrameError> {
         let (fixed, _) = prefix_of::<PublishFixed>(body)?;

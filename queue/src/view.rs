@@ -64,9 +64,21 @@ impl Queue {
     /// Returns up to `limit` topics in name order, starting after `after`.
     #[must_use]
     pub fn topics(&self, after: Option<&str>, limit: usize) -> Vec<TopicView> {
+        self.topics_where(after, limit, |_| true)
+    }
+
+    /// Like [`Self::topics`], but skips the topics whose names `is_wanted` rejects.
+    #[must_use]
+    pub fn topics_where(
+        &self,
+        after: Option<&str>,
+        limit: usize,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Vec<TopicView> {
         let after = after.map_or(Bound::Unbounded, Bound::Excluded);
         let ids = self.topic_names.range::<str, _>((after, Bound::Unbounded));
-        ids.take(limit)
+        ids.filter(|(name, _)| is_wanted(name))
+            .take(limit)
             .filter_map(|(_, id)| self.topic_view(*id))
             .collect()
     }

@@ -8,7 +8,6 @@ use super::{BrokerBuilder, open_storage, shard_options};
 use crate::clock::{Clock, SystemClock, load_anchor};
 use crate::cluster::setup;
 use crate::config::{ClusterConfig, Config};
-use crate::service::token;
 use crate::shard::Shard;
 use crate::shard::member::{self, Addresses, MemberState};
 use crate::start_error::StartError;
@@ -44,7 +43,8 @@ impl BrokerBuilder {
     /// Founds a cluster whose only member is the data directory, which is empty or a single broker's. All of its data
     /// stays. There is no way back to a single broker. Blocks while it verifies the log.
     ///
-    /// If there is no API token yet, one is created if `first_token` is set or the advertised address is not on loopback.
+    /// If no API token has full rights yet, one is created if `first_token` is set or the advertised address is not on
+    /// loopback.
     ///
     /// # Errors
     /// Fails if a broker is running on the directory, if it already belongs to a cluster, or if its log is corrupt.
@@ -127,13 +127,9 @@ impl BrokerBuilder {
             || config.tokens_required()
             || !is_loopback(&addresses.client);
         let mut first_token = None;
-        if origin == Origin::SingleBroker && wants_token && shard.queue().tokens().is_empty() {
-            let (text, hash) = token::new_token();
+        if origin == Origin::SingleBroker && wants_token {
             let name = config.first_token.as_deref().unwrap_or(FIRST_TOKEN);
-            shard
-                .add_token(name, hash)
-                .map_err(|error| failed(io::Error::other(error)))?;
-            first_token = Some(text);
+            first_token = super::first_token::create(name, &mut shard).map_err(failed)?;
         }
 
         // 3. Take the snapshot and save the identity.

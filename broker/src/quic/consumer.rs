@@ -66,6 +66,7 @@ async fn serve<S: Storage>(
     // Boxed, because the session lasts far longer than its opening.
     let opened = Box::pin(consume::open_session(
         context,
+        &peer.caller,
         &mut registration,
         first.decode()?,
     ))

@@ -72,7 +72,7 @@ async fn serve<S: Storage>(
 ) -> Result<(), StreamError> {
     let open: OpenSettlements = first.decode()?;
     let session = open.session;
-    consume::open_settlements(context, &mut registration, open).await?;
+    consume::open_settlements(context, &peer.caller, &mut registration, open).await?;
     writer.write(empty(FrameType::SettlementsOpened)).await?;
     let window = SettlementWindow::default();
     let reading = read(context, peer, reader, session, registration.id, &window);

@@ -3,10 +3,10 @@
 //! A request passes through three steps. Several requests may be in flight, and their responses may be reordered.
 //!
 //! 1. [`AdminSession::admit`] waits for a slot, which limits the requests in flight.
-//! 2. [`AdminSession::submit`] does what the shard cannot (resolve a time to an offset, generate a token) and sends the
-//!    request to the shard.
+//! 2. [`AdminSession::submit`] checks the caller's rights, does what the shard cannot (resolve a time to an offset,
+//!    generate a token) and sends the request to the shard.
 //! 3. [`AdminSession::complete`] takes the shard's `Output::Response` and adds what the shard does not have: message
-//!    bodies, the text of a new token, and the process's health.
+//!    bodies, the text of a new token, and the process's health. It also writes the audit log.
 //!
 //! Memory for a large response is reserved before the response is built, and stays reserved until the API drops the
 //! [`Completed`] value. A client that never reads its responses therefore holds a bounded amount.
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use millpond_protocol::call::{Call, Execute, MessagesRead, Preview, Value};
+use millpond_protocol::call::{Call, Execute, MessagesRead, NewToken, Preview, Value};
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
@@ -24,9 +24,12 @@ use millpond_wal::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::auth::Caller;
+use super::audit::PendingEntry;
+use super::auth::{Action, Caller, is_forbidden};
+use super::mint::{self, Minted};
+use super::operation::Operation;
 use super::position::resolve_start;
-use super::{Context, ServiceError, browse, token};
+use super::{Context, ServiceError, browse, rights};
 use crate::memory::{Class, Permit};
 use crate::shard::io::{Input, ResolvedRequest, ShardResponse, StreamId};
 
@@ -91,14 +94,10 @@ struct PendingRequest {
     id: u64,
     /// A call gets an [`AdminResponse::Reply`], even if it is refused.
     is_call: bool,
-    new_token: Option<NewToken>,
+    new_token: Option<Minted>,
+    /// If the session ends first, dropping this records that the outcome is unknown.
+    audit: Option<PendingEntry>,
     resources: RequestResources,
-}
-
-/// A generated token. Its text stays here until its hash is durable, and never reaches the shard.
-struct NewToken {
-    name: String,
-    text: String,
 }
 
 impl<'a, S: Storage> AdminSession<'a, S> {
@@ -140,7 +139,29 @@ impl<'a, S: Storage> AdminSession<'a, S> {
             request,
             AdminRequest::Call(_) | AdminRequest::InvalidCall(_)
         );
-        let (request, new_token) = match self.resolve(request).await {
+        let mut audit = None;
+        let resolving = async {
+            self.authorize(&request, &mut audit).await?;
+            let limits = self.caller.limits().filter(|_| request.spans_topics());
+            let (request, new_token) = self.resolve(request).await?;
+            Ok(
+                match limits.filter(|limits| !limits.allows(Action::Read, None)) {
+                    Some(limits) => (
+                        ResolvedRequest::Within(request.into(), limits.clone()),
+                        None,
+                    ),
+                    None => (request, new_token),
+                },
+            )
+        };
+        let resolved = resolving.await;
+        // Record a result that is already known. A leader that hands over never gets to complete the request.
+        match (&resolved, audit.take()) {
+            (Err(ServiceError::Refused(error)), Some(entry)) => entry.finish(Some(error)),
+            (Ok((ResolvedRequest::Replied(_), _)), Some(entry)) => entry.finish(None),
+            (_, entry) => audit = entry,
+        }
+        let (request, new_token) = match resolved {
             Ok(resolved) => resolved,
             Err(ServiceError::Refused(error)) => (ResolvedRequest::Refused(error), None),
             Err(error) => return Err(error),
@@ -150,6 +171,7 @@ impl<'a, S: Storage> AdminSession<'a, S> {
             id,
             is_call,
             new_token,
+            audit,
             resources: RequestResources {
                 _slot: slot,
                 permit,
@@ -180,6 +202,7 @@ impl<'a, S: Storage> AdminSession<'a, S> {
             id,
             is_call,
             new_token,
+            audit,
             mut resources,
         } = pending;
         if matches!(
@@ -191,9 +214,15 @@ impl<'a, S: Storage> AdminSession<'a, S> {
             resources.permit = Some(self.reserve(PAGE_RESERVED_BYTES).await?);
         }
         let response = match is_call {
-            true => AdminResponse::Reply(self.reply(output).await),
+            true => AdminResponse::Reply(self.reply(output, new_token).await),
             false => AdminResponse::Response(self.response(output, new_token).await),
         };
+        if let Some(entry) = audit {
+            entry.finish(match &response {
+                AdminResponse::Response(result) => result.as_ref().err(),
+                AdminResponse::Reply(result) => result.as_ref().err(),
+            });
+        }
         Ok(Some(Completed {
             id,
             response,
@@ -201,11 +230,33 @@ impl<'a, S: Storage> AdminSession<'a, S> {
         }))
     }
 
+    /// Checks the caller's rights. Starts the audit log's entry if the request is an action or is denied.
+    async fn authorize(
+        &self,
+        request: &AdminRequest,
+        audit: &mut Option<PendingEntry>,
+    ) -> Result<(), ServiceError> {
+        let operation = match request {
+            AdminRequest::Request(request) => Operation::of_request(request),
+            AdminRequest::Call(call) => Operation::of_call(call),
+            AdminRequest::UnknownRequest | AdminRequest::InvalidCall(_) => return Ok(()),
+        };
+        let result = rights::check(self.context, self.caller, operation.need).await;
+        let is_denied = matches!(&result, Err(ServiceError::Refused(error)) if is_forbidden(error));
+        if is_denied {
+            self.context.metrics.refused(ErrorCode::Unauthorized);
+        }
+        if operation.is_action || is_denied {
+            *audit = Some(operation.audit(self.caller));
+        }
+        result
+    }
+
     /// Resolves start times to offsets and generates tokens.
     async fn resolve(
         &self,
         request: AdminRequest,
-    ) -> Result<(ResolvedRequest, Option<NewToken>), ServiceError> {
+    ) -> Result<(ResolvedRequest, Option<Minted>), ServiceError> {
         let request = match request {
             AdminRequest::Request(request) => request,
             AdminRequest::UnknownRequest => return Ok((ResolvedRequest::Unknown, None)),
@@ -213,7 +264,16 @@ impl<'a, S: Storage> AdminSession<'a, S> {
                 let reply = self.context.cluster.call(*call).await?;
                 return Ok((ResolvedRequest::Replied(reply), None));
             }
-            AdminRequest::Call(call) => return Ok((self.resolve_call(call).await?, None)),
+            AdminRequest::Call(call) => {
+                return match *call {
+                    Call::NewToken(new) => self.resolve_token(new).await,
+                    Call::ShowSqsKey(_) => {
+                        let pair = mint::own_sqs_key(self.context, self.caller)?;
+                        Ok((ResolvedRequest::Replied(pair.encode().into()), None))
+                    }
+                    _ => Ok((self.resolve_call(call).await?, None)),
+                };
+            }
             AdminRequest::InvalidCall(error) => return Err(error.into()),
         };
         match &request {
@@ -225,16 +285,22 @@ impl<'a, S: Storage> AdminSession<'a, S> {
                 Ok((ResolvedRequest::At(request, start), None))
             }
             Request::TokenNew { name } => {
-                let (text, hash) = token::new_token();
-                let add = ResolvedRequest::TokenAdd {
+                let new = NewToken {
                     name: name.clone(),
-                    hash,
+                    ..NewToken::default()
                 };
-                let name = name.clone();
-                Ok((add, Some(NewToken { name, text })))
+                self.resolve_token(new).await
             }
             _ => Ok((ResolvedRequest::Plain(request), None)),
         }
+    }
+
+    async fn resolve_token(
+        &self,
+        new: NewToken,
+    ) -> Result<(ResolvedRequest, Option<Minted>), ServiceError> {
+        let (request, minted) = mint::mint(self.context, self.caller, new).await?;
+        Ok((request, Some(minted)))
     }
 
     /// Resolves the position of the seek or the new subscription that a call carries, if any.
@@ -259,12 +325,15 @@ impl<'a, S: Storage> AdminSession<'a, S> {
     async fn response(
         &self,
         output: ShardResponse,
-        new_token: Option<NewToken>,
+        new_token: Option<Minted>,
     ) -> Result<Response, WireError> {
         let bodies = &self.context.bodies;
         match output {
             ShardResponse::Ready(result) => match ((*result)?, new_token) {
-                (_, Some(NewToken { name, text })) => Ok(Response::Token { name, token: text }),
+                (_, Some(Minted { name, created })) => Ok(Response::Token {
+                    name,
+                    token: created.token,
+                }),
                 (Response::Status(mut status), None) => {
                     self.context.health.complete_status(&mut status);
                     Ok(Response::Status(status))
@@ -282,15 +351,22 @@ impl<'a, S: Storage> AdminSession<'a, S> {
     }
 
     /// Builds the reply to a call.
-    async fn reply(&self, output: ShardResponse) -> Result<Bytes, WireError> {
+    async fn reply(
+        &self,
+        output: ShardResponse,
+        new_token: Option<Minted>,
+    ) -> Result<Bytes, WireError> {
         match output {
             ShardResponse::Reply(result) => result,
             ShardResponse::Peek(page) => {
                 let response = Some(browse::messages(&self.context.bodies, page).await?);
                 Ok(MessagesRead { response }.encode().into())
             }
-            // The call was refused before it reached the shard's call handler.
-            ShardResponse::Ready(result) => Err(result.err().unwrap_or_else(mismatched)),
+            // The call added a token, or was refused before it reached the shard's call handler.
+            ShardResponse::Ready(result) => {
+                (*result)?;
+                Ok(new_token.ok_or_else(mismatched)?.created.encode().into())
+            }
             ShardResponse::DeadLetters { .. } => Err(mismatched()),
         }
     }
@@ -314,7 +390,18 @@ impl AdminRequest {
                     | Request::SubscriptionList { .. }
                     | Request::TokenList
             )
-        )
+        ) || matches!(self, Self::Call(call) if matches!(**call, Call::ListTokens(_)))
+    }
+
+    /// Returns true if the response has rows of any number of topics, of which a token may see only some.
+    fn spans_topics(&self) -> bool {
+        match self {
+            Self::Request(request) => {
+                matches!(request, Request::Status | Request::TopicList { .. })
+            }
+            Self::Call(call) => matches!(**call, Call::ListRedrives(_)),
+            Self::UnknownRequest | Self::InvalidCall(_) => false,
+        }
     }
 
     /// Returns true if the response is a page of message bodies.

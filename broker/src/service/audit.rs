@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_channel::{Receiver, Sender, bounded};
 use millpond_protocol::{ErrorClass, WireError};
 use serde::Serialize;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use self::file::RotatingFile;
@@ -67,8 +68,11 @@ pub struct PendingEntry {
 impl PendingEntry {
     /// Adds the action's parameters. They must contain no secret.
     #[must_use]
-    pub fn detail(mut self, detail: Option<String>) -> Self {
-        self.entry.detail = detail.map(cut);
+    pub fn detail(mut self, detail: Option<Value>) -> Self {
+        // JSON that had to be shortened is kept as text.
+        let text = detail.map(|detail| cut(detail.to_string()));
+        self.entry.detail =
+            text.map(|text| serde_json::from_str(&text).unwrap_or(Value::String(text)));
         self
     }
 
@@ -99,7 +103,7 @@ struct Entry {
     action: &'static str,
     target: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    detail: Option<String>,
+    detail: Option<Value>,
     outcome: Outcome,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
@@ -204,7 +208,7 @@ impl Writer {
             self.actions.append(&line(&Entry {
                 time: entry.time.clone(),
                 action: "audit.gap",
-                detail: Some(format!("{dropped} entries were dropped")),
+                detail: Some(json!({"dropped": dropped})),
                 ..Entry::default()
             }))?;
             self.dropped.fetch_sub(dropped, Ordering::Relaxed);
@@ -214,7 +218,7 @@ impl Writer {
 }
 
 fn line(entry: &Entry) -> String {
-    serde_json::to_string(entry).expect("an entry has only text fields") + "\n"
+    serde_json::to_string(entry).expect("an entry has only JSON types") + "\n"
 }
 
 fn now() -> String {
@@ -253,7 +257,7 @@ mod tests {
         let text = std::fs::read_to_string(directory.join("actions.jsonl")).unwrap();
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines.len(), 2, "{text}");
-        assert!(lines[0].contains("2 entries were dropped"), "{text}");
+        assert!(lines[0].contains(r#"{"dropped":2}"#), "{text}");
         assert!(lines[1].contains("topic.delete"), "{text}");
     }
 

@@ -1,7 +1,7 @@
 //! Authenticates clients by token, checks their rights, and disconnects them when their token is revoked or expires.
 //!
-//! Tokens are looked up in the copy that the shard thread keeps current (see `runner::tokens`). `rights` decides which
-//! rights an administrative request needs.
+//! Tokens are looked up in the copy that the shard thread keeps current (see `runner::tokens`). `operation` says which
+//! rights an administrative request needs, and `rights` checks them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,14 +1,15 @@
 //! Opens consumer sessions, and attaches the registration that carries their settlements.
 
-use millpond_protocol::control::{
-    ConsumerOpened, CreateSubscription, OpenConsumer, OpenSettlements,
-};
+use millpond_protocol::control::{ConsumerOpened, OpenConsumer, OpenSettlements};
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
-use millpond_protocol::{ErrorCode, StartAt, WireError};
+use millpond_protocol::{ErrorCode, WireError};
 use millpond_queue::StartPosition;
 use millpond_wal::storage::Storage;
 
+use super::auth::{Action, Caller};
+use super::operation::Operation;
 use super::position::resolve_start;
+use super::rights::{self, Need};
 use super::{Context, Registration, ServiceError};
 use crate::shard::io::{Input, Output};
 
@@ -17,6 +18,7 @@ use crate::shard::io::{Input, Output};
 /// After a success the caller must send `Input::Detach` when it stops serving the session.
 pub async fn open_session<S: Storage>(
     context: &Context<S>,
+    caller: &Caller,
     registration: &mut Registration,
     mut open: OpenConsumer,
 ) -> Result<ConsumerOpened, ServiceError> {
@@ -27,15 +29,40 @@ pub async fn open_session<S: Storage>(
         );
         return Err(WireError::new(ErrorCode::Malformed, text).into());
     }
-    if let Some(CreateSubscription {
-        start: StartAt::Time(_),
-        ..
-    }) = &open.create
-        && subscription_exists(context, &open).await?
-    {
-        // The start time would not be used, so do not refuse it for being ahead of the broker's clock.
+    rights::check(context, caller, Need::On(Action::Consume, &open.topic)).await?;
+    if let Some(resume) = open.resume {
+        // The shard finds a session by its ID, whatever topic the client names.
+        rights::check(context, caller, Need::Session(resume.session)).await?;
+    }
+    if open.create.is_some() && subscription_exists(context, &open).await? {
+        // The settings would not be used, so do not refuse them: the start time may be ahead of the broker's clock, or
+        // the dead-letter topic outside the token's scopes.
         open.create = None;
     }
+    let Some(create) = open.create.clone() else {
+        return open_checked(context, registration, open).await;
+    };
+    let (topic, name) = (open.topic.clone(), open.subscription.clone());
+    let operation = Operation::create_subscription(&topic, &name, &create.config);
+    let (need, audit) = (operation.need, operation.audit(caller));
+    let result = match rights::check(context, caller, need).await {
+        Ok(()) => open_checked(context, registration, open).await,
+        Err(error) => Err(error),
+    };
+    match &result {
+        Ok(_) => audit.finish(None),
+        Err(ServiceError::Refused(error)) => audit.finish(Some(error)),
+        Err(_) => {}
+    }
+    result
+}
+
+/// Opens a session for a caller whose rights have been checked.
+async fn open_checked<S: Storage>(
+    context: &Context<S>,
+    registration: &mut Registration,
+    open: OpenConsumer,
+) -> Result<ConsumerOpened, ServiceError> {
     let start = match &open.create {
         Some(create) => resolve_start(context, &open.topic, create.start).await?,
         None => StartPosition::Earliest,
@@ -57,9 +84,11 @@ pub async fn open_session<S: Storage>(
 /// Makes `registration` the source of an open session's settlements. The shard checks the session's secret.
 pub async fn open_settlements<S: Storage>(
     context: &Context<S>,
+    caller: &Caller,
     registration: &mut Registration,
     OpenSettlements { session, token }: OpenSettlements,
 ) -> Result<(), ServiceError> {
+    rights::check(context, caller, Need::Session(session)).await?;
     let input = Input::OpenSettlements {
         stream: registration.id,
         session,

@@ -13,8 +13,11 @@
 //! | `cluster` | decides whether this broker serves, and passes on the cluster's calls |
 //! | `consume` | opens consumer sessions |
 //! | `dead_letter` | builds a dead letter's headers and failure history |
+//! | `mint` | creates tokens with their limits |
+//! | `operation` | names each request for the audit log, and says which rights it needs |
 //! | `position` | resolves a start time to an offset |
 //! | `publish` | validates batches |
+//! | `rights` | checks those rights against a token |
 //! | `sqs_keys` | finds the token of an SQS access key |
 //! | `token` | generates and hashes tokens |
 
@@ -25,8 +28,11 @@ mod browse;
 pub mod cluster;
 pub mod consume;
 pub mod dead_letter;
+mod mint;
+mod operation;
 mod position;
 pub mod publish;
+mod rights;
 pub mod sqs_keys;
 pub mod token;
 

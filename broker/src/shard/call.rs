@@ -40,7 +40,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 ErrorCode::Malformed,
                 "the shard does not handle cluster calls",
             )),
-            Call::NewToken(_) | Call::ListTokens(_) | Call::ShowSqsKey(_) => Err(WireError::new(
+            Call::ListTokens(call) => Ok(self.list_tokens(call.after.as_deref()).encode()),
+            Call::NewToken(_) | Call::ShowSqsKey(_) => Err(WireError::new(
                 ErrorCode::Malformed,
                 "the shard does not handle this token call",
             )),

@@ -2,7 +2,7 @@
 //! drive the shard.
 
 use bytes::Bytes;
-use millpond_protocol::call::Call;
+use millpond_protocol::call::{Call, TokenLimits};
 use millpond_protocol::control::{
     ConsumerNotice, ConsumerOpened, OpenConsumer, OpenProducer, Request, Response, SettleItem,
 };
@@ -113,6 +113,7 @@ pub enum Input<K> {
         id: u64,
         request: ResolvedRequest,
     },
+    /// Looks a token up. In a cluster, its response also proves that this member still leads.
     Authenticate {
         stream: StreamId,
         hash: Option<[u8; 32]>,
@@ -137,13 +138,21 @@ pub enum ResolvedRequest {
     Refused(WireError),
     /// A request that this version does not know.
     Unknown,
-    /// A `TokenNew` request. The session generates the secret, and the shard sees only its hash.
+    /// Adds a token without limits. The session generates the secret, and the shard sees only its hash.
     TokenAdd {
         name: String,
         hash: [u8; 32],
     },
     /// A call that was carried out before it reached the shard, with its encoded reply.
     Replied(Bytes),
+    /// Like `TokenAdd`, for a token that may have limits.
+    TokenAddLimited {
+        name: String,
+        hash: [u8; 32],
+        limits: TokenLimits,
+    },
+    /// A listing of topics or redrive jobs, or the status, with only the rows that these limits allow.
+    Within(Box<Self>, TokenLimits),
 }
 
 /// A message from the shard to one stream.

@@ -32,6 +32,7 @@ mod respond;
 mod rules;
 #[cfg(test)]
 mod tests;
+mod tokens;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,8 +1,9 @@
 //! Handles control requests. Read-only ones get an immediate response from the durable state. The others become
 //! records.
 
+use millpond_protocol::call::TokenLimits;
 use millpond_protocol::control::{DeadFilter, RedriveTarget, Request, Response};
-use millpond_protocol::limits::{DEAD_OFFSETS_MAX, PAGE_ROWS_MAX};
+use millpond_protocol::limits::DEAD_OFFSETS_MAX;
 use millpond_protocol::{ErrorCode, SubscriptionId, TopicId, WireError, name};
 use millpond_queue::{Record, Rules, StartPosition};
 use millpond_wal::storage::Storage;
@@ -29,6 +30,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         {
             out.replies.push((stream, output));
             return;
+        }
+        if let ResolvedRequest::Within(listing, limits) = &request {
+            return out
+                .replies
+                .push((stream, self.list_within(id, listing, limits)));
         }
         if let ResolvedRequest::Replied(fields) = request {
             return out
@@ -97,11 +103,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Request::Ping => Ok(Response::Done),
             Request::TopicShow { name } => self.show_topic(name),
             Request::TopicList { after, limit } => {
-                let limit = (*limit).clamp(1, PAGE_ROWS_MAX) as usize;
-                let mut topics = self.queue.topics(after.as_deref(), limit + 1);
-                let more = topics.len() > limit;
-                topics.truncate(limit);
-                Ok(Response::Topics { topics, more })
+                Ok(self.list_topics(after.as_deref(), *limit, |_| true))
             }
             Request::SubscriptionShow { topic, name } => self.show_subscription(topic, name),
             Request::SubscriptionList { topic } => self.list_subscriptions(topic),
@@ -130,13 +132,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             ResolvedRequest::Plain(request) => self.plan_plain(request),
             ResolvedRequest::At(request, start) => self.plan_start(request, *start),
             ResolvedRequest::Refused(error) => Err(error.clone()),
-            ResolvedRequest::Unknown | ResolvedRequest::Call(..) | ResolvedRequest::Replied(_) => {
-                Err(unknown_request())
-            }
+            ResolvedRequest::Unknown
+            | ResolvedRequest::Call(..)
+            | ResolvedRequest::Replied(_)
+            | ResolvedRequest::Within(..) => Err(unknown_request()),
             ResolvedRequest::TokenAdd { name, hash } => {
-                name::check_topic(name)
-                    .map_err(|e| WireError::new(ErrorCode::InvalidName, e.to_string()))?;
-                Ok((Record::TokenAdd { name, hash: *hash }, OnSuccess::Done))
+                plan_token(name, *hash, TokenLimits::default())
+            }
+            ResolvedRequest::TokenAddLimited { name, hash, limits } => {
+                plan_token(name, *hash, limits.clone())
             }
         }
     }
@@ -369,6 +373,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             .subscription_id(id, name)
             .ok_or_else(|| unknown_subscription(topic, name))
     }
+}
+
+fn plan_token(name: &str, hash: [u8; 32], limits: TokenLimits) -> Result<Planned<'_>, WireError> {
+    name::check_topic(name).map_err(|e| WireError::new(ErrorCode::InvalidName, e.to_string()))?;
+    Ok((Record::add_token(name, hash, limits), OnSuccess::Done))
 }
 
 fn unknown_request() -> WireError {

@@ -26,6 +26,19 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(Response::Topic(view))
     }
 
+    pub(super) fn list_topics(
+        &self,
+        after: Option<&str>,
+        limit: u32,
+        is_visible: impl Fn(&str) -> bool,
+    ) -> Response {
+        let limit = limit.clamp(1, PAGE_ROWS_MAX) as usize;
+        let mut topics = self.queue.topics_where(after, limit + 1, is_visible);
+        let more = topics.len() > limit;
+        topics.truncate(limit);
+        Response::Topics { topics, more }
+    }
+
     pub(super) fn show_subscription(&self, topic: &str, name: &str) -> Result<Response, WireError> {
         let id = self.subscription(topic, name)?;
         let view = self.queue.subscription_view(id, self.timestamper.peek());
@@ -134,8 +147,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Returns the shard's part of the status. The caller fills in uptime, connections, memory and disk.
     pub fn status(&self) -> StatusView {
+        self.status_where(|_| true)
+    }
+
+    /// Returns a status that mentions only the topics for which `is_visible` holds.
+    pub(super) fn status_where(&self, is_visible: impl Fn(&str) -> bool) -> StatusView {
         let now = self.timestamper.peek();
-        let mut topics = self.queue.topics(None, STATUS_ROWS_MAX + 1);
+        let mut topics = self
+            .queue
+            .topics_where(None, STATUS_ROWS_MAX + 1, is_visible);
         let truncated = topics.len() > STATUS_ROWS_MAX;
         topics.truncate(STATUS_ROWS_MAX);
         let ids = topics.iter().map(|topic| topic.id);

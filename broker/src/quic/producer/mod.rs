@@ -4,7 +4,8 @@
 //! Each batch is validated, message by message, before the shard sees it. Memory for a frame is reserved before the
 //! frame is read. While none is available the stream is not read, and QUIC flow control slows the client down. That
 //! wait always ends, because the memory is released by the shard and never depends on this stream. The stream also
-//! stops reading if the client does not read its acks (`response_budget.rs`).
+//! stops reading if the client does not read its acks (`response_budget.rs`), and while a batch waits for its token's
+//! publish rate.
 //!
 //! Producers share only the stream. Each has its own credit, and an error ends only the producer that caused it
 //! (`ProducerEnded`). Three errors end the whole stream, because the data after them cannot be interpreted: bytes that
@@ -16,11 +17,12 @@ mod table;
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use millpond_protocol::control::{CloseProducer, OpenProducer};
 use millpond_protocol::frame::{Frame, FrameType};
 use millpond_protocol::hot::{PUBLISH_FIXED, Publish};
-use millpond_protocol::{ProducerHandle, WireError};
+use millpond_protocol::{ErrorCode, ProducerHandle, WireError};
 use millpond_wal::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -33,6 +35,8 @@ use super::frames::{FrameReader, FrameWriter, StreamError};
 use super::inbound::{self, finish_frame};
 use crate::mailbox;
 use crate::memory::Permit;
+use crate::rate_limit::RateLimit;
+use crate::service::auth::Action;
 use crate::service::publish::validate_batch;
 use crate::service::{Context, Registration};
 use crate::shard::io::{Input, Output, StreamId};
@@ -81,7 +85,9 @@ async fn serve<S: Storage>(
         peer,
         id,
         sender: sender.clone(),
-        table: Mutex::default(),
+        table: Mutex::new(ProducerTable::new(
+            peer.caller.publish_rate().map(RateLimit::per_s),
+        )),
         opened: Notify::new(),
         responses: ResponseBudget::default(),
     };
@@ -162,6 +168,16 @@ impl<S: Storage> PublishStream<'_, S> {
             self.queue_end(open.handle, Some(error));
             return Ok(());
         }
+        if let Err(error) = self
+            .peer
+            .caller
+            .authorize(Action::Publish, Some(&open.topic))
+        {
+            self.context.metrics.refused(error.code);
+            self.table.lock().forget(open.handle);
+            self.queue_end(open.handle, Some(error));
+            return Ok(());
+        }
         let input = Input::OpenProducer {
             stream: self.id,
             open,
@@ -190,6 +206,9 @@ impl<S: Storage> PublishStream<'_, S> {
         let reserved = match lookup {
             None => return reader.skip().await,
             Some(Ok(producer)) => {
+                if let Some(rate) = self.peer.caller.publish_rate() {
+                    Box::pin(self.wait_for_rate(reader, rate)).await?;
+                }
                 let permit = {
                     let reserving =
                         pin!(self.context.reserve_inbound(length as u64, &producer.share));
@@ -219,6 +238,31 @@ impl<S: Storage> PublishStream<'_, S> {
                 self.end(handle, error);
                 Ok(())
             }
+        }
+    }
+
+    /// Waits until the token's publish rate lets the next batch pass. The wait holds no memory, and the stream is not
+    /// read meanwhile, so nothing is lost or reordered. A small credit keeps each wait short.
+    async fn wait_for_rate(
+        &self,
+        reader: &mut FrameReader,
+        rate: &RateLimit,
+    ) -> Result<(), StreamError> {
+        let count = Publish::peek_count(reader.peek_body(PUBLISH_FIXED).await?)?;
+        // A batch above the credit ends its producer, and must not delay the token's others.
+        let count = count.min(self.table.lock().window_messages());
+        let wait = rate.reserve(count, Instant::now());
+        self.table.lock().set_rate_wait(wait);
+        if wait.is_zero() {
+            return Ok(());
+        }
+        self.context
+            .metrics
+            .observe_credit_wait(ErrorCode::Quota, wait);
+        let closed = pin!(tokio::time::timeout(wait, self.peer.connection.closed()));
+        match self.peer.windows.while_paused(closed).await {
+            Ok(error) => Err(StreamError::Gone(error.to_string())),
+            Err(_elapsed) => Ok(()),
         }
     }
 

@@ -11,6 +11,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::BytesMut;
 use millpond_protocol::control::{Leaving, OpenProducer, ProducerOpened};
@@ -25,12 +26,15 @@ use crate::health::Pressure;
 use crate::memory::Share;
 
 /// The number of messages that a producer may have in flight without backpressure.
-const WINDOW_MESSAGES: u64 = 16_384;
+const WINDOW_MESSAGES: u32 = 16_384;
+/// With a publish rate, the window holds a quarter of a second's messages. More would only wait in the network, where
+/// the client cannot take them back when they time out.
+const RATE_WINDOWS_PER_S: u32 = 4;
 /// The bytes that a producer may have in flight without backpressure. Memory is protected by the memory budget, not by
 /// this.
 const WINDOW_BYTES: u64 = 64 << 20;
 /// The windows under backpressure. They still hold a message of the maximum size.
-const PRESSURE_WINDOW_MESSAGES: u64 = 256;
+const PRESSURE_WINDOW_MESSAGES: u32 = 256;
 const PRESSURE_WINDOW_BYTES: u64 = 2 * MESSAGE_BYTES_MAX as u64;
 
 /// The capacity for ack rows that a producer keeps between acks. Most acks have one row or a few.
@@ -44,6 +48,10 @@ pub struct ProducerTable {
     by_handle: HashMap<ProducerHandle, ProducerEntry>,
     /// The highest handle ever used on the stream.
     highest: ProducerHandle,
+    /// The publish rate of the connection's token, in messages per second.
+    rate_per_s: Option<u32>,
+    /// How long the last batch waited for that rate.
+    rate_wait: Duration,
 }
 
 enum ProducerEntry {
@@ -91,6 +99,24 @@ pub enum OpenOutcome {
 }
 
 impl ProducerTable {
+    pub fn new(rate_per_s: Option<u32>) -> Self {
+        Self {
+            rate_per_s,
+            ..Self::default()
+        }
+    }
+
+    /// Records how long a batch waits for the token's publish rate. Acks report a wait as backpressure.
+    pub fn set_rate_wait(&mut self, wait: Duration) {
+        self.rate_wait = wait;
+    }
+
+    /// Returns the number of messages that a producer may have in flight, unless the broker is under pressure.
+    pub fn window_messages(&self) -> u32 {
+        let of_rate = |per_s: u32| (per_s / RATE_WINDOWS_PER_S).clamp(1, WINDOW_MESSAGES);
+        self.rate_per_s.map_or(WINDOW_MESSAGES, of_rate)
+    }
+
     /// Adds a producer that the shard is about to open.
     ///
     /// # Errors
@@ -142,7 +168,7 @@ impl ProducerTable {
                 error,
             ));
         }
-        let credit = credit(Credit::default(), pressure);
+        let credit = credit(Credit::default(), pressure, self.window_messages());
         let opened = ProducerOpened {
             handle,
             topic: identity.topic,
@@ -269,12 +295,20 @@ impl ProducerTable {
 
     /// Appends an ack with the recorded results and fresh credit.
     pub fn put_ack(&mut self, handle: ProducerHandle, pressure: Pressure, out: &mut BytesMut) {
+        let window_messages = self.window_messages();
         let Some(ProducerEntry::Open(open) | ProducerEntry::Ending(open)) =
             self.by_handle.get_mut(&handle)
         else {
             return;
         };
-        let credit = credit(open.completed, pressure);
+        let credit = credit(open.completed, pressure, window_messages);
+        let pressure = match pressure.reason.is_none() && !self.rate_wait.is_zero() {
+            true => Pressure {
+                reason: Some(ErrorCode::Quota),
+                retry_after: self.rate_wait,
+            },
+            false => pressure,
+        };
         open.granted.max_messages = open.granted.max_messages.max(credit.max_messages);
         open.granted.max_bytes = open.granted.max_bytes.max(credit.max_bytes);
         let mut ack = PublishAck {
@@ -342,13 +376,16 @@ fn reclaimable(
 }
 
 /// Computes the cumulative credit: everything completed so far, plus one window.
-fn credit(completed: Credit, pressure: Pressure) -> Credit {
+fn credit(completed: Credit, pressure: Pressure, window_messages: u32) -> Credit {
     let (messages, bytes) = match pressure.reason {
-        None => (WINDOW_MESSAGES, WINDOW_BYTES),
-        Some(_) => (PRESSURE_WINDOW_MESSAGES, PRESSURE_WINDOW_BYTES),
+        None => (window_messages, WINDOW_BYTES),
+        Some(_) => (
+            window_messages.min(PRESSURE_WINDOW_MESSAGES),
+            PRESSURE_WINDOW_BYTES,
+        ),
     };
     Credit {
-        max_messages: completed.max_messages + messages,
+        max_messages: completed.max_messages + u64::from(messages),
         max_bytes: completed.max_bytes + bytes,
     }
 }
@@ -427,7 +464,7 @@ mod tests {
             reason: Some(ErrorCode::DiskLow),
             ..Pressure::default()
         };
-        let credit = credit(Credit::default(), pressure);
+        let credit = credit(Credit::default(), pressure, WINDOW_MESSAGES);
         assert!(credit.max_bytes >= MESSAGE_BYTES_MAX as u64 && credit.max_messages > 0);
     }
 

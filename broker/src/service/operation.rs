@@ -1,0 +1,179 @@
+//! Classifies administrative requests: their name in the audit log, and the rights that they need.
+//!
+//! Both matches are exhaustive, so a new request or call does not compile until it is listed here. `rights` checks
+//! the result against a token.
+
+use millpond_protocol::call::{Call, Configure, Execute, NewToken, Preview};
+use millpond_protocol::control::Request;
+use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
+use millpond_protocol::scope::Action::{Admin, Read};
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::audit::{self, PendingEntry};
+use super::auth::Caller;
+use super::rights::Need;
+
+/// The meaning of a request to authorization and auditing.
+pub(super) struct Operation<'a> {
+    pub need: Need<'a>,
+    /// Whether it is audited even when it is allowed. Queries are audited only when they are denied.
+    pub is_action: bool,
+    name: &'static str,
+    target: String,
+    detail: Option<Value>,
+}
+
+impl<'a> Operation<'a> {
+    #[rustfmt::skip]
+    pub fn of_request(request: &'a Request) -> Self {
+        use Need::{Broker, DeadLetters, Job, Nothing, On, See, Subscription};
+        let (action, query) = (Self::action, Self::query);
+        match request {
+            Request::Ping => query("ping", &[], Nothing),
+            // These two show only the topics that the caller sees.
+            Request::Status => query("status", &[], Nothing),
+            Request::TopicList { .. } => query("topic.list", &[], Nothing),
+            Request::TopicShow { name } => query("topic.show", &[name], See(name)),
+            Request::Peek { topic, .. } => query("topic.peek", &[topic], On(Read, topic)),
+            Request::TopicCreate { name, config } => action("topic.create", &[name], On(Admin, name)).with(config),
+            Request::TopicUpdate { name, patch } => action("topic.update", &[name], On(Admin, name)).with(topic_changes(patch)),
+            Request::TopicPurge { name } => action("topic.purge", &[name], On(Admin, name)),
+            Request::TopicDelete { name, force } => action("topic.delete", &[name], On(Admin, name)).with(json!({"force": force})),
+
+            Request::SubscriptionList { topic } => query("subscription.list", &[topic], See(topic)),
+            Request::SubscriptionShow { topic, name } => query("subscription.show", &[topic, name], See(topic)),
+            Request::SubscriptionCreate { topic, name, config, .. } => Self::create_subscription(topic, name, config),
+            Request::SubscriptionUpdate { topic, name, patch } => {
+                let need = Subscription { action: Admin, topic, name, dead_letter: patch.dead_letter.as_deref() };
+                action("subscription.update", &[topic, name], need).with(subscription_changes(patch))
+            }
+            Request::SubscriptionPause { topic, name } => action("subscription.pause", &[topic, name], On(Admin, topic)),
+            Request::SubscriptionResume { topic, name } => action("subscription.resume", &[topic, name], On(Admin, topic)),
+            Request::SubscriptionSeek { topic, name, to } => {
+                action("subscription.seek", &[topic, name], On(Admin, topic)).with(json!({"to": to}))
+            }
+            Request::SubscriptionDelete { topic, name } => action("subscription.delete", &[topic, name], On(Admin, topic)),
+
+            Request::DeadList { topic, subscription, .. } => {
+                query("dead_letters.list", &[topic, subscription], DeadLetters(Read, topic, subscription))
+            }
+            Request::DeadRedrive { topic, subscription, filter, rate_per_s, target } => {
+                action("dead_letters.redrive", &[topic, subscription], DeadLetters(Admin, topic, subscription))
+                    .with(json!({"filter": filter, "rate_per_s": rate_per_s, "target": target}))
+            }
+            Request::DeadPurge { topic, subscription, filter } => {
+                action("dead_letters.purge", &[topic, subscription], DeadLetters(Admin, topic, subscription))
+                    .with(json!({"filter": filter}))
+            }
+            Request::RedriveShow { job } => query("redrive.show", &[&job.to_string()], Job(Read, *job)),
+            Request::RedriveCancel { job } => action("redrive.cancel", &[&job.to_string()], Job(Admin, *job)),
+
+            Request::TokenList => query("token.list", &[], Broker(Admin)),
+            Request::TokenNew { name } => action("token.create", &[name], Broker(Admin)),
+            Request::TokenRevoke { name } => action("token.revoke", &[name], Broker(Admin)),
+        }
+    }
+
+    #[rustfmt::skip]
+    pub fn of_call(call: &'a Call) -> Self {
+        use Need::{Broker, Messages, Nothing, See, Unlimited};
+        let (action, query) = (Self::action, Self::query);
+        // The shard refuses a call that carries no request.
+        let carried = |request: &'a Option<Request>| request.as_ref().map_or(query("call", &[], Nothing), Self::of_request);
+        match call {
+            Call::Preview(Preview { request }) => Self { is_action: false, ..carried(request) },
+            Call::Execute(Execute { request }) | Call::Configure(Configure { request, .. }) => carried(request),
+            Call::Describe(call) => match &call.subscription {
+                Some(name) => query("subscription.show", &[&call.topic, name], See(&call.topic)),
+                None => query("topic.show", &[&call.topic], See(&call.topic)),
+            },
+            // It shows only the jobs of topics that the caller may read.
+            Call::ListRedrives(_) => query("redrive.list", &[], Nothing),
+            Call::ListReady(call) => query("subscription.browse", &[&call.topic, &call.subscription], Messages(&call.topic)),
+            Call::ShowMessage(call) => query("subscription.browse", &[&call.topic, &call.subscription], Messages(&call.topic)),
+            Call::ReadMessages(call) => query("topic.browse", &[&call.topic], Messages(&call.topic)),
+
+            Call::ShowCluster(_) => query("cluster.status", &[], Broker(Read)),
+            // A member holds all keys and data for good.
+            Call::InviteMember(_) => action("cluster.invite", &[], Unlimited),
+            Call::TransferLeader(call) => action("cluster.transfer", &[call.to.as_deref().unwrap_or_default()], Broker(Admin)),
+            Call::RemoveMember(call) => action("cluster.remove", &[&call.member], Broker(Admin)),
+            Call::UpgradeCluster(_) => action("cluster.upgrade", &[], Broker(Admin)),
+
+            Call::ListTokens(_) => query("token.list", &[], Broker(Admin)),
+            // `mint` also checks that the new token is no wider than the caller's.
+            Call::NewToken(call) => action("token.create", &[&call.name], Broker(Admin)).with(token_limits(call)),
+            Call::ShowSqsKey(_) => action("token.sqs", &[], Nothing),
+        }
+    }
+
+    /// Classifies the creation of a subscription, by a request or by the consumer that opens it.
+    pub fn create_subscription(
+        topic: &'a str,
+        name: &'a str,
+        config: &'a millpond_protocol::SubscriptionConfig,
+    ) -> Self {
+        let need = Need::Subscription {
+            action: millpond_protocol::scope::Action::Consume,
+            topic,
+            name,
+            dead_letter: config.dead_letter.as_deref(),
+        };
+        Self::action("subscription.create", &[topic, name], need).with(config)
+    }
+
+    /// Starts this operation's entry in the audit log.
+    pub fn audit(self, caller: &Caller) -> PendingEntry {
+        audit::begin(caller, self.name, self.target).detail(self.detail)
+    }
+
+    fn action(name: &'static str, target: &[&str], need: Need<'a>) -> Self {
+        Self {
+            is_action: true,
+            ..Self::query(name, target, need)
+        }
+    }
+
+    fn query(name: &'static str, target: &[&str], need: Need<'a>) -> Self {
+        Self {
+            need,
+            is_action: false,
+            name,
+            target: target.join("/"),
+            detail: None,
+        }
+    }
+
+    fn with(mut self, detail: impl Serialize) -> Self {
+        self.detail = serde_json::to_value(detail).ok();
+        self
+    }
+}
+
+fn token_limits(call: &NewToken) -> Value {
+    let allow: Vec<_> = call.allow.iter().map(ToString::to_string).collect();
+    json!({"allow": allow, "expires_in_ms": call.expires_in_ms, "publish_rate_per_s": call.publish_rate_per_s})
+}
+
+fn topic_changes(patch: &TopicPatch) -> Value {
+    let is_cleared = [
+        ("max_bytes", patch.max_bytes == Some(None)),
+        ("max_messages", patch.max_messages == Some(None)),
+        ("ttl_ms", patch.ttl_ms == Some(None)),
+    ];
+    changes(json!(patch), &is_cleared)
+}
+
+fn subscription_changes(patch: &SubscriptionPatch) -> Value {
+    let is_cleared = [("max_age_ms", patch.max_age_ms == Some(None))];
+    changes(json!(patch), &is_cleared)
+}
+
+/// Removes the settings that a patch leaves alone. They are `null` in its JSON, and so are those that it clears.
+fn changes(mut patch: Value, is_cleared: &[(&str, bool)]) -> Value {
+    if let Value::Object(settings) = &mut patch {
+        settings.retain(|name, value| !value.is_null() || is_cleared.contains(&(name, true)));
+    }
+    patch
+}

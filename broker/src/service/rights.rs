@@ -1,0 +1,154 @@
+//! Checks a token's scopes against the rights that an operation needs. `docs/tokens.md` has the rules for users.
+//!
+//! Some operations do not name every topic that they touch, so the check asks the shard for it. A caller with `admin:*`
+//! or full rights never waits for that.
+
+use millpond_protocol::call::{ListRedrives, TokenLimits};
+use millpond_protocol::name::default_dead_letter;
+use millpond_protocol::{SessionId, WireError};
+use millpond_wal::storage::Storage;
+
+use super::auth::{Action, Caller};
+use super::{Context, ServiceError};
+
+/// The rights that an operation needs, besides a valid token.
+#[derive(Copy, Clone)]
+pub(super) enum Need<'a> {
+    Nothing,
+    /// Any scope that covers the topic.
+    See(&'a str),
+    On(Action, &'a str),
+    /// `read` or `consume` on the topic.
+    Messages(&'a str),
+    /// `action` on the topic, and `admin` on the dead-letter topic that the operation chooses.
+    Subscription {
+        action: Action,
+        topic: &'a str,
+        name: &'a str,
+        dead_letter: Option<&'a str>,
+    },
+    /// The action on a topic, and on the topic that holds the dead letters of its subscription.
+    DeadLetters(Action, &'a str, &'a str),
+    /// The action on the topic whose dead letters a redrive job moves.
+    Job(Action, u64),
+    /// `consume` on the topic of a consumer session.
+    Session(SessionId),
+    /// The action on all topics.
+    Broker(Action),
+    /// `admin` on all topics, with neither an expiry nor a publish rate.
+    Unlimited,
+}
+
+/// Checks that `caller` has the rights in `need`. Cancel-safe.
+pub(super) async fn check<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    need: Need<'_>,
+) -> Result<(), ServiceError> {
+    caller.check_valid()?;
+    let Some(limits) = caller.limits() else {
+        return Ok(());
+    };
+    if limits.allows(Action::Admin, None) && !matches!(need, Need::Unlimited) {
+        return Ok(());
+    }
+    Ok(match need {
+        Need::Nothing => Ok(()),
+        Need::See(topic) => caller.authorize_seeing(topic),
+        Need::On(action, topic) => caller.authorize(action, Some(topic)),
+        Need::Messages(topic) if limits.allows(Action::Consume, Some(topic)) => Ok(()),
+        Need::Messages(topic) => caller.authorize(Action::Read, Some(topic)),
+        Need::Subscription {
+            action,
+            topic,
+            name,
+            dead_letter,
+        } => {
+            caller.authorize(action, Some(topic))?;
+            authorize_dead_letter(caller, Action::Admin, (topic, name), dead_letter)
+        }
+        Need::DeadLetters(action, topic, name) => {
+            caller.authorize(action, Some(topic))?;
+            let dead_letter = dead_letter_topic(context, topic, name).await?;
+            authorize_dead_letter(caller, action, (topic, name), dead_letter.as_deref())
+        }
+        Need::Job(action, _) if limits.allows(action, None) => Ok(()),
+        // An unknown job is denied too: it might be created before the request reaches the shard.
+        Need::Job(action, job) => match topic_of_job(context, job).await? {
+            Some(topic) if limits.allows(action, Some(&topic)) => Ok(()),
+            _ => Err(caller.forbidden(&format!(
+                "has no redrive job {job} among the topics on which it has the action {action}"
+            ))),
+        },
+        // The shard refuses a session that has ended. One that is yet to be opened will have a new random secret.
+        Need::Session(session) => match topic_of_session(context, session).await? {
+            Some(topic) if !limits.allows(Action::Consume, Some(&topic)) => {
+                Err(caller.forbidden("may not consume the topic of this session"))
+            }
+            _ => Ok(()),
+        },
+        Need::Broker(action) => caller.authorize(action, None),
+        Need::Unlimited => authorize_unlimited(caller, limits),
+    }?)
+}
+
+/// Checks `action` on a subscription's dead-letter topic. The default one counts as part of the source topic.
+fn authorize_dead_letter(
+    caller: &Caller,
+    action: Action,
+    (topic, subscription): (&str, &str),
+    dead_letter: Option<&str>,
+) -> Result<(), WireError> {
+    match dead_letter.filter(|name| *name != default_dead_letter(topic, subscription)) {
+        Some(name) => caller.authorize(action, Some(name)),
+        None => Ok(()),
+    }
+}
+
+fn authorize_unlimited(caller: &Caller, limits: &TokenLimits) -> Result<(), WireError> {
+    caller.authorize(Action::Admin, None)?;
+    match limits.expires_at.is_some() || limits.publish_rate_per_s.is_some() {
+        true => Err(caller.forbidden(
+            "has an expiry or a publish rate, which this request would let it escape; use a token without them",
+        )),
+        false => Ok(()),
+    }
+}
+
+async fn dead_letter_topic<S: Storage>(
+    context: &Context<S>,
+    topic: &str,
+    subscription: &str,
+) -> Result<Option<String>, ServiceError> {
+    let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+    let found = context.shard.inspect(move |shard| {
+        let queue = shard.queue();
+        Some(
+            queue
+                .topic_view(queue.dead_topic(&topic, &subscription)?)?
+                .name,
+        )
+    });
+    Ok(found.await?)
+}
+
+async fn topic_of_job<S: Storage>(
+    context: &Context<S>,
+    number: u64,
+) -> Result<Option<String>, ServiceError> {
+    let found = context.shard.inspect(move |shard| {
+        let jobs = shard.queue().redrive_jobs(&ListRedrives::default());
+        Some(jobs.into_iter().find(|job| job.job == number)?.topic)
+    });
+    Ok(found.await?)
+}
+
+async fn topic_of_session<S: Storage>(
+    context: &Context<S>,
+    session: SessionId,
+) -> Result<Option<String>, ServiceError> {
+    let found = context
+        .shard
+        .inspect(move |shard| Some(shard.queue().consumed_by(session)?.0.to_owned()));
+    Ok(found.await?)
+}

@@ -255,7 +255,8 @@ impl Client {
         )
     }
 
-    /// Creates an API token and returns it. The token cannot be read again later.
+    /// Creates an API token with full rights and returns it. The token cannot be read again later. See also
+    /// [`new_token_with`](Self::new_token_with).
     pub async fn new_token(&self, name: &str) -> Result<String, Error> {
         let name = name.to_owned();
         expect_response!(self, Request::TokenNew { name }, Response::Token { token, .. } => token)

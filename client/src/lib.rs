@@ -93,9 +93,11 @@ mod rules;
 mod supervisor;
 mod tls;
 mod token;
+mod tokens;
 
 pub use millpond_protocol::call::{
-    ClusterView, Impact, Invitation, MemberView, MessageStatus, ReadyList, ReadyMessage, RedriveJob,
+    ClusterView, CreatedToken, Impact, Invitation, MemberView, MessageStatus, ReadyList,
+    ReadyMessage, RedriveJob, SqsKeyPair, TokenDetails, TokenLimits,
 };
 pub use millpond_protocol::control::{
     DeadFilter, DeadLetterView, DeadReason, HistoryView, LostReason, MessageState, PeekedMessage,
@@ -105,6 +107,7 @@ pub use millpond_protocol::control::{
 pub use millpond_protocol::message::Headers;
 pub use millpond_protocol::policy::{PolicyError, SubscriptionPatch, TopicPatch};
 pub use millpond_protocol::rules::{SubscriptionRules, TopicRules};
+pub use millpond_protocol::scope::{Action, Scope, ScopeError};
 pub use millpond_protocol::{
     Backoff, ErrorClass, ErrorCode, Jitter, Message, MessageError, MessageView, Offset, OnLimit,
     Sequence, StartAt, SubscriptionConfig, SubscriptionMode, Timestamp, TopicConfig, WireError,
@@ -127,3 +130,4 @@ pub use crate::json::DecodeError;
 pub use crate::producer::{Pressure, Producer, ProducerBuilder, Receipt, SendReceipt};
 pub use crate::received::Received;
 pub use crate::rules::{SubscriptionDetails, TopicDetails};
+pub use crate::tokens::TokenOptions;

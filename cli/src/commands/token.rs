@@ -1,24 +1,32 @@
 //! `millpond token`: creates, lists and revokes API tokens on a running broker.
 
-use clap::Subcommand;
-use millpond_client::Client;
-use millpond_protocol::control::TokenView;
+use std::io::IsTerminal;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use millpond_client::{
+    Action, Client, CreatedToken, Error, Scope, SqsKeyPair, TokenDetails, TokenLimits, TokenOptions,
+};
 use serde_json::{Value, json};
 
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::admin::existence;
 use crate::failure::Failure;
 use crate::output::{self, Column, Format};
-use crate::values::timestamp;
+use crate::values::{duration, timestamp};
 
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
     /// Create a token and print it. It cannot be shown again.
+    ///
+    /// Only the token goes to standard output. Its SQS key pair is shown on a terminal, and is part of the JSON.
     #[command(visible_aliases = ["create", "add"])]
-    New { name: String },
-    /// List the tokens by name.
+    New(NewArgs),
+    /// List the tokens with their scopes, expiry and publish rate.
     #[command(visible_alias = "ls")]
     List,
+    /// Print the SQS key pair of the token that this command connects with.
+    Sqs,
     /// Revoke a token and close the connections that use it.
     #[command(visible_aliases = ["delete", "rm"])]
     Revoke {
@@ -31,21 +39,37 @@ pub enum TokenCommand {
     },
 }
 
+#[derive(Debug, Args)]
+pub struct NewArgs {
+    name: String,
+    /// Allow only this; repeat it for more, up to 32. ACTION is publish, consume, read or admin. TOPICS is a name, a
+    /// prefix followed by `*`, or `*`. Without it the token has full rights.
+    #[arg(long, value_name = "ACTION:TOPICS")]
+    allow: Vec<Scope>,
+    /// Refuse the token after this time, such as `12h` or `90d`, and close its connections.
+    #[arg(long, visible_alias = "expires", value_name = "DURATION", value_parser = duration::parse)]
+    expires_in: Option<Duration>,
+    /// Maximum messages published per second, over all connections of the token.
+    #[arg(long, visible_alias = "rate", value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    publish_rate: Option<u32>,
+}
+
 /// Runs a `token` subcommand.
 pub async fn run(command: TokenCommand, client: &Client, format: Format) -> Result<(), Failure> {
     match command {
-        TokenCommand::New { name } => {
-            let token = client.new_token(&name).await?;
-            match format {
-                Format::Json => output::json(&json!({"name": name, "token": token})),
-                Format::Human => output::line(token),
-            }
-        }
+        TokenCommand::New(args) => new(args, client, format).await,
         TokenCommand::List => {
-            let tokens = client.tokens().await?;
+            let tokens = list(client).await?;
             match format {
                 Format::Json => output::json(&tokens.iter().map(to_json).collect()),
                 Format::Human => table(&tokens),
+            }
+        }
+        TokenCommand::Sqs => {
+            let pair = client.sqs_key_pair().await?;
+            match format {
+                Format::Json => output::json(&pair_json(&pair)),
+                Format::Human => output::line(pair_text(&pair)),
             }
         }
         TokenCommand::Revoke {
@@ -61,31 +85,95 @@ pub async fn run(command: TokenCommand, client: &Client, format: Format) -> Resu
     }
 }
 
+async fn new(args: NewArgs, client: &Client, format: Format) -> Result<(), Failure> {
+    let name = args.name;
+    let scopes = args.allow.into_iter();
+    let mut options = scopes.fold(TokenOptions::new(), TokenOptions::allow);
+    if let Some(lifetime) = args.expires_in {
+        options = options.expires_in(lifetime);
+    }
+    if let Some(per_s) = args.publish_rate {
+        options = options.publish_rate(per_s);
+    }
+    let is_unlimited = options == TokenOptions::new();
+    let created = match client.new_token_with(&name, options).await {
+        // An older broker has only tokens with full rights, and no key pairs.
+        Err(Error::Version(_)) if is_unlimited => {
+            let mut created = CreatedToken::default();
+            created.token = client.new_token(&name).await?;
+            created
+        }
+        result => result?,
+    };
+    if format == Format::Json {
+        let sqs = created.sqs.as_ref().map(pair_json);
+        let object = json!({"name": name, "token": created.token, "sqs": sqs});
+        return output::json(&with_limits(object, &created.limits));
+    }
+    output::line(&created.token)?;
+    // A script that captures the token may leave standard error to a log, where no secret belongs.
+    match &created.sqs {
+        Some(pair) if std::io::stderr().is_terminal() => {
+            output::note("SQS key pair, which `millpond token sqs` shows again:");
+            output::note(pair_text(pair));
+        }
+        Some(_) => {
+            output::note("to see its SQS key pair, run `millpond token sqs` with this token")
+        }
+        None => {}
+    }
+    Ok(())
+}
+
+/// Returns all tokens. Those of an older broker have no limits.
+async fn list(client: &Client) -> Result<Vec<TokenDetails>, Error> {
+    match client.token_details().await {
+        Err(Error::Version(_)) => {}
+        result => return result,
+    }
+    let tokens = client.tokens().await?.into_iter().map(|view| {
+        let mut details = TokenDetails::default();
+        (details.name, details.created_at) = (view.name, view.created_at);
+        details
+    });
+    Ok(tokens.collect())
+}
+
 async fn revoke(
     client: &Client,
     name: &str,
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let is_last = matches!(&client.tokens().await?[..], [only] if only.name == name);
+    let tokens = list(client).await?;
+    let admins: Vec<_> = tokens.iter().filter(|token| is_admin(token)).collect();
+    let is_last = matches!(admins[..], [only] if only.name == name);
+    let last = match tokens.len() {
+        1 => "the last token",
+        _ => "the last token with full rights",
+    };
+    let refused = match tokens.len() {
+        1 => "client",
+        _ => "administrator",
+    };
     let lockout = match is_last && client.cluster_status().await.is_ok() {
-        true => {
-            "a cluster that requires tokens accepts no client until its members are restarted on loopback"
-        }
-        false => {
-            "a broker that requires tokens accepts no client until it is restarted with `--first-token NAME`"
-        }
+        true => format!(
+            "a cluster that requires tokens accepts no {refused} until its members are restarted on loopback"
+        ),
+        false => format!(
+            "a broker that requires tokens accepts no {refused} until it is restarted with `--first-token NAME`"
+        ),
     };
     let asks = is_last && confirm.asks(format);
     if asks {
         confirm::ask(&format!(
-            "This is the last token. Without one, {lockout}.\nRevoke token {name}?"
+            "This is {last}. Without one, {lockout}.\nRevoke token {name}?"
         ))
         .await?;
     }
     client.revoke_token(name).await?;
     if is_last && !asks {
-        output::warn(format, format!("that was the last token; {lockout}"));
+        output::warn(format, format!("that was {last}; {lockout}"));
     }
     match format {
         Format::Json => output::json(&json!({"done": true, "existed": true})),
@@ -93,12 +181,61 @@ async fn revoke(
     }
 }
 
-fn to_json(view: &TokenView) -> Value {
-    json!({"name": view.name, "created_at": timestamp::rfc3339(view.created_at)})
+/// Returns whether the token can administer the whole broker.
+fn is_admin(token: &TokenDetails) -> bool {
+    !token.expired && token.limits.allows(Action::Admin, None)
 }
 
-fn table(tokens: &[TokenView]) -> Result<(), Failure> {
-    let columns = [Column::Left("TOKEN"), Column::Left("CREATED")];
-    let row = |view: &TokenView| vec![view.name.clone(), timestamp::short(view.created_at)];
+fn pair_json(pair: &SqsKeyPair) -> Value {
+    json!({"access_key_id": pair.access_key_id, "secret_access_key": pair.secret_access_key})
+}
+
+/// Formats a pair as the environment variables that AWS clients read.
+fn pair_text(pair: &SqsKeyPair) -> String {
+    format!(
+        "AWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}",
+        pair.access_key_id, pair.secret_access_key
+    )
+}
+
+fn to_json(token: &TokenDetails) -> Value {
+    let created_at = timestamp::rfc3339(token.created_at);
+    let object = json!({"name": token.name, "created_at": created_at, "expired": token.expired});
+    with_limits(object, &token.limits)
+}
+
+fn with_limits(mut object: Value, limits: &TokenLimits) -> Value {
+    object["allow"] = json!(scopes(limits));
+    object["expires_at"] = json!(limits.expires_at.map(timestamp::rfc3339));
+    object["publish_rate_per_s"] = json!(limits.publish_rate_per_s);
+    object
+}
+
+/// Returns a token's scopes. Full rights are the same as `admin:*`, which cannot be mistaken for no rights.
+fn scopes(limits: &TokenLimits) -> Vec<String> {
+    match limits.allow.is_empty() {
+        true => vec!["admin:*".to_owned()],
+        false => limits.allow.iter().map(Scope::to_string).collect(),
+    }
+}
+
+fn table(tokens: &[TokenDetails]) -> Result<(), Failure> {
+    let columns = ["TOKEN", "CREATED", "EXPIRES", "RATE", "ALLOW"].map(Column::Left);
+    let row = |token: &TokenDetails| {
+        let limits = &token.limits;
+        let expires = match limits.expires_at {
+            None => "never".to_owned(),
+            Some(_) if token.expired => "expired".to_owned(),
+            Some(at) => timestamp::short(at),
+        };
+        let rate = limits.publish_rate_per_s;
+        vec![
+            token.name.clone(),
+            timestamp::short(token.created_at),
+            expires,
+            rate.map_or("-".to_owned(), |per_s| format!("{per_s}/s")),
+            scopes(limits).join(" "),
+        ]
+    };
     output::table(&columns, tokens.iter().map(row), "no tokens")
 }

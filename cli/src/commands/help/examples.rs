@@ -129,8 +129,12 @@ pub const ALL: &[(&str, &[&str])] = &[
     ("token new", &[
         "# The token is printed only once, so save it",
         "millpond token new billing-service > billing.token",
+        "# A token that may only publish to one topic, 100 messages a second, for 90 days",
+        "millpond token new shop --allow publish:orders --publish-rate 100 --expires-in 90d",
+        "millpond token new worker --allow 'consume:orders.*' --allow 'read:*'",
     ]),
     ("token list", &["millpond token list"]),
+    ("token sqs", &["millpond token sqs --token-file billing.token"]),
     ("token revoke", &["millpond token revoke billing-service"]),
     ("status", &[
         "millpond status",

@@ -39,7 +39,10 @@ fn message(reason: ErrorCode, topic: &str) -> String {
         }
         ErrorCode::DiskLow => "the broker's disk is nearly full".to_owned(),
         ErrorCode::Memory => "the broker's memory budget is used up".to_owned(),
-        ErrorCode::Quota => "this client has used up its share of the broker's memory".to_owned(),
+        ErrorCode::Quota => {
+            "this client has reached its token's publish rate or its share of the broker's memory"
+                .to_owned()
+        }
         ErrorCode::CommitQueue => "the broker's disk cannot keep up".to_owned(),
         _ => "the broker is busy".to_owned(),
     };

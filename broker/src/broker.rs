@@ -1,9 +1,10 @@
-//! Starts and stops a broker: the shard's threads, the QUIC endpoint and the HTTP listener.
+//! Starts and stops a broker: the shard's threads, the QUIC endpoint and the HTTP listeners.
 //!
 //! Startup locks the data directory, binds the ports, recovers the log, and then serves clients. A graceful shutdown
 //! refuses new connections, sends `GoAway`, accepts settlements until the grace period ends, closes the connections,
 //! and finally commits and seals the log.
 
+mod api;
 mod builder;
 mod first_token;
 mod founding;
@@ -20,6 +21,7 @@ use quinn::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::api::{StartingApi, TlsUpdates};
 pub use self::builder::BrokerBuilder;
 pub use self::founding::Founded;
 use crate::bodies::Bodies;
@@ -92,6 +94,8 @@ impl BrokerError {
 pub struct Broker {
     listen: SocketAddr,
     http: Option<SocketAddr>,
+    /// The API listener's address, and whether it uses TLS.
+    api: Option<(SocketAddr, bool)>,
     first_token: Option<String>,
     config: Config,
     shard: ShardThread<Store>,
@@ -129,7 +133,7 @@ impl Broker {
         tasks: &mut JoinSet<()>,
     ) -> Result<Self, StartError> {
         let join_token = builder.take_join_token();
-        let (mut config, mut cluster) = builder.into_parts();
+        let (mut config, mut cluster, api) = builder.into_parts();
         let started_at = Instant::now();
         allocator::keep_freed_memory();
         let storage = open_storage(&mut config, &mut cluster)?;
@@ -144,6 +148,7 @@ impl Broker {
         // HTTP starts before recovery, so that health checks are served while the log is replayed.
         let health = Health::open(&config, started_at)?;
         let http = start_http(&config, &health, tasks).await?;
+        let api = StartingApi::bind(api)?;
         let metrics = health.metrics.clone();
         let peer_socket = match &join_token {
             Some(token) => member::join((&config, &cluster), &storage, listen, token).await?,
@@ -171,11 +176,12 @@ impl Broker {
                 server = transport::server_config(&config, wall_us)?;
                 None
             }
-            None => first_token::at_startup(&config, &mut shard)?,
+            None => first_token::at_startup(&config, &mut shard).map_err(|e| api.explain(e))?,
         };
         let sqs_keys = open_sqs_keys(&config.data)?;
         let audit = AuditLog::start(&config.data)
             .map_err(|e| StartError::io("start threads for", &config.data, e))?;
+        let (api_address, api_tls) = (api.address(), api.load_tls(&config, wall_us)?);
         let bodies = Bodies::new(
             shard.log().reader(),
             as_usize(config.memory.cache_bytes()),
@@ -233,10 +239,12 @@ impl Broker {
         tasks.spawn(health.clone().monitor(thread.handle.clone(), pressure_tx));
         health.set_stage(Stage::Serving);
         tasks.spawn(accept(context.clone(), endpoint.clone()));
-        tasks.spawn(renew_certificate(config.clone(), endpoint.clone()));
+        api.start(context.clone(), api_tls.as_ref(), tasks);
+        tasks.spawn(renew_certificate(config.clone(), endpoint.clone(), api_tls));
         Ok(Self {
             listen,
             http,
+            api: api_address,
             first_token,
             config,
             shard: thread,
@@ -265,6 +273,20 @@ impl Broker {
     #[must_use]
     pub fn http_addr(&self) -> Option<SocketAddr> {
         self.http
+    }
+
+    /// Returns the TCP address of the HTTP and SQS APIs, or `None` if their listener is off.
+    #[must_use]
+    pub fn api_addr(&self) -> Option<SocketAddr> {
+        self.api.map(|(address, _)| address)
+    }
+
+    /// Returns that address as an `http://` or `https://` URL.
+    #[must_use]
+    pub fn api_url(&self) -> Option<String> {
+        let (address, is_tls) = self.api?;
+        let scheme = if is_tls { "https" } else { "http" };
+        Some(format!("{scheme}://{address}"))
     }
 
     /// Returns the token created during this startup, if the configuration asked for a first token and no valid
@@ -485,7 +507,7 @@ fn as_usize(bytes: u64) -> usize {
 
 /// Renews the certificate when necessary. Established connections keep the old one. If the operator must renew it, this
 /// logs a warning each day.
-async fn renew_certificate(config: Config, endpoint: quinn::Endpoint) {
+async fn renew_certificate(config: Config, endpoint: quinn::Endpoint, api: Option<TlsUpdates>) {
     let wall_us = || crate::clock::Clock::wall_us(&SystemClock::new());
     let mut logged = None;
     loop {
@@ -497,9 +519,15 @@ async fn renew_certificate(config: Config, endpoint: quinn::Endpoint) {
         }
         logged = warning;
         tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
-        match transport::server_config(&config, wall_us()) {
-            Ok(server) => endpoint.set_server_config(Some(server)),
-            Err(error) => tracing::error!(%error, "the certificate could not be renewed"),
+        let renewed = transport::server_config(&config, wall_us()).and_then(|server| {
+            endpoint.set_server_config(Some(server));
+            if let Some(api) = &api {
+                api.send_replace(tls::api_config(&config, wall_us())?);
+            }
+            Ok(())
+        });
+        if let Err(error) = renewed {
+            tracing::error!(%error, "the certificate could not be renewed");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! key that ends in `_bytes`, `_ms` or `_percent` takes a number in that unit or a string such as `"2GiB"`, `"10s"` or
 //! `"15%"`. Validation does not check whether a directory is writable or a port is free.
 
+mod api;
 mod cgroup;
 mod cluster;
 mod extended;
@@ -20,6 +21,8 @@ use millpond_protocol::limits::{FRAME_BYTES_MAX, MTU_DEFAULT, MTU_MAX, MTU_MIN};
 use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::api::host_of;
+pub use self::api::{ApiConfig, ApiTls};
 pub use self::cluster::ClusterConfig;
 use self::extended::NoExtension;
 pub(crate) use self::extended::{ExtendedConfig, Extension};

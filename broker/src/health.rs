@@ -113,6 +113,12 @@ impl Health {
             .map(|health| health.borrow().clone())
     }
 
+    /// Returns false for a cluster member that has no leader or is catching up.
+    pub(crate) fn is_member_ready(&self) -> bool {
+        self.member()
+            .is_none_or(|member| member.not_ready.is_none())
+    }
+
     pub(crate) fn set_stage(&self, stage: Stage) {
         self.inner.stage.send_replace(stage);
     }

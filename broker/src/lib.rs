@@ -53,7 +53,7 @@ pub mod tls;
 pub use broker::{Broker, BrokerBuilder, BrokerError, Founded};
 #[doc(hidden)]
 pub use compat::*;
-pub use config::{ClusterConfig, Config, ConfigError};
+pub use config::{ApiConfig, ApiTls, ClusterConfig, Config, ConfigError};
 pub use embedded::EmbeddedBroker;
 pub use runtime::runtime;
 pub use start_error::{Listener, StartError};

@@ -4,6 +4,7 @@
 //! and the counters that the queue keeps, are collected as [`Sample`]s at scrape time. All names start with
 //! `millpond_`, except for the standard `process_*` metrics.
 
+mod api;
 mod cluster;
 mod process;
 mod sample;
@@ -34,6 +35,7 @@ pub use crate::compat::metrics_aliases::*;
 /// The event counters of one broker. Updating a counter is one atomic addition.
 #[derive(Debug)]
 pub struct BrokerMetrics {
+    pub(crate) api: api::ApiMetrics,
     registry: Registry,
     sync_seconds: Histogram,
     group_records: Histogram,
@@ -57,6 +59,7 @@ impl BrokerMetrics {
     #[must_use]
     pub fn new() -> Self {
         let mut metrics = Self {
+            api: api::ApiMetrics::default(),
             registry: Registry::default(),
             sync_seconds: Histogram::new(SYNC_SECONDS),
             group_records: Histogram::new(GROUP_RECORDS),
@@ -82,6 +85,7 @@ impl BrokerMetrics {
     fn register(&self) -> Registry {
         let mut all = Registry::with_prefix(PREFIX);
         let a = &mut all;
+        self.api.register(a);
         let sync = "How long the log took to write and sync one commit group";
         a.register("sync_seconds", sync, self.sync_seconds.clone());
         let records = "Records in one commit group";

@@ -182,6 +182,7 @@ fn metrics_of_a_busy_broker() -> String {
 
     let metrics = BrokerMetrics::new();
     metrics.refused(ErrorCode::Memory);
+    metrics.api.responded("native", 200);
     metrics.observe_credit_wait(ErrorCode::Memory, Duration::ZERO);
     metrics.encode(samples)
 }

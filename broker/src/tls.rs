@@ -34,7 +34,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use rustls::sign::CertifiedKey;
-use rustls::version::TLS13;
+use rustls::version::{TLS12, TLS13};
 use rustls::{CertificateError, RootCertStore};
 
 use crate::config::Config;
@@ -82,6 +82,24 @@ pub fn server_config(config: &Config, wall_us: u64) -> Result<rustls::ServerConf
     server.send_tls13_tickets = 0;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(server)
+}
+
+/// Builds the TLS configuration of the HTTP and SQS APIs. It has the certificate of [`server_config`], and also allows
+/// TLS 1.2, which older SDKs need.
+pub(crate) fn api_config(
+    config: &Config,
+    wall_us: u64,
+) -> Result<Arc<rustls::ServerConfig>, StartError> {
+    let certificate = server_config(config, wall_us)?.cert_resolver;
+    let mut server = rustls::ServerConfig::builder_with_provider(ring::default_provider().into())
+        .with_protocol_versions(&[&TLS13, &TLS12])
+        .map_err(|error| unusable(&directory(&config.data), error))?
+        .with_no_client_auth()
+        .with_cert_resolver(certificate);
+    server.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+    server.send_tls13_tickets = 0;
+    server.session_storage = Arc::new(NoServerSessionStorage {});
+    Ok(Arc::new(server))
 }
 
 /// Returns a warning if clients will refuse the operator's own certificate, now or within a week.

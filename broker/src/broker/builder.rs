@@ -5,7 +5,9 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::Broker;
-use crate::config::{self, ClusterConfig, Config, ConfigError, ExtendedConfig, Extension};
+use crate::config::{
+    self, ApiConfig, ClusterConfig, Config, ConfigError, ExtendedConfig, Extension,
+};
 use crate::start_error::StartError;
 
 /// The complete settings of a broker: a [`Config`], plus the settings that `Config` cannot hold because it can never
@@ -88,6 +90,11 @@ impl BrokerBuilder {
         &self.config
     }
 
+    /// Returns the settings of the listener for the HTTP and SQS APIs for changing.
+    pub fn api_mut(&mut self) -> &mut ApiConfig {
+        &mut self.extended.api
+    }
+
     /// Returns the settings of a cluster member for changing.
     pub fn cluster_mut(&mut self) -> &mut ClusterConfig {
         &mut self.extended.cluster
@@ -104,8 +111,9 @@ impl BrokerBuilder {
         self.join_token.take().map(|token| token.0)
     }
 
-    pub(super) fn into_parts(self) -> (Config, ClusterConfig) {
-        (self.config, self.extended.cluster)
+    pub(super) fn into_parts(mut self) -> (Config, ClusterConfig, ApiConfig) {
+        self.extended.api.apply_to(&mut self.config);
+        (self.config, self.extended.cluster, self.extended.api)
     }
 
     /// Validates every setting without touching the data directory or the network. [`Self::start`] does this too.
@@ -114,7 +122,8 @@ impl BrokerBuilder {
     /// Reports the first invalid value, with its key.
     pub fn check(&self) -> Result<(), ConfigError> {
         self.config.check()?;
-        self.extended.check()
+        self.extended.check()?;
+        self.extended.api.check_with(&self.config)
     }
 
     /// Starts the broker. When this returns, it has recovered its data and accepts connections.

@@ -66,7 +66,7 @@ impl BrokerBuilder {
 
     fn found(self, origin: Origin) -> Result<Founded, StartError> {
         self.check()?;
-        let (mut config, mut cluster) = self.into_parts();
+        let (mut config, mut cluster, _) = self.into_parts();
         let data = config.data.clone();
         let failed = |error| StartError::io("found a cluster in", &data, error);
         let refused = |text: &str| failed(io::Error::other(text.to_owned()));

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use millpond_protocol::call::{Call, ClusterView, Invitation, MemberView, Value};
 use millpond_protocol::{ErrorCode, WireError};
 use openraft::ChangeMembers;
@@ -21,7 +22,7 @@ use super::peer::transport::Lane;
 use super::raft::Metrics;
 use super::upgrade::upgrade;
 use crate::cluster_state::Role;
-use crate::service::cluster::{CallFuture, ClusterAdmin};
+use crate::service::cluster::{CallFuture, ClusterAdmin, Tunnel};
 use crate::shard::member::{Addresses, MemberId};
 use crate::sqs_key::SqsKey;
 
@@ -54,6 +55,14 @@ impl ClusterAdmin for Node {
             };
             Ok(reply.into())
         })
+    }
+
+    fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, std::io::Result<Tunnel>> {
+        Box::pin(super::tunnel::open(self, address))
+    }
+
+    fn accept_tunnel(&self) -> BoxFuture<'_, Option<Tunnel>> {
+        Box::pin(self.tunnels.accept())
     }
 }
 

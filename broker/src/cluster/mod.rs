@@ -19,6 +19,7 @@
 //! | `scrub` | looks for corruption in the background |
 //! | `upgrade` | raises the feature level after a rolling upgrade |
 //! | `server` | handles the requests of other members |
+//! | `tunnel` | carries API requests from a follower to the leader |
 //! | `admission` | limits the connections that have shown no certificate |
 //! | `node` | the state that these tasks share |
 //! | `raft` | adapts the shard and the peer transport to openraft's traits |
@@ -39,6 +40,7 @@ pub mod repair;
 mod scrub;
 mod server;
 pub mod setup;
+mod tunnel;
 mod upgrade;
 
 use std::io;

@@ -10,10 +10,10 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::Store;
 use super::invitation::Invitations;
 use super::peer::credentials::Authority;
 use super::raft::{Context, LogStore, Metrics, Network, Raft, StateMachine};
+use super::{Store, tunnel};
 use crate::cluster_state::{MemberHealth, Routing};
 use crate::config::ClusterConfig;
 use crate::shard::member::MemberId;
@@ -45,6 +45,7 @@ pub struct Node {
     pub repair_permitted_at: Mutex<Option<Instant>>,
     /// Held while a copy of the leader's log is received and installed.
     pub receiving_copy: Arc<tokio::sync::Mutex<()>>,
+    pub tunnels: tunnel::Incoming,
 }
 
 impl Node {
@@ -85,6 +86,7 @@ impl Node {
             changing_members: tokio::sync::Mutex::default(),
             repair_permitted_at: Mutex::default(),
             receiving_copy: Arc::default(),
+            tunnels: tunnel::Incoming::new(),
         }))
     }
 

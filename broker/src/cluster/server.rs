@@ -13,7 +13,7 @@ use openraft::raft::{
 };
 use openraft::{Snapshot, SnapshotMeta};
 use parking_lot::Mutex;
-use quinn::{Incoming, RecvStream, SendStream};
+use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -89,9 +89,9 @@ async fn serve_connection(
     let mut requests = JoinSet::new();
     while let Ok((send, recv)) = connection.accept_bi().await {
         while requests.try_join_next().is_some() {}
-        let node = node.clone();
+        let (node, connection) = (node.clone(), connection.clone());
         requests.spawn(async move {
-            if let Err(error) = serve_member(&node, send, recv).await {
+            if let Err(error) = serve_member(&node, &connection, send, recv).await {
                 tracing::debug!(%remote, %error, "a peer's request failed");
             }
         });
@@ -114,8 +114,17 @@ async fn serve_guest(
     transport::write_message(&mut send, &reply, &[]).await
 }
 
-async fn serve_member(node: &Node, mut send: SendStream, mut recv: RecvStream) -> io::Result<()> {
+async fn serve_member(
+    node: &Node,
+    connection: &Connection,
+    mut send: SendStream,
+    mut recv: RecvStream,
+) -> io::Result<()> {
     let request = transport::read_message(&mut recv, MESSAGE_BYTES_MAX).await?;
+    if let Request::Tunnel = request {
+        node.tunnels.offer(connection, send, recv).await;
+        return Ok(());
+    }
     if let Request::FetchCopy(replaced) = request {
         return Box::pin(repair::send_copy(node, replaced, send)).await;
     }
@@ -164,7 +173,7 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
             Ok(Reply::Done)
         }
         Request::MayRepair(id) => Ok(repair::permit(node, id)),
-        Request::Join { .. } | Request::FetchCopy(_) => {
+        Request::Join { .. } | Request::FetchCopy(_) | Request::Tunnel => {
             Ok(Reply::Refused("the request is out of place".to_owned()))
         }
     }

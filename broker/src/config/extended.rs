@@ -14,7 +14,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterConfig, ConfigError};
+use super::{ApiConfig, ClusterConfig, ConfigError};
 
 /// Settings that share the configuration file with `Config`.
 pub(crate) trait Extension: DeserializeOwned {
@@ -31,13 +31,15 @@ pub(crate) trait Extension: DeserializeOwned {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct ExtendedConfig {
+    pub api: ApiConfig,
     pub cluster: ClusterConfig,
 }
 
 impl Extension for ExtendedConfig {
-    const KEYS: &[&str] = &["cluster"];
+    const KEYS: &[&str] = &["api", "cluster"];
 
     fn check(&self) -> Result<(), ConfigError> {
+        self.api.check()?;
         self.cluster.check()
     }
 }

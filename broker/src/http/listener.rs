@@ -25,7 +25,7 @@ pub(super) const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// How long one connection may last.
 pub(super) const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(10);
 /// The delay before accepting again after an error, such as running out of file descriptors.
-const ACCEPT_RETRY: Duration = Duration::from_millis(500);
+pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(500);
 
 pub(super) struct BoundedListener {
     listener: TcpListener,
@@ -82,7 +82,7 @@ impl Listener for BoundedListener {
     }
 }
 
-fn is_connection_error(error: &io::Error) -> bool {
+pub(super) fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionRefused

@@ -1,4 +1,7 @@
-//! Serves health checks and metrics over HTTP.
+//! The broker's two TCP listeners.
+//!
+//! `server` is the listener for the HTTP API (`native`) and the SQS API (`sqs`). This file is the other one, which
+//! serves health checks and metrics:
 //!
 //! ```text
 //! GET /healthz   200 while the process is running, whatever else is wrong
@@ -11,6 +14,11 @@
 
 mod exposition;
 mod listener;
+mod native;
+mod refusal;
+pub(crate) mod server;
+mod sqs;
+mod state;
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -27,6 +35,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use self::exposition::Exposition;
+use self::state::ApiState;
 use crate::health::Health;
 use crate::start_error::{Listener, StartError};
 

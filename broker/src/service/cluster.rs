@@ -1,12 +1,15 @@
 //! The service layer's view of the cluster: whether this broker may serve, and the calls that administer it.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use millpond_protocol::call::{Call, Members};
 use millpond_protocol::{ErrorCode, WireError};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use crate::cluster_state::{Routing, Serving};
@@ -17,9 +20,28 @@ const ELECTION_WAIT: Duration = Duration::from_millis(200);
 /// The future of a call's encoded reply.
 pub type CallFuture<'a> = Pin<Box<dyn Future<Output = Result<Bytes, WireError>> + Send + 'a>>;
 
-/// Carries out the calls for which [`Call::is_for_cluster`] holds.
+/// A byte stream between two members, both of which have shown their certificates.
+pub type Tunnel = Box<dyn Duplex>;
+
+pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
+
+/// The member that serves.
+pub enum Leader {
+    This,
+    /// Another member, by its address for clients.
+    Other(String),
+}
+
+/// The operations of a cluster member.
 pub trait ClusterAdmin: Send + Sync {
+    /// Carries out a call for which [`Call::is_for_cluster`] holds.
     fn call(&self, call: Call) -> CallFuture<'_>;
+    /// Opens a tunnel to the member that clients know as `address`.
+    fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Tunnel>>;
+    /// Waits for a tunnel from another member.
+    fn accept_tunnel(&self) -> BoxFuture<'_, Option<Tunnel>>;
 }
 
 /// The cluster that a broker belongs to. A single broker is always serving, and has no other members.
@@ -55,8 +77,41 @@ impl Cluster {
     }
 
     /// Returns whether this broker serves clients at the moment.
-    pub(super) fn is_serving_here(&self) -> bool {
+    pub fn is_serving_here(&self) -> bool {
         self.routing.borrow().serving.is_some()
+    }
+
+    /// Waits until a member is known to lead.
+    pub async fn leader(&self) -> Leader {
+        loop {
+            let named = self.routing.borrow().members.leader.clone();
+            if self.is_serving_here() {
+                return Leader::This;
+            }
+            if let Some(address) = named {
+                return Leader::Other(address);
+            }
+            self.wait_for(|now| now.serving.is_some() || now.members.leader.is_some())
+                .await;
+        }
+    }
+
+    /// Waits until a member other than the one at `address` is known to lead.
+    pub async fn leader_replaced(&self, address: &str) {
+        let is_other = |leader: &String| leader != address;
+        self.wait_for(|now| now.members.leader.as_ref().is_some_and(is_other))
+            .await;
+    }
+
+    /// Opens a tunnel to the member that clients know as `address`.
+    pub async fn open_tunnel(&self, address: &str) -> io::Result<Tunnel> {
+        let member = self.admin.as_ref().ok_or(io::ErrorKind::NotFound)?;
+        member.open_tunnel(address).await
+    }
+
+    /// Waits for a tunnel from another member. Returns `None` on a single broker.
+    pub async fn accept_tunnel(&self) -> Option<Tunnel> {
+        self.admin.as_ref()?.accept_tunnel().await
     }
 
     /// Returns the members' addresses, or `None` on a single broker.

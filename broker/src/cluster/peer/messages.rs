@@ -46,6 +46,8 @@ pub enum Request {
     MayRepair(MemberId),
     /// A copy from the receiver failed verification, so it should check its log.
     Scrub,
+    /// The rest of the stream, in both directions, is a forwarded API request. There is no `Reply`.
+    Tunnel,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -36,6 +36,8 @@ const GROUP: u8 = 0;
 const WINDOW_BYTES: u32 = 4 << 20;
 /// The maximum number of requests in flight on one connection.
 const STREAMS_MAX: u32 = 32;
+/// The same for forwarded API requests. Each waiting long poll is one.
+const TUNNELS_MAX: u32 = 16_384;
 const IDLE_TIMEOUT_MS: u32 = 3_000;
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 /// The assumed round-trip time before the first measurement. It sets how soon a handshake packet is repeated.
@@ -53,6 +55,8 @@ pub enum Lane {
     Control,
     Entries,
     Copy,
+    /// Forwarded API requests.
+    Api,
 }
 
 /// The connection for one member and lane. It is locked while it is being dialled.
@@ -129,6 +133,9 @@ impl Transport {
                 let dialling = tokio::spawn(async move {
                     let connection =
                         dial(&endpoint, &address, &credentials::server_name(id)).await?;
+                    if lane == Lane::Api {
+                        connection.set_receive_window(VarInt::from_u32(WINDOW_BYTES));
+                    }
                     io::Result::Ok(slot.insert(connection).clone())
                 });
                 dialling.await??
@@ -170,6 +177,11 @@ pub async fn call_as_guest(
 pub fn admit(connection: &Connection) {
     connection.set_receive_window(VarInt::from_u32(WINDOW_BYTES));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_MAX));
+}
+
+/// Raises the stream limit of a member's connection that carries forwarded API requests.
+pub fn admit_tunnels(connection: &Connection) {
+    connection.set_max_concurrent_bi_streams(VarInt::from_u32(TUNNELS_MAX));
 }
 
 pub async fn write_message(

@@ -3,12 +3,12 @@
 
 mod inspect;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
-use millpond_broker::{Broker, BrokerBuilder};
+use millpond_broker::{ApiTls, Broker, BrokerBuilder};
 use millpond_parse::address::{self, AddressError};
 use serde_json::json;
 use tracing_subscriber::EnvFilter;
@@ -41,6 +41,13 @@ pub struct ServeArgs {
     /// The TCP address for health checks and metrics, or `off` [default: 127.0.0.1:8080].
     #[arg(long, value_name = "ADDR|off", value_parser = parse_http)]
     http: Option<Http>,
+    /// The TCP address for the HTTP API and the SQS API, or `off`. Beyond loopback they use TLS, and the broker requires
+    /// tokens [default: 127.0.0.1:7480 without --listen and --config, otherwise off].
+    #[arg(long, value_name = "ADDR|off", value_parser = parse_http)]
+    api: Option<Http>,
+    /// When the APIs use TLS [default: auto].
+    #[arg(long, value_name = "WHEN", value_enum)]
+    api_tls: Option<ApiTlsArg>,
     /// Create an API token with this name if the broker has no token yet, and print it once to standard error.
     #[arg(long, value_name = "NAME")]
     first_token: Option<String>,
@@ -77,6 +84,7 @@ const EXAMPLES: &str = "\
 Examples:
   millpond serve
   millpond serve --data /var/lib/millpond --listen :7400 --first-token admin
+  millpond serve --listen :7400 --api :7480 --first-token admin
   millpond serve --listen :7400 --advertise b.example \\
          --peer-advertise b.example --join TOKEN
   millpond serve --print-config > millpond.toml
@@ -94,6 +102,19 @@ fn parse_http(text: &str) -> Result<Http, AddressError> {
     }
     address::parse(text).map(Http::At)
 }
+
+#[derive(Copy, Clone, Debug, ValueEnum)]
+enum ApiTlsArg {
+    /// Unless the address is a loopback address.
+    Auto,
+    /// On every address.
+    Always,
+    /// Never, because a proxy in front of the broker ends TLS. Tokens are required.
+    Proxy,
+}
+
+/// The address of the APIs on a broker whose user has chosen no addresses.
+const API_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
 
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum LogFormat {
@@ -130,6 +151,21 @@ impl ServeArgs {
         if self.first_token.is_some() {
             config.first_token.clone_from(&self.first_token);
         }
+        let api = builder.api_mut();
+        match self.api {
+            Some(Http::At(address)) => api.listen = Some(address),
+            Some(Http::Off) => api.listen = None,
+            None if self.listen.is_none() && self.config.is_none() => {
+                (api.listen, api.is_optional) = (Some(API_DEFAULT), true);
+            }
+            None => {}
+        }
+        api.tls = match self.api_tls {
+            Some(ApiTlsArg::Auto) => ApiTls::Auto,
+            Some(ApiTlsArg::Always) => ApiTls::Always,
+            Some(ApiTlsArg::Proxy) => ApiTls::Proxy,
+            None => api.tls,
+        };
         if self.peer_listen.is_some() {
             builder.cluster_mut().peer_listen = self.peer_listen;
         }
@@ -198,6 +234,8 @@ fn ready(broker: &Broker, data: &str, format: Format) -> Result<(), Failure> {
                 "version": version,
                 "listen": listen,
                 "http": http,
+                "api": broker.api_addr(),
+                "api_url": broker.api_url(),
                 "data": data,
                 "pid": std::process::id(),
             });
@@ -210,8 +248,10 @@ fn ready(broker: &Broker, data: &str, format: Format) -> Result<(), Failure> {
             let http = http.map_or_else(|| "off".to_owned(), |http| format!("on {http}"));
             let peers = broker.peer_addr().map(|peer| format!(", peers on {peer}"));
             let peers = peers.unwrap_or_default();
+            let api = broker.api_url().map(|url| format!(", api on {url}"));
+            let api = api.unwrap_or_default();
             output::line(format!(
-                "millpond {version} listening on {listen}{peers}, http {http}, data in {data}"
+                "millpond {version} listening on {listen}{peers}, http {http}{api}, data in {data}"
             ))
         }
     }

@@ -41,6 +41,8 @@ pub struct Slot {
     pub address: SocketAddr,
     pub peer_address: SocketAddr,
     pub http: SocketAddr,
+    /// It has the same port number as `address`, in TCP.
+    pub api: SocketAddr,
 }
 
 impl Directory {
@@ -102,6 +104,7 @@ impl Directory {
                 address: address(0),
                 peer_address: address(1),
                 http: address(2),
+                api: address(0),
             }
         };
         (0..BROKERS).map(slot).collect()

@@ -41,8 +41,8 @@ const JOIN_ATTEMPTS: u32 = 3;
 /// killed, so that you can try a failover. Ctrl-C stops all three.
 #[derive(Debug, Args)]
 pub struct DevArgs {
-    /// The first broker's port for clients. The others use PORT+10 and PORT+20, and each also uses the next two ports,
-    /// for its peers and for HTTP [default: 7400, or the port with which --data was first used].
+    /// The first broker's port for clients: UDP for QUIC, and TCP for the HTTP and SQS APIs. The others use PORT+10 and
+    /// PORT+20, and each also uses the next two ports, for its peers and for metrics [default: 7400, or the port with which --data was first used].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..=i64::from(PORT_MAX)))]
     port: Option<u16>,
     /// A TOML configuration file for all three brokers. Its addresses and its data directory are ignored.
@@ -211,6 +211,7 @@ impl DevCluster<'_> {
             Column::Left("ROLE"),
             Column::Right("PID"),
             Column::Left("HTTP"),
+            Column::Left("API"),
             Column::Left("LOG"),
         ];
         let row = |broker: &BrokerProcess| {
@@ -221,6 +222,7 @@ impl DevCluster<'_> {
                 member.map(|one| one.role.clone()).unwrap_or_default(),
                 broker.pid.to_string(),
                 broker.slot.http.to_string(),
+                broker.slot.api.to_string(),
                 broker.slot.log.display().to_string(),
             ]
         };
@@ -246,6 +248,7 @@ fn broker_json(broker: &BrokerProcess) -> Value {
         "address": broker.slot.address,
         "peer_address": broker.slot.peer_address,
         "http": broker.slot.http,
+        "api": broker.slot.api,
         "data": broker.slot.data.display().to_string(),
         "log": broker.slot.log.display().to_string(),
         "pid": broker.pid,

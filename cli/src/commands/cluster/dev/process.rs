@@ -108,6 +108,7 @@ fn serve_arguments(slot: &Slot, config: Option<&Path>) -> Vec<OsString> {
         ("--listen", slot.address),
         ("--peer-listen", slot.peer_address),
         ("--http", slot.http),
+        ("--api", slot.api),
     ] {
         words.extend([flag.into(), address.to_string().into()]);
     }

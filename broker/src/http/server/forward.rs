@@ -1,0 +1,325 @@
+//! Passes a request from a follower to the leader of its cluster, and serves it there.
+//!
+//! Each request has a tunnel of its own: a stream between the two members. The leader gets the method, the URL and the
+//! headers unchanged, so that it can check a signature, and needs no listener.
+//!
+//! ```text
+//! follower                              leader
+//!   ForwardedRequest            ──▶
+//!                               ◀──     Reply::SendBody      only for a large body, once its memory is reserved
+//!   the body                    ──▶
+//!                               ◀──     Reply::Response, or Reply::NotLeader if it did nothing
+//!   one byte                    ──▶                          only for a large body, likewise
+//!                               ◀──     the body
+//! ```
+//!
+//! Messages are a length (u32, little-endian) and postcard, so fields never change and variants are only added at the
+//! end. All tunnels share one flow-control window, which is why a large body is sent only when it will be read.
+//!
+//! The leader never forwards, and cancels the request when the follower drops the tunnel. The follower tries again only
+//! if the leader cannot have acted on the request.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, Request, Response};
+use bytes::Bytes;
+use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
+use millpond_protocol::{ErrorCode, WireError};
+use millpond_wal::storage::DirStorage;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::guard::{Api, Sender};
+use super::{ApiServer, body, request};
+use crate::http::ApiState;
+use crate::memory::{STREAM_BYTES, Share};
+use crate::service::cluster::{Leader, Tunnel};
+
+/// How long a request waits for a leader that accepts it.
+const LEADER_WAIT: Duration = Duration::from_secs(5);
+/// The pause before another attempt.
+const RETRY: Duration = Duration::from_millis(50);
+/// How long a response may still arrive after the leader has been replaced, or this member has begun to shut down.
+const LAST_RESPONSE_WAIT: Duration = Duration::from_millis(250);
+/// The time limit for passing one message or body between members.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum size of a body that is sent without being asked for.
+const INLINE_BYTES_MAX: usize = 64 << 10;
+/// The maximum size of a message. It is well above the limit on a request's headers.
+const MESSAGE_BYTES_MAX: usize = 64 << 10;
+const RETRY_AFTER_MS: u32 = 1_000;
+
+type Headers = Vec<(String, Bytes)>;
+
+#[derive(Serialize, Deserialize)]
+struct ForwardedRequest {
+    method: String,
+    uri: String,
+    headers: Headers,
+    body_bytes: usize,
+    client: SocketAddr,
+    /// The settings of the follower's listener.
+    is_tls: bool,
+    public_url: Option<String>,
+    account: String,
+    requires_token: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Reply {
+    SendBody,
+    NotLeader,
+    Response {
+        status: u16,
+        headers: Headers,
+        body_bytes: usize,
+    },
+}
+
+/// Handles a request on a member that does not serve: on the leader, or here if this member is elected meanwhile.
+pub(super) async fn send(
+    server: &ApiServer,
+    state: &ApiState<DirStorage>,
+    sender: Sender,
+    parts: Parts,
+    body: Bytes,
+) -> Response<Bytes> {
+    let (cluster, share) = (&server.context.cluster, sender.share().clone());
+    let deadline = Instant::now() + LEADER_WAIT;
+    let mut may_be_applied = false;
+    while !may_be_applied && Instant::now() < deadline && !*server.context.draining.borrow() {
+        let leader = match timeout_at(deadline, Box::pin(cluster.leader())).await {
+            Ok(Leader::Other(address)) => address,
+            Ok(Leader::This) => {
+                let response = request::dispatch(server, state, sender, parts, body).await;
+                return request::charge(server, response, &share).await;
+            }
+            Err(_) => break,
+        };
+        let attempt = async {
+            let mut tunnel = timeout_at(deadline, cluster.open_tunnel(&leader)).await??;
+            let request = (&parts, &body, &share);
+            exchange(server, state, &mut tunnel, request, &mut may_be_applied).await
+        };
+        let abandoned = async {
+            tokio::select! {
+                () = cluster.leader_replaced(&leader) => {}
+                () = server.draining() => {}
+            }
+            sleep(LAST_RESPONSE_WAIT).await;
+        };
+        tokio::select! {
+            result = attempt => match result {
+                Ok(Some(response)) => {
+                    server.context.metrics.api.forwarded();
+                    return response;
+                }
+                Ok(None) => {}
+                Err(error) => tracing::debug!(leader, %error, "a request could not be forwarded"),
+            },
+            () = abandoned => {}
+        }
+        sleep(RETRY).await;
+    }
+    let error = if may_be_applied && !is_safe_to_repeat(&parts) {
+        let text =
+            "the cluster's leader did not respond; the request may or may not have taken effect";
+        WireError::new(ErrorCode::Ambiguous, text)
+    } else {
+        let text = "this member cannot reach a leader now: an election is under way, it is cut off from a majority of \
+                    the members, or it is shutting down; try again";
+        WireError::new(ErrorCode::Recovering, text).retry_after(RETRY_AFTER_MS)
+    };
+    request::refuse(Api::of(&parts), &parts, error.into()).await
+}
+
+/// Returns whether a client may repeat a request whose response was lost. A lost take only delays its messages.
+fn is_safe_to_repeat(parts: &Parts) -> bool {
+    let is_read = matches!(parts.method, Method::GET | Method::HEAD);
+    let is_take = parts.method == Method::POST && parts.uri.path().ends_with("/take");
+    Api::of(parts) == Api::Native && (is_read || is_take)
+}
+
+/// Sends a request and reads the response. Returns `None` if the other member does not lead.
+async fn exchange(
+    server: &ApiServer,
+    state: &ApiState<DirStorage>,
+    tunnel: &mut Tunnel,
+    (parts, body, share): (&Parts, &Bytes, &Share),
+    may_be_applied: &mut bool,
+) -> io::Result<Option<Response<Bytes>>> {
+    let head = encode(&ForwardedRequest {
+        method: parts.method.to_string(),
+        uri: parts.uri.to_string(),
+        headers: list_headers(&parts.headers),
+        body_bytes: body.len(),
+        client: state.client,
+        is_tls: state.is_tls,
+        public_url: state.public_url.clone(),
+        account: state.account.clone(),
+        requires_token: state.context.config.tokens_required(),
+    })?;
+    write(tunnel, &head).await?;
+    drop(head);
+    if body.len() <= INLINE_BYTES_MAX {
+        *may_be_applied = true;
+        write(tunnel, body).await?;
+    }
+    loop {
+        match read_message(tunnel).await? {
+            Reply::SendBody => {
+                *may_be_applied = true;
+                write(tunnel, body).await?;
+            }
+            Reply::NotLeader => {
+                *may_be_applied = false;
+                return Ok(None);
+            }
+            Reply::Response {
+                status,
+                headers,
+                body_bytes,
+            } => {
+                let permit = body::reserve_response(server, body_bytes, share).await;
+                if body_bytes > INLINE_BYTES_MAX {
+                    write(tunnel, &[0]).await?;
+                }
+                let body = body::charged(read(tunnel, body_bytes).await?, permit);
+                let response = Response::builder().status(status);
+                let response = (headers.iter())
+                    .fold(response, |all, (name, value)| all.header(name, &value[..]));
+                return response.body(body).map(Some).map_err(io::Error::other);
+            }
+        }
+    }
+}
+
+/// Serves the request that another member sends through `tunnel`.
+pub(super) async fn serve(server: Arc<ApiServer>, mut tunnel: Tunnel) {
+    let served = async {
+        let Some(response) = respond(&server, &mut tunnel).await? else {
+            return write(&mut tunnel, &encode(&Reply::NotLeader)?).await;
+        };
+        let (head, body) = response.into_parts();
+        let reply = Reply::Response {
+            status: head.status.as_u16(),
+            headers: list_headers(&head.headers),
+            body_bytes: body.len(),
+        };
+        write(&mut tunnel, &encode(&reply)?).await?;
+        if body.len() > INLINE_BYTES_MAX {
+            read(&mut tunnel, 1).await?;
+        }
+        write(&mut tunnel, &body).await
+    };
+    if let Err(error) = served.await {
+        tracing::debug!(%error, "a forwarded request was not completed");
+    }
+}
+
+/// Reads and handles a forwarded request. Returns `None` if this member does not serve.
+async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<Response<Bytes>>> {
+    let context = &server.context;
+    let forwarded: ForwardedRequest = timeout(TRANSFER_TIMEOUT, read_message(tunnel)).await??;
+    let (parts, body_bytes) = (forwarded.parts()?, forwarded.body_bytes);
+    if body_bytes > PAYLOAD_BYTES_MAX {
+        return Err(io::Error::other("the body is too large"));
+    }
+    let api = Api::of(&parts);
+    let admit = async {
+        if api == Api::Sqs && forwarded.requires_token && !context.config.tokens_required() {
+            // The SQS API would accept any signature.
+            let text = "this member requires tokens and the cluster's leader does not; set `require_tokens` on all";
+            return Err(WireError::new(ErrorCode::Unauthorized, text));
+        }
+        let sender = Sender::identify(context, api, &parts)?;
+        let task = context.memory.reserve_session(STREAM_BYTES, sender.share());
+        let task = task.map_err(|code| {
+            let text = "the leader's memory for connections is used up; raise memory.budget_bytes";
+            WireError::new(code, text).retry_after(RETRY_AFTER_MS)
+        })?;
+        let permit = body::reserve(server, body_bytes, sender.share()).await?;
+        Ok((sender, task, permit))
+    };
+    let admitted = admit.await;
+    // The body is read even for a refusal. Otherwise the follower's write could fail, and it would miss the reply.
+    let mut body = Bytes::new();
+    if body_bytes <= INLINE_BYTES_MAX {
+        body = read(tunnel, body_bytes).await?;
+    }
+    if !context.cluster.is_serving_here() {
+        return Ok(None);
+    }
+    let (sender, _task, permit) = match admitted {
+        Ok(admitted) => admitted,
+        Err(error) => return Ok(Some(request::refuse(api, &parts, error.into()).await)),
+    };
+    if body_bytes > INLINE_BYTES_MAX {
+        write(tunnel, &encode(&Reply::SendBody)?).await?;
+        body = read(tunnel, body_bytes).await?;
+    }
+    let state = ApiState {
+        context: context.clone(),
+        client: forwarded.client,
+        is_tls: forwarded.is_tls,
+        public_url: forwarded.public_url,
+        account: forwarded.account,
+    };
+    drop(forwarded.headers);
+    let share = sender.share().clone();
+    let response = tokio::select! {
+        response = request::dispatch(server, &state, sender, parts, body) => response,
+        // The follower sends nothing now, so this is the end of the tunnel: its client has left.
+        _ = tunnel.read_u8() => return Err(io::ErrorKind::ConnectionAborted.into()),
+    };
+    drop(permit);
+    Ok(Some(request::charge(server, response, &share).await))
+}
+
+impl ForwardedRequest {
+    fn parts(&self) -> io::Result<Parts> {
+        let request = Request::builder().method(&*self.method).uri(&self.uri);
+        let request =
+            (self.headers.iter()).fold(request, |all, (name, value)| all.header(name, &value[..]));
+        Ok(request.body(()).map_err(io::Error::other)?.into_parts().0)
+    }
+}
+
+fn list_headers(headers: &HeaderMap) -> Headers {
+    let pairs = headers.iter();
+    pairs
+        .map(|(name, value)| (name.to_string(), Bytes::copy_from_slice(value.as_bytes())))
+        .collect()
+}
+
+fn encode(message: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut framed = postcard::to_extend(message, vec![0; 4]).map_err(io::Error::other)?;
+    let length = u32::try_from(framed.len() - 4).map_err(io::Error::other)?;
+    framed[..4].copy_from_slice(&length.to_le_bytes());
+    Ok(framed)
+}
+
+/// Waits for a message without a time limit, and reads it.
+async fn read_message<T: DeserializeOwned>(tunnel: &mut Tunnel) -> io::Result<T> {
+    let length = tunnel.read_u32_le().await? as usize;
+    if length > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other("a message is too large"));
+    }
+    postcard::from_bytes(&read(tunnel, length).await?).map_err(io::Error::other)
+}
+
+async fn read(tunnel: &mut Tunnel, length: usize) -> io::Result<Bytes> {
+    let mut bytes = vec![0; length];
+    timeout(TRANSFER_TIMEOUT, tunnel.read_exact(&mut bytes)).await??;
+    Ok(bytes.into())
+}
+
+async fn write(tunnel: &mut Tunnel, bytes: &[u8]) -> io::Result<()> {
+    timeout(TRANSFER_TIMEOUT, tunnel.write_all(bytes)).await?
+}

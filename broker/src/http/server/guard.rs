@@ -1,0 +1,236 @@
+//! Decides from a request's headers which API it is for, and whether its body is worth reading.
+
+use std::net::IpAddr;
+
+use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode};
+use millpond_protocol::{ErrorCode, WireError};
+use millpond_wal::storage::DirStorage;
+
+use crate::config::{ApiConfig, host_of};
+use crate::http::refusal::Refusal;
+use crate::memory::Share;
+use crate::service::Context;
+use crate::service::auth::{self, Caller};
+
+/// The part of the listener that a request is for.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub(super) enum Api {
+    Native,
+    Sqs,
+    /// The OpenAPI document, and pages that do not exist. These need neither a token nor a leader.
+    Public,
+}
+
+impl Api {
+    pub(super) fn of(parts: &Parts) -> Self {
+        let has_action = || query_value(parts, "Action").is_some();
+        match parts.uri.path() {
+            _ if parts.headers.contains_key("x-amz-target") => Self::Sqs,
+            "/v1/openapi.json" => Self::Public,
+            path if path == "/v1" || path.starts_with("/v1/") => Self::Native,
+            _ if parts.method == Method::POST || has_action() => Self::Sqs,
+            _ => Self::Public,
+        }
+    }
+
+    /// Returns the label used in metrics.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Native | Self::Public => "native",
+            Self::Sqs => "sqs",
+        }
+    }
+}
+
+/// The sender of a request, as far as its headers tell.
+pub(super) enum Sender {
+    Native(Caller),
+    /// The access key exists, or none is needed. The SQS API checks the signature once it has the body.
+    Sqs(Share),
+}
+
+impl Sender {
+    pub(super) fn identify(
+        context: &Context<DirStorage>,
+        api: Api,
+        parts: &Parts,
+    ) -> Result<Self, WireError> {
+        if api != Api::Sqs {
+            let token = bearer_token(&parts.headers)?;
+            if token.is_none() && context.config.tokens_required() {
+                let text = "this broker requires a token; send it in the header `Authorization: Bearer TOKEN`";
+                return Err(WireError::new(ErrorCode::Unauthorized, text));
+            }
+            return auth::bearer(context, token).map(Self::Native);
+        }
+        if !context.config.tokens_required() {
+            return Ok(Self::Sqs(context.memory.connection(None)));
+        }
+        match access_key(parts).and_then(|key| auth::sqs_key(context, &key)) {
+            Some((caller, _)) => Ok(Self::Sqs(caller.share)),
+            None => {
+                let text = "The security token included in the request is invalid.";
+                Err(WireError::new(ErrorCode::Unauthorized, text))
+            }
+        }
+    }
+
+    pub(super) const fn share(&self) -> &Share {
+        match self {
+            Self::Native(caller) => &caller.share,
+            Self::Sqs(share) => share,
+        }
+    }
+}
+
+/// Refuses requests that a web page may have sent, to a broker that requires no token.
+///
+/// A page from another site names itself in `Origin`. One that has pointed its own name at the loopback address is its
+/// own origin, but then `Host` has that name.
+pub(super) fn check_browser(config: &ApiConfig, headers: &HeaderMap) -> Result<(), Refusal> {
+    let refuse = |text| {
+        let error = WireError::new(ErrorCode::Unauthorized, text);
+        Err(Refusal::new(StatusCode::FORBIDDEN, error))
+    };
+    let text_of = |name| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()));
+    let host = text_of(HOST);
+    if let Some(host) = &host
+        && !is_known_host(config, host_of(host))
+    {
+        return refuse(format!(
+            "the host {host:?} is not known to this broker, which requires no token; use localhost, or add the name \
+             to api.allowed_hosts"
+        ));
+    }
+    let Some(origin) = text_of(ORIGIN) else {
+        return Ok(());
+    };
+    let authority = origin.strip_prefix("http://");
+    let is_own = authority
+        .or(origin.strip_prefix("https://"))
+        .is_some_and(|authority| {
+            let mut own = host.as_deref().into_iter().chain(config.public_authority());
+            own.any(|own| own.eq_ignore_ascii_case(authority))
+        });
+    match is_own {
+        true => Ok(()),
+        false => refuse(format!(
+            "a web page from {origin:?} may not use this broker, which requires no token"
+        )),
+    }
+}
+
+fn is_known_host(config: &ApiConfig, host: &str) -> bool {
+    if let Ok(address) = host.parse::<IpAddr>()
+        && address.to_canonical().is_loopback()
+    {
+        return true;
+    }
+    let host = host.strip_suffix('.').unwrap_or(host);
+    let configured = config.allowed_hosts.iter().map(String::as_str);
+    let mut known = configured.chain(config.public_host()).chain(["localhost"]);
+    known.any(|name| name.eq_ignore_ascii_case(host))
+}
+
+fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, WireError> {
+    let Some(value) = headers.get(AUTHORIZATION) else {
+        return Ok(None);
+    };
+    match value.to_str().unwrap_or_default().split_once(' ') {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => Ok(Some(token)),
+        _ => {
+            let text = "the Authorization header must have the form `Bearer TOKEN`";
+            Err(WireError::new(ErrorCode::Unauthorized, text))
+        }
+    }
+}
+
+/// Returns the access key that a Signature Version 4 header or a presigned URL names.
+fn access_key(parts: &Parts) -> Option<String> {
+    let credential = match parts.headers.get(AUTHORIZATION) {
+        Some(value) => value.to_str().ok()?.split_once("Credential=")?.1.into(),
+        None => query_value(parts, "X-Amz-Credential")?,
+    };
+    Some(credential.split_once('/')?.0.to_owned())
+}
+
+fn query_value<'a>(parts: &'a Parts, name: &str) -> Option<std::borrow::Cow<'a, str>> {
+    let mut pairs = form_urlencoded::parse(parts.uri.query()?.as_bytes());
+    Some(pairs.find(|(found, _)| found == name)?.1)
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Request;
+
+    use super::*;
+
+    fn parts(line: &str, headers: &[(&str, &str)]) -> Parts {
+        let (method, uri) = line.split_once(' ').unwrap();
+        let request = Request::builder().method(method).uri(uri);
+        let request = (headers.iter()).fold(request, |all, &(name, value)| all.header(name, value));
+        request.body(()).unwrap().into_parts().0
+    }
+
+    #[test]
+    fn requests_are_sorted_by_target_path_and_action() {
+        for (line, expected) in [
+            ("POST /v1/topics/a/messages", Api::Native),
+            ("GET /v1/topics?Action=ListQueues", Api::Native),
+            ("GET /v1/openapi.json", Api::Public),
+            ("GET /", Api::Public),
+            ("GET /favicon.ico", Api::Public),
+            ("GET /?Action=ListQueues", Api::Sqs),
+            ("POST /123456789012/v1", Api::Sqs),
+            ("POST /v1x", Api::Sqs),
+        ] {
+            assert_eq!(Api::of(&parts(line, &[])), expected, "{line}");
+        }
+        let targeted = parts("POST /v1", &[("x-amz-target", "AmazonSQS.ListQueues")]);
+        assert_eq!(Api::of(&targeted), Api::Sqs);
+    }
+
+    #[test]
+    fn only_known_hosts_and_their_own_pages_are_accepted() {
+        let config = ApiConfig {
+            allowed_hosts: vec!["queue".to_owned()],
+            public_url: Some("https://q.example.org".to_owned()),
+            ..ApiConfig::default()
+        };
+        for (host, origin, is_accepted) in [
+            ("127.0.0.1:7480", None, true),
+            ("[::1]:7480", None, true),
+            ("LocalHost.", None, true),
+            ("queue:80", None, true),
+            ("localhost:7480", Some("http://localhost:7480"), true),
+            ("localhost:7480", Some("https://q.example.org"), true),
+            ("localhost:7480", Some("http://localhost:3000"), false),
+            ("localhost:7480", Some("null"), false),
+            (
+                "other.example:7480",
+                Some("http://other.example:7480"),
+                false,
+            ),
+            ("localhost.other.example", None, false),
+            ("127.0.0.1.other.example", None, false),
+            ("0.0.0.0:7480", None, false),
+        ] {
+            let mut headers = vec![("host", host)];
+            headers.extend(origin.map(|origin| ("origin", origin)));
+            let checked = check_browser(&config, &parts("GET /", &headers).headers);
+            assert_eq!(checked.is_ok(), is_accepted, "{host} {origin:?}");
+        }
+    }
+
+    #[test]
+    fn the_access_key_comes_from_the_header_or_the_url() {
+        let header = "AWS4-HMAC-SHA256 Credential=MPA/20260101/eu/sqs/aws4_request, Signature=0";
+        let signed = parts("POST /", &[("authorization", header)]);
+        assert_eq!(access_key(&signed).as_deref(), Some("MPA"));
+        let presigned = parts("GET /?X-Amz-Credential=MPB%2F20260101", &[]);
+        assert_eq!(access_key(&presigned).as_deref(), Some("MPB"));
+        assert_eq!(access_key(&parts("POST /", &[])), None);
+    }
+}

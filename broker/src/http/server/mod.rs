@@ -1,0 +1,165 @@
+//! The listener for the HTTP API and the SQS API.
+//!
+//! | module | job |
+//! |---|---|
+//! | `admission` | limits the connections, and keeps unauthenticated ones few and short |
+//! | `connection` | runs TLS and HTTP/1.1 on one connection |
+//! | `deadline` | disconnects clients that are idle or too slow |
+//! | `request` | takes one request through the guards to its API, or to the leader |
+//! | `guard` | checks `Host`, `Origin` and credentials before the body is read |
+//! | `body` | charges bodies to the memory budget |
+//! | `forward` | passes requests to the leader of a cluster, and serves them there |
+
+mod admission;
+mod body;
+mod connection;
+mod deadline;
+mod forward;
+mod guard;
+mod request;
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use millpond_protocol::ErrorCode;
+use millpond_wal::storage::DirStorage;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use self::admission::Admission;
+use super::listener::{ACCEPT_RETRY, is_connection_error};
+use super::{ApiState, native};
+use crate::config::{ApiConfig, ApiTls, ConfigError};
+use crate::service::Context;
+
+/// The number of connections that the kernel holds until they are accepted.
+const BACKLOG: u32 = 4_096;
+
+/// The current TLS settings. They are replaced when the certificate is renewed.
+pub(crate) type TlsSettings = watch::Receiver<Arc<rustls::ServerConfig>>;
+
+/// The part of a broker that serves both APIs. A cluster member has one even without a listener, because other members
+/// forward requests to it.
+pub(crate) struct ApiServer {
+    context: Arc<Context<DirStorage>>,
+    config: ApiConfig,
+    routes: native::Routes,
+}
+
+/// Binds the listener, if it is configured. Returns `None` if it is optional and its address cannot be used.
+pub(crate) fn bind(config: &ApiConfig) -> Result<Option<(TcpListener, SocketAddr)>, ConfigError> {
+    let Some(address) = config.listen else {
+        return Ok(None);
+    };
+    match listen(address) {
+        Ok(bound) => Ok(Some(bound)),
+        Err(error) if config.is_optional => {
+            tracing::warn!(%address, %error, "the HTTP and SQS APIs are off; choose another address with --api");
+            Ok(None)
+        }
+        Err(error) => Err(ConfigError::Value {
+            key: "api.listen",
+            problem: match error.kind() {
+                io::ErrorKind::AddrInUse => format!(
+                    "is {address}, which is already in use; stop the process that uses it or choose another with --api"
+                ),
+                _ => format!(
+                    "is {address}, which cannot be used: {error}; choose another with --api"
+                ),
+            },
+        }),
+    }
+}
+
+fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    let bound = socket.local_addr()?;
+    Ok((socket.listen(BACKLOG)?, bound))
+}
+
+impl ApiServer {
+    pub(crate) fn new(context: Arc<Context<DirStorage>>, config: ApiConfig) -> Arc<Self> {
+        Arc::new(Self {
+            context,
+            config,
+            routes: native::Routes::new(),
+        })
+    }
+
+    /// Serves clients. When a drain begins it closes the listener and lets the requests in flight finish. Dropping the
+    /// future closes every connection.
+    pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener, tls: Option<TlsSettings>) {
+        let context = &self.context;
+        let mut admission = Admission::new(context, &self.config);
+        let mut connections = JoinSet::new();
+        let accepting = async {
+            loop {
+                let accepted = match listener.accept().await {
+                    Ok(accepted) => accepted,
+                    Err(error) if is_connection_error(&error) => continue,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot accept API connections");
+                        tokio::time::sleep(ACCEPT_RETRY).await;
+                        continue;
+                    }
+                };
+                while connections.try_join_next().is_some() {}
+                let Some((seat, evicted)) = admission.enter(context).await else {
+                    context.metrics.refused(ErrorCode::Memory);
+                    continue;
+                };
+                let tls = tls.as_ref().map(|current| current.borrow().clone());
+                let serving = connection::serve(self.clone(), accepted, tls, seat, evicted);
+                connections.spawn(context.tasks.track_future(serving));
+            }
+        };
+        tokio::select! {
+            () = accepting => {}
+            () = self.draining() => {}
+        }
+        drop(listener);
+        while connections.join_next().await.is_some() {}
+    }
+
+    /// Serves the requests that other members forward. Returns at once on a single broker.
+    pub(crate) async fn serve_members(self: Arc<Self>) {
+        let context = &self.context;
+        let mut requests = JoinSet::new();
+        while let Some(tunnel) = context.cluster.accept_tunnel().await {
+            while requests.try_join_next().is_some() {}
+            let serving = forward::serve(self.clone(), tunnel);
+            requests.spawn(context.tasks.track_future(serving));
+        }
+    }
+
+    /// Returns the state for the requests of a client of this listener.
+    fn state(&self, client: SocketAddr) -> ApiState<DirStorage> {
+        let config = &self.config;
+        let public_url = config.public_url.as_deref();
+        ApiState {
+            context: self.context.clone(),
+            client,
+            is_tls: config.uses_tls() || config.tls == ApiTls::Proxy,
+            public_url: public_url.map(|url| url.trim_end_matches('/').to_owned()),
+            account: config.sqs_account.clone(),
+        }
+    }
+
+    fn stall_timeout(&self) -> Duration {
+        Duration::from_millis(self.config.stall_timeout_ms)
+    }
+
+    /// Completes when a graceful shutdown has begun.
+    async fn draining(&self) {
+        let mut draining = self.context.draining.clone();
+        let _ = draining.wait_for(|&is_draining| is_draining).await;
+    }
+}

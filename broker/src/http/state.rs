@@ -1,0 +1,21 @@
+//! The state that the handlers of both APIs get with each request.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use millpond_wal::storage::Storage;
+
+use crate::service::Context;
+
+/// The broker, and the listener through which the client reached it. In a cluster that may be another member's.
+pub(crate) struct ApiState<S: Storage> {
+    pub context: Arc<Context<S>>,
+    /// The client's address, or its proxy's, for the audit log.
+    pub client: SocketAddr,
+    /// Whether the client used TLS, with the broker or with a proxy in front of it.
+    pub is_tls: bool,
+    /// `api.public_url`, without a slash at the end.
+    pub public_url: Option<String>,
+    /// `api.sqs_account`.
+    pub account: String,
+}

@@ -80,6 +80,8 @@ rules! {
     pub struct SubscriptionRules {
         /// Free text for operators, such as the subscription's purpose or owner. At most 1,024 bytes; empty removes it.
         1 => description: String,
+        /// Drops a message that exceeds its time to live or the subscription's max age, instead of dead-lettering it.
+        2 => drop_expired: bool,
     }
 }
 

@@ -28,9 +28,31 @@ impl Queue {
         let (Some(producer), Some(topic)) = (producer, self.topics.get(&publish.topic)) else {
             return Ok(());
         };
+        let new = views(publish.messages).filter(|m| m.sequence() > producer.last);
+        self.check_messages(topic, new)
+    }
+
+    /// Checks a publish without a producer as [`check_publish`](Self::check_publish) does. If it passes, returns its
+    /// record and reserves its share of the topic's limit.
+    pub fn admit_append<'a>(
+        &mut self,
+        publish: PublishRecord<'a>,
+    ) -> Result<Record<'a>, WireError> {
+        if let Some(topic) = self.topics.get(&publish.topic) {
+            self.check_messages(topic, views(publish.messages))?;
+        }
+        self.admit(publish);
+        Ok(Record::Append(publish))
+    }
+
+    fn check_messages<'a>(
+        &self,
+        topic: &Topic,
+        messages: impl Iterator<Item = MessageView<'a>>,
+    ) -> Result<(), WireError> {
         let mut new = Usage::default();
         let mut max_age = None;
-        for message in views(publish.messages).filter(|m| m.sequence() > producer.last) {
+        for message in messages {
             let size = message.bytes().len() as u64;
             check_size(topic, size)?;
             if message.delay_ms() > 0 {

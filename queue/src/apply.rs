@@ -6,12 +6,15 @@
 mod dead_letters;
 mod expire;
 pub(crate) mod gap_recovery;
+mod labelled;
 mod legacy_limit;
+mod moves;
 mod producers;
 mod rules;
 mod sessions;
 mod settle;
 mod subscriptions;
+mod timed;
 mod tokens;
 mod topics;
 

@@ -5,8 +5,10 @@
 //! The cost is proportional to the work proposed, because idle subscriptions are never visited.
 
 mod credit;
+mod moves;
 mod ready;
 mod recall;
+mod takes;
 mod timer_handlers;
 
 use millpond_protocol::{SubscriptionId, Timestamp};
@@ -47,12 +49,16 @@ impl Queue {
             self.scheduler.last_served = id;
             let quantum = left.min(QUANTUM);
             let served = self.serve(id, now, quantum, out);
+            if served.dispatched > 0 {
+                self.note_takers_left(id);
+            }
             left -= served.dispatched.min(left);
             if served.more {
                 // The pass hit its scan limit. Charge a full quantum for the scan, so that this loop ends.
                 left -= quantum.min(left);
             } else if served.dispatched < quantum {
                 self.scheduler.runnable.remove(&id);
+                self.end_waits_unless_timing_out(id, now, out);
             }
         }
         self.next_wakeup(now).is_some_and(|at| at <= now)

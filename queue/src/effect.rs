@@ -7,12 +7,14 @@ use millpond_protocol::limits::{CONSUMER_NAME_BYTES_MAX, HISTORY_MAX, MAX_IN_FLI
 use millpond_protocol::policy::SubscriptionMode;
 use millpond_protocol::{
     Delivery, Epoch, ErrorCode, LogIndex, Offset, ProducerKey, Sequence, SessionId, SubscriptionId,
-    TopicId, WireError,
+    Timestamp, TopicId, WireError,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::limits::EXPIRE_MAX;
-use crate::record::{Expired, Record};
+use crate::record::{Expired, LabelledRecord, Overdue, Record};
+use crate::state::labelled::MoveView;
+use crate::state::takers::Taker;
 
 /// The position of a record in the log.
 #[derive(
@@ -77,6 +79,9 @@ pub enum Outcome {
     Purged {
         count: u64,
     },
+    /// The messages that a take has leased. It may have none, if the state changed after it was proposed.
+    Taken(Vec<TakenMessage>),
+    Move(MoveView),
 }
 
 impl Outcome {
@@ -96,6 +101,17 @@ pub struct AppendedRun {
     pub count: u32,
     /// The number of leading messages in the record that were duplicates and were not appended.
     pub skip: u32,
+}
+
+/// A message under a new timed lease.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct TakenMessage {
+    pub lease: LeaseName,
+    /// The number of failures so far, plus one.
+    pub attempt: u32,
+    /// The number of deliveries, including this one. A redrive resets it.
+    pub receives: u32,
+    pub first_received_at: Timestamp,
 }
 
 /// A settlement that changed nothing.
@@ -134,6 +150,10 @@ pub enum Effect {
     TopicGone {
         topic: TopicId,
     },
+    /// The subscription for which this take was waiting has been deleted.
+    TakerEnded {
+        taker: u64,
+    },
 }
 
 /// An action that dispatch asks the owner of the log to take.
@@ -149,6 +169,13 @@ pub enum Proposal {
     },
     /// Log the record.
     Log(Record<'static>),
+    /// Log the record, and respond to the take with its outcome. If that is empty, the take may wait again.
+    Take {
+        record: Record<'static>,
+        taker: Taker,
+    },
+    /// Tell this take that no message became ready in time. Nothing is logged.
+    NothingToTake { taker: u64 },
     /// Send these messages to the active session of a stream subscription. Nothing is logged.
     Stream {
         session: SessionId,
@@ -183,13 +210,14 @@ impl Proposal {
         let Self::Log(record) = self else { return 0 };
         FIXED_BYTES
             + match record {
-                Record::Expire(Expired::Processing { items, .. }) => {
-                    let failures = items.iter().flat_map(|item| &item.story.history);
-                    let names: usize = failures
-                        .map(|failure| FAILURE_BYTES + failure.consumer.len())
-                        .sum();
-                    ITEM_BYTES * items.len() + names
+                Record::Expire(Expired::Processing { items, .. }) => overdue_bytes(items),
+                Record::TimedOut(record) => {
+                    overdue_bytes(&record.failed) + ITEM_BYTES * record.released.len()
                 }
+                Record::Labelled(record) => match &**record {
+                    LabelledRecord::MoveStep { offsets, .. } => RUN_BYTES * offsets.len(),
+                    _ => 0,
+                },
                 Record::Expire(Expired::Held { ranges, .. } | Expired::Recalled { ranges, .. }) => {
                     ITEM_BYTES * ranges.len()
                 }
@@ -200,6 +228,12 @@ impl Proposal {
                 _ => 0,
             }
     }
+}
+
+fn overdue_bytes(items: &[Overdue]) -> usize {
+    let failures = items.iter().flat_map(|item| &item.story.history);
+    let names = failures.map(|failure| FAILURE_BYTES + failure.consumer.len());
+    ITEM_BYTES * items.len() + names.sum::<usize>()
 }
 
 /// Consecutive offsets that are delivered with the same delivery number.

@@ -137,6 +137,9 @@ impl Queue {
                     impact.dead_lettered -= u64::from(offset < ttl_end);
                 }
             }
+            if sub.drops_expired() {
+                impact.dropped += std::mem::take(&mut impact.dead_lettered);
+            }
         }
         Some(impact)
     }
@@ -294,7 +297,10 @@ impl Affected {
             add(&mut spared, own_ttls(topic, first..expired_end));
         }
         let expired = open_runs(sub, first..expired_end).flat_map(|run| gaps(&spared, run));
-        add(&mut self.dead_lettered, expired);
+        match sub.drops_expired() {
+            true => add(&mut self.dropped, expired),
+            false => add(&mut self.dead_lettered, expired),
+        }
         let is_waiting = |offset| !sub.is_finished(offset) && !sub.retries.contains(offset);
         self.expire_delayed(topic, first, lifetime, now, is_waiting);
     }

@@ -30,9 +30,10 @@ impl Queue {
             );
             for run in sub.leases.iter() {
                 assert!(run.end <= next, "leased offsets exist in the topic");
-                assert!(
+                assert_ne!(
                     self.sessions.contains_key(&run.session),
-                    "leases have sessions"
+                    run.term.is_some(),
+                    "a lease has either a session or a term"
                 );
                 for offset in run.first..run.end {
                     assert!(!sub.is_finished(offset), "a leased message is unfinished");

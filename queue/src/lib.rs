@@ -43,24 +43,29 @@ pub use compat::*;
 pub use counters::{Counters, FAILURE_CODES_MAX, LATE_BUCKETS_MS, SubscriptionCounters};
 pub use effect::{
     AppendedRun, Attached, DeliveryRange, Effect, Outcome, Proposal, RecordId, Refusal,
-    SnapshotDelta,
+    SnapshotDelta, TakenMessage,
 };
 pub use limits::{
-    LAG_MS, LONG_BROKER_STALL_MS, Options, PRODUCER_IDLE_MS, PROPOSED_BYTES_MAX, SESSION_GRACE_MS,
-    STALL_MS,
+    LABEL_BYTES_MAX, LABELS_MAX, LAG_MS, LONG_BROKER_STALL_MS, Options, PRODUCER_IDLE_MS,
+    PROPOSED_BYTES_MAX, SESSION_GRACE_MS, STALL_MS, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX,
 };
 pub use queue::Queue;
+pub use record::{
+    DeadLetterLink, LabelledRecord, LeaseKind, QueueChange, Rules, SettleTakenRecord, Settlement,
+    TakeRecord, TakenSettlement, TimedOutRecord, WithRules,
+};
 pub use record::{
     Expired, FailureHistory, FailureKind, HistoryItem, LEASE_FIXED_BYTES, LeaseRange, OffsetRun,
     Overdue, PUBLISH_FIXED_BYTES, ProducerHint, PublishRecord, Record, RecordError, RecoveryHint,
     SettleEntry, StartPosition, TopicHint, kind, publish_header,
 };
-pub use record::{Rules, WithRules};
 pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, ROWS_CHUNK_BYTES_MAX, RestoreError};
 pub use state::dead_letter::DeadLetter;
+pub use state::labelled::{Labels, MoveState, MoveView, UNENFORCED_PREFIX};
+pub use state::takers::Taker;
 pub use state::token::Token;
 pub use state::usage::Usage;
-pub use view::DeadPage;
+pub use view::{DeadPage, QueueInfo};
 
 #[cfg(test)]
 mod tests;

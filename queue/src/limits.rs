@@ -35,6 +35,22 @@ pub const TOPICS_MAX: usize = 100_000;
 pub const SUBSCRIPTIONS_MAX: usize = 100_000;
 /// Maximum number of sessions per subscription.
 pub const SESSIONS_MAX: usize = 10_000;
+/// Maximum number of messages in one take, and of settlements in one request.
+pub const TAKE_MESSAGES_MAX: u32 = 1_000;
+/// The longest time from a take to the end of its lease, extensions included, in milliseconds (12 hours).
+pub const TIMED_LEASE_MS_MAX: u64 = 12 * 3_600 * 1_000;
+/// The consumer name in the failure history of a message that was taken without a session.
+pub(crate) const TAKER_NAME: &str = "take";
+/// A subscription counts as having consumers for this long after a take, in milliseconds.
+pub(crate) const TAKER_ACTIVE_MS: u64 = 60_000;
+/// Maximum number of labels per subscription.
+pub const LABELS_MAX: usize = 128;
+/// Maximum size of the keys and values of one subscription's labels, in bytes.
+pub const LABEL_BYTES_MAX: usize = 64 << 10;
+/// The same limit for all subscriptions together. Lower in unit tests.
+pub(crate) const ALL_LABEL_BYTES_MAX: usize = if cfg!(test) { 100 << 10 } else { 16 << 20 };
+/// The number of move tasks that a subscription remembers.
+pub(crate) const MOVE_TASKS_MAX: usize = 10;
 /// A consumer is lagging once a message has waited this long in its prefetch buffer, in milliseconds. Also the period
 /// over which its pace is measured.
 pub const LAG_MS: u64 = 500;

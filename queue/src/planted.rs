@@ -51,6 +51,10 @@ pub enum Bug {
     GoneForgotten,
     /// The reservations of publishes that were never committed survive a new leader epoch.
     ReservationsSurvive,
+    /// A timed lease that was extended after its timeout was proposed still times out.
+    ExtendedLeaseTimesOut,
+    /// Snapshots lose the deadlines of timed leases.
+    DeadlineNotInSnapshot,
 }
 
 #[cfg(feature = "planted")]

@@ -73,6 +73,8 @@ pub(crate) struct Scheduler {
     pub draining: bool,
     /// The reason why deliveries are suspended, if they are.
     pub hold: Option<&'static str>,
+    /// The timestamp of the last `Start` record.
+    pub started_at: Timestamp,
 }
 
 /// The position and timestamp of the record being applied.
@@ -137,6 +139,14 @@ impl Queue {
                 self.release_reservation(publish);
                 self.publish(at, publish, LimitCheck::AtAdmission)
             }
+            Record::Append(publish) => {
+                self.release_reservation(publish);
+                self.append_all(at, publish)
+            }
+            Record::Take(take) => self.take(at, take),
+            Record::SettleTaken(settle) => self.settle_taken(at, settle),
+            Record::TimedOut(timed_out) => self.time_out(at, timed_out),
+            Record::Labelled(record) => self.apply_labelled(at, record, out),
             Record::Lease {
                 subscription,
                 session,

@@ -5,14 +5,20 @@
 //! postcard. A record's timestamp and position are stored by the log entry, not in the record.
 
 mod hot;
+mod labelled;
 mod publish;
 mod rules;
+mod timed;
 mod token;
 
 pub use hot::{LEASE_FIXED_BYTES, PUBLISH_FIXED_BYTES, publish_header};
+pub use labelled::{DeadLetterLink, LabelledRecord, QueueChange};
 pub use publish::PublishRecord;
 pub(crate) use publish::views;
 pub use rules::{Rules, WithRules};
+pub use timed::{
+    LeaseKind, SettleTakenRecord, Settlement, TakeRecord, TakenSettlement, TimedOutRecord,
+};
 
 use millpond_protocol::call::{TokenLimits, Value};
 use millpond_protocol::control::{DeadFilter, LeaseName, Outcome, ProducerResume, RedriveTarget};
@@ -24,6 +30,8 @@ use millpond_protocol::{
 };
 use serde::de::Deserialize as De;
 use serde::{Deserialize, Serialize};
+
+use crate::limits::TAKE_MESSAGES_MAX;
 
 /// One change of state.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -200,6 +208,12 @@ pub enum Record<'a> {
     WithRules(Box<WithRules<'a>>),
     /// Raises a cluster's feature level. See [`Queue::level`](crate::Queue::level).
     Level(u32),
+    /// An admitted publish without a producer, and so without deduplication. Its sequences start at 1.
+    Append(PublishRecord<'a>),
+    Take(TakeRecord),
+    SettleTaken(SettleTakenRecord),
+    TimedOut(TimedOutRecord),
+    Labelled(Box<LabelledRecord>),
 }
 
 /// The content of [`Record::Mark`].
@@ -385,12 +399,13 @@ kinds! {
     TopicCreate = 2, TopicUpdate = 3, TopicPurge = 4, TopicDelete = 5,
     SubscriptionCreate = 10, SubscriptionUpdate = 11, SubscriptionPause = 12,
     SubscriptionResume = 13, SubscriptionSeek = 14, SubscriptionDelete = 15,
-    OpenProducer = 20, CloseProducer = 21, Publish = 22, Admitted = 23,
+    OpenProducer = 20, CloseProducer = 21, Publish = 22, Admitted = 23, Append = 24,
     SessionOpen = 30, SessionEnd = 31, Lease = 32, Settle = 33, Commit = 34, Expire = 35,
+    Take = 36, SettleTaken = 37, TimedOut = 38,
     Trim = 40, Redrive = 41, RedriveStep = 42, RedriveCancel = 43, DeadPurge = 44,
     TokenAdd = 50, TokenRevoke = 51, TokenAddLimited = 52,
     Skip = 60, Damaged = 61, LetGo = 62, Mark = 63,
-    WithRules = 70, Level = 71,
+    WithRules = 70, Level = 71, Labelled = 72,
 }
 
 impl<'a> Record<'a> {
@@ -415,6 +430,11 @@ impl<'a> Record<'a> {
             Self::Admitted(_) => kind::Admitted,
             Self::WithRules(_) => kind::WithRules,
             Self::Level(_) => kind::Level,
+            Self::Append(_) => kind::Append,
+            Self::Take(_) => kind::Take,
+            Self::SettleTaken(_) => kind::SettleTaken,
+            Self::TimedOut(_) => kind::TimedOut,
+            Self::Labelled(_) => kind::Labelled,
             Self::SessionOpen { .. } => kind::SessionOpen,
             Self::SessionEnd { .. } => kind::SessionEnd,
             Self::Lease { .. } => kind::Lease,
@@ -442,7 +462,7 @@ impl<'a> Record<'a> {
             Self::Publish { .. } | Self::Lease { .. } | Self::Settle { .. } => {
                 hot::encode(self, out)
             }
-            Self::Admitted(_) | Self::Commit { .. } => hot::encode(self, out),
+            Self::Admitted(_) | Self::Append(_) | Self::Commit { .. } => hot::encode(self, out),
             Self::Start { recovery_epoch } => put(recovery_epoch, out),
             Self::TopicCreate { name, config } => put(&(name, config), out),
             Self::TopicUpdate { topic, patch } => put(&(topic, patch), out),
@@ -482,6 +502,10 @@ impl<'a> Record<'a> {
             Self::Expire(expired) => put(expired, out),
             Self::WithRules(with) => with.encode(out),
             Self::Level(level) => put(level, out),
+            Self::Take(record) => put(record, out),
+            Self::SettleTaken(record) => put(record, out),
+            Self::TimedOut(record) => put(record, out),
+            Self::Labelled(record) => put(record, out),
             Self::Trim { topic, first } => put(&(topic, first), out),
             Self::Redrive {
                 topic,
@@ -529,7 +553,12 @@ impl<'a> Record<'a> {
     /// Decodes a record of the given kind.
     pub fn decode(kind: u8, bytes: &'a [u8]) -> Result<Self, RecordError> {
         Ok(match kind {
-            kind::Publish | kind::Admitted | kind::Lease | kind::Settle | kind::Commit => {
+            kind::Publish
+            | kind::Admitted
+            | kind::Append
+            | kind::Lease
+            | kind::Settle
+            | kind::Commit => {
                 return hot::decode(kind, bytes);
             }
             kind::Start => {
@@ -617,6 +646,10 @@ impl<'a> Record<'a> {
             }
             kind::Expire => Self::Expire(get(kind, bytes)?),
             kind::Level => Self::Level(get(kind, bytes)?),
+            kind::Take => Self::Take(checked_take(get(kind, bytes)?)?),
+            kind::SettleTaken => Self::SettleTaken(get(kind, bytes)?),
+            kind::TimedOut => Self::TimedOut(get(kind, bytes)?),
+            kind::Labelled => Self::Labelled(get(kind, bytes)?),
             kind::WithRules => Self::WithRules(Box::new(WithRules::decode(bytes)?)),
             kind::Trim => {
                 let (topic, first) = get(kind, bytes)?;
@@ -679,6 +712,20 @@ impl<'a> Record<'a> {
             }
             _ => return Err(RecordError::Kind(kind)),
         })
+    }
+}
+
+/// Refuses a take that names more messages than any take can, because `apply` handles each of them separately.
+fn checked_take(take: TakeRecord) -> Result<TakeRecord, RecordError> {
+    let count = |range: &LeaseRange| u64::from(range.count);
+    let total: u64 = take.ranges.iter().map(count).sum();
+    let mut ends = take
+        .ranges
+        .iter()
+        .map(|range| range.offset.0.checked_add(count(range)));
+    match total <= u64::from(TAKE_MESSAGES_MAX) && ends.all(|end| end.is_some()) {
+        true => Ok(take),
+        false => Err(RecordError::Layout { kind: kind::Take }),
     }
 }
 

@@ -25,6 +25,7 @@ use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::state::dead_letter::DeadLetter;
 use crate::state::dirty::{self, ENTRIES_SHIFT, PendingSnapshot, ROWS_SHIFT, SETS_SHIFT};
+use crate::state::labelled::Labelled;
 use crate::state::lease::LeaseRun;
 use crate::state::offset_set::{CHUNK, OffsetSet};
 use crate::state::redelivery::Retries;
@@ -256,7 +257,7 @@ impl Queue {
             all.extend(reclaimed.map(|key| dirty::reclaimed(*id, key << SETS_SHIFT)));
         }
         for (id, sub) in &self.subscriptions {
-            for chunk in [dirty::subscription, dirty::leases, dirty::sessions] {
+            for chunk in dirty::OF_SUBSCRIPTION {
                 all.insert(chunk(*id, 0));
             }
             all.extend(sub.set_chunks());
@@ -300,6 +301,10 @@ impl Queue {
                 full_chunk(&topic.reclaimed, part, topic.next)
             }
             (14, _) => self.sizes_chunk(topic, part),
+            (15, _) => {
+                let labelled = &self.subscriptions.get(&sub)?.labelled;
+                encode_unless_empty(*labelled == Labelled::default(), labelled)
+            }
             _ => self.producer_chunk(ProducerKey(id & ((1 << 60) - 1))),
         }
     }
@@ -415,15 +420,25 @@ impl Queue {
         for run in sub.leases.iter() {
             match runs.last_mut() {
                 Some(last)
-                    if (last.end, last.session, last.delivery)
-                        == (run.first, run.session, run.delivery) =>
+                    if (last.end, last.session, last.delivery, last.term)
+                        == (run.first, run.session, run.delivery, run.term) =>
                 {
                     last.end = run.end;
                 }
                 _ => runs.push(*run),
             }
         }
-        encode_unless_empty(runs.is_empty(), &runs)
+        // The terms of the timed runs follow in the same order, if there are any.
+        let mut terms: Vec<_> = runs.iter().filter_map(|run| run.term).collect();
+        if planted::is(Bug::DeadlineNotInSnapshot) {
+            terms
+                .iter_mut()
+                .for_each(|term| term.deadline = term.taken_at);
+        }
+        match terms.is_empty() {
+            true => encode_unless_empty(runs.is_empty(), &runs),
+            false => encode(&(runs, terms)),
+        }
     }
 
     fn retries_chunk(&self, id: SubscriptionId, part: u64) -> Option<Bytes> {

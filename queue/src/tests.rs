@@ -52,6 +52,8 @@ struct Rig {
     log: Vec<Logged>,
     now: Timestamp,
     effects: Vec<Effect>,
+    /// The results of takes, by taker.
+    taken: Vec<(u64, Vec<crate::TakenMessage>)>,
     producers: std::collections::BTreeMap<TopicId, (ProducerKey, u64)>,
     granted: std::collections::BTreeMap<u64, u64>,
     /// Skips the invariant checks and the replay, which would take too long for this test.
@@ -77,6 +79,7 @@ impl Rig {
             log: Vec::new(),
             now: Timestamp(1_000_000_000_000),
             effects: Vec::new(),
+            taken: Vec::new(),
             producers: Default::default(),
             granted: Default::default(),
             is_large: false,
@@ -311,6 +314,13 @@ impl Rig {
             Proposal::Log(record) => {
                 self.apply(record);
             }
+            Proposal::Take { record, taker } => {
+                let Outcome::Taken(taken) = self.apply(record) else {
+                    panic!("the take was refused");
+                };
+                self.taken.push((taker.id, taken));
+            }
+            Proposal::NothingToTake { taker } => self.taken.push((*taker, Vec::new())),
             Proposal::Stream {
                 session,
                 offset,

@@ -19,7 +19,7 @@ use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
 use crate::state::usage::{Needed, Usage, UsageCache};
 
-/// Unfinished messages that limits have dropped since this process started. Volatile.
+/// Unfinished messages that limits or expiry have dropped since this process started. Volatile.
 #[derive(Debug, Default)]
 pub(crate) struct Drops {
     pub totals: BTreeMap<TopicId, u64>,

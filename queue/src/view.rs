@@ -1,5 +1,9 @@
 //! Read-only queries: the views for users and metrics, and what compaction must keep.
 
+mod labelled;
+
+pub use self::labelled::QueueInfo;
+
 use millpond_protocol::call::{ListRedrives, RedriveJob};
 use millpond_protocol::control::{
     DeadFilter, ProducerResume, RedriveTarget, RedriveView, SubscriptionView, TokenView, TopicView,
@@ -13,7 +17,9 @@ use millpond_protocol::{
 use std::ops::Bound;
 
 use crate::effect::RecordId;
-use crate::limits::{DEAD_SCAN_MAX, DELAYS_COUNTED_MAX, ORPHANS_SCAN_MAX, UNAVAILABLE_RUNS_MAX};
+use crate::limits::{
+    DEAD_SCAN_MAX, DELAYS_COUNTED_MAX, ORPHANS_SCAN_MAX, TAKER_ACTIVE_MS, UNAVAILABLE_RUNS_MAX,
+};
 use crate::queue::Queue;
 use crate::record::StartPosition;
 use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
@@ -156,7 +162,7 @@ impl Queue {
                 .flatten()
                 .min(),
             pinned_bytes: self.pinned_bytes(topic, sub.id),
-            stalled: self.stalled(sub, ready),
+            stalled: self.stalled(sub, ready, now),
         }
     }
 
@@ -511,7 +517,11 @@ impl Queue {
     }
 
     /// Returns why the subscription is not delivering messages, if there is a known reason.
-    fn stalled(&self, sub: &Subscription, ready: u64) -> Option<String> {
+    fn stalled(&self, sub: &Subscription, ready: u64, now: Timestamp) -> Option<String> {
+        let is_polled = sub
+            .dispatch
+            .last_take_at
+            .is_some_and(|at| now.ms_since(at) < TAKER_ACTIVE_MS);
         let reason = if let Some(reason) = self.scheduler.hold {
             reason
         } else if self.scheduler.draining {
@@ -520,7 +530,7 @@ impl Queue {
             "the subscription is paused"
         } else if ready == 0 {
             return None;
-        } else if sub.sessions.is_empty() {
+        } else if !sub.has_consumers() && !is_polled {
             "it has no consumers"
         } else if sub.leases.count() >= u64::from(sub.config.max_in_flight) {
             "max_in_flight messages are leased"

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use millpond_wal::storage::Storage;
+use tokio::sync::oneshot;
 
 use crate::bodies::{Cache, CacheMode};
 use crate::mailbox;
@@ -17,6 +18,8 @@ use crate::shard::{Job, Outbox};
 /// Holds the destinations of the shard's outputs.
 pub struct Router<S: Storage> {
     streams: HashMap<StreamId, mailbox::Sender<Output>>,
+    /// Streams that end with their first output.
+    once: HashMap<StreamId, oneshot::Sender<Output>>,
     cache: Arc<Cache>,
     metrics: Arc<BrokerMetrics>,
     jobs: Sender<Job<S>>,
@@ -26,6 +29,7 @@ impl<S: Storage> Router<S> {
     pub fn new(cache: Arc<Cache>, metrics: Arc<BrokerMetrics>, jobs: Sender<Job<S>>) -> Self {
         Self {
             streams: HashMap::new(),
+            once: HashMap::new(),
             cache,
             metrics,
             jobs,
@@ -68,14 +72,22 @@ impl<S: Storage> Router<S> {
         self.streams.insert(stream, sender);
     }
 
-    pub fn remove(&mut self, stream: StreamId) {
-        self.streams.remove(&stream);
+    pub fn add_once(&mut self, stream: StreamId, reply: oneshot::Sender<Output>) {
+        self.once.insert(stream, reply);
     }
 
-    fn send(&self, stream: StreamId, output: Output) {
+    pub fn remove(&mut self, stream: StreamId) {
+        self.streams.remove(&stream);
+        self.once.remove(&stream);
+    }
+
+    fn send(&mut self, stream: StreamId, output: Output) {
         if let Some(sender) = self.streams.get(&stream) {
             // If the stream has closed, its session will unregister it.
             sender.send(output);
+        } else if let Some(reply) = self.once.remove(&stream) {
+            // The caller may have been cancelled.
+            let _ = reply.send(output);
         }
     }
 

@@ -50,14 +50,12 @@ const INBOX_RETRY: Duration = Duration::from_millis(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A message in the shard's inbox. These are handled in order.
-#[expect(
-    clippy::large_enum_variant,
-    reason = "nearly all messages are inputs, and boxing would allocate for each"
-)]
 pub enum Message {
     Register(StreamId, mailbox::Sender<Output>),
     Unregister(StreamId),
     Input(Input<Option<Permit>>),
+    /// An input that has exactly one output, and the place to send it. The stream needs no registration.
+    Ask(StreamId, oneshot::Sender<Output>, Input<Option<Permit>>),
 }
 
 /// An out-of-band message. These are handled at the start of every round, even while the inbox is blocked.
@@ -78,7 +76,10 @@ impl Message {
     /// Returns the approximate size of a publish's record, or 0 for other messages.
     fn publish_bytes(&self) -> usize {
         match self {
-            Self::Input(Input::Publish { messages, .. }) => messages.len() + PUBLISH_OVERHEAD_BYTES,
+            Self::Input(Input::Publish { messages, .. })
+            | Self::Ask(.., Input::Append { messages, .. }) => {
+                messages.len() + PUBLISH_OVERHEAD_BYTES
+            }
             _ => 0,
         }
     }
@@ -490,6 +491,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             };
             match message {
                 Message::Input(input) => self.shard.input(input, &mut self.out),
+                Message::Ask(stream, reply, input) => {
+                    self.router.add_once(stream, reply);
+                    self.shard.input(input, &mut self.out);
+                }
                 Message::Register(stream, sender) => self.router.add(stream, sender),
                 Message::Unregister(stream) => self.router.remove(stream),
             }

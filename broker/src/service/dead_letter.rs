@@ -8,7 +8,7 @@ use millpond_protocol::control::{DeadLetterView, DeadReason, HistoryView, Outcom
 use millpond_protocol::limits::HISTORY_MAX;
 use millpond_protocol::message::put_header;
 use millpond_protocol::{Offset, Timestamp};
-use millpond_queue::{DeadLetter, Expired, HistoryItem, Record, SettleEntry};
+use millpond_queue::{DeadLetter, Expired, HistoryItem, Overdue, Record, SettleEntry};
 use millpond_wal::RecordBytes;
 use millpond_wal::storage::Storage;
 
@@ -61,16 +61,29 @@ fn from_record(record: &Record<'_>, timestamp: Timestamp, letter: &DeadLetter) -
         Record::Settle { items, .. } => final_settlement(items, offset)
             .map(|item| from_settlement(item, timestamp))
             .unwrap_or_default(),
-        Record::Expire(Expired::Processing { items, .. }) => {
-            let item = items.iter().find(|item| item.lease.offset == offset);
-            let history = item
-                .map(|item| item.story.history.clone())
-                .unwrap_or_default();
-            FailureDetails {
-                text: "the handler took longer than the processing timeout".to_owned(),
-                code: 0,
-                history,
-            }
+        Record::SettleTaken(record) => {
+            let own = record
+                .items
+                .iter()
+                .filter(|item| item.lease.offset == offset);
+            let items: Vec<_> = own.filter_map(|item| item.as_entry()).collect();
+            let item = final_settlement(&items, offset);
+            item.map(|item| from_settlement(item, timestamp))
+                .unwrap_or_default()
+        }
+        Record::Expire(Expired::Processing { items, .. }) => from_overdue(
+            items,
+            offset,
+            "the handler took longer than the processing timeout",
+        ),
+        Record::TimedOut(record)
+            if record.failed.iter().any(|item| item.lease.offset == offset) =>
+        {
+            from_overdue(
+                &record.failed,
+                offset,
+                "its lease ran out before it was settled",
+            )
         }
         Record::Expire(Expired::Ttl { .. } | Expired::TopicTtl { .. }) => {
             from_text("its time to live was over")
@@ -90,6 +103,16 @@ fn from_record(record: &Record<'_>, timestamp: Timestamp, letter: &DeadLetter) -
         Record::Damaged { .. } => from_text("its bytes are damaged on disk"),
         Record::Trim { .. } => from_text("the topic reached its limit"),
         _ => FailureDetails::default(),
+    }
+}
+
+fn from_overdue(items: &[Overdue], offset: Offset, text: &str) -> FailureDetails {
+    let item = items.iter().find(|item| item.lease.offset == offset);
+    FailureDetails {
+        history: item
+            .map(|item| item.story.history.clone())
+            .unwrap_or_default(),
+        ..from_text(text)
     }
 }
 

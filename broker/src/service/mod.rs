@@ -16,24 +16,33 @@
 //! | `mint` | creates tokens with their limits |
 //! | `operation` | names each request for the audit log, and says which rights it needs |
 //! | `position` | resolves a start time to an offset |
-//! | `publish` | validates batches |
 //! | `rights` | checks those rights against a token |
+//! | `publish` | validates batches, and publishes without a producer |
+//! | `take`, `receipt`, `message_id` | lease and settle messages without a session |
+//! | `queues` | administers labelled queues |
+//! | `request`, `ask` | run one request for a client that keeps no stream |
 //! | `sqs_keys` | finds the token of an SQS access key |
 //! | `token` | generates and hashes tokens |
 
 pub mod admin;
+mod ask;
 pub mod audit;
 pub mod auth;
 mod browse;
 pub mod cluster;
 pub mod consume;
 pub mod dead_letter;
+pub mod message_id;
 mod mint;
 mod operation;
 mod position;
 pub mod publish;
+pub mod queues;
+mod receipt;
+pub mod request;
 mod rights;
 pub mod sqs_keys;
+pub mod take;
 pub mod token;
 
 use std::sync::Arc;
@@ -107,7 +116,7 @@ impl<S: Storage> Context<S> {
     /// Registers a mailbox for the shard's outputs. The caller must call [`Self::unregister`] on every path, including
     /// errors.
     pub async fn register(&self) -> Result<Registration, Stopped> {
-        let id = StreamId(self.next_id.fetch_add(1, Ordering::Relaxed));
+        let id = self.new_stream();
         let (sender, outputs) = mailbox::mailbox();
         self.shard
             .send(Message::Register(id, sender.clone()))
@@ -117,6 +126,10 @@ impl<S: Storage> Context<S> {
             outputs,
             sender,
         })
+    }
+
+    fn new_stream(&self) -> StreamId {
+        StreamId(self.next_id.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Removes a registration from the shard.

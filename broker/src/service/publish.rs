@@ -1,7 +1,89 @@
-//! Validates published batches. The shard trusts its input, so every API must validate a batch before submitting it.
+//! Validates published batches, and publishes for clients that have no producer. The shard trusts its input, so every
+//! API must validate a batch before submitting it.
 
+use bytes::BytesMut;
+use millpond_protocol::limits::{BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX};
 use millpond_protocol::message::{MessageError, MessageView};
-use millpond_protocol::{ErrorCode, Sequence, WireError};
+use millpond_protocol::{ErrorCode, Message, Offset, Sequence, Timestamp, WireError};
+use millpond_wal::storage::Storage;
+
+use super::Context;
+use super::ask::{Ask, unexpected};
+use super::auth::{Action, Caller};
+use super::message_id::MessageIds;
+use crate::shard::io::Input;
+use crate::shard::operation::Done;
+
+/// A durable batch. Its messages have consecutive offsets.
+#[derive(Copy, Clone, Debug)]
+pub struct Published {
+    pub first: Offset,
+    pub at: Timestamp,
+    pub ids: MessageIds,
+}
+
+/// Stores all of the messages or none, without deduplication. The caller's memory reservation must cover one copy of
+/// them. Cancel-safe, but a cancelled publish may still be stored.
+pub async fn publish<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    messages: &[Message],
+) -> Result<Published, WireError> {
+    caller.authorize(Action::Publish, Some(topic))?;
+    let (count, encoded) = encode_batch(messages)?;
+    let ask = Ask::new(context).await?;
+    caller.charge_publish(count)?;
+    let input = Input::Append {
+        stream: ask.stream,
+        topic: topic.to_owned(),
+        count,
+        messages: encoded.freeze(),
+        keep: None,
+    };
+    match ask.send(input).await? {
+        Done::Appended { topic, first, at } => {
+            let store_id = ask.serving.store_id;
+            let ids = MessageIds {
+                store_id,
+                topic,
+                first,
+            };
+            Ok(Published { first, at, ids })
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn encode_batch(messages: &[Message]) -> Result<(u32, BytesMut), WireError> {
+    if messages.is_empty() {
+        return Err(WireError::new(
+            ErrorCode::Malformed,
+            "the batch has no messages",
+        ));
+    }
+    messages
+        .iter()
+        .try_for_each(Message::check)
+        .map_err(refusal)?;
+    let (count, bytes) = (
+        messages.len(),
+        messages.iter().map(Message::encoded_bytes).sum(),
+    );
+    if count > BATCH_MESSAGES_MAX as usize || bytes > MESSAGE_BYTES_MAX {
+        let text = format!(
+            "the batch has {count} messages of {bytes} bytes, but the limits are {BATCH_MESSAGES_MAX} messages and \
+             {MESSAGE_BYTES_MAX} bytes; split it"
+        );
+        return Err(WireError::new(ErrorCode::TooLarge, text));
+    }
+    let mut encoded = BytesMut::with_capacity(bytes);
+    for (sequence, message) in (1..).zip(messages) {
+        message.encode(Sequence(sequence), &mut encoded);
+    }
+    validate_batch(&encoded, count as u32, Sequence(0))?;
+    Ok((count as u32, encoded))
+}
 
 /// Checks that `messages` holds exactly `count` valid messages, whose sequences increase from `previous`.
 pub fn validate_batch(messages: &[u8], count: u32, previous: Sequence) -> Result<(), WireError> {
@@ -42,9 +124,6 @@ fn refusal(error: MessageError) -> WireError {
 
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
-    use millpond_protocol::Message;
-
     use super::*;
 
     /// Validates a batch that claims to have `count` messages and follows sequence 4.

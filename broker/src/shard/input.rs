@@ -18,7 +18,7 @@ use crate::clock::Clock;
 use crate::planted::{self, Bug};
 
 /// The retry delay sent to producers while the disk is full, in milliseconds.
-const DISK_RETRY_MS: u32 = 1_000;
+pub(super) const DISK_RETRY_MS: u32 = 1_000;
 /// Maximum commit delay for acks that no client is waiting for, in microseconds. Most of them then share the sync of
 /// the next publish.
 const ACK_COMMIT_US: u64 = 300;
@@ -182,6 +182,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             } => self.request(stream, id, request, out),
             Input::Authenticate { stream, hash } => self.authenticate(stream, hash, out),
             Input::Damaged { topic, first, next } => self.damaged(topic, first, next),
+            Input::Append {
+                stream,
+                topic,
+                count,
+                messages,
+                keep: _,
+            } => self.append(stream, &topic, count, &messages, out),
+            Input::Operation { stream, operation } => self.operate(stream, *operation, out),
+            Input::CancelTake { stream } => self.cancel_take(stream, out),
         }
     }
 
@@ -208,7 +217,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Returns the error for all publishes, if the shard currently accepts none.
-    fn refuse_writes(&self) -> Option<WireError> {
+    pub(super) fn refuse_writes(&self) -> Option<WireError> {
         if self.admission.read_only {
             return Some(read_only());
         }

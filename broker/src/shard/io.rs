@@ -13,6 +13,7 @@ use millpond_protocol::{
 };
 use millpond_queue::{DeadLetter, LeaseRange, RecordId, StartPosition};
 
+use super::operation::{Done, Operation};
 #[doc(hidden)]
 pub use crate::compat::shard_io_aliases::*;
 
@@ -124,6 +125,24 @@ pub enum Input<K> {
         first: Offset,
         next: Offset,
     },
+    /// A publish without a producer. Its result is `Done::Appended`.
+    Append {
+        stream: StreamId,
+        topic: String,
+        count: u32,
+        /// The concatenated messages, already verified, with sequences from 1.
+        messages: Bytes,
+        keep: K,
+    },
+    /// A stream may have only one operation at a time.
+    Operation {
+        stream: StreamId,
+        operation: Box<Operation>,
+    },
+    /// Ends the wait of the stream's take, which still gets its one result.
+    CancelTake {
+        stream: StreamId,
+    },
 }
 
 /// A control request, after the session has done the work that the shard cannot do itself.
@@ -209,6 +228,8 @@ pub enum Output {
     },
     /// The stream must end with this error.
     End(WireError),
+    /// The result of an append or an operation.
+    Done(Box<Result<Done, WireError>>),
 }
 
 /// Consecutive messages of one topic to be delivered to one consumer. The session reads their bodies.

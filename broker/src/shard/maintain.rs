@@ -223,6 +223,7 @@ impl Maintenance {
 pub(super) fn replay_bytes(record: &Record<'_>) -> u64 {
     match record {
         Record::Settle { items, .. } => items.len() as u64 * REPLAY_BYTES_OF_ITEM,
+        Record::SettleTaken(record) => record.items.len() as u64 * REPLAY_BYTES_OF_ITEM,
         _ => 0,
     }
 }

@@ -13,6 +13,7 @@
 //!
 //! - `input`, `request` and `call` turn inputs into records, and `respond` turns their outcomes into responses.
 //! - `view` and `browse` serve read-only requests.
+//! - `operate` serves clients that keep no session.
 //! - `propose` dispatches deliveries and runs timers.
 //! - `open` recovers the shard at startup, and `maintain` plans snapshots and space reclamation.
 
@@ -25,6 +26,8 @@ pub mod io;
 mod maintain;
 pub mod member;
 mod open;
+mod operate;
+pub mod operation;
 mod propose;
 pub mod replica;
 mod request;
@@ -199,6 +202,7 @@ pub struct Shard<S: Storage, C: Clock> {
     /// seek.
     pending_seeks: BTreeMap<SessionId, PendingSeek>,
     next_session: u32,
+    takes: operate::Takes,
     effects: Vec<Effect>,
     proposals: Vec<Proposal>,
     scratch: Vec<u8>,
@@ -428,7 +432,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 .map_or(u64::MAX, |_| CONFIRM_AFTER_US);
             return self.maintenance.wait_us(clock_us).min(confirm_us);
         }
-        if self.more_to_dispatch || self.awaited {
+        if self.more_to_dispatch || self.awaited || !self.takes.unconfirmed.is_empty() {
             return 0;
         }
         // Sleep until the earliest of the commit deadline, the commit marker, the queue's next timer and maintenance.
@@ -555,7 +559,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.awaited = true;
         self.invalidates_leases |= !matches!(
             record,
-            Record::Admitted(_) | Record::Settle { .. } | Record::Commit { .. }
+            Record::Admitted(_)
+                | Record::Append(_)
+                | Record::Settle { .. }
+                | Record::Commit { .. }
+                | Record::Take(_)
+                | Record::SettleTaken(_)
         );
         self.put(record, origin);
     }
@@ -577,7 +586,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let kind = record.kind();
         self.scratch.clear();
         match record {
-            Record::Admitted(publish) => {
+            Record::Admitted(publish) | Record::Append(publish) => {
                 self.group
                     .push(stamp.0, kind, &[&publish.header(), publish.messages]);
             }
@@ -600,6 +609,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         match record.without_rules() {
             Record::Admitted(PublishRecord {
                 topic, producer, ..
+            })
+            | Record::Append(PublishRecord {
+                topic, producer, ..
             }) => {
                 let touched = self.touched.get_or_insert_default();
                 if touched.last() != Some(&(*topic, *producer)) {
@@ -608,6 +620,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             Record::TopicCreate { .. }
             | Record::SubscriptionCreate { .. }
+            | Record::Labelled(_)
             | Record::OpenProducer { .. } => {
                 self.touched.get_or_insert_default();
             }

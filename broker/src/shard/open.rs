@@ -153,6 +153,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             attached: std::collections::BTreeMap::new(),
             pending_seeks: std::collections::BTreeMap::new(),
             next_session: 0,
+            takes: Default::default(),
             effects: Vec::new(),
             proposals: Vec::new(),
             scratch: Vec::new(),

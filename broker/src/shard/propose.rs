@@ -1,7 +1,7 @@
 //! Executes the queue's proposals: leases and expirations become records, and deliveries go to their sessions.
 //!
 //! A delivery is sent before its lease is durable. This is safe because the message itself is already durable and no
-//! client waits for the lease record.
+//! client waits for the lease record. A take, in contrast, gets its messages only after the sync.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,9 @@ use millpond_protocol::{Offset, SessionId};
 use millpond_queue::{Proposal, Record};
 use millpond_wal::storage::Storage;
 
-use super::io::{DeliveryRun, Output};
+use super::io::{DeliveryRun, Output, StreamId};
+use super::operate::Then;
+use super::respond::Origin;
 use super::{DISPATCH_BUDGET, Outbox, Shard};
 use crate::clock::Clock;
 
@@ -101,6 +103,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
             Proposal::Log(record) => self.push_unawaited(&record),
+            Proposal::Take { record, taker } => self.push(
+                &record,
+                Origin::Operation(StreamId(taker.id), Then::Take(taker)),
+            ),
+            Proposal::NothingToTake { taker } => self.nothing_to_take(StreamId(taker), out),
             Proposal::Stream {
                 session,
                 topic,

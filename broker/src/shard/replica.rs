@@ -21,6 +21,8 @@ use millpond_wal::{Appended, EntryKind, Import, LogError, LogIndex, Payload, Rec
 use super::io::{Output, StreamId};
 use super::maintain::{RECLAIM_RUNS_MAX, place_of, replay_bytes};
 use super::member::{self, Corruption, EntryId, MemberError, MemberState, Membership, Vote};
+use super::operate::done;
+use super::operation::Done;
 use super::respond::{Origin, row_of};
 use super::{CommitStats, Fatal, Outbox, Shard, open};
 use crate::clock::Clock;
@@ -150,6 +152,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.refused.clear();
         self.attached.clear();
         self.pending_seeks.clear();
+        self.takes = Default::default();
     }
 
     /// Returns the proposal that the last call produced, once.
@@ -160,7 +163,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Holds back the responses in `out` if they came from local state, and asks for leadership to be confirmed.
     /// A commit confirms it too, so an open group is proposed instead.
     pub fn confirm_leadership_if_needed(&mut self, out: &mut Outbox<S>) {
-        if !self.has_unconfirmed_responses() {
+        let has_empty_takes = !self.takes.unconfirmed.is_empty() && !self.is_waiting();
+        if !self.has_unconfirmed_responses() && !has_empty_takes {
             return;
         }
         match self.pending.is_empty() {
@@ -327,14 +331,20 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     fn wait_for(&mut self, proposal: Proposal, group: Option<CommitStats>, out: &mut Outbox<S>) {
+        let empty_takes = std::mem::take(&mut self.takes.unconfirmed);
         let epoch = self.epoch_mut().expect("only a leader takes input");
         assert!(epoch.waiting.is_none(), "one proposal at a time");
-        let held = match std::mem::take(&mut epoch.has_unconfirmed_responses)
+        let mut held = match std::mem::take(&mut epoch.has_unconfirmed_responses)
             && !planted::is(Bug::ResponsesNotHeld)
         {
             true => std::mem::take(&mut out.replies),
             false => Vec::new(),
         };
+        held.extend(
+            empty_takes
+                .into_iter()
+                .map(|stream| (stream, done(Ok(Done::Taken(None))))),
+        );
         epoch.waiting = Some(Waiting { group, held });
         epoch.proposal = Some(proposal);
     }

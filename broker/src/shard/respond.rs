@@ -15,6 +15,7 @@ use millpond_wal::storage::Storage;
 
 use super::call::executed;
 use super::io::{AppendedBatch, Output, ShardResponse, StreamId};
+use super::operate::Then;
 use super::{Attachment, Outbox, PendingSeek, Shard};
 use crate::clock::Clock;
 
@@ -70,6 +71,7 @@ pub(super) enum Origin {
         id: u64,
         on_success: OnSuccess,
     },
+    Operation(StreamId, Then),
     /// A request inside an `Execute` call.
     Execute {
         stream: StreamId,
@@ -170,6 +172,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(super) fn respond(&mut self, origin: Origin, outcome: Outcome, out: &mut Outbox<S>) {
         match (origin, outcome) {
             (Origin::Own, outcome) => log_own_failure(&outcome),
+            (Origin::Operation(stream, then), outcome) => {
+                self.finish_operation(stream, then, outcome, out)
+            }
             (
                 Origin::OpenProducer { stream, handle },
                 Outcome::ProducerOpened {
@@ -439,6 +444,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                         out,
                     );
                 }
+                Effect::TakerEnded { taker } => self.take_deleted(StreamId(taker), out),
                 // A fenced producer finds out from the response to its next publish.
                 Effect::ProducerFenced { .. } | Effect::TopicGone { .. } => {}
             }
@@ -522,6 +528,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             | Origin::Settle { stream, .. }
             | Origin::Commit { stream, .. } => out.replies.push((stream, Output::End(error))),
             Origin::Own
+            | Origin::Operation(..)
             | Origin::CreateForConsumer { .. }
             | Origin::CloseSession { .. }
             | Origin::Request { .. }

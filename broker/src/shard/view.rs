@@ -17,6 +17,9 @@ const STATUS_ROWS_MAX: usize = 5_000;
 /// message.
 pub const PEEK_HOLES_MAX: u32 = 1_000;
 
+/// The number of unenforced settings that the status names.
+const UNENFORCED_NAMED_MAX: usize = 10;
+
 impl<S: Storage, C: Clock> Shard<S, C> {
     pub(super) fn show_topic(&self, name: &str) -> Result<Response, WireError> {
         let view = self
@@ -163,6 +166,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let truncated = truncated || subscriptions.len() > STATUS_ROWS_MAX;
         subscriptions.truncate(STATUS_ROWS_MAX);
         let mut warnings = self.warnings();
+        warnings.extend(self.unenforced_warning());
         let ready = warnings.is_empty();
         if truncated {
             warnings.push(format!(
@@ -220,5 +224,19 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         );
         warn_if(admission.draining, "the broker is shutting down");
         warnings
+    }
+
+    /// Names the settings that clients have stored but that have no effect, if there are any.
+    fn unenforced_warning(&self) -> Option<String> {
+        let mut settings = self.queue.unenforced_settings();
+        let named = settings.by_ref().take(UNENFORCED_NAMED_MAX);
+        let named: Vec<_> = named
+            .map(|(topic, setting)| format!("{setting} of queue {topic}"))
+            .collect();
+        let rest = match settings.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        (!named.is_empty()).then(|| format!("stored but not enforced: {}{rest}", named.join(", ")))
     }
 }

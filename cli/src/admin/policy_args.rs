@@ -62,6 +62,9 @@ pub struct PolicyArgs {
     /// Free text for operators, such as the purpose or the owner; at most 1,024 bytes. Empty text removes it.
     #[arg(long, value_name = "TEXT")]
     description: Option<String>,
+    /// Whether a message past its time to live or max age is dropped instead of dead-lettered [default: false].
+    #[arg(long, value_name = "BOOL")]
+    drop_expired: Option<bool>,
 }
 
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -111,6 +114,7 @@ impl PolicyArgs {
     pub fn rules(&self) -> SubscriptionRules {
         let mut rules = SubscriptionRules::new();
         rules.description.clone_from(&self.description);
+        rules.drop_expired = self.drop_expired;
         rules
     }
 

@@ -37,9 +37,11 @@ pub fn topic_fields(rules: &TopicRules) -> Vec<(&'static str, String)> {
 
 /// Returns the lines that `subscription show` prints for the rules that are set.
 pub fn subscription_fields(rules: &SubscriptionRules) -> Vec<(&'static str, String)> {
-    description(rules.description.as_deref())
-        .into_iter()
-        .collect()
+    let dropped = rules
+        .drop_expired
+        .map(|_| ("expired messages", "dropped".to_owned()));
+    let fields = [description(rules.description.as_deref()), dropped];
+    fields.into_iter().flatten().collect()
 }
 
 fn description(value: Option<&str>) -> Option<(&'static str, String)> {

@@ -20,7 +20,7 @@ fn protocol_2_has_these_bytes() {
         total: 13, done: 14, finished: true, cancelled: true,
     };
     let topic_rules = || TopicRules { description: Some("d".into()) };
-    let subscription_rules = || SubscriptionRules { description: Some("e".into()) };
+    let subscription_rules = || SubscriptionRules::new().description("e");
     let allow = || ["publish:a", "consume:a.*", "read:*", "admin:b"].map(|scope| scope.parse().unwrap()).to_vec();
     let limits = || TokenLimits { allow: allow(), expires_at: Some(Timestamp(11)), publish_rate_per_s: Some(12) };
     let pair = || SqsKeyPair { access_key_id: "i".into(), secret_access_key: "s".into() };

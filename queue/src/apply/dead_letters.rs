@@ -83,10 +83,13 @@ impl Queue {
             self.finish(sub_id, offset, offset + 1);
             return;
         }
-        let size = self.reference_size(sub.topic, offset);
+        let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset));
         let location = sub
             .dead_topic
             .and_then(|dead| self.append_dead_letter(at, dead, letter, size));
+        if location.is_some() {
+            self.demote_dead_letter(topic, offset);
+        }
         if planted::is(Bug::DeadLetterStays) {
             if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
                 retry.set_due(Some(at.timestamp));
@@ -107,6 +110,17 @@ impl Queue {
             }
         }
         self.finish(sub_id, offset, offset + 1);
+    }
+
+    /// Turns a dead letter that has failed again, in a chain of labelled queues, into an ordinary reference. Its new
+    /// dead letter is then the only one that can be redriven.
+    fn demote_dead_letter(&mut self, id: TopicId, offset: u64) {
+        if let Some(letter) = self.remove_dead_letter(id, offset)
+            && let Some(topic) = self.topics.get_mut(&id)
+        {
+            topic.aliases.insert(offset, letter.body);
+            self.pins.pin_body(letter.body);
+        }
     }
 
     fn append_dead_letter(
@@ -336,7 +350,7 @@ impl Queue {
     }
 
     /// Redrives one dead letter and removes it. Returns false if the dead letter or its target no longer exists.
-    fn redrive_one(
+    pub(super) fn redrive_one(
         &mut self,
         at: RecordMeta,
         dead: TopicId,
@@ -400,7 +414,7 @@ impl Queue {
         self.wake(id);
     }
 
-    fn reference_size(&self, topic: TopicId, offset: u64) -> ReferenceSize {
+    pub(super) fn reference_size(&self, topic: TopicId, offset: u64) -> ReferenceSize {
         let topic = self.topics.get(&topic);
         let size = topic.map(|topic| topic.reference_size(offset));
         size.unwrap_or_default()
@@ -409,19 +423,31 @@ impl Queue {
     /// Appends the message to its source topic again, so that every subscription sees it as new.
     fn republish(&mut self, at: RecordMeta, dead: TopicId, location: u64, letter: &DeadLetter) {
         let size = self.reference_size(dead, location);
-        let Some(topic) = self.topics.get_mut(&letter.source) else {
+        self.append_alias(at, letter.source, letter.body, size, letter.overrides);
+    }
+
+    /// Appends a new message to a topic that refers to an existing body.
+    pub(super) fn append_alias(
+        &mut self,
+        at: RecordMeta,
+        id: TopicId,
+        body: (TopicId, Offset),
+        size: ReferenceSize,
+        overrides: Overrides,
+    ) {
+        let Some(topic) = self.topics.get_mut(&id) else {
             return;
         };
         let offset = topic.append_reference(size, at.timestamp, &mut self.dirty);
-        topic.aliases.insert(offset, letter.body);
-        if letter.overrides != Overrides::default() {
-            topic.overrides.insert(offset, letter.overrides);
-            self.dirty.mark(dirty::overrides(letter.source, offset));
+        topic.aliases.insert(offset, body);
+        if overrides != Overrides::default() {
+            topic.overrides.insert(offset, overrides);
+            self.dirty.mark(dirty::overrides(id, offset));
         }
-        self.pins.pin_body(letter.body);
-        self.dirty.mark(dirty::dead_letters(letter.source, offset));
-        self.arm_age_timers(letter.source, at.timestamp);
-        self.wake_topic(letter.source);
+        self.pins.pin_body(body);
+        self.dirty.mark(dirty::dead_letters(id, offset));
+        self.arm_age_timers(id, at.timestamp);
+        self.wake_topic(id);
     }
 
     pub(crate) fn redrive_cancel(&mut self, key: u64) -> Outcome {

@@ -167,6 +167,7 @@ impl Queue {
                 session,
                 delivery: range.delivery.0,
                 started_at: None,
+                term: None,
             })
         });
         let mut lost = Vec::new();
@@ -318,7 +319,29 @@ impl Queue {
         {
             return;
         }
-        self.dead_letter_waiting(at, id, offset, reason);
+        if !self.drop_if_expired(id, offset, reason) {
+            self.dead_letter_waiting(at, id, offset, reason);
+        }
+    }
+
+    /// Finishes an expired message without a dead letter, if the subscription's rules ask for that. Returns whether it
+    /// did. The message must not be leased.
+    pub(super) fn drop_if_expired(
+        &mut self,
+        id: SubscriptionId,
+        offset: u64,
+        reason: DeadReason,
+    ) -> bool {
+        let sub = self.subscriptions.get(&id);
+        let sub = sub.filter(|_| matches!(reason, DeadReason::Expired | DeadReason::MaxAge));
+        let Some(sub) = sub.filter(|sub| sub.drops_expired()) else {
+            return false;
+        };
+        *self.drops.totals.entry(sub.topic).or_default() += 1;
+        self.forget_retries(id, offset, offset + 1);
+        self.finish(id, offset, offset + 1);
+        self.wake(id);
+        true
     }
 
     /// Dead-letters a message that is not leased.

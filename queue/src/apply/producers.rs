@@ -246,6 +246,29 @@ impl Queue {
         self.accept(at, topic, key, count, &batch, messages)
     }
 
+    /// Applies a publish without a producer: every message is new.
+    pub(crate) fn append_all(&mut self, at: RecordMeta, publish: &PublishRecord<'_>) -> Outcome {
+        let (topic, count) = (publish.topic, publish.count);
+        let Some(batch) = read_batch(Sequence(0), Sequence(0), count, publish.messages) else {
+            return Outcome::error(ErrorCode::Malformed, "the batch is malformed");
+        };
+        if !self.has_capacity(topic, count, batch.new_bytes, LimitCheck::AtAdmission) {
+            return unknown_topic();
+        }
+        let base = Offset(self.append(at, topic, count, &batch, publish.messages));
+        self.counters.published += u64::from(count);
+        Outcome::Published {
+            rows: Vec::new(),
+            appended: Some(AppendedRun {
+                topic,
+                base,
+                count,
+                skip: 0,
+            }),
+            last_accepted: Sequence(0),
+        }
+    }
+
     /// Returns whether the topic can take these messages, after trimming finished ones to make space.
     fn has_capacity(&mut self, id: TopicId, count: u32, bytes: u64, check: LimitCheck) -> bool {
         let count = u64::from(count);

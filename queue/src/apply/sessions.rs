@@ -37,6 +37,7 @@ impl Queue {
         self.scheduler = Scheduler {
             hold,
             draining,
+            started_at: at.timestamp,
             ..Scheduler::default()
         };
         let grace = at.timestamp.plus_ms(SESSION_GRACE_MS);
@@ -56,6 +57,19 @@ impl Queue {
             self.scheduler
                 .timers
                 .arm(Timer::Subscription(sub.id), at.timestamp);
+            if let Some(deadline) = sub.leases.first_deadline() {
+                self.scheduler
+                    .timers
+                    .arm(Timer::TimedLeases(sub.id), deadline);
+            }
+            if let Some(task) = sub.labelled.running_move() {
+                task.pace = JobPace::default();
+                self.scheduler.timers.arm(Timer::Move(sub.id), at.timestamp);
+            }
+            // Takes that were waiting ended with their clients' connections.
+            if let Some(topic) = self.topics.get_mut(&sub.topic) {
+                topic.active_subscriptions.note(sub);
+            }
         }
         for topic in self.topics.values_mut() {
             topic.expirations_proposed = None;
@@ -355,24 +369,13 @@ impl Queue {
             let (first, end) = (range.offset.0, range.offset.0 + u64::from(range.count));
             self.settle_proposal(sub_id, first, range.delivery.0);
             if known {
-                self.lease_range(
-                    at.timestamp,
-                    sub_id,
-                    id,
-                    (first, end),
-                    range.delivery.0,
-                    &mut lost,
-                );
+                let run = run_of(first, end, id, range.delivery.0);
+                self.lease_range(at.timestamp, sub_id, run, &mut lost);
             } else {
                 lost.extend(names(&run_of(first, end, id, range.delivery.0)));
             }
         }
-        // With no cursor proposal pending, rewind the dispatch cursor, so that refused deliveries are proposed again.
-        if let Some(sub) = self.subscriptions.get_mut(&sub_id)
-            && sub.dispatch.fresh == 0
-        {
-            sub.dispatch.cursor = sub.cursor;
-        }
+        self.rewind_dispatch(sub_id);
         if !lost.is_empty() {
             self.wake(sub_id);
             let mut reason = LostReason::Seek;
@@ -393,7 +396,16 @@ impl Queue {
         Outcome::Done
     }
 
-    fn settle_proposal(&mut self, sub: SubscriptionId, first: u64, delivery: u32) {
+    /// Rewinds the dispatch cursor if no cursor proposal is pending, so that refused deliveries are proposed again.
+    pub(super) fn rewind_dispatch(&mut self, id: SubscriptionId) {
+        if let Some(sub) = self.subscriptions.get_mut(&id)
+            && sub.dispatch.fresh == 0
+        {
+            sub.dispatch.cursor = sub.cursor;
+        }
+    }
+
+    pub(super) fn settle_proposal(&mut self, sub: SubscriptionId, first: u64, delivery: u32) {
         let Some(sub) = self.subscriptions.get_mut(&sub) else {
             return;
         };
@@ -406,22 +418,22 @@ impl Queue {
         }
     }
 
-    fn lease_range(
+    /// Grants the leases of `run`, and adds those that cannot be granted to `lost`.
+    pub(super) fn lease_range(
         &mut self,
         timestamp: Timestamp,
         sub_id: SubscriptionId,
-        id: SessionId,
-        (first, end): (u64, u64),
-        delivery: u32,
+        run: LeaseRun,
         lost: &mut Vec<LeaseName>,
     ) {
+        let (first, end, id, delivery) = (run.first, run.end, run.session, run.delivery);
         let Some(sub) = self.subscriptions.get_mut(&sub_id) else {
             return;
         };
         let Some(topic) = self.topics.get(&sub.topic) else {
             return;
         };
-        let rest = |at| run_of(at, end, id, delivery);
+        let rest = |first| LeaseRun { first, ..run };
         // Usually either the whole range is at the cursor or none of it is. Otherwise try both sources for each
         // remaining offset. An offset that neither can lease has changed since the proposal and is reported as lost.
         let mut at = sub.lease_at_cursor(rest(first), topic, &mut self.dirty);
@@ -453,13 +465,14 @@ pub(super) fn names(run: &LeaseRun) -> impl Iterator<Item = LeaseName> + use<> {
     })
 }
 
-fn run_of(first: u64, end: u64, session: SessionId, delivery: u32) -> LeaseRun {
+pub(super) fn run_of(first: u64, end: u64, session: SessionId, delivery: u32) -> LeaseRun {
     LeaseRun {
         first,
         end,
         session,
         delivery,
         started_at: None,
+        term: None,
     }
 }
 

@@ -12,6 +12,7 @@ use millpond_protocol::{ErrorCode, SessionId, SubscriptionId, Timestamp};
 
 use super::unknown_subscription;
 use crate::effect::{Outcome, Refusal};
+use crate::limits::TAKER_NAME;
 use crate::planted::{self, Bug};
 use crate::policy::{self, FailedAttempt};
 use crate::queue::{Queue, RecordMeta};
@@ -94,7 +95,7 @@ impl Queue {
     }
 
     /// Applies the acks for a run of offsets. `ordinal` is the index of its first offset within the record.
-    fn ack_run(
+    pub(super) fn ack_run(
         &mut self,
         at: RecordMeta,
         sub_id: SubscriptionId,
@@ -141,7 +142,7 @@ impl Queue {
     }
 
     /// Finishes acknowledged messages whose leases have already been removed.
-    fn ack(&mut self, sub_id: SubscriptionId, session: SessionId, first: u64, end: u64) {
+    pub(super) fn ack(&mut self, sub_id: SubscriptionId, session: SessionId, first: u64, end: u64) {
         if let Some(session) = self.sessions.get_mut(&session) {
             session.leases -= (end - first).min(session.leases);
         }
@@ -152,7 +153,7 @@ impl Queue {
     }
 
     /// Removes the retry entries in `first..end` and releases their pins.
-    fn forget_retries(&mut self, sub_id: SubscriptionId, first: u64, end: u64) {
+    pub(super) fn forget_retries(&mut self, sub_id: SubscriptionId, first: u64, end: u64) {
         let Some(sub) = self.subscriptions.get_mut(&sub_id) else {
             return;
         };
@@ -219,7 +220,7 @@ impl Queue {
     }
 
     /// Applies a nack, reject or release. If it is refused, returns the message's state.
-    fn settle_item(
+    pub(super) fn settle_item(
         &mut self,
         at: RecordMeta,
         sub_id: SubscriptionId,
@@ -317,11 +318,12 @@ impl Queue {
             }
             session.consumer.clone()
         });
+        let taker = run.term.map(|_| Arc::from(TAKER_NAME));
         let ended = EndedLease {
             sub: sub_id,
             offset,
             run,
-            consumer: &consumer.unwrap_or_default(),
+            consumer: &consumer.or(taker).unwrap_or_default(),
             settled,
         };
         self.end_lease(at, ended, ending);
@@ -341,7 +343,14 @@ impl Queue {
             .unwrap_or_else(first);
         self.pins.unpin_record(retry.record_id());
         retry.settled = ended.settled.then(|| ending.settlement_kind());
-        retry.set_first_attempt_at(retry.first_attempt_at().or(ending.started_at()));
+        let was_seen = !matches!(ending, LeaseEnd::Recall);
+        let taken_at = ended
+            .run
+            .term
+            .filter(|_| was_seen)
+            .map(|term| term.taken_at);
+        let started_at = ending.started_at().or(taken_at);
+        retry.set_first_attempt_at(retry.first_attempt_at().or(started_at));
 
         // Step 2: count the outcome. Only failures and rejections use up an attempt.
         match ending {
@@ -375,7 +384,9 @@ impl Queue {
             return;
         };
         if let Some(reason) = self.dead_letter_reason(at.timestamp, sub, offset, &retry, ending) {
-            self.dead_letter_message(at, ended.sub, offset, *retry, reason);
+            if !self.drop_if_expired(ended.sub, offset, reason) {
+                self.dead_letter_message(at, ended.sub, offset, *retry, reason);
+            }
             return;
         }
 

@@ -146,7 +146,7 @@ impl Queue {
         Ok(Some(dead))
     }
 
-    fn link_dead_topic(&mut self, sub: SubscriptionId, dead: Option<TopicId>) {
+    pub(super) fn link_dead_topic(&mut self, sub: SubscriptionId, dead: Option<TopicId>) {
         if let Some(dead) = dead
             && let Some(topic) = self.topics.get_mut(&dead)
         {
@@ -156,7 +156,7 @@ impl Queue {
         }
     }
 
-    fn unlink_dead_topic(&mut self, sub: SubscriptionId, dead: Option<TopicId>) {
+    pub(super) fn unlink_dead_topic(&mut self, sub: SubscriptionId, dead: Option<TopicId>) {
         if let Some(dead) = dead
             && let Some(topic) = self.topics.get_mut(&dead)
         {
@@ -393,6 +393,12 @@ impl Queue {
                 code: ErrorCode::Deleted,
             });
         }
+        out.extend(
+            sub.dispatch
+                .takers
+                .ids()
+                .map(|taker| Effect::TakerEnded { taker }),
+        );
         self.unlink_dead_topic(id, sub.dead_topic);
         if let Some(topic) = self.topics.get_mut(&sub.topic) {
             topic.subscriptions.remove(&sub.name);
@@ -406,15 +412,22 @@ impl Queue {
         }
         self.finished.insert(sub.topic);
         self.scheduler.runnable.remove(&id);
-        self.scheduler.timers.drop(Timer::Subscription(id));
-        for chunk in [dirty::subscription, dirty::leases, dirty::sessions] {
+        for timer in [
+            Timer::Subscription,
+            Timer::TimedLeases,
+            Timer::Takers,
+            Timer::Move,
+        ] {
+            self.scheduler.timers.drop(timer(id));
+        }
+        for chunk in dirty::OF_SUBSCRIPTION {
             self.dirty.mark(chunk(id, 0));
         }
         self.remove_unused_dead_topic(sub.dead_topic, sub.topic, &sub.name, out);
     }
 
     /// Removes a subscription's former dead-letter topic if it is unused.
-    fn remove_unused_dead_topic(
+    pub(super) fn remove_unused_dead_topic(
         &mut self,
         dead: Option<TopicId>,
         topic: TopicId,

@@ -163,6 +163,7 @@ impl Queue {
             end: proposed.end,
             session: id,
             delivery: *delivery,
+            term: None,
             started_at: None,
         });
         let proposed: Vec<_> = proposed.collect();

@@ -6,6 +6,7 @@
 //! 1. Deliver a message that needs isolation, if a session can take it (`ready/isolation.rs`).
 //! 2. Otherwise pick the next session (`ready/round_robin.rs`) and give it its share of the ready messages, up to its
 //!    credit. A lagging session (`state/pace.rs`) is served last, and only as fast as it starts messages.
+//!    Waiting takes alternate with the sessions (`ready/takers.rs`).
 //!
 //! A share holds due retries first, ordered by (due time, offset) (`ready/retries.rs`), and then first deliveries,
 //! ordered by offset (`ready/first_deliveries.rs`). While new messages are waiting, retries get at most half of it.
@@ -14,6 +15,7 @@ mod first_deliveries;
 mod isolation;
 mod retries;
 mod round_robin;
+mod takers;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -105,7 +107,7 @@ impl Queue {
         let Some(topic) = self.topics.get(&sub.topic) else {
             return nothing;
         };
-        if sub.paused || sub.sessions.is_empty() {
+        if sub.paused || !sub.has_consumers() {
             return nothing;
         }
         // Expiry and eviction take effect only through records, which may lag behind. Work out now which messages they
@@ -226,8 +228,10 @@ impl Dispatcher<'_> {
             try_isolated = try_isolated && self.dispatch_isolated();
             let given = if try_isolated {
                 1
-            } else {
+            } else if self.sub.dispatch.takers.is_empty() {
                 self.serve_next_session(free)
+            } else {
+                self.serve_taker_or_session(free)
             };
             if given == 0 {
                 return dispatched;
@@ -238,25 +242,39 @@ impl Dispatcher<'_> {
 
     /// Proposes the next session's share of the ready messages, at most `free`. Returns the number proposed.
     fn serve_next_session(&mut self, free: u64) -> u64 {
-        // Step 1: pick the session, and the most that it may take.
         let Some((id, capacity)) = self.next_session() else {
             return 0;
         };
-        let until = ..=(due_by(self.now), u64::MAX);
-        let eligible = self.sub.dispatch.sessions_with_credit.len().max(1) as u64;
+        let dispatch = &self.sub.dispatch;
+        let eligible =
+            dispatch.sessions_with_credit.len() + usize::from(!dispatch.takers.is_empty());
         let max = free.min(capacity).min(DELIVERY_BATCH_MAX);
+        let ranges = self.choose_share(max, eligible.max(1) as u64);
+        self.propose_leases(id, &ranges);
+        let given = total(&ranges);
+        if given > 0 {
+            self.sub.dispatch.last_served = id;
+        }
+        given
+    }
 
-        // Step 2: divide the ready messages evenly among the sessions with credit.
-        // Counting more due retries than all sessions could take would not change the share.
+    /// Returns the share of the ready messages for one of `eligible` consumers, which may take `max`.
+    fn choose_share(&mut self, max: u64, eligible: u64) -> Vec<ReadyRange> {
+        // Step 1: divide the ready messages evenly among the consumers.
+        let until = ..=(due_by(self.now), u64::MAX);
+        // Counting more due retries than all consumers could take would not change the share.
         let counted = max.saturating_mul(eligible).min(DELIVERY_BATCH_MAX) as usize;
         self.load_due_pages(counted as u64);
         let due = self.sub.retries.due().range(until).take(counted).count() as u64;
         let new =
             self.topic.next.saturating_sub(self.sub.dispatch.cursor) + self.sub.ready_set.len();
-        let share = (due + new).div_ceil(eligible).max(1);
-        let share = share.min(max);
+        // The count leaves out delayed messages that have just become due, so a lone consumer is not held to it.
+        let share = match eligible {
+            1 if self.sub.sessions.is_empty() => max,
+            _ => (due + new).div_ceil(eligible).clamp(1, max),
+        };
 
-        // Step 3: collect up to one share of each kind. First deliveries stop while the retry state is at its memory
+        // Step 2: collect up to one share of each kind. First deliveries stop while the retry state is at its memory
         // limit, because each of them could become another retry.
         let retries = if due > 0 {
             self.due_retries(share)
@@ -269,7 +287,7 @@ impl Dispatcher<'_> {
         }
         let new = total(&fresh);
 
-        // Step 4: split the share between the two kinds, with retries first.
+        // Step 3: split the share between the two kinds, with retries first.
         let retried = self.split(share, retries.len() as u64, new);
         let mut ranges = Vec::with_capacity(fresh.len() + 1);
         for (due, offset) in &retries[..retried as usize] {
@@ -279,14 +297,7 @@ impl Dispatcher<'_> {
         }
         cut_to(&mut fresh, share - retried);
         ranges.extend(fresh);
-
-        // Step 5: propose the leases, and move the round robin past this session.
-        self.propose_leases(id, &ranges);
-        let given = total(&ranges);
-        if given > 0 {
-            self.sub.dispatch.last_served = id;
-        }
-        given
+        ranges
     }
 
     /// Returns how many of `share` deliveries go to retries. Each side gets half, plus whatever the other cannot use.
@@ -345,9 +356,6 @@ impl Dispatcher<'_> {
             // The overlay hides these messages from later passes until the record is applied.
             let dispatch = &mut self.sub.dispatch;
             dispatch.propose(range.first, range.end, range.delivery, id, range.fresh);
-            if range.fresh {
-                dispatch.cursor = dispatch.cursor.max(range.end);
-            }
             // The consumer reports starts as a count, so remember the order of deliveries.
             session.live.sent.push_back(SentRange {
                 ordinal: session.live.dispatched,

@@ -4,6 +4,7 @@
 //! Publish  0 u32 topic | 4 u32 epoch | 8 u64 producer | 16 u64 previous | 24 u32 count | 28 u32 zero
 //!          32 messages
 //! Admitted the same as Publish
+//! Append   the same, with 0 for producer, epoch and previous
 //! Lease    0 u32 subscription | 4 u32 ranges | 8 u64 session
 //!          16 ranges of 16: u64 offset, u32 count, u32 delivery
 //! Settle   0 u32 subscription | 4 u32 acks | 8 u64 session
@@ -126,7 +127,7 @@ pub(super) fn decode(kind: u8, bytes: &[u8]) -> Result<Record<'_>, RecordError> 
 }
 
 fn read(kind: u8, bytes: &[u8]) -> Option<Record<'_>> {
-    if kind == kind::Publish || kind == kind::Admitted {
+    if matches!(kind, kind::Publish | kind::Admitted | kind::Append) {
         let (fixed, messages) = PublishFixed::ref_from_prefix(bytes).ok()?;
         let publish = PublishRecord {
             topic: TopicId(fixed.topic.get()),
@@ -138,6 +139,7 @@ fn read(kind: u8, bytes: &[u8]) -> Option<Record<'_>> {
         };
         return Some(match kind {
             kind::Admitted => Record::Admitted(publish),
+            kind::Append => Record::Append(publish),
             _ => Record::legacy_publish(publish),
         });
     }

@@ -1,4 +1,4 @@
-//! The content of a publish, which two record kinds share.
+//! The content of a publish, which three record kinds share.
 
 use millpond_protocol::{Epoch, MessageView, ProducerKey, Sequence, TopicId};
 
@@ -18,11 +18,11 @@ pub struct PublishRecord<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Returns the content of a publish record of either kind.
+    /// Returns the content of a publish record of any kind.
     #[must_use]
     pub const fn as_publish(&self) -> Option<PublishRecord<'a>> {
         match *self {
-            Self::Admitted(publish) => Some(publish),
+            Self::Admitted(publish) | Self::Append(publish) => Some(publish),
             Self::Publish {
                 topic,
                 producer,
@@ -56,7 +56,20 @@ impl<'a> Record<'a> {
     }
 }
 
-impl PublishRecord<'_> {
+impl<'a> PublishRecord<'a> {
+    /// Returns the content of a [`Record::Append`].
+    #[must_use]
+    pub const fn without_producer(topic: TopicId, count: u32, messages: &'a [u8]) -> Self {
+        Self {
+            topic,
+            producer: ProducerKey(0),
+            epoch: Epoch(0),
+            previous: Sequence(0),
+            count,
+            messages,
+        }
+    }
+
     /// Returns the fixed part of the record, which the messages follow unchanged.
     #[must_use]
     pub fn header(&self) -> [u8; super::PUBLISH_FIXED_BYTES] {

@@ -16,10 +16,12 @@ use super::{
 };
 use crate::limits::Options;
 use crate::queue::Queue;
+use crate::record::LeaseKind;
 use crate::snapshot::RestoreError;
 use crate::state::dedup::Producer;
 use crate::state::dirty::{self, SETS_SHIFT};
-use crate::state::lease::LeaseRun;
+use crate::state::labelled::Labelled;
+use crate::state::lease::{LeaseRun, Term};
 use crate::state::offset_set::OffsetSet;
 use crate::state::session::{Live, Session};
 use crate::state::subscription::Subscription;
@@ -82,7 +84,10 @@ impl Queue {
             (4, _) => self.read_dead_letters(topic, decode(id, bytes)?)?,
             (5, _) => self.read_subscription(sub, decode_with_rules(id, bytes)?)?,
             (6, _) => self.read_sets(sub, &decode(id, bytes)?)?,
-            (7, _) => self.read_leases(sub, decode(id, bytes)?)?,
+            (7, _) => {
+                let without_terms = decode(id, bytes).map(|runs| (runs, Vec::new()));
+                self.read_leases(sub, without_terms.or_else(|_| decode(id, bytes))?)?;
+            }
             (9, _) => self.read_sessions(sub, decode(id, bytes)?)?,
             (10, _) => {
                 let key = ProducerKey(id & ((1 << 60) - 1));
@@ -98,6 +103,17 @@ impl Queue {
                 read_full(&mut topic.reclaimed, &decode(id, bytes)?)?;
             }
             (14, _) => self.read_sizes(topic, &decode::<Vec<_>>(id, bytes)?)?,
+            (15, _) => {
+                let labelled: Labelled = decode(id, bytes)?;
+                if labelled
+                    .moves
+                    .iter()
+                    .any(|task| task.view.rate_per_s == Some(0))
+                {
+                    return Err(RestoreError::Chunk { chunk: id });
+                }
+                self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.labelled = labelled;
+            }
             _ => return Err(RestoreError::Chunk { chunk: id }),
         }
         Ok(())
@@ -216,10 +232,19 @@ impl Queue {
         if is_valid { Ok(()) } else { Err(INVALID_SET) }
     }
 
-    fn read_leases(&mut self, id: SubscriptionId, leases: Vec<LeaseRun>) -> Result<()> {
+    fn read_leases(
+        &mut self,
+        id: SubscriptionId,
+        (leases, terms): (Vec<LeaseRun>, Vec<Term>),
+    ) -> Result<()> {
+        let mut terms = terms.into_iter();
         let sub = self.subscriptions.get_mut(&id).ok_or(ORPHAN)?;
         let mut edge = 0;
-        for lease in leases {
+        for mut lease in leases {
+            if LeaseKind::of(lease.session).is_some() {
+                let missing = RestoreError::Contradiction("a timed lease has no deadline");
+                lease.term = Some(terms.next().ok_or(missing)?);
+            }
             if lease.first >= lease.end || lease.first < edge {
                 return Err(RestoreError::Contradiction("leases overlap"));
             }

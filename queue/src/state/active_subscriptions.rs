@@ -1,7 +1,7 @@
 //! Tracks which of a topic's subscriptions a publish affects, so that it need not visit thousands of them.
 //!
-//! This is derived state, which snapshots omit. Code that changes a subscription's sessions or `max_age` must call
-//! `Queue::note_subscription`.
+//! This is derived state, which snapshots omit. Code that changes a subscription's sessions, takers or `max_age` must
+//! call `Queue::note_subscription`.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub struct ActiveSubscriptions {
 impl ActiveSubscriptions {
     pub fn note(&mut self, sub: &Subscription) {
         self.forget(sub.id);
-        if !sub.sessions.is_empty() {
+        if sub.has_consumers() {
             self.with_consumers.insert(sub.id);
         }
         if sub.config.max_age_ms.is_some() {

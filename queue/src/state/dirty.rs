@@ -114,7 +114,12 @@ classes! {
     /// Offsets that were reclaimed out of order.
     reclaimed(TopicId) = 11, SETS_SHIFT;
     sizes(TopicId) = 14, SIZES_SHIFT;
+    labelled(SubscriptionId) = 15, 0;
 }
+
+/// The classes of which every subscription has exactly one chunk.
+pub const OF_SUBSCRIPTION: [fn(SubscriptionId, u64) -> u64; 4] =
+    [subscription, leases, sessions, labelled];
 
 /// Adds the chunks that record which of the given chunks are full. Each covers a span of 4,096 chunks and has the part
 /// number of the first. Class 12 does this for `done` in `sets`, and class 13 for `reclaimed`.

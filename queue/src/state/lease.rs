@@ -2,7 +2,7 @@
 //!
 //! A run is keyed by its last offset, so that the common case, an ack at its front, changes one number in place.
 //! Invariants: runs do not overlap, adjacent runs with equal attributes are merged, `count` is the total number of
-//! offsets, and `by_session` contains every run.
+//! offsets, `by_session` contains every run, and `by_deadline` every run of timed leases.
 //!
 //! A lease's start time is volatile: snapshots omit it, and no decision of `apply` depends on it.
 
@@ -16,6 +16,8 @@ pub struct Leases {
     runs: BTreeMap<u64, LeaseRun>,
     /// The keys of `runs`, indexed by session, because 10,000 consumers may resume at once.
     by_session: BTreeSet<(SessionId, u64)>,
+    /// The keys of the runs that have a term, by deadline.
+    by_deadline: BTreeSet<(Timestamp, u64)>,
     count: u64,
 }
 
@@ -29,12 +31,22 @@ pub struct LeaseRun {
     /// When the consumer's handler started these messages. Volatile.
     #[serde(skip)]
     pub started_at: Option<Timestamp>,
+    /// Set for timed leases. It is durable, but snapshots store it apart from the other fields.
+    #[serde(skip)]
+    pub term: Option<Term>,
+}
+
+/// The beginning and the end of a timed lease.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Term {
+    pub taken_at: Timestamp,
+    pub deadline: Timestamp,
 }
 
 impl LeaseRun {
     fn is_like(&self, other: &Self) -> bool {
-        (self.session, self.delivery, self.started_at)
-            == (other.session, other.delivery, other.started_at)
+        (self.session, self.delivery, self.started_at, self.term)
+            == (other.session, other.delivery, other.started_at, other.term)
     }
 }
 
@@ -65,12 +77,18 @@ impl Leases {
 
     fn put(&mut self, run: LeaseRun) {
         self.by_session.insert((run.session, run.end - 1));
+        if let Some(term) = run.term {
+            self.by_deadline.insert((term.deadline, run.end - 1));
+        }
         self.runs.insert(run.end - 1, run);
     }
 
     fn remove(&mut self, last: u64) {
         if let Some(run) = self.runs.remove(&last) {
             self.by_session.remove(&(run.session, last));
+            if let Some(term) = run.term {
+                self.by_deadline.remove(&(term.deadline, last));
+            }
         }
     }
 
@@ -128,6 +146,17 @@ impl Leases {
         runs.copied().collect()
     }
 
+    /// Returns the earliest deadline of a timed lease.
+    pub fn first_deadline(&self) -> Option<Timestamp> {
+        self.by_deadline.first().map(|(deadline, _)| *deadline)
+    }
+
+    /// Returns the runs of timed leases whose deadline is at or before `now`, earliest first.
+    pub fn overdue(&self, now: Timestamp) -> impl Iterator<Item = &LeaseRun> {
+        let keys = self.by_deadline.range(..=(now, u64::MAX));
+        keys.filter_map(|(_, last)| self.runs.get(last))
+    }
+
     /// Moves all start times `ms` later, so that they still match their sessions' shifted processing clocks.
     pub fn shift_start_times(&mut self, ms: u64) {
         for run in self.runs.values_mut() {
@@ -168,6 +197,9 @@ impl Leases {
             self.by_session.len(),
             "`by_session` has no other entries"
         );
+        let deadline = |(last, run): (&u64, &LeaseRun)| Some((run.term?.deadline, *last));
+        let deadlines: BTreeSet<_> = self.runs.iter().filter_map(deadline).collect();
+        assert_eq!(deadlines, self.by_deadline, "`by_deadline` is up to date");
         assert_eq!(count, self.count, "the lease count matches the runs");
     }
 }
@@ -183,6 +215,7 @@ mod tests {
             session: SessionId(1),
             delivery: 1,
             started_at: None,
+            term: None,
         }
     }
 

@@ -25,9 +25,11 @@ use millpond_protocol::{
 use crate::counters::SubscriptionCounters;
 use crate::policy::due_by;
 use crate::state::dirty::{self, Dirty};
+use crate::state::labelled::Labelled;
 use crate::state::lease::{LeaseRun, Leases};
 use crate::state::offset_set::OffsetSet;
 use crate::state::redelivery::{Retries, Retry};
+use crate::state::takers::Takers;
 use crate::state::topic::Topic;
 
 #[derive(Debug)]
@@ -37,8 +39,10 @@ pub struct Subscription {
     pub name: Arc<str>,
     pub config: SubscriptionConfig,
     pub rules: SubscriptionRules,
+    pub labelled: Labelled,
     pub created_at: Timestamp,
-    /// The topic that receives its dead letters. `None` in stream mode, or if its own topic is a dead-letter topic.
+    /// The topic that receives its dead letters. `None` in stream mode, and for a native subscription of a
+    /// dead-letter topic.
     pub dead_topic: Option<TopicId>,
     pub paused: bool,
     /// The lowest offset that this subscription has ever covered.
@@ -104,6 +108,12 @@ pub struct DispatchState {
     pub age_proposed: u64,
     /// No search for an idle consumer is made before this time, because the last one found none.
     pub idle_search_at: Timestamp,
+    pub takers: Takers,
+    /// Whether a take has the next turn, when both sessions and takes are waiting.
+    pub is_takers_turn: bool,
+    pub last_take_at: Option<Timestamp>,
+    /// A `TimedOut` record has been proposed and not applied yet.
+    pub is_timeout_proposed: bool,
     /// Counts the calls to `proposed_until`.
     #[cfg(test)]
     pub lookups: std::cell::Cell<u64>,
@@ -132,6 +142,7 @@ impl Subscription {
             name,
             config,
             rules: SubscriptionRules::default(),
+            labelled: Labelled::default(),
             created_at,
             dead_topic: None,
             paused: false,
@@ -157,6 +168,15 @@ impl Subscription {
 
     pub fn is_queue(&self) -> bool {
         self.config.mode == SubscriptionMode::Queue
+    }
+
+    pub fn drops_expired(&self) -> bool {
+        self.rules.drop_expired == Some(true)
+    }
+
+    /// Returns whether a session is open or a take is waiting.
+    pub fn has_consumers(&self) -> bool {
+        !self.sessions.is_empty() || !self.dispatch.takers.is_empty()
     }
 
     pub fn is_finished(&self, offset: u64) -> bool {
@@ -398,6 +418,9 @@ impl DispatchState {
     ) {
         self.count += end - first;
         self.fresh += u64::from(fresh);
+        if fresh {
+            self.cursor = self.cursor.max(end);
+        }
         let proposed = Proposed {
             end,
             session,

@@ -16,6 +16,12 @@ pub enum Timer {
     Job(u64),
     /// A producer has been idle too long.
     Producers,
+    /// A timed lease reaches its deadline.
+    TimedLeases(SubscriptionId),
+    /// A waiting take reaches its deadline.
+    Takers(SubscriptionId),
+    /// The next step of a move task.
+    Move(SubscriptionId),
 }
 
 #[derive(Debug, Default)]

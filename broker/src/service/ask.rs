@@ -1,0 +1,109 @@
+//! Sends one input to the shard and waits for its result, for a client that keeps no stream.
+//!
+//! The wait ends with an error if the broker stops or loses the lead. Whether a write took effect is unknown then.
+
+use millpond_protocol::{ErrorCode, WireError};
+use millpond_wal::storage::Storage;
+use tokio::sync::oneshot;
+
+use super::Context;
+use super::cluster::Cluster;
+use crate::cluster_state::Serving;
+use crate::memory::Permit;
+use crate::runner::thread::Message;
+use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::operation::{Done, Operation};
+
+/// One request to the shard, within one period of serving.
+pub(super) struct Ask<'a, S: Storage> {
+    context: &'a Context<S>,
+    pub stream: StreamId,
+    pub serving: Serving,
+}
+
+impl<'a, S: Storage> Ask<'a, S> {
+    /// Fails if this broker does not lead its cluster.
+    pub async fn new(context: &'a Context<S>) -> Result<Self, WireError> {
+        let serving = context.cluster.admit().await;
+        Ok(Self {
+            context,
+            stream: context.new_stream(),
+            serving: serving.ok_or_else(|| Cluster::not_leader(None))?,
+        })
+    }
+
+    pub async fn operate(&self, operation: Operation) -> Result<Done, WireError> {
+        let (stream, operation) = (self.stream, Box::new(operation));
+        self.send(Input::Operation { stream, operation }).await
+    }
+
+    pub async fn send(&self, input: Input<Option<Permit>>) -> Result<Done, WireError> {
+        let (reply, response) = oneshot::channel();
+        let sent = self
+            .context
+            .shard
+            .send(Message::Ask(self.stream, reply, input));
+        let unregister = Unregister::new(self.context, self.stream);
+        sent.await.map_err(|_| stopped())?;
+        let Ok(Output::Done(result)) = self.while_serving(response).await? else {
+            return Err(outcome_unknown());
+        };
+        unregister.disarm();
+        *result
+    }
+
+    /// Runs `work` unless this broker loses the lead first.
+    pub async fn while_serving<T>(&self, work: impl Future<Output = T>) -> Result<T, WireError> {
+        tokio::select! {
+            biased;
+            result = work => Ok(result),
+            _ = self.context.cluster.ended(self.serving) => Err(outcome_unknown()),
+        }
+    }
+}
+
+/// Removes a stream from the shard's router when dropped.
+pub(super) struct Unregister<'a, S: Storage> {
+    context: &'a Context<S>,
+    stream: Option<StreamId>,
+}
+
+impl<'a, S: Storage> Unregister<'a, S> {
+    pub fn new(context: &'a Context<S>, stream: StreamId) -> Self {
+        let stream = Some(stream);
+        Self { context, stream }
+    }
+
+    fn disarm(mut self) {
+        self.stream = None;
+    }
+}
+
+impl<S: Storage> Drop for Unregister<'_, S> {
+    fn drop(&mut self) {
+        // Without a runtime the process is ending, and the router with it.
+        if let (Some(stream), Ok(runtime)) = (self.stream, tokio::runtime::Handle::try_current()) {
+            let shard = self.context.shard.clone();
+            runtime.spawn(async move { shard.send(Message::Unregister(stream)).await });
+        }
+    }
+}
+
+pub(super) fn stopped() -> WireError {
+    WireError::new(
+        ErrorCode::Draining,
+        "the broker is shutting down; try again",
+    )
+}
+
+pub(super) fn outcome_unknown() -> WireError {
+    let text = "the broker stopped or lost the lead of its cluster before it could respond; the request may or may not \
+                have taken effect";
+    WireError::new(ErrorCode::Ambiguous, text)
+}
+
+pub(super) fn unexpected(result: &dyn std::fmt::Debug) -> WireError {
+    debug_assert!(false, "unexpected result: {result:?}");
+    let text = "the broker produced the wrong kind of response; please report this bug";
+    WireError::new(ErrorCode::Ambiguous, text)
+}

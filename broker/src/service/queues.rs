@@ -1,0 +1,234 @@
+//! Administers labelled queues: a topic with one subscription, which an API such as SQS treats as a unit.
+//!
+//! All functions are cancel-safe. A missing queue is reported as `UnknownTopic` or `UnknownSubscription`.
+
+use std::sync::Arc;
+
+use millpond_protocol::{ErrorCode, WireError};
+pub use millpond_queue::{
+    DeadLetterLink, Labels, MoveState, MoveView, QueueChange, QueueInfo, UNENFORCED_PREFIX,
+};
+use millpond_wal::storage::Storage;
+
+use super::ask::{Ask, stopped, unexpected};
+use super::auth::{Action, Caller};
+use super::{Context, audit};
+use crate::shard::operation::{Done, Operation, Target};
+
+/// The number of names that a listing gets from the shard at once.
+const LIST_PAGE: usize = 1_000;
+
+/// Creates a queue, and its topic if that is missing. Returns false, having changed nothing, if the queue exists.
+pub async fn create<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    subscription: &str,
+    change: QueueChange,
+) -> Result<bool, WireError> {
+    let other = link_target(&change);
+    let operation = Operation::CreateQueue(target(topic, subscription), change);
+    match administer(context, caller, "queue.create", (topic, other), operation).await {
+        Err(error) if error.code == ErrorCode::AlreadyExists => Ok(false),
+        result => result.map(|_| true),
+    }
+}
+
+pub async fn update<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    subscription: &str,
+    change: QueueChange,
+) -> Result<(), WireError> {
+    let other = link_target(&change);
+    let operation = Operation::UpdateQueue(target(topic, subscription), change);
+    administer(context, caller, "queue.update", (topic, other), operation)
+        .await
+        .map(drop)
+}
+
+/// Deletes the subscription, and the topic if it has no other.
+pub async fn delete<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    subscription: &str,
+) -> Result<(), WireError> {
+    let operation = Operation::DeleteQueue(target(topic, subscription));
+    administer(context, caller, "queue.delete", (topic, None), operation)
+        .await
+        .map(drop)
+}
+
+/// Returns a queue's labels to a caller that is about to do `action`. In a cluster this does not confirm leadership,
+/// which the action itself does.
+pub async fn labels<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    action: Action,
+    topic: &str,
+    subscription: &str,
+) -> Result<Arc<Labels>, WireError> {
+    caller.authorize(action, Some(topic))?;
+    let wanted = target(topic, subscription);
+    let found = context.shard.inspect(move |shard| {
+        let queue = shard.queue();
+        queue.labels(queue.subscription_id(queue.topic_id(&wanted.topic)?, &wanted.subscription)?)
+    });
+    match found.await.map_err(|_| stopped())? {
+        Some(labels) => Ok(labels),
+        // Only a confirmed leader may say that the queue does not exist.
+        None => Ok(describe(context, caller, topic, subscription).await?.labels),
+    }
+}
+
+/// Returns a queue's settings and figures. Any scope that covers the topic allows this.
+pub async fn describe<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    subscription: &str,
+) -> Result<QueueInfo, WireError> {
+    caller.authorize_seeing(topic)?;
+    match operate(
+        context,
+        Operation::DescribeQueue(target(topic, subscription)),
+    )
+    .await?
+    {
+        Done::Queue(mut info) => {
+            info.sources.retain(|source| caller.sees(Some(source)));
+            Ok(info)
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Returns, in order, up to `limit` names of queues that start with `prefix` and that the caller may see.
+pub async fn list<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    subscription: &str,
+    prefix: &str,
+    after: Option<&str>,
+    limit: usize,
+) -> Result<Vec<String>, WireError> {
+    caller.check_valid()?;
+    let (mut names, mut after) = (Vec::new(), after.map(str::to_owned));
+    loop {
+        let operation = Operation::ListQueues {
+            prefix: target(prefix, subscription),
+            after: after.take(),
+            limit: LIST_PAGE,
+        };
+        let page = match operate(context, operation).await? {
+            Done::Names(page) => page,
+            other => return Err(unexpected(&other)),
+        };
+        after = page.get(LIST_PAGE - 1).cloned();
+        names.extend(page.into_iter().filter(|name| caller.sees(Some(name))));
+        if after.is_none() || names.len() >= limit {
+            names.truncate(limit);
+            return Ok(names);
+        }
+    }
+}
+
+/// Starts moving a queue's waiting messages to `destination`, or else back to where they failed.
+pub async fn start_move<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    subscription: &str,
+    destination: Option<String>,
+    rate_per_s: Option<u32>,
+) -> Result<MoveView, WireError> {
+    let other = destination.clone();
+    let operation = Operation::StartMove {
+        target: target(topic, subscription),
+        destination,
+        rate_per_s,
+    };
+    one_move(administer(context, caller, "queue.move", (topic, other), operation).await?)
+}
+
+/// Cancels a running move task. Fails with `OffsetOutOfRange` if there is none with this id.
+pub async fn cancel_move<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    subscription: &str,
+    id: u64,
+) -> Result<MoveView, WireError> {
+    let operation = Operation::CancelMove(target(topic, subscription), id);
+    one_move(
+        administer(
+            context,
+            caller,
+            "queue.cancel-move",
+            (topic, None),
+            operation,
+        )
+        .await?,
+    )
+}
+
+/// Returns the last ten move tasks, newest first.
+pub async fn moves<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+    subscription: &str,
+) -> Result<Vec<MoveView>, WireError> {
+    caller.authorize_seeing(topic)?;
+    match operate(context, Operation::ListMoves(target(topic, subscription))).await? {
+        Done::Moves(moves) => Ok(moves),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Runs and audits a change to `topic`. If it sends messages to an `other` topic, the caller must administer that too.
+async fn administer<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    action: &'static str,
+    (topic, other): (&str, Option<String>),
+    operation: Operation,
+) -> Result<Done, WireError> {
+    let entry = audit::begin(caller, action, topic);
+    let result = async {
+        for topic in [topic].into_iter().chain(other.as_deref()) {
+            caller.authorize(Action::Admin, Some(topic))?;
+        }
+        operate(context, operation).await
+    };
+    let result = result.await;
+    entry.finish(result.as_ref().err());
+    result
+}
+
+async fn operate<S: Storage>(
+    context: &Context<S>,
+    operation: Operation,
+) -> Result<Done, WireError> {
+    Ask::new(context).await?.operate(operation).await
+}
+
+fn one_move(done: Done) -> Result<MoveView, WireError> {
+    match done {
+        Done::Moves(mut moves) if moves.len() == 1 => Ok(moves.remove(0)),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn link_target(change: &QueueChange) -> Option<String> {
+    Some(change.dead_letter.as_ref()?.as_ref()?.topic.clone())
+}
+
+fn target(topic: &str, subscription: &str) -> Target {
+    Target {
+        topic: topic.to_owned(),
+        subscription: subscription.to_owned(),
+    }
+}

@@ -1,0 +1,94 @@
+//! Runs a single administrative request or call, for a client that keeps no stream. Cancel-safe.
+
+use std::ops::Deref;
+
+use millpond_protocol::WireError;
+use millpond_protocol::call::{Call, Method, UnknownTags, Value};
+use millpond_protocol::control::{Request, Response};
+use millpond_wal::storage::Storage;
+
+use super::admin::{AdminRequest, AdminResponse, AdminSession, Completed, RequestResources};
+use super::ask::{Ask, Unregister, outcome_unknown, stopped, unexpected};
+use super::auth::Caller;
+use super::{Context, ServiceError};
+use crate::shard::io::Output;
+
+/// A response, and the memory reserved for it. Keep it until the response has been sent.
+pub struct Reply<T> {
+    pub value: T,
+    pub resources: RequestResources,
+}
+
+impl<T> Deref for Reply<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+pub async fn request<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    request: Request,
+) -> Result<Reply<Response>, WireError> {
+    let Completed {
+        response,
+        resources,
+        ..
+    } = run(context, caller, AdminRequest::Request(request)).await?;
+    match response {
+        AdminResponse::Response(result) => result.map(|value| Reply { value, resources }),
+        other => Err(unexpected(&other)),
+    }
+}
+
+pub async fn call<S: Storage, M: Method>(
+    context: &Context<S>,
+    caller: &Caller,
+    method: M,
+) -> Result<Reply<M::Reply>, WireError> {
+    let call = Box::new(Call::decode(M::NUMBER, &method.encode())?);
+    let Completed {
+        response,
+        resources,
+        ..
+    } = run(context, caller, AdminRequest::Call(call)).await?;
+    match response {
+        AdminResponse::Reply(result) => {
+            let value = M::Reply::decode(&result?, UnknownTags::Skip)?;
+            Ok(Reply { value, resources })
+        }
+        other => Err(unexpected(&other)),
+    }
+}
+
+async fn run<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    request: AdminRequest,
+) -> Result<Completed, WireError> {
+    let ask = Ask::new(context).await?;
+    let mut registration = context.register().await.map_err(|_| stopped())?;
+    let _unregister = Unregister::new(context, registration.id);
+    let session = AdminSession::new(context, caller, registration.id);
+    let responded = async {
+        let slot = session.admit(&request).await;
+        session
+            .submit(0, request, slot, None)
+            .await
+            .map_err(|error| match error {
+                ServiceError::Refused(error) => error,
+                ServiceError::Stopped(_) | ServiceError::NoResponse => stopped(),
+            })?;
+        loop {
+            if let Output::Response { id, answer } = registration.outputs.recv().await {
+                return session
+                    .complete(id, *answer)
+                    .await?
+                    .ok_or_else(outcome_unknown);
+            }
+        }
+    };
+    ask.while_serving(Box::pin(responded)).await?
+}

@@ -1,0 +1,330 @@
+//! Carries out appends and [operations](super::operation): turns them into records, and their outcomes into results.
+
+use std::collections::BTreeMap;
+
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::{ErrorCode, SubscriptionId, TopicId, WireError};
+use millpond_queue::{
+    LabelledRecord, Outcome, PublishRecord, Record, Settlement, TakenMessage, Taker,
+};
+use millpond_wal::storage::Storage;
+
+use super::input::{read_only, unknown_subscription};
+use super::io::{Output, StreamId};
+use super::operation::{Done, Leased, NotSettled, Operation, TakeOptions, Target};
+use super::respond::Origin;
+use super::{Outbox, Shard};
+use crate::clock::Clock;
+
+/// The takes that have no response yet. A take's id is that of its stream.
+#[derive(Debug, Default)]
+pub(super) struct Takes {
+    open: BTreeMap<StreamId, OpenTake>,
+    /// In a cluster, the takes that found nothing. They are told so once leadership has been confirmed.
+    pub unconfirmed: Vec<StreamId>,
+}
+
+#[derive(Copy, Clone, Debug)]
+struct OpenTake {
+    topic: TopicId,
+    subscription: SubscriptionId,
+    /// It was cancelled while its record was being committed.
+    is_cancelled: bool,
+}
+
+/// What to do with the outcome of an operation's record.
+#[derive(Debug)]
+pub(super) enum Then {
+    Report,
+    Take(Taker),
+    /// For each settlement of the request, whether it is in the record.
+    Settle(Vec<bool>),
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    pub(super) fn append(
+        &mut self,
+        stream: StreamId,
+        topic: &str,
+        count: u32,
+        messages: &[u8],
+        out: &mut Outbox<S>,
+    ) {
+        let admitted = self.refuse_writes().map_or(Ok(()), Err).and_then(|()| {
+            let publish = PublishRecord::without_producer(self.topic(topic)?, count, messages);
+            self.queue.admit_append(publish)
+        });
+        match admitted {
+            Ok(record) => self.push(&record, Origin::Operation(stream, Then::Report)),
+            Err(error) => out.replies.push((stream, done(Err(error)))),
+        }
+    }
+
+    pub(super) fn operate(&mut self, stream: StreamId, operation: Operation, out: &mut Outbox<S>) {
+        if let Some(result) = self.start_operation(stream, operation).transpose() {
+            out.replies.push((stream, done(result)));
+        }
+    }
+
+    /// Returns `None` if the result comes later.
+    fn start_operation(
+        &mut self,
+        stream: StreamId,
+        operation: Operation,
+    ) -> Result<Option<Done>, WireError> {
+        let record = match operation {
+            Operation::DescribeQueue(target) => {
+                let (id, now) = (self.resolve(&target)?, self.timestamper.now());
+                let info = self.queue.queue_info(id, now);
+                let info =
+                    info.ok_or_else(|| unknown_subscription(&target.topic, &target.subscription))?;
+                return Ok(Some(Done::Queue(info)));
+            }
+            Operation::ListQueues {
+                prefix,
+                after,
+                limit,
+            } => {
+                let names =
+                    self.queue
+                        .topics_with(&prefix.subscription, &prefix.topic, after.as_deref());
+                return Ok(Some(Done::Names(
+                    names.take(limit).map(str::to_owned).collect(),
+                )));
+            }
+            Operation::ListMoves(target) => {
+                return Ok(Some(Done::Moves(self.queue.moves(self.resolve(&target)?))));
+            }
+            _ if self.admission.read_only => return Err(read_only()),
+            Operation::Take(target, options) => {
+                return self.start_take(stream, &target, options).map(|()| None);
+            }
+            Operation::Settle(target, items) => {
+                return self.settle_taken(stream, &target, items).map(|()| None);
+            }
+            Operation::CreateQueue(
+                Target {
+                    topic,
+                    subscription,
+                },
+                change,
+            ) => LabelledRecord::Create {
+                topic,
+                subscription,
+                change,
+            },
+            Operation::UpdateQueue(target, change) => LabelledRecord::Update {
+                subscription: self.resolve(&target)?,
+                change,
+            },
+            Operation::DeleteQueue(target) => LabelledRecord::Delete {
+                subscription: self.resolve(&target)?,
+            },
+            Operation::StartMove {
+                target,
+                destination,
+                rate_per_s,
+            } => LabelledRecord::StartMove {
+                subscription: self.resolve(&target)?,
+                destination: destination.map(|name| self.topic(&name)).transpose()?,
+                rate_per_s,
+            },
+            Operation::CancelMove(target, task) => LabelledRecord::CancelMove {
+                subscription: self.resolve(&target)?,
+                task,
+            },
+        };
+        self.push(
+            &Record::Labelled(Box::new(record)),
+            Origin::Operation(stream, Then::Report),
+        );
+        Ok(None)
+    }
+
+    fn start_take(
+        &mut self,
+        stream: StreamId,
+        target: &Target,
+        options: TakeOptions,
+    ) -> Result<(), WireError> {
+        let (topic, subscription) = (self.topic(&target.topic)?, self.resolve(target)?);
+        if self.is_blocked_on_disk() {
+            let text =
+                "the broker's disk is full, so no lease can be stored; free space, then try again";
+            return Err(
+                WireError::new(ErrorCode::DiskLow, text).retry_after(super::input::DISK_RETRY_MS)
+            );
+        }
+        let now = self.timestamper.now();
+        let config = self.queue.subscription_config(subscription);
+        let taker = Taker {
+            id: stream.0,
+            count: options.count,
+            bytes: options.bytes,
+            kind: options.kind,
+            lease_ms: options
+                .lease_ms
+                .or(config.map(|config| config.lease_ms))
+                .unwrap_or_default(),
+            until: now.plus_ms(options.wait_ms),
+        };
+        self.queue.add_taker(subscription, taker, now)?;
+        let open = OpenTake {
+            topic,
+            subscription,
+            is_cancelled: false,
+        };
+        self.takes.open.insert(stream, open);
+        self.more_to_dispatch = true;
+        Ok(())
+    }
+
+    /// Ends the wait of a take. If its record is already being committed, it still gets those messages.
+    pub(super) fn cancel_take(&mut self, stream: StreamId, out: &mut Outbox<S>) {
+        let Some(open) = self.takes.open.get_mut(&stream) else {
+            return;
+        };
+        open.is_cancelled = true;
+        if self.queue.cancel_taker(open.subscription, stream.0) {
+            self.finish_take(stream, Ok(None), out);
+        }
+    }
+
+    /// Responds to a take for which no message became ready.
+    pub(super) fn nothing_to_take(&mut self, stream: StreamId, out: &mut Outbox<S>) {
+        if self.replica.is_none() {
+            return self.finish_take(stream, Ok(None), out);
+        }
+        self.takes.open.remove(&stream);
+        self.takes.unconfirmed.push(stream);
+    }
+
+    pub(super) fn take_deleted(&mut self, stream: StreamId, out: &mut Outbox<S>) {
+        let text = "the subscription was deleted while this request was waiting for messages";
+        self.finish_take(
+            stream,
+            Err(WireError::new(ErrorCode::UnknownSubscription, text)),
+            out,
+        );
+    }
+
+    fn finish_take(
+        &mut self,
+        stream: StreamId,
+        result: Result<Option<Leased>, WireError>,
+        out: &mut Outbox<S>,
+    ) {
+        if self.takes.open.remove(&stream).is_some() {
+            out.replies.push((stream, done(result.map(Done::Taken))));
+        }
+    }
+
+    fn settle_taken(
+        &mut self,
+        stream: StreamId,
+        target: &Target,
+        items: Vec<(SubscriptionId, LeaseName, Settlement)>,
+    ) -> Result<(), WireError> {
+        let subscription = self.resolve(target)?;
+        let is_logged = items.iter().map(|(id, ..)| *id == subscription).collect();
+        let own = items.into_iter().filter(|(id, ..)| *id == subscription);
+        let own = own.map(|(_, lease, settlement)| (lease, settlement));
+        let record = self.queue.settle_taken_record(subscription, own);
+        if let Record::SettleTaken(record) = &record {
+            self.group_offsets += record.items.len() as u64;
+        }
+        self.push(&record, Origin::Operation(stream, Then::Settle(is_logged)));
+        Ok(())
+    }
+
+    /// Sends the result of an operation whose record has been applied.
+    pub(super) fn finish_operation(
+        &mut self,
+        stream: StreamId,
+        then: Then,
+        outcome: Outcome,
+        out: &mut Outbox<S>,
+    ) {
+        let result = match (then, outcome) {
+            (Then::Take(_), Outcome::Error(error)) => {
+                return self.finish_take(stream, Err(error), out);
+            }
+            (Then::Take(taker), Outcome::Taken(taken)) => {
+                return self.taken(stream, taker, taken, out);
+            }
+            (_, Outcome::Error(error)) => Err(error),
+            (Then::Settle(is_logged), Outcome::Settled { refused, .. }) => {
+                let mut refused = refused.into_iter().peekable();
+                let mut ordinals = 0..;
+                let results = is_logged.into_iter().map(|is_logged| {
+                    let ordinal = is_logged
+                        .then(|| ordinals.next())
+                        .ok_or(NotSettled::InvalidReceipt)?;
+                    match refused.next_if(|refusal| Some(refusal.ordinal) == ordinal) {
+                        None => Ok(()),
+                        Some(refusal) if refusal.code == ErrorCode::LeaseLost => {
+                            Err(NotSettled::LeaseLost(refusal.state))
+                        }
+                        Some(_) => Err(NotSettled::TooLong),
+                    }
+                });
+                Ok(Done::Settled(results.collect()))
+            }
+            (
+                _,
+                Outcome::Published {
+                    appended: Some(run),
+                    ..
+                },
+            ) => Ok(Done::Appended {
+                topic: run.topic,
+                first: run.base,
+                at: self.queue.last_timestamp(),
+            }),
+            (_, Outcome::Move(view)) => Ok(Done::Moves(vec![view])),
+            _ => Ok(Done::Nothing),
+        };
+        out.replies.push((stream, done(result)));
+    }
+
+    fn taken(
+        &mut self,
+        stream: StreamId,
+        taker: Taker,
+        taken: Vec<TakenMessage>,
+        out: &mut Outbox<S>,
+    ) {
+        let Some(open) = self.takes.open.get(&stream).copied() else {
+            return;
+        };
+        if taken.is_empty() && !open.is_cancelled {
+            // Its messages were finished or leased after they were proposed, so it waits for others.
+            let now = self.timestamper.now();
+            if let Err(error) = self.queue.add_taker(open.subscription, taker, now) {
+                self.finish_take(stream, Err(error), out);
+            }
+            return;
+        }
+        let located = |message: TakenMessage| {
+            (
+                message,
+                self.body_ref(open.topic, message.lease.offset)
+                    .map(Box::new),
+            )
+        };
+        let leased = (!taken.is_empty()).then(|| Leased {
+            topic: open.topic,
+            subscription: open.subscription,
+            messages: taken.into_iter().map(located).collect(),
+        });
+        self.finish_take(stream, Ok(leased), out);
+    }
+
+    fn resolve(&self, target: &Target) -> Result<SubscriptionId, WireError> {
+        self.subscription(&target.topic, &target.subscription)
+    }
+}
+
+pub(super) fn done(result: Result<Done, WireError>) -> Output {
+    Output::Done(Box::new(result))
+}

@@ -1,0 +1,94 @@
+//! Operations: the inputs of clients that make one request at a time and keep no session, and their results.
+//!
+//! Each [`Operation`] gets exactly one [`Output::Done`](super::io::Output::Done), unless the shard stops or loses the
+//! lead first.
+
+use millpond_protocol::control::{LeaseName, MessageState};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+use millpond_queue::{LeaseKind, MoveView, QueueChange, QueueInfo, Settlement, TakenMessage};
+
+use super::io::BodyRef;
+
+/// A subscription, by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    pub topic: String,
+    pub subscription: String,
+}
+
+#[derive(Debug)]
+pub enum Operation {
+    /// Waits for messages and leases them. The result is [`Done::Taken`].
+    Take(Target, TakeOptions),
+    /// Settles timed leases, each named with the id of the subscription that granted it. The result is
+    /// [`Done::Settled`].
+    Settle(Target, Vec<(SubscriptionId, LeaseName, Settlement)>),
+    CreateQueue(Target, QueueChange),
+    UpdateQueue(Target, QueueChange),
+    DeleteQueue(Target),
+    /// The result is [`Done::Queue`].
+    DescribeQueue(Target),
+    /// Lists the topics that have the target's subscription, and whose names start with the target's topic. The result
+    /// is [`Done::Names`].
+    ListQueues {
+        prefix: Target,
+        after: Option<String>,
+        limit: usize,
+    },
+    /// The result of this and the next two is [`Done::Moves`].
+    StartMove {
+        target: Target,
+        destination: Option<String>,
+        rate_per_s: Option<u32>,
+    },
+    CancelMove(Target, u64),
+    ListMoves(Target),
+}
+
+#[derive(Copy, Clone, Debug)]
+pub struct TakeOptions {
+    pub count: u32,
+    /// The approximate maximum size of the messages.
+    pub bytes: u64,
+    pub wait_ms: u64,
+    /// `None` stands for the subscription's lease duration.
+    pub lease_ms: Option<u64>,
+    pub kind: LeaseKind,
+}
+
+/// The result of an operation or of an append.
+#[derive(Debug)]
+pub enum Done {
+    Nothing,
+    Appended {
+        topic: TopicId,
+        first: Offset,
+        at: Timestamp,
+    },
+    /// `None` if no message became ready in time, or the take was cancelled.
+    Taken(Option<Leased>),
+    Settled(Vec<Result<(), NotSettled>>),
+    Queue(QueueInfo),
+    Names(Vec<String>),
+    Moves(Vec<MoveView>),
+}
+
+/// The messages of a take, whose leases are durable. Their bodies have yet to be read.
+#[derive(Debug)]
+pub struct Leased {
+    pub topic: TopicId,
+    pub subscription: SubscriptionId,
+    /// Each message, with the location of its body if that is stored at another offset.
+    pub messages: Vec<(TakenMessage, Option<Box<BodyRef>>)>,
+}
+
+/// Why one settlement changed nothing.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum NotSettled {
+    /// The receipt is malformed, or belongs to another subscription.
+    InvalidReceipt,
+    /// The lease has ended. The message is in this state.
+    LeaseLost(MessageState),
+    /// The lease would end more than 12 hours after the take.
+    TooLong,
+}

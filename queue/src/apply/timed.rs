@@ -1,0 +1,363 @@
+//! Grants, settles and ends timed leases (see `record/timed.rs`).
+//!
+//! A native lease is settled by the rules of `settle.rs`. A visibility timeout is more lenient, because its clients
+//! expect that any take of a message can delete it:
+//!
+//! | the settlement's lease | `Delete` | `Hide` |
+//! |---|---|---|
+//! | is current | finishes the message | sets the deadline |
+//! | has ended, and the message waits | finishes it | leases it again, without counting a delivery |
+//! | has ended, and a later take has it | finishes it | may only move the deadline later |
+//! | has ended, and a session or a native take has it | is refused | is refused |
+//! | has ended, and the message is finished | succeeds | is refused |
+
+use std::collections::BTreeSet;
+
+use millpond_protocol::control::{LeaseName, LostReason, MessageState};
+use millpond_protocol::hot::AckRun;
+use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp};
+
+use super::sessions::{names, run_of};
+use super::settle::LeaseEnd;
+use super::unknown_subscription;
+use crate::effect::{Outcome, Refusal, TakenMessage};
+use crate::limits::TIMED_LEASE_MS_MAX;
+use crate::planted::{self, Bug};
+use crate::queue::{Queue, RecordMeta};
+use crate::record::{
+    FailureKind, LeaseKind, SettleTakenRecord, Settlement, TakeRecord, TakenSettlement,
+    TimedOutRecord,
+};
+use crate::state::dirty;
+use crate::state::lease::{LeaseRun, Term};
+use crate::state::timers::Timer;
+
+const RELEASE: LeaseEnd = LeaseEnd::Release {
+    delay_ms: None,
+    suspect: false,
+};
+
+/// Why a settlement changed nothing.
+type Refused = (ErrorCode, MessageState);
+
+/// The state of a message, as seen by the holder of a visibility timeout.
+enum Visibility {
+    /// A visibility timeout hides it: the settlement's own, or a later one.
+    Hidden(LeaseRun, Term),
+    Waiting,
+    /// Out of the holder's reach.
+    Other(MessageState),
+}
+
+impl Queue {
+    /// Applies a `Take` record. Messages that have changed since it was proposed are left out.
+    pub(crate) fn take(&mut self, at: RecordMeta, take: &TakeRecord) -> Outcome {
+        let id = take.subscription;
+        if !self.subscriptions.contains_key(&id) {
+            return unknown_subscription();
+        }
+        let term = Term {
+            taken_at: at.timestamp,
+            deadline: at.timestamp.plus_ms(take.lease_ms),
+        };
+        let mut taken = Vec::new();
+        for range in &take.ranges {
+            let (first, end) = (range.offset.0, range.offset.0 + u64::from(range.count));
+            self.settle_proposal(id, first, range.delivery.0);
+            let run = LeaseRun {
+                term: Some(term),
+                ..run_of(first, end, take.kind.holder(), range.delivery.0)
+            };
+            let mut lost = Vec::new();
+            self.lease_range(at.timestamp, id, run, &mut lost);
+            if !lost.is_empty() {
+                self.wake(id);
+            }
+            let lost: BTreeSet<_> = lost.iter().map(|lease| lease.offset).collect();
+            let granted = names(&run).filter(|lease| !lost.contains(&lease.offset));
+            taken.extend(granted.filter_map(|lease| self.taken_message(id, lease, at.timestamp)));
+        }
+        self.rewind_dispatch(id);
+        self.dirty.mark(dirty::subscription(id, 0));
+        self.timed_leases_changed(id);
+        Outcome::Taken(taken)
+    }
+
+    fn taken_message(
+        &self,
+        id: SubscriptionId,
+        lease: LeaseName,
+        now: Timestamp,
+    ) -> Option<TakenMessage> {
+        let sub = self.subscriptions.get(&id)?;
+        let retry = sub.retries.get(lease.offset.0);
+        // A dead letter goes on counting from the subscription in which it failed.
+        let letter = self.dead_letter(sub.topic, lease.offset);
+        let earlier = letter.map_or(0, |letter| letter.deliveries);
+        let first = letter.and_then(|letter| letter.first_attempt_at);
+        let first = first.or(retry.and_then(|retry| retry.first_attempt_at()));
+        Some(TakenMessage {
+            lease,
+            attempt: retry.map_or(0, |retry| retry.failures) + 1,
+            receives: earlier.saturating_add(retry.map_or(1, |retry| retry.deliveries)),
+            first_received_at: first.unwrap_or(now),
+        })
+    }
+
+    pub(crate) fn settle_taken(&mut self, at: RecordMeta, record: &SettleTakenRecord) -> Outcome {
+        let id = record.subscription;
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return unknown_subscription();
+        };
+        if !sub.is_queue() {
+            let text = "a stream subscription does not settle individual messages";
+            return Outcome::error(ErrorCode::WrongMode, text);
+        }
+        let mut refused = Vec::new();
+        for (ordinal, item) in (0..).zip(&record.items) {
+            if let Err((code, state)) = self.settle_one_taken(at, id, item) {
+                refused.push(Refusal {
+                    ordinal,
+                    code,
+                    state,
+                });
+            }
+        }
+        self.counters.settlements_late += refused.len() as u64;
+        self.timed_leases_changed(id);
+        self.wake(id);
+        let count = record.items.len() as u64;
+        Outcome::Settled { count, refused }
+    }
+
+    fn settle_one_taken(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        item: &TakenSettlement,
+    ) -> Result<(), Refused> {
+        let (lease, holder) = (item.lease, LeaseKind::Native.holder());
+        if lease.offset.0 == u64::MAX {
+            return Err(lost(MessageState::Gone));
+        }
+        match item.settlement {
+            Settlement::Ack => {
+                let ack = AckRun {
+                    offset: lease.offset,
+                    delivery: lease.delivery,
+                    run: 1,
+                };
+                let mut refused = Vec::new();
+                self.ack_run(at, id, holder, &ack, 0, &mut refused);
+                refused
+                    .pop()
+                    .map_or(Ok(()), |refusal| Err(lost(refusal.state)))
+            }
+            Settlement::Nack { .. } | Settlement::Reject { .. } | Settlement::Release { .. } => {
+                let entry = item.as_entry().expect("these settlements have an entry");
+                self.settle_item(at, id, holder, &entry).map_err(lost)
+            }
+            Settlement::Extend { lease_ms } => {
+                let current = self.timed_lease(id, lease);
+                let (run, term) = current
+                    .filter(|(run, _)| run.session == holder)
+                    .ok_or_else(|| lost(self.state(id, lease, at.timestamp)))?;
+                let default_ms = self.subscription_config(id).map(|config| config.lease_ms);
+                let ms = lease_ms.or(default_ms).unwrap_or_default();
+                self.set_deadline(id, run, term, at.timestamp.plus_ms(ms))
+            }
+            Settlement::Delete => self.delete(at, id, lease),
+            Settlement::Hide { ms } => self.hide(at, id, lease, ms),
+            Settlement::GiveBack => {
+                if self.timed_lease(id, lease).is_some() {
+                    self.cut_and_end(at, id, lease.offset.0, LeaseEnd::Recall, false);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn delete(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        lease: LeaseName,
+    ) -> Result<(), Refused> {
+        match self.visibility(id, lease, at.timestamp) {
+            Visibility::Hidden(..) | Visibility::Waiting => {
+                self.finish_unfinished(id, lease.offset.0);
+                Ok(())
+            }
+            Visibility::Other(MessageState::Acked | MessageState::Dead | MessageState::Gone) => {
+                Ok(())
+            }
+            Visibility::Other(state) => Err(lost(state)),
+        }
+    }
+
+    /// Acknowledges a message that is waiting or under a timed lease.
+    pub(super) fn finish_unfinished(&mut self, id: SubscriptionId, offset: u64) {
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.leases.cut(offset, offset + 1);
+            sub.counters.acked += 1;
+            self.ack(id, LeaseKind::Visibility.holder(), offset, offset + 1);
+        }
+    }
+
+    fn hide(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        lease: LeaseName,
+        ms: u64,
+    ) -> Result<(), Refused> {
+        let deadline = at.timestamp.plus_ms(ms);
+        match self.visibility(id, lease, at.timestamp) {
+            Visibility::Hidden(run, term) if run.delivery != lease.delivery.0 => {
+                self.set_deadline(id, run, term, deadline.max(term.deadline))
+            }
+            Visibility::Hidden(run, _) if ms == 0 => {
+                self.cut_and_end(at, id, run.first, RELEASE, true);
+                Ok(())
+            }
+            Visibility::Hidden(run, term) => self.set_deadline(id, run, term, deadline),
+            Visibility::Waiting if ms > TIMED_LEASE_MS_MAX => Err(TOO_LONG),
+            Visibility::Waiting if ms == 0 => Ok(()),
+            Visibility::Waiting => {
+                let taken_at = at.timestamp;
+                self.hide_again(id, lease.offset.0, Term { taken_at, deadline });
+                Ok(())
+            }
+            Visibility::Other(state) => Err(lost(state)),
+        }
+    }
+
+    /// Restores the last lease of a waiting message, with a new term.
+    fn hide_again(&mut self, id: SubscriptionId, offset: u64, term: Term) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let Some(mut retry) = sub.take_retry(offset, &mut self.dirty) else {
+            return;
+        };
+        let run = run_of(offset, offset + 1, retry.session, retry.delivery);
+        retry.set_due(None);
+        retry.settled = None;
+        sub.retries.put(offset, retry, u32::MAX);
+        let term = Some(term);
+        sub.leases.insert(LeaseRun { term, ..run });
+    }
+
+    fn set_deadline(
+        &mut self,
+        id: SubscriptionId,
+        run: LeaseRun,
+        term: Term,
+        deadline: Timestamp,
+    ) -> Result<(), Refused> {
+        if deadline > term.taken_at.plus_ms(TIMED_LEASE_MS_MAX) {
+            return Err(TOO_LONG);
+        }
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.leases.cut(run.first, run.end);
+            let term = Some(Term { deadline, ..term });
+            sub.leases.insert(LeaseRun { term, ..run });
+        }
+        Ok(())
+    }
+
+    /// Applies a `TimedOut` record. A lease that was settled or extended since it was proposed is left alone.
+    pub(crate) fn time_out(&mut self, at: RecordMeta, record: &TimedOutRecord) -> Outcome {
+        let id = record.subscription;
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return unknown_subscription();
+        };
+        sub.dispatch.is_timeout_proposed = false;
+        let failed = record.failed.iter().map(|item| {
+            let ending = LeaseEnd::Failure {
+                kind: FailureKind::ProcessingTimeout,
+                code: 0,
+                delay_ms: None,
+                started_at: item.story.begun_at,
+            };
+            (item.lease, ending)
+        });
+        let released = record.released.iter().map(|lease| (*lease, RELEASE));
+        for (lease, ending) in failed.chain(released) {
+            let is_overdue = |(_, term): (_, Term)| {
+                term.deadline <= at.timestamp || planted::is(Bug::ExtendedLeaseTimesOut)
+            };
+            if self.timed_lease(id, lease).is_some_and(is_overdue) {
+                self.cut_and_end(at, id, lease.offset.0, ending, false);
+                self.counters.lost(LostReason::LeaseExpired, 1);
+            }
+        }
+        self.timed_leases_changed(id);
+        self.wake(id);
+        Outcome::Done
+    }
+
+    /// Returns this one lease and its term, if it is a current timed lease.
+    pub(crate) fn timed_lease(
+        &self,
+        id: SubscriptionId,
+        lease: LeaseName,
+    ) -> Option<(LeaseRun, Term)> {
+        let first = lease.offset.0;
+        let run = self.subscriptions.get(&id)?.leases.get(first)?;
+        let term = run.term.filter(|_| run.delivery == lease.delivery.0)?;
+        let end = first + 1;
+        Some((LeaseRun { first, end, ..*run }, term))
+    }
+
+    fn visibility(&self, id: SubscriptionId, lease: LeaseName, now: Timestamp) -> Visibility {
+        let (first, delivery) = (lease.offset.0, lease.delivery.0);
+        let other = Visibility::Other(self.state(id, lease, now));
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return other;
+        };
+        // A seek invalidates every earlier take.
+        let is_reachable = |holder, last| {
+            holder == LeaseKind::Visibility.holder()
+                && sub.delivery_base < delivery
+                && delivery <= last
+        };
+        if let Some(run) = sub.leases.get(first) {
+            let end = first + 1;
+            return match run.term.filter(|_| is_reachable(run.session, run.delivery)) {
+                Some(term) => Visibility::Hidden(LeaseRun { first, end, ..*run }, term),
+                None => other,
+            };
+        }
+        match sub.retries.get(first) {
+            // A redriven message has no deliveries yet, and its earlier takes no longer count.
+            Some(retry) if retry.deliveries > 0 && is_reachable(retry.session, retry.delivery) => {
+                Visibility::Waiting
+            }
+            _ => other,
+        }
+    }
+
+    fn state(&self, id: SubscriptionId, lease: LeaseName, now: Timestamp) -> MessageState {
+        let sub = self.subscriptions.get(&id);
+        let topic = sub.and_then(|sub| self.topics.get(&sub.topic));
+        let both = sub.zip(topic);
+        both.map_or(MessageState::Gone, |(sub, topic)| {
+            sub.state_of(lease.offset.0, topic, now)
+        })
+    }
+
+    fn timed_leases_changed(&mut self, id: SubscriptionId) {
+        self.dirty.mark(dirty::leases(id, 0));
+        let sub = self.subscriptions.get(&id);
+        if let Some(deadline) = sub.and_then(|sub| sub.leases.first_deadline()) {
+            self.scheduler.timers.arm(Timer::TimedLeases(id), deadline);
+        }
+    }
+}
+
+const TOO_LONG: Refused = (ErrorCode::InvalidPolicy, MessageState::Leased);
+
+fn lost(state: MessageState) -> Refused {
+    (ErrorCode::LeaseLost, state)
+}

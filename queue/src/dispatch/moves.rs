@@ -1,0 +1,67 @@
+//! Proposes the steps of move tasks. A task has at most one step pending.
+
+use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+
+use crate::effect::Proposal;
+use crate::limits::{REDRIVE_SCAN_MAX, REDRIVE_STEP_MAX};
+use crate::queue::Queue;
+use crate::record::{LabelledRecord, Record};
+use crate::state::timers::Timer;
+
+impl Queue {
+    pub(super) fn on_move_timer(
+        &mut self,
+        id: SubscriptionId,
+        now: Timestamp,
+        out: &mut Vec<Proposal>,
+    ) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let Some(task) = sub
+            .labelled
+            .running_move()
+            .filter(|task| !task.pace.proposed)
+        else {
+            return;
+        };
+        if task.pace.not_before > now {
+            return self
+                .scheduler
+                .timers
+                .arm(Timer::Move(id), task.pace.not_before);
+        }
+        // A rate-limited task moves a tenth of a second's quota per step.
+        let rate = task.view.rate_per_s.map(|rate| rate as usize);
+        let max = rate.map_or(REDRIVE_STEP_MAX, |rate| {
+            (rate / 10).clamp(1, REDRIVE_STEP_MAX)
+        });
+        let mut offsets = Vec::new();
+        let mut at = task.next.max(sub.ack_floor);
+        for _ in 0..REDRIVE_SCAN_MAX {
+            at = sub.done.next_absent(at);
+            if at >= task.end || offsets.len() == max {
+                break;
+            }
+            match sub.leases.get(at) {
+                Some(run) => at = run.end,
+                None => {
+                    offsets.push(Offset(at));
+                    at += 1;
+                }
+            }
+        }
+        task.pace.proposed = true;
+        if let Some(rate) = rate {
+            let us = offsets.len() as u64 * 1_000_000 / rate as u64;
+            task.pace.not_before = Timestamp(now.0.saturating_add(us));
+        }
+        let step = LabelledRecord::MoveStep {
+            subscription: id,
+            task: task.view.id,
+            offsets,
+            next: Offset(at),
+        };
+        out.push(Proposal::Log(Record::Labelled(Box::new(step))));
+    }
+}

@@ -1,0 +1,237 @@
+//! Keeps takes waiting until they are served or their time is up, and proposes the end of overdue timed leases.
+
+use std::sync::Arc;
+
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
+
+use crate::effect::Proposal;
+use crate::limits::{
+    EXPIRE_MAX, SESSION_GRACE_MS, TAKE_MESSAGES_MAX, TAKER_NAME, TIMED_LEASE_MS_MAX,
+};
+use crate::queue::Queue;
+use crate::record::{
+    FailureHistory, FailureKind, HistoryItem, LeaseKind, Overdue, Record, SettleTakenRecord,
+    Settlement, TakenSettlement, TimedOutRecord,
+};
+use crate::state::lease::Term;
+use crate::state::redelivery::{Failure, Retry, history_with};
+use crate::state::takers::Taker;
+use crate::state::timers::Timer;
+
+impl Queue {
+    /// Adds a take. Unless it is cancelled, exactly one of these follows: a [`Proposal::Take`], a
+    /// [`Proposal::NothingToTake`], an [`Effect::TakerEnded`](crate::Effect::TakerEnded), or a `Start` record.
+    pub fn add_taker(
+        &mut self,
+        id: SubscriptionId,
+        taker: Taker,
+        now: Timestamp,
+    ) -> Result<(), WireError> {
+        let refused = |code, text: String| Err(WireError::new(code, text));
+        if !(1..=TAKE_MESSAGES_MAX).contains(&taker.count) {
+            let text = format!(
+                "a take may ask for 1 to {TAKE_MESSAGES_MAX} messages, not {}",
+                taker.count
+            );
+            return refused(ErrorCode::InvalidPolicy, text);
+        }
+        if taker.lease_ms > TIMED_LEASE_MS_MAX {
+            let text = format!(
+                "a lease may last at most 12 hours, not {} ms",
+                taker.lease_ms
+            );
+            return refused(ErrorCode::InvalidPolicy, text);
+        }
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            let text = "the subscription has been deleted";
+            return refused(ErrorCode::UnknownSubscription, text.to_owned());
+        };
+        if !sub.is_queue() {
+            let text =
+                "messages cannot be taken from a stream subscription; use a queue subscription";
+            return refused(ErrorCode::WrongMode, text.to_owned());
+        }
+        sub.dispatch.takers.insert(taker);
+        sub.dispatch.last_take_at = Some(now);
+        self.scheduler.timers.arm(Timer::Takers(id), taker.until);
+        self.note_subscription(id);
+        self.wake(id);
+        Ok(())
+    }
+
+    /// Cancels a take. Returns false if it is no longer waiting.
+    pub fn cancel_taker(&mut self, id: SubscriptionId, taker: u64) -> bool {
+        let sub = self.subscriptions.get_mut(&id);
+        let removed = sub.and_then(|sub| sub.dispatch.takers.remove(taker));
+        self.note_takers_left(id);
+        removed.is_some()
+    }
+
+    /// Returns the record for these settlements, with the failure history of each nack and reject.
+    #[must_use]
+    pub fn settle_taken_record(
+        &self,
+        subscription: SubscriptionId,
+        settlements: impl IntoIterator<Item = (LeaseName, Settlement)>,
+    ) -> Record<'static> {
+        let sub = self.subscriptions.get(&subscription);
+        let items = settlements.into_iter().map(|(lease, settlement)| {
+            let failure = match settlement {
+                Settlement::Nack { code, .. } => Some((FailureKind::Nack, code)),
+                Settlement::Reject { code, .. } => Some((FailureKind::Reject, code)),
+                _ => None,
+            };
+            let term = self.timed_lease(subscription, lease).map(|(_, term)| term);
+            let history = failure.zip(term).map(|(failure, term)| {
+                let retry = sub.and_then(|sub| sub.retries.get(lease.offset.0));
+                history(retry, failure, term, self.last)
+            });
+            TakenSettlement {
+                lease,
+                settlement,
+                taken_at: term.map(|term| term.taken_at),
+                history: history.unwrap_or_default(),
+            }
+        });
+        Record::SettleTaken(SettleTakenRecord {
+            subscription,
+            items: items.collect(),
+        })
+    }
+
+    /// Proposes to end the timed leases that are overdue. A subscription has at most one such proposal pending.
+    pub(super) fn on_timed_leases_timer(
+        &mut self,
+        id: SubscriptionId,
+        now: Timestamp,
+        out: &mut Vec<Proposal>,
+    ) {
+        let sub = self.subscriptions.get_mut(&id);
+        let Some(sub) = sub.filter(|sub| !sub.dispatch.is_timeout_proposed) else {
+            return;
+        };
+        let started_at = self.scheduler.started_at;
+        let (mut failed, mut released) = (Vec::new(), Vec::new());
+        let runs = sub.leases.overdue(now);
+        let leases = runs.flat_map(|run| (run.first..run.end).map(move |offset| (offset, run)));
+        for (offset, run) in leases.take(EXPIRE_MAX as usize) {
+            let Some(term) = run.term else { continue };
+            let lease = LeaseName {
+                offset: Offset(offset),
+                delivery: Delivery(run.delivery),
+            };
+            // A client cannot settle or extend while the broker is away, so a restart must not cost it an attempt.
+            let spans_restart =
+                term.taken_at < started_at && term.deadline <= started_at.plus_ms(SESSION_GRACE_MS);
+            if spans_restart || run.session == LeaseKind::Visibility.holder() {
+                released.push(lease);
+                continue;
+            }
+            let failure = (FailureKind::ProcessingTimeout, 0);
+            let story = FailureHistory {
+                begun_at: Some(term.taken_at),
+                history: history(sub.retries.get(offset), failure, term, now),
+            };
+            failed.push(Overdue { lease, story });
+        }
+        if failed.is_empty() && released.is_empty() {
+            if let Some(deadline) = sub.leases.first_deadline() {
+                self.scheduler.timers.arm(Timer::TimedLeases(id), deadline);
+            }
+            return;
+        }
+        sub.dispatch.is_timeout_proposed = true;
+        out.push(Proposal::Log(Record::TimedOut(TimedOutRecord {
+            subscription: id,
+            failed,
+            released,
+        })));
+    }
+
+    /// Gives the takes whose time is up a last dispatch pass, or ends them if deliveries are suspended.
+    pub(super) fn on_takers_timer(
+        &mut self,
+        id: SubscriptionId,
+        now: Timestamp,
+        out: &mut Vec<Proposal>,
+    ) {
+        match self.is_held() {
+            true => self.end_waits(id, now, out),
+            false => self.wake(id),
+        }
+    }
+
+    /// Ends the takes whose time is up, after a pass that found nothing more for them.
+    pub(super) fn end_waits_unless_timing_out(
+        &mut self,
+        id: SubscriptionId,
+        now: Timestamp,
+        out: &mut Vec<Proposal>,
+    ) {
+        let sub = self.subscriptions.get(&id);
+        let Some(sub) = sub.filter(|sub| !sub.dispatch.takers.is_empty()) else {
+            return;
+        };
+        // A message whose lease is overdue counts as ready, so the takes wait for the record that ends the lease.
+        match !sub.paused
+            && sub
+                .leases
+                .first_deadline()
+                .is_some_and(|deadline| deadline <= now)
+        {
+            true => self
+                .scheduler
+                .timers
+                .arm(Timer::Takers(id), now.plus_ms(TIMEOUT_WAIT_MS)),
+            false => self.end_waits(id, now, out),
+        }
+    }
+
+    fn end_waits(&mut self, id: SubscriptionId, now: Timestamp, out: &mut Vec<Proposal>) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        while let Some((until, taker)) = sub.dispatch.takers.first_deadline() {
+            if until > now {
+                return self.scheduler.timers.arm(Timer::Takers(id), until);
+            }
+            sub.dispatch.takers.remove(taker);
+            out.push(Proposal::NothingToTake { taker });
+        }
+        self.note_subscription(id);
+    }
+
+    /// Keeps the timer and the topic's list of consumed subscriptions current after takes have left.
+    pub(super) fn note_takers_left(&mut self, id: SubscriptionId) {
+        let sub = self.subscriptions.get(&id);
+        let Some(sub) = sub.filter(|sub| sub.dispatch.last_take_at.is_some()) else {
+            return;
+        };
+        if let Some((until, _)) = sub.dispatch.takers.first_deadline() {
+            self.scheduler.timers.arm(Timer::Takers(id), until);
+        }
+        self.note_subscription(id);
+    }
+}
+
+/// How often takes that wait for a `TimedOut` record are looked at again, in milliseconds. The record usually wakes
+/// them sooner.
+const TIMEOUT_WAIT_MS: u64 = 100;
+
+/// Returns a message's failure history, ending with the failure of a timed lease at `now`.
+fn history(
+    retry: Option<&Retry>,
+    (kind, code): (FailureKind, u32),
+    term: Term,
+    now: Timestamp,
+) -> Vec<HistoryItem> {
+    let last = Failure {
+        at: now,
+        duration_ms: now.ms_since(term.taken_at),
+        consumer: Arc::from(TAKER_NAME),
+        kind,
+        code,
+    };
+    history_with(retry, &last)
+}

@@ -1,0 +1,59 @@
+//! The records of labelled queues. A labelled queue is a topic with one subscription, which a foreign API such as SQS
+//! creates, configures and deletes as a unit. The API keeps its own attributes in the subscription's labels.
+
+use millpond_protocol::{Offset, SubscriptionId, TopicId};
+use serde::{Deserialize, Serialize};
+
+/// Changes to a labelled queue, which take effect together or not at all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueChange {
+    /// Labels to set, or with `None` to remove.
+    pub labels: Vec<(String, Option<String>)>,
+    /// The age at which an unfinished message is dropped, in milliseconds.
+    pub max_age_ms: Option<u64>,
+    /// A new dead-letter topic. `Some(None)` returns to the default one, with the highest delivery limit.
+    pub dead_letter: Option<Option<DeadLetterLink>>,
+    /// Whether this counts as a change of settings, which updates the time of the last change.
+    pub is_setting: bool,
+}
+
+/// Sends a message to an existing topic once it has been delivered `max_deliveries` times.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeadLetterLink {
+    pub topic: String,
+    pub max_deliveries: u32,
+}
+
+/// A change of state that concerns a labelled queue. Variants are only ever appended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LabelledRecord {
+    /// Creates the subscription, and the topic if it is missing.
+    Create {
+        topic: String,
+        subscription: String,
+        change: QueueChange,
+    },
+    Update {
+        subscription: SubscriptionId,
+        change: QueueChange,
+    },
+    /// Deletes the subscription, and its topic if that has no other.
+    Delete { subscription: SubscriptionId },
+    /// Starts moving the subscription's waiting messages to `destination`, or else back to where they failed.
+    StartMove {
+        subscription: SubscriptionId,
+        destination: Option<TopicId>,
+        rate_per_s: Option<u32>,
+    },
+    /// Moves the next messages of a task, and records the offset at which it continues.
+    MoveStep {
+        subscription: SubscriptionId,
+        task: u64,
+        offsets: Vec<Offset>,
+        next: Offset,
+    },
+    CancelMove {
+        subscription: SubscriptionId,
+        task: u64,
+    },
+}

@@ -1,0 +1,60 @@
+//! The takes that are waiting for a subscription's messages. Volatile.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use millpond_protocol::Timestamp;
+
+use crate::record::LeaseKind;
+
+/// A request for messages under timed leases.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Taker {
+    /// Identifies the request. Lower ids are served first.
+    pub id: u64,
+    /// The maximum number of messages. The take is served as soon as one is ready.
+    pub count: u32,
+    /// The approximate maximum size of the messages. At least one is taken, whatever its size.
+    pub bytes: u64,
+    pub kind: LeaseKind,
+    pub lease_ms: u64,
+    /// When to stop waiting. Ready messages are taken even if this time has passed.
+    pub until: Timestamp,
+}
+
+#[derive(Debug, Default)]
+pub struct Takers {
+    by_id: BTreeMap<u64, Taker>,
+    by_deadline: BTreeSet<(Timestamp, u64)>,
+}
+
+impl Takers {
+    pub fn insert(&mut self, taker: Taker) {
+        self.remove(taker.id);
+        self.by_deadline.insert((taker.until, taker.id));
+        self.by_id.insert(taker.id, taker);
+    }
+
+    pub fn remove(&mut self, id: u64) -> Option<Taker> {
+        let taker = self.by_id.remove(&id)?;
+        self.by_deadline.remove(&(taker.until, id));
+        Some(taker)
+    }
+
+    /// Returns the take that has waited longest.
+    pub fn first(&self) -> Option<Taker> {
+        self.by_id.values().next().copied()
+    }
+
+    /// Returns the earliest deadline, and the id of its take.
+    pub fn first_deadline(&self) -> Option<(Timestamp, u64)> {
+        self.by_deadline.first().copied()
+    }
+
+    pub fn ids(&self) -> impl Iterator<Item = u64> {
+        self.by_id.keys().copied()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+}

@@ -49,6 +49,8 @@ mod start_error;
 mod startup_log;
 #[doc(hidden)]
 pub mod tls;
+#[doc(hidden)]
+pub mod views;
 
 pub use broker::{Broker, BrokerBuilder, BrokerError, Founded};
 #[doc(hidden)]

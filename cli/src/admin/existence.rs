@@ -1,5 +1,6 @@
 //! Reporting for `--if-not-exists` and `--if-exists`, when the object already exists or is already gone.
 
+use millpond_broker::views;
 use millpond_client::ErrorCode;
 use serde_json::{Value, json};
 
@@ -14,19 +15,8 @@ pub fn report_existing(
     mut object: Value,
     requested: &Value,
 ) -> Result<(), Failure> {
-    let (names, details): (Vec<_>, Vec<_>) = ["config", "rules"]
-        .into_iter()
-        .flat_map(|group| {
-            let (existing, requested) = (&object[group], requested[group].as_object());
-            let requested = requested.into_iter().flatten();
-            requested.map(move |(name, wanted)| (name.clone(), &existing[name], wanted))
-        })
-        .filter(|(_, found, wanted)| found != wanted)
-        .map(|(name, found, wanted)| {
-            let detail = format!("{name} is {found}, not {wanted}");
-            (name, detail)
-        })
-        .unzip();
+    let (names, details): (Vec<_>, Vec<_>) =
+        views::differences(&object, requested).into_iter().unzip();
     if !details.is_empty() {
         output::warn(
             format,

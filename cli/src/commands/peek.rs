@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use millpond_broker::views;
 use millpond_client::Client;
 use millpond_protocol::control::{PeekedMessage, TopicView};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{MessageView, Offset};
-use serde_json::{Map, Value, json};
 
 use crate::admin::position;
 use crate::commands::polling;
@@ -184,7 +184,7 @@ impl Reader<'_> {
         match self.format {
             Format::Json => messages
                 .iter()
-                .try_for_each(|message| output::json(&to_json(message))),
+                .try_for_each(|message| output::json(&views::peeked(message))),
             Format::Human => output::rows(&mut self.table, messages.iter().map(row)),
         }
     }
@@ -194,18 +194,6 @@ impl Reader<'_> {
 fn has_hole(messages: &[PeekedMessage], from: Offset, end: Offset) -> bool {
     let present = messages.iter().filter(|message| message.offset >= from);
     (present.count() as u64) < end.0.saturating_sub(from.0)
-}
-
-fn to_json(message: &PeekedMessage) -> Value {
-    let mut object = Map::new();
-    object.insert("offset".to_owned(), json!(message.offset));
-    let published_at = timestamp::rfc3339(message.published_at);
-    object.insert("published_at".to_owned(), json!(published_at));
-    text::put_message(&mut object, &message.message);
-    if MessageView::split(&message.message).is_err() {
-        object.insert("damaged".to_owned(), json!(true));
-    }
-    Value::Object(object)
 }
 
 fn row(message: &PeekedMessage) -> Vec<String> {

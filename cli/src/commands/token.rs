@@ -4,10 +4,11 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use millpond_broker::views;
 use millpond_client::{
-    Action, Client, CreatedToken, Error, Scope, SqsKeyPair, TokenDetails, TokenLimits, TokenOptions,
+    Action, Client, CreatedToken, Error, Scope, SqsKeyPair, TokenDetails, TokenOptions,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::admin::existence;
@@ -61,14 +62,14 @@ pub async fn run(command: TokenCommand, client: &Client, format: Format) -> Resu
         TokenCommand::List => {
             let tokens = list(client).await?;
             match format {
-                Format::Json => output::json(&tokens.iter().map(to_json).collect()),
+                Format::Json => output::json(&tokens.iter().map(views::token).collect()),
                 Format::Human => table(&tokens),
             }
         }
         TokenCommand::Sqs => {
             let pair = client.sqs_key_pair().await?;
             match format {
-                Format::Json => output::json(&pair_json(&pair)),
+                Format::Json => output::json(&views::sqs_key_pair(&pair)),
                 Format::Human => output::line(pair_text(&pair)),
             }
         }
@@ -106,9 +107,7 @@ async fn new(args: NewArgs, client: &Client, format: Format) -> Result<(), Failu
         result => result?,
     };
     if format == Format::Json {
-        let sqs = created.sqs.as_ref().map(pair_json);
-        let object = json!({"name": name, "token": created.token, "sqs": sqs});
-        return output::json(&with_limits(object, &created.limits));
+        return output::json(&views::created_token(&name, &created));
     }
     output::line(&created.token)?;
     // A script that captures the token may leave standard error to a log, where no secret belongs.
@@ -186,37 +185,12 @@ fn is_admin(token: &TokenDetails) -> bool {
     !token.expired && token.limits.allows(Action::Admin, None)
 }
 
-fn pair_json(pair: &SqsKeyPair) -> Value {
-    json!({"access_key_id": pair.access_key_id, "secret_access_key": pair.secret_access_key})
-}
-
 /// Formats a pair as the environment variables that AWS clients read.
 fn pair_text(pair: &SqsKeyPair) -> String {
     format!(
         "AWS_ACCESS_KEY_ID={}\nAWS_SECRET_ACCESS_KEY={}",
         pair.access_key_id, pair.secret_access_key
     )
-}
-
-fn to_json(token: &TokenDetails) -> Value {
-    let created_at = timestamp::rfc3339(token.created_at);
-    let object = json!({"name": token.name, "created_at": created_at, "expired": token.expired});
-    with_limits(object, &token.limits)
-}
-
-fn with_limits(mut object: Value, limits: &TokenLimits) -> Value {
-    object["allow"] = json!(scopes(limits));
-    object["expires_at"] = json!(limits.expires_at.map(timestamp::rfc3339));
-    object["publish_rate_per_s"] = json!(limits.publish_rate_per_s);
-    object
-}
-
-/// Returns a token's scopes. Full rights are the same as `admin:*`, which cannot be mistaken for no rights.
-fn scopes(limits: &TokenLimits) -> Vec<String> {
-    match limits.allow.is_empty() {
-        true => vec!["admin:*".to_owned()],
-        false => limits.allow.iter().map(Scope::to_string).collect(),
-    }
 }
 
 fn table(tokens: &[TokenDetails]) -> Result<(), Failure> {
@@ -234,7 +208,7 @@ fn table(tokens: &[TokenDetails]) -> Result<(), Failure> {
             timestamp::short(token.created_at),
             expires,
             rate.map_or("-".to_owned(), |per_s| format!("{per_s}/s")),
-            scopes(limits).join(" "),
+            views::scopes(limits).join(" "),
         ]
     };
     output::table(&columns, tokens.iter().map(row), "no tokens")

@@ -1,6 +1,7 @@
 //! `millpond topic`: creates, lists, shows, updates, purges and deletes topics.
 
 use clap::{Args, Subcommand, ValueEnum};
+use millpond_broker::views;
 use millpond_client::{Client, ErrorCode, Request, Response};
 use millpond_protocol::control::TopicView;
 use millpond_protocol::policy::{OnLimit, TopicConfig, TopicPatch};
@@ -199,7 +200,7 @@ pub async fn run(command: TopicCommand, client: &Client, format: Format) -> Resu
         TopicCommand::List => {
             let views = client.list_topics().await?;
             match format {
-                Format::Json => output::json(&views.iter().map(to_json).collect()),
+                Format::Json => output::json(&views.iter().map(views::topic).collect()),
                 Format::Human => output::line(table(&views)),
             }
         }
@@ -244,7 +245,7 @@ fn report_created(view: &TopicView, given: &TopicPatch, format: Format) -> Resul
     for text in conflicts::of_topic(view, given, &[]) {
         output::warn(format, text);
     }
-    let mut object = to_json(view);
+    let mut object = views::topic(view);
     object["created"] = json!(true);
     match format {
         Format::Json => output::json(&object),
@@ -294,29 +295,11 @@ async fn update(
     for text in conflicts::of_topic(view, &patch, &subscriptions) {
         output::warn(format, text);
     }
-    changed.print(format, to_json(view))
-}
-
-/// Returns the JSON form of a topic.
-#[must_use]
-pub fn to_json(view: &TopicView) -> Value {
-    json!({
-        "name": view.name,
-        "first_offset": view.first,
-        "next_offset": view.next,
-        "bytes": view.bytes,
-        "delayed": view.delayed,
-        "subscriptions": view.subscriptions,
-        "dead_letters": view.dead_letters,
-        "created_at": timestamp::rfc3339(view.created_at),
-        "config": view.config,
-    })
+    changed.print(format, views::topic(view))
 }
 
 fn details_json((view, rules): &(TopicView, TopicRules)) -> Value {
-    let mut object = to_json(view);
-    object["rules"] = json!(rules);
-    object
+    views::with_rules(views::topic(view), rules)
 }
 
 /// Formats topics as a table.

@@ -4,4 +4,5 @@ pub mod duration;
 pub mod limit;
 pub mod size;
 pub mod text;
-pub mod timestamp;
+
+pub use millpond_broker::views::timestamp;

@@ -5,6 +5,7 @@
 
 mod estimate;
 
+use millpond_broker::views;
 use millpond_client::{Client, Error, Impact, Request, Response};
 use serde_json::{Value, json};
 
@@ -89,36 +90,8 @@ impl Changed {
         if format == Format::Human {
             return output::line(sentence(&self.request, &self.counts, Tense::Past));
         }
-        let impact = self.counts.impact();
-        let count = |of: fn(&Impact) -> u64| json!(impact.map(of));
         object["exact"] = json!(matches!(self.counts, Counts::Exact(_)));
-        match self.request {
-            Request::DeadPurge { .. } => object["purged"] = count(|impact| impact.removed),
-            Request::SubscriptionSeek { .. } => {
-                object["from"] = json!(impact.and_then(|impact| impact.from));
-                object["to"] = json!(impact.and_then(|impact| impact.to));
-                object["skipped"] = count(|impact| impact.dropped);
-                object["replayed"] = count(|impact| impact.replayed);
-                object["dead_lettered"] = count(|impact| impact.dead_lettered);
-            }
-            Request::TopicUpdate { .. } | Request::SubscriptionUpdate { .. } => {
-                object["removed"] = count(|impact| impact.removed);
-                object["dropped"] = count(|impact| impact.dropped);
-                object["dead_lettered"] = count(|impact| impact.dead_lettered);
-                object["expire_before_due"] = count(|impact| impact.expire_before_due);
-            }
-            Request::SubscriptionDelete { .. } => {
-                object["dropped"] = count(|impact| impact.dropped);
-                object["dead_letters_left"] = count(|impact| impact.dead_letters_left);
-            }
-            _ => {
-                object["removed"] = count(|impact| impact.removed);
-                object["dropped"] = count(|impact| impact.dropped);
-                if let Request::TopicDelete { .. } = self.request {
-                    object["dead_letters_left"] = count(|impact| impact.dead_letters_left);
-                }
-            }
-        }
+        views::put_counts(&mut object, &self.request, self.counts.impact());
         output::json(&object)
     }
 

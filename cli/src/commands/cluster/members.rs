@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use millpond_broker::views;
 use millpond_client::{Client, Error};
 use millpond_protocol::call::{ClusterView, MemberView};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::status::{self, member_json};
+use super::status;
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::failure::{ClusterError, Failure};
 use crate::output::{self, Format};
@@ -24,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub async fn invite(client: &Client, format: Format) -> Result<(), Failure> {
     let invitation = client.invite_member().await?;
     if format == Format::Json {
-        return output::json(&json!({"token": invitation.token, "valid_ms": invitation.valid_ms}));
+        return output::json(&views::invitation(&invitation));
     }
     output::line(&invitation.token)?;
     if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
@@ -130,7 +131,7 @@ pub async fn remove(
         output::warn(format, warning);
     }
     match format {
-        Format::Json => output::json(&json!({"done": true, "member": member_json(&removed)})),
+        Format::Json => output::json(&json!({"done": true, "member": views::member(&removed)})),
         Format::Human => output::line(format!(
             "removed member {} at {}",
             removed.id, removed.address

@@ -1,8 +1,8 @@
 //! `millpond cluster status`, and the descriptions of members that the other cluster commands share.
 
+use millpond_broker::views;
 use millpond_client::Client;
 use millpond_protocol::call::{ClusterView, MemberView};
-use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::output::{self, Column, Format};
@@ -15,13 +15,7 @@ pub const VOTERS_MIN: usize = 3;
 pub async fn run(client: &Client, format: Format) -> Result<(), Failure> {
     let view = client.cluster_status().await?;
     if format == Format::Json {
-        return output::json(&json!({
-            "id": view.id,
-            "term": view.term,
-            "level": view.level,
-            "leader": view.leader,
-            "members": view.members.iter().map(member_json).collect::<Value>(),
-        }));
+        return output::json(&views::cluster(&view));
     }
     output::fields(&[
         ("cluster", view.id.clone()),
@@ -44,19 +38,6 @@ pub async fn run(client: &Client, format: Format) -> Result<(), Failure> {
         output::warn(format, warning);
     }
     Ok(())
-}
-
-pub fn member_json(member: &MemberView) -> Value {
-    json!({
-        "id": member.id,
-        "address": member.address,
-        "peer_address": member.peer_address,
-        "role": member.role,
-        "lag": member.lag,
-        "silent_ms": member.silent_ms,
-        "version": member.version,
-        "level_max": member.level_max,
-    })
 }
 
 pub fn is_voter(member: &MemberView) -> bool {

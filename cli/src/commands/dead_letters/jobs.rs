@@ -1,7 +1,7 @@
 //! `millpond dead-letters jobs`: lists redrive jobs.
 
+use millpond_broker::views;
 use millpond_client::{Client, RedriveJob, RedriveTarget};
-use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::output::{self, Column, Format};
@@ -21,7 +21,7 @@ pub async fn list(
         _ => {}
     }
     if format == Format::Json {
-        return output::json(&jobs.iter().map(to_json).collect());
+        return output::json(&jobs.iter().map(views::redrive_job).collect());
     }
     let columns = [
         Column::Right("JOB"),
@@ -44,33 +44,10 @@ fn row(job: &RedriveJob) -> Vec<String> {
         job.job.to_string(),
         format!("{}/{}", job.topic, job.subscription),
         target.to_owned(),
-        state(job).to_owned(),
+        views::redrive_state(job).to_owned(),
         job.done.to_string(),
         job.total.to_string(),
         job.rate_per_s
             .map_or_else(|| "unlimited".to_owned(), |rate| format!("{rate}/s")),
     ]
-}
-
-fn to_json(job: &RedriveJob) -> Value {
-    json!({
-        "job": job.job,
-        "topic": job.topic,
-        "subscription": job.subscription,
-        "target": job.target,
-        "state": state(job),
-        "rate_per_s": job.rate_per_s,
-        "total": job.total,
-        "done": job.done,
-        "finished": job.finished,
-        "cancelled": job.cancelled,
-    })
-}
-
-const fn state(job: &RedriveJob) -> &'static str {
-    match (job.cancelled, job.finished) {
-        (true, _) => "cancelled",
-        (false, true) => "finished",
-        (false, false) => "running",
-    }
 }

@@ -6,13 +6,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use millpond_broker::views;
 use millpond_client::{Client, Request};
 use millpond_protocol::control::{
     DeadFilter, DeadLetterView, DeadReason, HistoryView, RedriveTarget, RedriveView,
 };
 use millpond_protocol::limits::{CONSUMER_NAME_BYTES_MAX, PAGE_ROWS_MAX};
 use millpond_protocol::{MessageView, Offset};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
 use crate::admin::change;
 use crate::admin::confirm::ConfirmArgs;
@@ -162,7 +163,7 @@ pub async fn run(
         } => {
             let letter = find(client, &topic, &subscription, Offset(offset)).await?;
             match format {
-                Format::Json => output::json(&to_json(&letter)),
+                Format::Json => output::json(&views::dead_letter(&letter)),
                 Format::Human => show(&letter),
             }
         }
@@ -271,7 +272,7 @@ fn page_json(letters: &[DeadLetterView], mut has_rows: bool, last: bool) -> Stri
     let mut text = String::new();
     for letter in letters {
         text.push_str(if has_rows { ",\n" } else { "[" });
-        text.push_str(&to_json(letter).to_string());
+        text.push_str(&views::dead_letter(letter).to_string());
         has_rows = true;
     }
     match (last, has_rows) {
@@ -309,13 +310,7 @@ async fn wait_until_finished(
 
 fn print_redrive(job: &RedriveView, format: Format) -> Result<(), Failure> {
     match format {
-        Format::Json => output::json(&json!({
-            "job": job.job,
-            "total": job.total,
-            "done": job.done,
-            "finished": job.finished,
-            "cancelled": job.cancelled,
-        })),
+        Format::Json => output::json(&views::redrive(job)),
         Format::Human if job.finished => output::line(format!(
             "redrove {} of {} dead letters",
             job.done, job.total
@@ -325,44 +320,6 @@ fn print_redrive(job: &RedriveView, format: Format) -> Result<(), Failure> {
             job.total, job.job, job.done
         )),
     }
-}
-
-/// Returns the JSON form of a dead letter.
-fn to_json(letter: &DeadLetterView) -> Value {
-    let mut object = Map::new();
-    let mut put = |name: &str, value: Value| object.insert(name.to_owned(), value);
-    put("offset", json!(letter.offset));
-    put("source_topic", json!(letter.source_topic));
-    put("source_offset", json!(letter.source_offset));
-    put("subscription", json!(letter.subscription));
-    put("attempts", json!(letter.failures));
-    put("deliveries", json!(letter.deliveries));
-    put("releases", json!(letter.releases));
-    put("redrives", json!(letter.redrives));
-    put("reason", json!(letter.reason));
-    put("error", json!(letter.error));
-    put("error_code", json!(letter.error_code));
-    put("consumer", json!(letter.consumer));
-    put(
-        "published_at",
-        json!(timestamp::rfc3339(letter.published_at)),
-    );
-    let first = letter.first_attempt_at.map(timestamp::rfc3339);
-    put("first_attempt_at", json!(first));
-    put("dead_at", json!(timestamp::rfc3339(letter.dead_at)));
-    put("history", letter.history.iter().map(history_json).collect());
-    text::put_message(&mut object, &letter.message);
-    Value::Object(object)
-}
-
-fn history_json(item: &HistoryView) -> Value {
-    json!({
-        "at": timestamp::rfc3339(item.at),
-        "duration_ms": item.duration_ms,
-        "consumer": item.consumer,
-        "outcome": item.outcome,
-        "code": item.code,
-    })
 }
 
 const COLUMNS: [Column; 9] = [
@@ -478,6 +435,7 @@ mod tests {
     use super::*;
     use bytes::{Bytes, BytesMut};
     use millpond_protocol::{Message, Sequence, Timestamp};
+    use serde_json::Value;
 
     fn letter(payload: &'static [u8]) -> DeadLetterView {
         let mut message = BytesMut::new();
@@ -511,7 +469,7 @@ mod tests {
 
     #[test]
     fn a_dead_letter_has_the_fields_that_scripts_rely_on() {
-        let json = to_json(&letter(b"hello"));
+        let json = views::dead_letter(&letter(b"hello"));
         assert_eq!(json["offset"], 3);
         assert_eq!(json["source_offset"], 17);
         assert_eq!(json["attempts"], 4);
@@ -543,7 +501,7 @@ mod tests {
     fn a_corrupt_dead_letter_is_marked_as_such() {
         let mut damaged = letter(b"");
         damaged.message = Bytes::new();
-        assert_eq!(to_json(&damaged)["payload"], Value::Null);
+        assert_eq!(views::dead_letter(&damaged)["payload"], Value::Null);
         assert_eq!(payload(&damaged.message, 9), "(corrupt)");
     }
 

@@ -178,7 +178,7 @@ fn message_values(bytes: &[u8]) -> Value {
         .map(|view| {
             let mut object = Map::new();
             object.insert("sequence".to_owned(), json!(view.sequence()));
-            text::put_message(&mut object, view.bytes());
+            millpond_broker::views::put_message(&mut object, view.bytes());
             Value::Object(object)
         })
         .collect()

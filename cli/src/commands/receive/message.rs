@@ -1,11 +1,11 @@
 //! The output form of a received message: the raw payload, or one JSON object per line.
 
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use millpond_broker::views;
+use serde_json::Value;
 
 use crate::output::Format;
 use crate::process::exec::Job;
-use crate::values::text;
 
 /// The printable fields of a queue delivery, a stream message or a browsed message.
 pub struct ReceivedMessage<'a> {
@@ -28,14 +28,15 @@ impl ReceivedMessage<'_> {
     }
 
     fn json(&self) -> Value {
-        let mut object = Map::new();
-        object.insert("offset".to_owned(), json!(self.offset));
-        object.insert("attempt".to_owned(), json!(self.attempt));
-        object.insert("published_at".to_owned(), json!(self.published_at));
-        text::put_key(&mut object, self.key);
-        text::put_headers(&mut object, &self.headers);
-        text::put(&mut object, "payload", self.payload);
-        Value::Object(object)
+        let view = views::ReceivedMessage {
+            offset: self.offset,
+            attempt: self.attempt,
+            published_at: self.published_at.clone(),
+            key: self.key,
+            headers: self.headers.clone(),
+            payload: self.payload,
+        };
+        view.json()
     }
 
     /// Returns the data that an `--exec` command gets.

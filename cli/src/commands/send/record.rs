@@ -1,4 +1,4 @@
-//! Converts a JSON object to a message. This is the inverse of [`crate::values::text::put_message`].
+//! Converts a JSON object to a message. This is the inverse of [`millpond_broker::views::put_message`].
 //!
 //! The command line's key, headers, delay and TTL are defaults, which an object's own fields override.
 
@@ -250,10 +250,10 @@ const EXPORT_FIELDS: &[&str] = &[
 
 #[cfg(test)]
 mod tests {
+    use millpond_broker::views;
     use serde_json::json;
 
     use super::*;
-    use crate::values::text;
 
     fn convert(template: &Message, value: Value) -> Result<(Entry, Vec<String>), Failure> {
         let mut warnings = Vec::new();
@@ -275,9 +275,9 @@ mod tests {
             &[("signature_base64", b"/wA=")],
         ] {
             let mut object = Object::new();
-            text::put(&mut object, "payload", b"\xfe");
-            text::put_key(&mut object, b"\xfd");
-            text::put_headers(&mut object, pairs);
+            views::put(&mut object, "payload", b"\xfe");
+            views::put_key(&mut object, b"\xfd");
+            views::put_headers(&mut object, pairs);
             let (entry, warnings) = convert(&Message::default(), object.into()).unwrap();
             assert_eq!(entry.message.payload, &b"\xfe"[..]);
             assert_eq!(entry.message.key, &b"\xfd"[..]);

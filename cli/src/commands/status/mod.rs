@@ -5,15 +5,15 @@ mod watch;
 use std::time::Duration;
 
 use clap::Args;
+use millpond_broker::views;
 use millpond_client::Client;
 use millpond_protocol::control::StatusView;
-use serde_json::{Value, json};
 
 use crate::commands::{polling, subscription, topic};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 use crate::values::duration::{self, DurationError, format_ms};
-use crate::values::{size, timestamp};
+use crate::values::size;
 
 #[derive(Debug, Args)]
 pub struct StatusArgs {
@@ -49,32 +49,9 @@ pub async fn run(args: &StatusArgs, client: &Client, format: Format) -> Result<(
     }
     let view = client.status().await?;
     match format {
-        Format::Json => output::json(&to_json(&view)),
+        Format::Json => output::json(&views::status(&view)),
         Format::Human => output::line(to_text(&view)),
     }
-}
-
-fn to_json(view: &StatusView) -> Value {
-    json!({
-        "version": view.broker_version,
-        "store_id": output::hex(&view.store_id),
-        "recovery_epoch": view.recovery_epoch,
-        "ready": view.ready,
-        "remarks": view.remarks,
-        "now": timestamp::rfc3339(view.now),
-        "uptime_ms": view.uptime_ms,
-        "connections": view.connections,
-        "log": {
-            "bytes": view.log_bytes,
-            "segments": view.segments,
-            "appended": view.appended,
-            "durable": view.durable,
-        },
-        "memory": {"used": view.memory_used, "budget": view.memory_budget},
-        "disk": {"free": view.disk_free, "total": view.disk_total},
-        "topics": view.topics.iter().map(topic::to_json).collect::<Value>(),
-        "subscriptions": view.subscriptions.iter().map(subscription::to_json).collect::<Value>(),
-    })
 }
 
 fn to_text(view: &StatusView) -> String {

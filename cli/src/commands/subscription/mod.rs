@@ -3,6 +3,7 @@
 mod settings;
 
 use clap::Subcommand;
+use millpond_broker::views;
 use millpond_client::{Client, Request};
 use millpond_protocol::StartAt;
 use millpond_protocol::control::SubscriptionView;
@@ -69,7 +70,7 @@ pub async fn run(
         SubscriptionCommand::List { topic } => {
             let views = client.subscriptions(&topic).await?;
             match format {
-                Format::Json => output::json(&views.iter().map(to_json).collect()),
+                Format::Json => output::json(&views.iter().map(views::subscription).collect()),
                 Format::Human => output::line(table(&views)),
             }
         }
@@ -123,34 +124,8 @@ pub async fn run(
     }
 }
 
-/// Returns the JSON form of a subscription.
-#[must_use]
-pub fn to_json(view: &SubscriptionView) -> Value {
-    json!({
-        "topic": view.topic,
-        "name": view.name,
-        "mode": view.config.mode,
-        "paused": view.paused,
-        "floor": view.floor,
-        "backlog": view.backlog,
-        "ready": view.ready,
-        "in_flight": view.in_flight,
-        "scheduled": view.scheduled,
-        "dead": view.dead,
-        "consumers": view.consumers,
-        "oldest_ready_ms": view.oldest_ready_ms,
-        "next_due": view.next_due.map(timestamp::rfc3339),
-        "pinned_bytes": view.pinned_bytes,
-        "stalled": view.stalled,
-        "dead_letter": view.dead_letter,
-        "config": view.config,
-    })
-}
-
 fn details_json((view, rules): &(SubscriptionView, SubscriptionRules)) -> Value {
-    let mut object = to_json(view);
-    object["rules"] = json!(rules);
-    object
+    views::with_rules(views::subscription(view), rules)
 }
 
 /// Formats subscriptions as a table.

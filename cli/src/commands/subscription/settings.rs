@@ -1,12 +1,13 @@
 //! `millpond subscription create` and `update`: the two commands that take settings.
 
+use millpond_broker::views;
 use millpond_client::{
     Client, Error, ErrorCode, Request, Response, StartAt, SubscriptionConfig, SubscriptionMode,
     SubscriptionRules, SubscriptionView, WireError,
 };
 use serde_json::json;
 
-use super::{details_json, to_json};
+use super::details_json;
 use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::policy_args::{ModeArg, PolicyArgs};
@@ -92,7 +93,7 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
     ));
     warnings.iter().for_each(|text| output::warn(format, text));
     if format == Format::Json {
-        let mut object = to_json(&view);
+        let mut object = views::subscription(&view);
         object["created"] = json!(true);
         return output::json(&object);
     }
@@ -142,7 +143,7 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
         &topic_config,
     ));
     warnings.iter().for_each(|text| output::warn(format, text));
-    changed.print(format, to_json(view))?;
+    changed.print(format, views::subscription(view))?;
     match format {
         Format::Json => Ok(()),
         Format::Human => report_raised_deliveries(

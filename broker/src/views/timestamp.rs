@@ -3,9 +3,8 @@
 
 use jiff::fmt::rfc2822;
 use jiff::{Unit, Zoned, civil};
+use millpond_parse::duration::{self, DurationError};
 use millpond_protocol::{Offset, StartAt, Timestamp};
-
-use crate::values::duration::{self, DurationError};
 
 /// The reason that a text is not a point in time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

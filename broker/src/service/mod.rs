@@ -82,6 +82,8 @@ pub struct Context<S: Storage> {
     pub draining: watch::Receiver<bool>,
     pub health: Health,
     pub audit: AuditLog,
+    /// Held from reading a queue's labels to changing them, if the new value depends on the old one.
+    pub label_edits: tokio::sync::Mutex<()>,
     sqs_keys: SqsKeys,
     next_id: AtomicU64,
 }
@@ -108,6 +110,7 @@ impl<S: Storage> Context<S> {
             draining,
             health,
             audit,
+            label_edits: tokio::sync::Mutex::new(()),
             sqs_keys,
             next_id: AtomicU64::new(1),
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::{AUTHORIZATION, CONNECTION};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Request, Response, StatusCode};
+use axum::http::{HeaderValue, Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -158,12 +158,9 @@ pub(super) async fn charge(
 
 /// Returns a refusal in the format of the request's API.
 pub(super) async fn refuse(api: Api, parts: &Parts, refusal: Refusal) -> Response<Bytes> {
-    let response = match (api, refusal.status) {
-        (Api::Sqs, StatusCode::UNAUTHORIZED) => {
-            sqs::refuse(parts, StatusCode::FORBIDDEN, &refusal.error)
-        }
-        (Api::Sqs, status) => sqs::refuse(parts, status, &refusal.error),
-        (Api::Native | Api::Public, _) => native::refuse(&refusal),
+    let response = match api {
+        Api::Sqs => sqs::refuse(parts, refusal.status, &refusal.error),
+        Api::Native | Api::Public => native::refuse(&refusal),
     };
     collect(response).await
 }

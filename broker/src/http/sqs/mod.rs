@@ -1,25 +1,129 @@
-//! The SQS API.
+//! The Amazon SQS API for standard queues. It only translates: the rules about messages live in `millpond_queue`.
+//!
+//! A queue is the topic of its name with a subscription named `sqs`. A request passes through these modules:
+//!
+//! | module | job |
+//! |---|---|
+//! | `auth`, `signature` | verify the signature and find the caller |
+//! | `query`, `form` | convert the Query protocol to the JSON protocol's document |
+//! | `request` | decodes that document to an action's parameters |
+//! | `actions` | validates them and calls the service layer |
+//! | `message`, `settings`, `redrive`, `names` | map attributes, policies and URLs to headers, labels and topics |
+//! | `response`, `error` | write JSON or XML |
 
-use axum::http::StatusCode;
+mod actions;
+mod auth;
+mod batch;
+mod error;
+mod form;
+mod message;
+mod names;
+mod query;
+mod redrive;
+mod request;
+mod response;
+mod settings;
+mod signature;
+mod text;
+
+use axum::http::header::HOST;
 use axum::http::request::Parts;
-use axum::response::{IntoResponse, Response};
+use axum::http::{Method, StatusCode};
+use axum::response::Response;
 use bytes::Bytes;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_wal::storage::Storage;
+use serde_json::Value;
 
+use self::actions::{Call, Parameters};
+use self::error::{Kind, SqsError};
+use self::response::{Protocol, TARGET, Writer, error_response};
 use super::ApiState;
 
 /// Handles one request, on the broker that serves.
-pub(super) async fn handle<S: Storage>(
-    _state: &ApiState<S>,
-    parts: Parts,
-    _body: Bytes,
-) -> Response {
-    let error = WireError::new(ErrorCode::Version, "the SQS API is not available");
-    refuse(&parts, StatusCode::NOT_IMPLEMENTED, &error)
+pub(super) async fn handle<S: Storage>(state: &ApiState<S>, parts: Parts, body: Bytes) -> Response {
+    let protocol = Protocol::of(&parts.headers);
+    let handling = async {
+        let (mut caller, region) = auth::authenticate(&state.context, &parts, &body)?;
+        caller.address = Some(state.client);
+        let (action, parameters) = decode(&parts, body)?;
+        let call = Call {
+            context: &state.context,
+            caller,
+            base_url: base_url(state, &parts),
+            account: &state.account,
+            region,
+            path: parts.uri.path(),
+        };
+        let mut out = Writer::new(protocol, &action);
+        call.run(&action, parameters, &mut out).await?;
+        Ok(out.finish(&action))
+    };
+    handling
+        .await
+        .unwrap_or_else(|error| error_response(protocol, &error))
 }
 
 /// Returns the response to a request that the listener has refused.
-pub(super) fn refuse(_parts: &Parts, status: StatusCode, error: &WireError) -> Response {
-    (status, error.message.clone()).into_response()
+///
+/// SDKs decide by the status and the code whether to retry, so most refusals get the status that SQS would use.
+pub(super) fn refuse(parts: &Parts, status: StatusCode, error: &WireError) -> Response {
+    let mut refusal = SqsError::from(error.clone());
+    match status {
+        StatusCode::UNAUTHORIZED => refusal = auth::unidentified(parts),
+        StatusCode::FORBIDDEN => refusal.kind = Kind::AccessDenied,
+        StatusCode::REQUEST_TIMEOUT => refusal.kind = Kind::RequestTimeout,
+        _ => {}
+    }
+    let mut response = error_response(Protocol::of(&parts.headers), &refusal);
+    if error.code == ErrorCode::TooLarge {
+        *response.status_mut() = status;
+    }
+    response
 }
+
+/// Returns the name of the action and its undecoded parameters.
+fn decode(parts: &Parts, body: Bytes) -> Result<(String, Parameters), SqsError> {
+    if ![Method::POST, Method::GET].contains(&parts.method) {
+        return Err(SqsError::new(
+            Kind::Unsupported,
+            "The method of an SQS request must be POST or GET.",
+        ));
+    }
+    let query = parts.uri.query().unwrap_or_default().as_bytes();
+    if let Some(target) = parts.headers.get(TARGET) {
+        let target = String::from_utf8_lossy(target.as_bytes());
+        let action = target.strip_prefix("AmazonSQS.");
+        let action = action.ok_or_else(|| actions::unknown(&target))?.to_owned();
+        if !body.is_empty() {
+            return Ok((action, Parameters::Json(body)));
+        }
+        // Presigning moves the parameters of either protocol to the query string.
+        let fields =
+            query::parse(query, b"").map_err(|error| SqsError::invalid(error.to_string()))?;
+        return Ok((action, Parameters::Query(fields)));
+    }
+    let mut fields =
+        query::parse(query, &body).map_err(|error| SqsError::invalid(error.to_string()))?;
+    match fields.remove("Action") {
+        Some(Value::String(action)) => Ok((action, Parameters::Query(fields))),
+        _ => {
+            let text = "The request must contain the parameter Action, or the header X-Amz-Target.";
+            Err(SqsError::new(Kind::MissingAction, text))
+        }
+    }
+}
+
+/// Returns the start of the queue URLs, under which the client can reach this API again.
+fn base_url<S: Storage>(state: &ApiState<S>, parts: &Parts) -> String {
+    state.public_url.clone().unwrap_or_else(|| {
+        let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok());
+        // A listing repeats the host a thousand times.
+        let host = host.filter(|host| host.len() <= HOST_BYTES_MAX);
+        let scheme = if state.is_tls { "https" } else { "http" };
+        format!("{scheme}://{}", host.unwrap_or("localhost"))
+    })
+}
+
+/// The length of the longest DNS name, with a port.
+const HOST_BYTES_MAX: usize = 260;

@@ -1,0 +1,153 @@
+//! The 23 actions. Each validates its parameters, calls the service layer, and writes its result.
+//!
+//! The service layer checks the caller's scopes and writes the audit log.
+
+mod attributes;
+mod listing;
+mod moves;
+mod permissions;
+mod queues;
+mod receive;
+mod send;
+mod settle;
+mod tags;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use millpond_wal::storage::Storage;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::error::{Kind, SqsError};
+use super::names::queue_of_url;
+use super::response::Writer;
+use super::text::excerpt;
+use crate::service::auth::{Action, Caller};
+use crate::service::queues::{Labels, QueueChange, QueueInfo};
+use crate::service::{self, Context};
+
+/// The subscription that makes a topic a queue.
+const SUBSCRIPTION: &str = "sqs";
+
+type Outcome = Result<(), SqsError>;
+
+/// An authenticated request.
+pub struct Call<'a, S: Storage> {
+    pub context: &'a Arc<Context<S>>,
+    pub caller: Caller,
+    pub base_url: String,
+    pub account: &'a str,
+    pub region: String,
+    /// The path of the request, which names the queue if no parameter does.
+    pub path: &'a str,
+}
+
+/// The parameters of a request, before its action gives them a type.
+pub enum Parameters {
+    Json(Bytes),
+    Query(Map<String, Value>),
+}
+
+impl<S: Storage> Call<'_, S> {
+    /// Runs an action and writes its result.
+    pub async fn run(&self, action: &str, input: Parameters, out: &mut Writer) -> Outcome {
+        // Each future is boxed, so that a long poll keeps only its own state and not that of the largest action.
+        let running: futures_util::future::BoxFuture<'_, Outcome> = match action {
+            "AddPermission" => Box::pin(self.add_permission(input.decode()?)),
+            "CancelMessageMoveTask" => Box::pin(self.cancel_move(input.decode()?, out)),
+            "ChangeMessageVisibility" => Box::pin(self.change_visibility(input.decode()?)),
+            "ChangeMessageVisibilityBatch" => {
+                Box::pin(self.change_visibility_batch(input.decode()?, out))
+            }
+            "CreateQueue" => Box::pin(self.create_queue(input.decode()?, out)),
+            "DeleteMessage" => Box::pin(self.delete_message(input.decode()?)),
+            "DeleteMessageBatch" => Box::pin(self.delete_message_batch(input.decode()?, out)),
+            "DeleteQueue" => Box::pin(self.delete_queue(input.decode()?)),
+            "GetQueueAttributes" => Box::pin(self.get_attributes(input.decode()?, out)),
+            "GetQueueUrl" => Box::pin(self.get_queue_url(input.decode()?, out)),
+            "ListDeadLetterSourceQueues" => Box::pin(self.list_sources(input.decode()?, out)),
+            "ListMessageMoveTasks" => Box::pin(self.list_moves(input.decode()?, out)),
+            "ListQueueTags" => Box::pin(self.list_tags(input.decode()?, out)),
+            "ListQueues" => Box::pin(self.list_queues(input.decode()?, out)),
+            "PurgeQueue" => Box::pin(self.purge_queue(input.decode()?)),
+            "ReceiveMessage" => Box::pin(self.receive(input.decode()?, out)),
+            "RemovePermission" => Box::pin(self.remove_permission(input.decode()?)),
+            "SendMessage" => Box::pin(self.send(input.decode()?, out)),
+            "SendMessageBatch" => Box::pin(self.send_batch(input.decode()?, out)),
+            "SetQueueAttributes" => Box::pin(self.set_attributes(input.decode()?)),
+            "StartMessageMoveTask" => Box::pin(self.start_move(input.decode()?, out)),
+            "TagQueue" => Box::pin(self.tag(input.decode()?)),
+            "UntagQueue" => Box::pin(self.untag(input.decode()?)),
+            _ => return Err(unknown(action)),
+        };
+        running.await
+    }
+
+    /// Returns the name of the queue in the `QueueUrl` parameter, or else in the path.
+    fn queue(&self, url: Option<String>) -> Result<String, SqsError> {
+        let name = match url.as_deref() {
+            Some(url) => queue_of_url(url).ok_or_else(SqsError::no_queue),
+            None => queue_of_url(self.path).ok_or_else(|| SqsError::missing("QueueUrl")),
+        };
+        name.map(str::to_owned)
+    }
+
+    fn url(&self, queue: &str) -> String {
+        format!("{}/{}/{queue}", self.base_url, self.account)
+    }
+
+    fn arn(&self, queue: &str) -> String {
+        format!("arn:aws:sqs:{}:{}:{queue}", self.region, self.account)
+    }
+
+    /// Returns the labels of a queue on which the caller may perform `action`.
+    async fn labels(&self, action: Action, queue: &str) -> Result<Arc<Labels>, SqsError> {
+        Ok(
+            service::queues::labels(self.context, &self.caller, action, queue, SUBSCRIPTION)
+                .await?,
+        )
+    }
+
+    /// Describes a queue for which the caller has any scope.
+    async fn describe(&self, queue: &str) -> Result<QueueInfo, SqsError> {
+        Ok(service::queues::describe(self.context, &self.caller, queue, SUBSCRIPTION).await?)
+    }
+
+    async fn update(&self, queue: &str, change: QueueChange) -> Outcome {
+        Ok(
+            service::queues::update(self.context, &self.caller, queue, SUBSCRIPTION, change)
+                .await?,
+        )
+    }
+}
+
+impl Parameters {
+    fn decode<T: DeserializeOwned>(self) -> Result<T, SqsError> {
+        let decoded = match self {
+            // Serde would also fill a struct from a list, by position.
+            Self::Json(body) if !body.trim_ascii_start().starts_with(b"{") => {
+                return Err(SqsError::invalid(
+                    "The body of the request must be a JSON object.",
+                ));
+            }
+            Self::Json(body) => serde_json::from_slice(&body),
+            Self::Query(fields) => serde_json::from_value(Value::Object(fields)),
+        };
+        decoded.map_err(|error| {
+            SqsError::invalid(format!(
+                "The request's parameters cannot be decoded: {}.",
+                excerpt(&error.to_string())
+            ))
+        })
+    }
+}
+
+/// Returns the error for an action that SQS does not have.
+pub fn unknown(action: &str) -> SqsError {
+    let text = format!(
+        "The action {} is not valid for this endpoint.",
+        excerpt(action)
+    );
+    SqsError::new(Kind::InvalidAction, text)
+}

@@ -1,0 +1,123 @@
+//! CreateQueue, GetQueueUrl, PurgeQueue and DeleteQueue.
+
+use jiff::Timestamp;
+use millpond_protocol::StartAt;
+use millpond_protocol::control::Request;
+use millpond_protocol::name::check_topic;
+use millpond_wal::storage::Storage;
+
+use super::{Call, Outcome, SUBSCRIPTION, tags};
+use crate::http::sqs::error::{Kind, SqsError};
+use crate::http::sqs::request::{CreateQueue, GetQueueUrl, QueueOnly, required};
+use crate::http::sqs::response::Writer;
+use crate::http::sqs::settings::{RETENTION, Settings};
+use crate::http::sqs::text::is_identifier;
+use crate::service::queues::{self, Labels, QueueChange};
+use crate::service::request::request;
+
+/// The label that holds the time of the last purge, in milliseconds since 1970.
+const PURGED_AT: &str = "sqs:PurgedAt";
+const PURGE_INTERVAL_MS: u64 = 60_000;
+
+impl<S: Storage> Call<'_, S> {
+    /// Creates a queue, or confirms that it exists with the given attributes.
+    ///
+    /// Many libraries call this at startup to learn a queue's URL. That changes nothing, so any scope allows it.
+    pub(super) async fn create_queue(&self, input: CreateQueue, out: &mut Writer) -> Outcome {
+        refuse_fifo(&input)?;
+        let queue = input
+            .queue_name
+            .ok_or_else(|| SqsError::missing("QueueName"))?;
+        if !is_identifier(&queue) {
+            return Err(SqsError::invalid(
+                "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length",
+            ));
+        }
+        let settings = Settings::parse(input.attributes)?;
+        let tags = tags::to_labels(&queue, input.tags, &Labels::new())?;
+        let existing = match self.describe(&queue).await {
+            Err(error) if error.kind == Kind::QueueDoesNotExist => {
+                let mut change = self.change_for(&queue, &settings).await?;
+                change.labels.extend(tags);
+                change
+                    .max_age_ms
+                    .get_or_insert(u64::from(RETENTION.default) * 1_000);
+                let creating =
+                    queues::create(self.context, &self.caller, &queue, SUBSCRIPTION, change);
+                match creating.await? {
+                    true => None,
+                    // Another request has created it meanwhile.
+                    false => Some(self.describe(&queue).await?),
+                }
+            }
+            described => Some(described?),
+        };
+        if let Some(name) = existing.and_then(|info| settings.difference(&info.labels)) {
+            let text = format!(
+                "A queue already exists with the same name and a different value for attribute {name}"
+            );
+            return Err(SqsError::new(Kind::QueueNameExists, text));
+        }
+        out.text("QueueUrl", &self.url(&queue));
+        Ok(())
+    }
+
+    pub(super) async fn get_queue_url(&self, input: GetQueueUrl, out: &mut Writer) -> Outcome {
+        let queue = required("QueueName", input.queue_name)?;
+        check_topic(&queue).map_err(|_| SqsError::no_queue())?;
+        self.describe(&queue).await?;
+        out.text("QueueUrl", &self.url(&queue));
+        Ok(())
+    }
+
+    pub(super) async fn purge_queue(&self, input: QueueOnly) -> Outcome {
+        let queue = self.queue(input.queue_url)?;
+        let labels = self.describe(&queue).await?.labels;
+        let now_ms = Timestamp::now().as_millisecond();
+        let last_ms = labels.get(PURGED_AT).and_then(|text| text.parse().ok());
+        if last_ms.is_some_and(|last_ms| now_ms.abs_diff(last_ms) < PURGE_INTERVAL_MS) {
+            let text =
+                format!("Only one PurgeQueue operation on {queue} is allowed every 60 seconds.");
+            return Err(SqsError::new(Kind::PurgeInProgress, text));
+        }
+        let seek = Request::SubscriptionSeek {
+            topic: queue.clone(),
+            name: SUBSCRIPTION.to_owned(),
+            to: StartAt::Latest,
+        };
+        request(self.context, &self.caller, seek).await?;
+        // The time is stored last, so that a purge that failed can be repeated at once.
+        let labels = vec![(PURGED_AT.to_owned(), Some(now_ms.to_string()))];
+        self.update(
+            &queue,
+            QueueChange {
+                labels,
+                ..QueueChange::default()
+            },
+        )
+        .await
+    }
+
+    pub(super) async fn delete_queue(&self, input: QueueOnly) -> Outcome {
+        let queue = self.queue(input.queue_url)?;
+        Ok(queues::delete(self.context, &self.caller, &queue, SUBSCRIPTION).await?)
+    }
+}
+
+fn refuse_fifo(input: &CreateQueue) -> Outcome {
+    let has_suffix = input
+        .queue_name
+        .as_ref()
+        .is_some_and(|name| name.ends_with(".fifo"));
+    let mut attributes = input.attributes.0.items.iter();
+    let has_attribute =
+        attributes.any(|(name, value)| name == "FifoQueue" && value.eq_ignore_ascii_case("true"));
+    let text = "Millpond does not support FIFO queues. Create a standard queue, without the attribute FifoQueue and \
+        without the suffix .fifo.";
+    match (has_suffix, has_attribute) {
+        (false, false) => Ok(()),
+        (true, true) => Err(SqsError::new(Kind::Unsupported, text)),
+        // SQS itself refuses one without the other, with this code.
+        _ => Err(SqsError::invalid(text)),
+    }
+}

@@ -1,0 +1,199 @@
+//! ReceiveMessage.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use millpond_protocol::MessageView;
+use millpond_wal::storage::Storage;
+
+use super::{Call, Outcome, SUBSCRIPTION};
+use crate::http::sqs::error::{Kind, SqsError};
+use crate::http::sqs::message::{self, Attribute, Content, TRACE_ATTRIBUTE, TRACE_HEADER};
+use crate::http::sqs::request::{BATCH_MAX, ReceiveMessage, in_range};
+use crate::http::sqs::response::{Repeated, Writer};
+use crate::http::sqs::settings::{VISIBILITY, WAIT};
+use crate::http::sqs::text::as_sqs_text;
+use crate::service::auth::Action;
+use crate::service::take::{self, LeaseKind, Take, TakenMessage};
+
+/// Marks a body that is the base64 of a native payload. It is returned even if the client did not ask for it.
+const BASE64_MARKER: Attribute<'static> = Attribute {
+    name: "millpond.encoding",
+    data_type: "String",
+    value: Content::Text("base64"),
+};
+
+/// The attribute names and patterns that a client asked for.
+struct Selection {
+    system: Vec<String>,
+    custom: Vec<String>,
+}
+
+impl<S: Storage> Call<'_, S> {
+    pub(super) async fn receive(&self, input: ReceiveMessage, out: &mut Writer) -> Outcome {
+        let queue = self.queue(input.queue_url)?;
+        let count = in_range(
+            "MaxNumberOfMessages",
+            input.max_number_of_messages,
+            1..=BATCH_MAX as u32,
+        )?;
+        let wait_s = in_range("WaitTimeSeconds", input.wait_time_seconds, WAIT.range)?;
+        let visibility_s = in_range(
+            "VisibilityTimeout",
+            input.visibility_timeout,
+            VISIBILITY.range,
+        )?;
+        let mut system = input.attribute_names.all("AttributeNames")?;
+        system.extend(
+            input
+                .message_system_attribute_names
+                .all("MessageSystemAttributeNames")?,
+        );
+        let selection = Selection {
+            system,
+            custom: input.message_attribute_names.all("MessageAttributeNames")?,
+        };
+
+        let labels = self.labels(Action::Consume, &queue).await?;
+        let take = Take {
+            topic: queue,
+            subscription: SUBSCRIPTION.to_owned(),
+            count: count.unwrap_or(1),
+            wait_ms: u64::from(wait_s.unwrap_or_else(|| WAIT.of(&labels))) * 1_000,
+            lease_ms: Some(
+                u64::from(visibility_s.unwrap_or_else(|| VISIBILITY.of(&labels))) * 1_000,
+            ),
+            kind: LeaseKind::Visibility,
+        };
+        let taken = take::take(self.context, &self.caller, take).await?;
+        let views = taken
+            .messages
+            .iter()
+            .map(|taken| Ok((taken, MessageView::split(&taken.message)?.0)));
+        let views: Vec<_> = views
+            .collect::<Result<_, millpond_protocol::message::MessageError>>()
+            .map_err(|error| {
+                SqsError::new(
+                    Kind::Internal,
+                    format!("A stored message cannot be decoded: {error}."),
+                )
+            })?;
+        if !views.is_empty() {
+            out.list(
+                Repeated("Messages", "Message"),
+                views,
+                |out, (taken, view)| {
+                    out.object(|out| self.write_message(taken, &view, &selection, out));
+                },
+            );
+        }
+        Ok(())
+    }
+
+    fn write_message(
+        &self,
+        taken: &TakenMessage,
+        view: &MessageView<'_>,
+        selection: &Selection,
+        out: &mut Writer,
+    ) {
+        let attributes = view
+            .headers()
+            .flatten()
+            .filter_map(|(name, value)| Attribute::from_header(name, value));
+        let attributes = attributes.filter(|attribute| selection.has_custom(attribute.name));
+        let mut attributes: BTreeMap<_, _> = attributes
+            .map(|attribute| (attribute.name, attribute))
+            .collect();
+        let body = as_sqs_text(view.payload())
+            .map(Cow::Borrowed)
+            .unwrap_or_else(|| {
+                attributes.insert(BASE64_MARKER.name, BASE64_MARKER);
+                STANDARD.encode(view.payload()).into()
+            });
+        out.text("MessageId", &taken.id.to_string());
+        out.text("ReceiptHandle", &taken.receipt);
+        out.text("MD5OfBody", &message::md5_of_body(&body));
+        out.text("Body", &body);
+        if !selection.system.is_empty() {
+            let system = self.system_attributes(taken, view).into_iter();
+            let system = system.filter_map(|(name, value)| {
+                Some((name, value.filter(|_| selection.has_system(name))?))
+            });
+            out.map(
+                Repeated("Attributes", "Attribute"),
+                "Name",
+                system,
+                |out, value| out.string(&value),
+            );
+        }
+        out.optional_text(
+            "MD5OfMessageAttributes",
+            message::md5_of_attributes(attributes.values().copied()),
+        );
+        out.map(
+            Repeated("MessageAttributes", "MessageAttribute"),
+            "Name",
+            attributes,
+            |out, attribute| {
+                out.object(|out| {
+                    out.text("DataType", attribute.data_type);
+                    match attribute.value {
+                        Content::Text(text) => out.text("StringValue", text),
+                        Content::Binary(bytes) => out.text("BinaryValue", &STANDARD.encode(bytes)),
+                    }
+                });
+            },
+        );
+    }
+
+    fn system_attributes(
+        &self,
+        taken: &TakenMessage,
+        view: &MessageView<'_>,
+    ) -> [(&'static str, Option<String>); 7] {
+        let text = |bytes| as_sqs_text(bytes).map(str::to_owned);
+        let trace = view
+            .headers()
+            .flatten()
+            .find(|header| header.0 == TRACE_HEADER);
+        [
+            ("SenderId", Some(self.account.to_owned())),
+            (
+                "SentTimestamp",
+                Some((taken.published_at.0 / 1_000).to_string()),
+            ),
+            ("ApproximateReceiveCount", Some(taken.receives.to_string())),
+            (
+                "ApproximateFirstReceiveTimestamp",
+                Some((taken.first_received_at.0 / 1_000).to_string()),
+            ),
+            ("MessageGroupId", text(view.key())),
+            (TRACE_ATTRIBUTE, trace.and_then(|header| text(header.1))),
+            (
+                "DeadLetterQueueSourceArn",
+                taken.source.as_ref().map(|source| self.arn(&source.0)),
+            ),
+        ]
+    }
+}
+
+impl Selection {
+    fn has_system(&self, name: &str) -> bool {
+        self.system
+            .iter()
+            .any(|wanted| wanted == name || matches!(wanted.as_str(), "All" | ".*"))
+    }
+
+    /// As in SQS, `bar.*` selects every name that starts with `bar`, even without a dot after it.
+    fn has_custom(&self, name: &str) -> bool {
+        self.custom
+            .iter()
+            .any(|wanted| match wanted.strip_suffix(".*") {
+                Some(prefix) => name.starts_with(prefix),
+                None => wanted == name || matches!(wanted.as_str(), "All" | "*"),
+            })
+    }
+}

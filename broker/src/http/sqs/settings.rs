@@ -1,0 +1,264 @@
+//! The attributes of a queue that a client can set: their ranges, their defaults, and the labels that store them.
+//!
+//! | label | holds |
+//! |---|---|
+//! | `sqs:NAME` | an attribute that this API applies to each request |
+//! | `unenforced:NAME` | an attribute that is only stored, of which `status` warns |
+//!
+//! The retention period and the redrive policy also become rules of the subscription, which the broker enforces. A
+//! missing or unreadable label means the default, so that any subscription named `sqs` is a valid queue.
+
+use std::ops::RangeInclusive;
+
+use serde_json::Value;
+
+use super::error::{Kind, SqsError};
+use super::redrive::{RedriveAllowPolicy, RedrivePolicy};
+use super::request::QueueAttributes;
+use super::text::{excerpt, first_invalid};
+use crate::service::queues::Labels;
+
+pub const MESSAGE_BYTES_MAX: u32 = 1 << 20;
+/// The maximum size of an attribute's value.
+pub const VALUE_BYTES_MAX: usize = 20 << 10;
+
+pub const DELAY: Number = Number::new("sqs:DelaySeconds", 0..=900, 0);
+pub const MESSAGE_BYTES: Number = Number::new(
+    "sqs:MaximumMessageSize",
+    1_024..=MESSAGE_BYTES_MAX,
+    MESSAGE_BYTES_MAX,
+);
+pub const RETENTION: Number = Number::new("sqs:MessageRetentionPeriod", 60..=1_209_600, 345_600);
+pub const WAIT: Number = Number::new("sqs:ReceiveMessageWaitTimeSeconds", 0..=20, 0);
+pub const VISIBILITY: Number = Number::new("sqs:VisibilityTimeout", 0..=43_200, 30);
+const KEY_REUSE: Number = Number::new("unenforced:KmsDataKeyReusePeriodSeconds", 60..=86_400, 300);
+const NUMBERS: [Number; 6] = [DELAY, MESSAGE_BYTES, RETENTION, WAIT, VISIBILITY, KEY_REUSE];
+
+pub const REDRIVE_POLICY: &str = "sqs:RedrivePolicy";
+pub const REDRIVE_ALLOW_POLICY: &str = "sqs:RedriveAllowPolicy";
+pub const POLICY: &str = "unenforced:Policy";
+const KMS_KEY: &str = "unenforced:KmsMasterKeyId";
+const MANAGED_SSE: &str = "unenforced:SqsManagedSseEnabled";
+const TEXTS: [&str; 5] = [
+    REDRIVE_POLICY,
+    REDRIVE_ALLOW_POLICY,
+    POLICY,
+    KMS_KEY,
+    MANAGED_SSE,
+];
+
+/// The attributes that only FIFO queues have.
+pub const FIFO_ATTRIBUTES: [&str; 4] = [
+    "FifoQueue",
+    "ContentBasedDeduplication",
+    "DeduplicationScope",
+    "FifoThroughputLimit",
+];
+
+/// An attribute that is a number.
+pub struct Number {
+    pub label: &'static str,
+    pub range: RangeInclusive<u32>,
+    pub default: u32,
+}
+
+impl Number {
+    const fn new(label: &'static str, range: RangeInclusive<u32>, default: u32) -> Self {
+        Self {
+            label,
+            range,
+            default,
+        }
+    }
+
+    /// Returns the attribute's value for a queue.
+    pub fn of(&self, labels: &Labels) -> u32 {
+        let stored = labels.get(self.label).and_then(|text| self.parse(text));
+        stored.unwrap_or(self.default)
+    }
+
+    fn parse(&self, text: &str) -> Option<u32> {
+        text.parse()
+            .ok()
+            .filter(|number| self.range.contains(number))
+    }
+}
+
+/// The valid attributes of a CreateQueue or a SetQueueAttributes.
+#[derive(Debug, Default)]
+pub struct Settings {
+    /// Each label with its new value, or with `None` to remove it.
+    pub labels: Vec<(&'static str, Option<String>)>,
+    pub retention_s: Option<u32>,
+    /// `Some(None)` removes the policy.
+    pub redrive: Option<Option<RedrivePolicy>>,
+}
+
+impl Settings {
+    pub fn parse(attributes: QueueAttributes) -> Result<Self, SqsError> {
+        let mut settings = Self::default();
+        for (name, value) in attributes.0.all("Attributes")? {
+            settings.add(&name, value)?;
+        }
+        // The two kinds of encryption exclude each other, so turning one on turns the other off.
+        match (settings.sets(KMS_KEY), settings.sets(MANAGED_SSE)) {
+            (true, true) => {
+                let text = "You can use one type of server-side encryption (SSE) at one time. You can either enable KMS \
+                    SSE or SQS SSE.";
+                return Err(SqsError::new(Kind::InvalidAttributeName, text));
+            }
+            (true, false) => settings.put(MANAGED_SSE, None),
+            (false, true) => settings.put(KMS_KEY, None),
+            (false, false) => {}
+        }
+        Ok(settings)
+    }
+
+    /// Returns the name of an attribute that would change a queue with these labels.
+    pub fn difference(&self, labels: &Labels) -> Option<&'static str> {
+        let differs = |(label, new): &&(&str, Option<String>)| {
+            let default = NUMBERS.iter().find(|number| number.label == *label);
+            let old = labels
+                .get(*label)
+                .cloned()
+                .or_else(|| Some(default?.default.to_string()));
+            // Documents that differ only in spacing or in the order of their fields are equal.
+            let document =
+                |text: &Option<String>| serde_json::from_str::<Value>(text.as_ref()?).ok();
+            old != *new && (document(new).is_none() || document(new) != document(&old))
+        };
+        self.labels
+            .iter()
+            .find(differs)
+            .map(|(label, _)| name_of(label))
+    }
+
+    fn add(&mut self, name: &str, value: String) -> Result<(), SqsError> {
+        let invalid = || {
+            SqsError::new(
+                Kind::InvalidAttributeValue,
+                format!("Invalid value for the parameter {name}."),
+            )
+        };
+        if let Some(number) = NUMBERS.iter().find(|number| name_of(number.label) == name) {
+            let parsed = number.parse(&value).ok_or_else(invalid)?;
+            if number.label == RETENTION.label {
+                self.retention_s = Some(parsed);
+            }
+            self.put(number.label, Some(parsed.to_string()));
+            return Ok(());
+        }
+        if FIFO_ATTRIBUTES.contains(&name) && value.eq_ignore_ascii_case("false") {
+            return Ok(());
+        }
+        let label = TEXTS.into_iter().find(|label| name_of(label) == name);
+        let label = label.ok_or_else(|| unknown_attribute(name))?;
+        if value.len() > VALUE_BYTES_MAX || first_invalid(&value).is_some() {
+            return Err(invalid());
+        }
+        let stored = match label {
+            REDRIVE_POLICY => {
+                let policy = RedrivePolicy::parse(&value)?;
+                let stored = policy.as_ref().map(RedrivePolicy::to_json);
+                self.redrive = Some(policy);
+                stored
+            }
+            _ if value.is_empty() => None,
+            REDRIVE_ALLOW_POLICY => RedriveAllowPolicy::parse(&value).map(|_| Some(value))?,
+            POLICY
+                if !serde_json::from_str(&value).is_ok_and(|policy: Value| policy.is_object()) =>
+            {
+                return Err(invalid());
+            }
+            MANAGED_SSE => {
+                let is_on: bool = value.to_ascii_lowercase().parse().map_err(|_| invalid())?;
+                is_on.then(|| "true".to_owned())
+            }
+            _ => Some(value),
+        };
+        self.put(label, stored);
+        Ok(())
+    }
+
+    fn put(&mut self, label: &'static str, value: Option<String>) {
+        self.labels.retain(|entry| entry.0 != label);
+        self.labels.push((label, value));
+    }
+
+    fn sets(&self, label: &str) -> bool {
+        self.labels
+            .iter()
+            .any(|entry| entry.0 == label && entry.1.is_some())
+    }
+}
+
+/// Returns every attribute that a client can set, with the value to report, if any.
+pub fn report(labels: &Labels) -> impl Iterator<Item = (&'static str, Option<String>)> {
+    let numbers = NUMBERS.into_iter().map(|number| {
+        let is_relevant = number.label != KEY_REUSE.label || labels.contains_key(KMS_KEY);
+        (
+            name_of(number.label),
+            is_relevant.then(|| number.of(labels).to_string()),
+        )
+    });
+    let texts = TEXTS.into_iter().map(|label| {
+        let default = (label == MANAGED_SSE).then(|| "false".to_owned());
+        (name_of(label), labels.get(label).cloned().or(default))
+    });
+    numbers.chain(texts)
+}
+
+pub fn unknown_attribute(name: &str) -> SqsError {
+    SqsError::new(
+        Kind::InvalidAttributeName,
+        format!("Unknown Attribute {}.", excerpt(name)),
+    )
+}
+
+fn name_of(label: &'static str) -> &'static str {
+    label.split_once(':').map_or(label, |(_, name)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(attributes: Value) -> Result<Settings, SqsError> {
+        Settings::parse(serde_json::from_value(attributes).unwrap())
+    }
+
+    #[test]
+    fn defaults_and_respaced_documents_are_no_difference() {
+        let labels = Labels::from([(POLICY.to_owned(), r#"{"a":1,"b":2}"#.to_owned())]);
+        let difference = |attributes| parse(attributes).unwrap().difference(&labels);
+        let same = json!({"VisibilityTimeout": "030", "Policy": r#"{"b": 2, "a": 1}"#, "SqsManagedSseEnabled": "false"});
+        assert_eq!(difference(same), None);
+        assert_eq!(
+            difference(json!({"VisibilityTimeout": "31"})),
+            Some("VisibilityTimeout")
+        );
+        assert_eq!(difference(json!({"Policy": ""})), Some("Policy"));
+        assert_eq!(
+            difference(json!({"KmsMasterKeyId": "key"})),
+            Some("KmsMasterKeyId")
+        );
+    }
+
+    #[test]
+    fn unknown_names_and_bad_values_are_told_apart() {
+        let kind = |attributes| parse(attributes).unwrap_err().kind;
+        for attributes in [
+            json!({"DelaySeconds": "901"}),
+            json!({"Policy": "[]"}),
+            json!({"SqsManagedSseEnabled": "1"}),
+        ] {
+            assert_eq!(kind(attributes), Kind::InvalidAttributeValue);
+        }
+        let both = json!({"KmsMasterKeyId": "key", "SqsManagedSseEnabled": "true"});
+        for attributes in [json!({"QueueArn": "a"}), json!({"FifoQueue": "true"}), both] {
+            assert_eq!(kind(attributes), Kind::InvalidAttributeName);
+        }
+    }
+}

@@ -39,6 +39,8 @@ fn main() {
         ("snapshot", edits_of_snapshots()),
         ("store", edits_of_stores()),
         ("manifest", manifests()),
+        ("sqs_query", sqs_queries()),
+        ("sqs_signature", sqs_signatures()),
     ];
     for (target, seeds) in all {
         let dir = root.join(target);
@@ -555,4 +557,35 @@ fn manifests() -> Vec<Vec<u8>> {
         seed
     };
     kept.map(seed).collect()
+}
+
+fn sqs_queries() -> Vec<Vec<u8>> {
+    let entry = "SendMessageBatchRequestEntry.1";
+    let seeds = [
+        "Action=ReceiveMessage&AttributeName.1=All&MessageAttributeNames.member.2=a.*\nQueueUrl=%2Fq".to_owned(),
+        "Action=CreateQueue&Attribute.1.Name=DelaySeconds&Attribute.1.Value=1&Tag.Key=a&Tag.Value=b+%C3%A9".to_owned(),
+        format!(
+            "{entry}.Id=a&{entry}.MessageAttribute.1.Name=n&{entry}.MessageAttribute.1.Value.DataType=String&Entries="
+        ),
+    ];
+    seeds.map(String::into_bytes).into()
+}
+
+fn sqs_signatures() -> Vec<Vec<u8>> {
+    let (credential, time, tag) = (
+        "KEY/20260131/eu/sqs/aws4_request",
+        "20260131T093000Z",
+        "ab".repeat(32),
+    );
+    let seeds = [
+        format!(
+            "/\nhost:a\nx-amz-date:{time}\nx-amz-target:AmazonSQS.ListQueues\nauthorization:AWS4-HMAC-SHA256 \
+             Credential={credential}, SignedHeaders=host;x-amz-date;x-amz-target, Signature={tag}"
+        ),
+        format!(
+            "/1/../q?Action=A+b&X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={credential}&X-Amz-Date={time}\
+             &X-Amz-Expires=60&X-Amz-SignedHeaders=host%3Bb&X-Amz-Signature={tag}\nhost:a\nb: c  d\nb:e"
+        ),
+    ];
+    seeds.map(String::into_bytes).into()
 }

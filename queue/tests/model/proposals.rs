@@ -72,6 +72,9 @@ impl Model {
                 self.limit_after_hold_timeout(record);
                 self.pending.push(record.clone());
             }
+            Proposal::Take { .. } | Proposal::NothingToTake { .. } => {
+                panic!("no take is waiting: {proposal:?}")
+            }
             Proposal::Stream {
                 session,
                 subscription,

@@ -1,67 +1,162 @@
-//! The HTTP API under `/v1`.
+//! The HTTP API under `/v1`. It translates between JSON and the service layer, which checks the caller's rights.
+//!
+//! `routes` lists every route, and `openapi.json` describes them. A test keeps the two equal, and
+//! `tests/clients/test_openapi.py` checks the real responses against the document. The bodies of responses are the
+//! views of `crate::views`, which the command line prints too.
+
+mod cluster;
+mod consume;
+mod dead_letters;
+mod fields;
+mod json;
+mod publish;
+mod request;
+mod response;
+mod routes;
+mod subscriptions;
+mod tokens;
+mod topics;
 
 use std::sync::Arc;
 
-use axum::http::StatusCode;
-use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::rejection::RawPathParamsRejection;
+use axum::extract::{RawPathParams, Request};
+use axum::http::header::{ALLOW, CONTENT_ENCODING, CONTENT_TYPE};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use axum::routing::on;
 use bytes::Bytes;
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_wal::storage::DirStorage;
-use serde_json::{Value, json};
 
+use self::request::{ApiRequest, Received};
+pub(super) use self::response::{error_json, refuse};
+use self::routes::{ROUTES, Route};
 use super::refusal::Refusal;
 use crate::service::Context;
 use crate::service::auth::Caller;
 
-pub(super) struct Routes;
+const OPENAPI: &str = include_str!("openapi.json");
+/// The maximum size of a list of settlements: a full batch with the longest reasons, escaped.
+const SETTLE_BYTES_MAX: usize = 4 << 20;
+/// The maximum size of any other body that carries no messages.
+const SETTINGS_BYTES_MAX: usize = 64 << 10;
+
+/// The router of the API.
+pub(super) struct Routes(TowerToHyperService<Router>);
 
 impl Routes {
     pub(super) fn new() -> Self {
-        Self
+        let mut router = Router::new();
+        for route in ROUTES {
+            let handler = async move |path: Result<RawPathParams, RawPathParamsRejection>,
+                                      request: Request| {
+                let result = run(route, path, request).await;
+                result.unwrap_or_else(|refusal| refuse(&refusal))
+            };
+            let method = route.method.clone().try_into();
+            let method = method.expect("the routes use only standard methods");
+            router = router.route(route.path, on(method, handler));
+        }
+        let router = router
+            .method_not_allowed_fallback(async || wrong_method())
+            .fallback(async || not_found());
+        Self(TowerToHyperService::new(router))
     }
 
-    pub(super) async fn handle(
+    /// Handles one request, on the broker that serves.
+    pub(super) fn handle(
         &self,
-        _: Arc<Context<DirStorage>>,
-        _: Caller,
-        parts: Parts,
-        _: Bytes,
-    ) -> Response {
-        public(&parts)
+        context: Arc<Context<DirStorage>>,
+        caller: Caller,
+        mut parts: Parts,
+        body: Bytes,
+    ) -> impl Future<Output = Response> + use<> {
+        parts.extensions.insert(Received {
+            context,
+            caller,
+            body,
+        });
+        let routing = self.0.call(Request::from_parts(parts, Body::empty()));
+        async move {
+            let Ok(response) = routing.await;
+            response
+        }
     }
 }
 
-pub(super) fn body_bytes_max(_path: &str) -> usize {
-    64 << 10
+async fn run(
+    route: &'static Route,
+    path: Result<RawPathParams, RawPathParamsRejection>,
+    request: Request,
+) -> Result<Response, Refusal> {
+    // The headers share the connection's read buffer, so they must not outlive this block during a long poll.
+    let handling = {
+        let path = path.map_err(|_| Refusal::malformed("the URL's path is not valid UTF-8"))?;
+        let (mut parts, _) = request.into_parts();
+        check_headers(&parts.headers)?;
+        let received = parts.extensions.remove();
+        let received = received.expect("`handle` has inserted it");
+        (route.handler)(ApiRequest::new(route, received, path, &parts.uri)?)
+    };
+    handling.await
 }
 
-pub(super) fn public(_parts: &Parts) -> Response {
-    let error = WireError::new(ErrorCode::Malformed, "there is no such route");
+/// Refuses headers whose promise the API would otherwise break silently.
+fn check_headers(headers: &HeaderMap) -> Result<(), Refusal> {
+    if headers.contains_key("idempotency-key") {
+        return Err(Refusal::malformed(
+            "the Idempotency-Key header is not supported, and a repeated request takes effect again; send the \
+             request without it",
+        ));
+    }
+    let encoding = headers.get(CONTENT_ENCODING);
+    if encoding.is_some_and(|name| name != "identity") {
+        let text = "compressed bodies are not supported; send the body without Content-Encoding";
+        let error = WireError::new(ErrorCode::Malformed, text);
+        return Err(Refusal::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, error));
+    }
+    Ok(())
+}
+
+/// Returns the maximum size of the body of a request for `path`.
+pub(super) fn body_bytes_max(path: &str) -> usize {
+    match path.rsplit('/').next() {
+        Some("messages" | "batch") => PAYLOAD_BYTES_MAX,
+        Some("settle") => SETTLE_BYTES_MAX,
+        _ => SETTINGS_BYTES_MAX,
+    }
+}
+
+/// Handles a request that needs no token: for the OpenAPI document, or for a page that does not exist.
+pub(super) fn public(parts: &Parts) -> Response {
+    match (parts.uri.path(), &parts.method) {
+        ("/v1/openapi.json", &Method::GET | &Method::HEAD) => {
+            ([(CONTENT_TYPE, "application/json")], OPENAPI).into_response()
+        }
+        ("/v1/openapi.json", _) => (
+            [(ALLOW, HeaderValue::from_static("GET,HEAD"))],
+            wrong_method(),
+        )
+            .into_response(),
+        _ => not_found(),
+    }
+}
+
+fn not_found() -> Response {
+    let text = "there is no such route; /v1/openapi.json lists the routes";
+    let error = WireError::new(ErrorCode::Malformed, text);
     refuse(&Refusal::new(StatusCode::NOT_FOUND, error))
 }
 
-pub(super) fn refuse(Refusal { status, error }: &Refusal) -> Response {
-    let body = error_json(error).to_string();
-    let mut response = (*status, [(CONTENT_TYPE, "application/json")], body).into_response();
-    if let Some(ms) = error.retry_after_ms {
-        response
-            .headers_mut()
-            .insert(RETRY_AFTER, ms.div_ceil(1_000).into());
-    }
-    if *status == StatusCode::UNAUTHORIZED {
-        let scheme = axum::http::HeaderValue::from_static("Bearer");
-        response.headers_mut().insert(WWW_AUTHENTICATE, scheme);
-    }
-    response
-}
-
-pub(super) fn error_json(error: &WireError) -> Value {
-    json!({
-        "code": error.code,
-        "class": error.code.class(),
-        "message": error.message,
-        "retry_after_ms": error.retry_after_ms,
-    })
+fn wrong_method() -> Response {
+    let text = "this route does not take that method; the Allow header lists those that it takes";
+    let error = WireError::new(ErrorCode::Malformed, text);
+    refuse(&Refusal::new(StatusCode::METHOD_NOT_ALLOWED, error))
 }

@@ -36,7 +36,7 @@ pub(super) async fn read(
         return Err(too_large(Some(announced), bytes_max));
     }
     let mut permits = Vec::new();
-    permits.extend(reserve(server, announced, share).await?);
+    permits.extend(reserve(server, cost(announced), share).await?);
     let mut bytes = Vec::with_capacity(announced);
     let mut pace = Pace::new(server.stall_timeout());
     while !body.is_end_stream() {
@@ -63,8 +63,8 @@ pub(super) async fn read(
         if needed > bytes.capacity() {
             // A chunked body has no announced length, so its buffer and its permits grow together.
             let capacity = needed.next_power_of_two().min(bytes_max);
-            let reserved: u64 = permits.iter().map(Permit::bytes).sum();
-            let (missing, waiting_since) = (capacity - reserved as usize, Instant::now());
+            let missing = cost(capacity) - cost(bytes.capacity());
+            let waiting_since = Instant::now();
             permits.extend(reserve(server, missing, share).await?);
             pace.deadline += waiting_since.elapsed();
             bytes.reserve_exact(capacity - bytes.len());
@@ -75,16 +75,25 @@ pub(super) async fn read(
     Ok((bytes.into(), permits))
 }
 
-/// Reserves memory for a request's body of `bytes`, unless it is small.
+/// Returns the memory to reserve for a request's body. A publish keeps the body and its encoded copy until the sync, but
+/// no permit is larger than a frame.
+pub(super) fn cost(body_bytes: usize) -> u64 {
+    match body_bytes {
+        ..=SMALL_BYTES_MAX => 0,
+        _ => (2 * body_bytes).min(FRAME_BYTES_MAX) as u64,
+    }
+}
+
+/// Reserves memory for a request's body.
 pub(super) async fn reserve(
     server: &ApiServer,
-    bytes: usize,
+    bytes: u64,
     share: &Share,
 ) -> Result<Option<Permit>, WireError> {
-    if bytes <= SMALL_BYTES_MAX {
+    if bytes == 0 {
         return Ok(None);
     }
-    let (context, bytes, class) = (&server.context, bytes as u64, Class::Inbound);
+    let (context, class) = (&server.context, Class::Inbound);
     if let Some(permit) = context.memory.try_acquire(bytes, class, share) {
         return Ok(Some(permit));
     }

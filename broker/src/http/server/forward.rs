@@ -244,7 +244,7 @@ async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<R
             let text = "the leader's memory for connections is used up; raise memory.budget_bytes";
             WireError::new(code, text).retry_after(RETRY_AFTER_MS)
         })?;
-        let permit = body::reserve(server, body_bytes, sender.share()).await?;
+        let permit = body::reserve(server, body::cost(body_bytes), sender.share()).await?;
         Ok((sender, task, permit))
     };
     let admitted = admit.await;

@@ -17,6 +17,8 @@ mod deadline;
 mod forward;
 mod guard;
 mod request;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::net::SocketAddr;

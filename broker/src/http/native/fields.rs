@@ -1,0 +1,257 @@
+//! Reads typed values from a JSON object or a query string. Every error names the field.
+//!
+//! A null counts as a missing field, except where it removes a limit. A field that no one has taken is an error, so
+//! that a misspelled one cannot fall back to its default.
+
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+
+use base64::Engine;
+use base64::engine::DecodePaddingMode;
+use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
+use bytes::Bytes;
+use millpond_parse::duration;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use crate::http::refusal::Refusal;
+
+/// The maximum number of characters of a client's text that an error repeats.
+const QUOTED_CHARS_MAX: usize = 200;
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
+
+/// Where fields come from.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Source {
+    Body,
+    /// The element of the body's array with this index.
+    Item(usize),
+    /// The URL, in which numbers and flags are text.
+    Url,
+}
+
+/// The fields that have not been taken yet.
+pub(super) struct Fields {
+    values: Map<String, Value>,
+    source: Source,
+}
+
+impl Fields {
+    pub(super) fn new(values: Map<String, Value>, source: Source) -> Self {
+        Self { values, source }
+    }
+
+    pub(super) fn of(value: Value, source: Source) -> Result<Self, Refusal> {
+        match (value, source) {
+            (Value::Object(values), _) => Ok(Self { values, source }),
+            (_, Source::Item(index)) => Err(Refusal::malformed(format!(
+                "item {index} must be a JSON object"
+            ))),
+            _ => Err(Refusal::malformed("the body must be a JSON object")),
+        }
+    }
+
+    pub(super) fn take(&mut self, name: &str) -> Option<Value> {
+        self.values.remove(name).filter(|value| !value.is_null())
+    }
+
+    pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, Refusal> {
+        match self.take(name) {
+            None => Ok(None),
+            Some(Value::String(text)) => Ok(Some(text)),
+            Some(_) => Err(self.invalid(name, "must be a string")),
+        }
+    }
+
+    /// Takes the text `name`, or the base64 `name_base64`.
+    pub(super) fn bytes(&mut self, name: &str) -> Result<Option<Bytes>, Refusal> {
+        let encoded_name = format!("{name}_base64");
+        match (self.text(name)?, self.text(&encoded_name)?) {
+            (Some(_), Some(_)) => Err(self.both(name, &encoded_name)),
+            (text, None) => Ok(text.map(Bytes::from)),
+            (None, Some(encoded)) => self.decode_base64(&encoded_name, &encoded).map(Some),
+        }
+    }
+
+    /// Accepts missing padding, and the line breaks that the `base64` tool inserts.
+    pub(super) fn decode_base64(&self, name: &str, text: &str) -> Result<Bytes, Refusal> {
+        let decoded = match text.contains('\n') {
+            true => BASE64.decode(text.lines().collect::<String>()),
+            false => BASE64.decode(text),
+        };
+        let invalid = |error| self.invalid(name, format!("is not valid base64: {error}"));
+        decoded.map(Bytes::from).map_err(invalid)
+    }
+
+    pub(super) fn flag(&mut self, name: &str) -> Result<bool, Refusal> {
+        match self.take(name) {
+            None => Ok(false),
+            Some(Value::Bool(flag)) => Ok(flag),
+            Some(Value::String(text)) if self.source == Source::Url => {
+                let flag = text.to_ascii_lowercase().parse();
+                flag.map_err(|_| self.invalid(name, "must be true or false"))
+            }
+            Some(_) => Err(self.invalid(name, "must be true or false")),
+        }
+    }
+
+    pub(super) fn number(
+        &mut self,
+        name: &str,
+        range: RangeInclusive<u64>,
+    ) -> Result<Option<u64>, Refusal> {
+        let Some(value) = self.take(name) else {
+            return Ok(None);
+        };
+        let number = match &value {
+            Value::String(text) if self.source == Source::Url => text.parse().ok(),
+            _ => whole_number(&value),
+        };
+        let (min, max) = (range.start(), range.end());
+        let problem = || match *max {
+            u64::MAX => format!("must be a whole number of at least {min}"),
+            _ => format!("must be a whole number from {min} to {max}"),
+        };
+        let number = number.filter(|number| range.contains(number));
+        number
+            .map(Some)
+            .ok_or_else(|| self.invalid(name, problem()))
+    }
+
+    /// Takes a number from `min` to `max`.
+    pub(super) fn count(&mut self, name: &str, min: u32, max: u32) -> Result<Option<u32>, Refusal> {
+        let number = self.number(name, min.into()..=max.into())?;
+        Ok(number.map(|number| number as u32))
+    }
+
+    /// Takes `name`, a duration with a unit, or `name_ms`, a number of milliseconds.
+    pub(super) fn ms(&mut self, name: &str, max_ms: u64) -> Result<Option<u64>, Refusal> {
+        let ms_name = format!("{name}_ms");
+        let ms = self.number(&ms_name, 0..=max_ms)?;
+        let text = match (self.take(name), ms) {
+            (None, ms) => return Ok(ms),
+            (Some(_), Some(_)) => return Err(self.both(name, &ms_name)),
+            (Some(Value::String(text)), None) => text,
+            (Some(value), None) if whole_number(&value) == Some(0) => return Ok(Some(0)),
+            (Some(_), None) => {
+                let problem = format!(
+                    "must be a duration such as \"20s\"; for milliseconds, use {ms_name:?}"
+                );
+                return Err(self.invalid(name, problem));
+            }
+        };
+        match duration::parse_ms(&text) {
+            Ok(ms) if ms <= max_ms => Ok(Some(ms)),
+            Ok(ms) => {
+                let [found, limit] = [ms, max_ms].map(duration::format_exact);
+                Err(self.invalid(name, format!("is {found}, but the limit is {limit}")))
+            }
+            Err(error) => Err(self.invalid(name, format!("is not valid: {error}"))),
+        }
+    }
+
+    /// Reads a limit, which a null removes. `names` are the fields that `read` takes.
+    pub(super) fn limit(
+        &mut self,
+        names: &[&str],
+        read: impl FnOnce(&mut Self) -> Result<Option<u64>, Refusal>,
+    ) -> Result<Option<Option<u64>>, Refusal> {
+        let is_given = names.iter().any(|name| self.values.contains_key(*name));
+        Ok(is_given.then_some(read(self)?))
+    }
+
+    /// Takes a value in the form in which the views show it, such as the name of a variant.
+    pub(super) fn decode<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Refusal> {
+        let decoded = self.take(name).map(serde_json::from_value).transpose();
+        decoded.map_err(|error| self.invalid(name, format!("is not valid: {error}")))
+    }
+
+    /// Fails if a field has not been taken.
+    pub(super) fn finish(self) -> Result<(), Refusal> {
+        match self.values.keys().next() {
+            Some(name) => Err(self.invalid(name, "is not known here; see /v1/openapi.json")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the refusal of a field. `problem` continues the sentence.
+    pub(super) fn invalid(&self, name: &str, problem: impl Display) -> Refusal {
+        let (name, problem) = (shortened(name), shortened(&problem.to_string()));
+        Refusal::malformed(match self.source {
+            Source::Body => format!("the field {name:?} {problem}"),
+            Source::Item(index) => format!("the field {name:?} of item {index} {problem}"),
+            Source::Url => format!("the parameter {name:?} {problem}"),
+        })
+    }
+
+    fn both(&self, name: &str, other: &str) -> Refusal {
+        self.invalid(name, format!("cannot be given together with {other:?}"))
+    }
+}
+
+/// Accepts `5.0` too. A float above 2^53 may have been rounded, so it is refused.
+pub(super) fn whole_number(value: &Value) -> Option<u64> {
+    let is_exact = |number: &f64| number.fract() == 0.0 && (0.0..2f64.powi(53)).contains(number);
+    let float = || value.as_f64().filter(is_exact).map(|number| number as u64);
+    value.as_u64().or_else(float)
+}
+
+fn shortened(text: &str) -> String {
+    match text.char_indices().nth(QUOTED_CHARS_MAX) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn fields(value: Value) -> Fields {
+        Fields::of(value, Source::Item(3)).unwrap()
+    }
+
+    #[test]
+    fn a_duration_has_a_unit_or_is_named_in_milliseconds() {
+        let wait = |value| {
+            fields(value)
+                .ms("wait", 60_000)
+                .map_err(|r| r.error.message)
+        };
+        assert_eq!(wait(json!({"wait": "1.5s"})), Ok(Some(1_500)));
+        assert_eq!(wait(json!({"wait_ms": 20.0})), Ok(Some(20)));
+        assert_eq!(wait(json!({"wait": 0})), Ok(Some(0)));
+        assert_eq!(wait(json!({"wait": null})), Ok(None));
+        for (value, expected) in [
+            (json!({"wait": 20}), "\"wait\" of item 3 must be a duration"),
+            (json!({"wait": "20"}), "20 has no unit"),
+            (json!({"wait": "2m"}), "is 2m, but the limit is 1m"),
+            (json!({"wait_ms": -1}), "from 0 to 60000"),
+            (json!({"wait": "1s", "wait_ms": 1}), "together with"),
+        ] {
+            let message = wait(value).unwrap_err();
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_null_removes_a_limit_and_a_missing_field_keeps_it() {
+        let limit = |value| fields(value).limit(&["max"], |all| all.number("max", 1..=9));
+        assert_eq!(limit(json!({})).unwrap(), None);
+        assert_eq!(limit(json!({"max": null})).unwrap(), Some(None));
+        assert_eq!(limit(json!({"max": 7})).unwrap(), Some(Some(7)));
+    }
+
+    #[test]
+    fn an_unknown_field_is_named_within_a_limit() {
+        let name = "é".repeat(100_000);
+        let message = fields(json!({name: 1})).finish().unwrap_err().error.message;
+        assert!(message.contains("é…\" of item 3 is not known"), "{message}");
+        assert!(message.len() < 1_000);
+    }
+}

@@ -1,0 +1,103 @@
+//! Parses a request's body as JSON, within limits on its shape.
+
+use std::io::Read;
+
+use millpond_parse::encoding::Decoder;
+use millpond_protocol::{ErrorCode, WireError};
+use serde_json::Value;
+
+use crate::http::refusal::Refusal;
+
+/// The maximum nesting of arrays and objects. No route needs more than four levels.
+const DEPTH_MAX: usize = 16;
+/// The maximum number of values. A parsed value takes hundreds of times the memory of its shortest text.
+const VALUES_MAX: usize = 32_768;
+
+/// Parses JSON in UTF-8, UTF-16 or UTF-32, with or without a byte order mark. Returns `None` for a blank body.
+pub(super) fn parse(body: &[u8]) -> Result<Option<Value>, Refusal> {
+    let mut decoded = Vec::new();
+    let mut text = body;
+    if body.iter().take(4).any(|&byte| byte == 0 || byte >= 0x80) {
+        let read = Decoder::new(body).read_to_end(&mut decoded);
+        read.map_err(|error| Refusal::malformed(format!("the body cannot be read: {error}")))?;
+        text = &decoded;
+    }
+    if text.trim_ascii().is_empty() {
+        return Ok(None);
+    }
+    check_shape(text)?;
+    serde_json::from_slice(text).map(Some).map_err(|error| {
+        let problem = match str::from_utf8(text) {
+            Ok(_) => "valid JSON",
+            Err(_) => "UTF-8; save it as UTF-8",
+        };
+        Refusal::malformed(format!("the body is not {problem}: {error}"))
+    })
+}
+
+/// Counts the values and the nesting without allocating. The parser reports any syntax error afterwards.
+fn check_shape(text: &[u8]) -> Result<(), Refusal> {
+    let (mut depth, mut values) = (0usize, 0);
+    let mut bytes = text.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => {
+                // Skip to the closing quote, and over the character after each backslash.
+                while bytes.find(|byte| matches!(byte, b'"' | b'\\')) == Some(&b'\\') {
+                    bytes.next();
+                }
+            }
+            b'[' | b'{' => (depth, values) = (depth + 1, values + 1),
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            b',' => values += 1,
+            _ => {}
+        }
+        if depth > DEPTH_MAX {
+            let text = format!("the body nests more than {DEPTH_MAX} arrays and objects");
+            return Err(Refusal::malformed(text));
+        }
+        if values > VALUES_MAX {
+            let text = format!("the body has more than {VALUES_MAX} values; send smaller batches");
+            return Err(WireError::new(ErrorCode::TooLarge, text).into());
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn message(body: impl AsRef<[u8]>) -> String {
+        parse(body.as_ref()).unwrap_err().error.message
+    }
+
+    #[test]
+    fn encodings_and_line_endings_do_not_matter() {
+        let text = "{\r\n  \"payload\": \"caf\u{e9} \u{1f986}\"\r\n}\r\n";
+        let marked = format!("\u{feff}{text}");
+        for body in [
+            text.as_bytes().to_vec(),
+            marked.as_bytes().to_vec(),
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        ] {
+            let expected = json!({"payload": "caf\u{e9} \u{1f986}"});
+            assert_eq!(parse(&body).unwrap(), Some(expected));
+        }
+        assert_eq!(parse("\u{feff}\r\n".as_bytes()).unwrap(), None);
+        assert!(message(b"[\"caf\xe9\"]").contains("save it as UTF-8"));
+    }
+
+    #[test]
+    fn nesting_and_values_are_limited_outside_strings() {
+        assert!(message("[".repeat(100_000)).contains("nests more than 16"));
+        let wide = format!("[{}0]", "0,".repeat(VALUES_MAX));
+        assert!(message(wide).contains("more than 32768 values"));
+        let quoted = json!(["\\", format!("\"{}", "[,".repeat(100_000))]);
+        assert_eq!(parse(quoted.to_string().as_bytes()).unwrap(), Some(quoted));
+    }
+}

@@ -1,0 +1,119 @@
+//! Publishes one message whose payload is the body, or a batch of messages in JSON.
+
+use bytes::Bytes;
+use millpond_parse::duration;
+use millpond_protocol::Message;
+use millpond_protocol::limits::{DELAY_MS_MAX, TTL_MS_MAX};
+use serde_json::{Value, json};
+
+use super::fields::{Fields, Source};
+use super::request::ApiRequest;
+use super::response::{Handled, ok};
+use crate::http::refusal::Refusal;
+use crate::service::publish::{Published, publish};
+use crate::views::timestamp;
+
+pub(super) async fn single(mut request: ApiRequest) -> Handled {
+    let mut message = options(&mut request.url)?;
+    for header in &request.headers {
+        let Some((name, value)) = header.split_once('=') else {
+            return Err(request
+                .url
+                .invalid("header", "must have the form NAME=VALUE"));
+        };
+        message
+            .headers
+            .push((name.to_owned(), value.to_owned().into()));
+    }
+    message.payload = request.body;
+    let published = publish(
+        &request.context,
+        &request.caller,
+        &request.topic,
+        &[message],
+    )
+    .await?;
+    ok(&stored(&published, 0))
+}
+
+pub(super) async fn batch(mut request: ApiRequest) -> Handled {
+    let messages = request.items(message)?;
+    if messages.is_empty() {
+        return Err(Refusal::malformed("the batch has no messages"));
+    }
+    let published = publish(&request.context, &request.caller, &request.topic, &messages).await?;
+    let stored = (0..messages.len()).map(|index| stored(&published, index));
+    ok(&json!({"messages": stored.collect::<Value>()}))
+}
+
+fn stored(published: &Published, index: usize) -> Value {
+    json!({
+        "offset": published.first.0 + index as u64,
+        "published_at": timestamp::rfc3339(published.at),
+    })
+}
+
+/// Reads the key, the delay and the time to live.
+fn options(fields: &mut Fields) -> Result<Message, Refusal> {
+    let delay_ms = fields.ms("delay", DELAY_MS_MAX)?.unwrap_or(0);
+    let ttl_ms = fields.ms("ttl", TTL_MS_MAX)?.unwrap_or(0);
+    if ttl_ms > 0 && ttl_ms <= delay_ms {
+        let delay = duration::format_exact(delay_ms);
+        let problem = format!("must be longer than the delay of {delay}, which counts towards it");
+        return Err(fields.invalid("ttl", problem));
+    }
+    Ok(Message {
+        key: fields.bytes("key")?.unwrap_or_default(),
+        delay_ms,
+        ttl_ms,
+        ..Message::default()
+    })
+}
+
+/// Reads a message in the form of `views::put_message`.
+fn message(fields: &mut Fields) -> Result<Message, Refusal> {
+    let mut message = options(fields)?;
+    message.payload = fields.bytes("payload")?.ok_or_else(|| {
+        fields.invalid(
+            "payload",
+            "is missing; give it as a string, or give \"payload_base64\"",
+        )
+    })?;
+    let by_name = headers(fields)?;
+    message.headers = header_list(fields)?.unwrap_or(by_name);
+    Ok(message)
+}
+
+fn headers(fields: &mut Fields) -> Result<Vec<(String, Bytes)>, Refusal> {
+    let headers = fields.take("headers");
+    let wrong = || fields.invalid("headers", "must be an object whose values are strings");
+    let header = |(name, value): (String, Value)| match (name.strip_suffix("_base64"), value) {
+        (Some(bare), Value::String(text)) => {
+            Ok((bare.to_owned(), fields.decode_base64(&name, &text)?))
+        }
+        (None, Value::String(text)) => Ok((name, text.into())),
+        _ => Err(wrong()),
+    };
+    match headers {
+        None => Ok(Vec::new()),
+        Some(Value::Object(headers)) => headers.into_iter().map(header).collect(),
+        Some(_) => Err(wrong()),
+    }
+}
+
+fn header_list(fields: &mut Fields) -> Result<Option<Vec<(String, Bytes)>>, Refusal> {
+    let header = |item| {
+        let mut item = Fields::of(item, Source::Body).ok()?;
+        let header = (item.text("name").ok()??, item.bytes("value").ok()??);
+        item.finish().ok().map(|()| header)
+    };
+    let headers = match fields.take("header_list") {
+        None => return Ok(None),
+        Some(Value::Array(items)) => items.into_iter().map(header).collect(),
+        Some(_) => None,
+    };
+    let problem = "must be an array of objects with \"name\", and \"value\" or \"value_base64\"";
+    headers
+        .map(Some)
+        .ok_or_else(|| fields.invalid("header_list", problem))
+}

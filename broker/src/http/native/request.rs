@@ -1,0 +1,207 @@
+//! A routed request: its parameters, its body, and the calls into the service layer on behalf of its sender.
+
+use std::sync::Arc;
+
+use axum::extract::RawPathParams;
+use axum::http::Uri;
+use bytes::Bytes;
+use millpond_protocol::call::{Configure, Execute, Impact, Method, Preview};
+use millpond_protocol::control::{Request, Response};
+use millpond_protocol::{ErrorCode, WireError, name};
+use millpond_wal::storage::DirStorage;
+use serde_json::{Map, Value, json};
+
+use super::fields::{Fields, Source};
+use super::json;
+use super::routes::Route;
+use crate::http::refusal::Refusal;
+use crate::service::auth::Caller;
+use crate::service::request::Reply;
+use crate::service::{self, Context};
+use crate::views;
+
+/// The maximum number of messages or settlements in one request.
+pub(super) const BATCH_MAX: u32 = 1_000;
+
+/// The parts of a request that the listener has prepared.
+#[derive(Clone)]
+pub(super) struct Received {
+    pub context: Arc<Context<DirStorage>>,
+    pub caller: Caller,
+    pub body: Bytes,
+}
+
+pub(super) struct ApiRequest {
+    pub context: Arc<Context<DirStorage>>,
+    pub caller: Caller,
+    /// The valid names in the path, or empty if the route has none.
+    pub topic: String,
+    pub subscription: String,
+    /// The other parameters of the path, and those of the query string.
+    pub url: Fields,
+    /// The values of `header`, the only parameter that may be repeated.
+    pub headers: Vec<String>,
+    pub body: Bytes,
+}
+
+impl ApiRequest {
+    pub(super) fn new(
+        route: &Route,
+        received: Received,
+        path: RawPathParams,
+        uri: &Uri,
+    ) -> Result<Self, Refusal> {
+        let (mut topic, mut subscription) = (String::new(), String::new());
+        let (mut values, mut headers) = (Map::new(), Vec::new());
+        for (parameter, value) in &path {
+            match parameter {
+                "topic" => topic = checked_name(value, name::check_topic)?,
+                "subscription" => subscription = checked_name(value, name::check_subscription)?,
+                _ => _ = values.insert(parameter.to_owned(), value.into()),
+            }
+        }
+        let query = uri.query().unwrap_or_default();
+        for (parameter, value) in form_urlencoded::parse(query.as_bytes()) {
+            let problem = if !route.query.contains(&&*parameter) {
+                match route.query {
+                    [] => "is not known; this route takes no query string".to_owned(),
+                    known => format!("is not known; this route takes {}", known.join(", ")),
+                }
+            } else if value.contains('\u{fffd}') && !query.to_uppercase().contains("%EF%BF%BD") {
+                // The parser has replaced bytes that are not UTF-8.
+                "is not valid UTF-8".to_owned()
+            } else if parameter == "header" {
+                headers.push(value.into_owned());
+                continue;
+            } else if values.insert(parameter.to_string(), value.into()).is_some() {
+                "is given twice".to_owned()
+            } else {
+                continue;
+            };
+            return Err(Fields::new(values, Source::Url).invalid(&parameter, problem));
+        }
+        let mut request = Self {
+            context: received.context,
+            caller: received.caller,
+            topic,
+            subscription,
+            url: Fields::new(values, Source::Url),
+            headers,
+            body: received.body,
+        };
+        if !route.has_body {
+            request.object()?.finish()?;
+        }
+        Ok(request)
+    }
+
+    /// Takes the body as a JSON object. A blank body has no fields.
+    pub(super) fn object(&mut self) -> Result<Fields, Refusal> {
+        let value = json::parse(&std::mem::take(&mut self.body))?;
+        Fields::of(value.unwrap_or_else(|| json!({})), Source::Body)
+    }
+
+    /// Takes the body as a JSON array of objects, and converts each.
+    pub(super) fn items<T>(
+        &mut self,
+        convert: fn(&mut Fields) -> Result<T, Refusal>,
+    ) -> Result<Vec<T>, Refusal> {
+        let Some(Value::Array(items)) = json::parse(&std::mem::take(&mut self.body))? else {
+            return Err(Refusal::malformed(
+                "the body must be a JSON array of objects",
+            ));
+        };
+        if items.len() > BATCH_MAX as usize {
+            let count = items.len();
+            let text = format!("the batch has {count} items, but the limit is {BATCH_MAX}");
+            return Err(WireError::new(ErrorCode::TooLarge, text).into());
+        }
+        let convert = |(index, item)| {
+            let mut fields = Fields::of(item, Source::Item(index))?;
+            let converted = convert(&mut fields)?;
+            fields.finish().map(|()| converted)
+        };
+        items.into_iter().enumerate().map(convert).collect()
+    }
+
+    /// Takes a number from the path.
+    pub(super) fn path_number(&mut self, name: &str) -> Result<u64, Refusal> {
+        Ok(self.url.number(name, 0..=u64::MAX)?.unwrap_or_default())
+    }
+
+    /// Returns the topic and the subscription.
+    pub(super) fn names(&self) -> (String, String) {
+        (self.topic.clone(), self.subscription.clone())
+    }
+
+    /// Runs a protocol 1 request.
+    pub(super) async fn ask(&self, request: Request) -> Result<Reply<Response>, WireError> {
+        Box::pin(service::request::request(
+            &self.context,
+            &self.caller,
+            request,
+        ))
+        .await
+    }
+
+    /// Runs a protocol 2 call.
+    pub(super) async fn call<M: Method>(&self, call: M) -> Result<Reply<M::Reply>, WireError> {
+        Box::pin(service::request::call(&self.context, &self.caller, call)).await
+    }
+
+    /// Runs a purge, a deletion or a seek, or only counts its messages if the URL asks for a preview.
+    pub(super) async fn change(&mut self, request: Request) -> Result<Value, Refusal> {
+        if let Some(preview) = self.preview(&request).await? {
+            return Ok(preview);
+        }
+        let execute = Execute {
+            request: Some(request.clone()),
+        };
+        let executed = self.call(execute).await?;
+        Ok(counted(json!({"done": true}), &request, &executed.impact))
+    }
+
+    /// Runs or previews an update, and returns the changed topic or subscription with the counts.
+    pub(super) async fn update(
+        &mut self,
+        request: Request,
+        mut rules: Configure,
+    ) -> Result<Value, Refusal> {
+        if let Some(preview) = self.preview(&request).await? {
+            return Ok(preview);
+        }
+        rules.request = Some(request.clone());
+        let executed = self.call(rules).await?;
+        let view = match &executed.response {
+            Some(Response::Topic(view)) => views::topic(view),
+            Some(Response::Subscription(view)) => views::subscription(view),
+            _ => return Err(super::response::mismatched()),
+        };
+        Ok(counted(view, &request, &executed.impact))
+    }
+
+    async fn preview(&mut self, request: &Request) -> Result<Option<Value>, Refusal> {
+        if !self.url.flag("preview")? {
+            return Ok(None);
+        }
+        let preview = Preview {
+            request: Some(request.clone()),
+        };
+        let impact = self.call(preview).await?;
+        Ok(Some(counted(json!({"done": false}), request, &impact)))
+    }
+}
+
+fn counted(mut object: Value, request: &Request, impact: &Impact) -> Value {
+    object["exact"] = json!(true);
+    views::put_counts(&mut object, request, Some(impact));
+    object
+}
+
+fn checked_name(
+    text: &str,
+    check: fn(&str) -> Result<(), name::NameError>,
+) -> Result<String, WireError> {
+    check(text).map_err(|error| WireError::new(ErrorCode::InvalidName, error.to_string()))?;
+    Ok(text.to_owned())
+}

@@ -1,0 +1,128 @@
+//! Builds JSON responses.
+
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_TYPE, LINK, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::Response;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use millpond_protocol::{ErrorCode, WireError};
+use serde_json::{Value, json};
+
+use crate::http::refusal::Refusal;
+
+/// The size above which a payload may be sent in base64 although it is UTF-8.
+const ESCAPED_BYTES_MAX: usize = 64 << 10;
+
+pub(super) type Handled = Result<Response, Refusal>;
+
+pub(super) fn ok(body: &Value) -> Handled {
+    Ok(respond(StatusCode::OK, body))
+}
+
+/// Responds to a `PUT` with `view`, and says whether the request has created it.
+pub(super) fn created(mut view: Value, is_new: bool) -> Handled {
+    view["created"] = json!(is_new);
+    let status = if is_new {
+        StatusCode::CREATED
+    } else {
+        StatusCode::OK
+    };
+    Ok(respond(status, &view))
+}
+
+/// Responds to a `PUT` of a topic or subscription that exists. It succeeds only if the settings are those `requested`.
+pub(super) fn existing(view: Value, requested: &Value) -> Handled {
+    let differences = crate::views::differences(&view, requested);
+    if differences.is_empty() {
+        return created(view, false);
+    }
+    let details: Vec<_> = differences.into_iter().map(|(_, detail)| detail).collect();
+    let text = format!(
+        "{} already exists with other settings: {}; change it with PATCH",
+        view["name"],
+        details.join("; ")
+    );
+    Err(WireError::new(ErrorCode::AlreadyExists, text).into())
+}
+
+/// Responds with one page of a list. `next` is the query string of the following page, if there is one.
+pub(super) fn page(items: &Value, next: Option<String>) -> Handled {
+    let mut response = respond(StatusCode::OK, items);
+    let link = next.map(|query| format!("<?{query}>; rel=\"next\""));
+    if let Some(Ok(link)) = link.map(HeaderValue::try_from) {
+        response.headers_mut().insert(LINK, link);
+    }
+    Ok(response)
+}
+
+/// Returns the view of a message, with its payload in base64 if it is large and full of control characters. JSON
+/// spends six bytes on each of those, which the memory reserved for a response would not cover.
+pub(super) fn bounded(mut message: Value) -> Value {
+    let Some(payload) = message["payload"]
+        .as_str()
+        .filter(|text| text.len() > ESCAPED_BYTES_MAX)
+    else {
+        return message;
+    };
+    let is_escaped = |byte: &u8| *byte < b' ' && !b"\t\r\n".contains(byte);
+    if payload.bytes().filter(is_escaped).count() > payload.len() / 16 {
+        message["payload_base64"] = STANDARD.encode(payload).into();
+        message
+            .as_object_mut()
+            .map(|fields| fields.remove("payload"));
+    }
+    message
+}
+
+pub(in crate::http) fn refuse(Refusal { status, error }: &Refusal) -> Response {
+    let mut response = respond(*status, &error_json(error));
+    let headers = response.headers_mut();
+    if matches!(
+        *status,
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+    ) {
+        let seconds = error.retry_after_ms.unwrap_or(1).div_ceil(1_000);
+        headers.insert(RETRY_AFTER, seconds.into());
+    }
+    if *status == StatusCode::UNAUTHORIZED {
+        headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+    }
+    response
+}
+
+pub(in crate::http) fn error_json(error: &WireError) -> Value {
+    json!({
+        "code": error.code,
+        "class": error.code.class(),
+        "message": error.message,
+        "retry_after_ms": error.retry_after_ms,
+    })
+}
+
+/// Returns the error for a response of the wrong kind from the service layer.
+pub(super) fn mismatched() -> Refusal {
+    let text = "the broker produced the wrong kind of response; please report this bug";
+    let error = WireError::new(ErrorCode::Malformed, text);
+    Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error)
+}
+
+fn respond(status: StatusCode, body: &Value) -> Response {
+    let mut bytes = serde_json::to_vec(body).expect("a JSON value has only string keys");
+    bytes.push(b'\n');
+    bytes.shrink_to_fit();
+    let mut response = Response::new(bytes.into());
+    *response.status_mut() = status;
+    // A browser must neither guess that a payload is HTML, nor keep one or a token in its cache.
+    for (name, value) in [
+        (CONTENT_TYPE, "application/json"),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (CACHE_CONTROL, "no-store"),
+    ] {
+        response
+            .headers_mut()
+            .insert(name, HeaderValue::from_static(value));
+    }
+    response
+}

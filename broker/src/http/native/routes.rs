@@ -1,0 +1,126 @@
+//! The table of routes.
+
+use axum::http::Method;
+use axum::response::Response;
+use futures_util::future::BoxFuture;
+
+use super::request::ApiRequest;
+use super::{cluster, consume, dead_letters, publish, subscriptions, tokens, topics};
+use crate::http::refusal::Refusal;
+
+pub(super) struct Route {
+    pub method: Method,
+    pub path: &'static str,
+    /// The names that the query string may have.
+    pub query: &'static [&'static str],
+    /// Whether the handler reads the body. If not, the body must be empty or `{}`.
+    pub has_body: bool,
+    pub handler: fn(ApiRequest) -> BoxFuture<'static, Result<Response, Refusal>>,
+}
+
+macro_rules! routes {
+    (@has body) => { true };
+    (@has) => { false };
+    ($($method:ident $path:literal [$($query:ident),*] $($body:ident)? => $handler:path;)*) => {
+        &[$(Route {
+            method: Method::$method,
+            path: concat!("/v1", $path),
+            query: &[$(stringify!($query)),*],
+            has_body: routes!(@has $($body)?),
+            handler: |request| Box::pin($handler(request)),
+        },)*]
+    };
+}
+
+pub(super) static ROUTES: &[Route] = routes! {
+    POST "/topics/{topic}/messages" [key, header, delay, ttl] body => publish::single;
+    POST "/topics/{topic}/messages/batch" [] body => publish::batch;
+    GET "/topics/{topic}/messages" [from, limit] => topics::peek;
+    POST "/topics/{topic}/subscriptions/{subscription}/take" [] body => consume::take;
+    POST "/topics/{topic}/subscriptions/{subscription}/settle" [] body => consume::settle;
+
+    GET "/topics" [after, limit] => topics::list;
+    GET "/topics/{topic}" [] => topics::show;
+    PUT "/topics/{topic}" [] body => topics::create;
+    PATCH "/topics/{topic}" [preview] body => topics::update;
+    DELETE "/topics/{topic}" [force, preview] => topics::delete;
+    POST "/topics/{topic}/purge" [preview] => topics::purge;
+
+    GET "/topics/{topic}/subscriptions" [] => subscriptions::list;
+    GET "/topics/{topic}/subscriptions/{subscription}" [] => subscriptions::show;
+    PUT "/topics/{topic}/subscriptions/{subscription}" [] body => subscriptions::create;
+    PATCH "/topics/{topic}/subscriptions/{subscription}" [preview] body => subscriptions::update;
+    DELETE "/topics/{topic}/subscriptions/{subscription}" [preview] => subscriptions::delete;
+    POST "/topics/{topic}/subscriptions/{subscription}/pause" [] => subscriptions::pause;
+    POST "/topics/{topic}/subscriptions/{subscription}/resume" [] => subscriptions::resume;
+    POST "/topics/{topic}/subscriptions/{subscription}/seek" [preview] body => subscriptions::seek;
+    GET "/topics/{topic}/subscriptions/{subscription}/ready" [from] => subscriptions::ready;
+    GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}" [] => subscriptions::message;
+
+    GET "/topics/{topic}/subscriptions/{subscription}/dead" [from, limit] => dead_letters::list;
+    GET "/topics/{topic}/subscriptions/{subscription}/dead/{offset}" [] => dead_letters::show;
+    POST "/topics/{topic}/subscriptions/{subscription}/dead/redrive" [] body => dead_letters::redrive;
+    POST "/topics/{topic}/subscriptions/{subscription}/dead/purge" [preview] body => dead_letters::purge;
+    GET "/redrives" [topic, subscription] => dead_letters::list_jobs;
+    GET "/redrives/{job}" [] => dead_letters::show_job;
+    POST "/redrives/{job}/cancel" [] => dead_letters::cancel_job;
+
+    GET "/tokens" [after] => tokens::list;
+    GET "/tokens/{token}" [] => tokens::show;
+    PUT "/tokens/{token}" [] body => tokens::create;
+    DELETE "/tokens/{token}" [] => tokens::revoke;
+    GET "/sqs-key" [] => tokens::sqs_key;
+
+    GET "/status" [] => cluster::status;
+    GET "/cluster" [] => cluster::show;
+    POST "/cluster/invite" [] => cluster::invite;
+    POST "/cluster/transfer" [] body => cluster::transfer;
+    POST "/cluster/upgrade" [] => cluster::upgrade;
+    DELETE "/cluster/members/{member}" [] => cluster::remove;
+};
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn the_openapi_document_has_exactly_these_routes_parameters_and_bodies() {
+        let document: Value = serde_json::from_str(super::super::OPENAPI).unwrap();
+        let resolve = |value: &Value| match value["$ref"].as_str() {
+            Some(pointer) => document.pointer(&pointer[1..]).unwrap().clone(),
+            None => value.clone(),
+        };
+        let mut documented = BTreeSet::new();
+        for (path, item) in document["paths"].as_object().unwrap() {
+            let operations = item.as_object().unwrap().iter();
+            for (method, operation) in operations.filter(|(name, _)| *name != "parameters") {
+                let parameters = operation["parameters"].as_array().into_iter().flatten();
+                let query = parameters.map(|one| resolve(one)["name"].as_str().unwrap().to_owned());
+                let has_body = operation.get("requestBody").is_some();
+                documented.insert((
+                    method.to_uppercase(),
+                    path.clone(),
+                    query.collect(),
+                    has_body,
+                ));
+            }
+        }
+        let served = ROUTES.iter().map(|route| {
+            let query: BTreeSet<_> = route.query.iter().map(ToString::to_string).collect();
+            (
+                route.method.to_string(),
+                route.path.to_owned(),
+                query,
+                route.has_body,
+            )
+        });
+        let itself = ("GET".into(), "/v1/openapi.json".into(), [].into(), false);
+        let served: BTreeSet<_> = served.chain([itself]).collect();
+        let differences: Vec<_> = served.symmetric_difference(&documented).collect();
+        assert!(differences.is_empty(), "{differences:#?}");
+    }
+}

@@ -1,7 +1,7 @@
 //! `millpond cluster dev`.
 
-use std::io::{BufRead, BufReader};
-use std::net::UdpSocket;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command};
 
@@ -26,6 +26,13 @@ fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
     let status = dev.server().json("cluster status");
     assert!(!status.to_string().contains("learner"), "{status}");
     note(&dev.server(), 1, "before");
+    for member in dev.members() {
+        let mut api = TcpStream::connect(text(&member["api"])).unwrap();
+        api.write_all(b"GET /v1/cluster HTTP/1.0\r\n\r\n").unwrap();
+        let mut response = String::new();
+        api.read_to_string(&mut response).unwrap();
+        assert_says(&response, &["200 OK", &text(&status["id"])]);
+    }
 
     let leader = dev
         .members()

@@ -1,0 +1,49 @@
+"""Runs the examples in docs/http.md."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+
+from harness import EXAMPLES, REPOSITORY
+from http_support import BILLING, Api
+
+PAGE = (REPOSITORY / "docs/http.md").read_text()
+
+
+def blocks(language):
+    return re.findall(rf"^```{language}\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)
+
+
+def run(broker, *command):
+    env = os.environ | {"API": broker.url, "MILLPOND_TOKEN": broker.token or ""}
+    return subprocess.run(command, env=env, stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+def test_the_page_shows_the_example_files():
+    assert blocks("python") == [(EXAMPLES / "http_worker.py").read_text()]
+    assert blocks("js") == [(EXAMPLES / "http_fetch.js").read_text()]
+
+
+def test_the_curl_examples_succeed(broker):
+    strict = 'set -eu; curl() { command curl --silent --show-error --fail "$@"; }\n'
+    responses = [json.loads(line) for line in run(broker, "sh", "-c", strict + "".join(blocks("sh"))).splitlines()]
+    assert responses[3]["messages"][0]["payload"] == "hello"
+    assert responses[4]["settled"] == 1
+    assert responses[-1]["allow"] == ["publish:orders"]
+    assert Api(broker).ok("GET", BILLING)["backlog"] == 3
+
+
+def test_the_python_worker_acks_orders_and_rejects_the_rest(secured):
+    api = Api(secured).with_billing()
+    api.publish('{"id": 1}', "not JSON", '{"id": 2}')
+    assert run(secured, sys.executable, EXAMPLES / "http_worker.py") == "charging 1\ncharging 2\n"
+    assert [letter["reason"] for letter in api.ok("GET", f"{BILLING}/dead")] == ["undecodable"]
+    assert api.ok("GET", BILLING)["backlog"] == 0
+
+
+def test_the_node_example_publishes_and_acks(secured):
+    api = Api(secured).with_billing()
+    assert run(secured, "node", EXAMPLES / "http_fetch.js") == "charging 1\ncharging 2\n"
+    assert api.ok("GET", BILLING)["backlog"] == 0

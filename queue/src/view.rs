@@ -14,6 +14,7 @@ use millpond_protocol::{
     Offset, ProducerKey, Sequence, SessionId, SubscriptionConfig, SubscriptionId, Timestamp,
     TopicId,
 };
+use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use crate::effect::RecordId;
@@ -263,6 +264,25 @@ impl Queue {
         let mut letters = letters.take(ORPHANS_SCAN_MAX);
         let found = letters.find(|(_, letter)| letter.belongs_to(topic, subscription));
         found.map(|(dead, _)| dead)
+    }
+
+    /// Returns the names of the topics whose dead letters are in this topic, or are sent to it.
+    #[must_use]
+    pub fn dead_letter_sources(&self, id: TopicId) -> BTreeSet<&str> {
+        let Some(dead) = self.topics.get(&id) else {
+            return Default::default();
+        };
+        let linked = dead.sources.iter();
+        let linked = linked.filter_map(|id| self.topics.get(&self.subscriptions.get(id)?.topic));
+        let mut names: BTreeSet<_> = linked.map(|topic| &*topic.name).collect();
+        if self.may_have_orphans(dead) {
+            names.extend(
+                dead.dead_letters
+                    .values()
+                    .map(|letter| &*letter.source_topic),
+            );
+        }
+        names
     }
 
     /// Returns whether the topic has dead letters that none of its source subscriptions accounts for.

@@ -12,7 +12,7 @@ use millpond_wal::storage::Storage;
 
 use super::ask::{Ask, stopped, unexpected};
 use super::auth::{Action, Caller};
-use super::{Context, audit};
+use super::{Context, audit, rights};
 use crate::shard::operation::{Done, Operation, Target};
 
 /// The number of names that a listing gets from the shard at once.
@@ -144,7 +144,12 @@ pub async fn start_move<S: Storage>(
     destination: Option<String>,
     rate_per_s: Option<u32>,
 ) -> Result<MoveView, WireError> {
-    let other = destination.clone();
+    let other = match &destination {
+        Some(_) => destination.clone(),
+        None => rights::foreign_source(context, caller, topic)
+            .await
+            .map_err(|_| stopped())?,
+    };
     let operation = Operation::StartMove {
         target: target(topic, subscription),
         destination,
@@ -166,7 +171,7 @@ pub async fn cancel_move<S: Storage>(
         administer(
             context,
             caller,
-            "queue.cancel-move",
+            "queue.cancel_move",
             (topic, None),
             operation,
         )

@@ -10,6 +10,7 @@ use millpond_wal::storage::Storage;
 
 use super::auth::{Action, Caller};
 use super::{Context, ServiceError};
+use crate::runner::thread::Stopped;
 
 /// The rights that an operation needs, besides a valid token.
 #[derive(Copy, Clone)]
@@ -92,6 +93,28 @@ pub(super) async fn check<S: Storage>(
     }?)
 }
 
+/// Returns a topic to which the dead letters in `topic` would go back, and that the caller does not administer.
+pub(super) async fn foreign_source<S: Storage>(
+    context: &Context<S>,
+    caller: &Caller,
+    topic: &str,
+) -> Result<Option<String>, Stopped> {
+    let limits = caller.limits();
+    let Some(limits) = limits.filter(|limits| !limits.allows(Action::Admin, None)) else {
+        return Ok(None);
+    };
+    let (limits, topic) = (limits.clone(), topic.to_owned());
+    let found = context.shard.inspect(move |shard| {
+        let queue = shard.queue();
+        let mut sources = queue
+            .dead_letter_sources(queue.topic_id(&topic)?)
+            .into_iter();
+        let foreign = sources.find(|source| !limits.allows(Action::Admin, Some(source)));
+        foreign.map(str::to_owned)
+    });
+    found.await
+}
+
 /// Checks `action` on a subscription's dead-letter topic. The default one counts as part of the source topic.
 fn authorize_dead_letter(
     caller: &Caller,
@@ -152,3 +175,6 @@ async fn topic_of_session<S: Storage>(
         .inspect(move |shard| Some(shard.queue().consumed_by(session)?.0.to_owned()));
     Ok(found.await?)
 }
+
+#[cfg(test)]
+mod tests;

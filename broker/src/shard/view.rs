@@ -158,7 +158,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let now = self.timestamper.peek();
         let mut topics = self
             .queue
-            .topics_where(None, STATUS_ROWS_MAX + 1, is_visible);
+            .topics_where(None, STATUS_ROWS_MAX + 1, &is_visible);
         let truncated = topics.len() > STATUS_ROWS_MAX;
         topics.truncate(STATUS_ROWS_MAX);
         let ids = topics.iter().map(|topic| topic.id);
@@ -166,8 +166,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let truncated = truncated || subscriptions.len() > STATUS_ROWS_MAX;
         subscriptions.truncate(STATUS_ROWS_MAX);
         let mut warnings = self.warnings();
-        warnings.extend(self.unenforced_warning());
         let ready = warnings.is_empty();
+        warnings.extend(self.unenforced_warning(is_visible));
         if truncated {
             warnings.push(format!(
                 "only the first {STATUS_ROWS_MAX} topics and subscriptions are shown"
@@ -227,8 +227,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Names the settings that clients have stored but that have no effect, if there are any.
-    fn unenforced_warning(&self) -> Option<String> {
-        let mut settings = self.queue.unenforced_settings();
+    fn unenforced_warning(&self, is_visible: impl Fn(&str) -> bool) -> Option<String> {
+        let settings = self.queue.unenforced_settings();
+        let mut settings = settings.filter(|(topic, _)| is_visible(topic));
         let named = settings.by_ref().take(UNENFORCED_NAMED_MAX);
         let named: Vec<_> = named
             .map(|(topic, setting)| format!("{setting} of queue {topic}"))

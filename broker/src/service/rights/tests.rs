@@ -1,0 +1,302 @@
+//! Tries every request and every call with every kind of scope.
+
+use millpond_protocol::call::{
+    Call, Configure, Describe, Execute, ListReady, NewToken, Preview, ReadMessages, ShowMessage,
+};
+use millpond_protocol::control::{Request, Response};
+use millpond_protocol::{ErrorCode, Offset};
+use millpond_wal::storage::DirStorage;
+
+use super::*;
+use crate::EmbeddedBroker;
+use crate::service::admin::{AdminRequest, AdminResponse, AdminSession};
+use crate::service::auth::{bearer, is_forbidden};
+use crate::service::queues::{self, DeadLetterLink, QueueChange};
+use crate::service::request::request;
+use crate::shard::io::Output;
+
+/// The scopes that allow a request about the topic `t`. This restates the table in `docs/tokens.md`.
+#[derive(Copy, Clone, Debug)]
+enum Allowed {
+    Always,
+    /// One of these actions, on topics that include `t`.
+    OnTopic(&'static [&'static str]),
+    /// One of these actions, on `*`.
+    OnAll(&'static [&'static str]),
+}
+
+const SEE: Allowed = Allowed::OnTopic(&["publish", "consume", "read", "admin"]);
+const BROWSE: Allowed = Allowed::OnTopic(&["consume", "read", "admin"]);
+const CONSUME: Allowed = Allowed::OnTopic(&["consume", "admin"]);
+const READ: Allowed = Allowed::OnTopic(&["read", "admin"]);
+const ADMIN: Allowed = Allowed::OnTopic(&["admin"]);
+const READ_ALL: Allowed = Allowed::OnAll(&["read", "admin"]);
+const ADMIN_ALL: Allowed = Allowed::OnAll(&["admin"]);
+
+impl Allowed {
+    fn includes(self, action: &str, topics: &str) -> bool {
+        match self {
+            Self::Always => true,
+            Self::OnTopic(actions) => {
+                actions.contains(&action) && ["t", "t*", "*"].contains(&topics)
+            }
+            Self::OnAll(actions) => actions.contains(&action) && topics == "*",
+        }
+    }
+}
+
+/// Lists a sample of every variant of an enum with the scopes that allow it. A missing variant does not compile.
+macro_rules! every {
+    ($enum:ident: $($variant:ident $({ $($named:tt)* })? $(( $($unnamed:tt)* ))? => $allowed:expr,)*) => {{
+        let _exhaustive = |value: &$enum| match value {
+            $($enum::$variant { .. } => {})*
+        };
+        vec![$(($enum::$variant $({ $($named)* })? $(( $($unnamed)* ))?, $allowed)),*]
+    }};
+}
+
+fn t() -> String {
+    "t".to_owned()
+}
+
+fn s() -> String {
+    "s".to_owned()
+}
+
+fn any<T: Default>() -> T {
+    T::default()
+}
+
+#[rustfmt::skip]
+fn requests() -> Vec<(Request, Allowed)> {
+    every!(Request:
+        Ping => Allowed::Always,
+        Status => Allowed::Always,
+        TopicList { after: None, limit: 1 } => Allowed::Always,
+        TopicCreate { name: t(), config: any() } => ADMIN,
+        TopicShow { name: t() } => SEE,
+        TopicUpdate { name: t(), patch: any() } => ADMIN,
+        TopicPurge { name: t() } => ADMIN,
+        SubscriptionCreate { topic: t(), name: s(), config: any(), start: any() } => CONSUME,
+        SubscriptionList { topic: t() } => SEE,
+        SubscriptionShow { topic: t(), name: s() } => SEE,
+        SubscriptionUpdate { topic: t(), name: s(), patch: any() } => ADMIN,
+        SubscriptionPause { topic: t(), name: s() } => ADMIN,
+        SubscriptionResume { topic: t(), name: s() } => ADMIN,
+        SubscriptionSeek { topic: t(), name: s(), to: any() } => ADMIN,
+        DeadList { topic: t(), subscription: s(), from: Offset(0), limit: 1 } => READ,
+        DeadRedrive { topic: t(), subscription: s(), filter: any(), rate_per_s: None, target: any() } => ADMIN,
+        DeadPurge { topic: t(), subscription: s(), filter: any() } => ADMIN,
+        Peek { topic: t(), from: Offset(0), limit: 1 } => READ,
+        SubscriptionDelete { topic: t(), name: s() } => ADMIN,
+        TopicDelete { name: t(), force: true } => ADMIN,
+        // This job belongs to no topic. The end-to-end tests try jobs that do.
+        RedriveShow { job: u64::MAX } => READ_ALL,
+        RedriveCancel { job: u64::MAX } => ADMIN_ALL,
+        TokenNew { name: s() } => ADMIN_ALL,
+        TokenList => ADMIN_ALL,
+        TokenRevoke { name: s() } => ADMIN_ALL,
+    )
+}
+
+#[rustfmt::skip]
+fn calls() -> Vec<(Call, Allowed)> {
+    let mut calls = every!(Call:
+        Preview(any()) => Allowed::Always,
+        Execute(any()) => Allowed::Always,
+        Configure(any()) => Allowed::Always,
+        Describe(Describe { topic: t(), subscription: Some(s()) }) => SEE,
+        ListRedrives(any()) => Allowed::Always,
+        ListReady(ListReady { topic: t(), subscription: s(), from: Offset(0) }) => BROWSE,
+        ReadMessages(ReadMessages { topic: t(), from: Offset(0), limit: 1 }) => BROWSE,
+        ShowMessage(ShowMessage { topic: t(), subscription: s(), offset: Offset(0) }) => BROWSE,
+        ShowCluster(any()) => READ_ALL,
+        InviteMember(any()) => ADMIN_ALL,
+        TransferLeader(any()) => ADMIN_ALL,
+        RemoveMember(any()) => ADMIN_ALL,
+        UpgradeCluster(any()) => ADMIN_ALL,
+        NewToken(NewToken { name: s(), ..any() }) => ADMIN_ALL,
+        ListTokens(any()) => ADMIN_ALL,
+        ShowSqsKey(any()) => Allowed::Always,
+    );
+    calls.push((Call::Describe(Describe { topic: t(), subscription: None }), SEE));
+    // A request needs the same rights inside a call.
+    for (request, allowed) in requests() {
+        let request = || Some(request.clone());
+        calls.push((Call::Preview(Preview { request: request() }), allowed));
+        calls.push((Call::Execute(Execute { request: request() }), allowed));
+        calls.push((Call::Configure(Configure { request: request(), ..any() }), allowed));
+    }
+    calls
+}
+
+async fn run(
+    context: &Context<DirStorage>,
+    caller: &Caller,
+    request: AdminRequest,
+) -> Result<(), WireError> {
+    let mut registration = context.register().await.unwrap();
+    let session = AdminSession::new(context, caller, registration.id);
+    let slot = session.admit(&request).await;
+    session.submit(1, request, slot, None).await.unwrap();
+    let completed = loop {
+        if let Output::Response { id, answer } = registration.outputs.recv().await {
+            break session.complete(id, *answer).await.unwrap().unwrap();
+        }
+    };
+    context.unregister(registration.id).await;
+    match completed.response {
+        AdminResponse::Response(result) => result.map(drop),
+        AdminResponse::Reply(result) => result.map(drop),
+    }
+}
+
+/// Asserts that exactly the requests and calls for which `expected` holds get past authorization.
+async fn try_everything(
+    context: &Context<DirStorage>,
+    caller: &Caller,
+    expected: impl Fn(Allowed) -> bool,
+) {
+    let requests = requests().into_iter();
+    let requests =
+        requests.map(|(it, allowed)| (format!("{it:?}"), AdminRequest::Request(it), allowed));
+    let calls = calls().into_iter();
+    let calls =
+        calls.map(|(it, allowed)| (format!("{it:?}"), AdminRequest::Call(it.into()), allowed));
+    for (text, request, allowed) in requests.chain(calls) {
+        let result = run(context, caller, request).await;
+        let is_denied = result.as_ref().is_err_and(is_forbidden);
+        let scopes = caller.limits().map(|limits| &limits.allow);
+        assert_eq!(
+            is_denied,
+            !expected(allowed),
+            "{text} with {scopes:?}: {result:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn every_request_is_allowed_by_exactly_the_documented_scopes() {
+    let embedded = EmbeddedBroker::start().await.unwrap();
+    let (context, client) = (
+        embedded.broker().context(),
+        embedded.client().await.unwrap(),
+    );
+    for action in ["publish", "consume", "read", "admin"] {
+        for (number, topics) in ["t", "t*", "t.*", "u", "*"].into_iter().enumerate() {
+            let scope = format!("{action}:{topics}").parse().unwrap();
+            let options = millpond_client::TokenOptions::new().allow(scope);
+            let created = client
+                .new_token_with(&format!("{action}{number}"), options)
+                .await;
+            let caller = bearer(context, Some(&created.unwrap().token)).unwrap();
+            try_everything(context, &caller, |allowed| allowed.includes(action, topics)).await;
+        }
+    }
+    let full = bearer(context, Some(&client.new_token("full").await.unwrap())).unwrap();
+    try_everything(context, &full, |_| true).await;
+    try_everything(context, &Caller::anonymous(context), |_| true).await;
+    embedded.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_token_and_its_key_pair_work_from_creation_to_revocation_and_share_one_rate() {
+    let embedded = EmbeddedBroker::start().await.unwrap();
+    let (context, client) = (
+        embedded.broker().context(),
+        embedded.client().await.unwrap(),
+    );
+    let options = millpond_client::TokenOptions::new().publish_rate(1);
+    let created = client.new_token_with("app", options).await.unwrap();
+    let pair = created.sqs.unwrap();
+    let find = || crate::service::auth::sqs_key(context, &pair.access_key_id);
+    let (signed, secret) = find().unwrap();
+    assert_eq!(
+        (signed.token.as_deref(), secret),
+        (Some("app"), pair.secret_access_key.clone())
+    );
+
+    let caller = bearer(context, Some(&created.token)).unwrap();
+    caller.charge_publish(100).unwrap();
+    let refusal = signed.charge_publish(1).unwrap_err();
+    assert_eq!(refusal.code, ErrorCode::Quota);
+    assert!(refusal.retry_after_ms > Some(60_000), "{refusal:?}");
+
+    client.revoke_token("app").await.unwrap();
+    assert!(find().is_none() && bearer(context, Some(&created.token)).is_err());
+    let ping = run(context, &caller, AdminRequest::Request(Request::Ping)).await;
+    let error = caller.revoked().await;
+    assert!(!is_forbidden(&error));
+    assert_eq!(ping, Err(error));
+    embedded.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn an_action_is_audited_even_if_its_client_leaves_before_the_response() {
+    let embedded = EmbeddedBroker::start().await.unwrap();
+    let context = embedded.broker().context();
+    let (caller, registration) = (
+        Caller::anonymous(context),
+        context.register().await.unwrap(),
+    );
+    let session = AdminSession::new(context, &caller, registration.id);
+    let request = AdminRequest::Request(Request::TopicPurge { name: t() });
+    let slot = session.admit(&request).await;
+    session.submit(1, request, slot, None).await.unwrap();
+    drop(session);
+    context.audit.flush().await;
+    let text = std::fs::read_to_string(context.config.data.join("audit/actions.jsonl")).unwrap();
+    let expected =
+        r#""token":null,"address":null,"action":"topic.purge","target":"t","outcome":"unknown"}"#;
+    assert!(text.trim_end().ends_with(expected), "{text}");
+    embedded.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_labelled_queue_is_no_way_around_the_scopes_of_another_topic() {
+    let embedded = EmbeddedBroker::start().await.unwrap();
+    let (context, client) = (
+        embedded.broker().context(),
+        embedded.client().await.unwrap(),
+    );
+    let operator = Caller::anonymous(context);
+    queues::create(context, &operator, "dead", "s", any())
+        .await
+        .unwrap();
+    let link = DeadLetterLink {
+        topic: "dead".to_owned(),
+        max_deliveries: 1,
+    };
+    let change = QueueChange {
+        labels: vec![("unenforced:Policy".to_owned(), Some(s()))],
+        dead_letter: Some(Some(link)),
+        ..any()
+    };
+    queues::create(context, &operator, "secret", "s", change)
+        .await
+        .unwrap();
+    let options = millpond_client::TokenOptions::new().allow("admin:dead".parse().unwrap());
+    let token = client
+        .new_token_with("narrow", options)
+        .await
+        .unwrap()
+        .token;
+    let caller = bearer(context, Some(&token)).unwrap();
+    for destination in [None, Some("secret".to_owned())] {
+        let moved = queues::start_move(context, &caller, "dead", "s", destination, None).await;
+        assert!(moved.as_ref().is_err_and(is_forbidden), "{moved:?}");
+    }
+    for (caller, is_shown) in [(&operator, true), (&caller, false)] {
+        let reply = request(context, caller, Request::Status).await.unwrap();
+        let Response::Status(status) = &*reply else {
+            panic!("{:?}", reply.value);
+        };
+        assert!(status.ready, "{status:?}");
+        assert_eq!(
+            status.remarks.concat().contains("secret"),
+            is_shown,
+            "{status:?}"
+        );
+    }
+    embedded.shutdown().await.unwrap();
+}

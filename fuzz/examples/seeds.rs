@@ -384,6 +384,11 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
             name: "a",
             hash: [1; 32],
         },
+        Record::add_token("b", [2; 32], {
+            let mut limits = millpond_protocol::call::TokenLimits::default();
+            limits.allow = vec!["read:t*".parse().expect("a valid scope")];
+            limits
+        }),
         Record::TokenRevoke { name: "a" },
         Record::Mark(RecoveryHint {
             next_topic: 2,

@@ -46,6 +46,7 @@ mod resource_hogs;
 mod restart;
 mod rules;
 mod schedule;
+mod scopes;
 mod startup;
 mod stream_mode;
 mod tokens;

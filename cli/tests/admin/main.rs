@@ -7,6 +7,7 @@ mod common;
 mod counts;
 mod prompts;
 mod settings;
+mod tokens;
 
 use common::Broker;
 use serde_json::Value;

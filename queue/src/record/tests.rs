@@ -65,6 +65,24 @@ fn the_bytes_of_a_publish_are_fixed_for_ever() {
 }
 
 #[test]
+fn the_bytes_of_a_token_with_limits_are_fixed_for_ever() {
+    let mut limits = TokenLimits::default();
+    let unlimited = Record::add_token("n", [7; 32], limits.clone());
+    assert_eq!(unlimited.kind(), 50);
+    limits.allow = vec!["read:*".parse().unwrap()];
+    (limits.expires_at, limits.publish_rate_per_s) = (Some(Timestamp(8)), Some(9));
+    let record = Record::add_token("n", [7; 32], limits);
+    let fields = b"\x03\x01\x09\x01\x07\x06read:*\x02\x03\x01\x01\x08\x03\x03\x01\x01\x09";
+    let mut golden = [&[1, b'n'][..], &[7; 32], &[22], fields].concat();
+    assert_eq!((record.kind(), bytes_of(&record)), (52, golden.clone()));
+    assert_eq!(Record::decode(52, &golden), Ok(record));
+    // A limit that this version does not know must not be ignored.
+    let last_tag = golden.len() - 5;
+    golden[last_tag] = 99;
+    assert_eq!(Record::decode(52, &golden), Err(RecordError::Kind(52)));
+}
+
+#[test]
 fn the_bytes_of_a_settlement_are_fixed_for_ever() {
     let mut golden = vec![3, 0, 0, 0, 1, 0, 0, 0, 5, 0, 0, 0, 0, 0, 0, 0];
     golden.extend([7, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 4, 0, 0, 0]);

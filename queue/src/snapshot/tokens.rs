@@ -50,3 +50,39 @@ pub(super) fn decode_tokens(chunk: u64, bytes: &[u8]) -> Result<Tokens> {
         changes: 0,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use millpond_protocol::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn limits_follow_the_bytes_of_older_formats() {
+        let token = Token {
+            hash: [7; 32],
+            created_at: Timestamp(5),
+            limits: TokenLimits::default(),
+        };
+        let mut tokens = Tokens::default();
+        tokens.by_name.insert("n".to_owned(), token);
+        let old = [&[1, 1, b'n'][..], &[7; 32], &[5]].concat();
+        assert_eq!(encode_tokens(&tokens).unwrap(), old);
+        assert_eq!(decode_tokens(1, &old).unwrap().by_name, tokens.by_name);
+
+        tokens
+            .by_name
+            .get_mut("n")
+            .unwrap()
+            .limits
+            .publish_rate_per_s = Some(9);
+        let with_tag = |tag| [&old[..], &[1, 1, b'n', 6, 1, tag, 3, 1, 1, 9]].concat();
+        assert_eq!(encode_tokens(&tokens).unwrap(), with_tag(3));
+        assert_eq!(
+            decode_tokens(1, &with_tag(3)).unwrap().by_name,
+            tokens.by_name
+        );
+        let newer = decode_tokens(1, &with_tag(99)).err();
+        assert_eq!(newer, Some(RestoreError::Format(FORMAT + 1)));
+    }
+}

@@ -6,6 +6,7 @@ mod harness;
 mod partitions;
 mod repair;
 mod space;
+mod tokens;
 mod upgrade;
 
 use std::collections::BTreeSet;

@@ -9,7 +9,7 @@ use super::{consume, create_orders, publish};
 
 const MESSAGE_BYTES: usize = 50_000;
 
-fn segment_bytes(data: &Path) -> u64 {
+pub fn segment_bytes(data: &Path) -> u64 {
     let files = std::fs::read_dir(data.join("log")).unwrap().flatten();
     let segments = files.filter(|file| {
         file.path()

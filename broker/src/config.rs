@@ -47,7 +47,7 @@ pub struct Config {
     pub http: Option<SocketAddr>,
     /// Whether clients must present an API token. Default: required unless `listen` is a loopback address.
     pub require_tokens: Option<bool>,
-    /// Creates a token with this name at startup if the store has none. The secret is shown only that once.
+    /// Creates a token with this name at startup if no valid token has full rights. The secret is shown only that once.
     pub first_token: Option<String>,
     /// How long a graceful shutdown waits for in-flight messages to be settled, in milliseconds. Range: 0 to 10 min.
     /// Default: 1 s.

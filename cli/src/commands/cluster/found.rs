@@ -26,8 +26,8 @@ const SPINNER_INTERVAL: Duration = Duration::from_millis(100);
 pub struct InitArgs {
     #[command(flatten)]
     member: MemberArgs,
-    /// Create an API token with this name if there is none yet, and print it once. Without this option, a token named
-    /// `admin` is created unless the cluster is on loopback.
+    /// Create an API token with this name if no valid token has full rights, and print it once. Without this option, a
+    /// token named `admin` is created unless the cluster is on loopback.
     #[arg(long, value_name = "NAME")]
     first_token: Option<String>,
 }

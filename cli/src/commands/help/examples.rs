@@ -129,9 +129,9 @@ pub const ALL: &[(&str, &[&str])] = &[
     ("token new", &[
         "# The token is printed only once, so save it",
         "millpond token new billing-service > billing.token",
-        "# A token that may only publish to one topic, 100 messages a second, for 90 days",
-        "millpond token new shop --allow publish:orders --publish-rate 100 --expires-in 90d",
-        "millpond token new worker --allow 'consume:orders.*' --allow 'read:*'",
+        "# Publish to one topic only, 100 messages a second",
+        "millpond token new shop --allow publish:orders --publish-rate 100",
+        "millpond token new worker --allow 'consume:orders.*' --expires-in 90d",
     ]),
     ("token list", &["millpond token list"]),
     ("token sqs", &["millpond token sqs --token-file billing.token"]),

@@ -48,7 +48,7 @@ pub struct ServeArgs {
     /// When the APIs use TLS [default: auto].
     #[arg(long, value_name = "WHEN", value_enum)]
     api_tls: Option<ApiTlsArg>,
-    /// Create an API token with this name if the broker has no token yet, and print it once to standard error.
+    /// Create an API token with this name if no valid token has full rights, and print it once to standard error.
     #[arg(long, value_name = "NAME")]
     first_token: Option<String>,
     /// A cluster member's UDP address for the other members [default: the host of --listen, with the advertised peer

@@ -197,3 +197,26 @@ fn a_delayed_message_before_the_start_is_not_counted_as_scheduled() {
     assert_eq!((view.backlog, view.ready, view.scheduled), (1, 1, 0));
     assert_eq!(view.next_due, None, "it will not get it");
 }
+
+#[test]
+fn a_message_counts_as_ready_from_the_moment_its_visibility_timeout_ends() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let subscription = rig.sub(topic, "s");
+    rig.publish(topic, 3);
+    for (offset, count, lease_ms) in [(0, 2, 0), (2, 1, 1_000)] {
+        let range = crate::LeaseRange {
+            offset: Offset(offset),
+            count,
+            delivery: Delivery(1),
+        };
+        rig.apply(&Record::Take(crate::TakeRecord {
+            subscription,
+            kind: crate::LeaseKind::Visibility,
+            lease_ms,
+            ranges: vec![range],
+        }));
+    }
+    let info = rig.queue.queue_info(subscription, rig.now).unwrap();
+    assert_eq!((info.ready, info.not_visible), (2, 1));
+}

@@ -39,6 +39,8 @@ impl Queue {
             self.subscription_view(id, now)?,
         );
         let backing_off = (sub.retries.waiting() - sub.retries.ready(now)).min(view.scheduled);
+        // A take would get these messages, even though the record that ends their leases is not durable yet.
+        let overdue: u64 = sub.leases.overdue(now).map(|run| run.end - run.first).sum();
         let sources = self.topics.get(&sub.topic)?.sources.iter();
         let sources = sources.filter_map(|id| self.subscriptions.get(id));
         let sources = sources.filter(|source| source.name == sub.name);
@@ -49,9 +51,9 @@ impl Queue {
             labels: Arc::clone(&sub.labelled.labels),
             created_at: sub.created_at,
             changed_at: sub.labelled.changed_at.unwrap_or(sub.created_at),
-            ready: view.ready,
+            ready: view.ready + overdue,
             delayed: view.scheduled - backing_off,
-            not_visible: view.in_flight + backing_off,
+            not_visible: view.in_flight - overdue + backing_off,
             oldest_ready_ms: view.oldest_ready_ms,
             max_age_ms: sub.config.max_age_ms,
             sources,

@@ -193,13 +193,18 @@ impl Settings {
 }
 
 /// Returns every attribute that a client can set, with the value to report, if any.
-pub fn report(labels: &Labels) -> impl Iterator<Item = (&'static str, Option<String>)> {
-    let numbers = NUMBERS.into_iter().map(|number| {
-        let is_relevant = number.label != KEY_REUSE.label || labels.contains_key(KMS_KEY);
-        (
-            name_of(number.label),
-            is_relevant.then(|| number.of(labels).to_string()),
-        )
+pub fn report(
+    labels: &Labels,
+    max_age_ms: Option<u64>,
+) -> impl Iterator<Item = (&'static str, Option<String>)> {
+    let numbers = NUMBERS.into_iter().map(move |number| {
+        let value = match max_age_ms {
+            // A native client may have changed the subscription since the label was set.
+            Some(ms) if number.label == RETENTION.label => Some(ms / 1_000),
+            _ if number.label == KEY_REUSE.label && !labels.contains_key(KMS_KEY) => None,
+            _ => Some(number.of(labels).into()),
+        };
+        (name_of(number.label), value.map(|value| value.to_string()))
     });
     let texts = TEXTS.into_iter().map(|label| {
         let default = (label == MANAGED_SSE).then(|| "false".to_owned());

@@ -28,7 +28,7 @@ impl<S: Storage> Call<'_, S> {
         ];
         let mut known = vec![("All", None), ("QueueArn", Some(self.arn(&queue)))];
         known.extend(numbers.map(|(name, number)| (name, Some(number.to_string()))));
-        known.extend(settings::report(&info.labels));
+        known.extend(settings::report(&info.labels, info.max_age_ms));
         known.extend(FIFO_ATTRIBUTES.map(|name| (name, None)));
         if let Some(name) = wanted
             .iter()

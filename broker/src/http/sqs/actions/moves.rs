@@ -88,15 +88,17 @@ impl<S: Storage> Call<'_, S> {
         let parsed = parse_handle(&required("TaskHandle", input.task_handle)?);
         let (id, source) = parsed
             .ok_or_else(|| SqsError::invalid("Value for parameter TaskHandle is invalid."))?;
-        let moves = self.moves(&source).await?;
-        let found = moves.iter().find(|view| view.id == id);
-        let found =
-            found.ok_or_else(|| SqsError::new(Kind::ResourceNotFound, "Task does not exist."))?;
-        if found.state != MoveState::Running {
-            return Err(SqsError::invalid("Only active tasks can be cancelled."));
-        }
-        let cancelled =
-            queues::cancel_move(self.context, &self.caller, &source, SUBSCRIPTION, id).await?;
+        let cancelling = queues::cancel_move(self.context, &self.caller, &source, SUBSCRIPTION, id);
+        let cancelled = match cancelling.await {
+            Err(error) if error.code == ErrorCode::OffsetOutOfRange => {
+                let has_ended = self.moves(&source).await?.iter().any(|view| view.id == id);
+                return Err(match has_ended {
+                    true => SqsError::invalid("Only active tasks can be cancelled."),
+                    false => SqsError::new(Kind::ResourceNotFound, "Task does not exist."),
+                });
+            }
+            result => result.map_err(|error| missing("SourceArn")(error.into()))?,
+        };
         out.number("ApproximateNumberOfMessagesMoved", cancelled.moved);
         Ok(())
     }
@@ -115,7 +117,7 @@ impl<S: Storage> Call<'_, S> {
             MoveState::Completed => "COMPLETED",
             MoveState::Cancelled => "CANCELLED",
             MoveState::Failed(reason) => {
-                out.text("FailureReason", &reason.to_string());
+                out.text("FailureReason", reason);
                 "FAILED"
             }
         };

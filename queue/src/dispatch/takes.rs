@@ -157,7 +157,7 @@ impl Queue {
         out: &mut Vec<Proposal>,
     ) {
         match self.is_held() {
-            true => self.end_waits(id, now, out),
+            true => self.end_waits(id, now.next(), now, out),
             false => self.wake(id),
         }
     }
@@ -173,28 +173,30 @@ impl Queue {
         let Some(sub) = sub.filter(|sub| !sub.dispatch.takers.is_empty()) else {
             return;
         };
-        // A message whose lease is overdue counts as ready, so the takes wait for the record that ends the lease.
-        match !sub.paused
-            && sub
-                .leases
-                .first_deadline()
-                .is_some_and(|deadline| deadline <= now)
-        {
-            true => self
-                .scheduler
-                .timers
-                .arm(Timer::Takers(id), now.plus_ms(TIMEOUT_WAIT_MS)),
-            false => self.end_waits(id, now, out),
-        }
+        // A message whose lease ran out during a take's wait counts as ready, so that take waits for the record that
+        // ends the lease. Later deadlines do not hold it up, or a steady stream of them would keep it waiting.
+        let first_deadline = sub.leases.first_deadline().filter(|_| !sub.paused);
+        let before = first_deadline.map_or(now.next(), |deadline| deadline.min(now.next()));
+        self.end_waits(id, before, now, out);
     }
 
-    fn end_waits(&mut self, id: SubscriptionId, now: Timestamp, out: &mut Vec<Proposal>) {
+    /// Ends the takes whose time was up before `before`, and arms the timer for the others.
+    fn end_waits(
+        &mut self,
+        id: SubscriptionId,
+        before: Timestamp,
+        now: Timestamp,
+        out: &mut Vec<Proposal>,
+    ) {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
         while let Some((until, taker)) = sub.dispatch.takers.first_deadline() {
-            if until > now {
-                return self.scheduler.timers.arm(Timer::Takers(id), until);
+            if until >= before {
+                return self
+                    .scheduler
+                    .timers
+                    .arm(Timer::Takers(id), next_check(until, now));
             }
             sub.dispatch.takers.remove(taker);
             out.push(Proposal::NothingToTake { taker });
@@ -218,6 +220,14 @@ impl Queue {
 /// How often takes that wait for a `TimedOut` record are looked at again, in milliseconds. The record usually wakes
 /// them sooner.
 const TIMEOUT_WAIT_MS: u64 = 100;
+
+/// Returns when to look again at a take that waits until `until`.
+fn next_check(until: Timestamp, now: Timestamp) -> Timestamp {
+    match until > now {
+        true => until,
+        false => now.plus_ms(TIMEOUT_WAIT_MS),
+    }
+}
 
 /// Returns a message's failure history, ending with the failure of a timed lease at `now`.
 fn history(

@@ -156,9 +156,16 @@ impl Queue {
         now: Timestamp,
         out: &mut Vec<Proposal>,
     ) {
-        match self.is_held() {
-            true => self.end_waits(id, now.next(), now, out),
-            false => self.wake(id),
+        if self.is_held() {
+            return self.end_waits(id, now.next(), now, out);
+        }
+        self.wake(id);
+        // Deliveries may be suspended before the pass runs, and only this timer ends the takes then.
+        let sub = self.subscriptions.get(&id);
+        if let Some((until, _)) = sub.and_then(|sub| sub.dispatch.takers.first_deadline()) {
+            self.scheduler
+                .timers
+                .arm(Timer::Takers(id), next_check(until, now));
         }
     }
 

@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | is current | finishes the message | sets the deadline |
 //! | has ended, and the message waits | finishes it | leases it again, without counting a delivery |
+//! | has ended, and the message waits after a session or a native take | finishes it | is refused |
 //! | has ended, and a later take has it | finishes it | may only move the deadline later |
 //! | has ended, and a session or a native take has it | is refused | is refused |
 //! | has ended, and the message is finished | succeeds | is refused |
@@ -45,6 +46,8 @@ enum Visibility {
     /// A visibility timeout hides it: the settlement's own, or a later one.
     Hidden(LeaseRun, Term),
     Waiting,
+    /// It waits after a session or a native take had it. Hiding it could cut its backoff short.
+    WaitingAfterOther(MessageState),
     /// Out of the holder's reach.
     Other(MessageState),
 }
@@ -184,7 +187,7 @@ impl Queue {
         lease: LeaseName,
     ) -> Result<(), Refused> {
         match self.visibility(id, lease, at.timestamp) {
-            Visibility::Hidden(..) | Visibility::Waiting => {
+            Visibility::Hidden(..) | Visibility::Waiting | Visibility::WaitingAfterOther(_) => {
                 self.finish_unfinished(id, lease.offset.0);
                 Ok(())
             }
@@ -228,7 +231,7 @@ impl Queue {
                 self.hide_again(id, lease.offset.0, Term { taken_at, deadline });
                 Ok(())
             }
-            Visibility::Other(state) => Err(lost(state)),
+            Visibility::WaitingAfterOther(state) | Visibility::Other(state) => Err(lost(state)),
         }
     }
 
@@ -312,27 +315,31 @@ impl Queue {
 
     fn visibility(&self, id: SubscriptionId, lease: LeaseName, now: Timestamp) -> Visibility {
         let (first, delivery) = (lease.offset.0, lease.delivery.0);
-        let other = Visibility::Other(self.state(id, lease, now));
+        let state = self.state(id, lease, now);
+        let other = Visibility::Other(state);
         let Some(sub) = self.subscriptions.get(&id) else {
             return other;
         };
         // A seek invalidates every earlier take.
-        let is_reachable = |holder, last| {
-            holder == LeaseKind::Visibility.holder()
-                && sub.delivery_base < delivery
-                && delivery <= last
-        };
+        let is_reachable = |last| sub.delivery_base < delivery && delivery <= last;
+        let holder = LeaseKind::Visibility.holder();
         if let Some(run) = sub.leases.get(first) {
             let end = first + 1;
-            return match run.term.filter(|_| is_reachable(run.session, run.delivery)) {
+            return match run
+                .term
+                .filter(|_| run.session == holder && is_reachable(run.delivery))
+            {
                 Some(term) => Visibility::Hidden(LeaseRun { first, end, ..*run }, term),
                 None => other,
             };
         }
         match sub.retries.get(first) {
             // A redriven message has no deliveries yet, and its earlier takes no longer count.
-            Some(retry) if retry.deliveries > 0 && is_reachable(retry.session, retry.delivery) => {
-                Visibility::Waiting
+            Some(retry) if retry.deliveries > 0 && is_reachable(retry.delivery) => {
+                match retry.session == holder {
+                    true => Visibility::Waiting,
+                    false => Visibility::WaitingAfterOther(state),
+                }
             }
             _ => other,
         }

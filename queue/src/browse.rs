@@ -26,7 +26,7 @@ impl Queue {
         }
         let mut at = from.0;
         for _ in 0..SCAN_STEPS_MAX {
-            at = next_unfinished(sub, at);
+            at = sub.next_unfinished(at);
             if at >= topic.next {
                 return Some(page);
             }
@@ -86,14 +86,6 @@ impl Queue {
         let sub = self.subscriptions.get(&id).filter(|sub| sub.is_queue())?;
         Some((sub, self.topics.get(&sub.topic)?))
     }
-}
-
-fn next_unfinished(sub: &Subscription, from: u64) -> u64 {
-    let redriven = sub
-        .reopened
-        .next_present(from)
-        .filter(|&at| at < sub.ack_floor);
-    redriven.unwrap_or_else(|| sub.done.next_absent(from.max(sub.ack_floor)))
 }
 
 /// Returns the attempt that a delivery of this unfinished, unleased message would be, if it can be delivered now.

@@ -55,6 +55,7 @@ impl Queue {
             moved: 0,
             state: MoveState::Running,
         };
+        let next = sub.next_unfinished(0);
         let moves = &mut sub.labelled.moves;
         if moves.len() >= MOVE_TASKS_MAX {
             moves.remove(0);
@@ -62,7 +63,7 @@ impl Queue {
         moves.push(MoveTask {
             view: view.clone(),
             destination,
-            next: sub.ack_floor,
+            next,
             end,
             pace: JobPace::default(),
         });
@@ -93,6 +94,8 @@ impl Queue {
             }
         }
         self.counters.redriven += moved;
+        // Other messages may have been blocked by the retry memory of these, or by a session being drained for one.
+        self.wake(id);
         if let Some(task) = self.running_move(id, task) {
             task.pace.proposed = false;
             task.view.moved += moved;

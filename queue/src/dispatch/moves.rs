@@ -18,11 +18,8 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        let Some(task) = sub
-            .labelled
-            .running_move()
-            .filter(|task| !task.pace.proposed)
-        else {
+        let running = sub.labelled.running_move();
+        let Some(task) = running.filter(|task| !task.pace.proposed) else {
             return;
         };
         if task.pace.not_before > now {
@@ -37,10 +34,10 @@ impl Queue {
             (rate / 10).clamp(1, REDRIVE_STEP_MAX)
         });
         let mut offsets = Vec::new();
-        let mut at = task.next.max(sub.ack_floor);
+        let (mut at, end) = (task.next, task.end);
         for _ in 0..REDRIVE_SCAN_MAX {
-            at = sub.done.next_absent(at);
-            if at >= task.end || offsets.len() == max {
+            at = sub.next_unfinished(at);
+            if at >= end || offsets.len() == max {
                 break;
             }
             match sub.leases.get(at) {
@@ -51,6 +48,7 @@ impl Queue {
                 }
             }
         }
+        let task = sub.labelled.running_move().expect("it was found above");
         task.pace.proposed = true;
         if let Some(rate) = rate {
             let us = offsets.len() as u64 * 1_000_000 / rate as u64;

@@ -187,6 +187,13 @@ impl Subscription {
         }
     }
 
+    /// Returns the first unfinished offset at or after `from`, which may be a redriven one below the ack floor.
+    pub fn next_unfinished(&self, from: u64) -> u64 {
+        let redriven = self.reopened.next_present(from);
+        let redriven = redriven.filter(|&at| at < self.ack_floor);
+        redriven.unwrap_or_else(|| self.done.next_absent(from.max(self.ack_floor)))
+    }
+
     /// Marks unfinished offsets as finished. The caller must have removed their leases and retries.
     pub fn finish(&mut self, first: u64, end: u64, dirty: &mut Dirty) {
         dirty.mark_sets(self.id, first, end);

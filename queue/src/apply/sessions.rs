@@ -19,7 +19,7 @@ use crate::effect::{Effect, Outcome};
 use crate::limits::{SESSION_GRACE_MS, SESSIONS_MAX};
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta, Scheduler};
-use crate::record::{FailureHistory, FailureKind, LeaseRange, OffsetRun};
+use crate::record::{FailureHistory, FailureKind, LeaseKind, LeaseRange, OffsetRun};
 use crate::state::dirty;
 use crate::state::lease::LeaseRun;
 use crate::state::redrive::JobPace;
@@ -120,7 +120,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&sub_id) else {
             return unknown_subscription();
         };
-        if self.sessions.contains_key(&id) {
+        if self.sessions.contains_key(&id) || LeaseKind::of(id).is_some() {
             return Outcome::error(
                 ErrorCode::AlreadyExists,
                 "a session with this id already exists; choose a new id",

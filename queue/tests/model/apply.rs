@@ -140,6 +140,11 @@ impl Model {
                 session,
                 next,
             } => self.commit(*subscription, *session, *next, applied),
+            Record::Append(publish) => self.append_all(publish, applied),
+            Record::Take(take) => self.take(take, applied),
+            Record::SettleTaken(settle) => self.settle_taken(settle, applied),
+            Record::TimedOut(timed_out) => self.time_out(timed_out, applied),
+            Record::Labelled(record) => self.apply_labelled(record, applied),
             Record::Trim { topic, first } => self.trim(*topic, first.0, applied),
             Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges, applied),
             Record::TokenAdd { name, hash } | Record::TokenAddLimited { name, hash, .. } => {
@@ -239,6 +244,9 @@ impl Model {
     /// Applies a restart. It counts no failures, but every session must reattach.
     fn start(&mut self, stamp: Timestamp) {
         self.pending.clear();
+        self.takers.clear();
+        self.proposed_takers.clear();
+        self.started_at = stamp;
         self.leases_suspended = false;
         for session in self.sessions.values_mut() {
             session.attached = false;
@@ -272,7 +280,7 @@ impl Model {
         }
     }
 
-    fn add_topic(&mut self, id: TopicId, name: &str, config: TopicConfig, is_dead: bool) {
+    pub fn add_topic(&mut self, id: TopicId, name: &str, config: TopicConfig, is_dead: bool) {
         self.fresh_id(1, u64::from(id.0));
         let topic = Topic {
             name: name.to_owned(),
@@ -381,7 +389,7 @@ impl Model {
         }
     }
 
-    fn remove_topic(&mut self, id: TopicId, applied: &Applied<'_>) {
+    pub fn remove_topic(&mut self, id: TopicId, applied: &Applied<'_>) {
         self.producers.retain(|_, producer| producer.topic != id);
         self.topics.remove(&id);
         assert!(
@@ -391,7 +399,13 @@ impl Model {
         );
     }
 
-    fn sub_delete(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
+    pub fn sub_delete(&mut self, id: SubscriptionId, applied: &Applied<'_>) {
+        self.end_takers(id, applied);
+        for offset in 0..self.subs.get(&id).map_or(0, |sub| sub.items.len() as u64) {
+            if let Some((holder, delivery)) = self.item(id, offset).lease() {
+                self.maybe_lost.insert((holder, name(offset, delivery)));
+            }
+        }
         for session in self.sessions_of(id) {
             let ended = Effect::SessionEnded {
                 session,
@@ -402,7 +416,6 @@ impl Model {
                 "{ended:?} is missing in {:?}",
                 applied.effects
             );
-            self.allow_losses(session);
             self.sessions.remove(&session);
         }
         let Some(sub) = self.subs.remove(&id) else {

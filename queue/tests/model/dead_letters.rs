@@ -8,6 +8,7 @@ use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId};
 use millpond_queue::{DeadLetter, Outcome, Record};
 
 use crate::apply::{Applied, reasons};
+use crate::coverage::Rule;
 use crate::state::*;
 
 impl Model {
@@ -128,7 +129,7 @@ impl Model {
         mine.map(|(_, at, _)| at).take(limit).collect()
     }
 
-    fn take_letter(
+    pub fn take_letter(
         &mut self,
         dead: TopicId,
         at: u64,
@@ -205,7 +206,7 @@ impl Model {
     }
 
     /// Makes a dead message ready again. Its failure count restarts, while deliveries and releases keep counting.
-    fn revive(&mut self, sub: SubscriptionId, letter: &ExpectedLetter) {
+    pub fn revive(&mut self, sub: SubscriptionId, letter: &ExpectedLetter) {
         if letter.sub != sub {
             return;
         }
@@ -218,6 +219,8 @@ impl Model {
         item.state = State::Ready;
         item.failures = 0;
         item.redrives += 1;
+        item.leases_before_redrive = item.leases.len();
+        item.first_taken = None;
         item.before_redrive = (item.deliveries, item.releases);
         item.failed_at = None;
         item.history.clear();
@@ -225,7 +228,7 @@ impl Model {
         item.lost_last = None;
     }
 
-    fn copy(&mut self, source: TopicId, letter: &ExpectedLetter, applied: &Applied<'_>) {
+    pub fn copy(&mut self, source: TopicId, letter: &ExpectedLetter, applied: &Applied<'_>) {
         let original = self
             .topics
             .get(&letter.topic)
@@ -274,6 +277,13 @@ impl Model {
         self.item(id, offset).state = State::Dead;
         self.counts.dead += 1;
         if !death.dead_topic.is_empty() {
+            // A dead letter that fails again is replaced by its new one.
+            let message = &mut self.topics.get_mut(&death.topic).unwrap().messages[offset as usize];
+            if message.letter.take().is_some() {
+                message.copy = true;
+                self.reached.insert(Rule::DeadLetterChained);
+            }
+
             self.new_dead_letters.push(death);
         }
     }

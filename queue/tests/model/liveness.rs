@@ -10,7 +10,9 @@ use crate::state::*;
 
 impl Model {
     /// Checks that no work is left after dispatch has reported that there is none.
-    pub fn check_nothing_left(&self, now: Timestamp, turn: &DispatchPass) {
+    pub fn check_nothing_left(&mut self, now: Timestamp, turn: &DispatchPass) {
+        self.check_no_take_left(now);
+        self.check_no_move_left();
         for sub in self.subs.values().filter(|sub| sub.is_queue()) {
             self.check_order(sub, now, turn);
             self.check_no_idle_session(sub, now);
@@ -76,7 +78,7 @@ impl Model {
     }
 
     /// Returns the offsets of the messages that are certainly deliverable now.
-    fn waiting(&self, sub: &Sub, now: Timestamp) -> Vec<u64> {
+    pub fn waiting(&self, sub: &Sub, now: Timestamp) -> Vec<u64> {
         let proposed = self.proposed_of(sub.id);
         let surely = |at: &u64| {
             self.available(sub, *at)
@@ -282,12 +284,14 @@ impl Model {
             let (leased, proposed) = self.in_flight(sub);
             let is_full = leased + proposed >= u64::from(sub.config.max_in_flight);
             let goes = !sub.paused && !self.leases_suspended && !is_full;
-            let free = self.free_sessions(sub);
+            let has_consumer =
+                !self.free_sessions(sub).is_empty() || self.takers_of(sub.id).next().is_some();
+            events.extend(sub.deadlines());
             for at in 0..sub.items.len() as u64 {
                 let item = &sub.items[at as usize];
                 let message = self.message(sub, at);
                 if goes
-                    && !free.is_empty()
+                    && has_consumer
                     && self.must_be_isolated(sub, at) == Some(false)
                     && let Some((_, until)) = self.available(sub, at)
                 {
@@ -309,6 +313,7 @@ impl Model {
                 events.extend(begun.map(|at| at.plus_ms(config.processing_timeout_ms)));
             }
         }
+        events.extend(self.takers.values().map(|waiting| waiting.taker.until));
         let idle = self.producers.values();
         events.extend(idle.map(|producer| producer.active.plus_ms(PRODUCER_IDLE_MS + 1)));
         events.into_iter().filter(|at| *at > now).min()

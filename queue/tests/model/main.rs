@@ -14,6 +14,8 @@
 //! This covers invariants I3 (one append per producer, epoch and sequence number, always at the original offset), I4
 //! (gapless offsets in append order), I5 (no delivery before the due time), I6 (a message is dead-lettered exactly
 //! once, and is either in the queue or a dead letter) and I7 (only a seek moves an ack floor or committed offset back).
+//! `taking` adds the properties for clients without a session, which cover I12 (a timed lease holds until its
+//! deadline).
 //!
 //! # Replaying a failure
 //!
@@ -30,16 +32,23 @@
 )]
 
 mod apply;
+mod coverage;
 mod dead_letters;
 mod inputs;
+mod labelled;
 mod liveness;
+mod moves;
 mod notifications;
 mod ops;
 mod producers;
 mod proposals;
+mod sessionless;
 mod settle;
 mod state;
 mod subscriptions;
+mod takers;
+mod taking;
+mod timed;
 mod usage;
 mod world;
 

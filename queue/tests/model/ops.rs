@@ -71,10 +71,23 @@ pub enum Kind {
     Token,
     Hold,
     Lag,
+    Append,
+    Take,
+    CancelTake,
+    GiveBack,
+    SettleTaken,
+    LateReceipt,
+    /// Advances time to the next deadline of a timed lease, and proposes its timeout.
+    Overdue,
+    QueueCreate,
+    QueueUpdate,
+    QueueDelete,
+    StartMove,
+    CancelMove,
 }
 
-const TOPICS: [&str; 4] = ["orders", "mails", "orders.work.dead", "spill"];
-const SUBS: [&str; 3] = ["work", "audit", "bad.name"];
+pub const TOPICS: [&str; 4] = ["orders", "mails", "orders.work.dead", "spill"];
+pub const SUBS: [&str; 3] = ["work", "audit", "bad.name"];
 
 impl World {
     pub fn run(&mut self, ops: &[Op]) {
@@ -169,7 +182,13 @@ impl World {
                 self.step_dead(kind, a, b, c)
             }
             Kind::Reclaim => self.reclaim(a, b, c),
-            _ => self.step_subscription(kind, a, b, c),
+            Kind::Pause
+            | Kind::Resume
+            | Kind::Seek
+            | Kind::SubUpdate
+            | Kind::SubCreate
+            | Kind::SubDelete => self.step_subscription(kind, a, b, c),
+            _ => self.step_sessionless(kind, a, b, c),
         }
     }
 
@@ -198,12 +217,12 @@ impl World {
         self.dispatch(1 + usize::from(c % 8));
     }
 
-    fn topic(&self, a: u8) -> TopicId {
+    pub fn topic(&self, a: u8) -> TopicId {
         let ids: Vec<_> = self.model.topics.keys().copied().collect();
         pick(&ids, a).unwrap_or(TopicId(9_999))
     }
 
-    fn sub(&self, a: u8) -> SubscriptionId {
+    pub fn sub(&self, a: u8) -> SubscriptionId {
         let ids: Vec<_> = self.model.subs.keys().copied().collect();
         pick(&ids, a).unwrap_or(SubscriptionId(9_999))
     }
@@ -679,6 +698,6 @@ impl World {
     }
 }
 
-fn pick<T: Clone>(all: &[T], choice: u8) -> Option<T> {
+pub fn pick<T: Clone>(all: &[T], choice: u8) -> Option<T> {
     all.get(usize::from(choice) % all.len().max(1)).cloned()
 }

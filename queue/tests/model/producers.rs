@@ -6,9 +6,10 @@ use millpond_protocol::hot::AckKind;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Epoch, ErrorCode, ProducerKey, Sequence, Timestamp, TopicId};
-use millpond_queue::{Effect, Outcome};
+use millpond_queue::{Effect, Outcome, PublishRecord};
 
 use crate::apply::{Applied, reasons};
+use crate::coverage::Rule;
 use crate::state::*;
 
 impl Model {
@@ -174,6 +175,45 @@ impl Model {
         self.check_rows(key, batch, skip, applied);
         self.append(topic, key, rest, applied.stamp);
         self.counts.dedup_hits += skip as u64;
+    }
+
+    /// Applies a publish without a producer, which has no duplicates.
+    pub fn append_all(&mut self, publish: &PublishRecord<'_>, applied: &Applied<'_>) {
+        let (topic, published) = (publish.topic, applied.stamp);
+        let is_missing = !self.topics.contains_key(&topic);
+        if !applied.accepted(&reasons(&[(is_missing, ErrorCode::UnknownTopic)])) {
+            return;
+        }
+        assert!(
+            !self.is_full(topic),
+            "accepted although the topic is at its limit"
+        );
+        let Outcome::Published {
+            appended: Some(run),
+            ..
+        } = applied.outcome
+        else {
+            panic!("an append must return its offsets: {:?}", applied.outcome);
+        };
+        let base = self.topics[&topic].next();
+        assert_eq!(
+            (run.topic, run.base.0, run.count, run.skip),
+            (topic, base, publish.count, 0)
+        );
+        let batch = Batch::read(publish.previous, publish.count, publish.messages);
+        for (offset, (_, message)) in (base..).zip(batch.messages) {
+            let body = (topic, offset);
+            self.add_message(
+                topic,
+                Message {
+                    published,
+                    body,
+                    ..message
+                },
+            );
+        }
+        self.counts.published += u64::from(publish.count);
+        self.reached.insert(Rule::Appended);
     }
 
     /// Checks I3: one append per (producer, epoch, sequence), and a duplicate gets the original offset.

@@ -7,8 +7,8 @@ use millpond_protocol::control::LeaseName;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 use millpond_queue::{
-    DeliveryRange, Expired, LAG_MS, LeaseRange, OffsetRun, PRODUCER_IDLE_MS, Proposal, Record,
-    SESSION_GRACE_MS,
+    DeliveryRange, Expired, LAG_MS, LeaseKind, LeaseRange, OffsetRun, PRODUCER_IDLE_MS, Proposal,
+    Record, SESSION_GRACE_MS,
 };
 
 use crate::state::*;
@@ -21,6 +21,8 @@ pub struct DispatchPass {
     pub retried: BTreeMap<SubscriptionId, BTreeSet<(Timestamp, u64)>>,
     /// The number of redeliveries (including released messages) and of first deliveries (including delayed ones).
     pub counts: BTreeMap<SubscriptionId, (usize, usize)>,
+    /// The number of deliveries that one call to dispatch may propose.
+    pub budget: usize,
 }
 
 impl Model {
@@ -72,9 +74,8 @@ impl Model {
                 self.limit_after_hold_timeout(record);
                 self.pending.push(record.clone());
             }
-            Proposal::Take { .. } | Proposal::NothingToTake { .. } => {
-                panic!("no take is waiting: {proposal:?}")
-            }
+            Proposal::Take { record, taker } => self.check_take(record, *taker, now, turn),
+            Proposal::NothingToTake { taker } => self.check_nothing_to_take(*taker, now),
             Proposal::Stream {
                 session,
                 subscription,
@@ -88,7 +89,7 @@ impl Model {
         }
     }
 
-    fn check_delivery(
+    pub fn check_delivery(
         &mut self,
         id: SubscriptionId,
         to: SessionId,
@@ -149,6 +150,9 @@ impl Model {
         }
         if isolated == Some(false) && is_new && !is_delayed {
             turn.new.entry(id).or_default().insert(at);
+        }
+        if LeaseKind::of(to).is_some() {
+            return;
         }
         self.proposed_at.insert((to, name(at, run.delivery)), now);
         if isolated == Some(true) {
@@ -264,7 +268,7 @@ impl Model {
         );
     }
 
-    fn check_proposed_record(&self, record: &Record<'_>, now: Timestamp) {
+    fn check_proposed_record(&mut self, record: &Record<'_>, now: Timestamp) {
         // A seek or a new subscription can revive messages that were about to expire, so these records may be proposed
         // again. No message is dead-lettered twice by that.
         let again = matches!(
@@ -295,6 +299,8 @@ impl Model {
                 );
             }
             Record::Expire(expired) => self.check_expiry(expired, now),
+            Record::TimedOut(record) => self.check_timed_out(record, now),
+            Record::Labelled(record) => self.check_move_step(record, now),
             Record::Trim { topic, first } => self.check_trim(*topic, first.0, now),
             Record::LetGo { topic, ranges } => self.check_reclaim(*topic, ranges, now),
             Record::RedriveStep {

@@ -18,6 +18,7 @@ use millpond_queue::{
 };
 
 use crate::apply::Applied;
+use crate::coverage::Rule;
 use crate::state::*;
 
 /// The required result of one settlement.
@@ -185,7 +186,7 @@ impl Model {
         if item.is_finished() {
             return;
         }
-        if item.redrives > 0 && !self.is_letter_new(sub, offset, applied) {
+        if item.redrives > 0 && !self.is_removed(sub, offset, applied) {
             return;
         }
         let leased = self.subs[&sub].items[offset as usize].lease();
@@ -196,7 +197,35 @@ impl Model {
             return;
         }
         self.revoke(sub, offset, Ending::Revoked);
-        self.dead_letter_message(sub, offset, vec![reason], applied);
+        self.end_message(sub, offset, vec![reason], applied);
+    }
+
+    /// Returns whether the current record made the core dead-letter this message, or drop it as expired.
+    fn is_removed(&self, sub: SubscriptionId, offset: u64, applied: &Applied<'_>) -> bool {
+        let status = applied
+            .core
+            .message_status(sub, Offset(offset), applied.stamp);
+        let is_finished = status.is_some_and(|status| status.state == Some(MessageState::Acked));
+        self.subs[&sub].drops_expired && is_finished || self.is_letter_new(sub, offset, applied)
+    }
+
+    /// Ends a message for one of these reasons. If it has only expired, its subscription may drop it instead.
+    fn end_message(
+        &mut self,
+        id: SubscriptionId,
+        offset: u64,
+        mut reasons: Vec<DeadReason>,
+        applied: &Applied<'_>,
+    ) {
+        if self.subs[&id].drops_expired {
+            reasons.retain(|reason| !matches!(reason, DeadReason::Expired | DeadReason::MaxAge));
+        }
+        if reasons.is_empty() {
+            self.item(id, offset).state = State::Gone;
+            self.reached.insert(Rule::ExpiredDropped);
+        } else {
+            self.dead_letter_message(id, offset, reasons, applied);
+        }
     }
 
     /// Returns whether the current record made the core create a dead letter for this message.
@@ -222,25 +251,9 @@ impl Model {
             .get(&session)
             .is_some_and(|known| known.sub == id);
         for lease in names(ranges) {
-            let at = lease.offset.0;
             let is_refused = reports_loss(applied.effects, session, lease);
             if is_known && self.may_be_leased(id, lease, applied.stamp, is_refused) {
-                let new_name = self.names.insert((id, session, lease));
-                assert!(new_name, "{lease:?} of {session:?} was used before");
-                let item = self.item(id, at);
-                item.state = State::Leased {
-                    session,
-                    delivery: lease.delivery,
-                    at: applied.stamp,
-                };
-                item.leases.push(PastLease {
-                    session,
-                    delivery: lease.delivery,
-                    ending: None,
-                });
-                item.deliveries += 1;
-                item.first_attempt.get_or_insert(applied.stamp);
-                self.counts.delivered += 1;
+                self.grant_lease(id, session, lease, applied.stamp);
             } else if is_known {
                 self.lost.insert((session, lease));
                 self.sessions
@@ -254,7 +267,32 @@ impl Model {
         }
     }
 
-    fn may_be_leased(
+    pub fn grant_lease(
+        &mut self,
+        id: SubscriptionId,
+        session: SessionId,
+        lease: LeaseName,
+        stamp: Timestamp,
+    ) {
+        let new_name = self.names.insert((id, session, lease));
+        assert!(new_name, "{lease:?} of {session:?} was used before");
+        let item = self.item(id, lease.offset.0);
+        item.state = State::Leased {
+            session,
+            delivery: lease.delivery,
+            at: stamp,
+        };
+        item.leases.push(PastLease {
+            session,
+            delivery: lease.delivery,
+            ending: None,
+        });
+        item.deliveries += 1;
+        item.first_attempt.get_or_insert(stamp);
+        self.counts.delivered += 1;
+    }
+
+    pub fn may_be_leased(
         &self,
         id: SubscriptionId,
         lease: LeaseName,
@@ -323,7 +361,7 @@ impl Model {
         );
     }
 
-    fn settle_one(
+    pub fn settle_one(
         &mut self,
         id: SubscriptionId,
         session: SessionId,
@@ -498,7 +536,7 @@ impl Model {
     }
 
     /// Counts a failure, then dead-letters the message or schedules its retry.
-    fn fail(
+    pub fn fail(
         &mut self,
         id: SubscriptionId,
         offset: u64,
@@ -530,7 +568,7 @@ impl Model {
             over.extend([DeadReason::Expired, DeadReason::MaxAge]);
         }
         if !over.is_empty() {
-            self.dead_letter_message(id, offset, over, applied);
+            self.end_message(id, offset, over, applied);
             return;
         }
         let (from, until) = match delay_ms {
@@ -580,7 +618,7 @@ impl Model {
         }
     }
 
-    fn release(
+    pub fn release(
         &mut self,
         id: SubscriptionId,
         offset: u64,
@@ -610,18 +648,18 @@ impl Model {
             over.extend([DeadReason::Expired, DeadReason::MaxAge]);
         }
         if !over.is_empty() {
-            self.dead_letter_message(id, offset, over, applied);
+            self.end_message(id, offset, over, applied);
         }
     }
 
     /// Applies a recall, which does not count toward any limit.
-    fn recall(&mut self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) {
+    pub fn recall(&mut self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) {
         let item = self.item(id, offset);
         item.deliveries -= 1;
         item.recalls += 1;
         item.state = State::Ready;
         if self.expires_with_lease(id, offset, applied) {
-            self.dead_letter_message(
+            self.end_message(
                 id,
                 offset,
                 vec![DeadReason::Expired, DeadReason::MaxAge],
@@ -634,11 +672,11 @@ impl Model {
     fn expires_with_lease(&self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) -> bool {
         let item = &self.subs[&id].items[offset as usize];
         let outlived = self.outlived(&self.subs[&id], offset, applied.stamp);
-        if self.subs[&id].dead_topic.is_empty() {
+        if self.subs[&id].dead_topic.is_empty() && !self.subs[&id].drops_expired {
             // Without a dead-letter topic there is no dead letter to show what the core chose.
             return item.is_expired || outlived == Some(true);
         }
-        (item.is_expired || outlived != Some(false)) && self.is_letter_new(id, offset, applied)
+        (item.is_expired || outlived != Some(false)) && self.is_removed(id, offset, applied)
     }
 }
 
@@ -685,7 +723,7 @@ fn ending(settlement: Option<&SettleOutcome>) -> Option<Ending> {
     }
 }
 
-fn names(ranges: &[LeaseRange]) -> Vec<LeaseName> {
+pub fn names(ranges: &[LeaseRange]) -> Vec<LeaseName> {
     let each = |range: &LeaseRange| {
         let (offset, delivery) = (range.offset.0, range.delivery);
         (0..u64::from(range.count)).map(move |i| name(offset + i, delivery))

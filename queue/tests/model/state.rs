@@ -4,14 +4,18 @@
 //! Durable state changes only when a record is applied (see `apply.rs`). Volatile state (credit, start times and
 //! pending proposals) changes when the driver makes the corresponding call on the core.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use millpond_protocol::control::{DeadReason, LeaseName, RedriveTarget};
 use millpond_protocol::{
     Delivery, Epoch, ProducerKey, SessionId, SubscriptionConfig, SubscriptionId, SubscriptionMode,
     Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::{FailureKind, Record, RecordId};
+use millpond_queue::{FailureKind, Labels, LeaseKind, LeaseRange, Record, RecordId, Taker};
+
+use crate::coverage::Rule;
+use crate::moves::Move;
+use crate::takers::WaitingTake;
 
 /// The precision with which the core applies a topic's TTL or a subscription's maximum age.
 pub const AGE_SLACK_MS: u64 = 1_100;
@@ -46,6 +50,13 @@ pub struct Model {
     pub maybe_lost: BTreeSet<(SessionId, LeaseName)>,
     /// Proposed leases that a seek invalidated before they were applied.
     pub invalidated: BTreeSet<(SubscriptionId, LeaseName)>,
+    /// The waiting takes, by ID.
+    pub takers: BTreeMap<u64, WaitingTake>,
+    /// The take behind each `Take` record in `pending`, in order.
+    pub proposed_takers: VecDeque<Taker>,
+    /// The time of the last restart.
+    pub started_at: Timestamp,
+    pub reached: BTreeSet<Rule>,
 }
 
 /// Event counts. They are compared with the core's counters, and show that the tests reach every feature.
@@ -93,7 +104,7 @@ pub struct Message {
     /// The topic and offset at which its body was originally published.
     pub body: (TopicId, u64),
     pub letter: Option<ExpectedLetter>,
-    /// A redrive to the topic created this message.
+    /// The message refers to another's body without being a dead letter, as after a redrive to the topic or a move.
     pub copy: bool,
 }
 
@@ -136,6 +147,13 @@ pub struct Sub {
     pub line: Vec<SessionId>,
     /// A seek has moved the subscription.
     pub was_moved: bool,
+    pub labels: Labels,
+    pub created_at: Timestamp,
+    pub changed_at: Timestamp,
+    /// Expired messages are dropped instead of dead-lettered.
+    pub drops_expired: bool,
+    /// Every move task, oldest first.
+    pub moves: Vec<Move>,
 }
 
 /// The state of one message in one queue subscription.
@@ -163,6 +181,20 @@ pub struct Item {
     pub is_expired: bool,
     /// A seek has affected the message, so the core may have forgotten its earlier settlements.
     pub was_moved: bool,
+    /// The length of `leases` at the last seek, and at the last redrive.
+    pub leases_before_seek: usize,
+    pub leases_before_redrive: usize,
+    /// The term of the latest timed lease.
+    pub term: Term,
+    /// The time of the first take that was not given back.
+    pub first_taken: Option<Timestamp>,
+}
+
+/// The beginning and the end of a timed lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Term {
+    pub taken_at: Timestamp,
+    pub deadline: Timestamp,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -290,6 +322,15 @@ impl Item {
         matches!(self.state, State::Acked | State::Dead | State::Gone)
     }
 
+    pub fn is_waiting(&self) -> bool {
+        !self.is_finished() && self.lease().is_none()
+    }
+
+    /// Returns the number of deliveries since the last redrive.
+    pub fn receives(&self) -> u32 {
+        self.deliveries - self.before_redrive.0
+    }
+
     /// Returns whether the rules leave it open if this message is delivered in isolation.
     pub fn may_be_isolated(&self) -> bool {
         self.suspect == Suspect::Maybe || self.lost_last.is_some()
@@ -309,6 +350,13 @@ impl Item {
             } => Some((session, delivery)),
             _ => None,
         }
+    }
+}
+
+impl PastLease {
+    /// Returns the kind of a timed lease, or `None` for a session's.
+    pub fn kind(&self) -> Option<LeaseKind> {
+        LeaseKind::of(self.session)
     }
 }
 
@@ -400,21 +448,23 @@ impl Model {
     /// Returns a subscription's leases that are proposed but not yet applied.
     pub fn proposed_of(&self, sub: SubscriptionId) -> Vec<LeaseName> {
         let mut out = Vec::new();
-        for record in &self.pending {
-            if let Record::Lease {
+        for range in self.proposed_ranges(sub) {
+            let all = range.offset.0..range.offset.0 + u64::from(range.count);
+            out.extend(all.map(|offset| name(offset, range.delivery)));
+        }
+        out
+    }
+
+    fn proposed_ranges(&self, sub: SubscriptionId) -> impl Iterator<Item = &LeaseRange> {
+        self.pending.iter().flat_map(move |record| match record {
+            Record::Lease {
                 subscription,
                 ranges,
                 ..
-            } = record
-                && *subscription == sub
-            {
-                for range in ranges {
-                    let all = range.offset.0..range.offset.0 + u64::from(range.count);
-                    out.extend(all.map(|offset| name(offset, range.delivery)));
-                }
-            }
-        }
-        out
+            } if *subscription == sub => &ranges[..],
+            Record::Take(take) if take.subscription == sub => &take.ranges[..],
+            _ => &[],
+        })
     }
 
     pub fn applied_leases(&self, session: SessionId) -> Vec<LeaseName> {
@@ -431,18 +481,8 @@ impl Model {
 
     /// Returns whether a lease on this message is proposed but not yet applied.
     pub fn is_proposed(&self, sub: SubscriptionId, offset: u64) -> bool {
-        self.pending.iter().any(|record| match record {
-            Record::Lease {
-                subscription,
-                ranges,
-                ..
-            } => {
-                *subscription == sub
-                    && ranges.iter().any(|range| {
-                        (range.offset.0..range.offset.0 + u64::from(range.count)).contains(&offset)
-                    })
-            }
-            _ => false,
+        self.proposed_ranges(sub).any(|range| {
+            (range.offset.0..range.offset.0 + u64::from(range.count)).contains(&offset)
         })
     }
 

@@ -69,8 +69,25 @@ impl Model {
         let Outcome::SubscriptionCreated(id) = *applied.outcome else {
             panic!("a created subscription has an id: {:?}", applied.outcome);
         };
+        self.add_sub(id, topic, name, config, clamp(start, first, next), applied);
+        if !dead_topic.is_empty() {
+            self.dead_topic(&dead_topic, applied.core);
+        }
+        self.subs.get_mut(&id).unwrap().dead_topic = dead_topic;
+    }
+
+    /// Adds a subscription that has no dead-letter topic yet.
+    pub fn add_sub(
+        &mut self,
+        id: SubscriptionId,
+        topic: TopicId,
+        name: &str,
+        config: &SubscriptionConfig,
+        start: u64,
+        applied: &Applied<'_>,
+    ) {
         self.fresh_id(2, u64::from(id.0));
-        let start = clamp(start, first, next);
+        let next = self.topics[&topic].next();
         let mut items = vec![Item::default(); next as usize];
         items
             .iter_mut()
@@ -88,7 +105,7 @@ impl Model {
             topic,
             name: name.to_owned(),
             config: config.clone(),
-            dead_topic: dead_topic.clone(),
+            dead_topic: String::new(),
             paused: false,
             start,
             items,
@@ -100,11 +117,13 @@ impl Model {
             },
             line: Vec::new(),
             was_moved: false,
+            labels: Default::default(),
+            created_at: applied.stamp,
+            changed_at: applied.stamp,
+            drops_expired: false,
+            moves: Vec::new(),
         };
         self.subs.insert(id, sub);
-        if !dead_topic.is_empty() {
-            self.dead_topic(&dead_topic, applied.core);
-        }
     }
 
     /// Returns whether this topic is a dead-letter topic.
@@ -114,7 +133,7 @@ impl Model {
     }
 
     /// Returns whether any subscription on this topic has a dead-letter topic.
-    fn has_dead_letter_topic(&self, name: &str) -> bool {
+    pub fn has_dead_letter_topic(&self, name: &str) -> bool {
         let Some(id) = self.topic_named(name) else {
             return false;
         };
@@ -123,7 +142,7 @@ impl Model {
     }
 
     /// Returns whether dead letters sent from `topic` to `dead` could end up back in `topic`.
-    fn cycle(&self, topic: TopicId, dead: &str) -> bool {
+    pub fn cycle(&self, topic: TopicId, dead: &str) -> bool {
         let mut seen = vec![self.topics[&topic].name.clone()];
         let mut ahead = vec![dead.to_owned()];
         while let Some(name) = ahead.pop() {
@@ -232,6 +251,7 @@ impl Model {
                     ..Item::default()
                 };
             }
+            item.leases_before_seek = item.leases.len();
         }
         let gone = self.topics[&self.subs[&id].topic].gone.clone();
         let sub = self.subs.get_mut(&id).unwrap();

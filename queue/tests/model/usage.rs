@@ -17,11 +17,16 @@ impl World {
             return;
         };
         let last = self.model.producers[&publish.producer].last;
+        self.check_refusal(publish, last, error.code);
+    }
+
+    /// Checks that admission had a reason to refuse the messages with sequence numbers above `last`.
+    pub fn check_refusal(&self, publish: PublishRecord<'_>, last: u64, code: ErrorCode) {
         let batch = Batch::read(publish.previous, publish.count, publish.messages);
         let new = batch.messages.iter().filter(|(number, _)| *number > last);
         let new: Vec<_> = new.map(|(_, message)| message).collect();
         let config = &self.model.topics[&publish.topic].config;
-        match error.code {
+        match code {
             ErrorCode::BacklogLimit => {
                 assert_eq!(config.on_limit, OnLimit::RefusePublish);
                 let held = self.model.messages_where(publish.topic, Model::is_needed);
@@ -42,8 +47,8 @@ impl World {
     pub fn check_sizes(&self) {
         for (id, topic) in &self.model.topics {
             let mut messages = (0..).zip(&topic.messages);
-            if messages.any(|(at, message)| message.body != (*id, at)) {
-                // The size of a reference to a redriven message may be an estimate.
+            if topic.is_dead || messages.any(|(at, message)| message.body != (*id, at)) {
+                // The size of a reference may be an estimate, and a dead-letter topic also keeps parked messages.
                 continue;
             }
             let sum = |predicate: Predicate| {

@@ -11,6 +11,7 @@ use millpond_queue::{Counters, Effect, Options, Outcome, Queue, Record, RecordId
 
 use crate::apply::Applied;
 use crate::proposals::DispatchPass;
+use crate::sessionless::Clients;
 use crate::state::*;
 
 pub struct World {
@@ -33,6 +34,7 @@ pub struct World {
         millpond_protocol::control::LeaseName,
     )>,
     pub opened_with: Vec<millpond_protocol::control::ProducerResume>,
+    pub clients: Clients,
 }
 
 struct Entry {
@@ -66,6 +68,7 @@ impl World {
             sessions_opened: 0,
             past: Vec::new(),
             opened_with: Vec::new(),
+            clients: Clients::default(),
         };
         world.commit(&Record::Start { recovery_epoch: 1 });
         world
@@ -121,6 +124,11 @@ impl World {
                 }
             }
         }
+        if let Record::Take(take) = record {
+            self.finish_take(take.subscription, &outcome);
+        }
+        // Waiting takes are volatile, so a replay ends none.
+        effects.retain(|effect| !matches!(effect, Effect::TakerEnded { .. }));
         self.log.push(Entry {
             place,
             stamp: self.now,
@@ -171,7 +179,10 @@ impl World {
     /// Calls dispatch until the core has nothing more to propose, without applying anything. Returns the number of
     /// proposals.
     pub fn dispatch(&mut self, budget: usize) -> usize {
-        let mut turn = DispatchPass::default();
+        let mut turn = DispatchPass {
+            budget,
+            ..DispatchPass::default()
+        };
         let mut count = 0;
         for _ in 0..TURNS_MAX {
             let mut proposals = Vec::new();
@@ -381,6 +392,7 @@ impl World {
             "I7, the ack floor: {view:?} {sub:?}"
         );
         assert_eq!(view.dead_letter, sub.dead_topic);
+        self.check_labelled(sub);
         let unfinished = sub.count(|item| !item.is_finished());
         assert_eq!(view.backlog, unfinished, "{view:?} {sub:?}");
         assert_eq!(
@@ -447,6 +459,8 @@ impl World {
     /// Checks that nothing is stuck: with one well-behaved consumer per subscription, every message gets finished.
     pub fn drain(&mut self) {
         self.restart();
+        let deadlines = self.model.subs.values().flat_map(Sub::deadlines);
+        self.now = deadlines.fold(self.now, Timestamp::max);
         for id in self.model.subs.keys().copied().collect::<Vec<_>>() {
             self.commit(&Record::SubscriptionResume { subscription: id });
             for session in self.model.sessions_of(id) {
@@ -523,7 +537,7 @@ impl World {
 
     fn is_finished(&self, sub: &Sub) -> bool {
         match sub.is_queue() {
-            true => sub.items.iter().all(Item::is_finished),
+            true => sub.items.iter().all(Item::is_finished) && sub.running_move().is_none(),
             false => sub.committed == self.model.topics[&sub.topic].next(),
         }
     }

@@ -1,0 +1,61 @@
+//! The rules for takes and labelled queues that the generated operations must reach, so that no property holds only
+//! because its case never arises.
+
+macro_rules! rules {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Rule {
+            $($(#[$doc])* $name,)*
+        }
+
+        impl Rule {
+            pub const ALL: &[Self] = &[$(Self::$name,)*];
+        }
+    };
+}
+
+rules! {
+    Appended,
+    TakeBesideSession,
+    /// A message changed between the proposal of a take and its record.
+    TakeOvertaken,
+    TakeAwaitsTimeout,
+    TakeCancelled,
+    TakeEndedByDelete,
+    NothingToTake,
+    GivenBack,
+    DeadLetterTaken,
+
+    NativeSettled,
+    Extended,
+    TooLong,
+    DeleteCurrent,
+    DeleteWaiting,
+    DeleteLater,
+    DeleteFinished,
+    DeleteRefused,
+    HideCurrent,
+    HideZero,
+    HideWaiting,
+    HideLater,
+    HideRefused,
+
+    NativeTimedOut,
+    VisibilityTimedOut,
+    TimedOutAcrossRestart,
+    /// A lease was extended between the proposal of its timeout and that record.
+    TimeoutOvertaken,
+
+    LabelsRefused,
+    CycleRefused,
+    TargetDeleted,
+    LinkRestored,
+    /// A dead letter failed again and went on to the next topic of a chain.
+    DeadLetterChained,
+    ExpiredDropped,
+
+    MovedBack,
+    MovedToDestination,
+    MoveCancelled,
+    MoveFailed,
+}

@@ -1,0 +1,208 @@
+//! The model's rules for move tasks. A task moves every message that waits when it is reached, each exactly once.
+
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId};
+use millpond_queue::{LabelledRecord, MoveState, MoveView, Outcome, Record};
+
+use crate::apply::{Applied, reasons};
+use crate::coverage::Rule;
+use crate::state::*;
+
+#[derive(Clone, Debug)]
+pub struct Move {
+    pub view: MoveView,
+    destination: Option<TopicId>,
+    /// The offsets that the task has yet to examine.
+    next: u64,
+    end: u64,
+}
+
+impl Model {
+    pub fn start_move(
+        &mut self,
+        id: SubscriptionId,
+        destination: Option<TopicId>,
+        rate_per_s: Option<u32>,
+        applied: &Applied<'_>,
+    ) {
+        let Some(sub) = self.subs.get(&id) else {
+            applied.accepted(&[ErrorCode::UnknownSubscription]);
+            return;
+        };
+        let is_missing = destination.is_some_and(|topic| !self.topics.contains_key(&topic));
+        if !applied.accepted(&reasons(&[
+            (!sub.is_queue(), ErrorCode::WrongMode),
+            (sub.running_move().is_some(), ErrorCode::AlreadyExists),
+            (destination == Some(sub.topic), ErrorCode::InvalidPolicy),
+            (is_missing, ErrorCode::UnknownTopic),
+        ])) {
+            return;
+        }
+        let Outcome::Move(started) = applied.outcome else {
+            panic!("a move must return its task: {:?}", applied.outcome);
+        };
+        let view = MoveView {
+            id: started.id,
+            destination: destination.map(|topic| self.topics[&topic].name.clone()),
+            rate_per_s,
+            started_at: applied.stamp,
+            total: sub.count(Item::is_waiting),
+            moved: 0,
+            state: MoveState::Running,
+        };
+        assert_eq!(*started, view);
+        let task = Move {
+            view,
+            destination,
+            next: sub.items.iter().take_while(|i| i.is_finished()).count() as u64,
+            end: sub.items.len() as u64,
+        };
+        self.fresh_id(5, started.id);
+        self.subs.get_mut(&id).unwrap().moves.push(task);
+    }
+
+    pub fn cancel_move(&mut self, id: SubscriptionId, task: u64, applied: &Applied<'_>) {
+        let running = self.running_move(id, task);
+        let refusals = reasons(&[(running.is_none(), ErrorCode::OffsetOutOfRange)]);
+        if let (true, Some(task)) = (applied.accepted(&refusals), running) {
+            task.view.state = MoveState::Cancelled;
+            assert_eq!(*applied.outcome, Outcome::Move(task.view.clone()));
+            self.reached.insert(Rule::MoveCancelled);
+        }
+    }
+
+    pub fn move_step(
+        &mut self,
+        id: SubscriptionId,
+        number: u64,
+        offsets: &[Offset],
+        next: Offset,
+        applied: &Applied<'_>,
+    ) {
+        let Some(mut task) = self.running_move(id, number).cloned() else {
+            return;
+        };
+        task.next = next.0;
+        if task.next >= task.end {
+            task.view.state = MoveState::Completed;
+        }
+        for offset in offsets {
+            // The message may have been taken or finished since the step was proposed.
+            if !self.item(id, offset.0).is_waiting() {
+                continue;
+            }
+            let is_moved = match task.destination {
+                Some(topic) => self.move_to(id, offset.0, topic, applied),
+                None => self.move_back(id, offset.0, applied),
+            };
+            if !is_moved {
+                task.view.state = applied.core.moves(id).remove(0).state;
+                assert!(matches!(task.view.state, MoveState::Failed(_)), "{task:?}");
+                self.reached.insert(Rule::MoveFailed);
+                break;
+            }
+            task.view.moved += 1;
+            self.counts.redriven += 1;
+        }
+        *self.running_move(id, number).unwrap() = task;
+    }
+
+    /// Appends a message to `topic` as a new one with the same body. Returns false if the topic is gone.
+    fn move_to(
+        &mut self,
+        id: SubscriptionId,
+        at: u64,
+        topic: TopicId,
+        applied: &Applied<'_>,
+    ) -> bool {
+        if !self.topics.contains_key(&topic) {
+            return false;
+        }
+        let message = Message {
+            published: applied.stamp,
+            delay_ms: 0,
+            ttl_ms: 0,
+            max_attempts: 0,
+            initial_ms: 0,
+            letter: None,
+            copy: true,
+            ..*self.message(&self.subs[&id], at)
+        };
+        self.add_message(topic, message);
+        self.item(id, at).state = State::Gone;
+        self.reached.insert(Rule::MovedToDestination);
+        true
+    }
+
+    /// Returns a dead letter to the subscription in which it failed, or else to that topic. Returns false if the
+    /// message is no dead letter, or both are gone.
+    fn move_back(&mut self, id: SubscriptionId, at: u64, applied: &Applied<'_>) -> bool {
+        let sub = &self.subs[&id];
+        let letter = self.message(sub, at).letter.as_ref();
+        if !letter.is_some_and(|letter| self.topics.contains_key(&letter.topic)) {
+            return false;
+        }
+        let letter = self.take_letter(sub.topic, at, applied).unwrap();
+        match self.subs.contains_key(&letter.sub) {
+            true => self.revive(letter.sub, &letter),
+            false => self.copy(letter.topic, &letter, applied),
+        }
+        self.reached.insert(Rule::MovedBack);
+        true
+    }
+
+    /// Checks that a step keeps to the task's rate and holds exactly the waiting messages of its range.
+    pub fn check_move_step(&self, record: &LabelledRecord, now: Timestamp) {
+        let LabelledRecord::MoveStep {
+            subscription,
+            task,
+            offsets,
+            next,
+        } = record
+        else {
+            panic!("dispatch must not propose {record:?}");
+        };
+        let sub = &self.subs[subscription];
+        let running = sub.running_move().expect("the task is running");
+        assert_eq!(running.view.id, *task);
+        assert!(!self.is_step_pending(*task), "two steps of {running:?}");
+        let range = running.next..next.0.min(running.end);
+        let waiting = range.filter(|at| sub.items[*at as usize].is_waiting());
+        assert_eq!(*offsets, waiting.map(Offset).collect::<Vec<_>>(), "{sub:?}");
+        if let Some(rate) = running.view.rate_per_s.map(u64::from) {
+            let ms = now.ms_since(running.view.started_at) + 1;
+            // Each step is paid for afterwards, and a restart forgets the last one.
+            let unpaid = (rate / 10).max(1) * u64::from(self.recovery_epoch);
+            let moved = running.view.moved + offsets.len() as u64;
+            assert!(moved <= rate * ms / 1_000 + unpaid, "too fast: {running:?}");
+        }
+    }
+
+    /// Checks that every task without a rate limit has a step under way.
+    pub fn check_no_move_left(&self) {
+        for task in self.subs.values().filter_map(Sub::running_move) {
+            let is_paced = task.view.rate_per_s.is_some();
+            assert!(is_paced || self.is_step_pending(task.view.id), "{task:?}");
+        }
+    }
+
+    fn is_step_pending(&self, number: u64) -> bool {
+        self.pending.iter().any(|record| match record {
+            Record::Labelled(record) => {
+                matches!(**record, LabelledRecord::MoveStep { task, .. } if task == number)
+            }
+            _ => false,
+        })
+    }
+
+    fn running_move(&mut self, id: SubscriptionId, number: u64) -> Option<&mut Move> {
+        let last = self.subs.get_mut(&id)?.moves.last_mut();
+        last.filter(|task| task.view.id == number && task.view.state == MoveState::Running)
+    }
+}
+
+impl Sub {
+    pub fn running_move(&self) -> Option<&Move> {
+        let last = self.moves.last();
+        last.filter(|task| task.view.state == MoveState::Running)
+    }
+}

@@ -11,8 +11,9 @@
 //! Memory for a large response is reserved before the response is built, and stays reserved until the API drops the
 //! [`Completed`] value. A client that never reads its responses therefore holds a bounded amount.
 
+mod slots;
+
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
@@ -22,8 +23,9 @@ use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_wal::storage::Storage;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+pub use self::slots::RequestSlot;
+use self::slots::RequestSlots;
 use super::audit::PendingEntry;
 use super::auth::{Action, Caller, is_forbidden};
 use super::mint::{self, Minted};
@@ -33,8 +35,6 @@ use super::{Context, ServiceError, browse, rights};
 use crate::memory::{Class, Permit};
 use crate::shard::io::{Input, ResolvedRequest, ShardResponse, StreamId};
 
-/// The maximum number of requests in flight per session. Each may produce a response of the maximum size.
-const REQUESTS_MAX: u32 = 8;
 /// The memory reserved for a listing: enough for a thousand topics with one subscription each. A longer listing is only
 /// partly accounted for.
 const LISTING_BYTES: u64 = 1 << 20;
@@ -416,47 +416,6 @@ impl AdminRequest {
     }
 }
 
-/// Limits the requests that one session has in flight.
-struct RequestSlots {
-    /// Every request takes one of these [`REQUESTS_MAX`] permits.
-    requests: Arc<Semaphore>,
-    /// The same number of permits, for responses that need memory. A page takes one. A listing takes all, because a
-    /// session must not hold memory for one response while it waits for the memory of another. Changes take none, so
-    /// one that is blocked by a full disk does not block listings.
-    responses: Arc<Semaphore>,
-}
-
-/// Permission for one request to be in flight.
-pub struct RequestSlot {
-    _request: OwnedSemaphorePermit,
-    _responses: OwnedSemaphorePermit,
-}
-
-impl RequestSlots {
-    fn new() -> Self {
-        let all = || Arc::new(Semaphore::new(REQUESTS_MAX as usize));
-        Self {
-            requests: all(),
-            responses: all(),
-        }
-    }
-
-    async fn acquire(&self, request: &AdminRequest) -> RequestSlot {
-        let responses = match request.is_listing() {
-            true => REQUESTS_MAX,
-            false => u32::from(request.is_page()),
-        };
-        let request = Arc::clone(&self.requests).acquire_owned().await;
-        let responses = Arc::clone(&self.responses)
-            .acquire_many_owned(responses)
-            .await;
-        RequestSlot {
-            _request: request.expect("the semaphore is never closed"),
-            _responses: responses.expect("the semaphore is never closed"),
-        }
-    }
-}
-
 fn mismatched() -> WireError {
     debug_assert!(false, "calls get replies, and requests get responses");
     let text = "the broker produced the wrong kind of response; please report this bug";
@@ -467,7 +426,6 @@ fn mismatched() -> WireError {
 mod tests {
     use std::time::Duration;
 
-    use millpond_protocol::Offset;
     use tokio::time::timeout;
     use tokio_util::sync::CancellationToken;
 
@@ -475,26 +433,6 @@ mod tests {
     use crate::EmbeddedBroker;
     use crate::service::auth::{Revocable, authenticate};
     use crate::shard::io::Output;
-
-    #[tokio::test]
-    async fn a_listing_waits_for_pages_but_not_for_changes_blocked_by_a_full_disk() {
-        let slots = RequestSlots::new();
-        let (name, topic) = ("orders".to_owned(), "orders".to_owned());
-        let purge = AdminRequest::Request(Request::TopicPurge { name });
-        let _blocked = slots.acquire(&purge).await;
-        let peek = AdminRequest::Request(Request::Peek {
-            topic,
-            from: Offset(0),
-            limit: 1,
-        });
-        let page = slots.acquire(&peek).await;
-        let status = AdminRequest::Request(Request::Status);
-        let waiting = timeout(Duration::ZERO, slots.acquire(&status)).await;
-        assert!(waiting.is_err(), "the page may be waiting for memory");
-        drop(page);
-        let taken = timeout(Duration::ZERO, slots.acquire(&status)).await;
-        assert!(taken.is_ok(), "the blocked purge must not delay a listing");
-    }
 
     /// A connection that is nothing but a "closed" flag.
     impl Revocable for CancellationToken {

@@ -97,8 +97,8 @@ pub async fn join(
 
 /// Returns the SQS key of a data directory, and creates it if there is none.
 ///
-/// A member normally gets the key when it founds or joins its cluster. One that has none derives it from the cluster's
-/// authority, so that all members without the file arrive at the same key.
+/// A member normally gets the key when it founds or joins its cluster. If the file is missing, the key is derived
+/// from the cluster's authority, so that all members without the file arrive at the same key.
 pub fn sqs_key(data: &Path) -> io::Result<SqsKey> {
     SqsKey::load_or(data, || {
         // An authority that cannot be read either stops the member's startup or is about to be replaced.

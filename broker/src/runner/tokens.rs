@@ -1,7 +1,7 @@
 //! A copy of the API tokens that any thread can read without asking the shard.
 //!
-//! The shard thread replaces the copy before it sends any response, so a client that was told of a new or revoked token
-//! finds the copy changed. It does so on followers too, and it ends tokens when they expire by the broker's clock.
+//! The shard thread replaces the copy before it sends any response, so a token change is in effect once it is
+//! acknowledged. It does so on followers too, and it ends tokens when they expire by the broker's clock.
 //!
 //! A token keeps its [`LiveToken`] from one copy to the next. All of its connections therefore share one publish rate,
 //! and learn together that it has ended.

@@ -81,7 +81,7 @@ pub(super) async fn check<S: Storage>(
                 "has no redrive job {job} among the topics on which it has the action {action}"
             ))),
         },
-        // The shard refuses a session that has ended. One that is yet to be opened will have a new random secret.
+        // The shard refuses a session that has ended. A future session will have a new random secret.
         Need::Session(session) => match topic_of_session(context, session).await? {
             Some(topic) if !limits.allows(Action::Consume, Some(&topic)) => {
                 Err(caller.forbidden("may not consume the topic of this session"))

@@ -7,6 +7,7 @@ mod dead;
 mod dispatch;
 mod expiry;
 mod impact;
+mod labelled;
 mod limits;
 mod publish;
 mod recall;
@@ -16,6 +17,7 @@ mod sessions;
 mod settle;
 mod snapshot;
 mod streams;
+mod timed;
 mod view;
 
 use bytes::{Bytes, BytesMut};

@@ -243,3 +243,77 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn the_bytes_of_timed_and_labelled_records_never_change() {
+    let subscription = SubscriptionId(3);
+    let lease = LeaseName {
+        offset: Offset(7),
+        delivery: Delivery(2),
+    };
+    let ranges = vec![LeaseRange {
+        offset: Offset(7),
+        count: 4,
+        delivery: Delivery(2),
+    }];
+    let (kind, lease_ms) = (LeaseKind::Visibility, 100);
+    let take = Record::Take(TakeRecord {
+        subscription,
+        kind,
+        lease_ms,
+        ranges,
+    });
+    let items = vec![TakenSettlement {
+        lease,
+        settlement: Settlement::Hide { ms: 9 },
+        taken_at: Some(Timestamp(5)),
+        history: Vec::new(),
+    }];
+    let settle = Record::SettleTaken(SettleTakenRecord {
+        subscription,
+        items,
+    });
+    let (failed, released) = (Vec::new(), vec![lease]);
+    let timed_out = Record::TimedOut(TimedOutRecord {
+        subscription,
+        failed,
+        released,
+    });
+    let change = QueueChange {
+        labels: vec![("k".into(), Some("v".into()))],
+        max_age_ms: Some(8),
+        dead_letter: Some(Some(DeadLetterLink {
+            topic: "d".into(),
+            max_deliveries: 5,
+        })),
+        is_setting: true,
+    };
+    let labelled = |record| Record::Labelled(Box::new(record));
+    let golden: [(Record<'_>, u8, &[u8]); 5] = [
+        (take, 36, &[3, 1, 100, 1, 7, 4, 2]),
+        (settle, 37, &[3, 1, 7, 2, 6, 9, 1, 5, 0]),
+        (timed_out, 38, &[3, 0, 1, 7, 2]),
+        (
+            labelled(LabelledRecord::Update {
+                subscription,
+                change,
+            }),
+            72,
+            &[1, 3, 1, 1, b'k', 1, 1, b'v', 1, 8, 1, 1, 1, b'd', 5, 1],
+        ),
+        (
+            labelled(LabelledRecord::CancelMove {
+                subscription,
+                task: 6,
+            }),
+            72,
+            &[5, 3, 6],
+        ),
+    ];
+    for (record, kind, bytes) in golden {
+        assert_eq!((record.kind(), &bytes_of(&record)[..]), (kind, bytes));
+        assert_eq!(Record::decode(kind, bytes), Ok(record));
+    }
+    let append = Record::Append(PublishRecord::without_producer(TopicId(1), 5, b"xy"));
+    assert_eq!(Record::decode(24, &bytes_of(&append)), Ok(append));
+}

@@ -106,14 +106,19 @@ pub async fn resign(node: &Node, limit: Duration) {
     }
 }
 
-/// Returns the living voter that is best placed to lead next: one with disk space, then the one with the longest log.
+/// Returns the living voter that is best placed to lead next: one whose data is intact, then one with disk space,
+/// then the one with the longest log.
 pub fn best_successor(node: &Node) -> Option<MemberId> {
     let metrics = node.metrics();
     let voters = metrics.membership_config.voter_ids();
     let others = voters.filter(|&id| id != node.context.id && node.is_alive(id));
     others.max_by_key(|&id| {
         let peer = node.context.peer(id);
-        (!peer.is_disk_low, peer.confirmed_in(metrics.current_term))
+        (
+            !peer.needs_repair,
+            !peer.is_disk_low,
+            peer.confirmed_in(metrics.current_term),
+        )
     })
 }
 

@@ -1,6 +1,6 @@
 //! Remembers how far each member's log is known to reach, to recognize a data directory that was restored from a backup.
 //!
-//! A member never loses an entry that is committed and that it has confirmed, whoever leads later. The leader sends
+//! A member never loses an entry that is committed and that it has confirmed, even under a later leader. The leader sends
 //! these indexes with its heartbeats. Every member keeps them in `DATA/cluster/progress`, so they outlast elections and
 //! restarts. The file is only a guard: if it is outdated or missing, an old directory may go unnoticed.
 

@@ -25,7 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::Store;
-use super::membership::confirmed;
+use super::leadership::best_successor;
 use super::node::Node;
 use super::peer::copy::{self, Received};
 use super::peer::credentials::Authority;
@@ -177,13 +177,11 @@ pub(super) async fn send_copy(
 }
 
 fn hand_over_to_intact_voter(node: &Node) {
-    let metrics = node.metrics();
     let is_fit = |&id: &MemberId| {
         let peer = node.context.peer(id);
-        id != node.context.id && node.is_alive(id) && !peer.needs_repair && !peer.is_disk_low
+        !peer.needs_repair && !peer.is_disk_low
     };
-    let voters = metrics.membership_config.voter_ids().filter(is_fit);
-    if let Some(successor) = voters.max_by_key(|&id| confirmed(&metrics, id)) {
+    if let Some(successor) = best_successor(node).filter(is_fit) {
         node.successor.send_replace(Some(successor));
     }
 }

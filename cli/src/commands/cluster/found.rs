@@ -62,7 +62,7 @@ pub async fn init(args: InitArgs, global: &GlobalArgs) -> Result<(), Failure> {
     }
     let config = builder.config().clone();
     let founded = with_progress(builder, BrokerBuilder::found_cluster, global.output).await?;
-    let then = "Then add two more members, each with a token from `millpond cluster invite`:";
+    let then = "Then add two more members, each with a token of its own:";
     args.member.report(&founded, &config, then, global.output)
 }
 
@@ -78,7 +78,7 @@ pub async fn recover(args: RecoverArgs, global: &GlobalArgs) -> Result<(), Failu
     std::fs::read_dir(&path).map_err(|error| Failure::Read { path, error })?;
     let founded = with_progress(builder, BrokerBuilder::recover_cluster, global.output).await?;
     let then = "Never start the other members of the old cluster again. Replace them, each with an empty data\n\
-                directory and a token from `millpond cluster invite`:";
+                directory and a token of its own:";
     args.member.report(&founded, &config, then, global.output)
 }
 
@@ -150,8 +150,11 @@ impl MemberArgs {
         fields.extend(ca.map(|ca| ("CA", ca)));
         output::fields(&fields)?;
         output::line(format!(
-            "\nStart this member:\n  {}\n{then}\n  millpond serve --data DIR --listen ADDR --peer-listen ADDR --join TOKEN",
-            self.serve_line(founded, config)
+            "\nStart this member:\n  {}\n{then}\n  millpond cluster invite --data {} --server {}\n  \
+             millpond serve --data DIR --listen ADDR --peer-listen ADDR --join TOKEN",
+            self.serve_line(founded, config),
+            text::shell_word(data),
+            founded.address
         ))
     }
 

@@ -22,8 +22,14 @@ pub struct Args {
     /// Measure clusters of three nodes instead of single servers: millpond, nats and rabbitmq.
     #[arg(long)]
     pub clusters: bool,
-    /// The millpond executable that runs the cluster's brokers.
-    #[arg(long, default_value = "millpond", value_name = "FILE", value_parser = program, requires = "clusters")]
+    /// Measure SQS-compatible servers instead: millpond and fauxqs.
+    #[arg(long, conflicts_with_all = ["clusters", "html"])]
+    pub sqs: bool,
+    /// The fauxqs executable to start. It listens on all addresses, so run this in a network namespace of its own.
+    #[arg(long, value_name = "FILE", value_parser = program, requires = "sqs")]
+    pub fauxqs: Option<PathBuf>,
+    /// The millpond executable that runs the brokers for --clusters and --sqs.
+    #[arg(long, default_value = "millpond", value_name = "FILE", value_parser = program)]
     pub millpond: PathBuf,
     /// Number of times to kill Millpond's leader, to pause it, and to transfer its leadership.
     #[arg(long, default_value_t = 20, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=1_000), requires = "clusters")]

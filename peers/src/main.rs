@@ -3,6 +3,7 @@
 //! ```text
 //! cargo run --release -p millpond-peers -- [--quick] [--rounds N] [--only NAME,…] [--json FILE] [--html FILE]
 //! cargo run --release -p millpond-peers -- --clusters --millpond FILE [--failovers N]
+//! cargo run --release -p millpond-peers -- --sqs --millpond FILE [--fauxqs FILE]
 //! ```
 //!
 //! Servers run one at a time, each with its own directory and port. A missing server is listed and then skipped.
@@ -21,6 +22,7 @@ mod measure;
 mod peer;
 mod report;
 mod servers;
+mod sqs;
 
 use std::process::ExitCode;
 
@@ -45,7 +47,6 @@ fn run(args: &Args) -> Result<ExitCode> {
         millpond_broker::runtime()?.block_on(servers::millpond::serve(dir))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let mut report = Report::new(args)?;
     // The servers are in their own process groups and do not receive these signals, so this process must stop them.
     let signals = [
         SignalKind::interrupt(),
@@ -53,6 +54,12 @@ fn run(args: &Args) -> Result<ExitCode> {
         SignalKind::hangup(),
     ];
     let (runtime, stopped) = common::runtime(&signals)?;
+    if args.sqs {
+        let measured = runtime.block_on(Abortable::new(Box::pin(sqs::run_all(args)), stopped));
+        measured.ok().context("interrupted")??;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut report = Report::new(args)?;
     let measuring = async {
         if args.clusters {
             return clusters::run_all(args, &mut report).await;

@@ -29,8 +29,8 @@ use clap::FromArgMatches;
 use tokio::runtime::Runtime;
 
 use crate::commands::{
-    Cli, Command, RequestCommand, cluster, completions, dead_letters, help, log, man, peek,
-    receive, send, serve, status, subscription, token, topic,
+    Cli, Command, RequestCommand, cluster, completions, dead_letters, help, log, man, message,
+    peek, receive, send, serve, status, subscription, token, topic,
 };
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
@@ -125,6 +125,7 @@ async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Fa
         RequestCommand::Topic(command) => topic::run(command, &client, format).await,
         RequestCommand::Subscription(command) => subscription::run(command, &client, format).await,
         RequestCommand::DeadLetters(command) => dead_letters::run(command, &client, format).await,
+        RequestCommand::Message(command) => message::run(command, &client, format).await,
         RequestCommand::Peek(args) => peek::run(&args, &client, format).await,
         RequestCommand::Token(command) => token::run(command, &client, format).await,
         RequestCommand::Status(args) => status::run(&args, &client, format).await,

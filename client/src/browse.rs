@@ -1,7 +1,9 @@
 //! Inspects the messages of a queue subscription without delivering them. Needs protocol version 2.
 
 use millpond_protocol::Offset;
-use millpond_protocol::call::{ListReady, MessageStatus, ReadMessages, ReadyList, ShowMessage};
+use millpond_protocol::call::{
+    Explain, Explanation, ListReady, MessageStatus, ReadMessages, ReadyList, ShowMessage,
+};
 use millpond_protocol::control::Response;
 
 use crate::admin::PeekPage;
@@ -56,6 +58,25 @@ impl Client {
             }),
             _ => Err(Error::Protocol("its reply has no messages".to_owned())),
         }
+    }
+
+    /// Returns a message's counts and failures, and every reason why it is waiting. Changes nothing.
+    ///
+    /// # Errors
+    /// The same as [`ready_messages`](Self::ready_messages).
+    pub async fn explain(
+        &self,
+        topic: &str,
+        subscription: &str,
+        offset: Offset,
+    ) -> Result<Explanation, Error> {
+        let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
+        self.call(&Explain {
+            topic,
+            subscription,
+            offset,
+        })
+        .await
     }
 
     /// Returns the state of one message, with its retry time or its dead-letter reason.

@@ -96,8 +96,9 @@ mod token;
 mod tokens;
 
 pub use millpond_protocol::call::{
-    ClusterView, CreatedToken, Impact, Invitation, MemberView, MessageStatus, ReadyList,
-    ReadyMessage, RedriveJob, SqsKeyPair, TokenDetails, TokenLimits,
+    BreakerStatus, ClusterView, CreatedToken, Explanation, FailedAttempt, Impact, Invitation,
+    MemberView, MessageStatus, ReadyList, ReadyMessage, RedriveJob, SqsKeyPair, TokenDetails,
+    TokenLimits, WaitReason,
 };
 pub use millpond_protocol::control::{
     DeadFilter, DeadLetterView, DeadReason, HistoryView, LostReason, MessageState, PeekedMessage,

@@ -1,7 +1,7 @@
 //! Sets and reads rules, the settings that `TopicConfig` and `SubscriptionConfig` have no field for. Against a broker
 //! of version 0.1.0 these methods fail with `Error::Version` and change nothing.
 
-use millpond_protocol::call::{Configure, Describe, Described, Impact};
+use millpond_protocol::call::{BreakerStatus, Configure, Describe, Described, Impact};
 use millpond_protocol::control::{Request, Response, SubscriptionView, TopicView};
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
@@ -28,6 +28,8 @@ pub struct SubscriptionDetails {
     pub view: SubscriptionView,
     /// The rules that are in force.
     pub rules: SubscriptionRules,
+    /// The state of the circuit breaker, if the rules include one.
+    pub breaker: Option<BreakerStatus>,
 }
 
 impl Client {
@@ -149,6 +151,7 @@ impl Client {
         Ok(SubscriptionDetails {
             view: subscription_view(described.response)?,
             rules: described.subscription_rules,
+            breaker: described.breaker,
         })
     }
 

@@ -11,6 +11,7 @@
 mod browse;
 mod cluster;
 mod configure;
+mod explain;
 pub(crate) mod fields;
 mod token;
 
@@ -25,6 +26,7 @@ pub use self::cluster::{
     TransferLeader, UpgradeCluster,
 };
 pub use self::configure::{Configure, Describe, Described};
+pub use self::explain::{BreakerStatus, Explain, Explanation, FailedAttempt, WaitReason};
 pub(crate) use self::fields::tagged;
 pub use self::fields::{DecodeError, UnknownTags, Value};
 pub use self::token::{
@@ -106,6 +108,7 @@ methods! {
     14 => NewToken -> CreatedToken, idempotent: false;
     15 => ListTokens -> TokenPage, idempotent: true;
     16 => ShowSqsKey -> SqsKeyPair, idempotent: true;
+    17 => Explain -> Explanation, idempotent: true;
 }
 
 tagged! {

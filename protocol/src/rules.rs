@@ -9,15 +9,17 @@
 //! type's default value, such as an empty string.
 
 use crate::call::tagged;
+use crate::limits::DELAY_MS_MAX;
 use crate::policy::{PolicyError, within};
 
 /// The maximum length of a description, in bytes.
 pub const DESCRIPTION_BYTES_MAX: usize = 1_024;
 
-/// Defines a set of rules with its builder methods and its update logic. Each rule is written `TAG => name: Type`.
+/// Defines a set of rules with its builder methods and its update logic. Each rule is written
+/// `TAG => name(argument of its builder method): Type`.
 macro_rules! rules {
     ($(#[$meta:meta])* pub struct $name:ident {
-        $($(#[$field_meta:meta])* $tag:literal => $field:ident: $type:ty,)*
+        $($(#[$field_meta:meta])* $tag:literal => $field:ident($argument:ty): $type:ty,)*
     }) => {
         tagged! {
             $(#[$meta])*
@@ -38,7 +40,7 @@ macro_rules! rules {
             $(
                 $(#[$field_meta])*
                 #[must_use]
-                pub fn $field(mut self, value: impl Into<$type>) -> Self {
+                pub fn $field(mut self, value: $argument) -> Self {
                     self.$field = Some(value.into());
                     self
                 }
@@ -65,7 +67,7 @@ rules! {
     /// The settings of a topic beyond its [`TopicConfig`](crate::TopicConfig).
     pub struct TopicRules {
         /// Free text for operators, such as the topic's purpose or owner. At most 1,024 bytes; empty removes it.
-        1 => description: String,
+        1 => description(impl Into<String>): String,
     }
 }
 
@@ -79,9 +81,27 @@ rules! {
     /// ```
     pub struct SubscriptionRules {
         /// Free text for operators, such as the subscription's purpose or owner. At most 1,024 bytes; empty removes it.
-        1 => description: String,
+        1 => description(impl Into<String>): String,
         /// Drops a message that exceeds its time to live or the subscription's max age, instead of dead-lettering it.
-        2 => drop_expired: bool,
+        2 => drop_expired(bool): bool,
+        /// Limits deliveries per hour, over all consumers and including retries. They are spread evenly, apart from
+        /// bursts. At most one million per second; 0 removes the limit.
+        3 => rate_per_hour(u64): u64,
+        /// The number of deliveries that may go out at once after an idle time. At most 1,000,000. Default: one
+        /// second's worth, and at least 1.
+        4 => rate_burst(u32): u32,
+        /// Opens the circuit breaker when this many different messages have failed with no ack between them. Range: 2
+        /// to 1,000; 0 removes the rule.
+        5 => breaker_after(u32): u32,
+        /// Opens the circuit breaker at a nack with one of these codes, which then costs no attempt. At most 16 codes,
+        /// none of them 0; an empty list removes the rule.
+        6 => breaker_codes(impl Into<Vec<u32>>): Vec<u32>,
+        /// The wait before an open breaker lets a probe through, in milliseconds. It doubles after each failed probe, up
+        /// to 1 minute. Range: 100 ms to 1 hour. Default: 5 s.
+        7 => breaker_probe_ms(u64): u64,
+        /// The time after which the failed probes of an open breaker cost attempts again, in milliseconds. Range: 1 s to
+        /// 30 days. Default: 6 hours.
+        8 => breaker_max_ms(u64): u64,
     }
 }
 
@@ -93,8 +113,44 @@ impl TopicRules {
 }
 
 impl SubscriptionRules {
+    /// Sets [`rate_per_hour`](Self::rate_per_hour) from a rate per second.
+    #[must_use]
+    pub fn rate_per_second(self, rate: u32) -> Self {
+        self.rate_per_hour(u64::from(rate) * 3_600)
+    }
+
+    /// Returns whether a rule can open the circuit breaker.
+    #[must_use]
+    pub fn has_breaker(&self) -> bool {
+        self.breaker_after.is_some_and(|after| after > 0)
+            || self
+                .breaker_codes
+                .as_ref()
+                .is_some_and(|codes| !codes.is_empty())
+    }
+
     /// Checks that every rule is within its range.
     pub fn check(&self) -> Result<(), PolicyError> {
+        // 0 removes a rule, so it is always allowed.
+        let optional = |name, value: Option<u64>, min, max| match value {
+            None | Some(0) => Ok(()),
+            Some(value) => within(name, value, min, max),
+        };
+        optional("rate (per hour)", self.rate_per_hour, 1, 3_600_000_000)?;
+        optional("burst", self.rate_burst.map(u64::from), 1, 1_000_000)?;
+        optional(
+            "breaker after (messages)",
+            self.breaker_after.map(u64::from),
+            2,
+            1_000,
+        )?;
+        optional("breaker probe (ms)", self.breaker_probe_ms, 100, 3_600_000)?;
+        optional("breaker max (ms)", self.breaker_max_ms, 1_000, DELAY_MS_MAX)?;
+        let codes = self.breaker_codes.as_deref().unwrap_or_default();
+        within("number of breaker codes", codes.len() as u64, 0, 16)?;
+        for code in codes {
+            within("breaker code", u64::from(*code), 1, u64::from(u32::MAX))?;
+        }
         check_description(self.description.as_deref())
     }
 }

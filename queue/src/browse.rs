@@ -65,6 +65,10 @@ impl Queue {
             status.due = retry.due();
         } else if state == MessageState::Scheduled {
             status.due = topic.delays.get(offset.0);
+            // A delay that has ended stays in the state until the next record is applied.
+            if status.due.is_some_and(|due| due <= now) {
+                status.state = Some(MessageState::Ready);
+            }
         }
         let letter = sub.dead.get(&offset.0);
         let letter = letter.and_then(|&(dead, at)| self.dead_letter(dead, Offset(at)));

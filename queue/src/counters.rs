@@ -52,6 +52,8 @@ pub struct SubscriptionCounters {
     pub failed: u64,
     /// Messages that became dead letters, for any reason.
     pub dead: u64,
+    /// The number of times that the circuit breaker has opened.
+    pub breaker_openings: u64,
 }
 
 /// Upper bounds of `Counters::redelivery_late`, in milliseconds; the last bucket has none.

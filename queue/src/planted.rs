@@ -55,6 +55,10 @@ pub enum Bug {
     ExtendedLeaseTimesOut,
     /// Snapshots lose the deadlines of timed leases.
     DeadlineNotInSnapshot,
+    /// A failure during an outage costs an attempt.
+    OutageCharges,
+    /// Snapshots omit the state of the rate limit and the circuit breaker.
+    FlowNotInSnapshot,
 }
 
 #[cfg(feature = "planted")]

@@ -25,6 +25,7 @@ use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::state::dead_letter::DeadLetter;
 use crate::state::dirty::{self, ENTRIES_SHIFT, PendingSnapshot, ROWS_SHIFT, SETS_SHIFT};
+use crate::state::flow::Flow;
 use crate::state::labelled::Labelled;
 use crate::state::lease::LeaseRun;
 use crate::state::offset_set::{CHUNK, OffsetSet};
@@ -301,6 +302,13 @@ impl Queue {
                 full_chunk(&topic.reclaimed, part, topic.next)
             }
             (14, _) => self.sizes_chunk(topic, part),
+            (15, _) if part == 1 => {
+                let flow = &self.subscriptions.get(&sub)?.flow;
+                encode_unless_empty(
+                    *flow == Flow::default() || planted::is(Bug::FlowNotInSnapshot),
+                    flow,
+                )
+            }
             (15, _) => {
                 let labelled = &self.subscriptions.get(&sub)?.labelled;
                 encode_unless_empty(*labelled == Labelled::default(), labelled)

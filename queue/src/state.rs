@@ -6,6 +6,7 @@ pub mod dead_letter;
 pub mod dedup;
 pub mod delays;
 pub mod dirty;
+pub mod flow;
 pub mod labelled;
 pub mod lease;
 pub mod mask;

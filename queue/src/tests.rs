@@ -6,6 +6,7 @@
 mod dead;
 mod dispatch;
 mod expiry;
+mod flow;
 mod impact;
 mod labelled;
 mod limits;

@@ -1,5 +1,7 @@
 //! Read-only queries: the views for users and metrics, and what compaction must keep.
 
+mod explain;
+mod flow;
 mod labelled;
 
 pub use self::labelled::QueueInfo;
@@ -18,9 +20,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use crate::effect::RecordId;
-use crate::limits::{
-    DEAD_SCAN_MAX, DELAYS_COUNTED_MAX, ORPHANS_SCAN_MAX, TAKER_ACTIVE_MS, UNAVAILABLE_RUNS_MAX,
-};
+use crate::limits::{DEAD_SCAN_MAX, DELAYS_COUNTED_MAX, ORPHANS_SCAN_MAX, UNAVAILABLE_RUNS_MAX};
 use crate::queue::Queue;
 use crate::record::StartPosition;
 use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
@@ -507,8 +507,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&subscription) else {
             return false;
         };
-        let is_full =
-            sub.leases.count() + sub.dispatch.count >= u64::from(sub.config.max_in_flight);
+        let is_full = sub.free_leases() == 0 || sub.flow.outage.is_some();
         let gets_none = sub.dispatch.is_draining(session)
             || self.sessions.get(&session).is_some_and(|session| {
                 session.live.isolated.is_some() || session.left_to_hold() == 0
@@ -538,22 +537,25 @@ impl Queue {
 
     /// Returns why the subscription is not delivering messages, if there is a known reason.
     fn stalled(&self, sub: &Subscription, ready: u64, now: Timestamp) -> Option<String> {
-        let is_polled = sub
-            .dispatch
-            .last_take_at
-            .is_some_and(|at| now.ms_since(at) < TAKER_ACTIVE_MS);
         let reason = if let Some(reason) = self.scheduler.hold {
             reason
         } else if self.scheduler.draining {
             "the broker is shutting down"
         } else if sub.paused {
             "the subscription is paused"
+        } else if sub.flow.outage.is_some() {
+            "its circuit breaker is open, so only probes are delivered"
         } else if ready == 0 {
             return None;
-        } else if !sub.has_consumers() && !is_polled {
+        } else if !sub.is_consumed(now) {
             "it has no consumers"
         } else if sub.leases.count() >= u64::from(sub.config.max_in_flight) {
             "max_in_flight messages are leased"
+        } else if sub
+            .rate_allowance(now)
+            .is_some_and(|allowance| allowance.count == 0)
+        {
+            "it is at its rate limit"
         } else if sub.retries.bytes() >= self.options.retry_bytes_max {
             "waiting retries take all the memory they may; no new messages until some finish"
         } else {

@@ -160,6 +160,24 @@ def test_settings_are_created_shown_and_changed_as_on_the_command_line(broker):
     assert "not a member" in api.refused(409, "GET", "/v1/cluster")
 
 
+def test_an_open_breaker_survives_a_kill_and_explains_why_messages_wait(broker):
+    api = Api(broker).with_billing(max_attempts=1, breaker_codes=[503], breaker_probe="1h", rate_per_hour=360_000)
+    api.publish("order")
+    (message,) = api.take()
+    assert api.settle(message, "nack", reason="down", code=503)["settled"]
+    broker.kill()
+    broker.start()
+    assert api.take() == []
+    shown = api.ok("GET", BILLING)
+    assert (shown["breaker"]["state"], shown["dead"]) == ("open", 0)
+    assert shown["breaker"] == broker.cli("subscription", "show", "orders", "billing")["breaker"]
+    explanation = api.ok("GET", f"{BILLING}/messages/0/explain")
+    assert "breaker_open" in [reason["code"] for reason in explanation["reasons"]]
+    assert explanation == broker.cli("message", "explain", "orders", "billing", "0")
+    api.ok("POST", f"{BILLING}/resume")
+    assert [message["attempt"] for message in api.take()] == [1]
+
+
 def test_a_preview_counts_what_the_change_then_does(api):
     api.publish("a", "b", "c")
     api.ok("POST", f"{BILLING}/pause")

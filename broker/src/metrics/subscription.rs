@@ -9,7 +9,7 @@ use super::Sample;
 pub(crate) fn of_subscription_counters(
     view: &SubscriptionView,
     counters: SubscriptionCounters,
-) -> [Sample; 4] {
+) -> [Sample; 5] {
     let counter = |name, help, value| {
         Sample::counter(name, help, value)
             .with("topic", &view.topic)
@@ -35,6 +35,11 @@ pub(crate) fn of_subscription_counters(
             "subscription_dead",
             "Messages that became dead letters",
             counters.dead,
+        ),
+        counter(
+            "subscription_breaker_openings",
+            "Times that the circuit breaker has opened",
+            counters.breaker_openings,
         ),
     ]
 }

@@ -92,6 +92,7 @@ impl<'a> Operation<'a> {
             Call::ListRedrives(_) => query("redrive.list", &[], Nothing),
             Call::ListReady(call) => query("subscription.browse", &[&call.topic, &call.subscription], Messages(&call.topic)),
             Call::ShowMessage(call) => query("subscription.browse", &[&call.topic, &call.subscription], Messages(&call.topic)),
+            Call::Explain(call) => query("message.explain", &[&call.topic, &call.subscription], Messages(&call.topic)),
             Call::ReadMessages(call) => query("topic.browse", &[&call.topic], Messages(&call.topic)),
 
             Call::ShowCluster(_) => query("cluster.status", &[], Broker(Read)),

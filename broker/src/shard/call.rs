@@ -52,6 +52,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             Call::ListReady(call) => self.list_ready(&call),
             Call::ShowMessage(call) => self.show_message(&call),
+            Call::Explain(call) => self.explain(&call),
             Call::ReadMessages(call) => {
                 return out.replies.push((stream, self.read_messages(id, &call)));
             }

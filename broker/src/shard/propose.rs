@@ -1,12 +1,13 @@
 //! Executes the queue's proposals: leases and expirations become records, and deliveries go to their sessions.
 //!
 //! A delivery is sent before its lease is durable. This is safe because the message itself is already durable and no
-//! client waits for the lease record. A take, in contrast, gets its messages only after the sync.
+//! client waits for the lease record. Takes, and subscriptions with a rate limit or a circuit breaker, get their
+//! messages only after the sync.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use millpond_protocol::{Offset, SessionId};
-use millpond_queue::{Proposal, Record};
+use millpond_protocol::{Offset, SessionId, TopicId};
+use millpond_queue::{DeliveryRange, Effect, LeaseRange, Proposal, Record};
 use millpond_wal::storage::Storage;
 
 use super::io::{DeliveryRun, Output, StreamId};
@@ -17,6 +18,16 @@ use crate::clock::Clock;
 
 /// Maximum number of subscriptions that are logged individually when many consumers are lost at once.
 const LOST_LINES_MAX: usize = 10;
+
+/// Deliveries that wait for their lease record to be applied.
+#[derive(Debug)]
+pub(super) struct HeldDeliveries {
+    session: SessionId,
+    /// The session's delivery stream when they were proposed.
+    stream: Option<StreamId>,
+    topic: TopicId,
+    ranges: Vec<DeliveryRange>,
+}
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Asks the queue for new leases, expirations and other timed work, and sends the resulting deliveries.
@@ -85,21 +96,26 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Proposal::Lease {
                 record,
                 session,
+                subscription,
                 topic,
                 ranges,
-                ..
             } => {
+                if self.queue.delivers_after_commit(subscription) {
+                    let stream = self
+                        .attached
+                        .get(&session)
+                        .map(|attachment| attachment.deliveries);
+                    let deliveries = HeldDeliveries {
+                        session,
+                        stream,
+                        topic,
+                        ranges,
+                    };
+                    return self.push(&record, Origin::Deliver(Box::new(deliveries)));
+                }
                 self.push_unawaited(&record);
                 for range in ranges {
-                    let run = DeliveryRun {
-                        topic,
-                        offset: range.offset,
-                        count: range.count,
-                        delivery: range.delivery,
-                        attempt: range.attempt,
-                        elsewhere: None,
-                    };
-                    self.deliver(session, run, out);
+                    self.deliver(session, leased_run(topic, range), out);
                 }
             }
             Proposal::Log(record) => self.push_unawaited(&record),
@@ -128,6 +144,58 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
     }
 
+    /// Sends deliveries whose lease record has just been applied, except those whose lease it refused.
+    pub(super) fn deliver_held(&mut self, held: HeldDeliveries, out: &mut Outbox<S>) {
+        let session = held.session;
+        // A session that has been resumed meanwhile was told of these leases, and gives them back.
+        if self
+            .attached
+            .get(&session)
+            .map(|attachment| attachment.deliveries)
+            != held.stream
+        {
+            return;
+        }
+        let mut refused = BTreeSet::new();
+        for effect in self.effects.drain(..) {
+            if let Effect::LeasesLost { leases, .. } = effect {
+                refused.extend(leases.iter().map(|lease| lease.offset));
+            }
+        }
+        for range in held.ranges {
+            let offsets = (range.offset.0..).take(range.count as usize).map(Offset);
+            if refused.is_empty() {
+                self.deliver(session, leased_run(held.topic, range), out);
+                continue;
+            }
+            for offset in offsets {
+                let (count, delivery) = (1, range.delivery);
+                match refused.contains(&offset) {
+                    true => self.queue.dropped(
+                        session,
+                        &[LeaseRange {
+                            offset,
+                            count,
+                            delivery,
+                        }],
+                    ),
+                    false => self.deliver(
+                        session,
+                        leased_run(
+                            held.topic,
+                            DeliveryRange {
+                                offset,
+                                count,
+                                ..range
+                            },
+                        ),
+                        out,
+                    ),
+                }
+            }
+        }
+    }
+
     /// Sends a run to its session. If the topic has body references, sends one message at a time, each with its
     /// reference.
     fn deliver(&mut self, session: SessionId, run: DeliveryRun, out: &mut Outbox<S>) {
@@ -152,5 +220,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if let Some(attachment) = self.attached.get(&session) {
             out.replies.push((attachment.deliveries, output));
         }
+    }
+}
+
+fn leased_run(topic: TopicId, range: DeliveryRange) -> DeliveryRun {
+    DeliveryRun {
+        topic,
+        offset: range.offset,
+        count: range.count,
+        delivery: range.delivery,
+        attempt: range.attempt,
+        elsewhere: None,
     }
 }

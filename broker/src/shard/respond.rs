@@ -16,6 +16,7 @@ use millpond_wal::storage::Storage;
 use super::call::executed;
 use super::io::{AppendedBatch, Output, ShardResponse, StreamId};
 use super::operate::Then;
+use super::propose::HeldDeliveries;
 use super::{Attachment, Outbox, PendingSeek, Shard};
 use crate::clock::Clock;
 
@@ -72,6 +73,7 @@ pub(super) enum Origin {
         on_success: OnSuccess,
     },
     Operation(StreamId, Then),
+    Deliver(Box<HeldDeliveries>),
     /// A request inside an `Execute` call.
     Execute {
         stream: StreamId,
@@ -172,6 +174,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(super) fn respond(&mut self, origin: Origin, outcome: Outcome, out: &mut Outbox<S>) {
         match (origin, outcome) {
             (Origin::Own, outcome) => log_own_failure(&outcome),
+            (Origin::Deliver(held), _) => self.deliver_held(*held, out),
             (Origin::Operation(stream, then), outcome) => {
                 self.finish_operation(stream, then, outcome, out)
             }
@@ -529,6 +532,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             | Origin::Commit { stream, .. } => out.replies.push((stream, Output::End(error))),
             Origin::Own
             | Origin::Operation(..)
+            | Origin::Deliver(_)
             | Origin::CreateForConsumer { .. }
             | Origin::CloseSession { .. }
             | Origin::Request { .. }

@@ -49,18 +49,20 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     pub(super) fn describe(&self, call: &Describe) -> Result<Vec<u8>, WireError> {
         let topic_rules = self.queue.topic_rules(self.topic(&call.topic)?);
-        let (response, subscription_rules) = match &call.subscription {
+        let (response, id) = match &call.subscription {
             None => (self.show_topic(&call.topic)?, None),
             Some(name) => {
                 let id = self.subscription(&call.topic, name)?;
                 let response = self.show_subscription(&call.topic, name)?;
-                (response, self.queue.subscription_rules(id))
+                (response, Some(id))
             }
         };
+        let subscription_rules = id.and_then(|id| self.queue.subscription_rules(id));
         let described = Described {
             response: Some(response),
             topic_rules: topic_rules.cloned().unwrap_or_default(),
             subscription_rules: subscription_rules.cloned().unwrap_or_default(),
+            breaker: id.and_then(|id| self.queue.breaker_status(id)),
         };
         Ok(described.encode())
     }

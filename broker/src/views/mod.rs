@@ -3,9 +3,11 @@
 //! The HTTP API sends them, and the command line prints them with `--output json`. Programs depend on their fields, so
 //! a form may only gain some. Add each to `http/native/openapi.json` as well.
 
+mod explanation;
 mod message;
 pub mod timestamp;
 
+pub use self::explanation::{breaker, explanation};
 use millpond_protocol::call::{
     ClusterView, CreatedToken, Impact, Invitation, MemberView, RedriveJob, SqsKeyPair,
     TokenDetails, TokenLimits,

@@ -9,6 +9,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use crate::admin::conflicts;
 use crate::values::duration::{self, DurationError, format_ms};
 use crate::values::limit::{Limit, parse_duration_limit};
+use crate::values::rate;
 
 /// Options shared by `create` and `update`. An omitted option keeps its default or its current value.
 #[derive(Clone, Debug, Default, Args)]
@@ -65,6 +66,25 @@ pub struct PolicyArgs {
     /// Whether a message past its time to live or max age is dropped instead of dead-lettered [default: false].
     #[arg(long, value_name = "BOOL")]
     drop_expired: Option<bool>,
+    /// Limit deliveries over all consumers, retries included: `100/s`, `20/m`, `5/h` or `none` [default: none].
+    #[arg(long, value_name = "RATE", value_parser = rate::parse_per_hour)]
+    rate: Option<u64>,
+    /// How many deliveries may go out at once under --rate [default: one second's worth].
+    #[arg(long, value_name = "N")]
+    burst: Option<u32>,
+    /// Open the circuit breaker when this many different messages fail with no ack between them; 0 turns that off.
+    #[arg(long, value_name = "N")]
+    breaker_after: Option<u32>,
+    /// Open the circuit breaker at a nack with one of these codes, such as `69,75`, or `none`. With `receive --exec`
+    /// they are exit codes.
+    #[arg(long, value_name = "CODES", value_parser = parse_codes)]
+    breaker_code: Option<Codes>,
+    /// The wait before an open breaker lets a probe through. It doubles up to 1m [default: 5s].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ms)]
+    breaker_probe: Option<u64>,
+    /// How long a breaker may be open before its failed probes cost attempts again [default: 6h].
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_ms)]
+    breaker_max: Option<u64>,
 }
 
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -109,12 +129,28 @@ impl From<JitterArg> for Jitter {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waits(Vec<u64>);
 
+/// The error codes that open a circuit breaker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Codes(Vec<u32>);
+
+fn parse_codes(text: &str) -> Result<Codes, &'static str> {
+    let codes = text.split(',').filter(|_| text != "none");
+    let codes: Result<_, _> = codes.map(|code| code.trim().parse()).collect();
+    codes
+        .map(Codes)
+        .map_err(|_| "expected numbers with commas between them, such as `69,75`, or `none`")
+}
+
 impl PolicyArgs {
     /// Returns the given options that are rules.
     pub fn rules(&self) -> SubscriptionRules {
         let mut rules = SubscriptionRules::new();
         rules.description.clone_from(&self.description);
         rules.drop_expired = self.drop_expired;
+        (rules.rate_per_hour, rules.rate_burst) = (self.rate, self.burst);
+        rules.breaker_after = self.breaker_after;
+        rules.breaker_codes = self.breaker_code.clone().map(|codes| codes.0);
+        (rules.breaker_probe_ms, rules.breaker_max_ms) = (self.breaker_probe, self.breaker_max);
         rules
     }
 

@@ -3,7 +3,8 @@
 
 use millpond_client::{Client, Error, SubscriptionRules, SubscriptionView, TopicRules, TopicView};
 
-use crate::values::text;
+use crate::values::duration::format_ms;
+use crate::values::{rate, text};
 
 /// Returns a topic and its rules.
 pub async fn topic(client: &Client, name: &str) -> Result<(TopicView, TopicRules), Error> {
@@ -40,7 +41,28 @@ pub fn subscription_fields(rules: &SubscriptionRules) -> Vec<(&'static str, Stri
     let dropped = rules
         .drop_expired
         .map(|_| ("expired messages", "dropped".to_owned()));
-    let fields = [description(rules.description.as_deref()), dropped];
+    let codes = rules.breaker_codes.as_ref().map(|codes| {
+        let codes: Vec<_> = codes.iter().map(u32::to_string).collect();
+        ("breaker codes", codes.join(","))
+    });
+    let fields = [
+        description(rules.description.as_deref()),
+        dropped,
+        rules
+            .rate_per_hour
+            .map(|per_hour| ("rate", rate::format(per_hour))),
+        rules.rate_burst.map(|burst| ("burst", burst.to_string())),
+        rules
+            .breaker_after
+            .map(|count| ("breaker after", format!("{count} failed messages"))),
+        codes,
+        rules
+            .breaker_probe_ms
+            .map(|ms| ("breaker probe", format_ms(ms))),
+        rules
+            .breaker_max_ms
+            .map(|ms| ("breaker max", format_ms(ms))),
+    ];
     fields.into_iter().flatten().collect()
 }
 

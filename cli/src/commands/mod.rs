@@ -6,6 +6,7 @@ pub mod dead_letters;
 pub mod help;
 pub mod log;
 pub mod man;
+pub mod message;
 pub mod peek;
 mod polling;
 pub mod receive;
@@ -62,6 +63,9 @@ pub enum RequestCommand {
     /// Inspect, redrive and purge dead letters.
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLettersCommand),
+    /// Find out why a message is waiting.
+    #[command(subcommand)]
+    Message(message::MessageCommand),
     /// Show messages of a topic without consuming them.
     Peek(peek::PeekArgs),
     /// Create, list and revoke API tokens.

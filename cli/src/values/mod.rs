@@ -2,6 +2,7 @@
 
 pub mod duration;
 pub mod limit;
+pub mod rate;
 pub mod size;
 pub mod text;
 

@@ -1,6 +1,6 @@
 //! Calls that set and read the [rules](crate::rules) of topics and subscriptions.
 
-use super::tagged;
+use super::{BreakerStatus, tagged};
 use crate::control::{Request, Response};
 use crate::rules::{SubscriptionRules, TopicRules};
 
@@ -34,5 +34,7 @@ tagged! {
         2 => topic_rules: TopicRules,
         /// Empty when a topic is described.
         3 => subscription_rules: SubscriptionRules,
+        /// Present for a subscription that has a circuit breaker.
+        4 => breaker: Option<BreakerStatus>,
     }
 }

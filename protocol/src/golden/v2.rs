@@ -41,6 +41,7 @@ fn protocol_2_has_these_bytes() {
         NewToken(NewToken { name: "n".into(), allow: allow(), expires_in_ms: Some(11), publish_rate_per_s: Some(12) }),
         ListTokens(ListTokens { after: Some("n".into()) }),
         ShowSqsKey(ShowSqsKey {}),
+        Explain(Explain { topic: "t".into(), subscription: "s".into(), offset: Offset(500) }),
     );
     let member = || MemberView {
         id: "i".into(), address: "a".into(), peer_address: "p".into(), role: "r".into(), lag: 11, silent_ms: Some(12),
@@ -64,6 +65,16 @@ fn protocol_2_has_these_bytes() {
             Call::ReadMessages(arguments) => {
                 let response = Some(Response::Messages { messages: Vec::new(), next: Offset(501), more: true });
                 exchange(&mut listing, name, arguments, &MessagesRead { response })
+            }
+            Call::Explain(arguments) => {
+                let failure = FailedAttempt { at: Timestamp(11), duration_ms: 12, consumer: "c".into(), outcome: "o".into(), code: 13 };
+                let reason = WaitReason { code: "c".into(), text: "t".into(), command: Some("m".into()) };
+                let reply = Explanation {
+                    state: Some(MessageState::Ready), failures: 1, max_attempts: 2, deliveries: 3, redrives: 4,
+                    due: Some(Timestamp(5)), consumer: Some("c".into()), dead_reason: Some(DeadReason::Rejected),
+                    dead_letter: Some(Offset(6)), history: vec![failure], reasons: vec![reason],
+                };
+                exchange(&mut listing, name, arguments, &reply)
             }
             Call::ShowMessage(arguments) => {
                 let reply = MessageStatus {
@@ -94,6 +105,7 @@ fn protocol_2_has_these_bytes() {
             Call::Describe(arguments) => {
                 let reply = Described {
                     response: Some(Response::Done), topic_rules: topic_rules(), subscription_rules: subscription_rules(),
+                    breaker: None,
                 };
                 exchange(&mut listing, name, arguments, &reply)
             }

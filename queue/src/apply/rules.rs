@@ -1,7 +1,8 @@
 //! Applies a create or update record together with its rules: either both take effect or neither does.
 
-use millpond_protocol::ErrorCode;
+use millpond_protocol::{ErrorCode, SubscriptionMode};
 
+use super::flow::needs_queue_mode;
 use crate::effect::{Effect, Outcome};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Record, Rules, WithRules};
@@ -20,6 +21,14 @@ impl Queue {
         };
         if let Err(error) = checked {
             return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
+        }
+        if let Rules::Subscription(rules) = rules
+            && needs_queue_mode(rules)
+            && self.configures_stream(record)
+        {
+            let text = "a stream subscription can have no rate limit or circuit breaker, and drops no expired messages; \
+                        use a queue subscription";
+            return Outcome::error(ErrorCode::WrongMode, text);
         }
         // On success the inner record has marked the snapshot chunk that also holds the rules.
         let outcome = self.apply_record(at, record, out);
@@ -41,9 +50,21 @@ impl Queue {
                 if let Some(sub) = self.subscriptions.get_mut(id) {
                     sub.rules = sub.rules.updated(rules);
                 }
+                self.flow_rules_changed(*id, at.timestamp);
             }
             _ => {}
         }
         outcome
+    }
+
+    fn configures_stream(&self, record: &Record<'_>) -> bool {
+        let config = match record {
+            Record::SubscriptionCreate { config, .. } => Some(config),
+            Record::SubscriptionUpdate { subscription, .. } => {
+                self.subscription_config(*subscription)
+            }
+            _ => None,
+        };
+        config.is_some_and(|config| config.mode == SubscriptionMode::Stream)
     }
 }

@@ -433,6 +433,9 @@ impl Queue {
         let Some(topic) = self.topics.get(&sub.topic) else {
             return;
         };
+        if !sub.breaker_admits(&run, timestamp) {
+            return lost.extend(names(&run));
+        }
         let rest = |first| LeaseRun { first, ..run };
         // Usually either the whole range is at the cursor or none of it is. Otherwise try both sources for each
         // remaining offset. An offset that neither can lease has changed since the proposal and is reported as lost.
@@ -448,6 +451,12 @@ impl Queue {
             }
             leased += next - at;
             at = next.max(at + 1);
+        }
+        if leased > 0 && sub.is_throttled() {
+            sub.count_leases(&run, leased, timestamp);
+            self.dirty.mark(dirty::flow(sub_id, 0));
+            // The limit may now allow more at a later time, for which the next dispatch pass sets the timer.
+            self.scheduler.runnable.insert(sub_id);
         }
         self.counters.delivered += leased;
         sub.counters.delivered += leased;

@@ -54,6 +54,8 @@ pub(super) enum LeaseEnd {
     },
     /// Taken back from a prefetch buffer; the delivery is not counted.
     Recall,
+    /// A failure or a release during an outage; neither it nor the delivery is counted.
+    Uncharged { delay_ms: Option<u64> },
 }
 
 impl Queue {
@@ -148,8 +150,12 @@ impl Queue {
         }
         self.counters.acked += end - first;
         self.forget_retries(sub_id, first, end);
-        let end = end + u64::from(planted::is(Bug::AckTakesNeighbour));
-        self.finish(sub_id, first, end);
+        self.finish(
+            sub_id,
+            first,
+            end + u64::from(planted::is(Bug::AckTakesNeighbour)),
+        );
+        self.note_acks(sub_id, first, end);
     }
 
     /// Removes the retry entries in `first..end` and releases their pins.
@@ -216,6 +222,7 @@ impl Queue {
         sub.counters.acked += 1;
         self.forget_retries(sub_id, offset, offset + 1);
         self.finish(sub_id, offset, offset + 1);
+        self.note_acks(sub_id, offset, offset + 1);
         Ok(())
     }
 
@@ -331,7 +338,9 @@ impl Queue {
 
     /// Schedules a message for redelivery or dead-letters it, after its lease has ended without an ack.
     pub(super) fn end_lease(&mut self, at: RecordMeta, ended: EndedLease<'_>, ending: LeaseEnd) {
-        let offset = ended.offset;
+        let (offset, settlement_kind) = (ended.offset, ending.settlement_kind());
+        let ending =
+            self.ending_under_breaker(ended.sub, (offset, &ended.run), ending, at.timestamp);
         let Some(sub) = self.subscriptions.get_mut(&ended.sub) else {
             return;
         };
@@ -342,7 +351,7 @@ impl Queue {
             .take_retry(offset, &mut self.dirty)
             .unwrap_or_else(first);
         self.pins.unpin_record(retry.record_id());
-        retry.settled = ended.settled.then(|| ending.settlement_kind());
+        retry.settled = ended.settled.then_some(settlement_kind);
         let was_seen = !matches!(ending, LeaseEnd::Recall);
         let taken_at = ended
             .run
@@ -376,7 +385,9 @@ impl Queue {
                 retry.suspect = suspect || (retry.suspect && !ended.settled);
                 self.counters.released += 1;
             }
-            LeaseEnd::Recall => retry.deliveries = retry.deliveries.saturating_sub(1),
+            LeaseEnd::Recall | LeaseEnd::Uncharged { .. } => {
+                retry.deliveries = retry.deliveries.saturating_sub(1)
+            }
         }
 
         // Step 3: dead-letter the message if it was rejected or has reached a limit.
@@ -423,7 +434,8 @@ impl Queue {
         if failed && retry.failures >= self.max_attempts(sub, offset, retry) + more {
             return Some(DeadReason::MaxAttempts);
         }
-        if !matches!(ending, LeaseEnd::Recall) && retry.deliveries >= sub.config.max_deliveries {
+        let is_counted = !matches!(ending, LeaseEnd::Recall | LeaseEnd::Uncharged { .. });
+        if is_counted && retry.deliveries >= sub.config.max_deliveries {
             return Some(DeadReason::MaxDeliveries);
         }
         // A redrive is an explicit request to try the message again, so it does not expire.
@@ -457,8 +469,14 @@ impl Queue {
             | LeaseEnd::Release {
                 delay_ms: Some(delay_ms),
                 ..
+            }
+            | LeaseEnd::Uncharged {
+                delay_ms: Some(delay_ms),
             } => policy::due_after_delay(delay_ms, now),
-            LeaseEnd::Release { .. } | LeaseEnd::Reject { .. } | LeaseEnd::Recall => now,
+            LeaseEnd::Uncharged { .. }
+            | LeaseEnd::Release { .. }
+            | LeaseEnd::Reject { .. }
+            | LeaseEnd::Recall => now,
             LeaseEnd::Failure { .. } => {
                 let attempt = FailedAttempt {
                     seed: self.options.seed,
@@ -503,14 +521,14 @@ impl LeaseEnd {
         match self {
             Self::Failure { .. } => SettlementKind::Nack,
             Self::Reject { .. } => SettlementKind::Reject,
-            Self::Release { .. } | Self::Recall => SettlementKind::Release,
+            Self::Release { .. } | Self::Recall | Self::Uncharged { .. } => SettlementKind::Release,
         }
     }
 
     fn started_at(self) -> Option<Timestamp> {
         match self {
             Self::Failure { started_at, .. } | Self::Reject { started_at, .. } => started_at,
-            Self::Release { .. } | Self::Recall => None,
+            Self::Release { .. } | Self::Recall | Self::Uncharged { .. } => None,
         }
     }
 }

@@ -267,12 +267,15 @@ impl Queue {
         }
     }
 
-    /// Pauses or resumes deliveries. No attempt is charged.
+    /// Pauses or resumes deliveries. No attempt is charged. Resuming also closes the circuit breaker.
     pub(crate) fn pause(&mut self, id: SubscriptionId, paused: bool) -> Outcome {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
         sub.paused = paused;
+        if !paused {
+            self.close_breaker(id);
+        }
         self.dirty.mark(dirty::subscription(id, 0));
         self.wake(id);
         Outcome::Done
@@ -417,6 +420,7 @@ impl Queue {
             Timer::TimedLeases,
             Timer::Takers,
             Timer::Move,
+            Timer::Breaker,
         ] {
             self.scheduler.timers.drop(timer(id));
         }

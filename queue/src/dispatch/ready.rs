@@ -218,10 +218,12 @@ impl Dispatcher<'_> {
         // again.
         let mut try_isolated = true;
         loop {
-            // Pending proposals count towards `max_in_flight`, as applied leases do.
-            let in_flight = self.sub.leases.count() + self.sub.dispatch.count;
-            let free = u64::from(self.sub.config.max_in_flight).saturating_sub(in_flight);
-            let free = free.min(budget - dispatched);
+            let free = self.sub.free_leases().min(budget - dispatched);
+            let free = if self.sub.is_throttled() {
+                free.min(self.throttle())
+            } else {
+                free
+            };
             if free == 0 {
                 return dispatched;
             }
@@ -238,6 +240,21 @@ impl Dispatcher<'_> {
             }
             dispatched += given;
         }
+    }
+
+    /// Returns how many deliveries the rate limit and the circuit breaker allow now, and sets the timer for more.
+    fn throttle(&mut self) -> u64 {
+        let breaker = self.sub.breaker_allowance(self.now);
+        // A probe is a message that has not been tried, if there is one. A failed probe may simply be a bad message.
+        self.sub.dispatch.new_first |= breaker.is_some();
+        let mut count = u64::MAX;
+        for allowance in breaker.into_iter().chain(self.sub.rate_allowance(self.now)) {
+            count = count.min(allowance.count);
+            if let Some(at) = allowance.more_at {
+                self.timers.arm(Timer::Subscription(self.sub.id), at);
+            }
+        }
+        count
     }
 
     /// Proposes the next session's share of the ready messages, at most `free`. Returns the number proposed.

@@ -8,7 +8,7 @@
 //! - The consumer keeps the front of its buffer, as much as it started recently.
 //! - It loses its next message too only after it has started nothing for `STALL_MS`.
 
-use millpond_protocol::{SessionId, Timestamp};
+use millpond_protocol::{SessionId, SubscriptionId, Timestamp};
 
 use super::timer_handlers::{leased, range};
 use crate::effect::Proposal;
@@ -80,7 +80,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&session.subscription) else {
             return;
         };
-        let ranges = mark_recalled(session, sub, keep, now);
+        let ranges = mark_recalled(session, sub, keep, |sent_at| is_late(sent_at, now));
         let count: u64 = ranges.iter().map(|range| u64::from(range.count)).sum();
         if count == 0 {
             return;
@@ -94,6 +94,42 @@ impl Queue {
             session: id,
             ranges,
         })));
+    }
+
+    /// Takes back the messages that consumers had prefetched when the circuit breaker opened.
+    pub(super) fn recall_for_outage(
+        &mut self,
+        id: SubscriptionId,
+        now: Timestamp,
+        out: &mut Vec<Proposal>,
+    ) {
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return;
+        };
+        let Some(outage) = sub.flow.outage else {
+            return;
+        };
+        let mut count = 0;
+        for session_id in &sub.sessions {
+            let Some(session) = self.sessions.get_mut(session_id) else {
+                continue;
+            };
+            let ranges = mark_recalled(session, sub, 0, |sent_at| sent_at <= outage.since);
+            count += ranges
+                .iter()
+                .map(|range| u64::from(range.count))
+                .sum::<u64>();
+            if !ranges.is_empty() {
+                out.push(Proposal::Log(Record::Expire(Expired::Recalled {
+                    subscription: id,
+                    session: *session_id,
+                    ranges,
+                })));
+            }
+            if count >= RECALL_MAX {
+                return self.scheduler.timers.arm(Timer::Breaker(id), now);
+            }
+        }
     }
 
     /// Looks for a consumer other than `lagging` that has credit and nothing to start.
@@ -133,12 +169,13 @@ impl Queue {
     }
 }
 
-/// Marks the late messages after the first `keep` in the session's buffer as recalled, and returns their leases.
+/// Marks the messages after the first `keep` in the session's buffer as recalled, for as long as `is_due` accepts the
+/// time at which they were sent. Returns their leases.
 fn mark_recalled(
     session: &mut Session,
     sub: &Subscription,
     mut keep: u64,
-    now: Timestamp,
+    is_due: impl Fn(Timestamp) -> bool,
 ) -> Vec<LeaseRange> {
     let sent = &mut session.live.sent;
     let (mut ranges, mut count) = (Vec::new(), 0);
@@ -150,7 +187,7 @@ fn mark_recalled(
         if entry.recalled {
             continue;
         }
-        if !is_late(entry.at, now) || sub.dispatch.proposed_until(entry.first).is_some() {
+        if !is_due(entry.at) || sub.dispatch.proposed_until(entry.first).is_some() {
             break;
         }
         if keep >= entry.count {

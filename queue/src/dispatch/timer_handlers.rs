@@ -37,6 +37,7 @@ impl Queue {
             Timer::TimedLeases(id) => self.on_timed_leases_timer(id, now, out),
             Timer::Takers(id) => self.on_takers_timer(id, now, out),
             Timer::Move(id) => self.on_move_timer(id, now, out),
+            Timer::Breaker(id) => self.recall_for_outage(id, now, out),
         }
     }
 

@@ -103,6 +103,9 @@ impl Queue {
                 read_full(&mut topic.reclaimed, &decode(id, bytes)?)?;
             }
             (14, _) => self.read_sizes(topic, &decode::<Vec<_>>(id, bytes)?)?,
+            (15, _) if id == dirty::flow(sub, 0) => {
+                self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.flow = decode(id, bytes)?;
+            }
             (15, _) => {
                 let labelled: Labelled = decode(id, bytes)?;
                 if labelled

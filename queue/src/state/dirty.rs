@@ -117,9 +117,14 @@ classes! {
     labelled(SubscriptionId) = 15, 0;
 }
 
+/// Returns the id of the chunk for a subscription's rate limit and circuit breaker, the second part of class 15.
+pub fn flow(id: SubscriptionId, _: u64) -> u64 {
+    labelled(id, 1)
+}
+
 /// The classes of which every subscription has exactly one chunk.
-pub const OF_SUBSCRIPTION: [fn(SubscriptionId, u64) -> u64; 4] =
-    [subscription, leases, sessions, labelled];
+pub const OF_SUBSCRIPTION: [fn(SubscriptionId, u64) -> u64; 5] =
+    [subscription, leases, sessions, labelled, flow];
 
 /// Adds the chunks that record which of the given chunks are full. Each covers a span of 4,096 chunks and has the part
 /// number of the first. Class 12 does this for `done` in `sets`, and class 13 for `reclaimed`.

@@ -23,8 +23,10 @@ use millpond_protocol::{
 };
 
 use crate::counters::SubscriptionCounters;
+use crate::limits::TAKER_ACTIVE_MS;
 use crate::policy::due_by;
 use crate::state::dirty::{self, Dirty};
+use crate::state::flow::Flow;
 use crate::state::labelled::Labelled;
 use crate::state::lease::{LeaseRun, Leases};
 use crate::state::offset_set::OffsetSet;
@@ -40,6 +42,7 @@ pub struct Subscription {
     pub config: SubscriptionConfig,
     pub rules: SubscriptionRules,
     pub labelled: Labelled,
+    pub flow: Flow,
     pub created_at: Timestamp,
     /// The topic that receives its dead letters. `None` in stream mode, and for a native subscription of a
     /// dead-letter topic.
@@ -143,6 +146,7 @@ impl Subscription {
             config,
             rules: SubscriptionRules::default(),
             labelled: Labelled::default(),
+            flow: Flow::default(),
             created_at,
             dead_topic: None,
             paused: false,
@@ -177,6 +181,12 @@ impl Subscription {
     /// Returns whether a session is open or a take is waiting.
     pub fn has_consumers(&self) -> bool {
         !self.sessions.is_empty() || !self.dispatch.takers.is_empty()
+    }
+
+    /// Returns whether it has consumers, or has had a take so recently that another is likely.
+    pub fn is_consumed(&self, now: Timestamp) -> bool {
+        let is_recent = |at| now.ms_since(at) < TAKER_ACTIVE_MS;
+        self.has_consumers() || self.dispatch.last_take_at.is_some_and(is_recent)
     }
 
     pub fn is_finished(&self, offset: u64) -> bool {

@@ -22,6 +22,8 @@ pub enum Timer {
     Takers(SubscriptionId),
     /// The next step of a move task.
     Move(SubscriptionId),
+    /// The circuit breaker has opened, so prefetched messages must be called back.
+    Breaker(SubscriptionId),
 }
 
 #[derive(Debug, Default)]

@@ -56,6 +56,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     POST "/topics/{topic}/subscriptions/{subscription}/seek" [preview] body => subscriptions::seek;
     GET "/topics/{topic}/subscriptions/{subscription}/ready" [from] => subscriptions::ready;
     GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}" [] => subscriptions::message;
+    GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}/explain" [] => subscriptions::explain;
 
     GET "/topics/{topic}/subscriptions/{subscription}/dead" [from, limit] => dead_letters::list;
     GET "/topics/{topic}/subscriptions/{subscription}/dead/{offset}" [] => dead_letters::show;

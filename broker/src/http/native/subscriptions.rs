@@ -1,7 +1,7 @@
 //! Administers subscriptions, and shows the state of their messages.
 
 use axum::http::StatusCode;
-use millpond_protocol::call::{Configure, Describe, ListReady, ShowMessage};
+use millpond_protocol::call::{Configure, Describe, Explain, ListReady, ShowMessage};
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::policy::{SubscriptionConfig, SubscriptionPatch};
 use millpond_protocol::rules::SubscriptionRules;
@@ -148,6 +148,19 @@ pub(super) async fn message(mut request: ApiRequest) -> Handled {
     }))
 }
 
+pub(super) async fn explain(mut request: ApiRequest) -> Handled {
+    let (topic, subscription) = request.names();
+    let offset = Offset(request.path_number("offset")?);
+    let explanation = request
+        .call(Explain {
+            topic,
+            subscription,
+            offset,
+        })
+        .await?;
+    ok(&views::explanation(&explanation))
+}
+
 async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
     let describe = Describe {
         topic: request.topic.clone(),
@@ -157,10 +170,11 @@ async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
     let Some(Response::Subscription(view)) = &described.response else {
         return Err(mismatched());
     };
-    Ok(views::with_rules(
-        views::subscription(view),
-        &described.subscription_rules,
-    ))
+    let mut details = views::with_rules(views::subscription(view), &described.subscription_rules);
+    if let Some(breaker) = &described.breaker {
+        details["breaker"] = views::breaker(breaker);
+    }
+    Ok(details)
 }
 
 /// Reads the settings that can be changed later. The queue checks their ranges.
@@ -181,6 +195,13 @@ fn settings(mut fields: Fields) -> Result<(SubscriptionPatch, SubscriptionRules)
     };
     let mut rules = SubscriptionRules::new();
     rules.description = fields.text("description")?;
+    rules.drop_expired = fields.decode("drop_expired")?;
+    rules.rate_per_hour = fields.number("rate_per_hour", 0..=u64::MAX)?;
+    rules.rate_burst = fields.count("rate_burst", 0, u32::MAX)?;
+    rules.breaker_after = fields.count("breaker_after", 0, u32::MAX)?;
+    rules.breaker_codes = fields.decode("breaker_codes")?;
+    rules.breaker_probe_ms = fields.ms("breaker_probe", u64::MAX)?;
+    rules.breaker_max_ms = fields.ms("breaker_max", u64::MAX)?;
     fields.finish().map(|()| (patch, rules))
 }
 

@@ -1,7 +1,8 @@
 //! Tries every request and every call with every kind of scope.
 
 use millpond_protocol::call::{
-    Call, Configure, Describe, Execute, ListReady, NewToken, Preview, ReadMessages, ShowMessage,
+    Call, Configure, Describe, Execute, Explain, ListReady, NewToken, Preview, ReadMessages,
+    ShowMessage,
 };
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::{ErrorCode, Offset};
@@ -110,6 +111,7 @@ fn calls() -> Vec<(Call, Allowed)> {
         ListReady(ListReady { topic: t(), subscription: s(), from: Offset(0) }) => BROWSE,
         ReadMessages(ReadMessages { topic: t(), from: Offset(0), limit: 1 }) => BROWSE,
         ShowMessage(ShowMessage { topic: t(), subscription: s(), offset: Offset(0) }) => BROWSE,
+        Explain(Explain { topic: t(), subscription: s(), offset: Offset(0) }) => BROWSE,
         ShowCluster(any()) => READ_ALL,
         InviteMember(any()) => ADMIN_ALL,
         TransferLeader(any()) => ADMIN_ALL,

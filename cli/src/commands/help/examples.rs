@@ -18,6 +18,12 @@ pub const ALL: &[(&str, &[&str])] = &[
         "millpond send orders 'order 1'",
         "millpond receive orders billing --count 1",
     ]),
+    ("message", &["millpond message explain orders billing 42"]),
+    ("message explain", &[
+        "millpond message explain orders billing 42",
+        "# Print only the codes of the reasons",
+        "millpond message explain orders billing 42 -o json | jq '.reasons[].code'",
+    ]),
     ("topic", &[
         "millpond topic create orders",
         "millpond topic list",

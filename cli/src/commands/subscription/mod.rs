@@ -82,7 +82,14 @@ pub async fn run(
                 output::warn(format, text);
             }
             match format {
-                Format::Json => output::json(&details_json(&details)),
+                Format::Json => {
+                    let mut json = details_json(&details);
+                    if details.1.has_breaker() {
+                        let breaker = client.subscription_details(&topic, &name).await?.breaker;
+                        json["breaker"] = breaker.as_ref().map(views::breaker).into();
+                    }
+                    output::json(&json)
+                }
                 Format::Human => show(&details),
             }
         }

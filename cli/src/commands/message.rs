@@ -1,0 +1,112 @@
+//! `millpond message`: looks at single messages of a subscription.
+
+use clap::Subcommand;
+use millpond_broker::views;
+use millpond_client::{Client, Explanation, Offset};
+
+use crate::failure::Failure;
+use crate::output::table::TEXT_CHARS_MAX;
+use crate::output::{self, Column, Format};
+use crate::values::duration::format_ms;
+use crate::values::{text, timestamp};
+
+#[derive(Debug, Subcommand)]
+pub enum MessageCommand {
+    /// Show a message's state and failures, and every reason why it is waiting.
+    #[command(visible_alias = "why")]
+    Explain {
+        topic: String,
+        subscription: String,
+        /// The message's offset in the topic, as `send` and `peek` print it.
+        offset: u64,
+    },
+}
+
+/// Runs a `message` subcommand.
+pub async fn run(command: MessageCommand, client: &Client, format: Format) -> Result<(), Failure> {
+    let MessageCommand::Explain {
+        topic,
+        subscription,
+        offset,
+    } = command;
+    let explanation = client
+        .explain(&topic, &subscription, Offset(offset))
+        .await?;
+    let json = views::explanation(&explanation);
+    if format == Format::Json {
+        return output::json(&json);
+    }
+    let state = match json["state"].as_str().unwrap_or_default() {
+        "gone" => "not in this subscription: before its start, or not published yet",
+        state => state,
+    };
+    let mut fields = vec![("state", state.to_owned())];
+    if explanation.deliveries > 0 || !explanation.reasons.is_empty() {
+        fields.push((
+            "failures",
+            format!("{} of {}", explanation.failures, explanation.max_attempts),
+        ));
+        fields.push(("deliveries", explanation.deliveries.to_string()));
+    }
+    fields
+        .extend((explanation.redrives > 0).then(|| ("redrives", explanation.redrives.to_string())));
+    fields.extend(explanation.due.map(|due| ("due", timestamp::short(due))));
+    fields.extend(
+        explanation
+            .consumer
+            .as_deref()
+            .map(|name| ("consumer", short(name))),
+    );
+    if let (Some(reason), Some(at)) = (json["dead_reason"].as_str(), explanation.dead_letter) {
+        let list = format!("millpond dead-letters list {topic} {subscription}");
+        fields.push((
+            "dead letter",
+            format!("{reason}, at offset {at}; see `{list}`"),
+        ));
+    }
+    output::fields(&fields)?;
+    print_reasons(&explanation)?;
+    print_history(&explanation)
+}
+
+fn print_reasons(explanation: &Explanation) -> Result<(), Failure> {
+    if !explanation.reasons.is_empty() {
+        output::line("\nIt is waiting because:")?;
+    }
+    for reason in &explanation.reasons {
+        output::line(format!("  - {}", reason.text))?;
+        if let Some(command) = &reason.command {
+            output::line(format!("      {command}"))?;
+        }
+    }
+    Ok(())
+}
+
+fn print_history(explanation: &Explanation) -> Result<(), Failure> {
+    if explanation.history.is_empty() {
+        return Ok(());
+    }
+    let columns = [
+        Column::Left("FAILED AT"),
+        Column::Left("OUTCOME"),
+        Column::Right("CODE"),
+        Column::Right("RAN FOR"),
+        Column::Left("CONSUMER"),
+    ];
+    let rows = explanation.history.iter().map(|attempt| {
+        let (at, ran) = (timestamp::short(attempt.at), format_ms(attempt.duration_ms));
+        vec![
+            at,
+            attempt.outcome.clone(),
+            attempt.code.to_string(),
+            ran,
+            short(&attempt.consumer),
+        ]
+    });
+    output::line("")?;
+    output::table(&columns, rows, "")
+}
+
+fn short(name: &str) -> String {
+    text::short(name.as_bytes(), TEXT_CHARS_MAX)
+}

@@ -1,0 +1,83 @@
+//! The call that says why a message is in its state, and the status of a circuit breaker.
+
+use super::tagged;
+use crate::control::{DeadReason, MessageState};
+use crate::ids::{Offset, Timestamp};
+
+tagged! {
+    /// Asks for the history of one message in a queue subscription, and for every reason why it waits.
+    pub struct Explain {
+        1 => topic: String,
+        2 => subscription: String,
+        3 => offset: Offset,
+    }
+}
+
+tagged! {
+    /// The reply to [`Explain`]. No counts or history are kept for a message that has been acknowledged.
+    #[non_exhaustive]
+    pub struct Explanation {
+        /// Always present.
+        1 => state: Option<MessageState>,
+        2 => failures: u32,
+        /// The number of failures at which the message is dead-lettered.
+        3 => max_attempts: u32,
+        4 => deliveries: u32,
+        5 => redrives: u32,
+        /// When its delay or backoff ends, if it has one.
+        6 => due: Option<Timestamp>,
+        /// The name of the consumer that holds it.
+        7 => consumer: Option<String>,
+        /// Why it died, while its dead letter exists.
+        8 => dead_reason: Option<DeadReason>,
+        /// Its offset in the dead-letter topic.
+        9 => dead_letter: Option<Offset>,
+        /// The last ten failures of an unfinished message, oldest first.
+        10 => history: Vec<FailedAttempt>,
+        /// Not empty exactly if the message is ready or scheduled.
+        11 => reasons: Vec<WaitReason>,
+    }
+}
+
+tagged! {
+    /// One failure of a message.
+    #[non_exhaustive]
+    pub struct FailedAttempt {
+        1 => at: Timestamp,
+        /// How long the handler ran; 0 if unknown.
+        2 => duration_ms: u64,
+        3 => consumer: String,
+        /// `nack`, `reject`, `processing_timeout` or `session_lost`.
+        4 => outcome: String,
+        /// The application's error code; 0 if there is none.
+        5 => code: u32,
+    }
+}
+
+tagged! {
+    /// One reason why a message is not being delivered.
+    #[non_exhaustive]
+    pub struct WaitReason {
+        /// A stable name for programs, such as `backoff` or `no_consumer`. Later versions may add more.
+        1 => code: String,
+        /// A sentence for people.
+        2 => text: String,
+        /// A command that helps, if there is one.
+        3 => command: Option<String>,
+    }
+}
+
+tagged! {
+    /// The state of a subscription's circuit breaker.
+    #[non_exhaustive]
+    pub struct BreakerStatus {
+        /// `closed`, `open`, or `half_open` while a probe is out or the last one succeeded.
+        1 => state: String,
+        /// When the breaker opened, unless it is closed.
+        2 => opened_at: Option<Timestamp>,
+        /// The earliest time of the next probe, unless the breaker is closed or a probe is out.
+        3 => next_probe_at: Option<Timestamp>,
+        /// The temporary limit on leases that follows an outage. It grows with every ack.
+        4 => in_flight_limit: Option<u32>,
+    }
+}

@@ -1,0 +1,199 @@
+//! The rules of the rate limit and of the circuit breaker.
+//!
+//! ```text
+//!            a nack with a breaker code, or N different messages failed with no ack between them
+//!   closed ────────────────────────────────────────────────────────────────────────────────────▶ open
+//!      ▲                                                                                        │  ▲
+//!      │ three probes in a row succeed, or one does and nothing else is ready     wait is over  ▼  │ the probe fails
+//!      └───────────────────────────────────────────────────────────────────────────────────── half-open
+//! ```
+//!
+//! The time from opening to closing is an *outage*. During it, at most one new lease stands at a time, and nacks, timeouts
+//! and releases count towards neither `max_attempts` nor `max_deliveries`. Rejects and lost sessions count as usual.
+
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::{Delivery, Offset, SubscriptionId, Timestamp};
+
+use super::settle::LeaseEnd;
+use crate::planted::{self, Bug};
+use crate::queue::Queue;
+use crate::record::FailureKind;
+use crate::state::dirty;
+use crate::state::flow::{Bucket, Outage, PROBE_MS_MAX, PROBES_TO_CLOSE, RAMP_START};
+use crate::state::lease::LeaseRun;
+use crate::state::subscription::Subscription;
+use crate::state::timers::Timer;
+
+impl Subscription {
+    /// Returns whether the breaker lets these leases be granted. It may have opened after they were proposed.
+    pub(super) fn breaker_admits(&self, run: &LeaseRun, now: Timestamp) -> bool {
+        let may_probe = |outage: Outage| {
+            run.end - run.first == 1 && outage.probe_at <= now && !self.has_probe()
+        };
+        self.flow.outage.is_none_or(may_probe)
+    }
+
+    /// Counts `count` new leases of `run` against the rate limit, and notes a probe.
+    pub(super) fn count_leases(&mut self, run: &LeaseRun, count: u64, now: Timestamp) {
+        if let Some(bucket) = Bucket::of(&self.rules) {
+            self.flow.full_at_ns = bucket.take(self.flow.full_at_ns, count, now);
+        }
+        if let Some(outage) = &mut self.flow.outage {
+            outage.probe = Some(lease_of(run.first, run));
+            // A probe that ends without a verdict, such as one that is released, is not followed at once by another.
+            outage.probe_at = now.plus_ms(outage.wait_ms);
+        }
+    }
+}
+
+impl Queue {
+    /// Updates the breaker for a lease that has ended without an ack, and returns how that ending counts.
+    pub(super) fn ending_under_breaker(
+        &mut self,
+        id: SubscriptionId,
+        (offset, run): (u64, &LeaseRun),
+        ending: LeaseEnd,
+        now: Timestamp,
+    ) -> LeaseEnd {
+        let Some(sub) = self
+            .subscriptions
+            .get_mut(&id)
+            .filter(|sub| sub.rules.has_breaker())
+        else {
+            return ending;
+        };
+        self.dirty.mark(dirty::flow(id, 0));
+        let (failure, delay_ms) = match ending {
+            LeaseEnd::Failure {
+                kind: kind @ (FailureKind::Nack | FailureKind::ProcessingTimeout),
+                code,
+                delay_ms,
+                ..
+            } => (Some((kind, code)), delay_ms),
+            LeaseEnd::Release {
+                delay_ms,
+                suspect: false,
+            } => (None, delay_ms),
+            _ => return ending,
+        };
+        let uncharged = LeaseEnd::Uncharged { delay_ms };
+        if let Some(outage) = &mut sub.flow.outage {
+            let is_probe = outage.probe == Some(lease_of(offset, run));
+            if is_probe && failure.is_some() {
+                outage.successes = 0;
+                outage.wait_ms = outage.wait_ms.max((outage.wait_ms * 2).min(PROBE_MS_MAX));
+                outage.probe_at = now.plus_ms(outage.wait_ms);
+            }
+            let is_charged = (is_probe && outage.is_overlong(&sub.rules, now))
+                || planted::is(Bug::OutageCharges);
+            return if is_charged { ending } else { uncharged };
+        }
+        let Some((kind, code)) = failure else {
+            return ending;
+        };
+        let mut codes = sub.rules.breaker_codes.iter().flatten();
+        if kind == FailureKind::Nack && codes.any(|listed| *listed == code) {
+            self.open_breaker(id, now);
+            return uncharged;
+        }
+        if let Some(after) = sub.rules.breaker_after {
+            sub.flow.failing.insert(offset);
+            if sub.flow.failing.len() >= after as usize {
+                self.open_breaker(id, now);
+            }
+        }
+        ending
+    }
+
+    fn open_breaker(&mut self, id: SubscriptionId, now: Timestamp) {
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.flow.failing.clear();
+            sub.flow.ramp = None;
+            sub.flow.outage = Some(Outage::begin(&sub.rules, now));
+            sub.counters.breaker_openings += 1;
+            self.scheduler.timers.arm(Timer::Breaker(id), now);
+        }
+    }
+
+    /// Updates the breaker after the messages `first..end` have been acknowledged.
+    pub(super) fn note_acks(&mut self, id: SubscriptionId, first: u64, end: u64) {
+        let Some(sub) = self
+            .subscriptions
+            .get_mut(&id)
+            .filter(|sub| sub.rules.has_breaker())
+        else {
+            return;
+        };
+        self.dirty.mark(dirty::flow(id, 0));
+        sub.flow.failing.clear();
+        let grown = sub.flow.ramp.map(|limit| u64::from(limit) + (end - first));
+        let grown = grown.filter(|limit| *limit < u64::from(sub.config.max_in_flight));
+        sub.flow.ramp = grown.map(|limit| limit as u32);
+        let Some(outage) = &mut sub.flow.outage else {
+            return;
+        };
+        if outage
+            .probe
+            .take_if(|probe| (first..end).contains(&probe.offset.0))
+            .is_none()
+        {
+            return;
+        }
+        outage.successes += 1;
+        outage.probe_at = self.last;
+        if outage.successes >= PROBES_TO_CLOSE || !self.has_ready_messages(id) {
+            self.close_breaker(id);
+        }
+    }
+
+    fn has_ready_messages(&self, id: SubscriptionId) -> bool {
+        let sub = self.subscriptions.get(&id);
+        let both = sub.and_then(|sub| Some((sub, self.topics.get(&sub.topic)?)));
+        both.is_some_and(|(sub, topic)| {
+            let backing_off = sub.retries.waiting() - sub.retries.ready(self.last);
+            sub.backlog(topic.next) > sub.leases.count() + backing_off + topic.delays.len()
+        })
+    }
+
+    /// Ends an outage, if there is one.
+    pub(super) fn close_breaker(&mut self, id: SubscriptionId) {
+        if let Some(sub) = self.subscriptions.get_mut(&id)
+            && sub.flow.outage.take().is_some()
+        {
+            sub.flow.ramp = Some(RAMP_START).filter(|limit| *limit < sub.config.max_in_flight);
+            self.dirty.mark(dirty::flow(id, 0));
+            self.wake(id);
+        }
+    }
+
+    /// Brings the state into line with rules that have just been changed.
+    pub(super) fn flow_rules_changed(&mut self, id: SubscriptionId, now: Timestamp) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        // The debt of a slow rate must not hold up a faster one.
+        let empty_at = Bucket::of(&sub.rules).map_or(0, |bucket| bucket.empty_at(now));
+        sub.flow.full_at_ns = sub.flow.full_at_ns.min(empty_at);
+        if !sub.rules.has_breaker() {
+            (sub.flow.outage, sub.flow.ramp) = (None, None);
+        }
+        if sub.rules.breaker_after.is_none() {
+            sub.flow.failing.clear();
+        }
+        self.dirty.mark(dirty::flow(id, 0));
+    }
+}
+
+/// Returns whether these rules have no meaning for a stream subscription.
+pub(super) fn needs_queue_mode(rules: &SubscriptionRules) -> bool {
+    let rules = SubscriptionRules::new().updated(rules);
+    rules.has_breaker() || rules.rate_per_hour.is_some() || rules.drop_expired.is_some()
+}
+
+fn lease_of(offset: u64, run: &LeaseRun) -> LeaseName {
+    LeaseName {
+        offset: Offset(offset),
+        delivery: Delivery(run.delivery),
+    }
+}

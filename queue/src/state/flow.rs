@@ -1,0 +1,164 @@
+//! The durable state of a subscription's rate limit and circuit breaker, and the number of deliveries that they allow.
+//!
+//! Only `apply` changes this state (`apply/flow.rs`), so a restart, a failover or a seek grants no new burst and closes
+//! no breaker. Snapshots store it as it is.
+
+use std::collections::BTreeSet;
+
+use millpond_protocol::Timestamp;
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::rules::SubscriptionRules;
+use serde::{Deserialize, Serialize};
+
+use super::subscription::Subscription;
+
+// Records depend on these values.
+const PROBE_MS_DEFAULT: u64 = 5_000;
+/// Doubling does not lengthen the wait between probes beyond this.
+pub const PROBE_MS_MAX: u64 = 60_000;
+const BREAKER_MS_DEFAULT: u64 = 6 * 3_600_000;
+/// The number of acknowledged probes in a row that close the breaker.
+pub const PROBES_TO_CLOSE: u32 = 3;
+/// The limit on leases just after the breaker has closed.
+pub const RAMP_START: u32 = 4;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flow {
+    /// When the rate limit's bucket will be full again, in nanoseconds of broker time.
+    pub full_at_ns: u64,
+    /// The messages that have failed since the last ack. Fewer than `breaker_after`.
+    pub failing: BTreeSet<u64>,
+    /// Set while the breaker is open or half-open.
+    pub outage: Option<Outage>,
+    /// The limit on leases after an outage, until it has grown to `max_in_flight`.
+    pub ramp: Option<u32>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    pub since: Timestamp,
+    /// The earliest time of the next probe, and the wait after a probe that fails.
+    pub probe_at: Timestamp,
+    pub wait_ms: u64,
+    /// The last probe. Its lease may have ended.
+    pub probe: Option<LeaseName>,
+    /// The number of acknowledged probes since the last failed one.
+    pub successes: u32,
+}
+
+impl Outage {
+    pub fn begin(rules: &SubscriptionRules, now: Timestamp) -> Self {
+        let wait_ms = rules.breaker_probe_ms.unwrap_or(PROBE_MS_DEFAULT);
+        Self {
+            since: now,
+            probe_at: now.plus_ms(wait_ms),
+            wait_ms,
+            probe: None,
+            successes: 0,
+        }
+    }
+
+    /// Returns whether the outage has lasted so long that failed probes cost attempts again.
+    pub fn is_overlong(&self, rules: &SubscriptionRules, now: Timestamp) -> bool {
+        now >= self
+            .since
+            .plus_ms(rules.breaker_max_ms.unwrap_or(BREAKER_MS_DEFAULT))
+    }
+}
+
+/// A token bucket, kept as the one time at which it is full (the generic cell rate algorithm).
+#[derive(Copy, Clone, Debug)]
+pub struct Bucket {
+    token_ns: u64,
+    burst: u64,
+}
+
+impl Bucket {
+    pub fn of(rules: &SubscriptionRules) -> Option<Self> {
+        let per_hour = rules.rate_per_hour.filter(|rate| *rate > 0)?;
+        Some(Self {
+            token_ns: 3_600_000_000_000_u64.div_ceil(per_hour),
+            burst: rules.rate_burst.map_or(per_hour / 3_600, u64::from).max(1),
+        })
+    }
+
+    /// Returns the time at which the bucket is full again after `count` tokens are taken at `now`.
+    pub fn take(self, full_at_ns: u64, count: u64, now: Timestamp) -> u64 {
+        let cost = count.saturating_mul(self.token_ns);
+        full_at_ns.max(nanos(now)).saturating_add(cost)
+    }
+
+    /// Returns `full_at_ns` for a bucket that is empty at `now`.
+    pub fn empty_at(self, now: Timestamp) -> u64 {
+        self.take(0, self.burst, now)
+    }
+
+    fn tokens(self, full_at_ns: u64, now: Timestamp) -> u64 {
+        let missing = full_at_ns
+            .saturating_sub(nanos(now))
+            .div_ceil(self.token_ns);
+        self.burst.saturating_sub(missing)
+    }
+
+    fn first_token_at(self, full_at_ns: u64) -> Timestamp {
+        let others = (self.burst - 1).saturating_mul(self.token_ns);
+        Timestamp(full_at_ns.saturating_sub(others).div_ceil(1_000))
+    }
+}
+
+fn nanos(at: Timestamp) -> u64 {
+    at.0.saturating_mul(1_000)
+}
+
+/// How many more deliveries one limit allows now.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Allowance {
+    pub count: u64,
+    /// When it will allow more without a new record, if it will.
+    pub more_at: Option<Timestamp>,
+}
+
+/// Dispatch and explanations share these functions, so that they agree on why a message waits.
+impl Subscription {
+    /// Returns whether a rule limits this subscription's deliveries. They then leave only once their leases are durable,
+    /// because a lease that is lost in a crash would not count against the limit.
+    pub fn is_throttled(&self) -> bool {
+        self.rules.rate_per_hour.is_some() || self.rules.has_breaker()
+    }
+
+    /// Returns how many more messages may be leased. Pending proposals count as leases do.
+    pub fn free_leases(&self) -> u64 {
+        let max = self
+            .config
+            .max_in_flight
+            .min(self.flow.ramp.unwrap_or(u32::MAX));
+        u64::from(max).saturating_sub(self.leases.count() + self.dispatch.count)
+    }
+
+    pub fn rate_allowance(&self, now: Timestamp) -> Option<Allowance> {
+        let bucket = Bucket::of(&self.rules)?;
+        let full_at_ns = bucket.take(self.flow.full_at_ns, self.dispatch.count, now);
+        let count = bucket.tokens(full_at_ns, now);
+        let more_at = (count == 0).then(|| bucket.first_token_at(full_at_ns));
+        Some(Allowance { count, more_at })
+    }
+
+    /// Returns `None` while the breaker is closed.
+    pub fn breaker_allowance(&self, now: Timestamp) -> Option<Allowance> {
+        let outage = self.flow.outage?;
+        let is_probing = self.dispatch.count > 0 || self.has_probe();
+        Some(Allowance {
+            count: u64::from(!is_probing && outage.probe_at <= now),
+            more_at: Some(outage.probe_at).filter(|at| !is_probing && *at > now),
+        })
+    }
+
+    /// Returns whether a probe is leased.
+    pub fn has_probe(&self) -> bool {
+        let probe = self.flow.outage.and_then(|outage| outage.probe);
+        probe.is_some_and(|probe| {
+            let run = self.leases.get(probe.offset.0);
+            run.is_some_and(|run| run.delivery == probe.delivery.0)
+        })
+    }
+}

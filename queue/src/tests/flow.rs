@@ -1,0 +1,266 @@
+//! The rate limit, the circuit breaker, and the explanations of waiting messages.
+
+use millpond_protocol::SubscriptionMode;
+use millpond_protocol::policy::SubscriptionPatch;
+use millpond_protocol::rules::SubscriptionRules;
+
+use super::*;
+use crate::Rules;
+
+impl Rig {
+    fn set_rules(&mut self, subscription: SubscriptionId, rules: SubscriptionRules) -> Outcome {
+        let patch = SubscriptionPatch::default();
+        let update = Record::SubscriptionUpdate {
+            subscription,
+            patch,
+        };
+        self.apply(&update.with_rules(Rules::Subscription(rules)).unwrap())
+    }
+
+    fn breaker(&self, sub: SubscriptionId) -> String {
+        self.queue.breaker_status(sub).unwrap().state
+    }
+
+    fn reasons(&self, sub: SubscriptionId, offset: u64) -> Vec<String> {
+        let explanation = self.queue.explain(sub, Offset(offset), self.now).unwrap();
+        explanation
+            .reasons
+            .into_iter()
+            .map(|reason| reason.code)
+            .collect()
+    }
+
+    /// Runs for `ms` with session 1 settling each delivery at once. Returns the time and offset of each.
+    fn work(
+        &mut self,
+        sub: SubscriptionId,
+        ms: u64,
+        succeeds: impl Fn(u64) -> bool,
+    ) -> Vec<(u64, u64)> {
+        let (start, mut seen) = (self.now, Vec::new());
+        let end = start.plus_ms(ms);
+        loop {
+            self.queue.renew(SessionId(1), self.now);
+            let got = self.run();
+            for one in &got {
+                seen.push((self.now.ms_since(start), one.offset));
+                match succeeds(one.offset) {
+                    true => self.ack(sub, 1, one.offset, one.delivery),
+                    false => self.nack(sub, 1, one.offset, one.delivery),
+                };
+            }
+            match self.queue.next_wakeup(self.now) {
+                _ if !got.is_empty() => {}
+                Some(at) if at <= end => self.now = self.now.next().max(at),
+                _ => break,
+            }
+        }
+        self.now = self.now.max(end);
+        seen
+    }
+}
+
+/// Returns a subscription with these rules, `count` messages and one consumer with ample credit.
+fn with_rules(
+    config: SubscriptionConfig,
+    rules: SubscriptionRules,
+    count: u64,
+) -> (Rig, SubscriptionId) {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub_with(topic, "s", config);
+    assert_eq!(rig.set_rules(sub, rules), Outcome::Done);
+    rig.publish(topic, count);
+    rig.consumer(sub, 1, 10_000);
+    (rig, sub)
+}
+
+fn two_attempts() -> SubscriptionConfig {
+    SubscriptionConfig {
+        max_attempts: 2,
+        max_deliveries: 2,
+        ..plain()
+    }
+}
+
+/// The code of `nack()`.
+const DOWN: u32 = 5;
+
+#[test]
+fn a_rate_allows_one_burst_and_then_spreads_deliveries_and_retries_evenly() {
+    let rules = SubscriptionRules::new().rate_per_second(10).rate_burst(3);
+    let (mut rig, sub) = with_rules(plain(), rules, 8);
+    let seen = rig.work(sub, 1_250, |offset| offset > 0);
+    let times: Vec<_> = seen.iter().map(|(ms, _)| *ms).collect();
+    assert_eq!(times, [0, 0, 0, 100, 200, 300, 400, 500, 1_000]);
+}
+
+#[test]
+fn neither_a_restart_nor_a_seek_grants_a_new_burst() {
+    let (mut rig, subscription) =
+        with_rules(plain(), SubscriptionRules::new().rate_per_hour(60), 5);
+    assert_eq!(rig.offsets(), [0]);
+    assert_eq!(rig.reasons(subscription, 1), ["rate"]);
+    rig.end(1);
+    rig.restart_from_snapshot();
+    let to = StartPosition::Earliest;
+    rig.apply(&Record::SubscriptionSeek { subscription, to });
+    assert_eq!(rig.take(subscription, crate::LeaseKind::Native, 1_000), []);
+    rig.wait(60_000);
+    assert_eq!(
+        rig.take(subscription, crate::LeaseKind::Native, 1_000)
+            .len(),
+        1
+    );
+}
+
+#[test]
+fn a_faster_rate_applies_at_once_and_a_removed_one_frees_the_backlog() {
+    let (mut rig, sub) = with_rules(plain(), SubscriptionRules::new().rate_per_hour(1), 10);
+    assert_eq!(rig.work(sub, 1_000, |_| true).len(), 1);
+    rig.set_rules(sub, SubscriptionRules::new().rate_per_second(2));
+    assert_eq!(rig.work(sub, 1_100, |_| true).len(), 2);
+    rig.set_rules(sub, SubscriptionRules::new().rate_per_hour(0));
+    assert_eq!(rig.offsets().len(), 7);
+}
+
+#[test]
+fn an_outage_kills_nothing_and_the_backlog_drains_in_growing_steps() {
+    let (mut rig, sub) = with_rules(
+        two_attempts(),
+        SubscriptionRules::new().breaker_codes([DOWN]),
+        40,
+    );
+    let seen = rig.work(sub, 600_000, |_| false);
+    let probes: Vec<_> = seen[40..46]
+        .iter()
+        .map(|(ms, offset)| (ms / 1_000, *offset))
+        .collect();
+    assert_eq!(
+        probes,
+        [(5, 0), (15, 1), (35, 2), (75, 3), (135, 4), (195, 5)]
+    );
+    assert_eq!((rig.breaker(sub).as_str(), rig.view(sub).dead), ("open", 0));
+    assert_eq!(rig.reasons(sub, 39), ["breaker_open"]);
+
+    rig.wait(60_000);
+    let mut steps = Vec::new();
+    while let got @ [_, ..] = &rig.run()[..] {
+        steps.push(got.len());
+        assert!(got.iter().all(|one| one.attempt == 1));
+        got.iter()
+            .for_each(|one| drop(rig.ack(sub, 1, one.offset, one.delivery)));
+    }
+    assert_eq!(steps, [1, 1, 1, 4, 8, 16, 9]);
+    assert_eq!(rig.breaker(sub), "closed");
+}
+
+#[test]
+fn only_different_messages_that_fail_with_no_ack_between_them_open_the_breaker() {
+    let (mut rig, sub) = with_rules(plain(), SubscriptionRules::new().breaker_after(3), 6);
+    rig.work(sub, 120_000, |offset| offset > 1);
+    assert_eq!(rig.breaker(sub), "closed", "two bad messages are no outage");
+    let topic = rig.queue.topic_id("t").unwrap();
+    rig.publish(topic, 1);
+    rig.work(sub, 0, |_| false);
+    assert_eq!(rig.breaker(sub), "open");
+    assert_eq!(
+        rig.queue.explain(sub, Offset(6), rig.now).unwrap().failures,
+        1
+    );
+    rig.publish(topic, 1);
+    assert_eq!(
+        rig.work(sub, 5_001, |_| true)[0].1,
+        7,
+        "a new message is the first probe"
+    );
+}
+
+#[test]
+fn opening_calls_back_prefetched_messages_and_refuses_leases_that_were_proposed() {
+    let (mut rig, sub) = with_rules(plain(), SubscriptionRules::new().breaker_codes([DOWN]), 5);
+    rig.run();
+    rig.report_started(1, 2);
+    let topic = rig.queue.topic_id("t").unwrap();
+    rig.publish(topic, 1);
+    let proposed = rig.dispatch();
+    rig.nack(sub, 1, 0, 1);
+    rig.enact(&proposed[0], &mut Vec::new());
+    assert_eq!(rig.run(), []);
+    assert_eq!((rig.view(sub).in_flight, rig.view(sub).ready), (1, 5));
+    rig.ack(sub, 1, 1, 1);
+    assert_eq!(
+        rig.breaker(sub),
+        "open",
+        "an ack that is no probe's proves nothing"
+    );
+}
+
+#[test]
+fn a_queue_of_only_bad_messages_empties_once_the_outage_has_lasted_too_long() {
+    let rules = SubscriptionRules::new()
+        .breaker_codes([DOWN])
+        .breaker_max_ms(300_000);
+    let (mut rig, sub) = with_rules(two_attempts(), rules, 2);
+    rig.work(sub, 299_000, |_| false);
+    assert_eq!(rig.view(sub).dead, 0);
+    rig.work(sub, 300_000, |_| false);
+    assert_eq!(rig.view(sub).dead, 2);
+}
+
+#[test]
+fn an_outage_survives_a_restart_and_ends_by_a_resume_or_with_its_rule() {
+    let rules = || SubscriptionRules::new().breaker_codes([DOWN]);
+    let (mut rig, subscription) = with_rules(plain(), rules(), 10);
+    rig.work(subscription, 0, |_| false);
+    rig.end(1);
+    rig.restart_from_snapshot();
+    assert_eq!(
+        rig.reasons(subscription, 0),
+        ["breaker_open", "no_consumer"]
+    );
+    rig.apply(&Record::SubscriptionResume { subscription });
+    rig.granted.clear();
+    rig.consumer(subscription, 1, 100);
+    assert_eq!(rig.work(subscription, 0, |_| false).len(), 4);
+    rig.set_rules(subscription, SubscriptionRules::new().breaker_codes([]));
+    assert_eq!(rig.offsets().len(), 10);
+}
+
+#[test]
+fn a_stream_subscription_refuses_these_rules() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let mode = SubscriptionMode::Stream;
+    let sub = rig.sub_with(topic, "s", SubscriptionConfig { mode, ..plain() });
+    let outcome = rig.set_rules(sub, SubscriptionRules::new().rate_per_second(1));
+    assert!(matches!(outcome, Outcome::Error(error) if error.code == ErrorCode::WrongMode));
+}
+
+#[test]
+fn an_explanation_gives_every_reason_that_holds() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let config = SubscriptionConfig {
+        max_in_flight: 1,
+        ..plain()
+    };
+    let subscription = rig.sub_with(topic, "s", config);
+    let mut delayed = Message::new("x");
+    delayed.delay_ms = 60_000;
+    rig.publish_messages(topic, &[Message::new("x"), Message::new("x"), delayed]);
+    assert_eq!(rig.reasons(subscription, 2), ["delayed", "no_consumer"]);
+    rig.consumer(subscription, 1, 2);
+    assert_eq!(rig.reasons(subscription, 0), ["queued"]);
+    rig.run();
+    rig.nack(subscription, 1, 0, 1);
+    rig.run();
+    rig.apply(&Record::SubscriptionPause { subscription });
+    assert_eq!(
+        rig.reasons(subscription, 0),
+        ["backoff", "paused", "max_in_flight", "no_credit"]
+    );
+    assert_eq!(rig.reasons(subscription, 1), [""; 0], "it is leased");
+    let failed = rig.queue.explain(subscription, Offset(0), rig.now).unwrap();
+    assert_eq!((failed.failures, failed.history[0].code), (1, DOWN));
+}

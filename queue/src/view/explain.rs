@@ -1,0 +1,193 @@
+//! Explains the state of one message, with every reason why it waits.
+
+use millpond_protocol::call::{Explanation, FailedAttempt, WaitReason};
+use millpond_protocol::control::MessageState;
+use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+
+use crate::limits::TAKER_NAME;
+use crate::queue::Queue;
+use crate::state::redelivery::{Failure, Retry};
+use crate::state::subscription::Subscription;
+use crate::state::topic::Topic;
+
+impl Queue {
+    /// Explains a message. Returns `None` unless the subscription exists and is in queue mode.
+    #[must_use]
+    pub fn explain(
+        &self,
+        id: SubscriptionId,
+        offset: Offset,
+        now: Timestamp,
+    ) -> Option<Explanation> {
+        let status = self.message_status(id, offset, now)?;
+        let sub = self.subscriptions.get(&id)?;
+        let topic = self.topics.get(&sub.topic)?;
+        let (retry, lease) = (sub.retries.get(offset.0), sub.leases.get(offset.0));
+        let mut explanation = Explanation::default();
+        explanation.state = status.state;
+        explanation.due = status.due;
+        explanation.dead_reason = status.dead_reason;
+        explanation.max_attempts =
+            self.max_attempts(sub, offset.0, retry.unwrap_or(&Retry::default()));
+        explanation.deliveries = u32::from(lease.is_some());
+        explanation.consumer = lease.map(|run| {
+            let session = self.sessions.get(&run.session);
+            session
+                .map_or(TAKER_NAME, |session| &session.consumer)
+                .to_owned()
+        });
+        if let Some(retry) = retry {
+            explanation.failures = retry.failures;
+            explanation.deliveries = retry.deliveries;
+            explanation.redrives = retry.redrives();
+            explanation.history = retry.history().map(failed_attempt).collect();
+        }
+        if let Some(&(dead, at)) = sub.dead.get(&offset.0)
+            && let Some(letter) = self.dead_letter(dead, Offset(at))
+        {
+            explanation.dead_letter = Some(Offset(at));
+            explanation.failures = letter.failures;
+            explanation.deliveries = letter.deliveries;
+            explanation.redrives = letter.redrives;
+        }
+        if matches!(
+            status.state,
+            Some(MessageState::Ready | MessageState::Scheduled)
+        ) {
+            let reasons = &mut explanation.reasons;
+            let wait = status
+                .due
+                .filter(|due| *due > now)
+                .map(|due| due.ms_since(now));
+            self.own_reasons(sub, topic, offset.0, wait, now, reasons);
+            self.shared_reasons(sub, topic, now, reasons);
+            if reasons.is_empty() {
+                reasons.push(reason(
+                    "queued",
+                    "it is ready, and waits for its turn",
+                    None,
+                ));
+            }
+        }
+        Some(explanation)
+    }
+
+    /// Adds the reasons that concern only this message. `wait_ms` is the time until it is due.
+    fn own_reasons(
+        &self,
+        sub: &Subscription,
+        topic: &Topic,
+        offset: u64,
+        wait_ms: Option<u64>,
+        now: Timestamp,
+        reasons: &mut Vec<WaitReason>,
+    ) {
+        let retry = sub.retries.get(offset);
+        if let Some(seconds) = wait_ms.map(|ms| ms.div_ceil(1_000)) {
+            reasons.push(match retry {
+                Some(_) => reason("backoff", format!("its retry is due in {seconds} s"), None),
+                None => reason("delayed", format!("its delay ends in {seconds} s"), None),
+            });
+        }
+        let age_end = sub
+            .config
+            .max_age_ms
+            .map_or(0, |ms| topic.index.older_end(now, ms, topic.next));
+        if retry.is_none_or(|retry| retry.redrives() == 0)
+            && (offset < age_end || topic.is_expired(offset, now))
+        {
+            reasons.push(reason(
+                "expired",
+                "it has expired, and is about to be removed",
+                None,
+            ));
+        }
+        if retry.is_some_and(|retry| retry.needs_isolation(self.max_attempts(sub, offset, retry))) {
+            let text = "it may have crashed a consumer, so it goes only to a consumer that holds nothing else";
+            reasons.push(reason("suspect", text, None));
+        }
+        if retry.is_none() && sub.retries.bytes() >= self.options.retry_bytes_max {
+            let text = "waiting retries take all the memory they may, so no new message is delivered until some finish";
+            reasons.push(reason("max_retrying", text, None));
+        }
+    }
+
+    /// Adds the reasons that hold for every message of the subscription.
+    fn shared_reasons(
+        &self,
+        sub: &Subscription,
+        topic: &Topic,
+        now: Timestamp,
+        reasons: &mut Vec<WaitReason>,
+    ) {
+        let names = format!("{} {}", topic.name, sub.name);
+        let resume = || Some(format!("millpond subscription resume {names}"));
+        let update = |option: &str| Some(format!("millpond subscription update {names} {option}"));
+        let draining = self
+            .scheduler
+            .draining
+            .then_some("the broker is shutting down");
+        if let Some(text) = self.scheduler.hold.or(draining) {
+            reasons.push(reason("broker", text, Some("millpond status".to_owned())));
+        }
+        if sub.paused {
+            reasons.push(reason("paused", "the subscription is paused", resume()));
+        }
+        if sub.breaker_allowance(now).is_some() {
+            let text =
+                "the circuit breaker is open, so only probes are delivered until they succeed";
+            reasons.push(reason("breaker_open", text, resume()));
+        }
+        if sub
+            .rate_allowance(now)
+            .is_some_and(|allowance| allowance.count == 0)
+        {
+            reasons.push(reason(
+                "rate",
+                "the subscription is at its rate limit",
+                update("--rate RATE"),
+            ));
+        }
+        if sub.free_leases() == 0 {
+            reasons.push(match sub.flow.ramp {
+                Some(limit) if limit < sub.config.max_in_flight => {
+                    let text = format!("after an outage only {limit} messages may be leased at once; each ack adds one");
+                    reason("max_in_flight", text, None)
+                }
+                _ => {
+                    let text = format!("{} messages are leased, which is the limit", sub.config.max_in_flight);
+                    reason("max_in_flight", text, update("--max-in-flight N"))
+                }
+            });
+        }
+        let mut sessions = sub.sessions.iter().filter_map(|id| self.sessions.get(id));
+        let has_credit =
+            sessions.any(|session| session.capacity(topic.average_bytes(), u64::MAX) > 0);
+        if !sub.is_consumed(now) {
+            let command = Some(format!("millpond receive {names}"));
+            reasons.push(reason(
+                "no_consumer",
+                "the subscription has no consumers",
+                command,
+            ));
+        } else if !has_credit && sub.dispatch.takers.is_empty() {
+            let text = "no consumer is asking for more messages: each is busy or disconnected";
+            reasons.push(reason("no_credit", text, None));
+        }
+    }
+}
+
+fn reason(code: &str, text: impl Into<String>, command: Option<String>) -> WaitReason {
+    let mut reason = WaitReason::default();
+    (reason.code, reason.text, reason.command) = (code.to_owned(), text.into(), command);
+    reason
+}
+
+fn failed_attempt(failure: &Failure) -> FailedAttempt {
+    let mut attempt = FailedAttempt::default();
+    (attempt.at, attempt.duration_ms, attempt.code) =
+        (failure.at, failure.duration_ms, failure.code);
+    attempt.consumer = failure.consumer.to_string();
+    attempt.outcome = failure.kind.as_str().to_owned();
+    attempt
+}

@@ -133,11 +133,11 @@ impl Broker {
         tasks: &mut JoinSet<()>,
     ) -> Result<Self, StartError> {
         let join_token = builder.take_join_token();
+        let clock = SystemClock::with_manual_time(builder.manual_time);
         let (mut config, mut cluster, api) = builder.into_parts();
         let started_at = Instant::now();
         allocator::keep_freed_memory();
         let storage = open_storage(&mut config, &mut cluster)?;
-        let clock = SystemClock::new();
         let wall_us = crate::clock::Clock::wall_us(&clock);
         let mut server = transport::server_config(&config, wall_us)?;
         let endpoint_config = identity::endpoint_config(&config.data, &config.quic)?;
@@ -156,7 +156,7 @@ impl Broker {
         };
         member::check_settings(&config, &cluster, &storage)?;
         let (mut shard, recovered) =
-            Box::pin(opening::open_shard(&config, &cluster, &storage)).await?;
+            Box::pin(opening::open_shard(&config, &cluster, &storage, &clock)).await?;
         save_first_anchor(&config.data, &shard.anchor())?;
         metrics.recovered(started_at.elapsed());
         startup_log::recovery(&recovered, started_at.elapsed());
@@ -385,7 +385,6 @@ impl Broker {
         }
     }
 
-    #[cfg(test)]
     pub(crate) fn context(&self) -> &Arc<Context<Store>> {
         &self.context
     }

@@ -43,6 +43,11 @@ pub trait Clock: Send + Sync + 'static {
     fn wall_us(&self) -> u64;
     /// Returns an ID that changes on every boot. All zeros means unknown, and never matches another boot.
     fn boot_id(&self) -> [u8; 16];
+
+    /// Returns the broker time at startup, if it is to stand still until [`Timestamper::advance_to`] moves it.
+    fn stopped_at(&self) -> Option<Timestamp> {
+        None
+    }
 }
 
 /// The machine's clocks.
@@ -51,6 +56,7 @@ pub struct SystemClock {
     boot_id: [u8; 16],
     /// The amount that this process's time namespace adds to `CLOCK_BOOTTIME`.
     namespace_offset_us: i64,
+    stopped_at: Option<Timestamp>,
 }
 
 impl SystemClock {
@@ -62,6 +68,15 @@ impl SystemClock {
         Self {
             boot_id: parse_boot_id(&text).unwrap_or(BOOT_ID_UNKNOWN),
             namespace_offset_us: parse_boottime_offset_us(&offsets).unwrap_or(0),
+            stopped_at: None,
+        }
+    }
+
+    /// Returns the machine's clocks for a broker whose own time is moved by hand, if `stopped_at` is set.
+    pub(crate) fn with_manual_time(stopped_at: Option<Timestamp>) -> Self {
+        Self {
+            stopped_at,
+            ..Self::new()
         }
     }
 }
@@ -83,6 +98,10 @@ impl Clock for SystemClock {
 
     fn boot_id(&self) -> [u8; 16] {
         self.boot_id
+    }
+
+    fn stopped_at(&self) -> Option<Timestamp> {
+        self.stopped_at
     }
 }
 
@@ -176,6 +195,8 @@ pub struct Timestamper<C> {
     last: Timestamp,
     /// The latest time returned so far. A later check against the wall clock must not go below it.
     read_us: AtomicU64,
+    /// The broker time, if it is moved by hand. Commit deadlines and maintenance still follow the real clock.
+    manual: Option<Timestamp>,
 }
 
 impl<C: Clock> Timestamper<C> {
@@ -202,6 +223,7 @@ impl<C: Clock> Timestamper<C> {
             wall_us,
         };
         Self {
+            manual: clock.stopped_at(),
             clock,
             anchor,
             ahead_us: ahead_us(wall_us, stamp_us),
@@ -252,6 +274,17 @@ impl<C: Clock> Timestamper<C> {
         *self.read_us.get_mut() = now.0;
     }
 
+    /// Returns whether the time stands still unless it is advanced.
+    #[must_use]
+    pub fn is_manual(&self) -> bool {
+        self.manual.is_some()
+    }
+
+    /// Moves a manual time forward. Does nothing to a real one.
+    pub fn advance_to(&mut self, to: Timestamp) {
+        self.manual = self.manual.map(|now| now.max(to));
+    }
+
     /// Returns the underlying clock.
     #[must_use]
     pub fn clock(&self) -> &C {
@@ -267,6 +300,9 @@ impl<C: Clock> Timestamper<C> {
     /// Returns the current time, and a new anchor if the current one is old enough to be checked against the wall
     /// clock.
     fn read(&self) -> (u64, Option<Anchor>) {
+        if let Some(now) = self.manual {
+            return (now.0, None);
+        }
         let time_after = |elapsed_us| {
             let now_us = self.after(elapsed_us);
             now_us.max(self.read_us.fetch_max(now_us, Ordering::Relaxed))

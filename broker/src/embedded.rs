@@ -2,9 +2,13 @@
 //!
 //! This is the only file of the broker that uses the client crate.
 
+mod manual_clock;
+
 use millpond_client::{Client, ClientBuilder};
+use millpond_protocol::Timestamp;
 use tempfile::TempDir;
 
+pub use self::manual_clock::ClockError;
 use crate::broker::{Broker, BrokerError};
 use crate::config::Config;
 use crate::start_error::StartError;
@@ -25,6 +29,8 @@ pub struct EmbeddedBroker {
     directory: TempDir,
     config: Config,
     broker: Broker,
+    /// The time to which a manual clock has been advanced.
+    manual_time: Option<parking_lot::Mutex<Timestamp>>,
 }
 
 impl EmbeddedBroker {
@@ -42,6 +48,13 @@ impl EmbeddedBroker {
     /// # Errors
     /// The same as [`Broker::start`].
     pub async fn start_with(change: impl FnOnce(&mut Config)) -> Result<Self, StartError> {
+        Self::launch(change, None).await
+    }
+
+    async fn launch(
+        change: impl FnOnce(&mut Config),
+        manual_time: Option<Timestamp>,
+    ) -> Result<Self, StartError> {
         let directory =
             TempDir::new().map_err(|e| StartError::io("make", &std::env::temp_dir(), e))?;
         let mut config = Config {
@@ -53,11 +66,21 @@ impl EmbeddedBroker {
         config.log.segment_bytes = 16 << 20;
         config.disk.reserve_bytes = 16 << 20;
         change(&mut config);
-        let broker = Broker::start(config.clone()).await?;
+        Self::open(directory, config, manual_time).await
+    }
+
+    async fn open(
+        directory: TempDir,
+        config: Config,
+        manual_time: Option<Timestamp>,
+    ) -> Result<Self, StartError> {
+        let mut builder = Broker::builder(config.clone());
+        builder.manual_time = manual_time;
         Ok(Self {
             directory,
             config,
-            broker,
+            broker: builder.start().await?,
+            manual_time: manual_time.map(parking_lot::Mutex::new),
         })
     }
 
@@ -102,7 +125,7 @@ impl EmbeddedBroker {
         self.broker.ca_pem()
     }
 
-    /// Shuts the broker down gracefully and starts it again with the same data directory and address.
+    /// Shuts the broker down gracefully and starts it again with the same data directory, address and manual clock.
     ///
     /// # Errors
     /// The same as [`Broker::start`]. A failed shutdown is only logged.
@@ -111,17 +134,14 @@ impl EmbeddedBroker {
             directory,
             mut config,
             broker,
+            manual_time,
         } = self;
+        let manual_time = manual_time.map(parking_lot::Mutex::into_inner);
         config.listen = broker.listen_addr();
         if let Err(error) = broker.shutdown().await {
             tracing::warn!(%error, "the embedded broker did not stop cleanly");
         }
-        let broker = Broker::start(config.clone()).await?;
-        Ok(Self {
-            directory,
-            config,
-            broker,
-        })
+        Self::open(directory, config, manual_time).await
     }
 
     /// Shuts the broker down gracefully and deletes its data directory.

@@ -56,6 +56,6 @@ pub use broker::{Broker, BrokerBuilder, BrokerError, Founded};
 #[doc(hidden)]
 pub use compat::*;
 pub use config::{ApiConfig, ApiTls, ClusterConfig, Config, ConfigError};
-pub use embedded::EmbeddedBroker;
+pub use embedded::{ClockError, EmbeddedBroker};
 pub use runtime::runtime;
 pub use start_error::{Listener, StartError};

@@ -39,6 +39,9 @@ pub struct BrokerBuilder {
     extended: ExtendedConfig,
     #[serde(skip)]
     join_token: Option<JoinToken>,
+    /// The time at which a manual clock starts.
+    #[serde(skip)]
+    pub(crate) manual_time: Option<millpond_protocol::Timestamp>,
 }
 
 /// A secret, which `Debug` must not show.
@@ -58,6 +61,7 @@ impl Broker {
             config,
             extended: ExtendedConfig::default(),
             join_token: None,
+            manual_time: None,
         }
     }
 }
@@ -76,6 +80,7 @@ impl BrokerBuilder {
             config,
             extended,
             join_token: None,
+            manual_time: None,
         })
     }
 

@@ -22,10 +22,11 @@ pub(super) async fn open_shard(
     config: &Config,
     cluster: &ClusterConfig,
     storage: &Store,
+    clock: &SystemClock,
 ) -> Result<Opened, StartError> {
     let mut last_repair = None;
     loop {
-        let opened = open(config, storage).await?;
+        let opened = open(config, storage, clock).await?;
         let cannot_start = match &opened {
             Ok((shard, _)) => MemberLog::of(shard).is_err(),
             Err(OpenShardError::Member(MemberError::Corrupt(_))) => true,
@@ -76,10 +77,11 @@ pub(super) async fn open_shard(
 async fn open(
     config: &Config,
     storage: &Store,
+    clock: &SystemClock,
 ) -> Result<Result<Opened, OpenShardError>, StartError> {
     let anchor = load_anchor(&config.data).map_err(|e| StartError::io("read", &config.data, e))?;
-    let (storage, options) = (storage.clone(), shard_options(config));
-    let opening = move || Shard::open(storage, SystemClock::new(), anchor.as_deref(), options);
+    let (storage, options, clock) = (storage.clone(), shard_options(config), clock.clone());
+    let opening = move || Shard::open(storage, clock, anchor.as_deref(), options);
     let opened = tokio::task::spawn_blocking(opening).await;
     opened.map_err(|e| StartError::io("recover", &config.data, io::Error::other(e)))
 }

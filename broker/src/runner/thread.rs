@@ -28,6 +28,7 @@ use crate::runner::replica::{ReplicaRequest, ReplicaWork, SharedStatus};
 use crate::runner::router::Router;
 use crate::runner::tokens::{TokenMirror, TokenTable};
 use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::manual_time::{Handlers, TimeStep};
 use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Outbox, Shard};
 
 /// Capacity of the inbox. Each slot takes about 200 bytes, allocated at startup. Message bodies are accounted for
@@ -88,13 +89,14 @@ impl Message {
 /// A closure that reads state on the shard thread and sends the result to its caller.
 type Query = Box<dyn FnOnce(&mut dyn ShardView) + Send>;
 
-/// The read access to the shard that a query gets between rounds.
+/// The access to the shard that a query gets between rounds.
 pub trait ShardView {
     fn queue(&self) -> &millpond_queue::Queue;
     fn status(&self) -> millpond_protocol::control::StatusView;
     fn warnings(&self) -> Vec<String>;
     fn is_blocked_on_disk(&self) -> bool;
     fn now(&mut self) -> millpond_protocol::Timestamp;
+    fn step_time(&mut self, limit: millpond_protocol::Timestamp, handlers: Handlers) -> TimeStep;
 }
 
 impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
@@ -116,6 +118,10 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
 
     fn now(&mut self) -> millpond_protocol::Timestamp {
         Shard::now(self)
+    }
+
+    fn step_time(&mut self, limit: millpond_protocol::Timestamp, handlers: Handlers) -> TimeStep {
+        Shard::step_time(self, limit, handlers)
     }
 }
 

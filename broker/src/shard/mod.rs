@@ -24,6 +24,7 @@ mod found;
 mod input;
 pub mod io;
 mod maintain;
+pub(crate) mod manual_time;
 pub mod member;
 mod open;
 mod operate;
@@ -445,7 +446,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let due = self
             .queue
             .next_wakeup(now)
-            .map(|at| at.0.saturating_sub(now.0));
+            .map(|at| at.0.saturating_sub(now.0))
+            // Sleeping brings a manual time no closer to its next timer.
+            .filter(|us| *us == 0 || !self.timestamper.is_manual());
         let maintenance = self.maintenance.wait_us(clock_us);
         [confirm, due]
             .into_iter()
@@ -563,6 +566,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 | Record::Append(_)
                 | Record::Settle { .. }
                 | Record::Commit { .. }
+                | Record::Lease { .. }
                 | Record::Take(_)
                 | Record::SettleTaken(_)
         );

@@ -4,6 +4,9 @@
 #[path = "../../examples/embedded_test.rs"]
 mod embedded_test;
 #[expect(dead_code, reason = "the example's `main` is not called")]
+#[path = "../../examples/manual_clock.rs"]
+mod manual_clock;
+#[expect(dead_code, reason = "the example's `main` is not called")]
 #[path = "../../examples/outbox.rs"]
 mod outbox;
 #[expect(dead_code, reason = "the example's `main` is not called")]
@@ -30,6 +33,12 @@ use crate::{TIMEOUT, drained, publish, start, until};
 async fn the_embedded_test_passes() {
     let test = timeout(TIMEOUT, embedded_test::a_failed_order_is_retried());
     test.await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn the_manual_clock_example_passes() {
+    let test = manual_clock::an_order_that_always_fails_is_dead_within_a_day();
+    timeout(TIMEOUT, test).await.unwrap().unwrap();
 }
 
 #[tokio::test]

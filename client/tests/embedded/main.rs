@@ -5,6 +5,7 @@
 )]
 
 mod examples;
+mod flow;
 mod handlers;
 mod setup;
 

@@ -264,7 +264,7 @@ impl Driver {
     }
 
     /// Runs rounds of the shard's loop, the first with these inputs, until it is idle.
-    fn run_until_idle(&mut self, mut inputs: Vec<Input<()>>) -> Vec<(StreamId, Output)> {
+    pub fn run_until_idle(&mut self, mut inputs: Vec<Input<()>>) -> Vec<(StreamId, Output)> {
         let mut outputs = Vec::new();
         loop {
             let mut out = Outbox::default();

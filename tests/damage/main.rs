@@ -13,6 +13,7 @@ mod checker;
 mod checker_tests;
 mod disk;
 mod driver;
+mod format_6;
 mod golden;
 mod member;
 mod mutation;

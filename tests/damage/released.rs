@@ -19,7 +19,7 @@ fn format_dir(format: u32) -> PathBuf {
     tests.join(format!("format-{format}"))
 }
 
-fn read(format: u32) -> Contents {
+pub fn read(format: u32) -> Contents {
     let files = std::fs::read_dir(format_dir(format)).expect("the fixture is checked in");
     let read = |file: std::io::Result<std::fs::DirEntry>| {
         let path = file.expect("it can be listed").path();
@@ -30,7 +30,7 @@ fn read(format: u32) -> Contents {
     files.map(read).collect()
 }
 
-fn bless(format: u32, contents: &Contents) {
+pub fn bless(format: u32, contents: &Contents) {
     let dir = format_dir(format);
     std::fs::create_dir_all(&dir).expect("the directory can be created");
     for (name, bytes) in contents {
@@ -99,4 +99,5 @@ fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
 /// - Format 3 makes plain messages 24 bytes shorter, and changes the epoch after a takeover of a producer ID.
 /// - Format 4 no longer stores an unused random number with each producer.
 /// - Format 5 checks a topic's limit before a publish is logged, and stores message sizes in snapshots.
+/// The last format in which the golden store changed. Format 6 only added to it; see `format_6.rs`.
 const NEWEST: u32 = 5;

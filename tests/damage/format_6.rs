@@ -1,0 +1,187 @@
+//! Opens the checked-in store of format 6. It has each addition of that format twice: in a snapshot, and in the log after it.
+//!
+//! `MILLPOND_BLESS=1` regenerates the store.
+
+use bytes::BytesMut;
+use millpond_broker::shard::io::{Input, Output, ResolvedRequest, StreamId};
+use millpond_broker::shard::operation::{Done, Operation, TakeOptions, Target};
+use millpond_protocol::call::{Call, Configure, TokenLimits};
+use millpond_protocol::control::Request;
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::{Message, Sequence};
+use millpond_queue::{DeadLetterLink, LeaseKind, MoveState, QueueChange, Settlement};
+
+use crate::disk::{Contents, Disk};
+use crate::driver::Driver;
+use crate::released::{bless, read};
+
+const STREAM: StreamId = StreamId(1);
+const HOUR_MS: u64 = 3_600_000;
+const NAMES: [&str; 2] = ["snapshotted", "logged"];
+
+#[test]
+fn format_6_opens_with_its_leases_labels_tasks_breakers_and_tokens() {
+    let made = make();
+    if std::env::var_os("MILLPOND_BLESS").is_some() {
+        bless(6, &made);
+    }
+    assert!(
+        made == read(6),
+        "the bytes differ from the checked-in store"
+    );
+
+    let mut driver = Driver::begin(&Disk::of(&read(6)), 30);
+    for name in NAMES {
+        let (now, queue) = (driver.shard.now(), driver.shard.queue());
+        let id = |topic: &str| queue.subscription_id(queue.topic_id(topic)?, "q");
+        let [source, dead] =
+            [name, &dead_name(name)].map(|topic| id(topic).expect("the queue exists"));
+        let info = queue.queue_info(source, now).expect("the queue exists");
+        assert_eq!(
+            (info.ready, info.not_visible, info.labels["owner"].as_str()),
+            (2, 1, name)
+        );
+        let task = &queue.moves(dead)[0];
+        assert_eq!((task.moved, &task.state), (1, &MoveState::Completed));
+        assert_eq!(
+            queue
+                .breaker_status(source)
+                .expect("it has a breaker")
+                .state,
+            "open"
+        );
+        assert!(queue.tokens().iter().any(|token| token.name == name));
+    }
+    // The leases end at their deadlines.
+    driver.advance(31 * 60_000_000);
+    for name in NAMES {
+        let Done::Queue(info) = operate(&mut driver, Operation::DescribeQueue(target(name))) else {
+            panic!("a description was expected");
+        };
+        assert_eq!(info.not_visible, 0);
+    }
+}
+
+fn make() -> Contents {
+    let disk = Disk::default();
+    let mut driver = Driver::begin(&disk, 0);
+    fill(&mut driver, NAMES[0]);
+    driver.snapshot();
+    fill(&mut driver, NAMES[1]);
+    driver.write_commit_marker();
+    drop(driver);
+    disk.contents()
+}
+
+/// Leaves a queue with one message leased for an hour, one moved back from its dead-letter queue, and one whose nack
+/// has opened the breaker.
+fn fill(driver: &mut Driver, name: &str) {
+    let dead = dead_name(name);
+    operate(
+        driver,
+        Operation::CreateQueue(target(&dead), QueueChange::default()),
+    );
+    let link = DeadLetterLink {
+        topic: dead.clone(),
+        max_deliveries: 1,
+    };
+    let change = QueueChange {
+        labels: vec![("owner".to_owned(), Some(name.to_owned()))],
+        max_age_ms: Some(24 * HOUR_MS),
+        dead_letter: Some(Some(link)),
+        is_setting: true,
+    };
+    operate(driver, Operation::CreateQueue(target(name), change));
+    let mut messages = BytesMut::new();
+    (1..=3).for_each(|n| Message::new("x").encode(Sequence(n), &mut messages));
+    let append = Input::Append {
+        stream: STREAM,
+        topic: name.to_owned(),
+        count: 3,
+        messages: messages.freeze(),
+        keep: (),
+    };
+    driver.run_until_idle(vec![append]);
+
+    take(driver, name, LeaseKind::Visibility, HOUR_MS);
+    take(driver, name, LeaseKind::Visibility, 1);
+    driver.advance(2_000);
+    let Done::Taken(Some(leased)) = take(driver, name, LeaseKind::Native, HOUR_MS) else {
+        panic!("a message was ready");
+    };
+    set_rules(driver, name);
+    let nack = Settlement::Nack {
+        delay_ms: None,
+        code: 503,
+        reason: "down".to_owned(),
+    };
+    let item = (leased.subscription, leased.messages[0].0.lease, nack);
+    operate(driver, Operation::Settle(target(name), vec![item]));
+    let start = Operation::StartMove {
+        target: target(&dead),
+        destination: None,
+        rate_per_s: None,
+    };
+    operate(driver, start);
+    let mut limits = TokenLimits::default();
+    limits.publish_rate_per_s = Some(5);
+    driver.request(vec![ResolvedRequest::TokenAddLimited {
+        name: name.to_owned(),
+        hash: [name.len() as u8; 32],
+        limits,
+    }]);
+}
+
+fn set_rules(driver: &mut Driver, topic: &str) {
+    let call = Configure {
+        request: Some(Request::SubscriptionUpdate {
+            topic: topic.to_owned(),
+            name: "q".to_owned(),
+            patch: Default::default(),
+        }),
+        subscription_rules: SubscriptionRules::new()
+            .breaker_codes([503])
+            .rate_per_second(10),
+        ..Configure::default()
+    };
+    let request = ResolvedRequest::Call(Box::new(Call::Configure(call)), None);
+    let (stream, id) = (STREAM, 1);
+    driver.run_until_idle(vec![Input::Request {
+        stream,
+        id,
+        request,
+    }]);
+}
+
+fn take(driver: &mut Driver, topic: &str, kind: LeaseKind, lease_ms: u64) -> Done {
+    let options = TakeOptions {
+        count: 1,
+        bytes: 1_000,
+        wait_ms: 0,
+        lease_ms: Some(lease_ms),
+        kind,
+    };
+    operate(driver, Operation::Take(target(topic), options))
+}
+
+fn operate(driver: &mut Driver, operation: Operation) -> Done {
+    let (stream, operation) = (STREAM, Box::new(operation));
+    match driver
+        .run_until_idle(vec![Input::Operation { stream, operation }])
+        .pop()
+    {
+        Some((_, Output::Done(result))) => result.expect("the operation succeeds"),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn target(topic: &str) -> Target {
+    Target {
+        topic: topic.to_owned(),
+        subscription: "q".to_owned(),
+    }
+}
+
+fn dead_name(name: &str) -> String {
+    format!("{name}-dead")
+}

@@ -67,6 +67,7 @@ def test_requests_that_would_be_misread_are_refused(api):
     assert '"preview" is not known' in api.refused(400, "POST", f"{ORDERS}/purge", {"preview": True})
     assert "is empty" in api.refused(400, "POST", f"{BILLING}/dead/purge", {"offsets": []})
     assert "is empty" in api.refused(400, "PUT", "/v1/tokens/nothing", {"allow": []})
+    assert "unknown parts" in api.refused(400, "PATCH", BILLING, {"backoff": {"fixed": {"wait_ms": 1, "max_ms": 2}}})
     assert "past the end" in api.refused(400, "POST", f"{BILLING}/seek", {"to": 1769851800})
     assert "the limit is 1000" in api.refused(413, "POST", f"{messages}/batch", [{"payload": ""}] * 1001)
     assert "nests" in api.refused(400, "POST", f"{messages}/batch", b"[" * 1_000_000)
@@ -153,6 +154,8 @@ def test_settings_are_created_shown_and_changed_as_on_the_command_line(broker):
     created = api.ok("PUT", BILLING, {"max_attempts": 500, "description": "Bills", **NO_BACKOFF})
     assert api.ok("PUT", BILLING, created["config"] | {"description": "Bills"})["created"] is False
     assert api.ok("PATCH", BILLING, {"lease": "1m"})["config"]["lease_ms"] == 60_000
+    api.ok("PATCH", BILLING, {"drop_expired": True})
+    assert api.ok("GET", BILLING)["rules"] == {"description": "Bills", "drop_expired": True}
     assert "lease" in api.refused(400, "PATCH", BILLING, {"lease": "1ms"})
     assert api.ok("GET", BILLING) == broker.cli("subscription", "show", "orders", "billing")
     assert api.ok("GET", f"{ORDERS}/subscriptions") == broker.cli("subscription", "list", "orders")

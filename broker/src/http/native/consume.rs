@@ -7,6 +7,7 @@ use millpond_protocol::{ErrorCode, MessageView, WireError};
 use serde_json::{Value, json};
 
 use super::fields::Fields;
+use super::offload;
 use super::request::{ApiRequest, BATCH_MAX};
 use super::response::{Handled, bounded, error_json, ok};
 use crate::http::refusal::Refusal;
@@ -33,9 +34,13 @@ pub(super) async fn take(mut request: ApiRequest) -> Handled {
     };
     fields.finish()?;
     let taken = service::take(&request.context, &request.caller, take).await?;
-    let mut body = json!({});
-    body["messages"] = taken.messages.iter().map(view).collect();
-    ok(&body)
+    let bytes = taken.messages.iter().map(|one| one.message.len()).sum();
+    let respond = || {
+        let mut body = json!({});
+        body["messages"] = taken.messages.iter().map(view).collect();
+        ok(&body)
+    };
+    offload::convert(bytes, respond).await
 }
 
 fn view(taken: &TakenMessage) -> Value {
@@ -63,7 +68,7 @@ fn view(taken: &TakenMessage) -> Value {
 }
 
 pub(super) async fn settle(mut request: ApiRequest) -> Handled {
-    let settlements = request.items(settlement)?;
+    let settlements = offload::convert(request.body.len(), || request.items(settlement)).await?;
     let ApiRequest {
         context,
         caller,

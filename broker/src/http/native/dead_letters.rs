@@ -6,6 +6,7 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, WireError};
 
 use super::fields::Fields;
+use super::offload;
 use super::request::ApiRequest;
 use super::response::{Handled, bounded, mismatched, ok, page};
 use crate::http::refusal::Refusal;
@@ -37,11 +38,10 @@ pub(super) async fn list(mut request: ApiRequest) -> Handled {
     else {
         return Err(mismatched());
     };
+    let bytes = letters.iter().map(|one| one.message.len()).sum();
+    let next = more.then(|| format!("from={next}&limit={limit}"));
     let letters = letters.iter().map(views::dead_letter).map(bounded);
-    page(
-        &letters.collect(),
-        more.then(|| format!("from={next}&limit={limit}")),
-    )
+    offload::convert(bytes, || page(&letters.collect(), next)).await
 }
 
 pub(super) async fn show(mut request: ApiRequest) -> Handled {
@@ -65,7 +65,10 @@ pub(super) async fn show(mut request: ApiRequest) -> Handled {
             let text = format!("this subscription has no dead letter at offset {from}");
             WireError::new(ErrorCode::OffsetOutOfRange, text)
         })?;
-    ok(&bounded(views::dead_letter(letter)))
+    offload::convert(letter.message.len(), || {
+        ok(&bounded(views::dead_letter(letter)))
+    })
+    .await
 }
 
 pub(super) async fn redrive(mut request: ApiRequest) -> Handled {

@@ -11,8 +11,9 @@ use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use millpond_parse::duration;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use crate::http::refusal::Refusal;
 
@@ -164,9 +165,24 @@ impl Fields {
     }
 
     /// Takes a value in the form in which the views show it, such as the name of a variant.
-    pub(super) fn decode<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>, Refusal> {
-        let decoded = self.take(name).map(serde_json::from_value).transpose();
-        decoded.map_err(|error| self.invalid(name, format!("is not valid: {error}")))
+    pub(super) fn decode<T: Serialize + DeserializeOwned>(
+        &mut self,
+        name: &str,
+    ) -> Result<Option<T>, Refusal> {
+        let Some(value) = self.take(name) else {
+            return Ok(None);
+        };
+        let decoded = T::deserialize(&value);
+        let decoded =
+            decoded.map_err(|error| self.invalid(name, format!("is not valid: {error}")))?;
+        // The derived code skips unknown fields, and takes an array for a structure.
+        match json!(decoded) {
+            understood if understood == value => Ok(Some(decoded)),
+            understood => Err(self.invalid(
+                name,
+                format!("has unknown parts; the known ones are {understood}"),
+            )),
+        }
     }
 
     /// Fails if a field has not been taken.
@@ -208,8 +224,6 @@ fn shortened(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn fields(value: Value) -> Fields {

@@ -9,6 +9,7 @@ mod consume;
 mod dead_letters;
 mod fields;
 mod json;
+mod offload;
 mod publish;
 mod request;
 mod response;

@@ -7,6 +7,7 @@ use millpond_protocol::limits::{DELAY_MS_MAX, TTL_MS_MAX};
 use serde_json::{Value, json};
 
 use super::fields::{Fields, Source};
+use super::offload;
 use super::request::ApiRequest;
 use super::response::{Handled, ok};
 use crate::http::refusal::Refusal;
@@ -37,7 +38,7 @@ pub(super) async fn single(mut request: ApiRequest) -> Handled {
 }
 
 pub(super) async fn batch(mut request: ApiRequest) -> Handled {
-    let messages = request.items(message)?;
+    let messages = offload::convert(request.body.len(), || request.items(message)).await?;
     if messages.is_empty() {
         return Err(Refusal::malformed("the batch has no messages"));
     }

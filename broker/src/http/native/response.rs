@@ -7,6 +7,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use millpond_protocol::policy::PolicyError;
 use millpond_protocol::{ErrorCode, WireError};
 use serde_json::{Value, json};
 
@@ -45,6 +46,11 @@ pub(super) fn existing(view: Value, requested: &Value) -> Handled {
         details.join("; ")
     );
     Err(WireError::new(ErrorCode::AlreadyExists, text).into())
+}
+
+/// Returns the error for a setting that is out of range. It goes before any conflict with existing settings.
+pub(super) fn out_of_range(error: PolicyError) -> WireError {
+    WireError::new(ErrorCode::InvalidPolicy, error.to_string())
 }
 
 /// Responds with one page of a list. `next` is the query string of the following page, if there is one.

@@ -5,12 +5,12 @@ use millpond_protocol::call::{Configure, Describe, Explain, ListReady, ShowMessa
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::policy::{SubscriptionConfig, SubscriptionPatch};
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{ErrorCode, Offset, StartAt, WireError};
+use millpond_protocol::{ErrorCode, Offset, StartAt, WireError, name};
 use serde_json::{Value, json};
 
 use super::fields::{Fields, whole_number};
 use super::request::ApiRequest;
-use super::response::{Handled, created, existing, mismatched, ok, page};
+use super::response::{Handled, created, existing, mismatched, ok, out_of_range, page};
 use crate::http::refusal::Refusal;
 use crate::views::{self, timestamp};
 
@@ -36,6 +36,7 @@ pub(super) async fn create(mut request: ApiRequest) -> Handled {
     let start = position(&mut fields, "from")?.unwrap_or_default();
     let (patch, rules) = settings(fields)?;
     let config = defaults.patched(&patch).with_room_for_attempts();
+    config.check().and(rules.check()).map_err(out_of_range)?;
     let requested = json!({"config": config, "rules": SubscriptionRules::new().updated(&rules)});
     check_position(&request, start).await?;
     let (topic, name) = request.names();
@@ -193,6 +194,9 @@ fn settings(mut fields: Fields) -> Result<(SubscriptionPatch, SubscriptionRules)
         max_in_flight: fields.count("max_in_flight", 1, u32::MAX)?,
         dead_letter: fields.text("dead_letter")?,
     };
+    if let Some(Err(error)) = patch.dead_letter.as_deref().map(name::check_topic) {
+        return Err(fields.invalid("dead_letter", format!("is not valid: {error}")));
+    }
     let mut rules = SubscriptionRules::new();
     rules.description = fields.text("description")?;
     rules.drop_expired = fields.decode("drop_expired")?;

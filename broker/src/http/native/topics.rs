@@ -8,8 +8,9 @@ use millpond_protocol::rules::TopicRules;
 use millpond_protocol::{ErrorCode, Offset};
 use serde_json::{Value, json};
 
+use super::offload;
 use super::request::ApiRequest;
-use super::response::{Handled, bounded, created, existing, mismatched, ok, page};
+use super::response::{Handled, bounded, created, existing, mismatched, ok, out_of_range, page};
 use crate::http::refusal::Refusal;
 use crate::views;
 
@@ -38,6 +39,7 @@ pub(super) async fn show(request: ApiRequest) -> Handled {
 pub(super) async fn create(mut request: ApiRequest) -> Handled {
     let (patch, rules) = settings(&mut request)?;
     let config = TopicConfig::default().patched(&patch);
+    config.check().and(rules.check()).map_err(out_of_range)?;
     let requested = json!({"config": config, "rules": TopicRules::new().updated(&rules)});
     let name = request.topic.clone();
     let create = Configure {
@@ -102,9 +104,13 @@ pub(super) async fn peek(mut request: ApiRequest) -> Handled {
     else {
         return Err(mismatched());
     };
-    let mut body = json!({"next": next, "more": more});
-    body["messages"] = messages.iter().map(views::peeked).map(bounded).collect();
-    ok(&body)
+    let bytes = messages.iter().map(|one| one.message.len()).sum();
+    let respond = || {
+        let mut body = json!({"next": next, "more": more});
+        body["messages"] = messages.iter().map(views::peeked).map(bounded).collect();
+        ok(&body)
+    };
+    offload::convert(bytes, respond).await
 }
 
 async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {

@@ -1,0 +1,96 @@
+"""The HTTP API of a cluster of three processes, through its followers."""
+
+import itertools
+import os
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from harness import wait_until
+from http_support import BILLING, ORDERS, Api, metric, read_response, start_take
+
+
+def test_a_follower_forwards_everything(cluster):
+    first, second = cluster.followers()
+    api = Api(first).with_billing()
+    payload = "é" * (3 << 20)
+    api.ok("POST", f"{ORDERS}/messages", payload.encode())
+    (message,) = Api(second).take()
+    assert message["payload"] == payload
+    assert api.settle(message, "ack")["settled"]
+    api.refused(404, "GET", "/v1/topics/missing")
+    assert metric(first, "millpond_api_forwarded_total") == 5
+
+    # A new token works at once, although followers learn of it after the leader.
+    token = Api(cluster.leader()).ok("PUT", "/v1/tokens/shop", {"allow": ["publish:orders"]})["token"]
+    Api(second, token).refused(403, "POST", f"{BILLING}/take")
+    api.ok("DELETE", "/v1/tokens/shop")
+    Api(second, token).refused(401, "POST", f"{ORDERS}/messages", b"a")
+    Api(first, token).refused(401, "POST", f"{ORDERS}/messages", b"a" * 100_000)
+
+    # The leader ends a long poll whose client has left the follower.
+    with start_take(second):
+        time.sleep(0.5)
+    time.sleep(0.5)
+    polls = [start_take(first) for _ in range(100)]
+    api.publish(*["a"] * 100)
+    assert [read_response(poll)[1]["messages"][0]["attempt"] for poll in polls] == [1] * 100
+
+    assert api.ok("GET", "/v1/cluster")["leader"] == cluster.leader().listen
+    assert api.ok("POST", "/v1/cluster/invite")["token"]
+    assert api.ok("POST", "/v1/cluster/upgrade")["done"]
+    assert api.ok("POST", "/v1/cluster/transfer", {"to": first.listen})["member"]["address"] == first.listen
+    wait_until(lambda: api.send("GET", "/v1/cluster").json().get("leader") == first.listen)
+    assert api.ok("DELETE", f"/v1/cluster/members/{second.listen}")["member"]["address"] == second.listen
+
+
+def test_a_failover_neither_loses_nor_repeats_a_request(cluster):
+    leader, followers = cluster.leader(), cluster.followers()
+    api = Api(followers[0]).with_billing()
+    api.publish("leased")
+    (leased,) = api.take(lease="1h")
+    statuses, numbers, done = {}, itertools.count(), threading.Event()
+
+    def publish(member):
+        client = Api(member)
+        while not done.is_set():
+            payload = str(next(numbers))
+            statuses[payload] = client.send("POST", f"{ORDERS}/messages", payload.encode()).status_code
+
+    def with_status(status):
+        return {payload for payload, found in list(statuses.items()) if found == status}
+
+    with ThreadPoolExecutor() as pool:
+        publishers = [pool.submit(publish, member) for member in followers * 2]
+        try:
+            wait_until(lambda: len(with_status(200)) > 50)
+            leader.kill()
+            before = len(with_status(200))
+            wait_until(lambda: len(with_status(200)) > before + 50)
+        finally:
+            done.set()
+    for publisher in publishers:
+        publisher.result()
+
+    assert set(statuses.values()) <= {200, 503, 504}
+    assert api.settle(leased, "ack")["settled"]
+    stored = []
+    while messages := api.take(count=1000, lease="1h"):
+        stored += [message["payload"] for message in messages]
+    assert len(stored) == len(set(stored))
+    assert with_status(200) <= set(stored) <= with_status(200) | with_status(504)
+
+
+def test_a_member_without_a_majority_refuses_and_recovers(cluster):
+    leader, (survivor, other) = cluster.leader(), cluster.followers()
+    api = Api(survivor).with_billing()
+    with start_take(survivor) as poll:
+        time.sleep(0.2)
+        for member in [leader, other]:
+            os.kill(member.process.pid, signal.SIGSTOP)
+        assert read_response(poll)[0] == 503
+    assert "cannot reach a leader" in api.refused(503, "POST", f"{ORDERS}/messages", b"refused")
+    os.kill(other.process.pid, signal.SIGCONT)
+    wait_until(lambda: api.send("GET", ORDERS).ok)
+    assert api.ok("GET", ORDERS)["next_offset"] == 0

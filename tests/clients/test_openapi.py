@@ -1,0 +1,115 @@
+"""Checks the HTTP API against the OpenAPI document that it serves, with schemathesis."""
+
+import copy
+import json
+import subprocess
+
+import schemathesis
+from schemathesis.specs.openapi.checks import response_schema_conformance, status_code_conformance
+
+from http_support import BILLING, ORDERS, Api
+
+NAMES = {"topic": "orders", "subscription": "billing", "offset": 0, "job": 1, "token": "worker"}
+
+
+def closed_document(api):
+    """Returns the document, changed so that a response with an undocumented field does not conform."""
+    document = api.ok("GET", "/v1/openapi.json")
+
+    def close(schema):
+        is_object = any(key in schema for key in ["$ref", "allOf", "properties"])
+        return {"allOf": [schema], "unevaluatedProperties": False} if is_object else schema
+
+    def close_children(value):
+        for child in value.values() if isinstance(value, dict) else value:
+            if isinstance(child, dict | list):
+                close_children(child)
+        if isinstance(value, dict) and value.get("type") == "array":
+            value["items"] = close(value["items"])
+        if isinstance(value, dict) and "properties" in value:
+            value["properties"] = {name: close(child) for name, child in value["properties"].items()}
+        if isinstance(value, dict) and "application/json" in value:
+            value["application/json"]["schema"] = close(value["application/json"]["schema"])
+
+    close_children(document)
+    return document
+
+
+def seed(api):
+    """Creates a dead letter, a leased message and a ready one."""
+    api.with_billing().publish("dead", "leased")
+    dead, leased = api.take(count=2, lease="1h")
+    api.settle(dead, "reject", reason="no such customer")
+    api.ok("POST", f"{ORDERS}/messages?key=k&header=a=1&header=a=2", b"\xff")
+    return leased["receipt"]
+
+
+def test_every_operation_succeeds_with_exactly_the_documented_fields(cluster):
+    leader, (follower, other) = cluster.leader(), cluster.followers()
+    api = Api(leader)
+    receipt = seed(api)
+    schema = schemathesis.openapi.from_dict(closed_document(api))
+    bodies = {
+        "publishBatch": [{"payload": "a"}],
+        "settle": [{"receipt": receipt, "outcome": "nack"}, {"receipt": receipt, "outcome": "release"}],
+        "seekSubscription": {"to": "latest"},
+        "transferLeader": {"to": follower.listen},
+    }
+    operations = {result.ok().definition.raw["operationId"]: result.ok() for result in schema.get_all_operations()}
+    # The remaining operations come first, and change nothing that these need.
+    last = ["redrive", "listRedrives", "showRedrive", "cancelRedrive", "purgeDeadLetters", "seekSubscription"]
+    last += ["purgeTopic", "deleteSubscription", "deleteTopic", "createToken", "showToken", "revokeToken"]
+    last += ["removeMember", "transferLeader"]
+    names = NAMES | {"member": other.listen}
+    for name in [*(name for name in operations if name not in last), *last]:
+        operation = operations[name]
+        body = {"body": bodies[name], "media_type": "application/json"} if name in bodies else {}
+        path = {key: value for key, value in names.items() if f"{{{key}}}" in operation.path}
+        case = operation.Case(path_parameters=path, **body)
+        response = case.call(base_url=leader.url, headers=dict(api.session.headers))
+        assert response.status_code in (200, 201), f"{name}: {response.text}"
+        case.validate_response(response, checks=[status_code_conformance, response_schema_conformance])
+        if name == "redrive":
+            names["job"] = response.json()["job"]
+
+
+def remove_fields(value, is_unwanted):
+    """Removes fields from all object schemas in `value`."""
+    for child in value.values() if isinstance(value, dict) else value:
+        if isinstance(child, dict | list):
+            remove_fields(child, is_unwanted)
+    if isinstance(value, dict) and (fields := value.get("properties")):
+        value["properties"] = {name: field for name, field in fields.items() if not is_unwanted(name, fields)}
+
+
+def test_generated_requests_get_documented_responses(secured, tmp_path):
+    api = Api(secured)
+    seed(api)
+    document = api.ok("GET", "/v1/openapi.json")
+
+    def run(document, seconds, config, *options):
+        (tmp_path / "openapi.json").write_text(json.dumps(document))
+        refusals = "[checks.negative_data_rejection]\nexpected-statuses = [400, 404, 405, 413]\n"
+        (tmp_path / "schemathesis.toml").write_text(refusals + config)
+        command = ["schemathesis", "run", "openapi.json", "--url", secured.url, "--max-time", str(seconds)]
+        command += ["--header", f"Authorization: Bearer {secured.token}", "--suppress-health-check", "all"]
+        # A request can fit the schema and still be refused, for example for a TTL below its delay. A preview deletes
+        # nothing, and the document allows for brokers without tokens.
+        command += ["--exclude-checks", "positive_data_acceptance,use_after_free,ignored_auth", "--seed", "1", *options]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    # One long poll would outlast the whole run.
+    remove_fields(document, lambda name, fields: name.startswith("wait") and "count" in fields)
+    unchanged = copy.deepcopy(document)
+
+    # With names that exist, and without durations in free text, most requests get past the first checks.
+    remove_fields(document, lambda name, fields: f"{name}_ms" in fields)
+    fixed = "[parameters]\n"
+    for name in ["topic", "subscription"]:
+        document["components"]["parameters"][name]["schema"] = {"type": "string"}
+        fixed += f'"path.{name}" = "{NAMES[name]}"\n'
+    run(document, 25, fixed, "--exclude-method", "DELETE", "--phases", "examples,coverage,fuzzing")
+    assert api.ok("GET", BILLING)["name"] == "billing"
+
+    run(unchanged, 10, "", "--exclude-operation-id", "revokeToken", "--phases", "fuzzing")

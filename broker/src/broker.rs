@@ -21,7 +21,7 @@ use quinn::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::api::{StartingApi, TlsUpdates};
+use self::api::{ApiRuntime, StartingApi, TlsUpdates};
 pub use self::builder::BrokerBuilder;
 pub use self::founding::Founded;
 use crate::bodies::Bodies;
@@ -106,6 +106,7 @@ pub struct Broker {
     socket: Weak<dyn quinn::AsyncUdpSocket>,
     drain: watch::Sender<bool>,
     tasks: JoinSet<()>,
+    api_runtime: ApiRuntime,
 }
 
 impl Broker {
@@ -239,7 +240,9 @@ impl Broker {
         tasks.spawn(health.clone().monitor(thread.handle.clone(), pressure_tx));
         health.set_stage(Stage::Serving);
         tasks.spawn(accept(context.clone(), endpoint.clone()));
-        api.start(context.clone(), api_tls.as_ref(), tasks);
+        let api_runtime = api
+            .start(context.clone(), api_tls.as_ref(), tasks)
+            .map_err(|e| StartError::io("start threads for", &config.data, e))?;
         tasks.spawn(renew_certificate(config.clone(), endpoint.clone(), api_tls));
         Ok(Self {
             listen,
@@ -254,6 +257,7 @@ impl Broker {
             socket,
             drain,
             tasks: std::mem::take(tasks),
+            api_runtime,
         })
     }
 
@@ -372,6 +376,8 @@ impl Broker {
         if let Some(member) = self.member {
             member.stop().await;
         }
+        // This comes second, because it drives the connections to the leader that the member has just closed.
+        self.api_runtime.stop(CLOSE_WAIT).await;
         match self.shard.stop().await {
             Ok(anchor) => {
                 save_anchor(&self.config.data, &anchor).unwrap_or_else(

@@ -1,9 +1,12 @@
 //! Starts the listener for the HTTP and SQS APIs.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::net::TcpListener;
+use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -61,17 +64,56 @@ impl StartingApi {
         self.config.uses_tls().then(load).transpose()
     }
 
-    /// Starts serving clients, and the requests that other members forward.
+    /// Starts serving clients, and the requests that other members forward. A cluster member does both on a runtime of
+    /// their own, which this returns.
     pub(super) fn start(
         self,
         context: Arc<Context<Store>>,
         tls: Option<&TlsUpdates>,
         tasks: &mut JoinSet<()>,
-    ) {
+    ) -> io::Result<ApiRuntime> {
+        let is_member = context.cluster.members().is_some();
+        let runtime = ApiRuntime(is_member.then(crate::runtime::runtime).transpose()?);
+        let handle = runtime
+            .0
+            .as_ref()
+            .map_or_else(Handle::current, |own| own.handle().clone());
+        let _entered = handle.enter();
         let server = ApiServer::new(context, self.config);
-        tasks.spawn(server.clone().serve_members());
         if let Some((listener, _)) = self.listener {
-            tasks.spawn(server.serve(listener, tls.map(TlsUpdates::subscribe)));
+            // A socket belongs to the runtime that is current when it is registered.
+            let listener = TcpListener::from_std(listener.into_std()?)?;
+            tasks.spawn(
+                server
+                    .clone()
+                    .serve(listener, tls.map(TlsUpdates::subscribe)),
+            );
+        }
+        tasks.spawn(server.serve_members());
+        Ok(runtime)
+    }
+}
+
+/// The threads that serve a cluster member's APIs.
+///
+/// Thousands of connections or long polls can become ready at once. On the broker's main runtime Raft's heartbeats would
+/// queue behind them, and the cluster would elect another leader.
+pub(super) struct ApiRuntime(Option<Runtime>);
+
+impl ApiRuntime {
+    /// Drops the remaining tasks, and waits for that at most `limit`.
+    pub(super) async fn stop(mut self, limit: Duration) {
+        if let Some(runtime) = self.0.take() {
+            let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(limit)).await;
+        }
+    }
+}
+
+impl Drop for ApiRuntime {
+    fn drop(&mut self) {
+        // Dropping a runtime blocks, which is not allowed inside another.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
         }
     }
 }

@@ -32,6 +32,8 @@ use crate::shard::replica::Entry;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection without a member's certificate may last.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of a connection's requests that may be started before they get to run.
+const REQUESTS_PER_YIELD: usize = 32;
 
 /// Serves peers until the endpoint is closed.
 pub async fn run(node: Arc<Node>) {
@@ -95,6 +97,10 @@ async fn serve_connection(
                 tracing::debug!(%remote, %error, "a peer's request failed");
             }
         });
+        // quinn does not yield, so a burst of tunnels would otherwise fill the run queue ahead of Raft's tasks.
+        if requests.len() % REQUESTS_PER_YIELD == 0 {
+            tokio::task::yield_now().await;
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Keeps the conversion of large bodies from stalling the runtime.
 //!
-//! On a small machine the runtime has one worker, which also sends a cluster's heartbeats. A few bodies of 16 MiB in a
-//! row would keep it busy for long enough to start an election.
+//! On a small machine the runtime has one worker. A few bodies of 16 MiB in a row would keep every other client waiting
+//! for hundreds of milliseconds.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Mutex;

@@ -20,7 +20,7 @@ def api(broker):
 
 def test_a_taken_message_is_what_receive_prints_plus_a_receipt(broker, api):
     api.ok("PUT", f"{ORDERS}/subscriptions/audit")
-    published = api.ok("POST", f"{ORDERS}/messages?key=k%C3%A9&header=a=1=2&header=a=3", b"<b>\r\n\x00\"\\")
+    published = api.ok("POST", f"{ORDERS}/messages?key=k%C3%A9&header=a=1=2&header=a=3", b'<b>\r\n\x00"\\')
     api.ok("POST", f"{ORDERS}/messages", b"\xff\xfe")
     taken = api.take(count=10)
     assert all(message.pop("receipt") for message in taken)

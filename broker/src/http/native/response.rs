@@ -48,7 +48,7 @@ pub(super) fn existing(view: Value, requested: &Value) -> Handled {
     Err(WireError::new(ErrorCode::AlreadyExists, text).into())
 }
 
-/// Returns the error for a setting that is out of range. It goes before any conflict with existing settings.
+/// Returns the error for a setting that is out of range.
 pub(super) fn out_of_range(error: PolicyError) -> WireError {
     WireError::new(ErrorCode::InvalidPolicy, error.to_string())
 }

@@ -36,7 +36,6 @@ pub(super) async fn create(mut request: ApiRequest) -> Handled {
     let start = position(&mut fields, "from")?.unwrap_or_default();
     let (patch, rules) = settings(fields)?;
     let config = defaults.patched(&patch).with_room_for_attempts();
-    config.check().and(rules.check()).map_err(out_of_range)?;
     let requested = json!({"config": config, "rules": SubscriptionRules::new().updated(&rules)});
     check_position(&request, start).await?;
     let (topic, name) = request.names();
@@ -178,7 +177,7 @@ async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
     Ok(details)
 }
 
-/// Reads the settings that can be changed later. The queue checks their ranges.
+/// Reads the settings that can be changed later, and checks their ranges. The queue would not for a preview.
 fn settings(mut fields: Fields) -> Result<(SubscriptionPatch, SubscriptionRules), Refusal> {
     let patch = SubscriptionPatch {
         lease_ms: fields.ms("lease", u64::MAX)?,
@@ -206,7 +205,10 @@ fn settings(mut fields: Fields) -> Result<(SubscriptionPatch, SubscriptionRules)
     rules.breaker_codes = fields.decode("breaker_codes")?;
     rules.breaker_probe_ms = fields.ms("breaker_probe", u64::MAX)?;
     rules.breaker_max_ms = fields.ms("breaker_max", u64::MAX)?;
-    fields.finish().map(|()| (patch, rules))
+    fields.finish()?;
+    let ranges = SubscriptionConfig::default().patched(&patch).check();
+    ranges.and(rules.check()).map_err(out_of_range)?;
+    Ok((patch, rules))
 }
 
 /// Reads `earliest`, `latest`, an offset or a time.

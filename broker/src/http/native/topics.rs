@@ -39,7 +39,6 @@ pub(super) async fn show(request: ApiRequest) -> Handled {
 pub(super) async fn create(mut request: ApiRequest) -> Handled {
     let (patch, rules) = settings(&mut request)?;
     let config = TopicConfig::default().patched(&patch);
-    config.check().and(rules.check()).map_err(out_of_range)?;
     let requested = json!({"config": config, "rules": TopicRules::new().updated(&rules)});
     let name = request.topic.clone();
     let create = Configure {
@@ -128,7 +127,7 @@ async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
     ))
 }
 
-/// Reads the settings in the body. The queue checks their ranges.
+/// Reads the settings in the body, and checks their ranges. The queue would not for a preview.
 fn settings(request: &mut ApiRequest) -> Result<(TopicPatch, TopicRules), Refusal> {
     let mut fields = request.object()?;
     let mut count = |name| fields.limit(&[name], |all| all.number(name, 1..=u64::MAX));
@@ -141,5 +140,8 @@ fn settings(request: &mut ApiRequest) -> Result<(TopicPatch, TopicRules), Refusa
     };
     let mut rules = TopicRules::new();
     rules.description = fields.text("description")?;
-    fields.finish().map(|()| (patch, rules))
+    fields.finish()?;
+    let ranges = TopicConfig::default().patched(&patch).check();
+    ranges.and(rules.check()).map_err(out_of_range)?;
+    Ok((patch, rules))
 }

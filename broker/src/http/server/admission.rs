@@ -24,7 +24,7 @@ const CONNECTION_BYTES: u64 = 24 << 10;
 /// The maximum number of guests, if memory and file descriptors allow it.
 const GUESTS_MAX: u64 = 1_024;
 /// A guest is not evicted before it is this old, which gives a burst of new clients time for their first requests.
-const GUEST_TIME_MIN: Duration = Duration::from_millis(500);
+const GUEST_TIME_MIN: Duration = Duration::from_secs(1);
 const FULL_RETRY_MS: u32 = 1_000;
 
 /// The accept loop's record of the connections.
@@ -118,6 +118,10 @@ impl Admission {
 }
 
 impl Seat {
+    pub(super) const fn is_guest(&self) -> bool {
+        matches!(self, Self::Guest { .. })
+    }
+
     /// Admits a guest, and moves its memory to the pool of the token that `share` belongs to.
     pub(super) fn admit(
         &mut self,

@@ -87,7 +87,18 @@ pub(super) async fn serve(
         };
         serve_requests(&connection, stream).await;
     };
-    evicted.run_until_cancelled(Box::pin(serving)).await;
+    let evicting = async {
+        evicted.cancelled().await;
+        if !connection.seat.lock().is_guest() {
+            std::future::pending().await
+        }
+    };
+    // On a busy broker a guest may be evicted before this task has read its request. That request still admits it.
+    tokio::select! {
+        biased;
+        () = Box::pin(serving) => {}
+        () = evicting => {}
+    }
 }
 
 async fn accept_tls(

@@ -87,7 +87,7 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
     seed(api)
     document = api.ok("GET", "/v1/openapi.json")
 
-    def run(document, seconds, config, *options):
+    def run(document, phases, seconds, config, *options):
         (tmp_path / "openapi.json").write_text(json.dumps(document))
         refusals = "[checks.negative_data_rejection]\nexpected-statuses = [400, 404, 405, 413]\n"
         (tmp_path / "schemathesis.toml").write_text(refusals + config)
@@ -95,7 +95,11 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
         command += ["--header", f"Authorization: Bearer {secured.token}", "--suppress-health-check", "all"]
         # A request can fit the schema and still be refused, for example for a TTL below its delay. A preview deletes
         # nothing, and the document allows for brokers without tokens.
-        command += ["--exclude-checks", "positive_data_acceptance,use_after_free,ignored_auth", "--seed", "1", *options]
+        skipped = "positive_data_acceptance,use_after_free,ignored_auth"
+        if phases == "fuzzing":
+            # Random mutations also produce spellings that the API accepts on purpose, such as `True` in a URL.
+            skipped += ",negative_data_rejection"
+        command += ["--exclude-checks", skipped, "--phases", phases, "--seed", "1", *options]
         done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
 
@@ -109,7 +113,8 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
     for name in ["topic", "subscription"]:
         document["components"]["parameters"][name]["schema"] = {"type": "string"}
         fixed += f'"path.{name}" = "{NAMES[name]}"\n'
-    run(document, 25, fixed, "--exclude-method", "DELETE", "--phases", "examples,coverage,fuzzing")
+    run(document, "examples,coverage", 15, fixed, "--exclude-method", "DELETE")
+    run(document, "fuzzing", 10, fixed, "--exclude-method", "DELETE")
     assert api.ok("GET", BILLING)["name"] == "billing"
 
-    run(unchanged, 10, "", "--exclude-operation-id", "revokeToken", "--phases", "fuzzing")
+    run(unchanged, "fuzzing", 10, "", "--exclude-operation-id", "revokeToken")

@@ -81,7 +81,13 @@ fn message(fields: &mut Fields) -> Result<Message, Refusal> {
         )
     })?;
     let by_name = headers(fields)?;
-    message.headers = header_list(fields)?.unwrap_or(by_name);
+    message.headers = match header_list(fields)? {
+        Some(list) if list.len() < by_name.len() => {
+            let problem = "replaces \"headers\", so it must list those too";
+            return Err(fields.invalid("header_list", problem));
+        }
+        list => list.unwrap_or(by_name),
+    };
     Ok(message)
 }
 

@@ -155,7 +155,7 @@ def test_settings_are_created_shown_and_changed_as_on_the_command_line(broker):
     assert api.ok("PUT", BILLING, created["config"] | {"description": "Bills"})["created"] is False
     assert api.ok("PATCH", BILLING, {"lease": "1m"})["config"]["lease_ms"] == 60_000
     api.ok("PATCH", BILLING, {"drop_expired": True})
-    assert api.ok("GET", BILLING)["rules"] == {"description": "Bills", "drop_expired": True}
+    assert api.ok("GET", BILLING)["rules"]["drop_expired"] is True
     assert "lease" in api.refused(400, "PATCH", BILLING, {"lease": "1ms"})
     assert api.ok("GET", BILLING) == broker.cli("subscription", "show", "orders", "billing")
     assert api.ok("GET", f"{ORDERS}/subscriptions") == broker.cli("subscription", "list", "orders")

@@ -515,7 +515,11 @@ impl World {
         let letters = self.model.letters().map(|(_, _, letter)| letter.body);
         let mut bodies: Vec<_> = letters.collect();
         for (id, topic) in &self.model.topics {
-            let needed = (0..topic.next()).filter(|at| self.model.is_needed(*id, *at));
+            // A moved message keeps its body until it is trimmed, which a parked message before it prevents.
+            let is_stuck =
+                |at: u64| topic.is_dead && at >= topic.first && topic.messages[at as usize].copy;
+            let needed =
+                (0..topic.next()).filter(|at| self.model.is_needed(*id, *at) || is_stuck(*at));
             bodies.extend(needed.map(|at| topic.messages[at as usize].body));
         }
         for (id, topic) in &self.model.topics {

@@ -24,8 +24,10 @@ use millpond_protocol::{
     WireError,
 };
 use millpond_queue::{
-    Expired, LeaseRange, OffsetRun, Options, ProducerHint, Queue, Record, RecordId, RecoveryHint,
-    SettleEntry, StartPosition, TopicHint,
+    DeadLetterLink, Expired, LabelledRecord, LeaseKind, LeaseRange, OffsetRun, Options,
+    ProducerHint, PublishRecord, Queue, QueueChange, Record, RecordId, RecoveryHint, SettleEntry,
+    SettleTakenRecord, Settlement, StartPosition, TakeRecord, TakenSettlement, TimedOutRecord,
+    TopicHint,
 };
 
 fn main() {
@@ -431,6 +433,70 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
     ]
 }
 
+/// Returns the records of clients without a session, in an order in which each has an effect.
+fn sessionless_records(messages: &[u8]) -> Vec<Record<'_>> {
+    let (subscription, delivery) = (SubscriptionId(1), Delivery(1));
+    let lease = |offset| LeaseName {
+        offset: Offset(offset),
+        delivery,
+    };
+    let labelled = |record| Record::Labelled(Box::new(record));
+    let link = DeadLetterLink {
+        topic: "failed".to_owned(),
+        max_deliveries: 1,
+    };
+    let hide = TakenSettlement {
+        lease: lease(0),
+        settlement: Settlement::Hide { ms: 0 },
+        taken_at: None,
+        history: Vec::new(),
+    };
+    vec![
+        labelled(LabelledRecord::Create {
+            topic: link.topic.clone(),
+            subscription: "s".to_owned(),
+            change: QueueChange::default(),
+        }),
+        labelled(LabelledRecord::Update {
+            subscription,
+            change: QueueChange {
+                labels: vec![("key".to_owned(), Some("value".to_owned()))],
+                max_age_ms: Some(60_000),
+                dead_letter: Some(Some(link)),
+                is_setting: true,
+            },
+        }),
+        Record::Append(PublishRecord::without_producer(TopicId(1), 2, messages)),
+        Record::Take(TakeRecord {
+            subscription,
+            kind: LeaseKind::Visibility,
+            lease_ms: 1_000,
+            ranges: vec![LeaseRange {
+                offset: Offset(0),
+                count: 1,
+                delivery,
+            }],
+        }),
+        Record::SettleTaken(SettleTakenRecord {
+            subscription,
+            items: vec![hide],
+        }),
+        Record::TimedOut(TimedOutRecord {
+            subscription,
+            failed: Vec::new(),
+            released: vec![lease(1)],
+        }),
+        labelled(LabelledRecord::StartMove {
+            subscription: SubscriptionId(2),
+            destination: None,
+            rate_per_s: Some(10),
+        }),
+        labelled(LabelledRecord::Delete {
+            subscription: SubscriptionId(2),
+        }),
+    ]
+}
+
 fn batch() -> Vec<u8> {
     [&encoded(&Message::new("a"), 1)[..], &encoded(&message(), 2)].concat()
 }
@@ -443,12 +509,13 @@ fn body(record: &Record<'_>) -> Vec<u8> {
 
 fn records() -> Vec<Vec<u8>> {
     let batch = batch();
-    let records = record_values(&batch);
+    let records = [record_values(&batch), sessionless_records(&batch)].concat();
     let seed = |record: &Record<'_>| [&[record.kind()], &body(record)[..]].concat();
     records.iter().map(seed).collect()
 }
 
-/// Returns seeds for the `queue` target: one with every record, and a short scenario with a retry and a dead letter.
+/// Returns seeds for the `queue` target: one with the records of sessions, a short scenario with a retry and a dead
+/// letter, and one with takes.
 fn queues() -> Vec<Vec<u8>> {
     let batch = batch();
     let mut every = Vec::new();
@@ -466,7 +533,15 @@ fn queues() -> Vec<Vec<u8>> {
             scenario.extend([0, 0xff, 0xff, 0, 0, 1]);
         }
     }
-    vec![every, scenario]
+    let mut taking = Vec::new();
+    for record in sessionless_records(&batch) {
+        taking.push(record.kind() + 6);
+        put_length_prefixed(&mut taking, &body(&record));
+        if !matches!(record, Record::Append(_)) {
+            taking.extend([1, u8::MAX, 2, 1, 1, 0, 0]);
+        }
+    }
+    vec![every, scenario, taking]
 }
 
 /// Returns seeds for the `state` target: one without retries, and one with retries in each of their two encodings.

@@ -7,10 +7,12 @@ use libfuzzer_sys::fuzz_target;
 use millpond_fuzz::Input;
 use millpond_protocol::hot::{ConsumerCredit, Credit};
 use millpond_protocol::{
-    Epoch, LogIndex, Message, ProducerKey, Sequence, SessionId, SubscriptionConfig, Timestamp,
-    TopicConfig, TopicId,
+    Epoch, LogIndex, Message, ProducerKey, Sequence, SessionId, SubscriptionConfig, SubscriptionId,
+    Timestamp, TopicConfig, TopicId,
 };
-use millpond_queue::{Options, Proposal, PublishRecord, Queue, Record, RecordId, StartPosition};
+use millpond_queue::{
+    LeaseKind, Options, Proposal, PublishRecord, Queue, Record, RecordId, StartPosition, Taker,
+};
 
 /// The most rounds of proposals in one step, which keeps an endless loop from hanging the fuzzer.
 const ROUNDS_MAX: usize = 64;
@@ -99,8 +101,9 @@ impl World {
                 self.queue.attach(id, input.u8().into(), self.now);
             }
             5 => self.queue.detach(SessionId(input.u8().into()), self.now),
+            u8::MAX => self.take(input),
             kind => {
-                // Bytes 0 to 5 select the steps above, so record kinds are shifted up by 6.
+                // Bytes 0 to 5 select steps above, so record kinds are shifted up by 6.
                 let body = input.length_prefixed();
                 if let Ok(record) = Record::decode(kind - 6, body) {
                     self.apply(&record);
@@ -135,6 +138,20 @@ impl World {
         self.apply(&record);
     }
 
+    fn take(&mut self, input: &mut Input<'_>) {
+        let subscription = SubscriptionId(input.u8().into());
+        let taker = Taker {
+            id: self.index,
+            count: input.u8().into(),
+            bytes: u64::MAX,
+            kind: [LeaseKind::Native, LeaseKind::Visibility][usize::from(input.u8() % 2)],
+            lease_ms: u64::from(input.u8()) * 100,
+            until: self.now.plus_ms(input.u8().into()),
+        };
+        // A refused take changes nothing.
+        let _ = self.queue.add_taker(subscription, taker, self.now);
+    }
+
     fn dispatch(&mut self) {
         for _ in 0..ROUNDS_MAX {
             let mut proposals = Vec::new();
@@ -143,7 +160,10 @@ impl World {
                 return;
             }
             for proposal in proposals {
-                if let Proposal::Lease { record, .. } | Proposal::Log(record) = &proposal {
+                if let Proposal::Lease { record, .. }
+                | Proposal::Take { record, .. }
+                | Proposal::Log(record) = &proposal
+                {
                     self.apply(record);
                 }
             }

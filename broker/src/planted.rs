@@ -1,4 +1,4 @@
-//! Injected bugs of a cluster member. The simulator must catch each one through the invariant that it breaks.
+//! Injected bugs of the shard. The simulator must catch each one through the invariant that it breaks.
 //!
 //! Without the `planted` feature, which no release enables, `is` returns a constant `false` and the bugs are compiled
 //! out. With the feature, one bug is selected at run time for the whole process.
@@ -17,6 +17,10 @@ pub enum Bug {
     SnapshotAtDurable,
     /// The open group survives the end of a leader epoch.
     StepDownKeepsGroup,
+    /// A take gets new messages before its record is durable.
+    TakeBeforeSync,
+    /// A take is told that there is nothing before leadership is confirmed.
+    EmptyTakeNotHeld,
 }
 
 #[cfg(feature = "planted")]

@@ -4,19 +4,23 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use millpond_broker::shard::io::{Output, ResolvedRequest, ShardResponse};
+use millpond_broker::shard::operation::{Operation, Target};
 use millpond_protocol::control::{DeadFilter, RedriveTarget, Request};
 use millpond_protocol::{ErrorCode, Offset, StartAt};
-use millpond_queue::StartPosition;
+use millpond_queue::{DeadLetterLink, QueueChange, StartPosition};
 
 use crate::client::ClientContext;
 use crate::history::{Event, SubNo};
 use crate::network::{ConnId, ToBroker, ToClient};
+use crate::operations::Call;
 use crate::plan::Plan;
 
 /// Typical delay between ticks, in microseconds.
 const TICK_US: u64 = 30_000;
 /// Seek targets are below this offset.
 const SEEK_MAX: u64 = 60;
+/// The labelled queue that receives the dead letters of the planned one.
+const DEAD_QUEUE: &str = "failed";
 
 #[derive(Debug)]
 pub struct Admin {
@@ -29,6 +33,7 @@ pub struct Admin {
 #[derive(Copy, Clone, Debug)]
 enum Task {
     Topic(usize),
+    DeadQueue,
     Subscription(SubNo),
     Pause(SubNo),
     Resume(SubNo),
@@ -45,7 +50,10 @@ impl Admin {
         let subs = (0..plan.subs.len()).map(Task::Subscription);
         Self {
             conn: None,
-            tasks: topics.chain(subs).collect(),
+            tasks: topics
+                .chain(plan.is_labelled.then_some(Task::DeadQueue))
+                .chain(subs)
+                .collect(),
             waiting: None,
             paused: BTreeSet::new(),
         }
@@ -67,8 +75,13 @@ impl Admin {
             if let Task::Resume(sub) = *task {
                 cx.record(Event::Resuming { sub });
             }
-            let request = Box::new(task.request(cx.plan));
-            let up = ToBroker::Request { id, request };
+            let up = match task.operation(cx.plan) {
+                Some(operation) => ToBroker::Call(Call::Admin(Box::new(operation))),
+                None => ToBroker::Request {
+                    id,
+                    request: Box::new(task.request(cx.plan)),
+                },
+            };
             match self.conn {
                 Some(conn) => cx.send(conn, 0, up),
                 None => self.conn = Some(cx.open(up)),
@@ -92,23 +105,30 @@ impl Admin {
     }
 
     pub fn receive(&mut self, conn: ConnId, down: ToClient, cx: &mut ClientContext<'_>) {
-        let ToClient::Output(Output::Response { id, answer }) = down else {
-            return;
-        };
-        if self.conn != Some(conn) || self.waiting != Some(id) {
+        if self.conn != Some(conn) {
             return;
         }
+        let result = match down {
+            ToClient::Output(Output::Response { id, answer }) if self.waiting == Some(id) => {
+                match *answer {
+                    ShardResponse::Ready(result) => Some(result.map(drop)),
+                    _ => None,
+                }
+            }
+            ToClient::Output(Output::Done(result)) => Some(result.map(drop)),
+            _ => return,
+        };
         self.waiting = None;
-        let ShardResponse::Ready(result) = *answer else {
+        let Some(result) = result else {
             return;
         };
         let already_exists =
-            matches!(&*result, Err(error) if error.code == ErrorCode::AlreadyExists);
+            matches!(&result, Err(error) if error.code == ErrorCode::AlreadyExists);
         let is_create = matches!(
             self.tasks.front(),
-            Some(Task::Topic(_) | Task::Subscription(_))
+            Some(Task::Topic(_) | Task::DeadQueue | Task::Subscription(_))
         );
-        if let Err(error) = &*result
+        if let Err(error) = &result
             && is_create
             && !already_exists
         {
@@ -159,12 +179,43 @@ impl Admin {
 }
 
 impl Task {
+    /// Returns the operation by which the task is done to a labelled queue, if it has one.
+    fn operation(self, plan: &Plan) -> Option<Operation> {
+        let dead_queue = || Target {
+            topic: DEAD_QUEUE.to_owned(),
+            ..plan.target(0)
+        };
+        Some(match self {
+            _ if !plan.is_labelled => return None,
+            Self::DeadQueue => Operation::CreateQueue(dead_queue(), QueueChange::default()),
+            Self::Subscription(sub) => {
+                let link = DeadLetterLink {
+                    topic: DEAD_QUEUE.to_owned(),
+                    max_deliveries: plan.subs[sub].config.max_deliveries,
+                };
+                let change = QueueChange {
+                    labels: vec![("purpose".to_owned(), Some("simulation".to_owned()))],
+                    dead_letter: Some(Some(link)),
+                    ..QueueChange::default()
+                };
+                Operation::CreateQueue(plan.target(sub), change)
+            }
+            Self::Redrive(_, rate_per_s) => Operation::StartMove {
+                target: dead_queue(),
+                destination: None,
+                rate_per_s,
+            },
+            _ => return None,
+        })
+    }
+
     fn request(self, plan: &Plan) -> ResolvedRequest {
         let names = |sub: SubNo| {
             let sub = &plan.subs[sub];
             (plan.topics[sub.topic].name.clone(), sub.name.clone())
         };
         ResolvedRequest::Plain(match self {
+            Self::DeadQueue => unreachable!("it has an operation"),
             Self::Topic(topic) => Request::TopicCreate {
                 name: plan.topics[topic].name.clone(),
                 config: plan.topics[topic].config.clone(),

@@ -159,6 +159,31 @@ pub enum Event {
         refused: Vec<usize>,
     },
 
+    /// The shard received a take.
+    TakeAsked {
+        sub: SubNo,
+    },
+    /// The shard acknowledged the leases of a take as durable.
+    Taken(Take),
+    /// A take ended without messages at `at`. It was to wait until `until`, unless it was cancelled.
+    TookNothing {
+        until: Option<u64>,
+        at: u64,
+    },
+    /// The shard received a batch of settlements of timed leases.
+    ReceiptsSent {
+        id: u64,
+        sub: SubNo,
+        items: Vec<Receipt>,
+        at: u64,
+    },
+    /// The shard acknowledged that batch as durable. `refused` holds the indexes of the items that it refused.
+    ReceiptsSettled {
+        id: u64,
+        refused: Vec<usize>,
+        at: u64,
+    },
+
     /// Stream mode: the session became the active reader, starting at `from`.
     Active {
         sub: SubNo,
@@ -269,6 +294,37 @@ pub enum SettleKind {
     Reject,
     Release { delay_ms: Option<u64> },
     Extend,
+}
+
+/// The messages of one take.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Take {
+    /// Its leases are visibility timeouts.
+    pub is_visibility: bool,
+    /// The earliest time at which its leases can end: their duration, counted from when the shard received the take.
+    pub deadline: u64,
+    /// Each delivery, with its receive count.
+    pub messages: Vec<(Delivery, u32)>,
+}
+
+/// A settlement of a timed lease.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    pub offset: u64,
+    pub delivery: u32,
+    pub how: ReceiptUse,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum ReceiptUse {
+    Ack,
+    Nack { delay_ms: Option<u64> },
+    Reject,
+    Release { delay_ms: Option<u64> },
+    Extend { ms: u64 },
+    Delete,
+    Hide { ms: u64 },
+    GiveBack,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use millpond_queue::planted as core;
 use millpond_wal::planted as log;
 
 use crate::many_seeds::{Totals, run_many};
-use crate::oracle::Invariant::{self, C1, C2, I1, I3, I4, I5, I6, I7, I9, I11};
+use crate::oracle::Invariant::{self, C1, C2, I1, I3, I4, I5, I6, I7, I9, I11, I12};
 use crate::plan::Topology;
 
 /// A bug must be caught within this many worlds.
@@ -56,6 +56,9 @@ const BUGS: &[(Bug, &[Invariant])] = &[
     (Bug::Core(core::Bug::SessionEndLosesLeases), &[I11]),
     (Bug::Core(core::Bug::StreamSkips), &[I4]),
     (Bug::Core(core::Bug::GoneForgotten), &[I1]),
+    (Bug::Core(core::Bug::ExtendedLeaseTimesOut), &[I12]),
+    (Bug::Core(core::Bug::DeadlineNotInSnapshot), &[I12]),
+    (Bug::Shard(shard::Bug::TakeBeforeSync), &[I12]),
 ];
 
 /// The bugs that only a cluster can have.
@@ -66,6 +69,7 @@ const CLUSTER_BUGS: &[(Bug, &[Invariant])] = &[
     (Bug::Shard(shard::Bug::LeaderClockIgnored), &[I5]),
     (Bug::Shard(shard::Bug::LocalEpochInSessionId), &[I6]),
     (Bug::Shard(shard::Bug::ResponsesNotHeld), &[C2]),
+    (Bug::Shard(shard::Bug::EmptyTakeNotHeld), &[C2]),
     (Bug::Shard(shard::Bug::SnapshotAtDurable), &[C1]),
     (Bug::Shard(shard::Bug::StepDownKeepsGroup), &[I5]),
     (Bug::Core(core::Bug::ReservationsSurvive), &[C2]),

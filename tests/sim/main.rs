@@ -15,6 +15,7 @@
 //! 2. `world` runs the event loop. During the *fault phase*, the broker crashes, disk calls fail, the clock jumps and
 //!    clients misbehave. In the *drain phase* that follows, faults stop and every backlog must drain.
 //! 3. `producer`, `consumer` and `admin` are the clients. `sessions` stands in for the broker's QUIC layer.
+//!    In a fifth of the worlds, the clients of `sessionless` append and take instead, through `operations`.
 //! 4. Requests, responses and the state found after each recovery are appended to the `history`.
 //! 5. `oracle` checks the history and reports each violation with the name of its invariant.
 //!
@@ -68,10 +69,12 @@ mod injected_bugs;
 mod many_seeds;
 mod network;
 mod observe;
+mod operations;
 mod oracle;
 mod plan;
 mod producer;
 mod rng;
+mod sessionless;
 mod sessions;
 mod shrink;
 mod stats;

@@ -13,6 +13,7 @@ use millpond_protocol::hot::{AckRun, ConsumerCredit};
 use millpond_protocol::{Epoch, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId};
 
 use crate::history::{ProducerIdentity, Sent, Settlement, TopicNo};
+use crate::operations::Call;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnId(pub u64);
@@ -84,6 +85,7 @@ pub enum ToBroker {
         id: u64,
         request: Box<ResolvedRequest>,
     },
+    Call(Call),
 }
 
 /// A packet from the broker to a client.
@@ -121,6 +123,8 @@ pub struct Conn {
     pub broker_open: bool,
     /// The consumer session opened on this connection.
     pub session: Option<SessionId>,
+    /// A take on this connection has no result yet.
+    pub is_taking: bool,
     pub pending: [VecDeque<PendingRequest>; STREAMS_PER_CONN],
     /// Arrival time of the last packet on each stream, per direction. Later packets cannot arrive earlier.
     pub up_until: [u64; STREAMS_PER_CONN],
@@ -135,6 +139,7 @@ impl Conn {
             client_open: true,
             broker_open: true,
             session: None,
+            is_taking: false,
             pending: Default::default(),
             up_until: [0; STREAMS_PER_CONN],
             down_until: [0; STREAMS_PER_CONN],

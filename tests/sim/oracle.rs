@@ -46,6 +46,8 @@ pub enum Invariant {
     I9,
     /// When the faults stop, the backlog drains.
     I11,
+    /// A timed lease holds until its acknowledged deadline, and a take waits as long as it asked to.
+    I12,
     /// Members apply only committed entries, and have the same state after the same entry.
     C1,
     /// A response to a write implies a durable majority, and no response comes from stale state.

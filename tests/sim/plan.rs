@@ -2,8 +2,10 @@
 //! delays and log options.
 
 use millpond_broker::shard::ShardOptions;
+use millpond_broker::shard::operation::Target;
 use millpond_protocol::policy::{Backoff, Jitter, OnLimit};
 use millpond_protocol::{SubscriptionConfig, SubscriptionMode, TopicConfig};
+use millpond_queue::LeaseKind;
 use millpond_wal::Options;
 
 use crate::history::{History, SubNo, SubRules, TopicNo, TopicRules};
@@ -16,6 +18,11 @@ pub struct Plan {
     pub producers: Vec<ProducerPlan>,
     /// For each consumer, the subscription that it reads.
     pub consumers: Vec<SubNo>,
+    /// The clients without a session. A world that has them has only one topic and one subscription.
+    pub appenders: Vec<ProducerPlan>,
+    pub takers: Vec<LeaseKind>,
+    /// The subscription is created as a labelled queue, whose dead letters go to another one.
+    pub is_labelled: bool,
     /// Length of the fault phase, in microseconds.
     pub chaos_us: u64,
     pub faults: FaultRates,
@@ -85,6 +92,8 @@ enum Size {
 
 /// Percentage of worlds that are large.
 const LARGE_PERCENT: u64 = 4;
+/// Percentage of worlds whose clients keep no session.
+const SESSIONLESS_PERCENT: u64 = 20;
 /// A retention period longer than any history, including its clock jumps.
 const KEEP_FOREVER_MS: u64 = 30 * 24 * 3_600_000;
 
@@ -124,15 +133,54 @@ pub struct Delays {
 impl Plan {
     pub fn draw(rng: &mut Rng, topology: Topology) -> Self {
         let mut plan = Self::draw_single(rng);
+        // This peeks at the next number, so that the choice does not affect the other worlds.
+        if rng.clone().percent(SESSIONLESS_PERCENT) {
+            plan.make_sessionless(rng);
+        }
         if topology == Topology::Cluster {
             plan.add_cluster(rng);
         }
         plan
     }
 
-    /// Returns the number of clients: the administrator, the producers and the consumers.
+    /// Returns the number of clients: the administrator and all others.
     pub fn client_count(&self) -> usize {
-        1 + self.producers.len() + self.consumers.len()
+        1 + self.producers.len() + self.consumers.len() + self.appenders.len() + self.takers.len()
+    }
+
+    pub fn target(&self, sub: SubNo) -> Target {
+        let sub = &self.subs[sub];
+        Target {
+            topic: self.topics[sub.topic].name.clone(),
+            subscription: sub.name.clone(),
+        }
+    }
+
+    /// Replaces the clients with appenders and takers. In some worlds a producer and a consumer stay beside them.
+    fn make_sessionless(&mut self, rng: &mut Rng) {
+        self.topics.truncate(1);
+        self.subs.truncate(1);
+        self.producers.iter_mut().for_each(|plan| plan.topic = 0);
+        self.appenders = self.producers.split_off(self.producers.len() - 1);
+        self.producers.truncate(1);
+        self.is_labelled = rng.percent(40);
+        let has_consumer = !self.is_labelled && rng.percent(40);
+        self.consumers.truncate(usize::from(has_consumer));
+        let kinds = [LeaseKind::Visibility, LeaseKind::Native];
+        let kinds = if self.is_labelled {
+            &kinds[..1]
+        } else {
+            &kinds
+        };
+        self.takers = (0..2).map(|_| *rng.pick(kinds)).collect();
+        let config = &mut self.subs[0].config;
+        config.mode = SubscriptionMode::Queue;
+        if self.is_labelled {
+            // Of these settings, the broker chooses all but the delivery limit.
+            (config.backoff, config.max_attempts) =
+                (Backoff::Fixed { wait_ms: 0 }, u32::from(u16::MAX));
+            config.max_deliveries = rng.between(1, 6) as u32;
+        }
     }
 
     fn add_cluster(&mut self, rng: &mut Rng) {
@@ -192,6 +240,9 @@ impl Plan {
             subs,
             producers,
             consumers,
+            appenders: Vec::new(),
+            takers: Vec::new(),
+            is_labelled: false,
             chaos_us,
             faults: faults(rng, size, chaos_us),
             delays: delays(rng, size),
@@ -378,7 +429,7 @@ fn least_waits_ms(config: &SubscriptionConfig) -> Vec<u64> {
         Jitter::Equal => wait / 2,
         Jitter::Full => 0,
     };
-    (1..=config.max_attempts.max(1))
+    (1..=config.max_attempts.clamp(1, 16))
         .map(|n| least(full(n)))
         .collect()
 }

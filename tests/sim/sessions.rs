@@ -14,6 +14,7 @@ use crate::network::{
     ClientNo, ConnId, DeliveredMessage, HANDLE, PendingRequest, StreamNo, ToBroker, ToClient,
 };
 use crate::observe::{Bodies, SimShard};
+use crate::operations::{Call, CallNote};
 use crate::plan::Plan;
 use crate::world::World;
 
@@ -41,6 +42,7 @@ pub enum InputNote {
         next: u64,
     },
     Admin(Admin),
+    Call(StreamId, CallNote),
 }
 
 impl World {
@@ -56,6 +58,7 @@ impl World {
         let client = conn.client;
         let stream = id.stream(stream_no);
         let (input, note) = match up {
+            ToBroker::Call(call) => return self.call(stream, call),
             ToBroker::OpenProducer(open) => {
                 let input = Input::OpenProducer { stream, open };
                 (input, InputNote::Nothing)
@@ -186,15 +189,16 @@ impl World {
         self.enqueue(input, note);
     }
 
-    /// Closes the broker's side of a connection and detaches its consumer session.
+    /// Closes the broker's side of a connection and cancels its take or detaches its consumer session.
     pub(crate) fn broker_notices(&mut self, id: ConnId) {
         let Some(conn) = self.conns.get_mut(&id) else {
             return;
         };
         self.machine.selected = conn.machine;
-        if std::mem::replace(&mut conn.broker_open, false)
-            && let Some(session) = conn.session
-        {
+        let was_open = std::mem::replace(&mut conn.broker_open, false);
+        if was_open && conn.is_taking {
+            self.call(id.stream(0), Call::Cancel);
+        } else if was_open && let Some(session) = conn.session {
             let stream = id.stream(0);
             self.record(Event::SessionLeft { session: session.0 });
             self.enqueue(Input::Detach { session, stream }, InputNote::Nothing);
@@ -207,6 +211,7 @@ impl World {
         let at = shard.now().0;
         let (conn, stream_no, pending) = match note {
             InputNote::Nothing => return,
+            InputNote::Call(stream, note) => return self.record_call(stream, note, at),
             InputNote::Admin(admin) => {
                 self.stats.count_admin(admin);
                 self.machine.pending_admin.push(admin);
@@ -272,7 +277,10 @@ impl World {
             self.record(Event::ResponseAfterFailedSync);
         }
         for (stream, output) in replies {
-            self.send_output(shard, stream, output);
+            match output {
+                Output::Done(_) => self.finish_call(shard, stream, output),
+                _ => self.send_output(shard, stream, output),
+            }
         }
         for job in std::mem::take(&mut self.machine.out.jobs) {
             self.start_job(job);
@@ -430,7 +438,8 @@ impl World {
         self.send_to_client(stream, ToClient::Messages(messages));
     }
 
-    /// Returns a producer's topic. Clients are numbered in this order: the administrator, producers, consumers.
+    /// Returns a producer's topic. Clients are numbered in this order: the administrator, producers, consumers,
+    /// appenders, takers.
     fn topic_of(&self, client: ClientNo) -> TopicNo {
         self.plan.producers[client - 1].topic
     }

@@ -43,6 +43,19 @@ counts! {
         refused,
         delivered,
         settled,
+        /// Messages that were published without a producer.
+        appended,
+        /// Messages that were leased by a take.
+        taken,
+        /// Takes whose wait ended without messages.
+        empty_takes,
+        takes_cancelled,
+        /// Takes that were committed after their clients had gone.
+        takes_given_back,
+        receipts_accepted,
+        receipts_refused,
+        /// Move tasks that were started.
+        moves,
         recoveries,
         /// Recoveries that replayed records after a power loss had hit unsynced data.
         crash_recoveries,

@@ -32,6 +32,7 @@ use crate::observe::{self, SimShard};
 use crate::plan::{Plan, Topology};
 use crate::producer::Producer;
 use crate::rng::Rng;
+use crate::sessionless::{Appender, Taker};
 use crate::sessions::InputNote;
 use crate::stats::Stats;
 
@@ -110,6 +111,8 @@ enum Client {
     Producer(Box<Producer>),
     Consumer(Box<Consumer>),
     Admin(Box<Admin>),
+    Appender(Box<Appender>),
+    Taker(Box<Taker>),
 }
 
 /// An event in the world's schedule.
@@ -151,6 +154,12 @@ impl World {
             clients.push(Client::Consumer(Box::new(Consumer::new(
                 *sub, number, window,
             ))));
+        }
+        for appender in &plan.appenders {
+            clients.push(Client::Appender(Box::new(Appender::new(appender.clone()))));
+        }
+        for kind in &plan.takers {
+            clients.push(Client::Taker(Box::new(Taker::new(*kind))));
         }
         Self {
             machine: Machines {
@@ -581,6 +590,8 @@ impl Client {
             Self::Producer(producer) => producer.tick(cx),
             Self::Consumer(consumer) => consumer.tick(cx),
             Self::Admin(admin) => admin.tick(cx),
+            Self::Appender(appender) => appender.tick(cx),
+            Self::Taker(taker) => taker.tick(cx),
         }
     }
 
@@ -589,6 +600,8 @@ impl Client {
             Self::Producer(producer) => producer.receive(conn, down, cx),
             Self::Consumer(consumer) => consumer.receive(conn, down, cx),
             Self::Admin(admin) => admin.receive(conn, down, cx),
+            Self::Appender(appender) => appender.receive(conn, &down, cx),
+            Self::Taker(taker) => taker.receive(conn, &down, cx),
         }
     }
 
@@ -597,6 +610,8 @@ impl Client {
             Self::Producer(producer) => producer.lost(conn),
             Self::Consumer(consumer) => consumer.lost(conn),
             Self::Admin(admin) => admin.lost(conn),
+            Self::Appender(appender) => appender.lost(conn),
+            Self::Taker(taker) => taker.lost(conn),
         }
     }
 }

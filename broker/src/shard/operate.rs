@@ -15,6 +15,7 @@ use super::operation::{Done, Leased, NotSettled, Operation, TakeOptions, Target}
 use super::respond::Origin;
 use super::{Outbox, Shard};
 use crate::clock::Clock;
+use crate::planted::{self, Bug};
 
 /// The takes that have no response yet. A take's id is that of its stream.
 #[derive(Debug, Default)]
@@ -179,6 +180,28 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
+    /// Logs the leases that dispatch has chosen for a take.
+    pub(super) fn propose_take(&mut self, record: &Record<'_>, taker: Taker, out: &mut Outbox<S>) {
+        let stream = StreamId(taker.id);
+        self.push(record, Origin::Operation(stream, Then::Take(taker)));
+        if planted::is(Bug::TakeBeforeSync)
+            && let Record::Take(take) = record
+            && let [range] = take.ranges[..]
+            && range.delivery.0 == 1
+        {
+            let first = TakenMessage {
+                lease: LeaseName {
+                    offset: range.offset,
+                    delivery: range.delivery,
+                },
+                attempt: 1,
+                receives: 1,
+                first_received_at: self.timestamper.now(),
+            };
+            self.taken(stream, taker, vec![first], out);
+        }
+    }
+
     /// Ends the wait of a take. If its record is already being committed, it still gets those messages.
     pub(super) fn cancel_take(&mut self, stream: StreamId, out: &mut Outbox<S>) {
         let Some(open) = self.takes.open.get_mut(&stream) else {
@@ -192,7 +215,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Responds to a take for which no message became ready.
     pub(super) fn nothing_to_take(&mut self, stream: StreamId, out: &mut Outbox<S>) {
-        if self.replica.is_none() {
+        if self.replica.is_none() || planted::is(Bug::EmptyTakeNotHeld) {
             return self.finish_take(stream, Ok(None), out);
         }
         self.takes.open.remove(&stream);

@@ -11,8 +11,6 @@ use millpond_queue::{DeliveryRange, Effect, LeaseRange, Proposal, Record};
 use millpond_wal::storage::Storage;
 
 use super::io::{DeliveryRun, Output, StreamId};
-use super::operate::Then;
-use super::respond::Origin;
 use super::{DISPATCH_BUDGET, Outbox, Shard};
 use crate::clock::Clock;
 
@@ -119,10 +117,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
             Proposal::Log(record) => self.push_unawaited(&record),
-            Proposal::Take { record, taker } => self.push(
-                &record,
-                Origin::Operation(StreamId(taker.id), Then::Take(taker)),
-            ),
+            Proposal::Take { record, taker } => self.propose_take(&record, taker, out),
             Proposal::NothingToTake { taker } => self.nothing_to_take(StreamId(taker), out),
             Proposal::Stream {
                 session,

@@ -2,13 +2,16 @@
 //! letter, and checks I5 to I7 and C3. It also checks that streams are read in order (I4) and that pauses hold (I1).
 //!
 //! Seeks, redrives and purges reset counters and revoke leases. Checks that depend on those are skipped when such an
-//! operation may have intervened.
+//! operation may have intervened. `timed` has the rules for messages that are taken without a session.
+
+mod timed;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::control::DeadReason;
 use millpond_protocol::policy::OnLimit;
 
+use self::timed::{PendingReceipts, TimedLease};
 use super::Invariant::{self, C3, I1, I4, I5, I6, I7};
 use super::Violations;
 use super::published::Published;
@@ -22,6 +25,7 @@ pub struct Consumed {
     subs: Vec<SubState>,
     /// Settlement batches awaiting a response, by ID.
     settling: BTreeMap<u64, PendingBatch>,
+    receipts: PendingReceipts,
     /// Commits awaiting a response, by ID: the subscription, the offset and the event index.
     committing: BTreeMap<u64, (SubNo, u64, usize)>,
     sessions: BTreeSet<u64>,
@@ -53,6 +57,8 @@ struct SubState {
     was_redriven: bool,
     letters_were_purged: bool,
     is_paused: bool,
+    /// A take has been received, so a message may have had leases that the history does not show.
+    has_takes: bool,
     /// The first observed ack floor. Messages below it never belonged to this subscription.
     start: Option<u64>,
     floor: u64,
@@ -65,6 +71,9 @@ struct SubState {
 #[derive(Debug, Default)]
 struct MessageState {
     last: Option<LastDelivery>,
+    timed: Option<TimedLease>,
+    /// The event at which an acknowledged late delete was received.
+    deleted: Option<usize>,
     deliveries: u64,
     /// Deliveries that were settled or failed. Any other may have been recalled, which does not count toward
     /// `max_deliveries`.
@@ -157,6 +166,7 @@ impl Consumed {
             was_redriven: false,
             letters_were_purged: false,
             is_paused: false,
+            has_takes: false,
             start: None,
             floor: 0,
             reading: None,
@@ -165,6 +175,7 @@ impl Consumed {
         Self {
             subs: subs.collect(),
             settling: BTreeMap::new(),
+            receipts: PendingReceipts::new(),
             committing: BTreeMap::new(),
             sessions: BTreeSet::new(),
             left: BTreeMap::new(),
@@ -294,7 +305,7 @@ impl Consumed {
             Event::Admin(admin) => self.admin_operation(now, *admin),
             Event::Paused { sub } => self.subs[*sub].is_paused = true,
             Event::Resuming { sub } => self.subs[*sub].is_paused = false,
-            _ => {}
+            _ => self.observe_timed(now, event, violations),
         }
     }
 
@@ -326,6 +337,7 @@ impl Consumed {
         if sub.rules.is_stream {
             sub.check_stream_order(now, delivery, violations);
         } else {
+            sub.end_timed_lease(now, process, delivery, violations);
             sub.check_lease(now, process, left, delivery, violations);
         }
     }
@@ -475,7 +487,7 @@ impl SubState {
         });
         message.deliveries += 1;
         let Some(before) = before else {
-            if last_admin.is_none() {
+            if last_admin.is_none() && !self.has_takes {
                 violations.check(new.attempt == 1, I6, || {
                     format!("event {now}: the first delivery is not attempt 1: {new:?}")
                 });
@@ -483,11 +495,13 @@ impl SubState {
             return;
         };
         violations.check(
-            // A delivery that never took effect leaves its number to the next one. After a redrive this can happen
-            // without a `LeasesLost` event, because the first holder may leave before it is notified.
+            // A delivery that never took effect leaves its number to the next one. After a redrive or a late
+            // receipt this can happen without a `LeasesLost` event, because the first holder may leave before it is
+            // notified.
             before.process != process
                 || before.lost
                 || self.was_redriven
+                || self.has_takes
                 || new.delivery > before.delivery.delivery,
             I6,
             || {
@@ -504,7 +518,12 @@ impl SubState {
             violations.check(!is_held, self.exclusivity, || {
                 format!("event {now}: leased while another lease is active: {before:?}, {new:?}")
             });
-            self.check_redelivery(now, &before, new, violations);
+            // A take whose response was lost may have come between the two.
+            if !self.has_takes
+                || new.delivery == before.delivery.delivery + 1 && before.process == process
+            {
+                self.check_redelivery(now, &before, new, violations);
+            }
         }
     }
 
@@ -778,7 +797,7 @@ impl SubState {
             format!("subscription {no}: both acknowledged and dead-lettered: {letter:?}")
         });
         if self.last_admin.is_none() {
-            let possible = u64::from(letter.failures) <= message.deliveries
+            let possible = (self.has_takes || u64::from(letter.failures) <= message.deliveries)
                 && u64::from(letter.failures) >= message.nacked;
             violations.check(possible, I6, || {
                 format!(

@@ -8,7 +8,9 @@ use millpond_protocol::policy::OnLimit;
 
 use super::Invariant::{I1, I2, I3, I4, I8};
 use super::Violations;
-use crate::history::{Admin, Event, History, PublishAck, Sent, TopicNo, TopicRules, TopicSeen};
+use crate::history::{
+    Admin, Delivery, Event, History, PublishAck, Sent, TopicNo, TopicRules, TopicSeen,
+};
 
 #[derive(Debug)]
 pub struct Published {
@@ -112,17 +114,10 @@ impl Published {
                     "event {now}: producer {producer} was forgotten after acks up to {last_known}"
                 )
             }),
-            Event::Delivered(delivery) => {
-                if let Some(digest) = delivery.digest {
-                    let known = self.messages.get(&digest).map(|message| message.topic);
-                    match known {
-                        Some(topic) => self.found(now, topic, delivery.offset, digest, violations),
-                        None => violations.report(I8, || {
-                            format!(
-                                "event {now}: delivered bytes that were never sent: {delivery:?}"
-                            )
-                        }),
-                    }
+            Event::Delivered(delivery) => self.delivered(now, delivery, violations),
+            Event::Taken(take) => {
+                for (delivery, _) in &take.messages {
+                    self.delivered(now, delivery, violations);
                 }
             }
             Event::Started { topics, .. } => {
@@ -178,6 +173,18 @@ impl Published {
         message.absent = None;
         if message.offset.is_none() {
             self.unlocated.insert(sent.digest);
+        }
+    }
+
+    fn delivered(&mut self, now: usize, delivery: &Delivery, violations: &mut Violations) {
+        if let Some(digest) = delivery.digest {
+            let known = self.messages.get(&digest).map(|message| message.topic);
+            match known {
+                Some(topic) => self.found(now, topic, delivery.offset, digest, violations),
+                None => violations.report(I8, || {
+                    format!("event {now}: delivered bytes that were never sent: {delivery:?}")
+                }),
+            }
         }
     }
 

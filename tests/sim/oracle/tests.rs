@@ -2,6 +2,7 @@
 //! right invariant.
 
 mod cluster;
+mod timed;
 
 use millpond_protocol::control::DeadReason;
 use millpond_protocol::policy::OnLimit;

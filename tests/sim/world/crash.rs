@@ -206,6 +206,7 @@ impl World {
         self.machine.process += 1;
         self.machine.inbox.clear();
         self.machine.pending_admin.clear();
+        self.machine.calls.clear();
         self.machine.out = Outbox::default();
         self.machine.next_round = None;
         self.machine.job_failure = None;

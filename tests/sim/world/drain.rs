@@ -21,13 +21,11 @@ impl World {
     /// waiting messages, so each refill can take as long as the longest wait.
     pub(super) fn drain_time_us(&self) -> u64 {
         let waits = GRACE_US + LONGEST_LEASE_US + LONGEST_WAIT_US + RECONNECT_US;
-        let messages: u64 = self.plan.producers.iter().map(|plan| plan.messages).sum();
+        let publishers = self.plan.producers.iter().chain(&self.plan.appenders);
+        let messages: u64 = publishers.clone().map(|plan| plan.messages).sum();
         let delays = &self.plan.delays;
         let message_us = (delays.consume_us + delays.network_us) * WAITS_PER_MESSAGE;
-        let refills: u64 = self
-            .plan
-            .producers
-            .iter()
+        let refills: u64 = publishers
             .map(|plan| {
                 let limit = self.plan.topics[plan.topic].config.max_messages;
                 limit.map_or(0, |limit| plan.messages.div_ceil(limit))
@@ -60,6 +58,8 @@ impl World {
             Client::Producer(producer) => producer.is_done(),
             Client::Admin(admin) => admin.is_done(),
             Client::Consumer(_) => true,
+            Client::Appender(appender) => appender.is_done(),
+            Client::Taker(taker) => taker.is_done(),
         });
         done && (0..self.plan.subs.len())
             .all(|sub| observe::backlog(shard.queue(), &self.plan, sub) == Some(0))
@@ -112,6 +112,10 @@ impl World {
                 _ if self.silent.contains(&no) => {}
                 Client::Producer(producer) if !producer.is_done() => all.push(producer.describe()),
                 Client::Consumer(consumer) => all.push(consumer.describe()),
+                Client::Appender(appender) if !appender.is_done() => {
+                    all.push(format!("{appender:?}"))
+                }
+                Client::Taker(taker) => all.push(format!("{taker:?}")),
                 Client::Admin(admin) if !admin.is_done() => all.push(format!("{admin:?}")),
                 _ => {}
             }

@@ -1,10 +1,11 @@
 //! The machines of a world: one for a single broker, and one for each member of a cluster.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Deref, DerefMut};
 
 use millpond_broker::clock::ManualClock;
 use millpond_broker::shard::Outbox;
+use millpond_broker::shard::io::StreamId;
 use millpond_wal::sim::Failure;
 
 use super::InboxEntry;
@@ -12,6 +13,7 @@ use crate::disk::Disk;
 use crate::history::Admin;
 use crate::network::MachineNo;
 use crate::observe::SimShard;
+use crate::operations::OpenCall;
 
 /// A disk, a clock, and the broker process that runs on them.
 pub struct Machine {
@@ -32,6 +34,7 @@ pub struct Machine {
     pub job_failure: Option<Failure>,
     /// Admin operations that the shard has received but not yet committed.
     pub pending_admin: Vec<Admin>,
+    pub calls: BTreeMap<StreamId, OpenCall>,
 }
 
 /// All machines. It dereferences to the selected one, which is the one that the current event concerns.
@@ -54,6 +57,7 @@ impl Machine {
             was_at_risk: false,
             job_failure: None,
             pending_admin: Vec::new(),
+            calls: BTreeMap::new(),
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use millpond_broker::shard::io::{Input, Output};
 use millpond_broker::shard::member::EntryId;
+use millpond_broker::shard::operation::Done;
 use millpond_broker::shard::replica::Entry;
 use millpond_queue::{PublishRecord, Queue};
 use millpond_wal::{LogIndex, Payload};
@@ -12,6 +13,7 @@ use millpond_wal::{LogIndex, Payload};
 use super::purged;
 use crate::history::Event;
 use crate::observe::{self, SimShard};
+use crate::operations::OpenCall;
 use crate::world::World;
 use crate::world::crash::Abort;
 
@@ -112,6 +114,14 @@ impl World {
         }
     }
 
+    pub(super) fn note_if_superseded(&mut self, shard: &mut SimShard) {
+        if self.is_superseded()
+            && let Some(epoch) = &mut self.process().epoch
+        {
+            epoch.superseded_at.get_or_insert(shard.now().0);
+        }
+    }
+
     /// Checks that an epoch refuses its first publishes only if the replicated state alone is a reason to.
     pub(super) fn check_admission(
         &mut self,
@@ -175,12 +185,23 @@ impl World {
                 || member.terms.get(epoch.input_after as usize) == Some(&epoch.term)
         });
         let is_durable = copies.count() >= self.majority();
+        // An empty take says that no message was ready up to the end of its wait.
+        let is_stale_take = |stream| {
+            let until = self
+                .machine
+                .calls
+                .get(stream)
+                .and_then(OpenCall::waits_until);
+            until
+                .zip(epoch.superseded_at)
+                .is_some_and(|(until, at)| at < until)
+        };
         let wrong = self
             .machine
             .out
             .replies
             .iter()
-            .find_map(|(_, output)| match output {
+            .find_map(|(stream, output)| match output {
                 Output::Deliver(_) | Output::Notice(_) => None,
                 _ if epoch.has_stale_input => Some(format!("{output:?} comes from stale state")),
                 Output::Published { .. }
@@ -190,6 +211,15 @@ impl World {
                 {
                     Some(format!("{output:?} is not durable on a majority"))
                 }
+                Output::Done(result) => match **result {
+                    Ok(Done::Appended { .. } | Done::Settled(_)) if !is_durable => {
+                        Some(format!("{output:?} is not durable on a majority"))
+                    }
+                    Ok(Done::Taken(None)) if is_stale_take(stream) => Some(
+                        "the wait of an empty take ended after a later leader's commit".to_owned(),
+                    ),
+                    _ => None,
+                },
                 _ => None,
             });
         let member = self.machine.selected;

@@ -29,6 +29,8 @@ pub(super) struct Epoch {
     pub input_after: u64,
     /// The shard has taken input after a later leader committed an entry.
     pub has_stale_input: bool,
+    /// The shard's time in its first round after a later leader had committed an entry.
+    pub superseded_at: Option<u64>,
     /// A publish has passed the admission check, so the queue may hold reservations.
     pub has_admitted: bool,
     /// Once a later epoch serves: the position of this epoch's `Stopped` event in the history.
@@ -182,6 +184,7 @@ impl World {
         }
         self.process().must_step_down = true;
         self.machine.pending_admin.clear();
+        self.machine.calls.clear();
         self.close_connections();
         self.schedule_round();
     }

@@ -41,6 +41,7 @@ impl World {
     fn try_member_round(&mut self, shard: &mut SimShard) -> Result<(), Abort> {
         // 1. Serve the consensus layer.
         self.exchange_clock(shard);
+        self.note_if_superseded(shard);
         let was_waiting = shard.is_waiting();
         self.finish_jobs(shard)?;
         self.follow_leadership(shard);

@@ -1,0 +1,287 @@
+//! The simulated clients that keep no session, like those of the HTTP APIs. Each request has a connection of its own,
+//! and none is repeated. They all use the plan's first topic and subscription.
+
+use bytes::BytesMut;
+use millpond_broker::shard::io::Output;
+use millpond_broker::shard::operation::{Done, Leased, TakeOptions};
+use millpond_protocol::{Message, Sequence, SubscriptionId};
+use millpond_queue::LeaseKind;
+
+use crate::client::ClientContext;
+use crate::history::{Event, ProducerIdentity, Receipt, ReceiptUse, Sent};
+use crate::network::{ConnId, ToBroker, ToClient};
+use crate::operations::Call;
+use crate::plan::ProducerPlan;
+use crate::rng::digest;
+
+/// Lease durations during the fault phase, in milliseconds. The short ones end between two crashes.
+const LEASES_MS: [u64; 7] = [0, 5, 20, 20, 100, 1_000, 3_000];
+/// Waits during the fault phase, in milliseconds.
+const WAITS_MS: [u64; 5] = [0, 0, 10, 200, 2_000];
+const DRAIN_LEASE_MS: u64 = 8_000;
+const DRAIN_WAIT_MS: u64 = 500;
+/// Maximum number of requests that an appender has in flight.
+const APPENDS_MAX: usize = 3;
+
+/// Appends new messages until the planned number has been acknowledged.
+#[derive(Debug)]
+pub struct Appender {
+    plan: ProducerPlan,
+    /// The requests in flight, each with its number of messages.
+    in_flight: Vec<(ConnId, u64)>,
+    acknowledged: u64,
+}
+
+impl Appender {
+    pub fn new(plan: ProducerPlan) -> Self {
+        Self {
+            plan,
+            in_flight: Vec::new(),
+            acknowledged: 0,
+        }
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.acknowledged >= self.plan.messages && self.in_flight.is_empty()
+    }
+
+    pub fn tick(&mut self, cx: &mut ClientContext<'_>) {
+        let in_flight: u64 = self.in_flight.iter().map(|(_, count)| count).sum();
+        let is_wanted = self.acknowledged + in_flight < self.plan.messages;
+        if cx.is_up && is_wanted && self.in_flight.len() < APPENDS_MAX {
+            self.append(cx);
+        }
+        if !self.is_done() {
+            // Spread the messages over the fault phase.
+            let wait = cx.rng.below(4 * cx.plan.chaos_us / self.plan.messages);
+            cx.tick_after(wait.clamp(1, 10 * cx.plan.delays.produce_us));
+        }
+    }
+
+    fn append(&mut self, cx: &mut ClientContext<'_>) {
+        let (id, count) = (cx.new_id(), cx.rng.between(1, 4));
+        let (mut bytes, mut summary) = (BytesMut::new(), Vec::new());
+        for sequence in 1..=count {
+            let mut payload = format!("append {id} ").into_bytes();
+            payload.resize(
+                payload.len() + cx.rng.below(self.plan.body_bytes) as usize,
+                b'a',
+            );
+            let mut message = Message::new(payload);
+            if cx.rng.percent(self.plan.delay_percent) {
+                message.delay_ms = cx.rng.between(1, 8_000);
+            }
+            let start = bytes.len();
+            message.encode(Sequence(sequence), &mut bytes);
+            summary.push(Sent {
+                sequence,
+                digest: digest(&bytes[start..]),
+                delay_ms: message.delay_ms,
+                ttl_ms: 0,
+            });
+        }
+        // For the oracle, each append comes from a producer of its own, with a key that the broker never assigns.
+        let producer = ProducerIdentity {
+            key: u64::MAX - id,
+            epoch: 0,
+        };
+        cx.record(Event::Send {
+            producer,
+            topic: 0,
+            messages: summary.clone(),
+        });
+        let conn = cx.open(ToBroker::Call(Call::Append {
+            producer,
+            messages: bytes.freeze(),
+            summary,
+        }));
+        self.in_flight.push((conn, count));
+    }
+
+    pub fn receive(&mut self, conn: ConnId, down: &ToClient, cx: &mut ClientContext<'_>) {
+        let request = self.in_flight.iter().find(|(other, _)| *other == conn);
+        if let (Some((_, count)), ToClient::Output(Output::Done(result))) = (request, down) {
+            self.acknowledged += if result.is_ok() { *count } else { 0 };
+        }
+        self.lost(conn);
+        cx.drop_conn(conn);
+    }
+
+    pub fn lost(&mut self, conn: ConnId) {
+        self.in_flight.retain(|(other, _)| *other != conn);
+    }
+}
+
+/// Takes messages, one request at a time, and settles them early, around their deadlines, late or never.
+#[derive(Debug)]
+pub struct Taker {
+    kind: LeaseKind,
+    take: Option<(ConnId, TakeOptions)>,
+    held: Vec<HeldMessage>,
+    next_tick: u64,
+    /// A take in the drain phase has found nothing, which shows that waits end.
+    has_found_nothing: bool,
+}
+
+#[derive(Copy, Clone, Debug)]
+struct HeldMessage {
+    subscription: SubscriptionId,
+    offset: u64,
+    delivery: u32,
+    /// When the client next acts on it.
+    due: u64,
+}
+
+impl Taker {
+    pub fn new(kind: LeaseKind) -> Self {
+        Self {
+            kind,
+            take: None,
+            held: Vec::new(),
+            next_tick: 0,
+            has_found_nothing: false,
+        }
+    }
+
+    pub fn is_done(&self) -> bool {
+        self.has_found_nothing
+    }
+
+    /// Settles the messages that are due. Only the regular ticks also start or end a take.
+    pub fn tick(&mut self, cx: &mut ClientContext<'_>) {
+        if cx.is_up {
+            self.settle_due(cx);
+        }
+        if cx.now < self.next_tick {
+            return;
+        }
+        match self.take {
+            None if cx.is_up => self.start_take(cx),
+            Some((conn, _)) if cx.roll_fault(30) => cx.send(conn, 0, ToBroker::Call(Call::Cancel)),
+            Some((conn, _)) if cx.roll_fault(30) => self.abandon(conn, cx),
+            _ => {}
+        }
+        let wait = cx.rng.wait(cx.plan.delays.consume_us.max(10_000)).max(1);
+        self.next_tick = cx.now + wait;
+        cx.tick_after(wait);
+    }
+
+    fn start_take(&mut self, cx: &mut ClientContext<'_>) {
+        let (wait_ms, lease_ms) = match cx.is_draining {
+            true => (DRAIN_WAIT_MS, DRAIN_LEASE_MS),
+            false => (*cx.rng.pick(&WAITS_MS), *cx.rng.pick(&LEASES_MS)),
+        };
+        let options = TakeOptions {
+            count: *cx.rng.pick(&[1, 3, 10]),
+            bytes: u64::MAX,
+            wait_ms,
+            lease_ms: Some(lease_ms),
+            kind: self.kind,
+        };
+        let conn = cx.open(ToBroker::Call(Call::Take(options)));
+        self.take = Some((conn, options));
+        // The broker then notices the closed connection at about the time when it commits the take.
+        if cx.roll_fault(100) {
+            self.abandon(conn, cx);
+        }
+    }
+
+    fn abandon(&mut self, conn: ConnId, cx: &mut ClientContext<'_>) {
+        cx.drop_conn(conn);
+        self.take = None;
+    }
+
+    pub fn receive(&mut self, conn: ConnId, down: &ToClient, cx: &mut ClientContext<'_>) {
+        let take = self.take.filter(|(other, _)| *other == conn);
+        if let (Some((_, options)), ToClient::Output(Output::Done(result))) = (take, down) {
+            match &**result {
+                Ok(Done::Taken(Some(leased))) => self.hold(leased, options, cx),
+                Ok(_) => self.has_found_nothing |= options.wait_ms == DRAIN_WAIT_MS,
+                Err(_) => {}
+            }
+        }
+        self.lost(conn);
+        cx.drop_conn(conn);
+    }
+
+    pub fn lost(&mut self, conn: ConnId) {
+        self.take.take_if(|(other, _)| *other == conn);
+    }
+
+    fn hold(&mut self, leased: &Leased, options: TakeOptions, cx: &mut ClientContext<'_>) {
+        for (message, _) in &leased.messages {
+            let held = HeldMessage {
+                subscription: leased.subscription,
+                offset: message.lease.offset.0,
+                delivery: message.lease.delivery.0,
+                due: cx.now,
+            };
+            self.act_later(held, options.lease_ms.unwrap_or_default(), cx);
+        }
+        self.settle_due(cx);
+    }
+
+    /// Chooses when to act on a message whose lease lasts `lease_ms` from about now.
+    fn act_later(&mut self, held: HeldMessage, lease_ms: u64, cx: &mut ClientContext<'_>) {
+        let (lease_us, delays) = (lease_ms * 1_000, &cx.plan.delays);
+        let lag_us = 2 * (delays.network_us + delays.round_us);
+        let wait = match cx.rng.below(4) {
+            _ if cx.is_draining => 0,
+            0 => 0,
+            1 => cx.rng.below(lease_us),
+            // Race with the timeout.
+            2 => lease_us.saturating_sub(cx.rng.below(lag_us)),
+            _ => lease_us + cx.rng.below(100_000),
+        };
+        let due = cx.now + wait;
+        self.held.push(HeldMessage { due, ..held });
+        if wait > 0 {
+            cx.tick_after(wait);
+        }
+    }
+
+    fn settle_due(&mut self, cx: &mut ClientContext<'_>) {
+        let is_due = |held: &mut HeldMessage| cx.is_draining || held.due <= cx.now;
+        let due: Vec<_> = self.held.extract_if(.., is_due).collect();
+        let mut items = Vec::new();
+        for held in &due {
+            let Some(how) = self.choose_settlement(cx) else {
+                continue;
+            };
+            match how {
+                ReceiptUse::Extend { ms } | ReceiptUse::Hide { ms } => {
+                    self.act_later(*held, ms, cx)
+                }
+                // Sometimes use the receipt again.
+                _ if cx.roll_fault(100) => self.act_later(*held, 20, cx),
+                _ => {}
+            }
+            items.push(Receipt {
+                offset: held.offset,
+                delivery: held.delivery,
+                how,
+            });
+        }
+        if !items.is_empty() {
+            let settle = Call::Settle(due[0].subscription, items);
+            cx.open(ToBroker::Call(settle));
+        }
+    }
+
+    /// Returns `None` to let the lease run out.
+    fn choose_settlement(&self, cx: &mut ClientContext<'_>) -> Option<ReceiptUse> {
+        let choice = if cx.is_draining { 0 } else { cx.rng.below(12) };
+        let ms = *cx.rng.pick(&LEASES_MS);
+        let delay_ms = cx.rng.percent(50).then_some(ms);
+        Some(match (self.kind, choice) {
+            (_, 10..) => return None,
+            (LeaseKind::Visibility, 0..3) => ReceiptUse::Delete,
+            (LeaseKind::Visibility, _) => ReceiptUse::Hide { ms },
+            (LeaseKind::Native, 0..2) => ReceiptUse::Ack,
+            (LeaseKind::Native, 2..4) => ReceiptUse::Nack { delay_ms },
+            (LeaseKind::Native, 4) if ms == 0 => ReceiptUse::Reject,
+            (LeaseKind::Native, 4) => ReceiptUse::Release { delay_ms },
+            (LeaseKind::Native, _) => ReceiptUse::Extend { ms },
+        })
+    }
+}

@@ -11,6 +11,7 @@ use millpond_queue::{DeliveryRange, Effect, LeaseRange, Proposal, Record};
 use millpond_wal::storage::Storage;
 
 use super::io::{DeliveryRun, Output, StreamId};
+use super::respond::Origin;
 use super::{DISPATCH_BUDGET, Outbox, Shard};
 use crate::clock::Clock;
 

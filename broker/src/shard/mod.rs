@@ -353,6 +353,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     .is_none()
                 {
                     tracing::warn!("the disk is full: nothing is committed until space is freed");
+                    self.refuse_waiting_takes(out);
                 }
                 Ok(())
             }

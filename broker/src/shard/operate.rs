@@ -150,11 +150,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) -> Result<(), WireError> {
         let (topic, subscription) = (self.topic(&target.topic)?, self.resolve(target)?);
         if self.is_blocked_on_disk() {
-            let text =
-                "the broker's disk is full, so no lease can be stored; free space, then try again";
-            return Err(
-                WireError::new(ErrorCode::DiskLow, text).retry_after(super::input::DISK_RETRY_MS)
-            );
+            return Err(disk_full());
         }
         let now = self.timestamper.now();
         let config = self.queue.subscription_config(subscription);
@@ -210,6 +206,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         open.is_cancelled = true;
         if self.queue.cancel_taker(open.subscription, stream.0) {
             self.finish_take(stream, Ok(None), out);
+        }
+    }
+
+    /// Refuses the takes that are waiting. Nothing is dispatched while the disk is full, so their waits would not end.
+    pub(super) fn refuse_waiting_takes(&mut self, out: &mut Outbox<S>) {
+        for (stream, open) in self.takes.open.clone() {
+            if self.queue.cancel_taker(open.subscription, stream.0) {
+                self.finish_take(stream, Err(disk_full()), out);
+            }
         }
     }
 
@@ -346,6 +351,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn resolve(&self, target: &Target) -> Result<SubscriptionId, WireError> {
         self.subscription(&target.topic, &target.subscription)
     }
+}
+
+fn disk_full() -> WireError {
+    let text = "the broker's disk is full, so no lease can be stored; free space, then try again";
+    WireError::new(ErrorCode::DiskLow, text).retry_after(super::input::DISK_RETRY_MS)
 }
 
 pub(super) fn done(result: Result<Done, WireError>) -> Output {

@@ -1,6 +1,9 @@
 //! Tests of the shard on a full disk.
 
+use millpond_queue::LeaseKind;
+
 use super::*;
+use crate::shard::operation::{Operation, TakeOptions, Target};
 
 /// Fills the disk and creates topics until a group is blocked. Returns the disk's previous capacity and the number of
 /// the topic in the blocked group.
@@ -23,6 +26,39 @@ fn a_full_disk_refuses_a_publish_at_once() {
     rig.shard.input(publish, &mut out);
     let refused = out.replies.iter().find_map(|(_, output)| match output {
         Output::PublishRefused { error, .. } => Some(error.code),
+        _ => None,
+    });
+    assert_eq!(refused, Some(ErrorCode::DiskLow));
+}
+
+#[test]
+fn a_full_disk_refuses_the_takes_that_are_waiting() {
+    let mut rig = Rig::new();
+    rig.consume(None);
+    let target = Target {
+        topic: "orders".to_owned(),
+        subscription: "billing".to_owned(),
+    };
+    let options = TakeOptions {
+        count: 1,
+        bytes: u64::MAX,
+        wait_ms: 20_000,
+        lease_ms: None,
+        kind: LeaseKind::Native,
+    };
+    let (stream, operation) = (StreamId(99), Box::new(Operation::Take(target, options)));
+    assert!(rig.ask(Input::Operation { stream, operation }).is_empty());
+
+    rig.storage.fill();
+    let mut out = Outbox::default();
+    for number in 2..300 {
+        if !rig.shard.is_blocked_on_disk() {
+            rig.shard.input(create(number), &mut out);
+            rig.shard.commit_if_due(&mut out).unwrap();
+        }
+    }
+    let refused = out.replies.iter().find_map(|reply| match reply {
+        (to, Output::Done(result)) if *to == stream => Some(result.as_ref().as_ref().err()?.code),
         _ => None,
     });
     assert_eq!(refused, Some(ErrorCode::DiskLow));

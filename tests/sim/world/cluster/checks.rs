@@ -136,6 +136,7 @@ impl World {
         else {
             return Ok(());
         };
+        epoch.has_admitted = matches!(input, Input::Append { .. });
         let &Input::Publish {
             topic,
             producer,

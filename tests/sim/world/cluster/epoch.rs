@@ -31,7 +31,7 @@ pub(super) struct Epoch {
     pub has_stale_input: bool,
     /// The shard's time in its first round after a later leader had committed an entry.
     pub superseded_at: Option<u64>,
-    /// A publish has passed the admission check, so the queue may hold reservations.
+    /// A publish has passed the admission check or an append has arrived, so the queue may hold reservations.
     pub has_admitted: bool,
     /// Once a later epoch serves: the position of this epoch's `Stopped` event in the history.
     stopped_at: Option<usize>,

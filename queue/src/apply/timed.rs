@@ -31,6 +31,7 @@ use crate::record::{
 };
 use crate::state::dirty;
 use crate::state::lease::{LeaseRun, Term};
+use crate::state::redelivery::Retry;
 use crate::state::timers::Timer;
 
 const RELEASE: LeaseEnd = LeaseEnd::Release {
@@ -333,9 +334,12 @@ impl Queue {
                 None => other,
             };
         }
+        // A redriven message has not been received yet, and its earlier takes no longer count. The delivery count alone
+        // does not show that, because an outage leaves deliveries uncounted.
+        let was_received =
+            |retry: &Retry| retry.deliveries > 0 || retry.first_attempt_at().is_some();
         match sub.retries.get(first) {
-            // A redriven message has no deliveries yet, and its earlier takes no longer count.
-            Some(retry) if retry.deliveries > 0 && is_reachable(retry.delivery) => {
+            Some(retry) if was_received(retry) && is_reachable(retry.delivery) => {
                 match retry.session == holder {
                     true => Visibility::Waiting,
                     false => Visibility::WaitingAfterOther(state),

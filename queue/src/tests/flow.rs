@@ -264,3 +264,28 @@ fn an_explanation_gives_every_reason_that_holds() {
     let failed = rig.queue.explain(subscription, Offset(0), rig.now).unwrap();
     assert_eq!((failed.failures, failed.history[0].code), (1, DOWN));
 }
+
+#[test]
+fn a_late_delete_finishes_a_message_whose_timeout_an_outage_left_uncounted() {
+    use crate::{LeaseKind, Settlement};
+
+    let (mut rig, sub) = (Rig::new(), SubscriptionId(1));
+    let topic = rig.topic("t");
+    rig.sub(topic, "s");
+    rig.set_rules(sub, SubscriptionRules::new().breaker_codes([DOWN]));
+    rig.publish(topic, 1);
+    let hidden = rig.take_leases(sub, LeaseKind::Visibility, 10)[0];
+    rig.publish(topic, 1);
+    let failed = rig.take_leases(sub, LeaseKind::Native, 1_000)[0];
+    let nack = Settlement::Nack {
+        delay_ms: None,
+        code: DOWN,
+        reason: String::new(),
+    };
+    rig.act(sub, failed, nack).unwrap();
+    rig.wait(10);
+    rig.run();
+    assert_eq!(rig.view(sub).in_flight, 0);
+    assert_eq!(rig.act(sub, hidden, Settlement::Delete), Ok(()));
+    assert_eq!(rig.view(sub).backlog, 1);
+}

@@ -97,11 +97,21 @@ impl World {
         let impact = self.core.impact(&decoded, self.now);
         let backlog_before = self.backlog_of_seek(record);
         let outcome = self.core.apply(place, self.now, &decoded, &mut effects);
-        assert_eq!(
-            backlog_before.map(|backlog| backlog - impact.dropped + impact.replayed),
-            self.backlog_of_seek(record),
-            "{impact:?} must explain the backlog after {record:?}"
-        );
+        if let (Record::SubscriptionSeek { subscription, .. }, Some(before)) =
+            (record, backlog_before)
+        {
+            let least = before + impact.replayed - impact.dropped;
+            // Replayed messages that are too old also count as dropped, although a later record drops them.
+            let too_old = match self.model.subs[subscription].drops_expired {
+                true => impact.dropped.min(impact.replayed),
+                false => 0,
+            };
+            let after = self.backlog_of_seek(record).unwrap();
+            assert!(
+                (least..=least + too_old).contains(&after),
+                "{impact:?} must explain the backlog of {after} after {record:?}"
+            );
+        }
         let applied = Applied {
             place,
             stamp: self.now,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use millpond_protocol::control::Outcome as SettleOutcome;
 use millpond_protocol::limits::HISTORY_MAX;
 use millpond_protocol::{SessionId, SubscriptionId};
-use millpond_queue::{Effect, FailureKind, Record, SettleEntry};
+use millpond_queue::{Effect, FailureKind, LeaseKind, Record, SettleEntry};
 
 use crate::apply::Applied;
 use crate::state::*;
@@ -20,8 +20,9 @@ impl Model {
             } = effect
             {
                 for lease in leases {
+                    // All subscriptions hold their timed leases under the same IDs.
                     assert!(
-                        reported.insert((*session, *lease)),
+                        reported.insert((*session, *lease)) || LeaseKind::of(*session).is_some(),
                         "{lease:?} is reported twice by {record:?}"
                     );
                 }

@@ -205,8 +205,12 @@ impl Model {
         let status = applied
             .core
             .message_status(sub, Offset(offset), applied.stamp);
-        let is_finished = status.is_some_and(|status| status.state == Some(MessageState::Acked));
-        self.subs[&sub].drops_expired && is_finished || self.is_letter_new(sub, offset, applied)
+        match status.and_then(|status| status.state) {
+            Some(MessageState::Acked) if self.subs[&sub].drops_expired => true,
+            // Without a dead-letter topic, the message is parked.
+            Some(MessageState::Dead) if self.subs[&sub].dead_topic.is_empty() => true,
+            _ => self.is_letter_new(sub, offset, applied),
+        }
     }
 
     /// Ends a message for one of these reasons. If it has only expired, its subscription may drop it instead.
@@ -672,10 +676,7 @@ impl Model {
     fn expires_with_lease(&self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) -> bool {
         let item = &self.subs[&id].items[offset as usize];
         let outlived = self.outlived(&self.subs[&id], offset, applied.stamp);
-        if self.subs[&id].dead_topic.is_empty() && !self.subs[&id].drops_expired {
-            // Without a dead-letter topic there is no dead letter to show what the core chose.
-            return item.is_expired || outlived == Some(true);
-        }
+
         (item.is_expired || outlived != Some(false)) && self.is_removed(id, offset, applied)
     }
 }

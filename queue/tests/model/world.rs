@@ -525,9 +525,11 @@ impl World {
         let letters = self.model.letters().map(|(_, _, letter)| letter.body);
         let mut bodies: Vec<_> = letters.collect();
         for (id, topic) in &self.model.topics {
-            // A moved message keeps its body until it is trimmed, which a parked message before it prevents.
-            let is_stuck =
-                |at: u64| topic.is_dead && at >= topic.first && topic.messages[at as usize].copy;
+            // Only a dead letter is reclaimed behind a parked message. Any other keeps its body until it is trimmed.
+            let is_stuck = |at: u64| {
+                let message = &topic.messages[at as usize];
+                topic.is_dead && at >= topic.first && (message.copy || message.body == (*id, at))
+            };
             let needed =
                 (0..topic.next()).filter(|at| self.model.is_needed(*id, *at) || is_stuck(*at));
             bodies.extend(needed.map(|at| topic.messages[at as usize].body));

@@ -97,6 +97,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 return Ok(Some(Done::Moves(self.queue.moves(self.resolve(&target)?))));
             }
             _ if self.admission.read_only => return Err(read_only()),
+            // Otherwise these would wait in the blocked group, and fill it until the inbox stops.
+            _ if self.is_blocked_on_disk() && !is_give_back(&operation) => return Err(disk_full()),
             Operation::Take(target, options) => {
                 return self.start_take(stream, &target, options).map(|()| None);
             }
@@ -149,9 +151,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         options: TakeOptions,
     ) -> Result<(), WireError> {
         let (topic, subscription) = (self.topic(&target.topic)?, self.resolve(target)?);
-        if self.is_blocked_on_disk() {
-            return Err(disk_full());
-        }
         let now = self.timestamper.now();
         let config = self.queue.subscription_config(subscription);
         let taker = Taker {
@@ -353,8 +352,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 }
 
+/// Returns whether an operation only undoes a take. No client waits for that, and there is at most one for each take.
+fn is_give_back(operation: &Operation) -> bool {
+    let Operation::Settle(_, items) = operation else {
+        return false;
+    };
+    matches!(items.first(), Some((.., Settlement::GiveBack)))
+}
+
 fn disk_full() -> WireError {
-    let text = "the broker's disk is full, so no lease can be stored; free space, then try again";
+    let text = "the broker's disk is full, so nothing can be stored; free space, then try again";
     WireError::new(ErrorCode::DiskLow, text).retry_after(super::input::DISK_RETRY_MS)
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the shard on a full disk.
 
-use millpond_queue::LeaseKind;
+use millpond_queue::{LeaseKind, QueueChange};
 
 use super::*;
 use crate::shard::operation::{Operation, TakeOptions, Target};
@@ -62,6 +62,32 @@ fn a_full_disk_refuses_the_takes_that_are_waiting() {
         _ => None,
     });
     assert_eq!(refused, Some(ErrorCode::DiskLow));
+}
+
+#[test]
+fn a_full_disk_refuses_settlements_and_queue_changes_at_once() {
+    let mut rig = Rig::new();
+    rig.consume(None);
+    fill_disk(&mut rig);
+    let target = || Target {
+        topic: "orders".to_owned(),
+        subscription: "billing".to_owned(),
+    };
+    for operation in [
+        Operation::Settle(target(), Vec::new()),
+        Operation::UpdateQueue(target(), QueueChange::default()),
+        Operation::DeleteQueue(target()),
+    ] {
+        let (stream, operation) = (StreamId(99), Box::new(operation));
+        let mut out = Outbox::default();
+        rig.shard
+            .input(Input::<()>::Operation { stream, operation }, &mut out);
+        let refused = out.replies.iter().find_map(|(_, output)| match output {
+            Output::Done(result) => Some(result.as_ref().as_ref().err()?.code),
+            _ => None,
+        });
+        assert_eq!(refused, Some(ErrorCode::DiskLow));
+    }
 }
 
 #[test]

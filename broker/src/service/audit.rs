@@ -1,13 +1,13 @@
 //! The audit log: one line of JSON for each administrative action, with the name of the token that asked for it.
 //!
 //! ```text
-//! DATA/audit/actions.jsonl   requests that the token was allowed to make, whatever their result
-//! DATA/audit/denied.jsonl    requests that it was not
+//! DATA/audit/actions.jsonl   changes, and every other allowed action of a token with an `admin` scope
+//! DATA/audit/denied.jsonl    denials, and the actions of other tokens that are not known to have changed anything
 //! ```
 //!
-//! Any token can cause denials without limit. They have their own file and may use only half of the queue, so they
-//! cannot displace the record of an action. A thread writes the files. Requests never wait for it: if its queue is
-//! full or a write fails, the entry is dropped, and a later `audit.gap` entry gives the number.
+//! Any token can cause entries of the second kind without limit. They have their own file and may use only half of the
+//! queue, so they cannot displace the record of a change. A thread writes the files. Requests never wait for it: if its
+//! queue is full or a write fails, the entry is dropped, and a later `audit.gap` entry gives the number.
 
 mod file;
 
@@ -27,6 +27,8 @@ use tokio::sync::oneshot;
 use self::file::RotatingFile;
 use super::auth::{Caller, is_forbidden};
 
+/// The only action that changes nothing when it succeeds.
+pub(super) const SHOW_SQS_KEY: &str = "token.sqs";
 /// The number of entries that may wait for the disk.
 const QUEUE_MAX: usize = 1_024;
 /// The maximum length of a text in an entry. A client chooses some of them, and they may be invalid.
@@ -52,6 +54,7 @@ pub fn begin(caller: &Caller, action: &'static str, target: impl Display) -> Pen
         entry: Entry {
             token: caller.token.clone(),
             address: caller.address,
+            is_unprivileged: !caller.administers_any(),
             action,
             target: cut(target.to_string()),
             ..Entry::default()
@@ -107,6 +110,17 @@ struct Entry {
     outcome: Outcome,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
+    /// Whether the token has no `admin` scope.
+    #[serde(skip)]
+    is_unprivileged: bool,
+}
+
+impl Entry {
+    /// Returns whether any token could cause this entry again and again.
+    fn is_repeatable(&self) -> bool {
+        let is_change = self.outcome == Outcome::Done && self.action != SHOW_SQS_KEY;
+        self.outcome == Outcome::Denied || (self.is_unprivileged && !is_change)
+    }
 }
 
 #[derive(Copy, Clone, Default, PartialEq, Eq, Serialize)]
@@ -166,7 +180,7 @@ impl AuditLog {
     fn queue(&self, mut entry: Entry) {
         entry.time = now();
         let Shared { messages, dropped } = &*self.0;
-        let is_crowded = entry.outcome == Outcome::Denied && messages.len() >= QUEUE_MAX / 2;
+        let is_crowded = entry.is_repeatable() && messages.len() >= QUEUE_MAX / 2;
         if is_crowded || messages.try_send(Message::Write(entry.into())).is_err() {
             dropped.fetch_add(1, Ordering::Relaxed);
         }
@@ -199,7 +213,7 @@ impl Writer {
     }
 
     fn write(&self, entry: &Entry) -> io::Result<()> {
-        if entry.outcome == Outcome::Denied {
+        if entry.is_repeatable() {
             return self.denied.append(&line(entry));
         }
         // A gap is reported only before an action. Otherwise a flood of denials would fill this file with reports.

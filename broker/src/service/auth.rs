@@ -121,6 +121,17 @@ impl Caller {
         ending.map_or(Ok(()), |ending| Err(ended_error(ending)))
     }
 
+    /// Returns whether the caller may administer at least one topic.
+    pub(super) fn administers_any(&self) -> bool {
+        self.limits().is_none_or(|limits| {
+            limits.allows(Action::Admin, None)
+                || limits
+                    .allow
+                    .iter()
+                    .any(|scope| scope.action() == Action::Admin)
+        })
+    }
+
     /// Returns the token's limits, or `None` for a caller without a token.
     pub(super) fn limits(&self) -> Option<&TokenLimits> {
         self.live.as_ref().map(|live| &live.limits)

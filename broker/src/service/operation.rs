@@ -105,7 +105,7 @@ impl<'a> Operation<'a> {
             Call::ListTokens(_) => query("token.list", &[], Broker(Admin)),
             // `mint` also checks that the new token is no wider than the caller's.
             Call::NewToken(call) => action("token.create", &[&call.name], Broker(Admin)).with(token_limits(call)),
-            Call::ShowSqsKey(_) => action("token.sqs", &[], Nothing),
+            Call::ShowSqsKey(_) => action(audit::SHOW_SQS_KEY, &[], Nothing),
         }
     }
 

@@ -53,7 +53,6 @@ pub struct Taken {
 #[derive(Clone, Debug)]
 pub struct TakenMessage {
     pub offset: Offset,
-    pub delivery: Delivery,
     /// The number of failures so far, plus one.
     pub attempt: u32,
     /// The number of deliveries, including this one.

@@ -1,10 +1,11 @@
 //! Reads the bodies of a take, within the memory budget.
 //!
-//! Only the first reservation waits for memory, because a request that waited while it held some could deadlock with
-//! another. If more is needed and none is free, the take ends early and the caller gives the other leases back.
+//! A take waits for memory only before its first message, and holds nothing meanwhile, because a request that waited
+//! while it held some could deadlock with another. If more is needed and none is free, the take ends early and the
+//! caller gives the other leases back.
 
 use bytes::Bytes;
-use millpond_protocol::limits::EXTRA_BYTES_MAX;
+use millpond_protocol::limits::{EXTRA_BYTES_MAX, FRAME_BYTES_MAX};
 use millpond_protocol::{Offset, TopicId, WireError};
 use millpond_wal::storage::Storage;
 
@@ -23,6 +24,11 @@ const READ_BYTES: usize = 64 << 10;
 const MESSAGE_OVERHEAD_BYTES: usize = 512;
 /// A response holds a message once as it is and once as text, which escaping makes longer.
 const COPIES: usize = 3;
+/// The maximum distance between two messages that are kept from one read of a large record.
+const SPAN_MAX: u64 = 4_096;
+
+/// Where a message's body is stored.
+type Place = (TopicId, Offset);
 
 pub(super) async fn read<S: Storage>(
     context: &Context<S>,
@@ -34,23 +40,25 @@ pub(super) async fn read<S: Storage>(
         context,
         caller,
         ahead: Vec::new(),
+        permits: Vec::new(),
+        spare_bytes: 0,
     };
+    let places = leased
+        .messages
+        .iter()
+        .map(|(message, reference)| match reference {
+            Some(body) => (body.topic, body.offset),
+            None => (leased.topic, message.lease.offset),
+        });
+    let places: Vec<Place> = places.collect();
     let (mut taken, mut total) = (Taken::default(), 0);
     for (index, (message, reference)) in leased.messages.iter().enumerate() {
         let offset = message.lease.offset;
-        let (topic, at) = reference
-            .as_ref()
-            .map_or((leased.topic, offset), |body| (body.topic, body.offset));
-        let following = leased.messages[index..].iter().zip(offset.0..);
-        let following = following.take_while(|((next, reference), at)| {
-            next.lease.offset.0 == *at && reference.is_none()
-        });
-        let count = following
-            .take(READ_BYTES / MESSAGE_OVERHEAD_BYTES)
-            .count()
-            .max(1) as u32;
+        let (topic, at) = places[index];
+        let letter = reference.as_ref().and_then(|body| body.letter.as_ref());
+        let extra_bytes = letter.map_or(0, |_| EXTRA_BYTES_MAX);
         let is_first = taken.messages.is_empty();
-        let (body, reading) = match reader.read(topic, at, count, is_first).await {
+        let body = match reader.read(&places[index..], extra_bytes, is_first).await {
             Ok(Some(read)) => read,
             Ok(None) => break,
             Err(Unread::Body(BodyError::Damaged { .. })) => {
@@ -67,19 +75,10 @@ pub(super) async fn read<S: Storage>(
             Err(Unread::Body(error)) => return Err(error.into_wire_error()),
             Err(Unread::Memory(error)) => return Err(error),
         };
-        let letter = reference.as_ref().and_then(|body| body.letter.as_ref());
-        let bytes =
-            body.messages.len() + MESSAGE_OVERHEAD_BYTES + letter.map_or(0, |_| EXTRA_BYTES_MAX);
         total += body.messages.len();
         if total > TAKE_BYTES_MAX && !is_first {
             break;
         }
-        // A large message has been read under a permit already, which must serve for the response too.
-        let permit = match reading {
-            Some(permit) => Some(permit),
-            None => reader.reserve(bytes * COPIES, is_first).await?,
-        };
-        let Some(permit) = permit else { break };
         let extra = match reference {
             Some(reference) => {
                 dead_letter::extra_headers(&context.bodies, reference, std::slice::from_ref(&body))
@@ -87,10 +86,8 @@ pub(super) async fn read<S: Storage>(
             }
             None => Bytes::new(),
         };
-        taken.memory.push(permit);
         taken.messages.push(TakenMessage {
             offset,
-            delivery: message.lease.delivery,
             attempt: message.attempt,
             receives: message.receives,
             first_received_at: message.first_received_at,
@@ -103,6 +100,7 @@ pub(super) async fn read<S: Storage>(
             source: letter.map(|letter| (letter.source_topic.clone(), letter.subscription.clone())),
         });
     }
+    taken.memory = reader.permits;
     Ok(taken)
 }
 
@@ -116,42 +114,106 @@ struct Reader<'a, S: Storage> {
     context: &'a Context<S>,
     caller: &'a Caller,
     ahead: Vec<(TopicId, Run)>,
+    permits: Vec<Permit>,
+    /// The part of `permits` that no message has used yet.
+    spare_bytes: u64,
 }
 
 impl<S: Storage> Reader<'_, S> {
-    /// Reads the message at `offset`, expecting that `count` consecutive ones are wanted. Returns it with the permit
-    /// under which it was read, if it needed one, or `None` if it needs memory that is not free.
+    /// Reads the first of the `wanted` messages and reserves its memory. Returns `None` if that is not free.
     async fn read(
         &mut self,
-        topic: TopicId,
-        offset: Offset,
-        count: u32,
-        may_wait: bool,
-    ) -> Result<Option<(Run, Option<Permit>)>, Unread> {
-        let mut permit = None;
-        if self.buffered(topic, offset).is_none() {
-            let bodies = &self.context.bodies;
-            let mut runs = bodies.read(topic, offset, count, READ_BYTES).await;
-            if let Err(BodyError::TooLarge { bytes }) = runs {
-                permit = self
-                    .reserve(bytes as usize * COPIES, may_wait)
-                    .await
-                    .map_err(Unread::Memory)?;
-                if permit.is_none() {
-                    return Ok(None);
+        wanted: &[Place],
+        extra_bytes: usize,
+        is_first: bool,
+    ) -> Result<Option<Run>, Unread> {
+        let mut record_bytes = None;
+        loop {
+            let needed = match self.fetch(wanted, record_bytes).await {
+                Ok(body) => {
+                    let needed = cost(body.messages.len() + extra_bytes);
+                    if self.try_reserve(needed) {
+                        self.spare_bytes -= needed;
+                        return Ok(Some(body));
+                    }
+                    needed
                 }
-                runs = bodies.read(topic, offset, 1, bytes as usize).await;
+                // The permit under which a large record is read also serves for the messages in it.
+                Err(BodyError::TooLarge { bytes }) if record_bytes.is_none() => {
+                    record_bytes = Some(bytes as usize);
+                    let needed = cost(bytes as usize + extra_bytes);
+                    if self.try_reserve(needed) {
+                        continue;
+                    }
+                    needed
+                }
+                Err(error) => return Err(Unread::Body(error)),
+            };
+            if !is_first {
+                return Ok(None);
             }
-            self.ahead = runs
-                .map_err(Unread::Body)?
-                .into_iter()
-                .map(|run| (topic, run))
-                .collect();
+            self.ahead.clear();
+            self.permits.clear();
+            let permit = self
+                .context
+                .memory
+                .acquire(needed, Class::Outbound, &self.caller.share)
+                .await;
+            self.permits
+                .push(permit.map_err(|error| Unread::Memory(error.into()))?);
+            self.spare_bytes = needed;
         }
-        let body = self
-            .buffered(topic, offset)
-            .ok_or(Unread::Body(BodyError::Gone(offset)))?;
-        Ok(Some((body, permit)))
+    }
+
+    /// Returns the first of the `wanted` messages. `record_bytes` is the size of its record, if that is reserved.
+    async fn fetch(
+        &mut self,
+        wanted: &[Place],
+        record_bytes: Option<usize>,
+    ) -> Result<Run, BodyError> {
+        let (topic, offset) = wanted[0];
+        if let Some(body) = self.buffered(topic, offset) {
+            return Ok(body);
+        }
+        let (count, bytes) = match record_bytes {
+            // The whole record is in memory anyway, so gaps between the wanted messages cost nothing.
+            Some(bytes) => {
+                let in_topic = wanted.iter().filter(|(of, _)| *of == topic);
+                let distances = in_topic.filter_map(|(_, at)| at.0.checked_sub(offset.0));
+                let last = distances.filter(|&distance| distance < SPAN_MAX).max();
+                (last.unwrap_or(0) as u32 + 1, bytes)
+            }
+            None => {
+                let following = wanted.iter().zip(offset.0..);
+                let following = following.take_while(|&(&place, at)| place == (topic, Offset(at)));
+                (
+                    following.take(READ_BYTES / MESSAGE_OVERHEAD_BYTES).count() as u32,
+                    READ_BYTES,
+                )
+            }
+        };
+        self.ahead.clear();
+        let runs = self
+            .context
+            .bodies
+            .read(topic, offset, count, bytes)
+            .await?;
+        self.ahead.extend(runs.into_iter().map(|run| (topic, run)));
+        self.buffered(topic, offset).ok_or(BodyError::Gone(offset))
+    }
+
+    /// Raises the spare memory to `bytes`. Returns false if that is not free.
+    fn try_reserve(&mut self, bytes: u64) -> bool {
+        if bytes > self.spare_bytes {
+            let (memory, share) = (&self.context.memory, &self.caller.share);
+            let Some(permit) = memory.try_acquire(bytes - self.spare_bytes, Class::Outbound, share)
+            else {
+                return false;
+            };
+            self.permits.push(permit);
+            self.spare_bytes = bytes;
+        }
+        true
     }
 
     fn buffered(&self, topic: TopicId, offset: Offset) -> Option<Run> {
@@ -162,14 +224,9 @@ impl<S: Storage> Reader<'_, S> {
             .find(holds)
             .map(|(_, run)| run.part(offset, 1, 0))
     }
+}
 
-    /// Reserves memory, but no more than one request can ever be granted.
-    async fn reserve(&self, bytes: usize, may_wait: bool) -> Result<Option<Permit>, WireError> {
-        let (memory, share) = (&self.context.memory, &self.caller.share);
-        let bytes = bytes.min(millpond_protocol::limits::FRAME_BYTES_MAX) as u64;
-        match may_wait {
-            true => Ok(Some(memory.acquire(bytes, Class::Outbound, share).await?)),
-            false => Ok(memory.try_acquire(bytes, Class::Outbound, share)),
-        }
-    }
+/// Returns the memory for a message of `bytes`, but no more than one request can ever be granted.
+fn cost(bytes: usize) -> u64 {
+    ((bytes + MESSAGE_OVERHEAD_BYTES) * COPIES).min(FRAME_BYTES_MAX) as u64
 }

@@ -94,3 +94,12 @@ def test_a_member_without_a_majority_refuses_and_recovers(cluster):
     os.kill(other.process.pid, signal.SIGCONT)
     wait_until(lambda: api.send("GET", ORDERS).ok)
     assert api.ok("GET", ORDERS)["next_offset"] == 0
+
+
+def test_a_follower_that_shuts_down_ends_its_long_polls_with_no_messages(cluster):
+    follower = cluster.followers()[0]
+    Api(follower).with_billing()
+    with start_take(follower) as poll:
+        time.sleep(1)
+        assert follower.stop() == 0
+        assert read_response(poll) == (200, {"messages": []})

@@ -15,6 +15,7 @@
 mod exposition;
 mod listener;
 mod native;
+mod permits;
 mod refusal;
 pub(crate) mod server;
 mod sqs;

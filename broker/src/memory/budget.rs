@@ -29,6 +29,9 @@ struct Budget {
     /// For each token, the limit on the memory of its connections and streams.
     token_sessions: Bulkheads<String, PoolBytes>,
     topics: Bulkheads<TopicId, Limiter>,
+    /// The limits on requests whose signatures have not been verified yet: all of them, and those that name one token.
+    unverified: Arc<Limiter>,
+    unverified_by_token: Bulkheads<String, Limiter>,
     used: [AtomicU64; Class::ALL.len()],
     waiting: AtomicUsize,
 }
@@ -51,7 +54,7 @@ pub struct Permit {
     class: Class,
     bytes: u32,
     /// One semaphore permit for each limit that applies.
-    _permits: Permits,
+    permits: Permits,
 }
 
 type Permits = [Option<OwnedSemaphorePermit>; 4];
@@ -98,6 +101,8 @@ impl MemoryBudget {
                 PoolBytes::new,
             ),
             topics: Bulkheads::new(config.topic_bytes(), Limiter::new),
+            unverified: Limiter::new(config.token_bytes()),
+            unverified_by_token: Bulkheads::new(config.connection_bytes(), Limiter::new),
             used: Default::default(),
             waiting: AtomicUsize::new(0),
         }))
@@ -111,6 +116,17 @@ impl MemoryBudget {
             token: token.map(|name| self.0.tokens.limiter(name)),
             topic: None,
             sessions: token.map(|name| Pool(self.0.token_sessions.limiter(name))),
+        }
+    }
+
+    /// Returns the share of a request that names `token` but has not proved that it holds it. Such requests get as much
+    /// as one connection for each token, and as much as one token in all. They use none of the token's own limit.
+    pub(crate) fn unverified(&self, token: &str) -> Share {
+        Share {
+            connection: self.0.unverified_by_token.limiter(token),
+            token: Some(self.0.unverified.clone()),
+            topic: None,
+            sessions: None,
         }
     }
 
@@ -334,7 +350,7 @@ impl MemoryBudget {
             budget: self.0.clone(),
             class,
             bytes,
-            _permits: permits,
+            permits,
         }
     }
 }
@@ -344,6 +360,16 @@ impl Permit {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         u64::from(self.bytes)
+    }
+
+    /// Returns everything above `bytes` to the budget.
+    pub(crate) fn shrink_to(&mut self, bytes: u64) {
+        let excess = self.bytes().saturating_sub(bytes);
+        for permit in self.permits.iter_mut().flatten() {
+            drop(permit.split(excess as usize));
+        }
+        self.bytes -= excess as u32;
+        self.budget.used[self.class as usize].fetch_sub(excess, Ordering::Relaxed);
     }
 }
 

@@ -26,6 +26,8 @@ mod limiter;
 mod pool;
 mod window_pool;
 
+use bytes::Bytes;
+
 pub use self::budget::{
     MemoryBudget, Permit, ReserveError, SessionReservation, Share, WAITING_MAX,
 };
@@ -59,6 +61,25 @@ impl Class {
             Self::Outbound => "outbound",
         }
     }
+}
+
+/// Returns `bytes` with `permits` attached, which are dropped with the last reference to the bytes.
+pub(crate) fn charged(bytes: Bytes, permits: impl Send + 'static) -> Bytes {
+    struct Charged<P> {
+        bytes: Bytes,
+        _permits: P,
+    }
+
+    impl<P> AsRef<[u8]> for Charged<P> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+
+    Bytes::from_owner(Charged {
+        bytes,
+        _permits: permits,
+    })
 }
 
 /// Returns the process's resident anonymous memory in bytes, which the budget is meant to limit. Returns 0 if the

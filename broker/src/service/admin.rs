@@ -75,7 +75,7 @@ pub struct Completed {
 /// The slot and the memory of one request, released on drop.
 pub struct RequestResources {
     _slot: RequestSlot,
-    permit: Option<Permit>,
+    pub(super) permit: Option<Permit>,
 }
 
 /// The administrative requests of one client.

@@ -96,7 +96,7 @@ pub(super) fn stopped() -> WireError {
     )
 }
 
-pub(super) fn outcome_unknown() -> WireError {
+pub fn outcome_unknown() -> WireError {
     let text = "the broker stopped or lost the lead of its cluster before it could respond; the request may or may not \
                 have taken effect";
     WireError::new(ErrorCode::Ambiguous, text)

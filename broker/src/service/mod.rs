@@ -54,6 +54,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+pub use self::ask::outcome_unknown;
 use self::audit::AuditLog;
 use self::cluster::Cluster;
 use self::sqs_keys::SqsKeys;

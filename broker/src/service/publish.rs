@@ -11,6 +11,7 @@ use super::Context;
 use super::ask::{Ask, unexpected};
 use super::auth::{Action, Caller};
 use super::message_id::MessageIds;
+use crate::memory::charged;
 use crate::shard::io::Input;
 use crate::shard::operation::Done;
 
@@ -22,13 +23,14 @@ pub struct Published {
     pub ids: MessageIds,
 }
 
-/// Stores all of the messages or none, without deduplication. The caller's memory reservation must cover one copy of
-/// them. Cancel-safe, but a cancelled publish may still be stored.
+/// Stores all of the messages or none, without deduplication. `permits` must cover one copy of them, and is kept until
+/// the shard has dropped that copy. Cancel-safe, but a cancelled publish may still be stored.
 pub async fn publish<S: Storage>(
     context: &Context<S>,
     caller: &Caller,
     topic: &str,
     messages: &[Message],
+    permits: impl Send + 'static,
 ) -> Result<Published, WireError> {
     caller.authorize(Action::Publish, Some(topic))?;
     let (count, encoded) = encode_batch(messages)?;
@@ -38,7 +40,8 @@ pub async fn publish<S: Storage>(
         stream: ask.stream,
         topic: topic.to_owned(),
         count,
-        messages: encoded.freeze(),
+        // `keep` holds only one permit, and the caller shares these for as long as it has its own copy.
+        messages: charged(encoded.freeze(), permits),
         keep: None,
     };
     match ask.send(input).await? {

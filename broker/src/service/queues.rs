@@ -5,13 +5,12 @@
 use std::sync::Arc;
 
 use millpond_protocol::{ErrorCode, WireError};
-pub use millpond_queue::{
-    DeadLetterLink, Labels, MoveState, MoveView, QueueChange, QueueInfo, UNENFORCED_PREFIX,
-};
+pub use millpond_queue::{DeadLetterLink, Labels, MoveState, MoveView, QueueChange, QueueInfo};
 use millpond_wal::storage::Storage;
+use serde_json::{Value, json};
 
 use super::ask::{Ask, stopped, unexpected};
-use super::auth::{Action, Caller};
+use super::auth::{Action, Caller, is_forbidden};
 use super::{Context, audit, rights};
 use crate::shard::operation::{Done, Operation, Target};
 
@@ -90,7 +89,7 @@ pub async fn describe<S: Storage>(
     topic: &str,
     subscription: &str,
 ) -> Result<QueueInfo, WireError> {
-    caller.authorize_seeing(topic)?;
+    authorize_seeing(caller, "queue.show", topic)?;
     match operate(
         context,
         Operation::DescribeQueue(target(topic, subscription)),
@@ -186,11 +185,24 @@ pub async fn moves<S: Storage>(
     topic: &str,
     subscription: &str,
 ) -> Result<Vec<MoveView>, WireError> {
-    caller.authorize_seeing(topic)?;
+    authorize_seeing(caller, "queue.show", topic)?;
     match operate(context, Operation::ListMoves(target(topic, subscription))).await? {
         Done::Moves(moves) => Ok(moves),
         other => Err(unexpected(&other)),
     }
+}
+
+/// Checks that the caller has a scope for `topic`, and audits a denial as one of `action`.
+pub fn authorize_seeing(
+    caller: &Caller,
+    action: &'static str,
+    topic: &str,
+) -> Result<(), WireError> {
+    let result = caller.authorize_seeing(topic);
+    if result.as_ref().is_err_and(is_forbidden) {
+        audit::record(caller, action, topic, &result);
+    }
+    result
 }
 
 /// Runs and audits a change to `topic`. If it sends messages to an `other` topic, the caller must administer that too.
@@ -201,7 +213,7 @@ async fn administer<S: Storage>(
     (topic, other): (&str, Option<String>),
     operation: Operation,
 ) -> Result<Done, WireError> {
-    let entry = audit::begin(caller, action, topic);
+    let entry = audit::begin(caller, action, topic).detail(detail(&operation));
     let result = async {
         for topic in [topic].into_iter().chain(other.as_deref()) {
             caller.authorize(Action::Admin, Some(topic))?;
@@ -211,6 +223,39 @@ async fn administer<S: Storage>(
     let result = result.await;
     entry.finish(result.as_ref().err());
     result
+}
+
+/// Returns an operation's parameters for the audit log. The values of labels are left out: they are the user's text.
+fn detail(operation: &Operation) -> Option<Value> {
+    match operation {
+        Operation::CreateQueue(_, change) | Operation::UpdateQueue(_, change) => {
+            let mut detail = json!({});
+            if let Some(link) = &change.dead_letter {
+                detail["dead_letter"] = json!(link);
+            }
+            if let Some(max_age_ms) = change.max_age_ms {
+                detail["max_age_ms"] = json!(max_age_ms);
+            }
+            for (field, is_set) in [("set", true), ("unset", false)] {
+                let labels = change
+                    .labels
+                    .iter()
+                    .filter(|(_, value)| value.is_some() == is_set);
+                let keys: Vec<_> = labels.map(|(key, _)| key).collect();
+                if !keys.is_empty() {
+                    detail[field] = json!(keys);
+                }
+            }
+            Some(detail)
+        }
+        Operation::StartMove {
+            destination,
+            rate_per_s,
+            ..
+        } => Some(json!({"destination": destination, "rate_per_s": rate_per_s})),
+        Operation::CancelMove(_, task) => Some(json!({"task": task})),
+        _ => None,
+    }
 }
 
 async fn operate<S: Storage>(

@@ -7,16 +7,17 @@ use millpond_protocol::call::{Call, Method, UnknownTags, Value};
 use millpond_protocol::control::{Request, Response};
 use millpond_wal::storage::Storage;
 
-use super::admin::{AdminRequest, AdminResponse, AdminSession, Completed, RequestResources};
+use super::admin::{AdminRequest, AdminResponse, AdminSession, Completed};
 use super::ask::{Ask, Unregister, outcome_unknown, stopped, unexpected};
 use super::auth::Caller;
 use super::{Context, ServiceError};
+use crate::memory::Permit;
 use crate::shard::io::Output;
 
 /// A response, and the memory reserved for it. Keep it until the response has been sent.
 pub struct Reply<T> {
     pub value: T,
-    pub resources: RequestResources,
+    pub permit: Option<Permit>,
 }
 
 impl<T> Deref for Reply<T> {
@@ -38,7 +39,10 @@ pub async fn request<S: Storage>(
         ..
     } = run(context, caller, AdminRequest::Request(request)).await?;
     match response {
-        AdminResponse::Response(result) => result.map(|value| Reply { value, resources }),
+        AdminResponse::Response(result) => result.map(|value| Reply {
+            value,
+            permit: resources.permit,
+        }),
         other => Err(unexpected(&other)),
     }
 }
@@ -57,7 +61,10 @@ pub async fn call<S: Storage, M: Method>(
     match response {
         AdminResponse::Reply(result) => {
             let value = M::Reply::decode(&result?, UnknownTags::Skip)?;
-            Ok(Reply { value, resources })
+            Ok(Reply {
+                value,
+                permit: resources.permit,
+            })
         }
         other => Err(unexpected(&other)),
     }

@@ -11,6 +11,7 @@ use super::offload;
 use super::request::{ApiRequest, BATCH_MAX};
 use super::response::{Handled, bounded, error_json, ok};
 use crate::http::refusal::Refusal;
+use crate::service::outcome_unknown;
 use crate::service::take::{
     self as service, LeaseKind, NotSettled, Settlement, Take, TakenMessage,
 };
@@ -20,6 +21,8 @@ use crate::views::{ReceivedMessage, timestamp};
 const WAIT_MS_MAX: u64 = 60_000;
 /// The longest lease, counted from the take.
 const LEASE_MS_MAX: u64 = 12 * 3_600_000;
+/// The maximum size of one settlement's result in a response.
+const RESULT_BYTES_MAX: usize = 256;
 
 pub(super) async fn take(mut request: ApiRequest) -> Handled {
     let mut fields = request.object()?;
@@ -33,7 +36,9 @@ pub(super) async fn take(mut request: ApiRequest) -> Handled {
         kind: LeaseKind::Native,
     };
     fields.finish()?;
+    request.permits.release_body();
     let taken = service::take(&request.context, &request.caller, take).await?;
+    request.permits.keep(taken.memory);
     let bytes = taken.messages.iter().map(|one| one.message.len()).sum();
     let respond = || {
         let mut body = json!({});
@@ -69,14 +74,24 @@ fn view(taken: &TakenMessage) -> Value {
 
 pub(super) async fn settle(mut request: ApiRequest) -> Handled {
     let settlements = offload::convert(request.body.len(), || request.items(settlement)).await?;
-    let ApiRequest {
-        context,
-        caller,
-        topic,
-        subscription,
-        ..
-    } = &request;
-    let results = service::settle(context, caller, topic, subscription, settlements).await?;
+    request
+        .reserve_response(settlements.len() * RESULT_BYTES_MAX)
+        .await?;
+    // The settlements stay in the shard's inbox if the client leaves, so a task keeps the request and its permits.
+    let settling = request.context.tasks.clone().spawn(async move {
+        let (topic, subscription) = request.names();
+        let results = service::settle(
+            &request.context,
+            &request.caller,
+            &topic,
+            &subscription,
+            settlements,
+        )
+        .await;
+        drop(request);
+        results
+    });
+    let results = settling.await.map_err(|_| outcome_unknown())??;
     let failed = results.iter().filter(|result| result.is_err()).count();
     ok(&json!({
         "settled": results.len() - failed,

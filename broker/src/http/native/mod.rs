@@ -37,8 +37,9 @@ use millpond_protocol::{ErrorCode, WireError};
 use millpond_wal::storage::DirStorage;
 
 use self::request::{ApiRequest, Received};
-pub(super) use self::response::{error_json, refuse};
+pub(super) use self::response::{error_json, nothing_taken, refuse};
 use self::routes::{ROUTES, Route};
+use super::permits::RequestPermits;
 use super::refusal::Refusal;
 use crate::service::Context;
 use crate::service::auth::Caller;
@@ -78,11 +79,13 @@ impl Routes {
         caller: Caller,
         mut parts: Parts,
         body: Bytes,
+        permits: RequestPermits,
     ) -> impl Future<Output = Response> + use<> {
         parts.extensions.insert(Received {
             context,
             caller,
             body,
+            permits,
         });
         let routing = self.0.call(Request::from_parts(parts, Body::empty()));
         async move {

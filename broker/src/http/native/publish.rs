@@ -14,6 +14,9 @@ use crate::http::refusal::Refusal;
 use crate::service::publish::{Published, publish};
 use crate::views::timestamp;
 
+/// The maximum size of one message's entry in a response.
+const STORED_BYTES_MAX: usize = 80;
+
 pub(super) async fn single(mut request: ApiRequest) -> Handled {
     let mut message = options(&mut request.url)?;
     for header in &request.headers {
@@ -32,6 +35,7 @@ pub(super) async fn single(mut request: ApiRequest) -> Handled {
         &request.caller,
         &request.topic,
         &[message],
+        request.permits,
     )
     .await?;
     ok(&stored(&published, 0))
@@ -42,7 +46,17 @@ pub(super) async fn batch(mut request: ApiRequest) -> Handled {
     if messages.is_empty() {
         return Err(Refusal::malformed("the batch has no messages"));
     }
-    let published = publish(&request.context, &request.caller, &request.topic, &messages).await?;
+    request
+        .reserve_response(messages.len() * STORED_BYTES_MAX)
+        .await?;
+    let published = publish(
+        &request.context,
+        &request.caller,
+        &request.topic,
+        &messages,
+        request.permits,
+    )
+    .await?;
     let stored = (0..messages.len()).map(|index| stored(&published, index));
     ok(&json!({"messages": stored.collect::<Value>()}))
 }

@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 use super::fields::{Fields, Source};
 use super::json;
 use super::routes::Route;
+use crate::http::permits::RequestPermits;
 use crate::http::refusal::Refusal;
 use crate::service::auth::Caller;
 use crate::service::request::Reply;
@@ -29,6 +30,7 @@ pub(super) struct Received {
     pub context: Arc<Context<DirStorage>>,
     pub caller: Caller,
     pub body: Bytes,
+    pub permits: RequestPermits,
 }
 
 pub(super) struct ApiRequest {
@@ -42,6 +44,7 @@ pub(super) struct ApiRequest {
     /// The values of `header`, the only parameter that may be repeated.
     pub headers: Vec<String>,
     pub body: Bytes,
+    pub permits: RequestPermits,
 }
 
 impl ApiRequest {
@@ -88,9 +91,11 @@ impl ApiRequest {
             url: Fields::new(values, Source::Url),
             headers,
             body: received.body,
+            permits: received.permits,
         };
         if !route.has_body {
             request.object()?.finish()?;
+            request.permits.release_body();
         }
         Ok(request)
     }
@@ -136,17 +141,40 @@ impl ApiRequest {
 
     /// Runs a protocol 1 request.
     pub(super) async fn ask(&self, request: Request) -> Result<Reply<Response>, WireError> {
-        Box::pin(service::request::request(
+        self.reply(Box::pin(service::request::request(
             &self.context,
             &self.caller,
             request,
-        ))
+        )))
         .await
     }
 
     /// Runs a protocol 2 call.
     pub(super) async fn call<M: Method>(&self, call: M) -> Result<Reply<M::Reply>, WireError> {
-        Box::pin(service::request::call(&self.context, &self.caller, call)).await
+        self.reply(Box::pin(service::request::call(
+            &self.context,
+            &self.caller,
+            call,
+        )))
+        .await
+    }
+
+    /// Waits for a reply, and keeps its memory for the response in place of that of any earlier reply.
+    async fn reply<T>(
+        &self,
+        replying: impl Future<Output = Result<Reply<T>, WireError>>,
+    ) -> Result<Reply<T>, WireError> {
+        drop(self.permits.take_response());
+        let mut reply = replying.await?;
+        self.permits.keep(reply.permit.take());
+        Ok(reply)
+    }
+
+    /// Reserves memory for a response of up to `bytes`.
+    pub(super) async fn reserve_response(&self, bytes: usize) -> Result<(), WireError> {
+        self.permits
+            .reserve_response(&self.context.memory, &self.caller.share, bytes)
+            .await
     }
 
     /// Runs a purge, a deletion or a seek, or only counts its messages if the URL asks for a preview.

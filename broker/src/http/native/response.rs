@@ -22,6 +22,11 @@ pub(super) fn ok(body: &Value) -> Handled {
     Ok(respond(StatusCode::OK, body))
 }
 
+/// Responds to a take that ends without messages.
+pub(in crate::http) fn nothing_taken() -> Response {
+    respond(StatusCode::OK, &json!({"messages": []}))
+}
+
 /// Responds to a `PUT` with `view`, and says whether the request has created it.
 pub(super) fn created(mut view: Value, is_new: bool) -> Handled {
     view["created"] = json!(is_new);

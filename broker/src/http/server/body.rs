@@ -2,8 +2,6 @@
 //!
 //! A small body is part of its connection's fixed memory and needs no permit.
 
-use std::time::Duration;
-
 use axum::http::StatusCode;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -15,14 +13,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ApiServer;
 use super::deadline::Pace;
+use crate::http::permits::{MEMORY_WAIT, SMALL_BYTES_MAX, out_of_memory};
 use crate::http::refusal::Refusal;
 use crate::memory::{Class, Permit, Share};
-
-/// The maximum size of a body that needs no permit.
-const SMALL_BYTES_MAX: usize = 2 << 10;
-/// How long a request waits for memory before it is refused.
-const MEMORY_WAIT: Duration = Duration::from_secs(5);
-const MEMORY_RETRY_MS: u32 = 1_000;
 
 /// Reads a request's body of at most `bytes_max`. Keep the permits until the request has been handled.
 pub(super) async fn read(
@@ -102,15 +95,11 @@ pub(super) async fn reserve(
     let permit = timeout(MEMORY_WAIT, waiting).await;
     let metrics = &context.metrics;
     metrics.observe_credit_wait(ErrorCode::Memory, started.elapsed());
-    let permit = permit.map_err(|_| {
-        let text = "the broker's memory for messages is used up; try again later";
-        WireError::new(ErrorCode::Memory, text).retry_after(MEMORY_RETRY_MS)
-    })?;
-    Ok(Some(permit?))
+    Ok(Some(permit.map_err(|_| out_of_memory())??))
 }
 
 /// Reserves memory for a response of `bytes`, unless it is small. The request has taken effect, so this does not give
-/// up. Every holder of that memory has a deadline.
+/// up. The caller must hold no other permit. Every holder of that memory has a deadline.
 pub(super) async fn reserve_response(
     server: &ApiServer,
     bytes: usize,
@@ -125,23 +114,33 @@ pub(super) async fn reserve_response(
     Box::pin(waiting).await.ok()
 }
 
-/// Returns `body` with `permit` attached, which is released when the last byte has been written.
-pub(super) fn charged(body: Bytes, permit: Option<Permit>) -> Bytes {
-    struct Charged {
-        body: Bytes,
-        _permit: Permit,
+/// Adjusts the permits under which a response was built to its size, without waiting. Returns false if the response
+/// needs a permit and has none.
+pub(super) fn fit(
+    server: &ApiServer,
+    permits: &mut Vec<Permit>,
+    bytes: usize,
+    share: &Share,
+) -> bool {
+    if bytes <= SMALL_BYTES_MAX {
+        permits.clear();
+        return true;
     }
-
-    impl AsRef<[u8]> for Charged {
-        fn as_ref(&self) -> &[u8] {
-            &self.body
-        }
+    let mut missing = bytes as u64;
+    permits.retain_mut(|permit| {
+        permit.shrink_to(missing);
+        missing -= permit.bytes();
+        permit.bytes() > 0
+    });
+    if missing > 0 {
+        permits.extend(
+            server
+                .context
+                .memory
+                .try_acquire(missing, Class::Outbound, share),
+        );
     }
-
-    match permit {
-        Some(_permit) => Bytes::from_owner(Charged { body, _permit }),
-        None => body,
-    }
+    !permits.is_empty()
 }
 
 fn too_large(bytes: Option<usize>, bytes_max: usize) -> Refusal {

@@ -37,8 +37,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::guard::{Api, Sender};
 use super::{ApiServer, body, request};
-use crate::http::ApiState;
-use crate::memory::{STREAM_BYTES, Share};
+use crate::http::permits::RequestPermits;
+use crate::http::{ApiState, native};
+use crate::memory::{STREAM_BYTES, Share, charged};
 use crate::service::cluster::{Leader, Tunnel};
 
 /// How long a request waits for a leader that accepts it.
@@ -88,7 +89,8 @@ pub(super) async fn send(
     state: &ApiState<DirStorage>,
     sender: Sender,
     parts: Parts,
-    body: Bytes,
+    mut body: Bytes,
+    permits: RequestPermits,
 ) -> Response<Bytes> {
     let (cluster, share) = (&server.context.cluster, sender.share().clone());
     let deadline = Instant::now() + LEADER_WAIT;
@@ -97,14 +99,13 @@ pub(super) async fn send(
         let leader = match timeout_at(deadline, Box::pin(cluster.leader())).await {
             Ok(Leader::Other(address)) => address,
             Ok(Leader::This) => {
-                let response = request::dispatch(server, state, sender, parts, body).await;
-                return request::charge(server, response, &share).await;
+                return request::dispatch(server, state, sender, parts, body, permits).await;
             }
             Err(_) => break,
         };
         let attempt = async {
             let mut tunnel = timeout_at(deadline, cluster.open_tunnel(&leader)).await??;
-            let request = (&parts, &body, &share);
+            let request = (&parts, &mut body, &permits, &share);
             exchange(server, state, &mut tunnel, request, &mut may_be_applied).await
         };
         let abandoned = async {
@@ -127,6 +128,10 @@ pub(super) async fn send(
         }
         sleep(RETRY).await;
     }
+    if may_be_applied && is_take(&parts) && *server.context.draining.borrow() {
+        // A long poll ends as it would on the leader. Dropping its tunnel has cancelled it there.
+        return request::collect(native::nothing_taken()).await;
+    }
     let error = if may_be_applied && !is_safe_to_repeat(&parts) {
         let text =
             "the cluster's leader did not respond; the request may or may not have taken effect";
@@ -142,8 +147,13 @@ pub(super) async fn send(
 /// Returns whether a client may repeat a request whose response was lost. A lost take only delays its messages.
 fn is_safe_to_repeat(parts: &Parts) -> bool {
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
-    let is_take = parts.method == Method::POST && parts.uri.path().ends_with("/take");
-    Api::of(parts) == Api::Native && (is_read || is_take)
+    (Api::of(parts) == Api::Native && is_read) || is_take(parts)
+}
+
+fn is_take(parts: &Parts) -> bool {
+    Api::of(parts) == Api::Native
+        && parts.method == Method::POST
+        && parts.uri.path().ends_with("/take")
 }
 
 /// Sends a request and reads the response. Returns `None` if the other member does not lead.
@@ -151,7 +161,7 @@ async fn exchange(
     server: &ApiServer,
     state: &ApiState<DirStorage>,
     tunnel: &mut Tunnel,
-    (parts, body, share): (&Parts, &Bytes, &Share),
+    (parts, body, permits, share): (&Parts, &mut Bytes, &RequestPermits, &Share),
     may_be_applied: &mut bool,
 ) -> io::Result<Option<Response<Bytes>>> {
     let head = encode(&ForwardedRequest {
@@ -186,11 +196,14 @@ async fn exchange(
                 headers,
                 body_bytes,
             } => {
+                // The request is not sent again, and its memory may be what the response would wait for.
+                (*may_be_applied, *body) = (true, Bytes::new());
+                permits.release_body();
                 let permit = body::reserve_response(server, body_bytes, share).await;
                 if body_bytes > INLINE_BYTES_MAX {
                     write(tunnel, &[0]).await?;
                 }
-                let body = body::charged(read(tunnel, body_bytes).await?, permit);
+                let body = charged(read(tunnel, body_bytes).await?, permit);
                 let response = Response::builder().status(status);
                 let response = (headers.iter())
                     .fold(response, |all, (name, value)| all.header(name, &value[..]));
@@ -244,7 +257,12 @@ async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<R
             let text = "the leader's memory for connections is used up; raise memory.budget_bytes";
             WireError::new(code, text).retry_after(RETRY_AFTER_MS)
         })?;
-        let permit = body::reserve(server, body::cost(body_bytes), sender.share()).await?;
+        // A follower that requires tokens has verified the signature.
+        let share = match forwarded.requires_token {
+            true => sender.share().clone(),
+            false => sender.body_share(context),
+        };
+        let permit = body::reserve(server, body::cost(body_bytes), &share).await?;
         Ok((sender, task, permit))
     };
     let admitted = admit.await;
@@ -272,14 +290,12 @@ async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<R
         account: forwarded.account,
     };
     drop(forwarded.headers);
-    let share = sender.share().clone();
-    let response = tokio::select! {
-        response = request::dispatch(server, &state, sender, parts, body) => response,
+    let permits = RequestPermits::new(Vec::from_iter(permit));
+    tokio::select! {
+        response = request::dispatch(server, &state, sender, parts, body, permits) => Ok(Some(response)),
         // The follower sends nothing now, so this is the end of the tunnel: its client has left.
-        _ = tunnel.read_u8() => return Err(io::ErrorKind::ConnectionAborted.into()),
-    };
-    drop(permit);
-    Ok(Some(request::charge(server, response, &share).await))
+        _ = tunnel.read_u8() => Err(io::ErrorKind::ConnectionAborted.into()),
+    }
 }
 
 impl ForwardedRequest {

@@ -47,8 +47,11 @@ impl Api {
 /// The sender of a request, as far as its headers tell.
 pub(super) enum Sender {
     Native(Caller),
-    /// The access key exists, or none is needed. The SQS API checks the signature once it has the body.
+    /// An SQS client whose signature has been verified, or that needs none.
     Sqs(Share),
+    /// An SQS client that names this caller's access key. That proves nothing, since the key is in every presigned URL,
+    /// and the signature can be verified only once the body has arrived.
+    Unverified(Caller),
 }
 
 impl Sender {
@@ -69,7 +72,7 @@ impl Sender {
             return Ok(Self::Sqs(context.memory.connection(None)));
         }
         match access_key(parts).and_then(|key| auth::sqs_key(context, &key)) {
-            Some((caller, _)) => Ok(Self::Sqs(caller.share)),
+            Some((caller, _)) => Ok(Self::Unverified(caller)),
             None => {
                 let text = "The security token included in the request is invalid.";
                 Err(WireError::new(ErrorCode::Unauthorized, text))
@@ -79,8 +82,18 @@ impl Sender {
 
     pub(super) const fn share(&self) -> &Share {
         match self {
-            Self::Native(caller) => &caller.share,
+            Self::Native(caller) | Self::Unverified(caller) => &caller.share,
             Self::Sqs(share) => share,
+        }
+    }
+
+    /// Returns the share that the request's body counts against while it arrives.
+    pub(super) fn body_share(&self, context: &Context<DirStorage>) -> Share {
+        match self {
+            Self::Unverified(caller) => context
+                .memory
+                .unverified(caller.token.as_deref().unwrap_or_default()),
+            Self::Native(_) | Self::Sqs(_) => self.share().clone(),
         }
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! 1. Check the host and the credentials, and admit the connection. Nothing has been reserved or read so far.
 //! 2. Reserve memory for the body, and read it.
-//! 3. Handle the request here if this broker serves, or else on the leader.
-//! 4. Reserve memory for the response, until it has been written.
+//! 3. For SQS, verify the signature, which covers the body. Only then is that connection admitted.
+//! 4. Handle the request here if this broker serves, or else on the leader.
+//! 5. Attach the response's permits to it, until it has been written.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::{AUTHORIZATION, CONNECTION};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Request, Response};
+use axum::http::{HeaderValue, Method, Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -22,9 +23,10 @@ use tokio::time::{Instant, sleep};
 use super::connection::Connection;
 use super::guard::{self, Api, Sender};
 use super::{ApiServer, body, forward};
+use crate::http::permits::{RequestPermits, out_of_memory};
 use crate::http::refusal::Refusal;
 use crate::http::{ApiState, native, sqs};
-use crate::memory::Share;
+use crate::memory::{Class, Share, charged};
 use crate::service::cluster::Cluster;
 
 /// The maximum size of an SQS request: a message of 1 MiB, escaped.
@@ -38,25 +40,11 @@ pub(super) async fn handle(
     connection: &Connection,
     request: Request<Incoming>,
 ) -> Response<Full<Bytes>> {
-    let Connection { server, state, .. } = connection;
+    let server = &connection.server;
     let (parts, incoming) = request.into_parts();
     let api = Api::of(&parts);
     let response = match admit(connection, api, &parts).await {
-        Ok(Some(sender)) => {
-            let bytes_max = body_bytes_max(server, api, &parts);
-            match body::read(server, incoming, bytes_max, sender.share()).await {
-                Ok((body, permits)) if server.context.cluster.is_serving_here() => {
-                    let share = sender.share().clone();
-                    let response = dispatch(server, state, sender, parts, body).await;
-                    drop(permits);
-                    charge(server, response, &share).await
-                }
-                Ok((body, _permits)) => {
-                    Box::pin(forward::send(server, state, sender, parts, body)).await
-                }
-                Err(refusal) => refuse_and_close(connection, api, &parts, refusal).await,
-            }
-        }
+        Ok(Some(sender)) => receive(connection, api, sender, parts, incoming).await,
         Ok(None) => collect(native::public(&parts)).await,
         Err(refusal) => refuse_and_close(connection, api, &parts, refusal).await,
     };
@@ -65,6 +53,48 @@ pub(super) async fn handle(
         .api
         .responded(api.name(), response.status().as_u16());
     response.map(Full::new)
+}
+
+/// Reads the body of a request whose headers are acceptable, and handles it.
+async fn receive(
+    connection: &Connection,
+    api: Api,
+    mut sender: Sender,
+    mut parts: Parts,
+    incoming: Incoming,
+) -> Response<Bytes> {
+    let Connection { server, state, .. } = connection;
+    let context = &server.context;
+    let bytes_max = body_bytes_max(server, api, &parts);
+    let (body, mut permits) =
+        match body::read(server, incoming, bytes_max, &sender.body_share(context)).await {
+            Ok(read) => read,
+            Err(refusal) => return refuse_and_close(connection, api, &parts, refusal).await,
+        };
+    if matches!(sender, Sender::Unverified(_)) {
+        let share = match sqs::verify(context, &mut parts, &body) {
+            Ok(share) => share,
+            Err(response) => return close(connection, collect(*response).await),
+        };
+        if let Err(error) = seat(connection, &share) {
+            return refuse_and_close(connection, api, &parts, error.into()).await;
+        }
+        // If the token has no memory free, the body stays where it is charged. Waiting with a permit could deadlock.
+        if !permits.is_empty()
+            && let Some(own) =
+                context
+                    .memory
+                    .try_acquire(body::cost(body.len()), Class::Inbound, &share)
+        {
+            permits = vec![own];
+        }
+        sender = Sender::Sqs(share);
+    }
+    let permits = RequestPermits::new(permits);
+    match context.cluster.is_serving_here() {
+        true => dispatch(server, state, sender, parts, body, permits).await,
+        false => Box::pin(forward::send(server, state, sender, parts, body, permits)).await,
+    }
 }
 
 /// Checks a request's headers. Returns `None` for a public page.
@@ -89,9 +119,17 @@ async fn admit(
         }
         Err(error) => return Err(error.into()),
     };
-    let admitted = connection.seat.lock().admit(context, sender.share());
-    admitted.inspect_err(|error| context.metrics.refused(error.code))?;
+    if !matches!(sender, Sender::Unverified(_)) {
+        seat(connection, sender.share())?;
+    }
     Ok(Some(sender))
+}
+
+/// Admits the connection of a client that has proved who it is.
+fn seat(connection: &Connection, share: &Share) -> Result<(), WireError> {
+    let context = &connection.server.context;
+    let admitted = connection.seat.lock().admit(context, share);
+    admitted.inspect_err(|error| context.metrics.refused(error.code))
 }
 
 /// Looks for credentials that this member did not know at first. It applies the log a heartbeat after the leader.
@@ -127,33 +165,46 @@ fn body_bytes_max(server: &ApiServer, api: Api, parts: &Parts) -> usize {
     of_route.min(server.config.max_body_bytes as usize)
 }
 
-/// Passes a request to its API, on the broker that serves.
+/// Passes a request to its API, on the broker that serves. The response holds its own permits.
 pub(super) async fn dispatch(
     server: &ApiServer,
     state: &ApiState<DirStorage>,
     sender: Sender,
     parts: Parts,
     body: Bytes,
-) -> Response<Body> {
-    match sender {
+    permits: RequestPermits,
+) -> Response<Bytes> {
+    let share = sender.share().clone();
+    let is_query = matches!(sender, Sender::Native(_)) && parts.method == Method::GET;
+    let response = match sender {
         Sender::Native(mut caller) => {
             caller.address = Some(state.client);
             let context = state.context.clone();
-            Box::pin(server.routes.handle(context, caller, parts, body)).await
+            Box::pin(
+                server
+                    .routes
+                    .handle(context, caller, parts, body, permits.clone()),
+            )
+            .await
         }
-        Sender::Sqs(_) => Box::pin(sqs::handle(state, parts, body)).await,
-    }
-}
-
-/// Attaches a permit to a response's body.
-pub(super) async fn charge(
-    server: &ApiServer,
-    response: Response<Body>,
-    share: &Share,
-) -> Response<Bytes> {
+        Sender::Sqs(_) | Sender::Unverified(_) => {
+            Box::pin(sqs::handle(state, parts, body, &permits)).await
+        }
+    };
+    permits.release_body();
     let response = collect(response).await;
-    let permit = body::reserve_response(server, response.body().len(), share).await;
-    response.map(|bytes| body::charged(bytes, permit))
+    let (mut permits, bytes) = (permits.take_response(), response.body().len());
+    if !body::fit(server, &mut permits, bytes, &share) {
+        if is_query {
+            return collect(native::refuse(&out_of_memory().into())).await;
+        }
+        // What remains is the result of a change, which has a few kilobytes and must not be lost.
+        permits.extend(body::reserve_response(server, bytes, &share).await);
+    }
+    match permits.is_empty() {
+        true => response,
+        false => response.map(|bytes| charged(bytes, permits)),
+    }
 }
 
 /// Returns a refusal in the format of the request's API.
@@ -171,14 +222,18 @@ async fn refuse_and_close(
     parts: &Parts,
     refusal: Refusal,
 ) -> Response<Bytes> {
+    close(connection, refuse(api, parts, refusal).await)
+}
+
+/// Makes `response` the last one of its connection.
+fn close(connection: &Connection, mut response: Response<Bytes>) -> Response<Bytes> {
     connection.has_unread_input.store(true, Ordering::Relaxed);
-    let mut response = refuse(api, parts, refusal).await;
     let close = HeaderValue::from_static("close");
     response.headers_mut().insert(CONNECTION, close);
     response
 }
 
-async fn collect(response: Response<Body>) -> Response<Bytes> {
+pub(super) async fn collect(response: Response<Body>) -> Response<Bytes> {
     let (head, body) = response.into_parts();
     let body = body.collect().await;
     let body = body.expect("both APIs build their responses in memory");

@@ -39,12 +39,42 @@ use self::actions::{Call, Parameters};
 use self::error::{Kind, SqsError};
 use self::response::{Protocol, TARGET, Writer, error_response};
 use super::ApiState;
+use super::permits::RequestPermits;
+use crate::memory::Share;
+use crate::service::Context;
+use crate::service::auth::Caller;
+
+/// The caller and the region of a request whose signature has been verified.
+#[derive(Clone)]
+struct Verified(Caller, String);
+
+/// Verifies a request's signature ahead of [`handle`]. Returns the caller's share of memory, or the refusal.
+pub(super) fn verify<S: Storage>(
+    context: &Context<S>,
+    parts: &mut Parts,
+    body: &[u8],
+) -> Result<Share, Box<Response>> {
+    let (caller, region) = auth::authenticate(context, parts, body)
+        .map_err(|error| error_response(Protocol::of(&parts.headers), &error))?;
+    let share = caller.share.clone();
+    parts.extensions.insert(Verified(caller, region));
+    Ok(share)
+}
 
 /// Handles one request, on the broker that serves.
-pub(super) async fn handle<S: Storage>(state: &ApiState<S>, parts: Parts, body: Bytes) -> Response {
+pub(super) async fn handle<S: Storage>(
+    state: &ApiState<S>,
+    mut parts: Parts,
+    body: Bytes,
+    permits: &RequestPermits,
+) -> Response {
+    let verified = parts.extensions.remove();
     let protocol = Protocol::of(&parts.headers);
     let handling = async {
-        let (mut caller, region) = auth::authenticate(&state.context, &parts, &body)?;
+        let (mut caller, region) = match verified {
+            Some(Verified(caller, region)) => (caller, region),
+            None => auth::authenticate(&state.context, &parts, &body)?,
+        };
         caller.address = Some(state.client);
         let (action, parameters) = decode(&parts, body)?;
         let call = Call {
@@ -54,6 +84,8 @@ pub(super) async fn handle<S: Storage>(state: &ApiState<S>, parts: Parts, body: 
             account: &state.account,
             region,
             path: parts.uri.path(),
+            audited_as: actions::audit_name(&action),
+            permits,
         };
         let mut out = Writer::new(protocol, &action);
         call.run(&action, parameters, &mut out).await?;

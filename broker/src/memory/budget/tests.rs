@@ -15,6 +15,8 @@ fn budget() -> MemoryBudget {
         tokens: Bulkheads::new(mib_to_bytes(40), Limiter::new),
         token_sessions: Bulkheads::new(mib_to_bytes(1) / 8 * 7, PoolBytes::new),
         topics: Bulkheads::new(mib_to_bytes(20), Limiter::new),
+        unverified: Limiter::new(mib_to_bytes(40)),
+        unverified_by_token: Bulkheads::new(mib_to_bytes(20), Limiter::new),
         used: Default::default(),
         waiting: AtomicUsize::new(0),
     }))

@@ -13,22 +13,30 @@ mod settle;
 mod tags;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use millpond_wal::storage::Storage;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use tokio::sync::MutexGuard;
+use tokio::time::timeout;
 
 use super::error::{Kind, SqsError};
 use super::names::queue_of_url;
 use super::response::Writer;
 use super::text::excerpt;
+use crate::http::permits::RequestPermits;
 use crate::service::auth::{Action, Caller};
 use crate::service::queues::{Labels, QueueChange, QueueInfo};
 use crate::service::{self, Context};
 
 /// The subscription that makes a topic a queue.
 const SUBSCRIPTION: &str = "sqs";
+/// The memory reserved for a list of queues, or for the attributes or tags of one.
+const LISTING_BYTES: usize = 512 << 10;
+/// How long an edit of a queue's labels waits for earlier ones, which a full disk may be blocking.
+const LABEL_EDIT_WAIT: Duration = Duration::from_secs(5);
 
 type Outcome = Result<(), SqsError>;
 
@@ -41,6 +49,9 @@ pub struct Call<'a, S: Storage> {
     pub region: String,
     /// The path of the request, which names the queue if no parameter does.
     pub path: &'a str,
+    /// The name of the action in the audit log, should the caller be denied the sight of a queue.
+    pub audited_as: &'static str,
+    pub permits: &'a RequestPermits,
 }
 
 /// The parameters of a request, before its action gives them a type.
@@ -81,6 +92,12 @@ impl<S: Storage> Call<'_, S> {
             "UntagQueue" => Box::pin(self.untag(input.decode()?)),
             _ => return Err(unknown(action)),
         };
+        if action.starts_with("List") || action == "GetQueueAttributes" {
+            let (memory, share) = (&self.context.memory, &self.caller.share);
+            self.permits
+                .reserve_response(memory, share, LISTING_BYTES)
+                .await?;
+        }
         running.await
     }
 
@@ -111,7 +128,16 @@ impl<S: Storage> Call<'_, S> {
 
     /// Describes a queue for which the caller has any scope.
     async fn describe(&self, queue: &str) -> Result<QueueInfo, SqsError> {
+        service::queues::authorize_seeing(&self.caller, self.audited_as, queue)?;
         Ok(service::queues::describe(self.context, &self.caller, queue, SUBSCRIPTION).await?)
+    }
+
+    /// Waits for the turn to change labels whose new values depend on the old ones.
+    async fn begin_label_edit(&self) -> Result<MutexGuard<'_, ()>, SqsError> {
+        let turn = timeout(LABEL_EDIT_WAIT, self.context.label_edits.lock()).await;
+        let text =
+            "An earlier change to tags or permissions has not been stored yet. Try again later.";
+        turn.map_err(|_| SqsError::new(Kind::Throttled, text))
     }
 
     async fn update(&self, queue: &str, change: QueueChange) -> Outcome {
@@ -140,6 +166,17 @@ impl Parameters {
                 excerpt(&error.to_string())
             ))
         })
+    }
+}
+
+/// Returns the name under which the service layer audits an action.
+pub fn audit_name(action: &str) -> &'static str {
+    match action {
+        "CreateQueue" => "queue.create",
+        "PurgeQueue" => "subscription.seek",
+        "StartMessageMoveTask" => "queue.move",
+        "SetQueueAttributes" | "TagQueue" | "AddPermission" | "RemovePermission" => "queue.update",
+        _ => "queue.show",
     }
 }
 

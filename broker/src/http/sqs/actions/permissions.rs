@@ -72,7 +72,7 @@ impl<S: Storage> Call<'_, S> {
         queue: &str,
         edit: impl FnOnce(&mut Vec<Value>) -> Outcome,
     ) -> Outcome {
-        let _editing = self.context.label_edits.lock().await;
+        let _editing = self.begin_label_edit().await?;
         let labels = self.describe(queue).await?.labels;
         let stored = labels
             .get(POLICY)

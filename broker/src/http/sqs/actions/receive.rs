@@ -25,6 +25,9 @@ const BASE64_MARKER: Attribute<'static> = Attribute {
     value: Content::Text("base64"),
 };
 
+/// The maximum size of a [`Selection`], which a long poll keeps without a permit.
+const SELECTION_BYTES_MAX: usize = 8 << 10;
+
 /// The attribute names and patterns that a client asked for.
 struct Selection {
     system: Vec<String>,
@@ -55,6 +58,13 @@ impl<S: Storage> Call<'_, S> {
             system,
             custom: input.message_attribute_names.all("MessageAttributeNames")?,
         };
+        let names = selection.system.iter().chain(&selection.custom);
+        if names.map(String::len).sum::<usize>() > SELECTION_BYTES_MAX {
+            return Err(SqsError::invalid(format!(
+                "The attribute names must not exceed {SELECTION_BYTES_MAX} bytes in all."
+            )));
+        }
+        self.permits.release_body();
 
         let labels = self.labels(Action::Consume, &queue).await?;
         let take = Take {
@@ -68,6 +78,7 @@ impl<S: Storage> Call<'_, S> {
             kind: LeaseKind::Visibility,
         };
         let taken = take::take(self.context, &self.caller, take).await?;
+        self.permits.keep(taken.memory);
         let views = taken
             .messages
             .iter()

@@ -31,7 +31,14 @@ impl<S: Storage> Call<'_, S> {
         let queue = self.queue(input.queue_url.take())?;
         let labels = self.labels(Action::Publish, &queue).await?;
         let (message, digests) = prepare(input, &labels)?;
-        let published = publish::publish(self.context, &self.caller, &queue, &[message]).await?;
+        let published = publish::publish(
+            self.context,
+            &self.caller,
+            &queue,
+            &[message],
+            self.permits.clone(),
+        )
+        .await?;
         out.text("MessageId", &published.ids.of(0).to_string());
         digests.write(out);
         Ok(())
@@ -58,7 +65,16 @@ impl<S: Storage> Call<'_, S> {
         let results: Vec<_> = results.collect();
         let published = match messages.is_empty() {
             true => None,
-            false => Some(publish::publish(self.context, &self.caller, &queue, &messages).await?),
+            false => Some(
+                publish::publish(
+                    self.context,
+                    &self.caller,
+                    &queue,
+                    &messages,
+                    self.permits.clone(),
+                )
+                .await?,
+            ),
         };
         batch::write(
             out,

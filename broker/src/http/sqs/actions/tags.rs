@@ -21,7 +21,7 @@ impl<S: Storage> Call<'_, S> {
         if input.tags.0.count == 0 {
             return Err(SqsError::missing("Tags"));
         }
-        let _editing = self.context.label_edits.lock().await;
+        let _editing = self.begin_label_edit().await?;
         let labels = to_labels(&queue, input.tags, &self.describe(&queue).await?.labels)?;
         self.update(
             &queue,

@@ -276,6 +276,7 @@ impl Model {
         };
         self.item(id, offset).state = State::Dead;
         self.counts.dead += 1;
+        self.subs.get_mut(&id).unwrap().has_parked |= death.dead_topic.is_empty();
         if !death.dead_topic.is_empty() {
             // A dead letter that fails again is replaced by its new one.
             let message = &mut self.topics.get_mut(&death.topic).unwrap().messages[offset as usize];

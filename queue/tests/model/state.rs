@@ -152,6 +152,8 @@ pub struct Sub {
     pub changed_at: Timestamp,
     /// Expired messages are dropped instead of dead-lettered.
     pub drops_expired: bool,
+    /// A message has died while the subscription had no dead-letter topic.
+    pub has_parked: bool,
     /// Every move task, oldest first.
     pub moves: Vec<Move>,
 }

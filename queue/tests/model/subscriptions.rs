@@ -121,6 +121,7 @@ impl Model {
             created_at: applied.stamp,
             changed_at: applied.stamp,
             drops_expired: false,
+            has_parked: false,
             moves: Vec::new(),
         };
         self.subs.insert(id, sub);

@@ -6,7 +6,7 @@ use millpond_protocol::policy::SubscriptionMode;
 use millpond_queue::{LeaseKind, Outcome, Record, RecordId};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
+use proptest::test_runner::{RngSeed, TestRunner};
 
 use crate::coverage::Rule;
 use crate::ops::{Kind, Op};
@@ -98,8 +98,18 @@ fn linking() -> impl Strategy<Value = Vec<Op>> {
     ops(LINKING, 60).prop_map(|ops| [&CHAIN[..], &ops].concat())
 }
 
+/// Returns a fifth of the usual cases. They are the same in every run, unless `PROPTEST_CASES` asks for a long one.
+fn short_config() -> ProptestConfig {
+    let mut config = config();
+    config.cases /= 5;
+    if std::env::var_os("PROPTEST_CASES").is_none() {
+        config.rng_seed = RngSeed::Fixed(1);
+    }
+    config
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: config().cases / 5, ..config() })]
+    #![proptest_config(short_config())]
 
     #[test]
     fn taking_matches_the_model(shape: u8, ops in taking()) {

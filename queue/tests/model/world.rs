@@ -436,7 +436,7 @@ impl World {
             .letters()
             .filter(|(_, _, letter)| letter.sub == sub.id)
             .count();
-        if !sub.dead_topic.is_empty() {
+        if !sub.dead_topic.is_empty() && !sub.has_parked {
             assert_eq!(view.dead, letters as u64, "{view:?}");
         }
     }

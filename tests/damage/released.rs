@@ -94,10 +94,11 @@ fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
     fresh
 }
 
-/// The current data format. Each format differs from the one before as follows:
+/// The last format in which the golden store changed. Format 6 only added to it; see `format_6.rs`.
+///
+/// Each format differs from the one before as follows:
 /// - Format 2 encodes the retries in snapshots differently.
 /// - Format 3 makes plain messages 24 bytes shorter, and changes the epoch after a takeover of a producer ID.
 /// - Format 4 no longer stores an unused random number with each producer.
 /// - Format 5 checks a topic's limit before a publish is logged, and stores message sizes in snapshots.
-/// The last format in which the golden store changed. Format 6 only added to it; see `format_6.rs`.
 const NEWEST: u32 = 5;

@@ -4,7 +4,7 @@
 //!            a nack with a breaker code, or N different messages failed with no ack between them
 //!   closed ────────────────────────────────────────────────────────────────────────────────────▶ open
 //!      ▲                                                                                        │  ▲
-//!      │ three probes in a row succeed, or one does and nothing else is ready     wait is over  ▼  │ the probe fails
+//!      │ three probes in a row succeed, or one does and all others were tried     wait is over  ▼  │ the probe fails
 //!      └───────────────────────────────────────────────────────────────────────────────────── half-open
 //! ```
 //!
@@ -15,12 +15,14 @@ use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Delivery, Offset, SubscriptionId, Timestamp};
 
-use super::settle::LeaseEnd;
+use super::settle::{EndedLease, LeaseEnd};
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::FailureKind;
 use crate::state::dirty;
-use crate::state::flow::{Bucket, Outage, PROBE_MS_MAX, PROBES_TO_CLOSE, RAMP_START};
+use crate::state::flow::{
+    Bucket, Flow, OPENERS_MAX, Outage, PROBE_MS_MAX, PROBES_TO_CLOSE, RAMP_START,
+};
 use crate::state::lease::LeaseRun;
 use crate::state::subscription::Subscription;
 use crate::state::timers::Timer;
@@ -51,11 +53,11 @@ impl Queue {
     /// Updates the breaker for a lease that has ended without an ack, and returns how that ending counts.
     pub(super) fn ending_under_breaker(
         &mut self,
-        id: SubscriptionId,
-        (offset, run): (u64, &LeaseRun),
+        ended: &EndedLease<'_>,
         ending: LeaseEnd,
         now: Timestamp,
     ) -> LeaseEnd {
+        let (id, offset, run) = (ended.sub, ended.offset, &ended.run);
         let Some(sub) = self
             .subscriptions
             .get_mut(&id)
@@ -71,16 +73,20 @@ impl Queue {
                 delay_ms,
                 ..
             } => (Some((kind, code)), delay_ms),
-            LeaseEnd::Release {
-                delay_ms,
-                suspect: false,
-            } => (None, delay_ms),
+            // A suspect that no settlement released comes from a lost session.
+            LeaseEnd::Release { delay_ms, suspect } if ended.settled || !suspect => {
+                (None, delay_ms)
+            }
             _ => return ending,
         };
-        let uncharged = LeaseEnd::Uncharged { delay_ms };
+        let has_failed = failure.is_some();
+        let uncharged = LeaseEnd::Uncharged {
+            delay_ms,
+            has_failed,
+        };
         if let Some(outage) = &mut sub.flow.outage {
             let is_probe = outage.probe == Some(lease_of(offset, run));
-            if is_probe && failure.is_some() {
+            if is_probe && has_failed {
                 outage.successes = 0;
                 outage.wait_ms = outage.wait_ms.max((outage.wait_ms * 2).min(PROBE_MS_MAX));
                 outage.probe_at = now.plus_ms(outage.wait_ms);
@@ -94,10 +100,20 @@ impl Queue {
         };
         let mut codes = sub.rules.breaker_codes.iter().flatten();
         if kind == FailureKind::Nack && codes.any(|listed| *listed == code) {
+            // A message that still fails after others have closed the breaker is at fault itself. Otherwise it would
+            // open the breaker again and again, and never run out of attempts.
+            if !sub.flow.openers.insert(offset) {
+                return ending;
+            }
+            if sub.flow.openers.len() > OPENERS_MAX {
+                sub.flow.openers.pop_first();
+            }
             self.open_breaker(id, now);
             return uncharged;
         }
-        if let Some(after) = sub.rules.breaker_after {
+        // Clients send a batch's acks before its nacks. So a first delivery does not count if a later one succeeded.
+        let is_overtaken = offset < sub.flow.acked_end && run.delivery == sub.delivery_base + 1;
+        if let Some(after) = sub.rules.breaker_after.filter(|_| !is_overtaken) {
             sub.flow.failing.insert(offset);
             if sub.flow.failing.len() >= after as usize {
                 self.open_breaker(id, now);
@@ -127,6 +143,10 @@ impl Queue {
         };
         self.dirty.mark(dirty::flow(id, 0));
         sub.flow.failing.clear();
+        sub.flow.acked_end = end;
+        sub.flow
+            .openers
+            .retain(|offset| !(first..end).contains(offset));
         let grown = sub.flow.ramp.map(|limit| u64::from(limit) + (end - first));
         let grown = grown.filter(|limit| *limit < u64::from(sub.config.max_in_flight));
         sub.flow.ramp = grown.map(|limit| limit as u32);
@@ -142,22 +162,37 @@ impl Queue {
         }
         outage.successes += 1;
         outage.probe_at = self.last;
-        if outage.successes >= PROBES_TO_CLOSE || !self.has_ready_messages(id) {
+        if outage.successes >= PROBES_TO_CLOSE || !self.has_untried_messages(id) {
             self.close_breaker(id);
         }
     }
 
-    fn has_ready_messages(&self, id: SubscriptionId) -> bool {
+    /// Returns whether a message is ready that has never been delivered. Failed probes are due at once, so counting them
+    /// would let a few bad messages keep the breaker open. Delayed messages that this subscription has finished make the
+    /// result false too early, which the ramp makes harmless.
+    fn has_untried_messages(&self, id: SubscriptionId) -> bool {
         let sub = self.subscriptions.get(&id);
         let both = sub.and_then(|sub| Some((sub, self.topics.get(&sub.topic)?)));
         both.is_some_and(|(sub, topic)| {
-            let backing_off = sub.retries.waiting() - sub.retries.ready(self.last);
-            sub.backlog(topic.next) > sub.leases.count() + backing_off + topic.delays.len()
+            sub.backlog(topic.next)
+                > sub.leases.count() + sub.retries.waiting() + topic.delays.len()
         })
     }
 
+    /// Closes the breaker at an operator's request, which proves nothing about the messages that opened it.
+    pub(super) fn reset_breaker(&mut self, id: SubscriptionId) {
+        if let Some(sub) = self
+            .subscriptions
+            .get_mut(&id)
+            .filter(|sub| sub.flow.outage.is_some())
+        {
+            sub.flow.openers.clear();
+            self.close_breaker(id);
+        }
+    }
+
     /// Ends an outage, if there is one.
-    pub(super) fn close_breaker(&mut self, id: SubscriptionId) {
+    fn close_breaker(&mut self, id: SubscriptionId) {
         if let Some(sub) = self.subscriptions.get_mut(&id)
             && sub.flow.outage.take().is_some()
         {
@@ -176,7 +211,11 @@ impl Queue {
         let empty_at = Bucket::of(&sub.rules).map_or(0, |bucket| bucket.empty_at(now));
         sub.flow.full_at_ns = sub.flow.full_at_ns.min(empty_at);
         if !sub.rules.has_breaker() {
-            (sub.flow.outage, sub.flow.ramp) = (None, None);
+            let full_at_ns = sub.flow.full_at_ns;
+            sub.flow = Flow {
+                full_at_ns,
+                ..Flow::default()
+            };
         }
         if sub.rules.breaker_after.is_none() {
             sub.flow.failing.clear();

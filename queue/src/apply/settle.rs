@@ -55,7 +55,10 @@ pub(super) enum LeaseEnd {
     /// Taken back from a prefetch buffer; the delivery is not counted.
     Recall,
     /// A failure or a release during an outage; neither it nor the delivery is counted.
-    Uncharged { delay_ms: Option<u64> },
+    Uncharged {
+        delay_ms: Option<u64>,
+        has_failed: bool,
+    },
 }
 
 impl Queue {
@@ -339,8 +342,7 @@ impl Queue {
     /// Schedules a message for redelivery or dead-letters it, after its lease has ended without an ack.
     pub(super) fn end_lease(&mut self, at: RecordMeta, ended: EndedLease<'_>, ending: LeaseEnd) {
         let (offset, settlement_kind) = (ended.offset, ending.settlement_kind());
-        let ending =
-            self.ending_under_breaker(ended.sub, (offset, &ended.run), ending, at.timestamp);
+        let ending = self.ending_under_breaker(&ended, ending, at.timestamp);
         let Some(sub) = self.subscriptions.get_mut(&ended.sub) else {
             return;
         };
@@ -385,8 +387,13 @@ impl Queue {
                 retry.suspect = suspect || (retry.suspect && !ended.settled);
                 self.counters.released += 1;
             }
-            LeaseEnd::Recall | LeaseEnd::Uncharged { .. } => {
-                retry.deliveries = retry.deliveries.saturating_sub(1)
+            LeaseEnd::Recall => retry.deliveries = retry.deliveries.saturating_sub(1),
+            LeaseEnd::Uncharged { has_failed, .. } => {
+                retry.deliveries = retry.deliveries.saturating_sub(1);
+                // Like any failure, this shows that the message does not crash its consumer. In isolation it would be
+                // chosen for every probe.
+                retry.suspect &= !has_failed;
+                retry.lost &= !has_failed;
             }
         }
 
@@ -472,6 +479,7 @@ impl Queue {
             }
             | LeaseEnd::Uncharged {
                 delay_ms: Some(delay_ms),
+                ..
             } => policy::due_after_delay(delay_ms, now),
             LeaseEnd::Uncharged { .. }
             | LeaseEnd::Release { .. }

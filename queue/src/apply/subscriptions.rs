@@ -274,7 +274,7 @@ impl Queue {
         };
         sub.paused = paused;
         if !paused {
-            self.close_breaker(id);
+            self.reset_breaker(id);
         }
         self.dirty.mark(dirty::subscription(id, 0));
         self.wake(id);

@@ -21,6 +21,8 @@ const BREAKER_MS_DEFAULT: u64 = 6 * 3_600_000;
 pub const PROBES_TO_CLOSE: u32 = 3;
 /// The limit on leases just after the breaker has closed.
 pub const RAMP_START: u32 = 4;
+/// The number of messages that are remembered as having opened the breaker.
+pub const OPENERS_MAX: usize = 1_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
@@ -28,6 +30,10 @@ pub struct Flow {
     pub full_at_ns: u64,
     /// The messages that have failed since the last ack. Fewer than `breaker_after`.
     pub failing: BTreeSet<u64>,
+    /// The offset after the message that was acknowledged last.
+    pub acked_end: u64,
+    /// Unacknowledged messages whose breaker code has opened the breaker.
+    pub openers: BTreeSet<u64>,
     /// Set while the breaker is open or half-open.
     pub outage: Option<Outage>,
     /// The limit on leases after an outage, until it has grown to `max_in_flight`.

@@ -151,7 +151,7 @@ fn an_outage_kills_nothing_and_the_backlog_drains_in_growing_steps() {
         got.iter()
             .for_each(|one| drop(rig.ack(sub, 1, one.offset, one.delivery)));
     }
-    assert_eq!(steps, [1, 1, 1, 4, 8, 16, 9]);
+    assert_eq!(steps, [1, 4, 8, 16, 11]);
     assert_eq!(rig.breaker(sub), "closed");
 }
 
@@ -173,6 +173,65 @@ fn only_different_messages_that_fail_with_no_ack_between_them_open_the_breaker()
         rig.work(sub, 5_001, |_| true)[0].1,
         7,
         "a new message is the first probe"
+    );
+}
+
+#[test]
+fn three_probes_close_the_breaker_and_a_message_that_still_fails_cannot_open_it_again() {
+    let (mut rig, sub) = with_rules(
+        two_attempts(),
+        SubscriptionRules::new().breaker_codes([DOWN]),
+        1,
+    );
+    rig.work(sub, 0, |_| false);
+    rig.publish(rig.queue.topic_id("t").unwrap(), 100);
+    let seen = rig.work(sub, 7_000, |offset| offset > 0);
+    assert_eq!(seen[..4], [(5_000, 1), (5_000, 2), (5_000, 3), (5_000, 0)]);
+    let view = rig.view(sub);
+    assert_eq!(
+        (view.backlog, view.dead, rig.breaker(sub).as_str()),
+        (0, 1, "closed")
+    );
+}
+
+#[test]
+fn one_good_message_closes_a_breaker_that_bad_messages_opened() {
+    let (mut rig, sub) = with_rules(two_attempts(), SubscriptionRules::new().breaker_after(2), 2);
+    rig.work(sub, 100_000, |_| false);
+    rig.publish(rig.queue.topic_id("t").unwrap(), 1);
+    rig.work(sub, 60_000, |offset| offset == 2);
+    assert_eq!((rig.view(sub).backlog, rig.view(sub).dead), (0, 2));
+}
+
+#[test]
+fn nacks_that_follow_the_acks_of_their_batch_do_not_open_the_breaker() {
+    let (mut rig, sub) = with_rules(plain(), SubscriptionRules::new().breaker_after(2), 6);
+    rig.run();
+    rig.acks(sub, 1, &[(1, 1, 1), (3, 1, 1), (5, 1, 1)]);
+    for offset in [0, 2, 4] {
+        rig.nack(sub, 1, offset, 1);
+    }
+    assert_eq!(rig.breaker(sub), "closed");
+}
+
+#[test]
+fn a_suspect_that_fails_as_a_probe_does_not_take_the_next_probes() {
+    let (mut rig, sub) = with_rules(plain(), SubscriptionRules::new().breaker_codes([DOWN]), 3);
+    rig.run();
+    rig.nack(sub, 1, 2, 1);
+    let (offset, count) = (Offset(0), 2);
+    rig.apply(&Record::SessionEnd {
+        session: SessionId(1),
+        clean: false,
+        begun: vec![crate::OffsetRun { offset, count }],
+        story: None,
+    });
+    rig.granted.clear();
+    rig.consumer(sub, 1, 100);
+    let probes = rig.work(sub, 40_000, |_| false);
+    assert_eq!(
+        probes.iter().map(|(_, offset)| *offset).collect::<Vec<_>>(),
+        [0, 1, 2]
     );
 }
 

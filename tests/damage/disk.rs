@@ -115,13 +115,20 @@ impl Storage for Disk {
     }
 }
 
+/// Resizes a file, filling it with zeros. `Vec::resize` writes them one by one unless it is optimized, which took a third
+/// of the time of these tests.
+fn resize(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.extend_from_slice(&vec![0; len - bytes.len()]);
+}
+
 impl StorageFile for File {
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let from = offset as usize;
         self.0.change(|bytes| {
             let end = from + data.len();
             if bytes.len() < end {
-                bytes.resize(end, 0);
+                resize(bytes, end);
             }
             bytes[from..end].copy_from_slice(data);
         });
@@ -156,7 +163,7 @@ impl StorageFile for File {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.change(|bytes| bytes.resize(len as usize, 0));
+        self.0.change(|bytes| resize(bytes, len as usize));
         Ok(())
     }
 

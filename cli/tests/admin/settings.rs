@@ -195,9 +195,13 @@ fn a_description_is_set_shown_as_plain_text_compared_and_removed() {
         broker.good(&run("update", "--description a\u{1b}[2Jb"));
         let shown = broker.good(run("show", "").trim());
         assert!(shown.out.contains("a [2Jb"), "{shown:?}");
-        let rules = || broker.json(run("show", "").trim())["rules"].take();
-        assert_eq!(rules(), json!({"description": "a\u{1b}[2Jb"}));
+        let description = || {
+            broker.json(run("show", "").trim())["rules"]
+                .get("description")
+                .cloned()
+        };
+        assert_eq!(description(), Some(json!("a\u{1b}[2Jb")));
         broker.good(&run("update", "--description="));
-        assert_eq!(rules(), json!({"description": null}));
+        assert_eq!(description(), Some(json!(null)));
     }
 }

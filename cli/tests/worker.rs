@@ -44,6 +44,19 @@ fn is_running(pid: &str) -> bool {
 const DAEMON: &str = r#"(trap '' TERM; setsid sleep 60 >/dev/null 2>&1 & echo $!)"#;
 
 #[test]
+fn an_exit_code_opens_the_circuit_breaker_and_is_reported_as_uncounted() {
+    let broker = queue("--max-attempts 1 --breaker-code 69", "a");
+    let failed = run(worker(&broker, "-n 1 -o json", "exit 69"));
+    assert_eq!(events(&failed, "failed_attempt")[0]["outcome"], "uncounted");
+    assert_eq!(backlog_and_dead(&broker), (json!(1), json!(0)));
+    let explained = broker.good("message explain orders work 0").out;
+    assert!(
+        explained.contains("millpond subscription resume orders work"),
+        "{explained}"
+    );
+}
+
+#[test]
 fn release_uses_up_no_deliveries() {
     let broker = queue("--max-attempts 2 --max-deliveries 2", "a b c");
     for _ in 0..3 {

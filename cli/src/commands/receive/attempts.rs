@@ -33,6 +33,8 @@ pub enum Disposition {
         due: Timestamp,
     },
     Dead(Option<DeadReason>),
+    /// The circuit breaker is open, so the attempt does not count.
+    Uncounted,
     /// It stays at the head of its stream subscription.
     Uncommitted,
     /// The broker did not say, or the message has been finished by other means.
@@ -52,6 +54,7 @@ impl fmt::Display for FailedAttempt {
             }
             Disposition::Dead(Some(reason)) => write!(f, "dead ({})", reason.as_str()),
             Disposition::Dead(None) => write!(f, "dead"),
+            Disposition::Uncounted => write!(f, "not counted, because the circuit breaker is open"),
             Disposition::Uncommitted => write!(f, "not committed"),
             Disposition::Unknown => write!(f, "the broker did not report what happens next"),
         }
@@ -68,6 +71,7 @@ impl FailedAttempt {
         let (outcome, retry, dead_reason) = match self.disposition {
             Disposition::Retry { wait_ms, due } => ("retry", Some((wait_ms, due)), None),
             Disposition::Dead(reason) => ("dead", None, reason),
+            Disposition::Uncounted => ("uncounted", None, None),
             Disposition::Uncommitted => ("uncommitted", None, None),
             Disposition::Unknown => ("unknown", None, None),
         };

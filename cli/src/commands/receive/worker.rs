@@ -226,7 +226,7 @@ impl Worker<'_> {
                 };
                 let settled = self.args.await_settlement(receipt, is_last).await;
                 let disposition = match settled {
-                    Ok(()) => self.disposition(offset).await,
+                    Ok(()) => self.disposition(offset, attempt).await,
                     Err(_) => Disposition::Unknown,
                 };
                 failed(Some(exit), reason, disposition);
@@ -248,7 +248,7 @@ impl Worker<'_> {
                     failed(
                         None,
                         "processing timeout".to_owned(),
-                        self.disposition(offset).await,
+                        self.disposition(offset, attempt).await,
                     );
                 } else {
                     warn("lost its lease");
@@ -261,19 +261,20 @@ impl Worker<'_> {
     }
 
     /// Asks the broker for the state of a message that just failed.
-    async fn disposition(&self, offset: u64) -> Disposition {
+    async fn disposition(&self, offset: u64, attempt: u32) -> Disposition {
         let (topic, subscription) = (&self.args.topic, &self.args.subscription);
-        let status = self
-            .client
-            .message_status(topic, subscription, Offset(offset));
+        let status = self.client.explain(topic, subscription, Offset(offset));
         let Ok(Ok(status)) = timeout(STATUS_WAIT, status).await else {
             return Disposition::Unknown;
         };
-        let Some(failed_at) = status.failed_at else {
-            return match status.state {
-                Some(MessageState::Dead) => Disposition::Dead(status.dead_reason),
-                _ => Disposition::Unknown,
-            };
+        match status.state {
+            Some(MessageState::Dead) => return Disposition::Dead(status.dead_reason),
+            Some(MessageState::Acked | MessageState::Gone) | None => return Disposition::Unknown,
+            Some(_) if status.failures < attempt => return Disposition::Uncounted,
+            Some(_) => {}
+        }
+        let Some(failed_at) = status.history.last().map(|failure| failure.at) else {
+            return Disposition::Unknown;
         };
         // A message without a due time has been delivered again already.
         let due = status.due.unwrap_or(failed_at);

@@ -33,7 +33,7 @@ struct OpenTake {
     is_cancelled: bool,
 }
 
-/// What to do with the outcome of an operation's record.
+/// The way in which the outcome of an operation's record becomes its result.
 #[derive(Debug)]
 pub(super) enum Then {
     Report,

@@ -47,7 +47,7 @@ pub struct TakeRecord {
     pub ranges: Vec<LeaseRange>,
 }
 
-/// What a client does with a message that it has taken.
+/// A client's decision about a message that it has taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Settlement {
     /// Finishes a message under a native lease.

@@ -15,7 +15,7 @@ use crate::takers::WaitingTake;
 use crate::timed::TERM_MS_MAX;
 use crate::world::World;
 
-/// What the clients know of their takes.
+/// The clients' knowledge of their takes.
 #[derive(Default)]
 pub struct Clients {
     takes: u64,

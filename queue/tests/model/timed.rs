@@ -15,7 +15,7 @@ use crate::state::*;
 /// The longest time from a take to the end of its lease.
 pub const TERM_MS_MAX: u64 = 12 * 3_600_000;
 
-/// What the receipt of a visibility timeout can still reach.
+/// The reach of a visibility timeout's receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reach {
     /// Its own lease is current.

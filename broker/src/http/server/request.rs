@@ -198,7 +198,7 @@ pub(super) async fn dispatch(
         if is_query {
             return collect(native::refuse(&out_of_memory().into())).await;
         }
-        // What remains is the result of a change, which has a few kilobytes and must not be lost.
+        // The only case left is the result of a change, which has a few kilobytes and must not be lost.
         permits.extend(body::reserve_response(server, bytes, &share).await);
     }
     match permits.is_empty() {

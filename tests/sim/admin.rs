@@ -122,6 +122,10 @@ impl Admin {
         let Some(result) = result else {
             return;
         };
+        // A full disk refuses changes to labelled queues. The task stays first in line, and is sent again.
+        if matches!(&result, Err(error) if error.code == ErrorCode::DiskLow) {
+            return;
+        }
         let already_exists =
             matches!(&result, Err(error) if error.code == ErrorCode::AlreadyExists);
         let is_create = matches!(

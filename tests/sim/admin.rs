@@ -5,11 +5,13 @@ use std::collections::{BTreeSet, VecDeque};
 
 use millpond_broker::shard::io::{Output, ResolvedRequest, ShardResponse};
 use millpond_broker::shard::operation::{Operation, Target};
+use millpond_protocol::call::{self, Configure};
 use millpond_protocol::control::{DeadFilter, RedriveTarget, Request};
 use millpond_protocol::{ErrorCode, Offset, StartAt};
 use millpond_queue::{DeadLetterLink, QueueChange, StartPosition};
 
 use crate::client::ClientContext;
+use crate::flow;
 use crate::history::{Event, SubNo};
 use crate::network::{ConnId, ToBroker, ToClient};
 use crate::operations::Call;
@@ -112,6 +114,7 @@ impl Admin {
             ToClient::Output(Output::Response { id, answer }) if self.waiting == Some(id) => {
                 match *answer {
                     ShardResponse::Ready(result) => Some(result.map(drop)),
+                    ShardResponse::Reply(result) => Some(result.map(drop)),
                     _ => None,
                 }
             }
@@ -232,7 +235,16 @@ impl Task {
                     config: plan.subs[sub].config.clone(),
                     start: StartAt::Earliest,
                 };
-                return ResolvedRequest::At(create, StartPosition::Earliest);
+                let start = StartPosition::Earliest;
+                let Some(flow) = plan.flow.as_ref().filter(|_| sub == flow::SUB) else {
+                    return ResolvedRequest::At(create, start);
+                };
+                let configure = call::Call::Configure(Configure {
+                    request: Some(create),
+                    subscription_rules: flow.rules.clone(),
+                    ..Configure::default()
+                });
+                return ResolvedRequest::Call(Box::new(configure), Some(start));
             }
             Self::Seek(sub, to) => {
                 let (topic, name) = names(sub);

@@ -17,6 +17,8 @@ use crate::network::{ConnId, DeliveredMessage, ToBroker, ToClient};
 
 /// Byte credit, large enough never to be the limit.
 const BYTES: u64 = 1 << 40;
+/// The error code of every nack.
+pub const NACK_CODE: u32 = 7;
 
 #[derive(Debug)]
 pub struct Consumer {
@@ -42,6 +44,8 @@ pub struct Consumer {
     lost: Vec<LeaseName>,
     /// Leases that the consumer knows are lost but keeps working on, to produce late settlements.
     late: BTreeSet<(u64, u32)>,
+    /// Leases that were released at the last resume because their deliveries had not arrived.
+    unseen: Vec<Lease>,
     /// Settlements sent and awaiting a response.
     settling: VecDeque<Vec<(Lease, SettleKind)>>,
     stalled_until: u64,
@@ -92,6 +96,7 @@ impl Consumer {
             working: Vec::new(),
             lost: Vec::new(),
             late: BTreeSet::new(),
+            unseen: Vec::new(),
             settling: VecDeque::new(),
             stalled_until: 0,
             renewed_at: 0,
@@ -172,6 +177,7 @@ impl Consumer {
         self.working.clear();
         self.lost.clear();
         self.late.clear();
+        self.unseen.clear();
         self.settling.clear();
         self.stream = StreamPosition::default();
     }
@@ -283,6 +289,11 @@ impl Consumer {
             .chain(self.buffered.drain(..))
             .collect();
         kept.extend(self.settling.drain(..).flatten().map(|(lease, _)| lease));
+        // A throttled lease is durable before its delivery leaves, so after a crash the history may not show it. The
+        // oracle could then not explain any settlement of it but a release.
+        if cx.plan.flow.is_some() {
+            kept.retain(|lease| !self.unseen.contains(lease));
+        }
         let is_held = |lease: &Lease| opened.leases.contains(&lease.name());
         kept.retain(|lease| is_held(lease) || cx.rng.percent(30));
         let over = kept.iter().filter(|lease| !is_held(lease));
@@ -298,6 +309,7 @@ impl Consumer {
         });
         let lost: Vec<_> = lost.collect();
         self.working = kept;
+        self.unseen = lost.iter().map(|(lease, _)| *lease).collect();
         if !lost.is_empty() {
             self.send_settle(conn, opened.session, lost, cx);
         }
@@ -385,6 +397,11 @@ impl Consumer {
     fn choose_settlement(&mut self, cx: &mut ClientContext<'_>) -> Option<SettleKind> {
         if cx.is_draining {
             return Some(SettleKind::Ack);
+        }
+        let flow = cx.plan.flow.as_ref();
+        if let Some(percent) = flow.and_then(|flow| flow.nack_percent_if_down(self.sub, cx.now)) {
+            let nack = SettleKind::Nack { delay_ms: None };
+            return cx.rng.percent(percent).then_some(nack);
         }
         match cx.rng.below(100) {
             0..45 => Some(SettleKind::Ack),
@@ -532,7 +549,7 @@ fn outcome(how: SettleKind) -> Outcome {
         SettleKind::Ack => unreachable!("acks are sent as runs"),
         SettleKind::Nack { delay_ms } => Outcome::Nack {
             delay_ms,
-            code: 7,
+            code: NACK_CODE,
             reason: "transient error".to_owned(),
         },
         SettleKind::Reject => Outcome::Reject {

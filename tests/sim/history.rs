@@ -205,6 +205,11 @@ pub enum Event {
         floor: u64,
     },
 
+    /// A subscription is created with these rules. At most one is, and this is then the first event.
+    Throttled(FlowRules),
+    /// That subscription's state after a commit or a recovery.
+    Flow(FlowSeen),
+
     /// An admin operation. It is recorded when the shard receives it and again once it is applied. A crash in between
     /// leaves it unknown whether it was applied.
     Admin(Admin),
@@ -333,6 +338,46 @@ pub enum Admin {
     Redrive { sub: SubNo },
     DeadPurge { sub: SubNo },
     Purge { topic: TopicNo },
+}
+
+/// The settings of a subscription's rate limit and circuit breaker that the oracle needs.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct FlowRules {
+    pub sub: SubNo,
+    pub rate: Option<RateLimit>,
+    /// `None` if it has no breaker.
+    pub breaker_max_us: Option<u64>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub struct RateLimit {
+    /// The time in which one more lease becomes allowed.
+    pub token_us: u64,
+    pub burst: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FlowSeen {
+    /// The timestamp of the last applied record.
+    pub at: u64,
+    /// When the outage began, unless the breaker is closed.
+    pub opened_at: Option<u64>,
+    /// In an outage, the messages that are leased or have counts. Otherwise empty.
+    pub messages: Vec<Tally>,
+}
+
+/// The counts that lead a message to a dead letter.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    pub offset: u64,
+    pub is_leased: bool,
+    pub failures: u32,
+    /// The deliveries that count toward `max_deliveries`, without the current lease.
+    pub ended_deliveries: u32,
+    /// It was dead-lettered for one of these counts.
+    pub is_exhausted: bool,
+    /// The time of the last nack or processing timeout that cost it an attempt.
+    pub charged_at: Option<u64>,
 }
 
 /// The final state, after the faults have stopped and the system has had time to drain.

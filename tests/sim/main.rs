@@ -16,6 +16,7 @@
 //!    clients misbehave. In the *drain phase* that follows, faults stop and every backlog must drain.
 //! 3. `producer`, `consumer` and `admin` are the clients. `sessions` stands in for the broker's QUIC layer.
 //!    In a fifth of the worlds, the clients of `sessionless` append and take instead, through `operations`.
+//!    In a few, `flow` gives a subscription a rate limit or a circuit breaker, and its consumers an outage.
 //! 4. Requests, responses and the state found after each recovery are appended to the `history`.
 //! 5. `oracle` checks the history and reports each violation with the name of its invariant.
 //!
@@ -63,6 +64,7 @@ mod admin;
 mod client;
 mod consumer;
 mod disk;
+mod flow;
 mod history;
 #[cfg(feature = "planted")]
 mod injected_bugs;

@@ -5,12 +5,14 @@
 //! the next startup or leader epoch.
 //!
 //! `published` checks the producer side, `consumed` the consumer side, and `replicated` what only a cluster can get
-//! wrong. I10 (resource limits) is not checked here.
+//! wrong. `throttled` checks the circuit breaker and the rate limit, and is the one part that reads samples of the
+//! queue's state. I10 (resource limits) is not checked here.
 
 mod consumed;
 mod published;
 mod replicated;
 mod tests;
+mod throttled;
 
 use std::fmt;
 
@@ -18,6 +20,7 @@ use crate::history::{Event, History};
 use consumed::Consumed;
 use published::Published;
 use replicated::Replicated;
+use throttled::Throttled;
 
 /// Maximum number of violations reported for one history.
 const VIOLATIONS_MAX: usize = 20;
@@ -48,6 +51,11 @@ pub enum Invariant {
     I11,
     /// A timed lease holds until its acknowledged deadline, and a take waits as long as it asked to.
     I12,
+    /// An outage survives restarts and allows one new lease at a time. Before `breaker_max`, its nacks and timeouts
+    /// bring no message closer to a dead letter.
+    I13,
+    /// In any span of broker time, at most the burst plus the rate times that span are leased.
+    I14,
     /// Members apply only committed entries, and have the same state after the same entry.
     C1,
     /// A response to a write implies a durable majority, and no response comes from stale state.
@@ -98,6 +106,7 @@ pub fn check_history(history: &History) -> Vec<Violation> {
     let mut published = Published::new(history);
     let mut consumed = Consumed::new(history);
     let mut replicated = Replicated::default();
+    let mut throttled = Throttled::default();
     for (at, event) in history.events.iter().enumerate() {
         match event {
             Event::ResponseAfterFailedSync => violations.report(Invariant::I9, || {
@@ -112,6 +121,7 @@ pub fn check_history(history: &History) -> Vec<Violation> {
         replicated.observe(at, event, &mut violations);
         published.observe(at, event, &mut violations);
         consumed.observe(at, event, &mut violations);
+        throttled.observe(at, event, &mut violations);
         if let Event::End(end) = event {
             for stuck in &end.stuck {
                 violations.report(Invariant::I11, || format!("did not drain: {stuck}"));

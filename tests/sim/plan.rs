@@ -8,7 +8,8 @@ use millpond_protocol::{SubscriptionConfig, SubscriptionMode, TopicConfig};
 use millpond_queue::LeaseKind;
 use millpond_wal::Options;
 
-use crate::history::{History, SubNo, SubRules, TopicNo, TopicRules};
+use crate::flow::FlowPlan;
+use crate::history::{Event, History, SubNo, SubRules, TopicNo, TopicRules};
 use crate::rng::Rng;
 
 #[derive(Clone, Debug)]
@@ -23,6 +24,8 @@ pub struct Plan {
     pub takers: Vec<LeaseKind>,
     /// The subscription is created as a labelled queue, whose dead letters go to another one.
     pub is_labelled: bool,
+    /// The first subscription's rate limit and circuit breaker, if it has either.
+    pub flow: Option<FlowPlan>,
     /// Length of the fault phase, in microseconds.
     pub chaos_us: u64,
     pub faults: FaultRates,
@@ -137,6 +140,7 @@ impl Plan {
         if rng.clone().percent(SESSIONLESS_PERCENT) {
             plan.make_sessionless(rng);
         }
+        FlowPlan::add_to(&mut plan, rng);
         if topology == Topology::Cluster {
             plan.add_cluster(rng);
         }
@@ -243,6 +247,7 @@ impl Plan {
             appenders: Vec::new(),
             takers: Vec::new(),
             is_labelled: false,
+            flow: None,
             chaos_us,
             faults: faults(rng, size, chaos_us),
             delays: delays(rng, size),
@@ -251,7 +256,7 @@ impl Plan {
         }
     }
 
-    /// Returns an empty history that holds this plan's topic and subscription rules.
+    /// Returns a history that holds only this plan's topic and subscription rules.
     pub fn history(&self) -> History {
         let topics = self.topics.iter().map(|topic| TopicRules {
             keeps_all: topic.config.retention_ms == KEEP_FOREVER_MS
@@ -265,10 +270,11 @@ impl Plan {
             max_deliveries: sub.config.max_deliveries,
             least_waits_ms: least_waits_ms(&sub.config),
         });
+        let flow = self.flow.iter().map(FlowPlan::oracle_rules);
         History {
             topics: topics.collect(),
             subs: subs.collect(),
-            events: Vec::new(),
+            events: flow.map(Event::Throttled).collect(),
         }
     }
 }

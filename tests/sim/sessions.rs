@@ -267,6 +267,10 @@ impl World {
 
     /// Sends the responses and deliveries in the outbox, and starts its background jobs.
     pub(crate) fn flush(&mut self, shard: &mut SimShard) {
+        // A member is sampled only while it serves, which its round checks.
+        if !self.is_cluster() {
+            self.record_flow(shard);
+        }
         for _ in self.machine.out.commits.drain(..) {
             self.stats.counts.commits += 1;
         }
@@ -308,6 +312,12 @@ impl World {
                     self.record(Event::SessionOpened { session });
                 }
                 self.record(Event::Floor { sub, floor });
+            }
+            // Deliveries that waited for a commit may have left since the request to close arrived.
+            Output::SessionClosed => {
+                if let Some(session) = conn.session {
+                    self.record(Event::SessionLeft { session: session.0 });
+                }
             }
             Output::Notice(ConsumerNotice::Active { from }) => {
                 let session = conn.session.map_or(0, |session| session.0);

@@ -56,6 +56,8 @@ counts! {
         receipts_refused,
         /// Move tasks that were started.
         moves,
+        /// Restarts and leader epochs that began with a circuit breaker open.
+        outages_recovered,
         recoveries,
         /// Recoveries that replayed records after a power loss had hit unsynced data.
         crash_recoveries,

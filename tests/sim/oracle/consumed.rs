@@ -59,6 +59,8 @@ struct SubState {
     is_paused: bool,
     /// A take has been received, so a message may have had leases that the history does not show.
     has_takes: bool,
+    /// It has a circuit breaker, so a settlement may cost nothing. `throttled` checks when it must not.
+    has_breaker: bool,
     /// The first observed ack floor. Messages below it never belonged to this subscription.
     start: Option<u64>,
     floor: u64,
@@ -167,6 +169,7 @@ impl Consumed {
             letters_were_purged: false,
             is_paused: false,
             has_takes: false,
+            has_breaker: false,
             start: None,
             floor: 0,
             reading: None,
@@ -197,6 +200,9 @@ impl Consumed {
     pub fn observe(&mut self, now: usize, event: &Event, violations: &mut Violations) {
         match event {
             Event::Founded => self.subs.iter_mut().for_each(|sub| sub.exclusivity = C3),
+            Event::Throttled(rules) => {
+                self.subs[rules.sub].has_breaker = rules.breaker_max_us.is_some()
+            }
             Event::SessionOpened { session } => {
                 violations.check(self.sessions.insert(*session), I6, || {
                     format!("event {now}: session {session} was opened twice")
@@ -465,7 +471,7 @@ impl SubState {
             )
         });
         let was_counted = |last: &LastDelivery| {
-            last.settlements.iter().any(|sent| sent.is_confirmed)
+            !self.has_breaker && last.settlements.iter().any(|sent| sent.is_confirmed)
                 || new.attempt > last.delivery.attempt
         };
         message.counted += u32::from(message.last.as_ref().is_some_and(was_counted));
@@ -541,13 +547,13 @@ impl SubState {
             format!("event {now}: rejected and delivered again: {before:?}, {new:?}")
         });
         // A confirmed nack adds exactly one attempt. An unconfirmed nack, or a handler that had started, may add one.
-        // Otherwise the attempt number must not change.
+        // So may any nack under a circuit breaker. Otherwise the attempt number must not change.
         let mut nacks = before
             .settlements
             .iter()
             .filter(|sent| sent.nack_delay_us().is_some());
         let may_have_failed = before.started || nacks.clone().next().is_some();
-        let is_valid = match nacks.clone().any(|sent| sent.is_confirmed) {
+        let is_valid = match !self.has_breaker && nacks.clone().any(|sent| sent.is_confirmed) {
             true => attempt == old.attempt + 1,
             false if may_have_failed => attempt == old.attempt || attempt == old.attempt + 1,
             false => attempt == old.attempt,
@@ -798,7 +804,7 @@ impl SubState {
         });
         if self.last_admin.is_none() {
             let possible = (self.has_takes || u64::from(letter.failures) <= message.deliveries)
-                && u64::from(letter.failures) >= message.nacked;
+                && (self.has_breaker || u64::from(letter.failures) >= message.nacked);
             violations.check(possible, I6, || {
                 format!(
                     "subscription {no}: {} nacks and {} deliveries cannot explain {letter:?}",

@@ -2,6 +2,7 @@
 //! right invariant.
 
 mod cluster;
+mod throttled;
 mod timed;
 
 use millpond_protocol::control::DeadReason;

@@ -351,6 +351,7 @@ impl World {
         }
         let at = shard.now().0;
         self.record(Event::Started { at, topics });
+        self.record_recovered_flow(shard);
         self.record_initial_floors(shard);
         self.record_floors(shard);
     }

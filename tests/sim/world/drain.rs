@@ -33,7 +33,13 @@ impl World {
             .sum();
         let refill_us = refills * LONGEST_WAIT_US;
         let catch_up_us = self.plan.cluster.map_or(0, |_| CATCH_UP_US);
-        waits + catch_up_us + refill_us + messages * self.plan.subs.len() as u64 * message_us
+        let flow = self.plan.flow.as_ref();
+        let flow_us = flow.map_or(0, |flow| flow.drain_time_us(messages));
+        waits
+            + catch_up_us
+            + refill_us
+            + flow_us
+            + messages * self.plan.subs.len() as u64 * message_us
     }
 
     /// Returns whether the world has drained. Checks at most once per round, because only rounds change the queue.

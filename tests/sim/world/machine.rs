@@ -35,6 +35,8 @@ pub struct Machine {
     /// Admin operations that the shard has received but not yet committed.
     pub pending_admin: Vec<Admin>,
     pub calls: BTreeMap<StreamId, OpenCall>,
+    /// The timestamp of the last applied record when `flow` last sampled the queue.
+    pub sampled_at: u64,
 }
 
 /// All machines. It dereferences to the selected one, which is the one that the current event concerns.
@@ -58,6 +60,7 @@ impl Machine {
             job_failure: None,
             pending_admin: Vec::new(),
             calls: BTreeMap::new(),
+            sampled_at: 0,
         }
     }
 

@@ -132,7 +132,7 @@ impl Member {
 
 impl World {
     /// Returns whether the cluster has been founded.
-    pub(super) fn is_cluster(&self) -> bool {
+    pub(crate) fn is_cluster(&self) -> bool {
         !self.cluster.members.is_empty()
     }
 

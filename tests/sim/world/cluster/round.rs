@@ -156,6 +156,9 @@ impl World {
         self.is_powered()?;
         self.check_responses()?;
         let is_committed = !self.machine.out.commits.is_empty();
+        if self.plan.flow.is_some() && self.is_serving(shard) {
+            self.record_flow(shard);
+        }
         self.flush(shard);
         if is_committed {
             self.record_applied_admin();

@@ -3,9 +3,10 @@
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 use crate::effect::Proposal;
-use crate::limits::{REDRIVE_SCAN_MAX, REDRIVE_STEP_MAX};
+use crate::limits::REDRIVE_SCAN_MAX;
 use crate::queue::Queue;
 use crate::record::{LabelledRecord, Record};
+use crate::state::redrive::JobPace;
 use crate::state::timers::Timer;
 
 impl Queue {
@@ -28,11 +29,7 @@ impl Queue {
                 .timers
                 .arm(Timer::Move(id), task.pace.not_before);
         }
-        // A rate-limited task moves a tenth of a second's quota per step.
-        let rate = task.view.rate_per_s.map(|rate| rate as usize);
-        let max = rate.map_or(REDRIVE_STEP_MAX, |rate| {
-            (rate / 10).clamp(1, REDRIVE_STEP_MAX)
-        });
+        let max = JobPace::step_max(task.view.rate_per_s);
         let mut offsets = Vec::new();
         let (mut at, end) = (task.next, task.end);
         for _ in 0..REDRIVE_SCAN_MAX {
@@ -49,11 +46,7 @@ impl Queue {
             }
         }
         let task = sub.labelled.running_move().expect("it was found above");
-        task.pace.proposed = true;
-        if let Some(rate) = rate {
-            let us = offsets.len() as u64 * 1_000_000 / rate as u64;
-            task.pace.not_before = Timestamp(now.0.saturating_add(us));
-        }
+        task.pace.propose(offsets.len(), task.view.rate_per_s, now);
         let step = LabelledRecord::MoveStep {
             subscription: id,
             task: task.view.id,

@@ -11,14 +11,13 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Delivery, Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 
 use crate::effect::Proposal;
-use crate::limits::{
-    EXPIRE_MAX, EXPIRE_OVERRIDES_MAX, PRODUCER_IDLE_MS, REDRIVE_SCAN_MAX, REDRIVE_STEP_MAX,
-};
+use crate::limits::{EXPIRE_MAX, EXPIRE_OVERRIDES_MAX, PRODUCER_IDLE_MS, REDRIVE_SCAN_MAX};
 use crate::queue::Queue;
 use crate::record::{Expired, FailureHistory, FailureKind, LeaseRange, OffsetRun, Overdue, Record};
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::lease::LeaseRun;
 use crate::state::redelivery::{Failure, history_with};
+use crate::state::redrive::JobPace;
 use crate::state::session::{ProcessingClock, Session};
 use crate::state::subscription::Subscription;
 use crate::state::timers::Timer;
@@ -410,11 +409,7 @@ impl Queue {
                 .arm(Timer::Job(key), job.pace.not_before);
             return;
         }
-        // A rate-limited job moves a tenth of a second's quota per step.
-        let rate = job.rate_per_s.map(|rate| rate as usize);
-        let max = rate.map_or(REDRIVE_STEP_MAX, |rate| {
-            (rate / 10).clamp(1, REDRIVE_STEP_MAX)
-        });
+        let max = JobPace::step_max(job.rate_per_s);
         let max = max.min((job.total - job.done).try_into().unwrap_or(usize::MAX));
         let mut next = job.end;
         let mut letters = Vec::new();
@@ -434,11 +429,7 @@ impl Queue {
         let Some(job) = self.jobs.all.get_mut(&key) else {
             return;
         };
-        job.pace.proposed = true;
-        if let Some(rate) = rate {
-            let us = letters.len() as u64 * 1_000_000 / rate as u64;
-            job.pace.not_before = Timestamp(now.0.saturating_add(us));
-        }
+        job.pace.propose(letters.len(), job.rate_per_s, now);
         out.push(Proposal::Log(Record::RedriveStep {
             job: key,
             letters,

@@ -10,6 +10,8 @@ use millpond_protocol::control::{DeadFilter, RedriveTarget, RedriveView};
 use millpond_protocol::{Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
+use crate::limits::REDRIVE_STEP_MAX;
+
 /// The number of finished jobs whose status is kept.
 pub const FINISHED_JOBS_MAX: usize = 64;
 /// Maximum number of jobs that run at once.
@@ -39,6 +41,24 @@ pub struct Job {
 pub struct JobPace {
     pub not_before: Timestamp,
     pub proposed: bool,
+}
+
+impl JobPace {
+    /// Returns the number of messages that one step may move. With a rate, that is a tenth of a second's quota.
+    pub fn step_max(rate_per_s: Option<u32>) -> usize {
+        rate_per_s.map_or(REDRIVE_STEP_MAX, |rate| {
+            (rate as usize / 10).clamp(1, REDRIVE_STEP_MAX)
+        })
+    }
+
+    /// Notes that a step of `count` messages has been proposed, and delays the next one as the rate requires.
+    pub fn propose(&mut self, count: usize, rate_per_s: Option<u32>, now: Timestamp) {
+        self.proposed = true;
+        if let Some(rate) = rate_per_s {
+            let us = count as u64 * 1_000_000 / u64::from(rate);
+            self.not_before = Timestamp(now.0.saturating_add(us));
+        }
+    }
 }
 
 impl Job {

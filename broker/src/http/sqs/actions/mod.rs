@@ -140,6 +140,15 @@ impl<S: Storage> Call<'_, S> {
         turn.map_err(|_| SqsError::new(Kind::Throttled, text))
     }
 
+    /// Sets or removes labels that are not settings, so the time of the last change stays as it is.
+    async fn update_labels(&self, queue: &str, labels: Vec<(String, Option<String>)>) -> Outcome {
+        let change = QueueChange {
+            labels,
+            ..QueueChange::default()
+        };
+        self.update(queue, change).await
+    }
+
     async fn update(&self, queue: &str, change: QueueChange) -> Outcome {
         Ok(
             service::queues::update(self.context, &self.caller, queue, SUBSCRIPTION, change)

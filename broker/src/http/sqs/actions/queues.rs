@@ -12,7 +12,7 @@ use crate::http::sqs::request::{CreateQueue, GetQueueUrl, QueueOnly, required};
 use crate::http::sqs::response::Writer;
 use crate::http::sqs::settings::{RETENTION, Settings};
 use crate::http::sqs::text::is_identifier;
-use crate::service::queues::{self, Labels, QueueChange};
+use crate::service::queues::{self, Labels};
 use crate::service::request::request;
 
 /// The label that holds the time of the last purge, in milliseconds since 1970.
@@ -88,14 +88,7 @@ impl<S: Storage> Call<'_, S> {
         request(self.context, &self.caller, seek).await?;
         // The time is stored last, so that a purge that failed can be repeated at once.
         let labels = vec![(PURGED_AT.to_owned(), Some(now_ms.to_string()))];
-        self.update(
-            &queue,
-            QueueChange {
-                labels,
-                ..QueueChange::default()
-            },
-        )
-        .await
+        self.update_labels(&queue, labels).await
     }
 
     pub(super) async fn delete_queue(&self, input: QueueOnly) -> Outcome {

@@ -44,20 +44,8 @@ impl<S: Storage> Call<'_, S> {
         input: Batch<SettleMessage>,
         out: &mut Writer,
     ) -> Outcome {
-        let queue = self.queue(input.queue_url)?;
-        let (ids, entries) =
-            batch::split("DeleteMessageBatch", input.entries, |entry| entry.id.take())?;
-        let results = self
-            .settle(&queue, entries.into_iter().map(Entry::delete).collect())
-            .await?;
-        batch::write(
-            out,
-            "DeleteMessageBatchResultEntry",
-            &ids,
-            &results,
-            |(), _| {},
-        );
-        Ok(())
+        let names = ("DeleteMessageBatch", "DeleteMessageBatchResultEntry");
+        self.settle_batch(names, input, Entry::delete, out).await
     }
 
     pub(super) async fn change_visibility_batch(
@@ -65,21 +53,26 @@ impl<S: Storage> Call<'_, S> {
         input: Batch<SettleMessage>,
         out: &mut Writer,
     ) -> Outcome {
-        let queue = self.queue(input.queue_url)?;
-        let (ids, entries) =
-            batch::split("ChangeMessageVisibilityBatch", input.entries, |entry| {
-                entry.id.take()
-            })?;
-        let results = self
-            .settle(&queue, entries.into_iter().map(Entry::hide).collect())
-            .await?;
-        batch::write(
-            out,
+        let names = (
+            "ChangeMessageVisibilityBatch",
             "ChangeMessageVisibilityBatchResultEntry",
-            &ids,
-            &results,
-            |(), _| {},
         );
+        self.settle_batch(names, input, Entry::hide, out).await
+    }
+
+    async fn settle_batch(
+        &self,
+        (action, result_entry): (&'static str, &'static str),
+        input: Batch<SettleMessage>,
+        to_entry: fn(SettleMessage) -> Result<Entry, SqsError>,
+        out: &mut Writer,
+    ) -> Outcome {
+        let queue = self.queue(input.queue_url)?;
+        let (ids, entries) = batch::split(action, input.entries, |entry| entry.id.take())?;
+        let results = self
+            .settle(&queue, entries.into_iter().map(to_entry).collect())
+            .await?;
+        batch::write(out, result_entry, &ids, &results, |(), _| {});
         Ok(())
     }
 

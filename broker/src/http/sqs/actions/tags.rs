@@ -9,7 +9,7 @@ use crate::http::sqs::error::SqsError;
 use crate::http::sqs::request::{QueueOnly, TAGS_MAX, TagQueue, Tags, UntagQueue};
 use crate::http::sqs::response::{Repeated, Writer};
 use crate::http::sqs::text::first_invalid;
-use crate::service::queues::{Labels, QueueChange};
+use crate::service::queues::Labels;
 
 const PREFIX: &str = "tag:";
 const KEY_CHARACTERS_MAX: usize = 128;
@@ -23,14 +23,7 @@ impl<S: Storage> Call<'_, S> {
         }
         let _editing = self.begin_label_edit().await?;
         let labels = to_labels(&queue, input.tags, &self.describe(&queue).await?.labels)?;
-        self.update(
-            &queue,
-            QueueChange {
-                labels,
-                ..QueueChange::default()
-            },
-        )
-        .await
+        self.update_labels(&queue, labels).await
     }
 
     pub(super) async fn untag(&self, input: UntagQueue) -> Outcome {
@@ -41,14 +34,7 @@ impl<S: Storage> Call<'_, S> {
         }
         let labels = keys.iter().map(|key| Ok((label_of(key)?, None)));
         let labels = labels.collect::<Result<_, SqsError>>()?;
-        self.update(
-            &queue,
-            QueueChange {
-                labels,
-                ..QueueChange::default()
-            },
-        )
-        .await
+        self.update_labels(&queue, labels).await
     }
 
     pub(super) async fn list_tags(&self, input: QueueOnly, out: &mut Writer) -> Outcome {

@@ -143,7 +143,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Sends deliveries whose lease record has just been applied, except those whose lease it refused.
     pub(super) fn deliver_held(&mut self, held: HeldDeliveries, out: &mut Outbox<S>) {
         let session = held.session;
-        // A session that has been resumed meanwhile was told of these leases, and gives them back.
+        // If the session has resumed since, its resume response listed these leases, and the client releases them.
         if self
             .attached
             .get(&session)
@@ -159,35 +159,37 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         }
         for range in held.ranges {
-            let offsets = (range.offset.0..).take(range.count as usize).map(Offset);
-            if refused.is_empty() {
-                self.deliver(session, leased_run(held.topic, range), out);
-                continue;
+            match refused.is_empty() {
+                true => self.deliver(session, leased_run(held.topic, range), out),
+                false => self.deliver_except(session, leased_run(held.topic, range), &refused, out),
             }
-            for offset in offsets {
-                let (count, delivery) = (1, range.delivery);
-                match refused.contains(&offset) {
-                    true => self.queue.dropped(
-                        session,
-                        &[LeaseRange {
-                            offset,
-                            count,
-                            delivery,
-                        }],
-                    ),
-                    false => self.deliver(
-                        session,
-                        leased_run(
-                            held.topic,
-                            DeliveryRange {
-                                offset,
-                                count,
-                                ..range
-                            },
-                        ),
-                        out,
-                    ),
-                }
+        }
+    }
+
+    /// Sends a run one message at a time. The `refused` offsets are not sent, and give their credit back.
+    fn deliver_except(
+        &mut self,
+        session: SessionId,
+        run: DeliveryRun,
+        refused: &BTreeSet<Offset>,
+        out: &mut Outbox<S>,
+    ) {
+        let (count, delivery) = (1, run.delivery);
+        for offset in (run.offset.0..).take(run.count as usize).map(Offset) {
+            if refused.contains(&offset) {
+                let lease = LeaseRange {
+                    offset,
+                    count,
+                    delivery,
+                };
+                self.queue.dropped(session, &[lease]);
+            } else {
+                let single = DeliveryRun {
+                    offset,
+                    count,
+                    ..run.clone()
+                };
+                self.deliver(session, single, out);
             }
         }
     }

@@ -100,8 +100,8 @@ impl Sender {
 
 /// Refuses requests that a web page may have sent, to a broker that requires no token.
 ///
-/// A page from another site names itself in `Origin`. One that has pointed its own name at the loopback address is its
-/// own origin, but then `Host` has that name.
+/// A cross-site request has a foreign `Origin`. With DNS rebinding the origin matches, but `Host` is then the foreign
+/// site's name.
 pub(super) fn check_browser(config: &ApiConfig, headers: &HeaderMap) -> Result<(), Refusal> {
     let refuse = |text| {
         let error = WireError::new(ErrorCode::Unauthorized, text);

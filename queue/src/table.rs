@@ -184,9 +184,27 @@ impl<K: Key, V: Row> Table<K, V> {
 
     /// Changes a row in place. Returns `None` if there is no such row.
     pub fn edit<T>(&mut self, key: K, edit: impl FnOnce(&mut V) -> T) -> Option<T> {
-        let key = key.pack();
+        self.edit_row(key.pack(), false, edit)
+    }
+
+    /// Like [`edit`](Self::edit), for rows that often change in long runs of consecutive keys. A run decodes its whole
+    /// partition, which is far cheaper than searching the pages for each row.
+    pub fn edit_in_run<T>(&mut self, key: K, edit: impl FnOnce(&mut V) -> T) -> Option<T> {
+        self.edit_row(key.pack(), true, edit)
+    }
+
+    #[inline]
+    fn edit_row<T>(
+        &mut self,
+        key: u128,
+        expects_runs: bool,
+        edit: impl FnOnce(&mut V) -> T,
+    ) -> Option<T> {
         self.flush_if_held(key);
         let (&start, partition) = self.partitions.range_mut(..=key).next_back()?;
+        if expects_runs && partition.continues_run(key, &self.store) && !self.store.is_swamped() {
+            partition.load(&self.store);
+        }
         let result = partition.edit(key, edit, &self.store)?;
         if partition.note_change(self.id, start, &self.store) {
             self.flush(start);

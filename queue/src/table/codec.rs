@@ -29,6 +29,9 @@ pub trait Row: Clone + Debug {
     /// Returns `None` if the bytes are invalid.
     fn decode(input: &mut Decoder<'_>) -> Option<Self>;
 
+    /// Lets a decoded value share the allocations of its neighbor where they are equal. The value does not change.
+    fn share_with(&mut self, _neighbor: &Self) {}
+
     /// Returns the memory that the value uses in addition to its own size.
     fn heap_bytes(&self) -> usize {
         0

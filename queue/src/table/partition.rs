@@ -24,6 +24,8 @@ pub const PAGE_BYTES_MAX: usize = 32 << 10;
 const PAGES_MAX: usize = 16;
 /// While the changes far exceed their budget, a partition is flushed as soon as it has this many.
 const URGENT_FLUSH_CHANGES: usize = 8;
+/// After this many changes to consecutive keys, the following rows are expected to change too.
+const RUN_ROWS: usize = 16;
 /// The memory of a change apart from its value: its place in a half-full tree node, and the allocator's overhead.
 const CHANGE_BYTES: usize = 80;
 /// The memory of a partition's first change: a tree node, and its place in the store's queue.
@@ -272,19 +274,39 @@ impl<V: Row> Partition<V> {
         self.charge(QUEUED_BYTES, 0, store);
     }
 
+    /// Returns whether `key` is unchanged and follows a run of changes to consecutive keys. To keep this cheap, only
+    /// multiples of the run length qualify. If it is true, the partition has changes and is already queued for a flush.
+    #[inline]
+    pub fn continues_run(&self, key: u128, store: &Store) -> bool {
+        let run = store.scaled(RUN_ROWS);
+        !self.pages.is_empty()
+            && key >= run as u128
+            && (key as usize).is_multiple_of(run)
+            && !self.changes.contains_key(&key)
+            && self.changes.range(key - run as u128..key).count() == run
+    }
+
     /// Decodes all stored rows into changes, and frees the pages.
     pub fn load(&mut self, store: &Store) {
         if self.pages.is_empty() {
             return;
         }
-        let mut rows = Vec::new();
+        let mut rows: Vec<(u128, Box<V>)> = Vec::with_capacity(self.len as usize);
         let mut merge = self.merge((0, u128::MAX), store);
         while let Some(key) = merge.advance() {
-            rows.extend(merge.value().map(|value| (key, value.into_owned())));
+            // The borrowed rows are the changes, which are moved below.
+            if let Some(Cow::Owned(mut value)) = merge.value() {
+                if let Some((_, previous)) = rows.last() {
+                    value.share_with(previous);
+                }
+                rows.push((key, Box::new(value)));
+            }
         }
-        let bytes: usize = rows.iter().map(|(_, value)| bytes_of(value)).sum();
+        let changed = std::mem::take(&mut self.changes).into_iter();
+        rows.extend(changed.filter_map(|(key, change)| Some((key, change.value?))));
+        let bytes: usize = rows.iter().map(|(_, value)| bytes_of(&**value)).sum();
         let change = |value| Change {
-            value: Some(Box::new(value)),
+            value: Some(value),
             hides_row: false,
         };
         let changes = rows.into_iter().map(|(key, value)| (key, change(value)));

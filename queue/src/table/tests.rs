@@ -98,7 +98,7 @@ enum Step {
     Insert(u64, u64, u32),
     Remove(u64, u64, usize),
     Pop(u64, u64),
-    Edit(u64),
+    Edit(u64, u64),
     Query(u64, u64),
     Clear,
     /// Begins a snapshot, completes the one in progress, or ends the completed one.
@@ -116,7 +116,7 @@ fn step() -> impl Strategy<Value = Step> {
         12 => (key(), count(), value).prop_map(|(key, count, value)| Step::Insert(key, count, value)),
         10 => (key(), count(), 1..3_usize).prop_map(|(key, count, step)| Step::Remove(key, count, step)),
         4 => (key(), count()).prop_map(|(first, count)| Step::Pop(first, first + count)),
-        4 => key().prop_map(Step::Edit),
+        4 => (key(), count()).prop_map(|(first, count)| Step::Edit(first, count)),
         6 => (key(), key()).prop_map(|(first, end)| Step::Query(first, end)),
         1 => Just(Step::Clear),
         12 => proptest::bool::weighted(0.2).prop_map(|is_lost| Step::Snapshot { is_lost }),
@@ -160,10 +160,11 @@ proptest! {
                     let popped = rig.table.pop_first_in(first..end).map(|(key, value)| (key, *value));
                     prop_assert_eq!(popped, key.and_then(|key| model.remove_entry(&key)));
                 }
-                Step::Edit(key) => {
+                Step::Edit(first, count) => for key in first..first + count {
                     let flip = |value: &mut u32| std::mem::replace(value, !*value);
-                    prop_assert_eq!(rig.table.edit(key, flip), model.get_mut(&key).map(flip));
-                }
+                    let old = if first % 2 == 0 { rig.table.edit(key, flip) } else { rig.table.edit_in_run(key, flip) };
+                    prop_assert_eq!(old, model.get_mut(&key).map(flip));
+                },
                 Step::Query(first, end) => check_queries(&rig.table, &model, first, end),
                 Step::Clear => {
                     rig.table.clear();
@@ -279,6 +280,24 @@ fn a_lookup_and_a_count_read_only_the_pages_that_they_need() {
     assert_eq!(reads(), 1);
     assert_eq!(rig.table.count(5..30_001), 29_996);
     assert_eq!(reads(), 2);
+}
+
+#[test]
+fn consecutive_edits_decode_their_partition_and_scattered_ones_do_not() {
+    let decoded_rows = |step: u64| {
+        let mut rig = Rig::new(64 << 20);
+        (0..2_000).for_each(|key| rig.table.insert_new(key, 7));
+        rig.snapshot();
+        for nth in 0..100 {
+            assert_eq!(
+                rig.table.edit_in_run(500 + nth * step, |value| *value),
+                Some(7)
+            );
+        }
+        assert_eq!(rig.rows().len(), 2_000);
+        rig.table.partitions[&0].changes.len()
+    };
+    assert_eq!((decoded_rows(1), decoded_rows(2)), (2_000, 100));
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl Retries {
         offset: u64,
         read: impl FnOnce(&Retry) -> T,
     ) -> Option<T> {
-        self.entries.edit(offset, |retry| read(retry))
+        self.entries.edit_in_run(offset, |retry| read(retry))
     }
 
     pub fn contains(&self, offset: u64) -> bool {
@@ -91,7 +91,7 @@ impl Retries {
             Some(due)
         };
         for offset in run.first..run.end {
-            match self.entries.edit(offset, lease) {
+            match self.entries.edit_in_run(offset, lease) {
                 None if offset == run.first => return None,
                 None | Some(None) => return Some(offset),
                 Some(due) => self.unschedule(due, offset),

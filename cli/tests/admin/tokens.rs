@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::common::{Broker, WAIT_MAX, run, text, wait};
+use crate::common::{Broker, CONFIG, Running, WAIT_MAX, run, serve_command, text, wait};
 use crate::{assert_has, with_backlog};
 
 fn new_token(broker: &Broker, arguments: &str) -> String {
@@ -107,4 +107,36 @@ fn the_audit_log_names_tokens_and_holds_no_secret() {
         &audit(&broker, "denied.jsonl", 1)[0],
         &json!({"token": "ops", "action": "topic.create", "target": "other", "outcome": "denied"}),
     );
+}
+
+#[test]
+fn the_runbook_replaces_a_lost_token_when_the_api_listener_requires_tokens() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/troubleshooting.md");
+    let page = std::fs::read_to_string(path).unwrap();
+    let start = "millpond serve --config /etc/millpond.toml --listen 127.0.0.1:7400";
+    let (_, documented_flags) = page
+        .lines()
+        .find_map(|line| line.split_once(start))
+        .unwrap();
+
+    let mut broker = Broker::fresh();
+    new_token(&broker, "lost");
+    broker.kill();
+    let config = broker.data.with_file_name(CONFIG);
+    std::fs::write(&config, "api.listen = '127.0.0.1:0'\napi.tls = 'proxy'").unwrap();
+    broker.restart();
+    let denied = broker.run("token new replacement");
+    assert!(denied.err.contains("requires a token"), "{denied:?}");
+    broker.kill();
+
+    let mut serve = serve_command(&broker.data, &broker.listen);
+    serve.arg("--config").arg(config);
+    serve.args(documented_flags.split_whitespace());
+    let mut recovery = Running::start(serve);
+    recovery.line().expect("the broker prints its ready line");
+    let token = new_token(&broker, "replacement");
+    drop(recovery);
+
+    broker.restart();
+    broker.good(&format!("token revoke lost --token {token}"));
 }

@@ -62,8 +62,8 @@ pub async fn under_load(bench: &mut Bench<'_>) -> Result<Sample> {
         .with("retrying", scale.retrying as f64))
 }
 
-/// Returns the number of topics needed for `retrying` retries. A subscription gets no new deliveries once its retries
-/// take 64 MiB.
+/// Returns the number of topics needed for `retrying` retries. In version 0.1.0, which `--broker` can measure, a
+/// subscription gets no new deliveries once its retries take 64 MiB.
 fn topics_for(retrying: u64) -> usize {
     retrying.div_ceil(RETRIES_PER_TOPIC).max(1) as usize
 }
@@ -123,7 +123,7 @@ fn drop_caches() -> bool {
 }
 
 const PREFETCH: u32 = 4_096;
-/// About 56 MB of retry state.
+/// About 56 MB of retry state in version 0.1.0.
 const RETRIES_PER_TOPIC: u64 = 200_000;
 const HOUR: Duration = Duration::from_secs(3_600);
 const LOAD_DURATION: Duration = Duration::from_millis(500);

@@ -213,6 +213,7 @@ impl Broker {
         let serving = Serving {
             store_id: shard.log().store_id(),
             recovery_epoch: shard.log().recovery_epoch(),
+            began: Instant::now(),
         };
         let thread = ShardThread::start(shard, bodies.cache(), metrics.clone())
             .map_err(|e| StartError::io("start threads for", &config.data, e))?;

@@ -1,5 +1,7 @@
 //! The state of a cluster member, as the layers below `cluster` see it.
 
+use std::time::Instant;
+
 use millpond_protocol::call::Members;
 
 /// The highest feature level that this version supports. See `cluster/upgrade.rs`.
@@ -18,6 +20,8 @@ pub struct Routing {
 pub struct Serving {
     pub store_id: [u8; 16],
     pub recovery_epoch: u32,
+    /// A moment before the first client of this period was served.
+    pub began: Instant,
 }
 
 /// The part that a member plays in its cluster.

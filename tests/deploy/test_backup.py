@@ -410,6 +410,28 @@ def test_a_hung_store_costs_only_lag_and_bounded_disk(s3, brokers, round_):
     assert stored(restore(brokers("restored"), url)) == [(0, "while the store ")]
 
 
+def test_the_lag_counts_from_the_start_although_the_backup_thread_runs_late(brokers, tmp_path):
+    # No backup can be written below a file.
+    (tmp_path / "file").touch()
+    broker = brokers("original", f'backup.to = "file://{tmp_path}/file/backups"\n')
+    # On one busy core, the backup's thread of low priority is the last to run.
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cores)})
+    busy = subprocess.Popen(["sh", "-c", "while :; do :; done"])
+    try:
+        for _ in range(20):
+            broker.start()
+            ready = time.monotonic()
+            assert time.monotonic() - ready < metric(broker, "backup_lag_seconds")
+            time.sleep(0.05)
+            assert time.monotonic() - ready < metric(broker, "backup_lag_seconds")
+            broker.kill()
+    finally:
+        busy.kill()
+        busy.wait()
+        os.sched_setaffinity(0, cores)
+
+
 def test_a_continuous_backup_prunes_itself(brokers, tmp_path):
     url = f"file://{tmp_path}/backups"
     broker = start(brokers("original", f'backup.to = "{url}"\nbackup.lag_ms = "100ms"\nbackup.keep_ms = "1s"\n'))

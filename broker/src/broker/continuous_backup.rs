@@ -48,7 +48,8 @@ impl ContinuousBackup {
             location,
             failure: None,
         };
-        context.metrics.backup.set_lag_target(writer.lag);
+        let routing = context.cluster.routing();
+        context.metrics.backup.track_lag(writer.lag, routing);
         let (stop, stopping) = oneshot::channel();
         let (report, stopped) = oneshot::channel::<()>();
         let run = move || {
@@ -64,14 +65,7 @@ impl ContinuousBackup {
                         () = Box::pin(writer.run()) => {}
                     }
                 }),
-                Err(error) => {
-                    tracing::error!(%error, "the continuous backup cannot start");
-                    writer
-                        .context
-                        .metrics
-                        .backup
-                        .set_stored_until(Some(Instant::now()));
-                }
+                Err(error) => tracing::error!(%error, "the continuous backup cannot start"),
             }
             drop((writer, report));
         };
@@ -108,15 +102,10 @@ impl Writer {
     async fn run(&mut self) {
         let context = self.context.clone();
         loop {
-            context.metrics.backup.set_stored_until(None);
             context.cluster.serving().await;
             let Some(serving) = context.cluster.serving_now() else {
                 continue;
             };
-            context
-                .metrics
-                .backup
-                .set_stored_until(Some(Instant::now()));
             tokio::select! {
                 () = self.serve() => return,
                 _ = context.cluster.ended(serving) => {}
@@ -144,7 +133,7 @@ impl Writer {
             };
             let is_stored = last.as_ref().is_some_and(|last| last.index == index);
             if is_stored {
-                context.metrics.backup.set_stored_until(Some(began));
+                context.metrics.backup.set_stored_until(began);
             }
             // Half of the lag is left for uploading. A new snapshot brings the backup forward, because the one after it
             // lets the log reclaim entries that restoring to a moment needs.
@@ -165,7 +154,7 @@ impl Writer {
                     continue;
                 }
             };
-            context.metrics.backup.set_stored_until(Some(began));
+            context.metrics.backup.set_stored_until(began);
             context.metrics.backup.completed();
             if self.failure.take().is_some() || last.is_none() {
                 tracing::info!(

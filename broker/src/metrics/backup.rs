@@ -1,5 +1,6 @@
 //! The metrics of backups.
 
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
@@ -7,10 +8,15 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use tokio::sync::watch;
+
+use crate::cluster_state::Routing;
 
 #[derive(Debug, Default)]
 pub(crate) struct BackupMetrics {
-    /// The moment up to which everything is in the store, or `None` if this broker writes no backups at present.
+    /// Tells whether and since when this broker serves. Set only if a continuous backup is configured.
+    routing: OnceLock<watch::Receiver<Routing>>,
+    /// The moment up to which everything is in the store, or `None` before this process's first backup.
     stored_until: Mutex<Option<Instant>>,
     lag: Gauge<f64, AtomicU64>,
     lag_target: Gauge<f64, AtomicU64>,
@@ -36,18 +42,26 @@ impl BackupMetrics {
         registry.register("backup_pinned_bytes", pinned, self.pinned_bytes.clone());
     }
 
-    /// Computes the lag for a scrape, so that it grows even if the backup's thread hangs.
+    /// Computes the lag for a scrape, so that it grows even if the backup's thread hangs or has not run yet.
     pub(super) fn refresh(&self) {
-        let lag = self.stored_until.lock().map(|until| until.elapsed());
+        let lag = self.lag_start().map(|start| start.elapsed());
         self.lag.set(lag.unwrap_or_default().as_secs_f64());
     }
 
-    pub(crate) fn set_lag_target(&self, target: Duration) {
+    /// Returns the moment from which the lag counts, or `None` if this broker writes no backups at present.
+    fn lag_start(&self) -> Option<Instant> {
+        let began = self.routing.get()?.borrow().serving?.began;
+        Some(self.stored_until.lock().unwrap_or(began).max(began))
+    }
+
+    /// Reports a lag from now on, whenever `routing` says that this broker serves.
+    pub(crate) fn track_lag(&self, target: Duration, routing: watch::Receiver<Routing>) {
+        self.routing.get_or_init(|| routing);
         self.lag_target.set(target.as_secs_f64());
     }
 
-    pub(crate) fn set_stored_until(&self, until: Option<Instant>) {
-        *self.stored_until.lock() = until;
+    pub(crate) fn set_stored_until(&self, until: Instant) {
+        *self.stored_until.lock() = Some(until);
     }
 
     pub(crate) fn set_pinned(&self, bytes: u64) {
@@ -64,5 +78,39 @@ impl BackupMetrics {
 
     pub(crate) fn failed(&self) {
         self.failures.inc();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster_state::Serving;
+
+    #[test]
+    fn the_lag_follows_leadership_without_the_backup_thread() {
+        let start = Instant::now();
+        let [elected, stored, reelected] = [1, 2, 3].map(|n| start + Duration::from_secs(n));
+        let (routing, view) = watch::channel(Routing::default());
+        let serve_since = |began: Option<Instant>| {
+            let serving = began.map(|began| Serving {
+                store_id: [0; 16],
+                recovery_epoch: 0,
+                began,
+            });
+            routing.send_modify(|routing| routing.serving = serving);
+        };
+        let metrics = BackupMetrics::default();
+        assert_eq!(metrics.lag_start(), None);
+        metrics.track_lag(Duration::from_secs(1), view);
+        assert_eq!(metrics.lag_start(), None);
+
+        serve_since(Some(elected));
+        assert_eq!(metrics.lag_start(), Some(elected));
+        metrics.set_stored_until(stored);
+        assert_eq!(metrics.lag_start(), Some(stored));
+        serve_since(None);
+        assert_eq!(metrics.lag_start(), None);
+        serve_since(Some(reelected));
+        assert_eq!(metrics.lag_start(), Some(reelected));
     }
 }

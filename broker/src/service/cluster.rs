@@ -81,6 +81,11 @@ impl Cluster {
         self.routing.borrow().serving
     }
 
+    /// Returns a view of the routing state, for the layers below this one.
+    pub fn routing(&self) -> watch::Receiver<Routing> {
+        self.routing.clone()
+    }
+
     /// Returns whether this broker serves clients at the moment.
     pub fn is_serving_here(&self) -> bool {
         self.routing.borrow().serving.is_some()

@@ -7,6 +7,7 @@
 mod api;
 mod builder;
 mod continuous_backup;
+mod data_directory;
 mod first_token;
 mod forming;
 mod founding;
@@ -15,11 +16,10 @@ mod opening;
 mod restoring;
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use millpond_wal::storage::{DirStorage, Mapping};
+use millpond_wal::storage::DirStorage;
 use quinn::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -27,17 +27,17 @@ use tokio::task::JoinSet;
 use self::api::{ApiRuntime, StartingApi, TlsUpdates};
 pub use self::builder::BrokerBuilder;
 use self::continuous_backup::ContinuousBackup;
+use self::data_directory::{open_sqs_keys, open_storage, save_first_anchor};
 pub use self::founding::Founded;
 #[doc(hidden)]
 pub use self::restoring::{LostMessages, Restored, restore};
 use crate::bodies::Bodies;
-use crate::clock::{self, ANCHOR_BYTES, SystemClock, save_anchor};
-use crate::cluster::{Member, MemberParts, setup};
+use crate::clock::{self, SystemClock, save_anchor};
+use crate::cluster::{Member, MemberParts};
 use crate::cluster_state::Serving;
 #[doc(hidden)]
 pub use crate::compat::broker_aliases::*;
-use crate::config::{ClusterConfig, Config};
-use crate::disk::space_of;
+use crate::config::Config;
 use crate::health::{Health, Pressure, Stage};
 use crate::memory::allocator;
 use crate::quic::{connection, identity, transport};
@@ -45,7 +45,6 @@ use crate::runner::thread::{ControlMessage, ShardHandle, ShardThread, StopError}
 use crate::service::audit::AuditLog;
 use crate::service::auth::Caller;
 use crate::service::cluster::Cluster;
-use crate::service::sqs_keys::SqsKeys;
 use crate::service::{Context, audit};
 use crate::shard::member::MemberError;
 use crate::shard::{Fatal, ShardOptions};
@@ -491,59 +490,6 @@ async fn wait_until_settled(endpoint: &quinn::Endpoint, shard: &ShardHandle<Stor
 async fn wait_until_closed(socket: &Weak<dyn quinn::AsyncUdpSocket>) {
     while socket.strong_count() > 0 {
         tokio::time::sleep(SOCKET_POLL_INTERVAL).await;
-    }
-}
-
-/// Like [`lock_storage`], but refuses a directory that is only partly restored.
-fn open_storage(config: &mut Config, cluster: &mut ClusterConfig) -> Result<Store, StartError> {
-    let storage = lock_storage(config, cluster)?;
-    restoring::check_finished(&config.data).map(|()| storage)
-}
-
-/// Creates and locks the data directory, and fits the settings to the size of its disk.
-fn lock_storage(config: &mut Config, cluster: &mut ClusterConfig) -> Result<Store, StartError> {
-    create_data_directory(&config.data)?;
-    let space = space_of(&config.data)
-        .map_err(|e| StartError::io("check the disk space of", &config.data, e))?;
-    config.fit_disk(space.total_bytes);
-    cluster.fit_disk(space.total_bytes);
-    let mapping = if config.log.mmap {
-        Mapping::On
-    } else {
-        Mapping::Off
-    };
-    let path = config.data.join(LOG_FOLDER);
-    DirStorage::open(&path, mapping).map_err(|e| StartError::data_directory(&config.data, e))
-}
-
-fn create_data_directory(path: &Path) -> Result<(), StartError> {
-    std::fs::create_dir_all(path).map_err(|source| StartError::DataFolder {
-        path: path.to_owned(),
-        source,
-    })
-}
-
-/// Saves the clock anchor at startup. A full disk must not prevent startup, so that error is only logged. Without an
-/// anchor, the next startup behaves as it does after a reboot.
-fn save_first_anchor(data: &Path, anchor: &[u8; ANCHOR_BYTES]) -> Result<(), StartError> {
-    match save_anchor(data, anchor) {
-        Err(error) if millpond_wal::storage::is_full(error.kind()) => {
-            tracing::warn!(%error, "the clock's anchor was not saved");
-            Ok(())
-        }
-        saved => saved.map_err(|e| StartError::io("write", data, e)),
-    }
-}
-
-/// Loads the SQS key, or creates it. A full disk must not prevent startup, so the broker then runs without key pairs.
-fn open_sqs_keys(data: &Path) -> Result<SqsKeys, StartError> {
-    match setup::sqs_key(data) {
-        Ok(key) => Ok(SqsKeys::new(Some(key))),
-        Err(error) if millpond_wal::storage::is_full(error.kind()) => {
-            tracing::warn!(%error, "the SQS key was not saved, so tokens have no SQS key pairs until the next start");
-            Ok(SqsKeys::new(None))
-        }
-        Err(error) => Err(StartError::io("use the SQS key in", data, error)),
     }
 }
 

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use millpond_wal::Log;
 
-use super::{BrokerBuilder, Store, open_storage, shard_options};
+use super::data_directory::open_storage;
+use super::{BrokerBuilder, Store, shard_options};
 use crate::clock::{Clock, SystemClock, load_anchor};
 use crate::cluster::setup;
 use crate::config::{ClusterConfig, Config};

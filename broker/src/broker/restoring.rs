@@ -5,13 +5,14 @@
 //! directory until all of that is done.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use millpond_wal::Severity;
 use millpond_wal::storage::Storage;
 use tokio::task::spawn_blocking;
 
-use super::{BrokerBuilder, LOG_FOLDER, Store, lock_storage, shard_options};
+use super::data_directory::{RESTORE_MARKER, lock_storage, restore_marker};
+use super::{BrokerBuilder, LOG_FOLDER, Store, shard_options};
 use crate::backup::{Backup, BackupError, KEY_FILES, Progress, Repository, Selected};
 use crate::clock::SystemClock;
 use crate::config::Config;
@@ -19,9 +20,6 @@ use crate::shard::{Outbox, Shard};
 use crate::small_file::{Readers, replace};
 use crate::start_error::StartError;
 use crate::tls;
-
-/// The file that marks a data directory whose restore has not finished.
-const MARKER: &str = "restoring";
 
 /// The treatment of messages that were corrupt on the broker's disk when they were backed up.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -63,18 +61,18 @@ pub async fn restore(
     let (mut config, mut cluster, _) = builder.into_parts();
     let data = config.data.clone();
     let failed = |error| StartError::io("restore into", &data, error);
-    let is_unfinished = marker(&data).exists();
+    let is_unfinished = restore_marker(&data).exists();
     if !is_vacant(&data).map_err(failed)? {
         return Err(BackupError::NotEmpty(data));
     }
     std::fs::create_dir_all(&data).map_err(failed)?;
     // The marker comes before the log's directory, and the lock before anything is deleted.
     if !is_unfinished {
-        std::fs::File::create_new(marker(&data)).map_err(failed)?;
+        std::fs::File::create_new(restore_marker(&data)).map_err(failed)?;
     }
     sync_directory(&data).map_err(failed)?;
     let storage = lock_storage(&mut config, &mut cluster)?;
-    if !marker(&data).exists() {
+    if !restore_marker(&data).exists() {
         // Another restore has finished meanwhile.
         return Err(BackupError::NotEmpty(data));
     }
@@ -87,7 +85,7 @@ pub async fn restore(
         let warnings = verify(&storage, lost)?;
         let store_id = adopt(&config, &storage)?;
         save_keys(&config.data, &base)?;
-        std::fs::remove_file(marker(&config.data))?;
+        std::fs::remove_file(restore_marker(&config.data))?;
         sync_directory(&config.data)?;
         Ok(Restored {
             index,
@@ -98,15 +96,6 @@ pub async fn restore(
     spawn_blocking(finish).await.map_err(io::Error::other)?
 }
 
-/// Fails if a restore into the data directory has begun and not finished.
-pub(super) fn check_finished(data: &Path) -> Result<(), StartError> {
-    if !marker(data).exists() {
-        return Ok(());
-    }
-    let text = "a restore into it has not finished; run `millpond backup restore` again, or delete the directory";
-    Err(StartError::io("use", data, io::Error::other(text)))
-}
-
 /// Returns whether a directory has nothing that a restore could destroy.
 fn is_vacant(data: &Path) -> io::Result<bool> {
     let entries = match std::fs::read_dir(data) {
@@ -114,8 +103,8 @@ fn is_vacant(data: &Path) -> io::Result<bool> {
         entries => entries?,
     };
     // The root of a new file system has `lost+found`.
-    let allowed: &[&str] = match marker(data).exists() {
-        true => &["lost+found", MARKER, LOG_FOLDER, "tls"],
+    let allowed: &[&str] = match restore_marker(data).exists() {
+        true => &["lost+found", RESTORE_MARKER, LOG_FOLDER, "tls"],
         false => &["lost+found"],
     };
     for entry in entries {
@@ -194,10 +183,6 @@ fn save_keys(data: &Path, backup: &Backup) -> io::Result<()> {
         }
     }
     sync_directory(data)
-}
-
-fn marker(data: &Path) -> PathBuf {
-    data.join(MARKER)
 }
 
 fn sync_directory(path: &Path) -> io::Result<()> {

@@ -1,0 +1,92 @@
+//! Prepares the data directory: creates and locks it, and writes the small files that a starting broker needs.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use millpond_wal::storage::{DirStorage, Mapping};
+
+use super::{LOG_FOLDER, Store};
+use crate::clock::{ANCHOR_BYTES, save_anchor};
+use crate::cluster::setup;
+use crate::config::{ClusterConfig, Config};
+use crate::disk::space_of;
+use crate::service::sqs_keys::SqsKeys;
+use crate::start_error::StartError;
+
+/// The file that marks a data directory whose restore has not finished.
+pub(super) const RESTORE_MARKER: &str = "restoring";
+
+/// Like [`lock_storage`], but refuses a directory that is only partly restored.
+pub(super) fn open_storage(
+    config: &mut Config,
+    cluster: &mut ClusterConfig,
+) -> Result<Store, StartError> {
+    let storage = lock_storage(config, cluster)?;
+    check_restore_finished(&config.data).map(|()| storage)
+}
+
+/// Creates and locks the data directory, and fits the settings to the size of its disk.
+pub(super) fn lock_storage(
+    config: &mut Config,
+    cluster: &mut ClusterConfig,
+) -> Result<Store, StartError> {
+    create_data_directory(&config.data)?;
+    let space = space_of(&config.data)
+        .map_err(|e| StartError::io("check the disk space of", &config.data, e))?;
+    config.fit_disk(space.total_bytes);
+    cluster.fit_disk(space.total_bytes);
+    let mapping = if config.log.mmap {
+        Mapping::On
+    } else {
+        Mapping::Off
+    };
+    let path = config.data.join(LOG_FOLDER);
+    DirStorage::open(&path, mapping).map_err(|e| StartError::data_directory(&config.data, e))
+}
+
+/// Fails if a restore into the data directory has begun and not finished.
+fn check_restore_finished(data: &Path) -> Result<(), StartError> {
+    if !restore_marker(data).exists() {
+        return Ok(());
+    }
+    let text = "a restore into it has not finished; run `millpond backup restore` again, or delete the directory";
+    Err(StartError::io("use", data, io::Error::other(text)))
+}
+
+pub(super) fn restore_marker(data: &Path) -> PathBuf {
+    data.join(RESTORE_MARKER)
+}
+
+fn create_data_directory(path: &Path) -> Result<(), StartError> {
+    std::fs::create_dir_all(path).map_err(|source| StartError::DataFolder {
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// Saves the clock anchor at startup. A full disk must not prevent startup, so that error is only logged. Without an
+/// anchor, the next startup behaves as it does after a reboot.
+pub(super) fn save_first_anchor(
+    data: &Path,
+    anchor: &[u8; ANCHOR_BYTES],
+) -> Result<(), StartError> {
+    match save_anchor(data, anchor) {
+        Err(error) if millpond_wal::storage::is_full(error.kind()) => {
+            tracing::warn!(%error, "the clock's anchor was not saved");
+            Ok(())
+        }
+        saved => saved.map_err(|e| StartError::io("write", data, e)),
+    }
+}
+
+/// Loads the SQS key, or creates it. A full disk must not prevent startup, so the broker then runs without key pairs.
+pub(super) fn open_sqs_keys(data: &Path) -> Result<SqsKeys, StartError> {
+    match setup::sqs_key(data) {
+        Ok(key) => Ok(SqsKeys::new(Some(key))),
+        Err(error) if millpond_wal::storage::is_full(error.kind()) => {
+            tracing::warn!(%error, "the SQS key was not saved, so tokens have no SQS key pairs until the next start");
+            Ok(SqsKeys::new(None))
+        }
+        Err(error) => Err(StartError::io("use the SQS key in", data, error)),
+    }
+}

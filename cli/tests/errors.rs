@@ -1,10 +1,6 @@
 //! Tests of user errors, outages and signals. Each case must give the right exit code and a message that says what to
 //! do.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
-mod common;
-
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -14,7 +10,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use common::{Broker, Run, Running, WAIT_MAX, millpond, run, serve_command, signal};
+use crate::common::{Broker, Run, Running, WAIT_MAX, millpond, run, serve_command, signal};
 use serde_json::{Value, json};
 
 #[test]
@@ -211,7 +207,7 @@ fn a_missing_broker_or_ca_is_retriable() {
     let mut command = millpond();
     let dir = tempfile::tempdir().unwrap();
     command.arg("status").arg("--data").arg(dir.path());
-    let run = common::run(command);
+    let run = crate::common::run(command);
     assert_eq!(run.code, 3, "{run:?}");
     assert!(run.err.contains("millpond serve"), "{run:?}");
 }
@@ -275,12 +271,12 @@ fn in_shell(first: &str, command: &std::process::Command) -> std::process::Comma
 #[test]
 fn a_broker_raises_its_descriptor_limit_to_the_hard_limit() {
     let dir = tempfile::tempdir().unwrap();
-    let serve = common::serve_command(&dir.path().join("data"), "127.0.0.1:0");
+    let serve = crate::common::serve_command(&dir.path().join("data"), "127.0.0.1:0");
     let limited = in_shell("ulimit -S -n 100 && ulimit -H -n 200 &&", &serve);
-    let mut broker = common::Running::start(limited);
+    let mut broker = crate::common::Running::start(limited);
     assert!(broker.line().is_some(), "it is ready");
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", broker.child.id())).unwrap();
-    common::signal(broker.child.id(), "TERM");
+    crate::common::signal(broker.child.id(), "TERM");
     assert_eq!(broker.end().0, 0);
     let files = limits
         .lines()

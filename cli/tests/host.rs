@@ -1,12 +1,10 @@
 //! Runs the broker on unusual hosts, simulated with namespaces. A test is skipped with a note if the kernel or the
 //! user's privileges do not allow its namespace.
 
-mod common;
-
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use common::{CONFIG, Run, Running, millpond, run, serve_command, signal, text};
+use crate::common::{CONFIG, Run, Running, millpond, run, serve_command, signal, text};
 use serde_json::Value;
 
 /// A broker in its own namespaces.
@@ -95,7 +93,7 @@ fn a_broker_on_ramfs_takes_messages_and_has_its_reserve_and_spare_segments() {
     );
     let size = |name| std::fs::metadata(broker.file(name)).map(|file| file.len());
     assert_eq!(size("reserve").unwrap(), 32 << 20);
-    common::wait::until(common::WAIT_MAX, || {
+    crate::common::wait::until(crate::common::WAIT_MAX, || {
         let files = std::fs::read_dir(broker.file("log")).unwrap().flatten();
         let mut spares =
             files.filter(|file| file.file_name().to_string_lossy().starts_with("spare-"));

@@ -1,15 +1,11 @@
 //! Tests with files and values as users really have them: the input of `send`, and the configuration of `serve`.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
-mod common;
-
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::Stdio;
 
-use common::{Broker, Run, Running, millpond, run, serve_command, text};
+use crate::common::{Broker, Run, Running, millpond, run, serve_command, text};
 use serde_json::{Value, json};
 
 const SMALL: &str = "log.segment_bytes = \"2MiB\"\ndisk.reserve_bytes = \"4MiB\"\n";
@@ -394,7 +390,7 @@ fn a_drop_is_logged_with_its_topic_and_count() {
     broker.good("topic create small --max-messages 2 --on-limit drop");
     broker.good("send small a b");
     broker.good("send small c");
-    common::wait::until(common::WAIT_MAX, || {
+    crate::common::wait::until(crate::common::WAIT_MAX, || {
         let text = fs::read_to_string(log.path()).unwrap();
         let mut lines = text
             .lines()

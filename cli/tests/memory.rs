@@ -4,10 +4,6 @@
 //! The broker runs in its own process, so the measurement is the one that an operator would see. The raw clients share
 //! one UDP socket, so the test needs few descriptors itself, whatever `ulimit -n` allows.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
-mod common;
-
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,15 +1,11 @@
 //! Corrupts a stored log in each possible way, and checks what an operator sees: the report of `log verify`, the effect
 //! of `log salvage` where it is needed, and the messages that the broker serves afterwards.
 
-#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
-mod common;
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use common::{Broker, CONFIG, Run, WAIT_MAX, millpond, run, serve_command, text, wait};
+use crate::common::{Broker, CONFIG, Run, WAIT_MAX, millpond, run, serve_command, text, wait};
 use millpond_client::{Client, MessageView, Offset, PeekedMessage};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use serde_json::Value;

@@ -1,13 +1,9 @@
 //! Tables, `peek --last`, `peek --follow`, `status --watch`, completions and man pages.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
-mod common;
-
 use std::io::{BufReader, Write};
 use std::process::{Command, Stdio};
 
-use common::{Broker, Running, WAIT_MAX, millpond, run, signal, wait};
+use crate::common::{Broker, Running, WAIT_MAX, millpond, run, signal, wait};
 use serde_json::Value;
 
 fn broker() -> Broker {

@@ -1,11 +1,9 @@
 //! End-to-end workflows: messages go from a file to a failing worker, to the dead letters, and back.
 
-mod common;
-
 use std::fs;
 use std::time::{Duration, Instant};
 
-use common::{Broker, Run, Running, WAIT_MAX, text, wait};
+use crate::common::{Broker, Run, Running, WAIT_MAX, text, wait};
 use serde_json::{Value, json};
 
 #[test]

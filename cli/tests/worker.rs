@@ -1,12 +1,10 @@
 //! `receive` as a worker (`--exec`) and as a viewer (`--release`).
 
-mod common;
-
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use common::{Broker, Run, Running, WAIT_MAX, run, signal, text, wait};
+use crate::common::{Broker, Run, Running, WAIT_MAX, run, signal, text, wait};
 use serde_json::{Value, json};
 
 /// Starts a broker with the subscription `orders/work` and sends `messages` to it.

@@ -1,11 +1,8 @@
 //! Tests connecting, control requests and their error messages against a scripted broker.
 
-mod failover;
-mod fake;
-
 use std::time::Duration;
 
-use fake::{FakeBroker, WIDE, with_timeout};
+use crate::fake::{FakeBroker, WIDE, with_timeout};
 use millpond_client::{
     Client, ClientBuilder, DeadFilter, Delivery, Error, ErrorClass, ErrorCode, Job, Offset,
     Receipt, Request, Response, SettleReceipt, StreamSubscription, Subscription, TopicConfig,

@@ -1,15 +1,8 @@
 //! Tests consumers of queue subscriptions against a scripted broker.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a helper should fail the test"
-)]
-
-mod fake;
-
 use std::time::{Duration, Instant};
 
-use fake::{
+use crate::fake::{
     Duplex, FakeBroker, FakeConnection, acks, credit, lease, opened, settle, settled, with_timeout,
 };
 use futures_util::{FutureExt, StreamExt};

@@ -1,15 +1,8 @@
 //! Tests producers against a scripted broker.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a helper should fail the test"
-)]
-
-mod fake;
-
 use std::time::Duration;
 
-use fake::{FakeBroker, WIDE, with_timeout};
+use crate::fake::{FakeBroker, WIDE, with_timeout};
 use millpond_client::{
     Error, ErrorClass, ErrorCode, Message, Offset, Producer, ProducerBuilder, Receipt, WireError,
 };
@@ -23,16 +16,16 @@ const FIRST: ProducerHandle = ProducerHandle(1);
 
 async fn open(
     client: &millpond_client::Client,
-    connection: &fake::FakeConnection,
-) -> (Producer, fake::Duplex) {
+    connection: &crate::fake::FakeConnection,
+) -> (Producer, crate::fake::Duplex) {
     open_with(client.producer("orders"), connection, WIDE).await
 }
 
 async fn open_with(
     producer: ProducerBuilder,
-    connection: &fake::FakeConnection,
+    connection: &crate::fake::FakeConnection,
     credit: Credit,
-) -> (Producer, fake::Duplex) {
+) -> (Producer, crate::fake::Duplex) {
     let (producer, (open, stream)) = tokio::join!(producer.open(), connection.producer(0, credit));
     assert_eq!(open.topic, "orders");
     (producer.unwrap(), stream)
@@ -41,8 +34,8 @@ async fn open_with(
 /// Returns a producer with a short send timeout, and a message that the broker has received but does not ack.
 async fn unacked_producer(
     client: &millpond_client::Client,
-    connection: &fake::FakeConnection,
-) -> (Producer, fake::Duplex, Receipt) {
+    connection: &crate::fake::FakeConnection,
+) -> (Producer, crate::fake::Duplex, Receipt) {
     let limit = Duration::from_secs(1);
     let builder = client.producer("orders").send_timeout(limit);
     let (producer, mut stream) = open_with(builder, connection, WIDE).await;
@@ -450,8 +443,8 @@ async fn after_lost_openings(
 ) -> (
     Producer,
     millpond_client::Receipt,
-    fake::FakeConnection,
-    fake::Duplex,
+    crate::fake::FakeConnection,
+    crate::fake::Duplex,
 ) {
     let builder = broker.client().request_timeout(Duration::from_millis(500));
     let (client, connection) = broker.connected_as(builder).await;

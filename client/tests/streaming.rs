@@ -1,15 +1,8 @@
 //! Tests consumers of stream subscriptions against a scripted broker.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a helper should fail the test"
-)]
-
-mod fake;
-
 use std::time::Duration;
 
-use fake::{Duplex, FakeBroker, FakeConnection, opened, with_timeout};
+use crate::fake::{Duplex, FakeBroker, FakeConnection, opened, with_timeout};
 use millpond_client::{
     Client, Error, Offset, Request, Response, StartAt, StreamMessage, StreamSubscription,
     SubscribeBuilder, SubscriptionConfig, SubscriptionMode,

@@ -1,17 +1,12 @@
 //! Tests workers against a scripted broker.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a helper should fail the test"
-)]
-
-mod fake;
-
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use fake::{Duplex, FakeBroker, WIDE, acks, credit, lease, opened, settle, settled, with_timeout};
+use crate::fake::{
+    Duplex, FakeBroker, WIDE, acks, credit, lease, opened, settle, settled, with_timeout,
+};
 use millpond_client::{
     Client, ErrorCode, Job, Message, Nack, Outcome, Reject, SubscriptionMode, WireError,
 };

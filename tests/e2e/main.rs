@@ -5,11 +5,11 @@
 //! Each test starts its own embedded broker with a temporary data directory (`common`), so tests can run in parallel.
 //! Most modules cover one feature as a user of the client sees it. `protocol_violations`, `resource_hogs` and `attack`
 //! use a peer that writes frames by hand (`raw`) to check that a misbehaving client gets a clear error and does not
-//! affect the others.
+//! affect the others. `net` puts a faulty network between them.
 //!
 //! # Rerunning a failure
 //!
-//! The tests use real time and no seeds. Rerun one by name:
+//! The tests use real time, and only `net` has a seed. Rerun one by name:
 //!
 //! ```text
 //! cargo test --test e2e dead_letters:: -- --nocapture
@@ -37,6 +37,7 @@ mod lanes;
 mod leases;
 mod limits;
 mod metrics;
+mod net;
 mod producers;
 mod protocol_violations;
 mod queue_mode;

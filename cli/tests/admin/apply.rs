@@ -5,9 +5,9 @@ use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
+use crate::admin::{backlog, dead_letter, with_backlog};
 use crate::common::terminal::{PROMPT, on_terminal};
 use crate::common::{Broker, Run, Server, port, run};
-use crate::{backlog, dead_letter, with_backlog};
 
 const EVERYTHING: &str = include_str!("everything.toml");
 /// A broker that requires no token accepts any key pair.

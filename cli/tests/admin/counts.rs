@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::{assert_has, backlog, dead_letter, wait_for_backlog, with_backlog};
+use crate::admin::{assert_has, backlog, dead_letter, wait_for_backlog, with_backlog};
 
 #[test]
 fn an_offset_past_the_end_is_refused_and_changes_nothing() {

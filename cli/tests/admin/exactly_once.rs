@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
+use crate::admin::{assert_has, backlog, with_backlog};
 use crate::common::{Broker, run};
-use crate::{assert_has, backlog, with_backlog};
 
 #[test]
 fn a_send_with_a_key_can_be_repeated() {

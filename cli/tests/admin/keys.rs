@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::{assert_has, with_backlog};
+use crate::admin::{assert_has, with_backlog};
 
 #[test]
 fn changeable_rules_are_set_shown_and_removed() {

@@ -1,7 +1,7 @@
 //! Confirmation prompts on a terminal.
 
+use crate::admin::{backlog, dead_letter, with_backlog};
 use crate::common::terminal::{PROMPT, on_terminal};
-use crate::{backlog, dead_letter, with_backlog};
 
 #[test]
 fn every_destructive_command_prompts_and_declining_changes_nothing() {

@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
+use crate::admin::{assert_has, with_backlog};
 use crate::common::Broker;
-use crate::{assert_has, with_backlog};
 
 #[test]
 fn more_attempts_raise_the_deliveries_unless_both_are_given() {

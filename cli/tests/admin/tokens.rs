@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
+use crate::admin::{assert_has, with_backlog};
 use crate::common::{Broker, CONFIG, Running, WAIT_MAX, run, serve_command, text, wait};
-use crate::{assert_has, with_backlog};
 
 fn new_token(broker: &Broker, arguments: &str) -> String {
     text(&broker.json(&format!("token new {arguments}"))["token"])

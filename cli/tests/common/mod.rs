@@ -1,8 +1,5 @@
 //! Test harness: a real broker process on free ports, and client commands that connect to it.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-#![allow(dead_code, reason = "each test file uses its own part of the harness")]
-
 pub mod terminal;
 pub mod wait;
 

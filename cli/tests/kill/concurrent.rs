@@ -1,8 +1,8 @@
 //! Several producers and consumers run concurrently while the broker is repeatedly killed or terminated.
 
 use crate::common::Broker;
-use crate::load::Load;
-use crate::rounds;
+use crate::kill::load::Load;
+use crate::kill::rounds;
 
 #[test]
 fn concurrent_clients_lose_and_duplicate_nothing_across_restarts() {

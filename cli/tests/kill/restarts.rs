@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 
 use crate::common::{Broker, Running, WAIT_MAX, signal, text};
-use crate::{lines, rounds};
+use crate::kill::{lines, rounds};
 
 #[test]
 fn resending_a_file_after_sender_and_broker_were_killed_stores_it_once() {

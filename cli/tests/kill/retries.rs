@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use crate::common::Broker;
-use crate::{lines, rounds};
+use crate::kill::{lines, rounds};
 
 const MESSAGES: u64 = 200;
 const BACKOFF: Duration = Duration::from_millis(300);

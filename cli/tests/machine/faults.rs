@@ -5,12 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use crate::broker::ProcessExit;
-use crate::disk::LoopDisk;
-use crate::strace::Strace;
-use crate::sync_order::without_direct_io;
-use crate::world::World;
-use crate::{repeat, report};
+use crate::machine::broker::ProcessExit;
+use crate::machine::disk::LoopDisk;
+use crate::machine::strace::Strace;
+use crate::machine::sync_order::without_direct_io;
+use crate::machine::world::World;
+use crate::machine::{repeat, report};
 
 /// System calls, and the values of N for which a thread's Nth call kills the process.
 const KILLS: [(&str, &[u32]); 8] = [

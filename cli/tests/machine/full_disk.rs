@@ -8,10 +8,10 @@ use millpond_client::{
 };
 use tokio::time::timeout;
 
-use crate::broker::{Launch, ProcessExit, write_config};
-use crate::disk::SmallDisk;
-use crate::wait;
-use crate::world::World;
+use crate::common::wait;
+use crate::machine::broker::{Launch, ProcessExit, write_config};
+use crate::machine::disk::SmallDisk;
+use crate::machine::world::World;
 
 const DISK_MIB: u64 = 64;
 /// Less free space than the hard limit, which leaves space for the largest message.

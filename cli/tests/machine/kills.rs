@@ -1,7 +1,7 @@
 //! Kills the broker with SIGKILL at random times under load.
 
-use crate::repeat;
-use crate::world::World;
+use crate::machine::repeat;
+use crate::machine::world::World;
 
 /// The number of kills per world, and of worlds by default. A soak run repeats the worlds.
 const KILLS: u64 = 50;

@@ -7,7 +7,7 @@ use millpond_client::{
 };
 use tokio::time::timeout;
 
-use crate::world::World;
+use crate::machine::world::World;
 
 /// One pause below the client's idle timeout, and one above.
 const PAUSES_S: [u64; 2] = [3, 8];

@@ -1,8 +1,8 @@
 //! Cuts the power of an ext4 file system under load.
 
-use crate::disk::LoopDisk;
-use crate::repeat;
-use crate::world::World;
+use crate::machine::disk::LoopDisk;
+use crate::machine::repeat;
+use crate::machine::world::World;
 
 /// The number of power cuts per world, and of worlds by default. A soak run repeats the worlds.
 const CUTS: u64 = 100;

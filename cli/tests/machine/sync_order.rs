@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime};
 
 use millpond_client::{Message, TopicConfig};
 
-use crate::broker::{Launch, write_config};
-use crate::clients::connect;
-use crate::disk::LoopDisk;
-use crate::load::runtime;
-use crate::strace::{Call, Strace, durable_at};
-use crate::world::World;
+use crate::machine::broker::{Launch, write_config};
+use crate::machine::clients::connect;
+use crate::machine::disk::LoopDisk;
+use crate::machine::load::runtime;
+use crate::machine::strace::{Call, Strace, durable_at};
+use crate::machine::world::World;
 
 /// The number of nonexistent directories in the loader's search path. See [`without_direct_io`].
 const SEARCHED: usize = 200;

@@ -1,8 +1,10 @@
 //! Checks a recorded history, and saves it if it has violations.
 
-use crate::history::{Delivery, End, History, ProducerIdentity, Sent, SubRules, TopicRules};
-use crate::oracle::check_history;
-use crate::recorder::{Persistent, Recorder};
+use crate::machine::history::{
+    Delivery, End, History, ProducerIdentity, Sent, SubRules, TopicRules,
+};
+use crate::machine::oracle::check_history;
+use crate::machine::recorder::{Persistent, Recorder};
 
 /// Describes every violation and client error, followed by the path of the saved history.
 pub fn violations(recorder: &Recorder, end: Option<End>) -> Vec<String> {
@@ -65,5 +67,5 @@ fn a_lease_may_be_reissued_before_the_next_start_is_recorded() {
         broken.map(|broken| broken.invariant).collect::<Vec<_>>()
     };
     assert_eq!(given_twice(true), []);
-    assert_eq!(given_twice(false), [crate::oracle::Invariant::I6]);
+    assert_eq!(given_twice(false), [crate::machine::oracle::Invariant::I6]);
 }

@@ -9,10 +9,10 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use crate::broker::{Launch, Process, ProcessExit, binary, write_config};
-use crate::load::{Load, Rng, WAIT_MAX};
-use crate::recorder::Recorder;
-use crate::verdict;
+use crate::machine::broker::{Launch, Process, ProcessExit, binary, write_config};
+use crate::machine::load::{Load, Rng, WAIT_MAX};
+use crate::machine::recorder::Recorder;
+use crate::machine::verdict;
 
 /// The pause between two bursts of a producer.
 const BURST_PAUSE: Duration = Duration::from_millis(10);
@@ -37,7 +37,7 @@ impl World {
         let launch = Launch {
             data,
             config,
-            listen: crate::port::stable_address(),
+            listen: crate::machine::port::stable_address(),
             stderr: scratch.path().join("stderr"),
             member_arguments: Vec::new(),
         };
@@ -144,7 +144,7 @@ impl World {
 
     /// Waits until `/ready` returns the `wanted` status, and returns the body.
     pub fn wait_for_ready(&self, wanted: u16) -> String {
-        crate::wait::until(WAIT_MAX, || match self.get("/ready") {
+        crate::common::wait::until(WAIT_MAX, || match self.get("/ready") {
             (status, body) if status == wanted => Ok(body),
             (status, body) => Err(format!("/ready stays {status}: {body}")),
         })

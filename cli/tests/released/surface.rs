@@ -3,7 +3,7 @@
 //! `surface.txt` was written by this test from the released binary:
 //!
 //! ```text
-//! MILLPOND_BINARY=RELEASED MILLPOND_BLESS=1 cargo test --test released
+//! MILLPOND_BINARY=RELEASED MILLPOND_BLESS=1 cargo test --test cli released::
 //! ```
 
 use std::collections::BTreeSet;
@@ -97,9 +97,9 @@ fn everything_that_scripts_saw_in_the_release_is_still_there() {
 
 /// Adds the flags of a command and of its subcommands, and the environment variables that it reads.
 fn add_help(path: &[&str], facts: &mut Facts) {
-    let mut command = common::millpond();
+    let mut command = crate::common::millpond();
     command.args(path).arg("--help");
-    let help = common::run(command).out;
+    let help = crate::common::run(command).out;
     // Options that every command takes are recorded once.
     let own = match help.split_once("\nCommon options:") {
         Some((before, after)) if !path.is_empty() => {

@@ -33,7 +33,7 @@ use millpond_client::{Error, Message, Offset, StartAt, SubscriptionConfig};
 use tokio::time::timeout;
 
 use self::outbox::Outbox;
-use crate::{TIMEOUT, drained, publish, start, until};
+use crate::embedded::{TIMEOUT, drained, publish, start, until};
 
 #[tokio::test]
 async fn the_embedded_test_passes() {

@@ -13,7 +13,7 @@ use millpond_client::{
 use parking_lot::Mutex;
 use tracing::Dispatch;
 
-use crate::{drained, publish, start};
+use crate::embedded::{drained, publish, start};
 
 const DEAD_TOPIC: &str = "orders.billing.dead";
 

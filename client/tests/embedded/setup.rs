@@ -5,7 +5,7 @@ use std::process::Command;
 use futures_util::future::try_join_all;
 use millpond_client::{Client, Error, ErrorCode, StartAt, SubscriptionConfig, TopicConfig};
 
-use crate::start;
+use crate::embedded::start;
 
 #[tokio::test]
 async fn concurrent_callers_all_get_the_same_topic_and_subscription() {

@@ -1,10 +1,5 @@
 //! Tests finding and following a cluster's leader against scripted members.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a helper should fail the test"
-)]
-
 mod cluster;
 mod relay;
 

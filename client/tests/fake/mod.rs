@@ -1,14 +1,5 @@
 //! A scripted broker: real QUIC on loopback, with every frame read and written by the test.
 
-#![allow(
-    dead_code,
-    reason = "each test binary includes this file and uses a part"
-)]
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a helper should fail the test"
-)]
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;

@@ -9,8 +9,8 @@ use tokio::runtime::Runtime;
 
 use super::harness::{Cluster, Member, assert_says, note, notes};
 use crate::common::{WAIT_MAX, text, wait};
-use crate::load::Load;
-use crate::rounds;
+use crate::kill::load::Load;
+use crate::kill::rounds;
 
 #[test]
 fn killing_the_leader_or_every_member_loses_duplicates_and_charges_nothing() {

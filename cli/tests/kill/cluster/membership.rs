@@ -5,7 +5,7 @@ use std::process::Command;
 use super::harness::{Cluster, Member, assert_says, invite, member, note, notes};
 use crate::common::terminal::on_terminal;
 use crate::common::{WAIT_MAX, run, text, wait};
-use crate::load::Load;
+use crate::kill::load::Load;
 
 #[test]
 fn a_dead_member_and_then_the_leader_are_replaced_under_load() {

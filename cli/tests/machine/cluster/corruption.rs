@@ -8,7 +8,7 @@ use memchr::memmem;
 
 use super::members::log;
 use super::world::ClusterWorld;
-use crate::clients::message_payload;
+use crate::machine::clients::message_payload;
 
 /// The key of a persistent producer whose topic retains everything.
 const PRODUCER: u64 = 1;

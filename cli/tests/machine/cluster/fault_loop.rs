@@ -13,8 +13,8 @@ use super::corruption::{Damage, corrupt_segment, corrupt_snapshot, corrupt_two_m
 use super::members::{Cluster, MEMBERS, log};
 use super::membership::{found_after_a_kill, replace_with_kills};
 use super::world::ClusterWorld;
-use crate::load::Rng;
-use crate::{repeat, soak_seconds};
+use crate::machine::load::Rng;
+use crate::machine::{repeat, soak_seconds};
 
 /// A fault's name in the printed counts, and its function, which gets the current leader.
 type Fault = (&'static str, fn(&mut ClusterWorld, usize));

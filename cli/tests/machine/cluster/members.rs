@@ -11,10 +11,11 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::broker::{Launch, Process, ProcessExit, binary, write_config};
-use crate::disk::LoopDisk;
-use crate::port::stable_address;
-use crate::{report, wait};
+use crate::common::wait;
+use crate::machine::broker::{Launch, Process, ProcessExit, binary, write_config};
+use crate::machine::disk::LoopDisk;
+use crate::machine::port::stable_address;
+use crate::machine::report;
 
 pub const MEMBERS: usize = 3;
 /// The timeout for anything that must happen eventually. A debug build on a busy machine copies a log slowly.

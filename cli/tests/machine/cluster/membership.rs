@@ -8,9 +8,9 @@ use rustix::process::Signal;
 
 use super::members::{Cluster, MEMBERS, WAIT_MAX, json_of, log};
 use super::world::ClusterWorld;
-use crate::load::Rng;
-use crate::strace::Strace;
-use crate::wait;
+use crate::common::wait;
+use crate::machine::load::Rng;
+use crate::machine::strace::Strace;
 
 /// The system calls at which a process is killed, and the highest count at which that happens.
 const KILL_POINTS: [(&str, u64); 4] = [

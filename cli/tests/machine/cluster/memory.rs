@@ -8,9 +8,9 @@ use bytes::Bytes;
 use millpond_client::{Message, TopicConfig};
 
 use super::members::Cluster;
-use crate::broker::BUDGET_BYTES;
-use crate::clients::connect;
-use crate::load::runtime;
+use crate::machine::broker::BUDGET_BYTES;
+use crate::machine::clients::connect;
+use crate::machine::load::runtime;
 
 const MESSAGE_BYTES: u64 = 128 << 10;
 /// More than the budget could hold.

@@ -5,9 +5,9 @@ use jiff::Timestamp;
 use millpond_client::{Message, TopicConfig};
 
 use super::members::Cluster;
-use crate::clients::connect;
-use crate::load::runtime;
-use crate::strace::{Strace, durable_at};
+use crate::machine::clients::connect;
+use crate::machine::load::runtime;
+use crate::machine::strace::{Strace, durable_at};
 
 /// The number of messages, which are published one at a time. For the second half, only one follower is left.
 const MESSAGES: usize = 24;

@@ -5,8 +5,9 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::members::{Cluster, MEMBERS, WAIT_MAX};
-use crate::load::{Load, Rng};
-use crate::{verdict, wait};
+use crate::common::wait;
+use crate::machine::load::{Load, Rng};
+use crate::machine::verdict;
 
 /// The pause between two bursts of a producer. Three brokers share the machine, so it is longer than for one.
 const BURST_PAUSE: Duration = Duration::from_millis(30);

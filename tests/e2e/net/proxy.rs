@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
-use crate::rng::Rng;
+use crate::net::rng::Rng;
 
 /// The faults to inject, in both directions unless noted. Rates are per 1,000 packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

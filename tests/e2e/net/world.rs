@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::load::{self, BACKOFF, KEEP, Observed, QUEUE, STREAM, TOPIC, id_of};
-use crate::oracle::{Event, FinalState, check_history};
-use crate::proxy::{Counts, Faults, Proxy};
+use crate::net::load::{self, BACKOFF, KEEP, Observed, QUEUE, STREAM, TOPIC, id_of};
+use crate::net::oracle::{Event, FinalState, check_history};
+use crate::net::proxy::{Counts, Faults, Proxy};
 
 /// One step in a plan of faults.
 #[derive(Clone, Copy)]
@@ -102,12 +102,12 @@ pub fn seed() -> u64 {
 
 /// Returns the command that runs the current test again with `seed`.
 fn replay_command(seed: u64) -> String {
-    // The harness names each test's thread after the test. If it uses the main thread instead, run every test.
+    // The harness names each test's thread after the test. If it uses the main thread instead, run all of `net`.
     let thread = std::thread::current();
     let test = thread.name().filter(|name| *name != "main");
     format!(
-        "MILLPOND_NET_SEED={seed} cargo test --test net -- --nocapture {}",
-        test.unwrap_or_default()
+        "MILLPOND_NET_SEED={seed} cargo test --test e2e -- --nocapture {}",
+        test.unwrap_or("net::")
     )
 }
 
@@ -249,7 +249,7 @@ fn print_figures(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replay_command_selects_the_current_test() {
     let command = replay_command(7);
-    let filter = command.strip_prefix("MILLPOND_NET_SEED=7 cargo test --test net -- --nocapture ");
-    let name = "world::the_replay_command_selects_the_current_test";
+    let filter = command.strip_prefix("MILLPOND_NET_SEED=7 cargo test --test e2e -- --nocapture ");
+    let name = "net::world::the_replay_command_selects_the_current_test";
     assert!(name.contains(filter.unwrap()), "{command}");
 }

@@ -3,11 +3,7 @@
 //!
 //! `MILLPOND_KILL_ROUNDS` sets the number of kills per test. The default keeps the suite short.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
 mod cluster;
-#[path = "../common/mod.rs"]
-mod common;
 mod concurrent;
 mod load;
 mod restarts;
@@ -18,7 +14,7 @@ use std::fmt::Write as _;
 use std::io::Write;
 use std::process::Stdio;
 
-use common::{Broker, Running, text};
+use crate::common::{Broker, Running, text};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 

@@ -1,8 +1,4 @@
 //! Tests the client's convenience API and its examples against an embedded broker.
-#![allow(
-    clippy::unwrap_used,
-    reason = "a failure in a helper should fail the test"
-)]
 
 mod examples;
 mod flow;

@@ -14,16 +14,12 @@
 //! a failure may take several runs to reproduce.
 //!
 //! ```text
-//! MILLPOND_NET_SEED=7 MILLPOND_NET_SECONDS=8 cargo test --test net all_faults_at_once -- --nocapture
+//! MILLPOND_NET_SEED=7 MILLPOND_NET_SECONDS=8 cargo test --test e2e net::all_faults_at_once -- --nocapture
 //! ```
 //!
 //! `MILLPOND_NET_SEED` defaults to 1. `MILLPOND_NET_SECONDS` (default 4) sets how long the faults last, except for the
 //! fixed-length partitions.
 
-#![allow(
-    clippy::unwrap_used,
-    reason = "a panic in a helper fails the calling test"
-)]
 #![allow(clippy::print_stdout, reason = "prints figures for people and scripts")]
 
 mod idle_connections;
@@ -35,9 +31,9 @@ mod world;
 
 use std::time::Duration;
 
-use crate::proxy::Faults;
-use crate::rng::Rng;
-use crate::world::{Step, run, seed};
+use crate::net::proxy::Faults;
+use crate::net::rng::Rng;
+use crate::net::world::{Step, run, seed};
 
 const HEALTHY: Faults = Faults {
     lost: 0,

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use millpond_broker::EmbeddedBroker;
 use millpond_client::{Client, Message, StartAt, SubscriptionConfig, TopicConfig};
 
-use crate::proxy::{Faults, Proxy};
+use crate::net::proxy::{Faults, Proxy};
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const MESSAGES: usize = 512;

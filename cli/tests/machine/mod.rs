@@ -11,7 +11,7 @@
 //!
 //! ```text
 //! MILLPOND_BINARY=$PWD/target/release/millpond unshare --mount --pid --fork --mount-proc --kill-child \
-//!     cargo test --test machine -- --ignored --nocapture --test-threads 2
+//!     cargo test --test cli machine:: -- --ignored --nocapture --test-threads 2
 //! ```
 //!
 //! The namespaces ensure that no mount or broker outlives the run, however it ends. Without `MILLPOND_BINARY` the debug
@@ -29,8 +29,6 @@ mod power_cuts;
 mod strace;
 mod sync_order;
 mod verdict;
-#[path = "../common/wait.rs"]
-mod wait;
 mod world;
 
 use std::time::{Duration, Instant};

@@ -3,9 +3,5 @@
 //! `surface.rs` covers flags, exit codes, JSON fields, metrics and configuration keys, and `types.rs` the closed Rust
 //! types. The bytes of wire protocol 1 are pinned in the protocol crate, and stored data in `tests/damage/released.rs`.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
-#[path = "../common/mod.rs"]
-mod common;
 mod surface;
 mod types;

@@ -1,11 +1,7 @@
 //! Tests of the administrative commands: counts of affected messages, conflicting settings and confirmation prompts.
 
-#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
-
 mod apply;
 mod bench;
-#[path = "../common/mod.rs"]
-mod common;
 mod counts;
 mod demo;
 mod exactly_once;
@@ -14,7 +10,7 @@ mod prompts;
 mod settings;
 mod tokens;
 
-use common::Broker;
+use crate::common::Broker;
 use serde_json::Value;
 
 /// Starts a broker whose topic `orders` has five messages, which it keeps, and a subscription `work`.
@@ -40,7 +36,7 @@ fn dead_letter(broker: &Broker, count: u64) {
 }
 
 fn wait_for_backlog(broker: &Broker, count: u64) {
-    common::wait::until(common::WAIT_MAX, || match backlog(broker) {
+    crate::common::wait::until(crate::common::WAIT_MAX, || match backlog(broker) {
         found if found == count => Ok(()),
         found => Err(format!("the backlog is {found}, not {count}")),
     });

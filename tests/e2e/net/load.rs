@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::oracle::{Event, Id};
-use crate::rng::Rng;
+use crate::net::oracle::{Event, Id};
+use crate::net::rng::Rng;
 
 pub const TOPIC: &str = "orders";
 pub const QUEUE: &str = "billing";

@@ -1,0 +1,19 @@
+//! Tests of the `millpond` binary. `MILLPOND_BINARY` selects another build than the debug one.
+//!
+//! They are one program, so that they are linked once and can overlap while they wait.
+
+#![allow(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
+mod admin;
+mod common;
+mod errors;
+mod host;
+mod input;
+mod kill;
+mod machine;
+mod memory;
+mod released;
+mod salvage;
+mod terminal;
+mod walk;
+mod worker;

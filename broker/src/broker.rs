@@ -19,6 +19,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use millpond_wal::storage::DirStorage;
 use quinn::Runtime;
 use tokio::sync::watch;
@@ -128,12 +129,18 @@ impl Broker {
     }
 
     /// Starts a broker with settings that its builder has validated.
-    async fn launch(builder: BrokerBuilder) -> Result<Self, StartError> {
-        let mut tasks = JoinSet::new();
-        let started = Box::pin(Self::try_start(builder, &mut tasks)).await;
-        // After a failed start, this frees the HTTP address. After a successful one, `tasks` is empty.
-        tasks.shutdown().await;
-        started
+    ///
+    /// An `async fn` is compiled in the crate that polls it, with everything that it awaits or spawns. Returning a trait
+    /// object makes this crate compile the server, once, instead of every program that starts a broker.
+    #[inline(never)]
+    fn launch(builder: BrokerBuilder) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async {
+            let mut tasks = JoinSet::new();
+            let started = Box::pin(Self::try_start(builder, &mut tasks)).await;
+            // After a failed start, this frees the HTTP address. After a successful one, `tasks` is empty.
+            tasks.shutdown().await;
+            started
+        })
     }
 
     /// Runs the startup sequence. On success the spawned tasks move from `tasks` into the broker.
@@ -395,6 +402,16 @@ impl Broker {
     /// # Errors
     /// Fails if the last commit fails or times out. Nothing in that commit was acknowledged.
     pub async fn shutdown(self) -> Result<(), BrokerError> {
+        self.boxed_shutdown().await
+    }
+
+    /// Returns a trait object for the same reason as [`launch`](Self::launch).
+    #[inline(never)]
+    fn boxed_shutdown(self) -> BoxFuture<'static, Result<(), BrokerError>> {
+        Box::pin(self.drain_and_stop())
+    }
+
+    async fn drain_and_stop(self) -> Result<(), BrokerError> {
         if let Some(member) = &self.member {
             member.hand_over().await;
         }

@@ -107,7 +107,7 @@ pub struct Broker {
     config: Config,
     shard: ShardThread<Store>,
     member: Option<Member>,
-    context: Arc<Context<Store>>,
+    context: Arc<Context>,
     endpoint: quinn::Endpoint,
     /// Can no longer be upgraded once the endpoint has closed its socket.
     socket: Weak<dyn quinn::AsyncUdpSocket>,
@@ -463,7 +463,7 @@ impl Broker {
         }
     }
 
-    pub(crate) fn context(&self) -> &Arc<Context<Store>> {
+    pub(crate) fn context(&self) -> &Arc<Context> {
         &self.context
     }
 }
@@ -486,7 +486,7 @@ async fn start_http(
 }
 
 /// Accepts connections until the endpoint closes. Outside a shutdown, that means its socket has failed.
-async fn accept(context: Arc<Context<Store>>, endpoint: quinn::Endpoint) {
+async fn accept(context: Arc<Context>, endpoint: quinn::Endpoint) {
     connection::accept(context.clone(), endpoint).await;
     if !*context.draining.borrow() {
         context.health.set_stage(Stage::EndpointClosed);

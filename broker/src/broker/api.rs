@@ -10,7 +10,6 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::Store;
 use crate::config::{ApiConfig, Config, ConfigError};
 use crate::http::server::{self, ApiServer};
 use crate::service::Context;
@@ -68,7 +67,7 @@ impl StartingApi {
     /// their own, which this returns.
     pub(super) fn start(
         self,
-        context: Arc<Context<Store>>,
+        context: Arc<Context>,
         tls: Option<&TlsUpdates>,
         tasks: &mut JoinSet<()>,
     ) -> io::Result<ApiRuntime> {

@@ -11,7 +11,6 @@ use millpond_protocol::{Timestamp, WireError};
 use millpond_wal::LogIndex;
 use tokio::sync::oneshot;
 
-use super::Store;
 use crate::backup::{BackupError, Keep, Location, Repository, Source, Trust, Uploader};
 use crate::config::BackupConfig;
 use crate::service::{Context, backup};
@@ -36,7 +35,7 @@ pub(super) struct ContinuousBackup {
 
 impl ContinuousBackup {
     /// Starts the thread, or returns `None` if no continuous backup is configured.
-    pub fn start(config: &BackupConfig, context: &Arc<Context<Store>>) -> io::Result<Option<Self>> {
+    pub fn start(config: &BackupConfig, context: &Arc<Context>) -> io::Result<Option<Self>> {
         let Some(location) = config.location().map_err(io::Error::other)? else {
             return Ok(None);
         };
@@ -83,7 +82,7 @@ impl ContinuousBackup {
 }
 
 struct Writer {
-    context: Arc<Context<Store>>,
+    context: Arc<Context>,
     config: BackupConfig,
     location: Location,
     lag: Duration,
@@ -213,7 +212,7 @@ async fn prune(repository: &Repository, since: Timestamp) -> Result<(), BackupEr
 }
 
 /// The log of this broker.
-struct Local<'a>(&'a Context<Store>);
+struct Local<'a>(&'a Context);
 
 impl Source for Local<'_> {
     async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {

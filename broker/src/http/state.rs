@@ -3,13 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use millpond_wal::storage::Storage;
-
 use crate::service::Context;
 
 /// The broker, and the listener through which the client reached it. In a cluster that may be another member's.
-pub(crate) struct ApiState<S: Storage> {
-    pub context: Arc<Context<S>>,
+pub(crate) struct ApiState {
+    pub context: Arc<Context>,
     /// The client's address, or its proxy's, for the audit log.
     pub client: SocketAddr,
     /// Whether the client used TLS, with the broker or with a proxy in front of it.

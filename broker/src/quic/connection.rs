@@ -13,7 +13,6 @@ use millpond_protocol::control::{Hello, Welcome};
 use millpond_protocol::frame::FrameType;
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, VERSION_MAX, VERSION_MIN, WireError};
-use millpond_wal::storage::Storage;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -54,7 +53,7 @@ pub struct Peer {
 }
 
 /// Accepts connections until the endpoint is closed.
-pub async fn accept<S: Storage>(context: Arc<Context<S>>, endpoint: quinn::Endpoint) {
+pub async fn accept(context: Arc<Context>, endpoint: quinn::Endpoint) {
     while let Some(incoming) = endpoint.accept().await {
         let is_full = endpoint.open_connections() >= context.config.quic.max_connections;
         if is_full || *context.draining.borrow() {
@@ -85,8 +84,8 @@ pub async fn accept<S: Storage>(context: Arc<Context<S>>, endpoint: quinn::Endpo
 }
 
 /// Serves one connection, from its handshake until it closes.
-fn serve<S: Storage>(
-    context: Arc<Context<S>>,
+fn serve(
+    context: Arc<Context>,
     incoming: Incoming,
     reservation: Reservation,
 ) -> impl Future<Output = ()> {
@@ -101,8 +100,8 @@ fn serve<S: Storage>(
 
 /// Completes the handshake and authentication within the deadline. `_reservation` covers the connection's memory until
 /// then.
-async fn establish<S: Storage>(
-    context: Arc<Context<S>>,
+async fn establish(
+    context: Arc<Context>,
     incoming: Incoming,
     _reservation: Reservation,
 ) -> Option<(Peer, ControlHalves)> {
@@ -133,8 +132,8 @@ async fn establish<S: Storage>(
 }
 
 /// Accepts the streams of a connection until it is closed.
-async fn accept_streams<S: Storage>(
-    context: Arc<Context<S>>,
+async fn accept_streams(
+    context: Arc<Context>,
     remote: SocketAddr,
     peer: Peer,
     (writer, reader): ControlHalves,
@@ -208,8 +207,8 @@ async fn close_after(
 type ControlHalves = (FrameWriter, FrameReader);
 
 /// Accepts the control stream, checks its `Hello`, and responds with `Welcome` or an error.
-async fn welcome<S: Storage>(
-    context: &Arc<Context<S>>,
+async fn welcome(
+    context: &Arc<Context>,
     connection: Connection,
 ) -> Result<(Peer, ControlHalves), StreamError> {
     let gone = |error: quinn::ConnectionError| StreamError::Gone(error.to_string());
@@ -254,8 +253,8 @@ async fn welcome<S: Storage>(
 }
 
 /// Reads `Hello`, checks the version and the token, and reserves the connection's memory.
-async fn check_hello<S: Storage>(
-    context: &Arc<Context<S>>,
+async fn check_hello(
+    context: &Arc<Context>,
     connection: &Connection,
     (writer, reader): (&mut FrameWriter, &mut FrameReader),
 ) -> Result<(Hello, Serving, Caller, SessionReservation), StreamError> {
@@ -296,8 +295,8 @@ async fn check_hello<S: Storage>(
 
 /// Checks the token and that this broker serves. A cluster member first tells an authenticated client where the
 /// members are.
-async fn authenticate<S: Storage>(
-    context: &Arc<Context<S>>,
+async fn authenticate(
+    context: &Arc<Context>,
     connection: &Connection,
     hello: &Hello,
     writer: &mut FrameWriter,
@@ -353,8 +352,8 @@ pub fn closing_code() -> quinn::VarInt {
 }
 
 /// Reads a stream's first frame and returns the future that serves the stream, or `None` if it ends or fails first.
-async fn open_stream<S: Storage>(
-    context: Arc<Context<S>>,
+async fn open_stream(
+    context: Arc<Context>,
     peer: Peer,
     send: SendStream,
     recv: RecvStream,

@@ -15,7 +15,7 @@ use millpond_protocol::frame::{self, Frame, FrameType};
 use millpond_protocol::hot::{ConsumerCredit, Credit};
 use millpond_protocol::{SessionId, SubscriptionId, SubscriptionMode, WireError};
 use millpond_queue::LeaseRange;
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -38,8 +38,8 @@ const FEW_MESSAGES: u64 = 64;
 const AMPLE_BYTES: u64 = 16 << 20;
 
 /// Serves a delivery stream until it ends.
-pub async fn run<S: Storage>(
-    context: Arc<Context<S>>,
+pub async fn run(
+    context: Arc<Context>,
     peer: Peer,
     mut writer: FrameWriter,
     reader: FrameReader,
@@ -56,8 +56,8 @@ pub async fn run<S: Storage>(
     writer.conclude(result, "consumer").await;
 }
 
-async fn serve<S: Storage>(
-    context: &Context<S>,
+async fn serve(
+    context: &Context,
     peer: &Peer,
     writer: &mut FrameWriter,
     reader: FrameReader,
@@ -121,8 +121,8 @@ async fn serve<S: Storage>(
 
 /// Writes `ConsumerOpened`, which lists the session's leases and may be long. Gives up if the shard ends this stream
 /// first, because a client that resumes the session on another stream need not read this one.
-async fn write_opened<S: Storage>(
-    context: &Context<S>,
+async fn write_opened(
+    context: &Context,
     peer: &Peer,
     writer: &mut FrameWriter,
     outputs: &Mailbox<Output>,
@@ -140,8 +140,8 @@ async fn write_opened<S: Storage>(
 }
 
 /// Forwards the consumer's credit to the writing half and to the shard. Credit is cumulative, so it never decreases.
-async fn read<S: Storage>(
-    context: &Context<S>,
+async fn read(
+    context: &Context,
     mut reader: FrameReader,
     (session, stream): (SessionId, StreamId),
     credit_tx: watch::Sender<Credit>,
@@ -165,15 +165,15 @@ async fn read<S: Storage>(
 }
 
 /// The writing half of a delivery stream.
-struct DeliveryWriter<'a, S: Storage> {
-    context: &'a Context<S>,
+struct DeliveryWriter<'a> {
+    context: &'a Context,
     peer: &'a Peer,
     writer: &'a mut FrameWriter,
     stream: StreamId,
     session: SessionId,
     subscription: SubscriptionId,
     mode: SubscriptionMode,
-    readahead: ReadAhead<S>,
+    readahead: ReadAhead<DirStorage>,
     credit: watch::Receiver<Credit>,
     sent: Credit,
     /// When the last frame was started.
@@ -186,7 +186,7 @@ struct DeliveryWriter<'a, S: Storage> {
     next_bytes: u64,
 }
 
-impl<S: Storage> DeliveryWriter<'_, S> {
+impl DeliveryWriter<'_> {
     async fn run(&mut self, outputs: &mut Mailbox<Output>) -> Result<(), StreamError> {
         loop {
             // Drain the mailbox before sending, so that frames are full and a notice can cancel pending deliveries.

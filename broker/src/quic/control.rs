@@ -11,7 +11,6 @@ use millpond_protocol::call::{CALLS_SINCE_VERSION, Call, CallFrame, ReplyFrame};
 use millpond_protocol::control::{GoAway, RequestFrame, ResponseFrame};
 use millpond_protocol::frame::{Frame, FrameError, FrameType, encode};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 use tokio::sync::watch;
 
 use super::connection::{Peer, write_members};
@@ -24,8 +23,8 @@ use crate::service::admin::{AdminRequest, AdminResponse, AdminSession, Completed
 use crate::shard::io::{Output, ShardResponse};
 
 /// Serves a connection's control stream until it ends. Returns the error with which to close the connection, if any.
-pub async fn run<S: Storage>(
-    context: Arc<Context<S>>,
+pub async fn run(
+    context: Arc<Context>,
     peer: Peer,
     mut writer: FrameWriter,
     reader: FrameReader,
@@ -59,13 +58,13 @@ pub async fn run<S: Storage>(
 }
 
 /// The state shared by the stream's reading and writing halves.
-struct ControlStream<'a, S: Storage> {
-    context: &'a Context<S>,
+struct ControlStream<'a> {
+    context: &'a Context,
     peer: &'a Peer,
-    admin: AdminSession<'a, S>,
+    admin: AdminSession<'a>,
 }
 
-impl<S: Storage> ControlStream<'_, S> {
+impl ControlStream<'_> {
     /// Submits requests until the client ends the stream. Stops reading while too many are in flight.
     async fn read(&self, mut reader: FrameReader) -> Result<(), StreamError> {
         let share = &self.peer.caller.share;

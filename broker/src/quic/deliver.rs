@@ -11,7 +11,7 @@ use millpond_protocol::limits::DELIVER_MESSAGES_MAX;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{Offset, SubscriptionId, TopicId};
 use millpond_queue::LeaseRange;
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 
 use super::frames::StreamError;
 use crate::bodies::Run;
@@ -48,10 +48,10 @@ pub struct Gathered {
 ///
 /// The frame ends when one more message of its average size would exceed `max_bytes`. An unusually large message can
 /// overshoot, up to twice `max_bytes`.
-pub async fn gather<S: Storage>(
-    context: &Context<S>,
+pub async fn gather(
+    context: &Context,
     subscription: SubscriptionId,
-    readahead: &mut ReadAhead<S>,
+    readahead: &mut ReadAhead<DirStorage>,
     pending: &mut VecDeque<DeliveryRun>,
     max_bytes: u64,
 ) -> Result<Gathered, StreamError> {

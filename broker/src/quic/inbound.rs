@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use millpond_protocol::frame::{Frame, FrameType};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 use tokio::time::{Instant, timeout};
 
 use super::frames::{FrameReader, StreamError};
@@ -27,8 +26,8 @@ const CONTENDED_WAIT_MAX: Duration = Duration::from_secs(15);
 /// the stream.
 ///
 /// Cancel-safe, except that the caller loses its position in the queue for memory.
-pub async fn read_frame<S: Storage>(
-    context: &Context<S>,
+pub async fn read_frame(
+    context: &Context,
     reader: &mut FrameReader,
     share: &Share,
     kinds: &[FrameType],
@@ -51,8 +50,8 @@ pub async fn read_frame<S: Storage>(
 
 /// Reads the rest of a frame whose header has arrived and whose memory is reserved. Fails if the frame arrives too
 /// slowly while others wait for memory.
-pub async fn finish_frame<S: Storage>(
-    context: &Context<S>,
+pub async fn finish_frame(
+    context: &Context,
     reader: &mut FrameReader,
     share: &Share,
 ) -> Result<Option<Frame>, StreamError> {

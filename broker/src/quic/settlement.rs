@@ -11,7 +11,6 @@ use millpond_protocol::frame::{Frame, FrameType, empty};
 use millpond_protocol::hot::{decode_acks, decode_commit};
 use millpond_protocol::limits::{REASON_BYTES_MAX, SETTLE_ITEMS_MAX, SETTLE_OFFSETS_MAX};
 use millpond_protocol::{ErrorCode, SessionId, WireError};
-use millpond_wal::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -46,8 +45,8 @@ const REFUSAL_BYTES: u64 = 16;
 const _: () = assert!(SETTLE_OFFSETS_MAX <= IN_FLIGHT_OFFSETS_MAX);
 
 /// Serves a settlement stream until it ends.
-pub async fn run<S: Storage>(
-    context: Arc<Context<S>>,
+pub async fn run(
+    context: Arc<Context>,
     peer: Peer,
     mut writer: FrameWriter,
     reader: FrameReader,
@@ -62,8 +61,8 @@ pub async fn run<S: Storage>(
     writer.conclude(result, "settlement").await;
 }
 
-async fn serve<S: Storage>(
-    context: &Context<S>,
+async fn serve(
+    context: &Context,
     peer: &Peer,
     writer: &mut FrameWriter,
     reader: FrameReader,
@@ -132,8 +131,8 @@ impl SettlementWindow {
 }
 
 /// Replaces a frame's permit by one that also covers a response refusing every offset. Small amounts need no permit.
-async fn reserve_for_response<S: Storage>(
-    context: &Context<S>,
+async fn reserve_for_response(
+    context: &Context,
     peer: &Peer,
     frame: (usize, Option<Permit>),
     offsets: u64,
@@ -157,8 +156,8 @@ fn reason_bytes(outcome: &Outcome) -> usize {
     }
 }
 
-async fn read<S: Storage>(
-    context: &Context<S>,
+async fn read(
+    context: &Context,
     peer: &Peer,
     mut reader: FrameReader,
     session: SessionId,
@@ -225,8 +224,8 @@ async fn read<S: Storage>(
     Ok(())
 }
 
-async fn write<S: Storage>(
-    context: &Context<S>,
+async fn write(
+    context: &Context,
     peer: &Peer,
     writer: &mut FrameWriter,
     outputs: &mut Mailbox<Output>,

@@ -8,7 +8,6 @@ use millpond_protocol::call::CALLS_SINCE_VERSION;
 use millpond_protocol::frame::{Frame, FrameError, FrameType};
 use millpond_protocol::step::{AckAndPublish, StepResult};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 use tokio::time::timeout;
 
 use super::connection::Peer;
@@ -18,8 +17,8 @@ use crate::memory::charged;
 use crate::service::Context;
 use crate::service::step::{StepLease, ack_and_publish};
 
-pub async fn run<S: Storage>(
-    context: Arc<Context<S>>,
+pub async fn run(
+    context: Arc<Context>,
     peer: Peer,
     mut writer: FrameWriter,
     mut reader: FrameReader,
@@ -35,8 +34,8 @@ pub async fn run<S: Storage>(
     writer.conclude(result, "step").await;
 }
 
-async fn serve<S: Storage>(
-    context: &Context<S>,
+async fn serve(
+    context: &Context,
     peer: &Peer,
     reader: &mut FrameReader,
     first: &Frame,
@@ -62,8 +61,8 @@ async fn serve<S: Storage>(
 }
 
 /// Reads the `Outputs` frame. The bytes that it returns keep their memory reserved.
-async fn read_outputs<S: Storage>(
-    context: &Context<S>,
+async fn read_outputs(
+    context: &Context,
     peer: &Peer,
     reader: &mut FrameReader,
 ) -> Result<Bytes, StreamError> {

@@ -21,7 +21,6 @@ use millpond_protocol::call::{Call, Execute, MessagesRead, NewToken, Preview, Va
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 use parking_lot::Mutex;
 
 pub use self::slots::RequestSlot;
@@ -79,8 +78,8 @@ pub struct RequestResources {
 }
 
 /// The administrative requests of one client.
-pub struct AdminSession<'a, S: Storage> {
-    context: &'a Context<S>,
+pub struct AdminSession<'a> {
+    context: &'a Context,
     caller: &'a Caller,
     registration: StreamId,
     slots: RequestSlots,
@@ -100,9 +99,9 @@ struct PendingRequest {
     resources: RequestResources,
 }
 
-impl<'a, S: Storage> AdminSession<'a, S> {
+impl<'a> AdminSession<'a> {
     /// Creates a session whose responses arrive in the mailbox of `registration`.
-    pub fn new(context: &'a Context<S>, caller: &'a Caller, registration: StreamId) -> Self {
+    pub fn new(context: &'a Context, caller: &'a Caller, registration: StreamId) -> Self {
         Self {
             context,
             caller,

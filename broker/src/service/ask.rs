@@ -3,7 +3,6 @@
 //! The wait ends with an error if the broker stops or loses the lead. Whether a write took effect is unknown then.
 
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 use tokio::sync::oneshot;
 
 use super::Context;
@@ -15,15 +14,15 @@ use crate::shard::io::{Input, Output, StreamId};
 use crate::shard::operation::{Done, Operation};
 
 /// One request to the shard, within one period of serving.
-pub(super) struct Ask<'a, S: Storage> {
-    context: &'a Context<S>,
+pub(super) struct Ask<'a> {
+    context: &'a Context,
     pub stream: StreamId,
     pub serving: Serving,
 }
 
-impl<'a, S: Storage> Ask<'a, S> {
+impl<'a> Ask<'a> {
     /// Fails if this broker does not lead its cluster.
-    pub async fn new(context: &'a Context<S>) -> Result<Self, WireError> {
+    pub async fn new(context: &'a Context) -> Result<Self, WireError> {
         let serving = context.cluster.admit().await;
         Ok(Self {
             context,
@@ -63,13 +62,13 @@ impl<'a, S: Storage> Ask<'a, S> {
 }
 
 /// Removes a stream from the shard's router when dropped.
-pub(super) struct Unregister<'a, S: Storage> {
-    context: &'a Context<S>,
+pub(super) struct Unregister<'a> {
+    context: &'a Context,
     stream: Option<StreamId>,
 }
 
-impl<'a, S: Storage> Unregister<'a, S> {
-    pub fn new(context: &'a Context<S>, stream: StreamId) -> Self {
+impl<'a> Unregister<'a> {
+    pub fn new(context: &'a Context, stream: StreamId) -> Self {
         let stream = Some(stream);
         Self { context, stream }
     }
@@ -79,7 +78,7 @@ impl<'a, S: Storage> Unregister<'a, S> {
     }
 }
 
-impl<S: Storage> Drop for Unregister<'_, S> {
+impl Drop for Unregister<'_> {
     fn drop(&mut self) {
         // Without a runtime the process is ending, and the router with it.
         if let (Some(stream), Ok(runtime)) = (self.stream, tokio::runtime::Handle::try_current()) {

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use millpond_protocol::call::TokenLimits;
 pub use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 
 use super::audit::AuditLog;
 use super::cluster::Cluster;
@@ -39,11 +38,11 @@ pub struct Caller {
 
 impl Caller {
     /// Returns a caller without a token, which has full rights.
-    pub fn anonymous<S: Storage>(context: &Context<S>) -> Self {
+    pub fn anonymous(context: &Context) -> Self {
         Self::new(context, None)
     }
 
-    fn new<S: Storage>(context: &Context<S>, live: Option<Arc<LiveToken>>) -> Self {
+    fn new(context: &Context, live: Option<Arc<LiveToken>>) -> Self {
         let token = live.as_ref().map(|live| live.name.clone());
         Self {
             share: context.memory.connection(token.as_deref()),
@@ -157,8 +156,8 @@ pub trait Revocable: Send + Sync + 'static {
 }
 
 /// Checks the token that a client presented, and watches it until `connection` ends. Cancel-safe.
-pub async fn authenticate<S: Storage>(
-    context: &Arc<Context<S>>,
+pub async fn authenticate(
+    context: &Arc<Context>,
     presented: Option<&str>,
     connection: impl Revocable,
 ) -> Result<Caller, ServiceError> {
@@ -189,10 +188,7 @@ pub async fn authenticate<S: Storage>(
 ///
 /// A cluster member that does not lead may not have applied a new token yet, so it reports an unknown one as
 /// `Recovering`.
-pub fn bearer<S: Storage>(
-    context: &Context<S>,
-    presented: Option<&str>,
-) -> Result<Caller, WireError> {
+pub fn bearer(context: &Context, presented: Option<&str>) -> Result<Caller, WireError> {
     let Some(text) = presented.map(millpond_credentials::token::trim) else {
         let text = "this broker requires a token; give one with --token or MILLPOND_TOKEN, or name its file with --token-file";
         return match context.config.tokens_required() {
@@ -213,7 +209,7 @@ pub fn bearer<S: Storage>(
 
 /// Returns the caller that an SQS access key stands for, and the secret with which its requests must be signed.
 /// Returns `None` if the key belongs to no valid token.
-pub fn sqs_key<S: Storage>(context: &Context<S>, access_key: &str) -> Option<(Caller, String)> {
+pub fn sqs_key(context: &Context, access_key: &str) -> Option<(Caller, String)> {
     let (live, secret) = context.sqs_keys.find(context.shard.tokens(), access_key)?;
     let is_valid = live.ending().is_none();
     is_valid.then(|| (Caller::new(context, Some(live)), secret))
@@ -226,7 +222,7 @@ pub fn is_forbidden(error: &WireError) -> bool {
 
 /// Waits for a response from the shard. A leader sends it only once a majority has confirmed that it still leads, so a
 /// deposed leader does not judge a token by a stale copy.
-async fn confirm_leader<S: Storage>(context: Arc<Context<S>>) -> Option<()> {
+async fn confirm_leader(context: Arc<Context>) -> Option<()> {
     let serving = context.cluster.admit().await?;
     let Registration {
         id, mut outputs, ..

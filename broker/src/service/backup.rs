@@ -14,7 +14,7 @@ use millpond_protocol::call::{
     ReadBackup, Value,
 };
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 use millpond_wal::{Capture, LogIndex};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -39,21 +39,21 @@ const BUSY_BYTES_PER_S: f64 = (16 << 20) as f64;
 const YIELDING_BYTES_PER_S: f64 = (32 << 20) as f64;
 
 /// The open captures of a broker.
-pub struct Captures<S: Storage> {
-    open: Mutex<Vec<OpenCapture<S>>>,
+pub struct Captures {
+    open: Mutex<Vec<OpenCapture>>,
     opened: Notify,
     /// The time of a client's last read, and the load that publishers had caused by then.
     last_read: Mutex<(Instant, u64)>,
 }
 
-struct OpenCapture<S: Storage> {
+struct OpenCapture {
     id: u64,
-    capture: Arc<Capture<S>>,
+    capture: Arc<Capture<DirStorage>>,
     serving: Serving,
     used: Instant,
 }
 
-impl<S: Storage> Captures<S> {
+impl Captures {
     pub fn new() -> Self {
         Self {
             open: Mutex::default(),
@@ -63,7 +63,7 @@ impl<S: Storage> Captures<S> {
     }
 
     /// Ends the captures that `is_ended` accepts. Their files are closed on another thread, which may take a while.
-    async fn end_if(&self, mut is_ended: impl FnMut(&OpenCapture<S>) -> bool) {
+    async fn end_if(&self, mut is_ended: impl FnMut(&OpenCapture) -> bool) {
         let ended: Vec<_> = self
             .open
             .lock()
@@ -92,10 +92,7 @@ pub(super) fn handles(call: &Call) -> bool {
 }
 
 /// Carries out a client's call, and returns the encoded reply.
-pub(super) async fn resolve<S: Storage>(
-    context: &Context<S>,
-    call: Call,
-) -> Result<Bytes, WireError> {
+pub(super) async fn resolve(context: &Context, call: Call) -> Result<Bytes, WireError> {
     let reply = match call {
         Call::BeginBackup(call) => begin(context, call).await?.encode(),
         Call::ReadBackup(call) => {
@@ -112,10 +109,7 @@ pub(super) async fn resolve<S: Storage>(
 }
 
 /// Captures the log.
-pub async fn begin<S: Storage>(
-    context: &Context<S>,
-    call: BeginBackup,
-) -> Result<BackupPlan, WireError> {
+pub async fn begin(context: &Context, call: BeginBackup) -> Result<BackupPlan, WireError> {
     let serving = context
         .cluster
         .serving_now()
@@ -182,10 +176,7 @@ pub async fn begin<S: Storage>(
 }
 
 /// Reads bytes of a capture.
-pub async fn read<S: Storage>(
-    context: &Context<S>,
-    call: ReadBackup,
-) -> Result<BackupBytes, WireError> {
+pub async fn read(context: &Context, call: ReadBackup) -> Result<BackupBytes, WireError> {
     if call.bytes > BACKUP_READ_BYTES_MAX {
         let text = format!(
             "{} bytes were asked for, but the limit is {BACKUP_READ_BYTES_MAX}",
@@ -234,14 +225,14 @@ pub async fn read<S: Storage>(
 }
 
 /// Ends the captures that cost too much, for as long as the broker runs.
-pub async fn watch<S: Storage>(context: Arc<Context<S>>, pinned_bytes_max: u64) {
+pub async fn watch(context: Arc<Context>, pinned_bytes_max: u64) {
     let captures = &context.captures;
     loop {
         let serving = context.cluster.serving_now();
         captures
             .end_if(|open| open.used.elapsed() > IDLE_TIMEOUT || Some(open.serving) != serving)
             .await;
-        let held = |open: &OpenCapture<S>| (open.id, open.capture.clone());
+        let held = |open: &OpenCapture| (open.id, open.capture.clone());
         let open: Vec<_> = captures.open.lock().iter().map(held).collect();
         if open.is_empty() {
             context.metrics.backup.set_pinned(0);
@@ -273,7 +264,7 @@ pub async fn watch<S: Storage>(context: Arc<Context<S>>, pinned_bytes_max: u64) 
 }
 
 /// Delays a client's read while publishers keep the broker busy. Encrypting and sending the bytes takes time from them.
-async fn yield_to_publishers<S: Storage>(context: &Context<S>, bytes: u32) {
+async fn yield_to_publishers(context: &Context, bytes: u32) {
     let now = (Instant::now(), context.metrics.publish_load_bytes());
     let (since, load_before) = std::mem::replace(&mut *context.captures.last_read.lock(), now);
     let load = now.1.saturating_sub(load_before) as f64;

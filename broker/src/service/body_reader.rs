@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{Offset, TopicId, WireError};
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 
 use crate::bodies::{Bodies, BodyError, RECORD_BYTES_FREE, Run};
 use crate::shard::skip_messages;
@@ -16,14 +16,14 @@ const READ_SPAN_MAX: u64 = 2_048;
 /// The size at which such a read ends.
 const READ_BYTES_TARGET: usize = 256 << 10;
 
-pub(super) struct BodyReader<'a, S: Storage> {
-    bodies: &'a Bodies<S>,
+pub(super) struct BodyReader<'a> {
+    bodies: &'a Bodies<DirStorage>,
     /// The messages of the last read, from the one that was asked for last.
     last_read: (TopicId, VecDeque<Run>),
 }
 
-impl<'a, S: Storage> BodyReader<'a, S> {
-    pub fn new(bodies: &'a Bodies<S>) -> Self {
+impl<'a> BodyReader<'a> {
+    pub fn new(bodies: &'a Bodies<DirStorage>) -> Self {
         let last_read = (TopicId(0), VecDeque::new());
         Self { bodies, last_read }
     }

@@ -9,7 +9,7 @@ use millpond_protocol::control::{PeekedMessage, Response};
 use millpond_protocol::limits::{CONTROL_BYTES_MAX, FRAME_BYTES_MAX};
 use millpond_protocol::{Offset, Timestamp, TopicId, WireError};
 use millpond_queue::DeadLetter;
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 
 use super::dead_letter;
 use crate::bodies::{Bodies, BodyError, Run};
@@ -20,10 +20,7 @@ use crate::shard::io::{BodyRef, PeekPage};
 pub(super) const PAGE_BYTES: usize = CONTROL_BYTES_MAX / 2;
 
 /// Reads the messages of a peek. A corrupt message is listed with an empty body.
-pub async fn messages<S: Storage>(
-    bodies: &Bodies<S>,
-    page: PeekPage,
-) -> Result<Response, WireError> {
+pub async fn messages(bodies: &Bodies<DirStorage>, page: PeekPage) -> Result<Response, WireError> {
     let mut references: BTreeMap<_, _> = page.elsewhere.into_iter().collect();
     let (mut messages, mut bytes, mut at) = (Vec::new(), 0, page.first);
     let mut holes = 0;
@@ -73,8 +70,8 @@ pub async fn messages<S: Storage>(
 
 /// Reads the bodies and histories of dead letters. If they do not all fit, `next` and `more` point at the first one
 /// that was left out.
-pub async fn dead_letters<S: Storage>(
-    bodies: &Bodies<S>,
+pub async fn dead_letters(
+    bodies: &Bodies<DirStorage>,
     letters: Vec<(Offset, DeadLetter)>,
     mut next: Offset,
     mut more: bool,
@@ -107,8 +104,8 @@ pub async fn dead_letters<S: Storage>(
 }
 
 /// Reads a message whose body is stored at another offset. The body is left empty if it cannot be read.
-async fn referenced_message<S: Storage>(
-    bodies: &Bodies<S>,
+async fn referenced_message(
+    bodies: &Bodies<DirStorage>,
     offset: Offset,
     reference: &BodyRef,
 ) -> PeekedMessage {
@@ -129,8 +126,8 @@ async fn referenced_message<S: Storage>(
 }
 
 /// Reads one message of any size. It is copied, so that the page does not keep its whole record in memory.
-async fn read_one<S: Storage>(
-    bodies: &Bodies<S>,
+async fn read_one(
+    bodies: &Bodies<DirStorage>,
     topic: TopicId,
     at: Offset,
 ) -> Result<Vec<Run>, BodyError> {

@@ -4,7 +4,6 @@ use millpond_protocol::control::{ConsumerOpened, OpenConsumer, OpenSettlements};
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_queue::StartPosition;
-use millpond_wal::storage::Storage;
 
 use super::auth::{Action, Caller};
 use super::operation::Operation;
@@ -16,8 +15,8 @@ use crate::shard::io::{Input, Output};
 /// Opens or resumes a session, whose deliveries then arrive in the mailbox of `registration`.
 ///
 /// After a success the caller must send `Input::Detach` when it stops serving the session.
-pub async fn open_session<S: Storage>(
-    context: &Context<S>,
+pub async fn open_session(
+    context: &Context,
     caller: &Caller,
     registration: &mut Registration,
     mut open: OpenConsumer,
@@ -58,8 +57,8 @@ pub async fn open_session<S: Storage>(
 }
 
 /// Opens a session for a caller whose rights have been checked.
-async fn open_checked<S: Storage>(
-    context: &Context<S>,
+async fn open_checked(
+    context: &Context,
     registration: &mut Registration,
     open: OpenConsumer,
 ) -> Result<ConsumerOpened, ServiceError> {
@@ -82,8 +81,8 @@ async fn open_checked<S: Storage>(
 }
 
 /// Makes `registration` the source of an open session's settlements. The shard checks the session's secret.
-pub async fn open_settlements<S: Storage>(
-    context: &Context<S>,
+pub async fn open_settlements(
+    context: &Context,
     caller: &Caller,
     registration: &mut Registration,
     OpenSettlements { session, token }: OpenSettlements,
@@ -102,10 +101,7 @@ pub async fn open_settlements<S: Storage>(
     }
 }
 
-async fn subscription_exists<S: Storage>(
-    context: &Context<S>,
-    open: &OpenConsumer,
-) -> Result<bool, ServiceError> {
+async fn subscription_exists(context: &Context, open: &OpenConsumer) -> Result<bool, ServiceError> {
     let (topic, name) = (open.topic.clone(), open.subscription.clone());
     let found = context.shard.inspect(move |shard| {
         let topic = shard.queue().topic_id(&topic);

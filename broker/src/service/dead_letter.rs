@@ -15,15 +15,15 @@ use millpond_queue::{
     DeadLetter, Expired, HistoryItem, Overdue, Record, RecordId, SettleEntry, operator_error,
 };
 use millpond_wal::RecordBytes;
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 
 use crate::bodies::{Bodies, Run};
 use crate::shard::io::BodyRef;
 
 /// Returns the headers that the broker adds to a referenced message: those of a dead letter, or none. `body` is empty
 /// if the message could not be read.
-pub async fn extra_headers<S: Storage>(
-    bodies: &Bodies<S>,
+pub async fn extra_headers(
+    bodies: &Bodies<DirStorage>,
     reference: &BodyRef,
     body: &[Run],
 ) -> Bytes {
@@ -43,20 +43,20 @@ pub struct FailureDetails {
 }
 
 /// Reads the record that made a message dead. If that fails, the returned text says so and the history is empty.
-pub async fn read_failure<S: Storage>(bodies: &Bodies<S>, letter: &DeadLetter) -> FailureDetails {
+pub async fn read_failure(bodies: &Bodies<DirStorage>, letter: &DeadLetter) -> FailureDetails {
     FailureReader::new(bodies).read(letter, |_| None).await
 }
 
 /// Reads the failures of a series of dead letters. One record often made thousands of them dead, so each read of it also
 /// serves the next few.
-pub struct FailureReader<'a, S: Storage> {
-    bodies: &'a Bodies<S>,
+pub struct FailureReader<'a> {
+    bodies: &'a Bodies<DirStorage>,
     /// The failures of the next dead letters, each with its origin. At most about [`AHEAD_BYTES_MAX`].
     ahead: VecDeque<((RecordId, SubscriptionId, Offset), FailureDetails)>,
 }
 
-impl<'a, S: Storage> FailureReader<'a, S> {
-    pub fn new(bodies: &'a Bodies<S>) -> Self {
+impl<'a> FailureReader<'a> {
+    pub fn new(bodies: &'a Bodies<DirStorage>) -> Self {
         let ahead = VecDeque::new();
         Self { bodies, ahead }
     }

@@ -7,7 +7,6 @@ use millpond_protocol::call::{KeyList, KeyStatus, ListKeys};
 use millpond_protocol::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
 use millpond_protocol::{ErrorCode, MessageView, Timestamp, WireError};
 use millpond_queue::{Collection, KeyPage, KeyView, Queue};
-use millpond_wal::storage::Storage;
 
 use super::Context;
 use super::body_reader::BodyReader;
@@ -23,10 +22,7 @@ const PAGE_TIME: Duration = Duration::from_millis(500);
 const _: () = assert!(PAGE_ROWS_MAX as usize * (KEY_BYTES_MAX + 128) <= PAGE_BYTES);
 
 /// Returns one page of keys. The caller must have reserved memory for a message of any size.
-pub(super) async fn list<S: Storage>(
-    context: &Context<S>,
-    call: ListKeys,
-) -> Result<KeyList, WireError> {
+pub(super) async fn list(context: &Context, call: ListKeys) -> Result<KeyList, WireError> {
     let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     let deadline = Instant::now() + PAGE_TIME;
     let mut reader = BodyReader::new(&context.bodies);
@@ -70,10 +66,7 @@ fn select(
     })
 }
 
-async fn read_key<S: Storage>(
-    reader: &mut BodyReader<'_, S>,
-    view: &KeyView,
-) -> Result<Option<Bytes>, WireError> {
+async fn read_key(reader: &mut BodyReader<'_>, view: &KeyView) -> Result<Option<Bytes>, WireError> {
     let Some(body) = view.body else {
         return Ok(Some(Bytes::new()));
     };

@@ -6,7 +6,6 @@
 use millpond_protocol::call::{CreatedToken, NewToken, SqsKeyPair, TokenLimits};
 use millpond_protocol::limits::{TOKEN_LIFETIME_MS_MAX, TOKEN_SCOPES_MAX};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 
 use super::auth::Caller;
 use super::{Context, ServiceError, token};
@@ -19,8 +18,8 @@ pub(super) struct Minted {
 }
 
 /// Generates a token, and returns it with the request that stores its hash.
-pub(super) async fn mint<S: Storage>(
-    context: &Context<S>,
+pub(super) async fn mint(
+    context: &Context,
     caller: &Caller,
     new: NewToken,
 ) -> Result<(ResolvedRequest, Minted), ServiceError> {
@@ -49,10 +48,7 @@ pub(super) async fn mint<S: Storage>(
 }
 
 /// Returns the SQS key pair of the caller's own token.
-pub(super) fn own_sqs_key<S: Storage>(
-    context: &Context<S>,
-    caller: &Caller,
-) -> Result<SqsKeyPair, WireError> {
+pub(super) fn own_sqs_key(context: &Context, caller: &Caller) -> Result<SqsKeyPair, WireError> {
     let live = caller.live.as_ref().ok_or_else(|| {
         let text = "an SQS key pair belongs to a token, but none was given; give one with --token or MILLPOND_TOKEN. \
                     A broker that requires no token accepts any key pair";

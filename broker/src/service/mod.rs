@@ -65,7 +65,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -85,9 +85,9 @@ use crate::shard::io::{Output, StreamId};
 use crate::trace::Tracer;
 
 /// The state shared by all clients of one broker.
-pub struct Context<S: Storage> {
-    pub shard: ShardHandle<S>,
-    pub bodies: Bodies<S>,
+pub struct Context {
+    pub shard: ShardHandle<DirStorage>,
+    pub bodies: Bodies<DirStorage>,
     pub memory: MemoryBudget,
     pub metrics: Arc<BrokerMetrics>,
     pub config: Config,
@@ -104,15 +104,15 @@ pub struct Context<S: Storage> {
     pub label_edits: tokio::sync::Mutex<()>,
     /// `None` unless spans are exported.
     pub(crate) tracer: Option<Arc<Tracer>>,
-    pub(crate) captures: backup::Captures<S>,
+    pub(crate) captures: backup::Captures,
     sqs_keys: SqsKeys,
     next_id: AtomicU64,
 }
 
-impl<S: Storage> Context<S> {
+impl Context {
     pub fn new(
-        shard: ShardHandle<S>,
-        bodies: Bodies<S>,
+        shard: ShardHandle<DirStorage>,
+        bodies: Bodies<DirStorage>,
         health: Health,
         config: Config,
         cluster: Cluster,

@@ -7,7 +7,6 @@ use millpond_protocol::call::LaneCounts;
 use millpond_protocol::control::{Request, Response, StatusView, SubscriptionView};
 use millpond_protocol::{Timestamp, WireError};
 use millpond_queue::{Activity, ConsumerInfo};
-use millpond_wal::storage::Storage;
 
 use super::Context;
 use super::ask::{stopped, unexpected};
@@ -55,10 +54,7 @@ pub enum Problem {
 }
 
 /// Returns the status and the subscriptions that `caller` may see.
-pub async fn overview<S: Storage>(
-    context: &Context<S>,
-    caller: &Caller,
-) -> Result<Reply<Overview>, WireError> {
+pub async fn overview(context: &Context, caller: &Caller) -> Result<Reply<Overview>, WireError> {
     let Reply { value, permit } = request(context, caller, Request::Status).await?;
     let mut status = match value {
         Response::Status(status) => *status,
@@ -78,8 +74,8 @@ pub async fn overview<S: Storage>(
 }
 
 /// Returns one subscription's activity and consumers.
-pub async fn details<S: Storage>(
-    context: &Context<S>,
+pub async fn details(
+    context: &Context,
     caller: &Caller,
     (topic, name): (String, String),
 ) -> Result<Details, WireError> {

@@ -2,7 +2,6 @@
 
 use millpond_protocol::{ErrorCode, Offset, StartAt, Timestamp, WireError};
 use millpond_queue::StartPosition;
-use millpond_wal::storage::Storage;
 
 use super::{Context, ServiceError};
 use crate::bodies::BodyError;
@@ -11,8 +10,8 @@ use crate::bodies::BodyError;
 const CLOCK_SKEW_US_MAX: u64 = 60_000_000;
 
 /// Converts `start` to a position that the shard can apply without reading the log.
-pub async fn resolve_start<S: Storage>(
-    context: &Context<S>,
+pub async fn resolve_start(
+    context: &Context,
     topic: &str,
     start: StartAt,
 ) -> Result<StartPosition, ServiceError> {
@@ -25,8 +24,8 @@ pub async fn resolve_start<S: Storage>(
 }
 
 /// Finds the first offset at or after `time`. A time in the future is refused, because it would skip every message.
-async fn resolve_time<S: Storage>(
-    context: &Context<S>,
+async fn resolve_time(
+    context: &Context,
     topic: &str,
     time: Timestamp,
 ) -> Result<StartPosition, ServiceError> {

@@ -5,7 +5,6 @@ use bytes::BytesMut;
 use millpond_protocol::limits::{BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX};
 use millpond_protocol::message::{MessageError, MessageView};
 use millpond_protocol::{ErrorCode, Message, Sequence, Timestamp, TopicId, WireError};
-use millpond_wal::storage::Storage;
 
 use super::Context;
 use super::ask::{Ask, unexpected};
@@ -34,8 +33,8 @@ impl Published {
 
 /// Stores all of the messages or none, apart from repeats of claimed keys. `permits` must cover one copy of them, and is kept until
 /// the shard has dropped that copy. Cancel-safe, but a cancelled publish may still be stored.
-pub async fn publish<S: Storage>(
-    context: &Context<S>,
+pub async fn publish(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     messages: &[Message],

@@ -8,7 +8,6 @@ use millpond_protocol::{ErrorCode, WireError};
 pub use millpond_queue::{
     DeadLetterLink, Labels, MoveState, MoveView, QueueChange, QueueInfo, QueueRules,
 };
-use millpond_wal::storage::Storage;
 use serde_json::{Value, json};
 
 use super::ask::{Ask, stopped, unexpected};
@@ -27,8 +26,8 @@ pub struct QueueSettings {
 
 /// Creates a queue with its rules, and its topic if that is missing. Returns false, having changed nothing, if the queue
 /// exists.
-pub async fn create<S: Storage>(
-    context: &Context<S>,
+pub async fn create(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -46,8 +45,8 @@ pub async fn create<S: Storage>(
     }
 }
 
-pub async fn update<S: Storage>(
-    context: &Context<S>,
+pub async fn update(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -61,8 +60,8 @@ pub async fn update<S: Storage>(
 }
 
 /// Switches on fair sharing, unless the queue's rules exclude it, and sets `label` to record that. A publisher may do this.
-pub async fn share_fairly<S: Storage>(
-    context: &Context<S>,
+pub async fn share_fairly(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -84,8 +83,8 @@ pub async fn share_fairly<S: Storage>(
 }
 
 /// Deletes the subscription, and the topic if it has no other.
-pub async fn delete<S: Storage>(
-    context: &Context<S>,
+pub async fn delete(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -97,8 +96,8 @@ pub async fn delete<S: Storage>(
 }
 
 /// Ends every claim on an idempotency key or a unique key in a queue's topic.
-pub async fn clear_claims<S: Storage>(
-    context: &Context<S>,
+pub async fn clear_claims(
+    context: &Context,
     caller: &Caller,
     topic: &str,
 ) -> Result<(), WireError> {
@@ -116,8 +115,8 @@ pub async fn clear_claims<S: Storage>(
 
 /// Returns a queue's settings to a caller that is about to do `action`. In a cluster this does not confirm leadership,
 /// which the action itself does.
-pub async fn settings<S: Storage>(
-    context: &Context<S>,
+pub async fn settings(
+    context: &Context,
     caller: &Caller,
     action: Action,
     topic: &str,
@@ -144,8 +143,8 @@ pub async fn settings<S: Storage>(
 }
 
 /// Returns a queue's settings and figures. Any scope that covers the topic allows this.
-pub async fn describe<S: Storage>(
-    context: &Context<S>,
+pub async fn describe(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -166,8 +165,8 @@ pub async fn describe<S: Storage>(
 }
 
 /// Returns, in order, up to `limit` names of queues that start with `prefix` and that the caller may see.
-pub async fn list<S: Storage>(
-    context: &Context<S>,
+pub async fn list(
+    context: &Context,
     caller: &Caller,
     subscription: &str,
     prefix: &str,
@@ -196,8 +195,8 @@ pub async fn list<S: Storage>(
 }
 
 /// Starts moving a queue's waiting messages to `destination`, or else back to where they failed.
-pub async fn start_move<S: Storage>(
-    context: &Context<S>,
+pub async fn start_move(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -219,8 +218,8 @@ pub async fn start_move<S: Storage>(
 }
 
 /// Cancels a running move task. Fails with `OffsetOutOfRange` if there is none with this id.
-pub async fn cancel_move<S: Storage>(
-    context: &Context<S>,
+pub async fn cancel_move(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -240,8 +239,8 @@ pub async fn cancel_move<S: Storage>(
 }
 
 /// Returns the last ten move tasks, newest first.
-pub async fn moves<S: Storage>(
-    context: &Context<S>,
+pub async fn moves(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,
@@ -267,8 +266,8 @@ pub fn authorize_seeing(
 }
 
 /// Runs and audits a change to `topic`. If it sends messages to an `other` topic, the caller must administer that too.
-async fn administer<S: Storage>(
-    context: &Context<S>,
+async fn administer(
+    context: &Context,
     caller: &Caller,
     action: &'static str,
     (topic, other): (&str, Option<String>),
@@ -321,10 +320,7 @@ fn detail(operation: &Operation) -> Option<Value> {
     }
 }
 
-async fn operate<S: Storage>(
-    context: &Context<S>,
-    operation: Operation,
-) -> Result<Done, WireError> {
+async fn operate(context: &Context, operation: Operation) -> Result<Done, WireError> {
     Ask::new(context).await?.operate(operation).await
 }
 

@@ -5,7 +5,6 @@ use std::ops::Deref;
 use millpond_protocol::WireError;
 use millpond_protocol::call::{Call, Method, UnknownTags, Value};
 use millpond_protocol::control::{Request, Response};
-use millpond_wal::storage::Storage;
 
 use super::admin::{AdminRequest, AdminResponse, AdminSession, Completed};
 use super::ask::{Ask, Unregister, outcome_unknown, stopped, unexpected};
@@ -28,8 +27,8 @@ impl<T> Deref for Reply<T> {
     }
 }
 
-pub async fn request<S: Storage>(
-    context: &Context<S>,
+pub async fn request(
+    context: &Context,
     caller: &Caller,
     request: Request,
 ) -> Result<Reply<Response>, WireError> {
@@ -47,8 +46,8 @@ pub async fn request<S: Storage>(
     }
 }
 
-pub async fn call<S: Storage, M: Method>(
-    context: &Context<S>,
+pub async fn call<M: Method>(
+    context: &Context,
     caller: &Caller,
     method: M,
 ) -> Result<Reply<M::Reply>, WireError> {
@@ -70,8 +69,8 @@ pub async fn call<S: Storage, M: Method>(
     }
 }
 
-async fn run<S: Storage>(
-    context: &Context<S>,
+async fn run(
+    context: &Context,
     caller: &Caller,
     request: AdminRequest,
 ) -> Result<Completed, WireError> {

@@ -6,7 +6,6 @@
 use millpond_protocol::call::{Call, ScheduleName, TokenLimits};
 use millpond_protocol::name::default_dead_letter;
 use millpond_protocol::{SessionId, WireError};
-use millpond_wal::storage::Storage;
 
 use super::auth::{Action, Caller};
 use super::{Context, ServiceError};
@@ -47,8 +46,8 @@ pub(super) enum Need<'a> {
 }
 
 /// Checks that `caller` has the rights in `need`. Cancel-safe.
-pub(super) async fn check<S: Storage>(
-    context: &Context<S>,
+pub(super) async fn check(
+    context: &Context,
     caller: &Caller,
     need: Need<'_>,
 ) -> Result<(), ServiceError> {
@@ -113,8 +112,8 @@ pub(super) async fn check<S: Storage>(
 
 /// Adds the topic to a call that names only a schedule. The rights are checked for that topic, and the shard refuses
 /// the call if the name has meanwhile passed to a schedule of another.
-pub(super) async fn pin_schedule<S: Storage>(
-    context: &Context<S>,
+pub(super) async fn pin_schedule(
+    context: &Context,
     caller: &Caller,
     call: &mut Call,
 ) -> Result<(), Stopped> {
@@ -154,8 +153,8 @@ fn authorize_schedule(
 }
 
 /// Returns a topic to which the dead letters in `topic` would go back, and that the caller does not administer.
-pub(super) async fn foreign_source<S: Storage>(
-    context: &Context<S>,
+pub(super) async fn foreign_source(
+    context: &Context,
     caller: &Caller,
     topic: &str,
 ) -> Result<Option<String>, Stopped> {
@@ -198,8 +197,8 @@ fn authorize_unlimited(caller: &Caller, limits: &TokenLimits) -> Result<(), Wire
     }
 }
 
-async fn dead_letter_topic<S: Storage>(
-    context: &Context<S>,
+async fn dead_letter_topic(
+    context: &Context,
     topic: &str,
     subscription: &str,
 ) -> Result<Option<String>, ServiceError> {
@@ -215,18 +214,15 @@ async fn dead_letter_topic<S: Storage>(
     Ok(found.await?)
 }
 
-async fn topic_of_job<S: Storage>(
-    context: &Context<S>,
-    number: u64,
-) -> Result<Option<String>, ServiceError> {
+async fn topic_of_job(context: &Context, number: u64) -> Result<Option<String>, ServiceError> {
     let found = context
         .shard
         .inspect(move |shard| Some(shard.queue().job_status(number).ok()?.topic));
     Ok(found.await?)
 }
 
-async fn topic_of_session<S: Storage>(
-    context: &Context<S>,
+async fn topic_of_session(
+    context: &Context,
     session: SessionId,
 ) -> Result<Option<String>, ServiceError> {
     let found = context

@@ -11,7 +11,6 @@ use std::time::Duration;
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{MessageView, WireError};
 use millpond_queue::SortStep;
-use millpond_wal::storage::Storage;
 use tokio::time::{Instant, sleep};
 
 use super::Context;
@@ -28,7 +27,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 const STEP_READ_TIME: Duration = Duration::from_millis(50);
 
 /// Sorts whenever this broker serves, until it shuts down.
-pub async fn sort_backlogs<S: Storage>(context: Arc<Context<S>>) {
+pub async fn sort_backlogs(context: Arc<Context>) {
     let mut draining = context.draining.clone();
     let sorting = async {
         loop {
@@ -45,7 +44,7 @@ pub async fn sort_backlogs<S: Storage>(context: Arc<Context<S>>) {
 }
 
 /// Carries out steps for one period of serving.
-async fn sort<S: Storage>(context: &Context<S>) -> Result<Infallible, WireError> {
+async fn sort(context: &Context) -> Result<Infallible, WireError> {
     let mut warnings = Warnings::default();
     loop {
         let ask = Ask::new(context).await?;
@@ -73,10 +72,7 @@ async fn sort<S: Storage>(context: &Context<S>) -> Result<Infallible, WireError>
 }
 
 /// Pushes the step's messages until all are pushed or the time is over.
-async fn read_bodies<S: Storage>(
-    context: &Context<S>,
-    step: &mut SortStep,
-) -> Result<(), WireError> {
+async fn read_bodies(context: &Context, step: &mut SortStep) -> Result<(), WireError> {
     let share = context.memory.connection(None);
     let reserve = |bytes: usize| {
         context

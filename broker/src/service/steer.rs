@@ -17,7 +17,6 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::message::is_broker_header;
 use millpond_protocol::{ErrorCode, Message, MessageView, Offset, Sequence, Timestamp, WireError};
 use millpond_queue::{CandidateRow, Change, Collection, Queue, Search};
-use millpond_wal::storage::Storage;
 
 pub use self::driver::drive_jobs;
 use self::scan::Scan;
@@ -59,8 +58,8 @@ pub(super) const fn reads_bodies(call: &Call) -> bool {
 }
 
 /// Answers a query, or prepares a change for the shard. The caller's rights must have been checked.
-pub(super) async fn resolve<S: Storage>(
-    context: &Context<S>,
+pub(super) async fn resolve(
+    context: &Context,
     caller: &Caller,
     call: Call,
 ) -> Result<ResolvedRequest, WireError> {
@@ -86,10 +85,7 @@ pub(super) async fn resolve<S: Storage>(
     Ok(ResolvedRequest::Replied(reply.into()))
 }
 
-async fn list_messages<S: Storage>(
-    context: &Context<S>,
-    call: ListMessages,
-) -> Result<MessagePage, WireError> {
+async fn list_messages(context: &Context, call: ListMessages) -> Result<MessagePage, WireError> {
     let search = query(context, move |queue, _| {
         let collection = messages_of(queue, &call.topic, call.subscription.as_deref())?;
         search_from(queue, collection, call.selection, None, call.from)
@@ -121,10 +117,7 @@ async fn list_messages<S: Storage>(
     Ok(page)
 }
 
-async fn count_matches<S: Storage>(
-    context: &Context<S>,
-    call: CountMatches,
-) -> Result<MatchCount, WireError> {
+async fn count_matches(context: &Context, call: CountMatches) -> Result<MatchCount, WireError> {
     let search = query(context, move |queue, now| {
         let plan = plan_job(queue, call.job, "", now)?;
         search_from(
@@ -145,8 +138,8 @@ async fn count_matches<S: Storage>(
     Ok(count)
 }
 
-async fn find_dead_letters<S: Storage>(
-    context: &Context<S>,
+async fn find_dead_letters(
+    context: &Context,
     call: FindDeadLetters,
 ) -> Result<DeadLettersFound, WireError> {
     let search = search_dead(
@@ -180,8 +173,8 @@ async fn find_dead_letters<S: Storage>(
     Ok(page)
 }
 
-async fn group_dead_letters<S: Storage>(
-    context: &Context<S>,
+async fn group_dead_letters(
+    context: &Context,
     call: GroupDeadLetters,
 ) -> Result<DeadLetterGroups, WireError> {
     let search = search_dead(
@@ -210,8 +203,8 @@ async fn group_dead_letters<S: Storage>(
     })
 }
 
-async fn list_jobs<S: Storage>(
-    context: &Context<S>,
+async fn list_jobs(
+    context: &Context,
     caller: &Caller,
     call: ListJobs,
 ) -> Result<JobList, WireError> {
@@ -223,7 +216,7 @@ async fn list_jobs<S: Storage>(
 }
 
 /// Explains a message. The history of a dead one is read from the log.
-async fn explain<S: Storage>(context: &Context<S>, call: Explain) -> Result<Vec<u8>, WireError> {
+async fn explain(context: &Context, call: Explain) -> Result<Vec<u8>, WireError> {
     let found = query(context, move |queue, now| {
         let explanation = match messages_of(queue, &call.topic, Some(&call.subscription))? {
             Collection::Subscription(id) => queue.explain(id, call.offset, now),
@@ -254,8 +247,8 @@ async fn explain<S: Storage>(context: &Context<S>, call: Explain) -> Result<Vec<
 
 /// Reads a dead letter's message and replaces parts of it. Like a redriven message, the copy keeps its own limit of
 /// attempts and backoff, but neither its delay nor its own time to live.
-async fn edited_copy<S: Storage>(
-    context: &Context<S>,
+async fn edited_copy(
+    context: &Context,
     caller: &Caller,
     call: ResendDeadLetter,
 ) -> Result<SteerRequest, WireError> {
@@ -321,8 +314,8 @@ async fn edited_copy<S: Storage>(
     })
 }
 
-async fn search_dead<S: Storage>(
-    context: &Context<S>,
+async fn search_dead(
+    context: &Context,
     (topic, subscription): (String, String),
     selection: Selection,
     from: Offset,
@@ -362,8 +355,8 @@ fn search_from(
 }
 
 /// Runs a query on the shard's thread, with the current broker time.
-pub(super) async fn query<S: Storage, T: Send + 'static>(
-    context: &Context<S>,
+pub(super) async fn query<T: Send + 'static>(
+    context: &Context,
     query: impl FnOnce(&Queue, Timestamp) -> Result<T, WireError> + Send + 'static,
 ) -> Result<T, WireError> {
     let result = context.shard.inspect(move |shard| {

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use millpond_protocol::control::{LeaseName, SessionResume};
 use millpond_protocol::step::{StepResult, check_outputs};
 use millpond_protocol::{ErrorCode, Sequence, WireError};
-use millpond_wal::storage::Storage;
 
 use super::ask::{Ask, unexpected};
 use super::auth::{Action, Caller};
@@ -20,8 +19,8 @@ pub enum StepLease {
 
 /// Runs a step. `topics` and `messages` are as in `millpond_protocol::step::Outputs`, and `messages` must keep its own
 /// memory permit alive. Cancel-safe, but a cancelled step may still take effect.
-pub async fn ack_and_publish<S: Storage>(
-    context: &Context<S>,
+pub async fn ack_and_publish(
+    context: &Context,
     caller: &Caller,
     (topic, subscription): (String, String),
     lease: StepLease,

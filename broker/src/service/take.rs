@@ -14,7 +14,6 @@ use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
 use millpond_queue::TAKE_MESSAGES_MAX;
 pub use millpond_queue::{LeaseKind, Settlement};
-use millpond_wal::storage::Storage;
 use tokio::sync::oneshot;
 
 use super::ask::{Ask, outcome_unknown, unexpected};
@@ -70,11 +69,7 @@ pub struct TakenMessage {
 }
 
 /// Waits for messages and leases them durably. A drain ends the wait with no messages. Cancel-safe.
-pub async fn take<S: Storage>(
-    context: &Arc<Context<S>>,
-    caller: &Caller,
-    take: Take,
-) -> Result<Taken, WireError> {
+pub async fn take(context: &Arc<Context>, caller: &Caller, take: Take) -> Result<Taken, WireError> {
     caller.authorize(Action::Consume, Some(&take.topic))?;
     let target = Target {
         topic: take.topic,
@@ -101,8 +96,8 @@ pub async fn take<S: Storage>(
     }
 }
 
-async fn run_take<S: Storage>(
-    context: Arc<Context<S>>,
+async fn run_take(
+    context: Arc<Context>,
     caller: Caller,
     target: Target,
     options: TakeOptions,
@@ -137,8 +132,8 @@ async fn run_take<S: Storage>(
 }
 
 /// Returns the store's id and the shard's result. The wait is cut short if the caller leaves or a drain begins.
-async fn wait_for_leases<S: Storage, T>(
-    context: &Context<S>,
+async fn wait_for_leases<T>(
+    context: &Context,
     target: &Target,
     options: TakeOptions,
     reply: &mut oneshot::Sender<T>,
@@ -162,8 +157,8 @@ async fn wait_for_leases<S: Storage, T>(
 }
 
 /// Ends leases that no client has learned of. If that fails, they run out by themselves.
-async fn give_back<S: Storage>(
-    context: &Context<S>,
+async fn give_back(
+    context: &Context,
     target: Target,
     subscription: SubscriptionId,
     leases: Vec<LeaseName>,
@@ -179,8 +174,8 @@ async fn give_back<S: Storage>(
 }
 
 /// Settles leases by their receipts, durably, and returns one result for each. Cancel-safe.
-pub async fn settle<S: Storage>(
-    context: &Context<S>,
+pub async fn settle(
+    context: &Context,
     caller: &Caller,
     topic: &str,
     subscription: &str,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -32,10 +32,10 @@ pub(crate) struct Exporter {
 
 impl Exporter {
     /// Starts exporting. The shard's thread must run the returned recorder, and `tasks` gets the task that reads bodies.
-    pub fn start<S: Storage>(
+    pub fn start(
         (config, receiver): (&TracesConfig, Receiver),
         metrics: Arc<BrokerMetrics>,
-        bodies: Bodies<S>,
+        bodies: Bodies<DirStorage>,
         tasks: &mut JoinSet<()>,
     ) -> (Self, Recorder) {
         let tracer = Arc::new(Tracer::new(config, metrics));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::{Offset, TopicId};
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::DirStorage;
 use tokio::sync::mpsc;
 
 use super::spans::DeadLetter;
@@ -23,9 +23,9 @@ pub struct Lookup {
 }
 
 /// Emits the span of each dead letter that is traced. A record that needs a memory permit is not read.
-pub async fn run<S: Storage>(
+pub async fn run(
     tracer: Arc<Tracer>,
-    bodies: Bodies<S>,
+    bodies: Bodies<DirStorage>,
     mut lookups: mpsc::Receiver<Lookup>,
 ) {
     while let Some(Lookup { body, letter }) = lookups.recv().await {

@@ -39,7 +39,6 @@ use hyper_util::service::TowerToHyperService;
 use millpond_protocol::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use millpond_protocol::limits::{PAYLOAD_BYTES_MAX, REPLACEMENT_BYTES_MAX};
 use millpond_protocol::{ErrorCode, TraceContext, WireError};
-use millpond_wal::storage::DirStorage;
 
 use self::request::{ApiRequest, Received};
 pub(super) use self::response::{error_json, nothing_taken, refuse};
@@ -84,7 +83,7 @@ impl Routes {
     /// Handles one request, on the broker that serves.
     pub(super) fn handle(
         &self,
-        context: Arc<Context<DirStorage>>,
+        context: Arc<Context>,
         caller: Caller,
         mut parts: Parts,
         body: Bytes,

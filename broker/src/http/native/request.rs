@@ -8,7 +8,6 @@ use bytes::Bytes;
 use millpond_protocol::call::{Configure, Execute, Impact, Method, Preview};
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::{ErrorCode, TraceContext, WireError, name};
-use millpond_wal::storage::DirStorage;
 use serde_json::{Map, Value, json};
 
 use super::fields::{Fields, Source};
@@ -27,14 +26,14 @@ pub(super) const BATCH_MAX: u32 = 1_000;
 /// The parts of a request that the listener has prepared.
 #[derive(Clone)]
 pub(super) struct Received {
-    pub context: Arc<Context<DirStorage>>,
+    pub context: Arc<Context>,
     pub caller: Caller,
     pub body: Bytes,
     pub permits: RequestPermits,
 }
 
 pub(super) struct ApiRequest {
-    pub context: Arc<Context<DirStorage>>,
+    pub context: Arc<Context>,
     pub caller: Caller,
     /// The valid names in the path, or empty if the route has none.
     pub topic: String,

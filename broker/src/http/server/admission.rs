@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::DirStorage;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -51,7 +50,7 @@ pub(super) enum Seat {
 }
 
 impl Admission {
-    pub(super) fn new(context: &Context<DirStorage>, config: &ApiConfig) -> Self {
+    pub(super) fn new(context: &Context, config: &ApiConfig) -> Self {
         // The log, the other listeners and QUIC clients get a quarter of the descriptors and an eighth of the memory.
         let open_files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let by_files = open_files / 4 * 3;
@@ -76,10 +75,7 @@ impl Admission {
 
     /// Finds a seat for a new connection, and returns it with the signal of its eviction. Returns `None` if other
     /// clients have used up the memory for connections.
-    pub(super) async fn enter(
-        &mut self,
-        context: &Context<DirStorage>,
-    ) -> Option<(Seat, CancellationToken)> {
+    pub(super) async fn enter(&mut self, context: &Context) -> Option<(Seat, CancellationToken)> {
         let mut seat = Seat::Guest {
             places: self.places.clone(),
             connections_max: self.connections_max,
@@ -123,11 +119,7 @@ impl Seat {
     }
 
     /// Admits a guest, and moves its memory to the pool of the token that `share` belongs to.
-    pub(super) fn admit(
-        &mut self,
-        context: &Context<DirStorage>,
-        share: &Share,
-    ) -> Result<(), WireError> {
+    pub(super) fn admit(&mut self, context: &Context, share: &Share) -> Result<(), WireError> {
         let Self::Guest {
             places,
             connections_max,

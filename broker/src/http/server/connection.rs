@@ -19,7 +19,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::DirStorage;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -48,7 +47,7 @@ const LINGER_BYTES_MAX: u64 = 64 << 20;
 /// The state that the requests of one connection share.
 pub(super) struct Connection {
     pub server: Arc<ApiServer>,
-    pub state: ApiState<DirStorage>,
+    pub state: ApiState,
     pub seat: Mutex<Seat>,
     /// Set when a request is refused before all of it has been read.
     pub has_unread_input: AtomicBool,

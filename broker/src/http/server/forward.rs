@@ -29,7 +29,6 @@ use axum::http::{HeaderMap, Method, Request, Response};
 use bytes::Bytes;
 use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::DirStorage;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -86,7 +85,7 @@ enum Reply {
 /// Handles a request on a member that does not serve: on the leader, or here if this member is elected meanwhile.
 pub(super) async fn send(
     server: &ApiServer,
-    state: &ApiState<DirStorage>,
+    state: &ApiState,
     sender: Sender,
     parts: Parts,
     mut body: Bytes,
@@ -159,7 +158,7 @@ fn is_take(parts: &Parts) -> bool {
 /// Sends a request and reads the response. Returns `None` if the other member does not lead.
 async fn exchange(
     server: &ApiServer,
-    state: &ApiState<DirStorage>,
+    state: &ApiState,
     tunnel: &mut Tunnel,
     (parts, body, permits, share): (&Parts, &mut Bytes, &RequestPermits, &Share),
     may_be_applied: &mut bool,

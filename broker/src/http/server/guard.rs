@@ -6,7 +6,6 @@ use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::DirStorage;
 
 use crate::config::{ApiConfig, host_of};
 use crate::http::refusal::Refusal;
@@ -55,11 +54,7 @@ pub(super) enum Sender {
 }
 
 impl Sender {
-    pub(super) fn identify(
-        context: &Context<DirStorage>,
-        api: Api,
-        parts: &Parts,
-    ) -> Result<Self, WireError> {
+    pub(super) fn identify(context: &Context, api: Api, parts: &Parts) -> Result<Self, WireError> {
         if api != Api::Sqs {
             let token = bearer_token(&parts.headers)?;
             if token.is_none() && context.config.tokens_required() {
@@ -88,7 +83,7 @@ impl Sender {
     }
 
     /// Returns the share that the request's body counts against while it arrives.
-    pub(super) fn body_share(&self, context: &Context<DirStorage>) -> Share {
+    pub(super) fn body_share(&self, context: &Context) -> Share {
         match self {
             Self::Unverified(caller) => context
                 .memory

@@ -26,7 +26,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::ErrorCode;
-use millpond_wal::storage::DirStorage;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -46,7 +45,7 @@ pub(crate) type TlsSettings = watch::Receiver<Arc<rustls::ServerConfig>>;
 /// The part of a broker that serves both APIs. A cluster member has one even without a listener, because other members
 /// forward requests to it.
 pub(crate) struct ApiServer {
-    context: Arc<Context<DirStorage>>,
+    context: Arc<Context>,
     config: ApiConfig,
     routes: native::Routes,
 }
@@ -88,7 +87,7 @@ fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
 }
 
 impl ApiServer {
-    pub(crate) fn new(context: Arc<Context<DirStorage>>, config: ApiConfig) -> Arc<Self> {
+    pub(crate) fn new(context: Arc<Context>, config: ApiConfig) -> Arc<Self> {
         Arc::new(Self {
             context,
             config,
@@ -143,7 +142,7 @@ impl ApiServer {
     }
 
     /// Returns the state for the requests of a client of this listener.
-    fn state(&self, client: SocketAddr) -> ApiState<DirStorage> {
+    fn state(&self, client: SocketAddr) -> ApiState {
         let config = &self.config;
         let public_url = config.public_url.as_deref();
         ApiState {

@@ -17,7 +17,6 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::DirStorage;
 use tokio::time::{Instant, sleep};
 
 use super::connection::Connection;
@@ -168,7 +167,7 @@ fn body_bytes_max(server: &ApiServer, api: Api, parts: &Parts) -> usize {
 /// Passes a request to its API, on the broker that serves. The response holds its own permits.
 pub(super) async fn dispatch(
     server: &ApiServer,
-    state: &ApiState<DirStorage>,
+    state: &ApiState,
     sender: Sender,
     parts: Parts,
     body: Bytes,

@@ -9,7 +9,6 @@ use axum::http::request::Parts;
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::Offset;
-use millpond_wal::storage::Storage;
 use ring::{digest, hmac};
 
 use super::error::{Kind, SqsError};
@@ -24,8 +23,8 @@ const SKEW_S_MAX: i64 = 15 * 60;
 const REGION_DEFAULT: &str = "us-east-1";
 
 /// Returns the caller of a request, and the region for which it was signed.
-pub fn authenticate<S: Storage>(
-    context: &Context<S>,
+pub fn authenticate(
+    context: &Context,
     parts: &Parts,
     body: &[u8],
 ) -> Result<(Caller, String), SqsError> {

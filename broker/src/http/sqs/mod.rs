@@ -33,7 +33,6 @@ use axum::http::{Method, StatusCode};
 use axum::response::Response;
 use bytes::Bytes;
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_wal::storage::Storage;
 use serde_json::Value;
 
 use self::actions::{Call, Parameters};
@@ -50,8 +49,8 @@ use crate::service::auth::Caller;
 struct Verified(Caller, String);
 
 /// Verifies a request's signature ahead of [`handle`]. Returns the caller's share of memory, or the refusal.
-pub(super) fn verify<S: Storage>(
-    context: &Context<S>,
+pub(super) fn verify(
+    context: &Context,
     parts: &mut Parts,
     body: &[u8],
 ) -> Result<Share, Box<Response>> {
@@ -63,8 +62,8 @@ pub(super) fn verify<S: Storage>(
 }
 
 /// Handles one request, on the broker that serves.
-pub(super) async fn handle<S: Storage>(
-    state: &ApiState<S>,
+pub(super) async fn handle(
+    state: &ApiState,
     mut parts: Parts,
     body: Bytes,
     permits: &RequestPermits,
@@ -148,7 +147,7 @@ fn decode(parts: &Parts, body: Bytes) -> Result<(String, Parameters), SqsError> 
 }
 
 /// Returns the start of the queue URLs, under which the client can reach this API again.
-fn base_url<S: Storage>(state: &ApiState<S>, parts: &Parts) -> String {
+fn base_url(state: &ApiState, parts: &Parts) -> String {
     state.public_url.clone().unwrap_or_else(|| {
         let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok());
         // A listing repeats the host a thousand times.

@@ -7,7 +7,6 @@ use bytes::{Bytes, BytesMut};
 use millpond_protocol::ProducerHandle;
 use millpond_protocol::control::{ProducerEnded, PublishRefused};
 use millpond_protocol::frame::{FrameError, FrameType, encode};
-use millpond_wal::storage::Storage;
 
 use super::super::frames::{FrameWriter, StreamError};
 use super::super::write_timeout::with_write_timeout;
@@ -23,7 +22,7 @@ const COALESCE_MAX: usize = 1_024;
 /// The buffer of a write up to this size is reused. An idle stream never keeps a larger one.
 const REUSED_BYTES_MAX: usize = 4 << 10;
 
-impl<S: Storage> PublishStream<'_, S> {
+impl PublishStream<'_> {
     pub(super) async fn write(
         &self,
         writer: &mut FrameWriter,

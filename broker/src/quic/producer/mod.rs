@@ -23,7 +23,6 @@ use millpond_protocol::control::{CloseProducer, OpenProducer};
 use millpond_protocol::frame::{Frame, FrameType};
 use millpond_protocol::hot::{PUBLISH_FIXED, Publish};
 use millpond_protocol::{ErrorCode, ProducerHandle, WireError};
-use millpond_wal::storage::Storage;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -49,8 +48,8 @@ const EXPECTED_FRAMES: [FrameType; 3] = [
 ];
 
 /// Serves a publish stream until it ends.
-pub async fn run<S: Storage>(
-    context: Arc<Context<S>>,
+pub async fn run(
+    context: Arc<Context>,
     peer: Peer,
     mut writer: FrameWriter,
     reader: FrameReader,
@@ -67,8 +66,8 @@ pub async fn run<S: Storage>(
     writer.conclude(result, "publish").await;
 }
 
-async fn serve<S: Storage>(
-    context: &Context<S>,
+async fn serve(
+    context: &Context,
     peer: &Peer,
     writer: &mut FrameWriter,
     reader: FrameReader,
@@ -97,8 +96,8 @@ async fn serve<S: Storage>(
 }
 
 /// The state shared by the stream's reading and writing halves.
-struct PublishStream<'a, S: Storage> {
-    context: &'a Context<S>,
+struct PublishStream<'a> {
+    context: &'a Context,
     peer: &'a Peer,
     id: StreamId,
     sender: mailbox::Sender<Output>,
@@ -108,7 +107,7 @@ struct PublishStream<'a, S: Storage> {
     responses: ResponseBudget,
 }
 
-impl<S: Storage> PublishStream<'_, S> {
+impl PublishStream<'_> {
     /// Handles frames until the client ends the stream, then closes the remaining producers.
     async fn read(&self, mut reader: FrameReader, first: Frame) -> Result<(), StreamError> {
         self.open(&first).await?;

@@ -8,7 +8,6 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::{ErrorCode, Offset};
-use millpond_wal::storage::DirStorage;
 
 use super::*;
 use crate::EmbeddedBroker;
@@ -155,11 +154,7 @@ fn calls() -> Vec<(Call, Allowed)> {
     calls
 }
 
-async fn run(
-    context: &Context<DirStorage>,
-    caller: &Caller,
-    request: AdminRequest,
-) -> Result<(), WireError> {
+async fn run(context: &Context, caller: &Caller, request: AdminRequest) -> Result<(), WireError> {
     let mut registration = context.register().await.unwrap();
     let session = AdminSession::new(context, caller, registration.id);
     let slot = session.admit(&request).await;
@@ -177,11 +172,7 @@ async fn run(
 }
 
 /// Asserts that exactly the requests and calls for which `expected` holds get past authorization.
-async fn try_everything(
-    context: &Context<DirStorage>,
-    caller: &Caller,
-    expected: impl Fn(Allowed) -> bool,
-) {
+async fn try_everything(context: &Context, caller: &Caller, expected: impl Fn(Allowed) -> bool) {
     let requests = requests().into_iter();
     let requests =
         requests.map(|(it, allowed)| (format!("{it:?}"), AdminRequest::Request(it), allowed));

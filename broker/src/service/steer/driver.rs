@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{Offset, WireError};
-use millpond_wal::storage::Storage;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::query;
@@ -29,7 +28,7 @@ const PACED_SLEEP_MAX: Duration = Duration::from_millis(100);
 const STEP_SCAN_TIME: Duration = Duration::from_millis(20);
 
 /// Drives jobs whenever this broker serves, until it shuts down.
-pub async fn drive_jobs<S: Storage>(context: Arc<Context<S>>) {
+pub async fn drive_jobs(context: Arc<Context>) {
     let mut draining = context.draining.clone();
     let driving = async {
         loop {
@@ -46,7 +45,7 @@ pub async fn drive_jobs<S: Storage>(context: Arc<Context<S>>) {
 }
 
 /// Gives each running job a step in turn, for one period of serving.
-async fn drive<S: Storage>(context: &Context<S>) -> Result<Infallible, WireError> {
+async fn drive(context: &Context) -> Result<Infallible, WireError> {
     let mut not_before = BTreeMap::<u64, Instant>::new();
     let mut warnings = Warnings::default();
     loop {
@@ -79,11 +78,7 @@ async fn drive<S: Storage>(context: &Context<S>) -> Result<Infallible, WireError
 }
 
 /// Carries out one step, and returns the time from its start to the next one that the job's rate allows.
-async fn step<S: Storage>(
-    context: &Context<S>,
-    ask: &Ask<'_, S>,
-    job: u64,
-) -> Result<Duration, WireError> {
+async fn step(context: &Context, ask: &Ask<'_>, job: u64) -> Result<Duration, WireError> {
     let Some(step) = query(context, move |queue, _| Ok(queue.next_step(job))).await? else {
         return Ok(Duration::ZERO);
     };

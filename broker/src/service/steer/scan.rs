@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use millpond_protocol::{MessageView, Offset, WireError};
 use millpond_queue::{Candidate, CandidateRow, DeadLetter, Search};
-use millpond_wal::storage::Storage;
 
 use super::query;
 use crate::bodies::Run;
@@ -21,8 +20,8 @@ use crate::service::dead_letter::{FailureDetails, FailureReader};
 /// The time after which a scan stops, unless its caller sets another.
 const SCAN_TIME: Duration = Duration::from_millis(500);
 
-pub(super) struct Scan<'a, S: Storage> {
-    context: &'a Context<S>,
+pub(super) struct Scan<'a> {
+    context: &'a Context,
     /// Its range starts after the last slice.
     search: Search,
     /// The number of candidates to ask the shard for.
@@ -31,15 +30,15 @@ pub(super) struct Scan<'a, S: Storage> {
     time_max: Duration,
     /// `None` until the first candidate or slice has been examined.
     deadline: Option<Instant>,
-    bodies: BodyReader<'a, S>,
-    failures: FailureReader<'a, S>,
+    bodies: BodyReader<'a>,
+    failures: FailureReader<'a>,
     /// The failure of the last candidate, once it has been read.
     failure: Option<FailureDetails>,
 }
 
-impl<'a, S: Storage> Scan<'a, S> {
+impl<'a> Scan<'a> {
     /// Starts a scan whose caller will take at most `wanted` matches.
-    pub fn new(context: &'a Context<S>, search: Search, wanted: usize) -> Self {
+    pub fn new(context: &'a Context, search: Search, wanted: usize) -> Self {
         let may_drop = search.selection.tests_content() || search.selection.tests_failure();
         Self {
             context,

@@ -7,7 +7,6 @@
 use bytes::Bytes;
 use millpond_protocol::limits::{EXTRA_BYTES_MAX, FRAME_BYTES_MAX};
 use millpond_protocol::{Offset, TopicId, WireError};
-use millpond_wal::storage::Storage;
 
 use super::{TAKE_BYTES_MAX, Taken, TakenMessage};
 use crate::bodies::scattered::Span;
@@ -35,8 +34,8 @@ const SPAN_MAX: u64 = 4_096;
 /// Where a message's body is stored.
 type Place = (TopicId, Offset);
 
-pub(super) async fn read<S: Storage>(
-    context: &Context<S>,
+pub(super) async fn read(
+    context: &Context,
     caller: &Caller,
     store_id: &[u8; 16],
     leased: &Leased,
@@ -126,8 +125,8 @@ enum Unread {
 }
 
 /// Reads single messages, keeping what a read returned beyond the one that was asked for.
-struct Reader<'a, S: Storage> {
-    context: &'a Context<S>,
+struct Reader<'a> {
+    context: &'a Context,
     caller: &'a Caller,
     ahead: Vec<(TopicId, Run)>,
     permits: Vec<Permit>,
@@ -135,7 +134,7 @@ struct Reader<'a, S: Storage> {
     spare_bytes: u64,
 }
 
-impl<S: Storage> Reader<'_, S> {
+impl Reader<'_> {
     /// Reads the first of the `wanted` messages and reserves its memory. Returns `None` if that is not free.
     async fn read(
         &mut self,

@@ -1,7 +1,5 @@
 //! GetQueueAttributes and SetQueueAttributes.
 
-use millpond_wal::storage::Storage;
-
 use super::{Call, Outcome};
 use crate::http::sqs::error::SqsError;
 use crate::http::sqs::fifo::is_fifo;
@@ -11,7 +9,7 @@ use crate::http::sqs::response::{Repeated, Writer};
 use crate::http::sqs::settings::{self, REDRIVE_ALLOW_POLICY, Settings};
 use crate::service::queues::{DeadLetterLink, QueueChange};
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn get_attributes(
         &self,
         input: GetQueueAttributes,

@@ -1,7 +1,5 @@
 //! ListQueues and ListDeadLetterSourceQueues. Both list by name, and a page token holds the last name of its page.
 
-use millpond_wal::storage::Storage;
-
 use super::{Call, Outcome, SUBSCRIPTION};
 use crate::http::sqs::error::SqsError;
 use crate::http::sqs::names::{from_token, to_token};
@@ -18,7 +16,7 @@ struct Page {
     size: Option<u32>,
 }
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn list_queues(&self, input: ListQueues, out: &mut Writer) -> Outcome {
         let page = Page::of(&input)?;
         let prefix = input.queue_name_prefix.unwrap_or_default();

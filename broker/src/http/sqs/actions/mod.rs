@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use millpond_wal::storage::Storage;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use tokio::sync::MutexGuard;
@@ -41,8 +40,8 @@ const LABEL_EDIT_WAIT: Duration = Duration::from_secs(5);
 type Outcome = Result<(), SqsError>;
 
 /// An authenticated request.
-pub struct Call<'a, S: Storage> {
-    pub context: &'a Arc<Context<S>>,
+pub struct Call<'a> {
+    pub context: &'a Arc<Context>,
     pub caller: Caller,
     pub base_url: String,
     pub account: &'a str,
@@ -60,7 +59,7 @@ pub enum Parameters {
     Query(Map<String, Value>),
 }
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     /// Runs an action and writes its result.
     pub async fn run(&self, action: &str, input: Parameters, out: &mut Writer) -> Outcome {
         // Each future is boxed, so that a long poll keeps only its own state and not that of the largest action.

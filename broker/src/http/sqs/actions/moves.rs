@@ -3,7 +3,6 @@
 
 use millpond_protocol::ErrorCode;
 use millpond_protocol::name::check_topic;
-use millpond_wal::storage::Storage;
 
 use super::{Call, Outcome, SUBSCRIPTION};
 use crate::http::sqs::error::{Kind, SqsError};
@@ -18,7 +17,7 @@ use crate::service::queues::{self, MoveState, MoveView};
 const RATE_PER_S_MAX: u32 = 500;
 const LISTED_MAX: u32 = 10;
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn start_move(
         &self,
         input: StartMessageMoveTask,

@@ -1,6 +1,5 @@
 //! AddPermission and RemovePermission. They edit the `Policy` attribute, which is stored but grants nothing.
 
-use millpond_wal::storage::Storage;
 use serde_json::{Map, Value, json};
 
 use super::{Call, Outcome};
@@ -25,7 +24,7 @@ const SHARED_ACTIONS: [&str; 9] = [
     "SendMessage",
 ];
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn add_permission(&self, input: Permission) -> Outcome {
         let queue = self.queue(input.queue_url)?;
         let label = required("Label", input.label)?;

@@ -4,7 +4,6 @@ use jiff::Timestamp;
 use millpond_protocol::StartAt;
 use millpond_protocol::control::Request;
 use millpond_protocol::name::check_topic;
-use millpond_wal::storage::Storage;
 
 use super::{Call, Outcome, SUBSCRIPTION, tags};
 use crate::http::sqs::error::{Kind, SqsError};
@@ -20,7 +19,7 @@ use crate::service::request::request;
 const PURGED_AT: &str = "sqs:PurgedAt";
 const PURGE_INTERVAL_MS: u64 = 60_000;
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     /// Creates a queue, or confirms that it exists with the given attributes.
     ///
     /// Many libraries call this at startup to learn a queue's URL. That changes nothing, so any scope allows it.

@@ -7,7 +7,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use millpond_protocol::MessageView;
 use millpond_protocol::message::IDEMPOTENCY_KEY_HEADER;
-use millpond_wal::storage::Storage;
 
 use super::{Call, Outcome, SUBSCRIPTION};
 use crate::http::sqs::error::{Kind, SqsError};
@@ -37,7 +36,7 @@ struct Selection {
     custom: Vec<String>,
 }
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn receive(&self, input: ReceiveMessage, out: &mut Writer) -> Outcome {
         let queue = self.queue(input.queue_url)?;
         let count = in_range(

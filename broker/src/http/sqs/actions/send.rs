@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use millpond_protocol::{ErrorCode, Message};
-use millpond_wal::storage::Storage;
 
 use super::{Call, Outcome, SUBSCRIPTION};
 use crate::http::sqs::error::{Kind, SqsError};
@@ -41,7 +40,7 @@ struct Digests {
     system_attributes: Option<String>,
 }
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn send(&self, mut input: SendMessage, out: &mut Writer) -> Outcome {
         let queue = self.destination(input.queue_url.take()).await?;
         queue.check_required(&input)?;

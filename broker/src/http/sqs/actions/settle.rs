@@ -1,7 +1,5 @@
 //! DeleteMessage, ChangeMessageVisibility, and their batches.
 
-use millpond_wal::storage::Storage;
-
 use super::{Call, Outcome, SUBSCRIPTION};
 use crate::http::sqs::batch;
 use crate::http::sqs::error::{Kind, SqsError};
@@ -19,7 +17,7 @@ struct Entry {
     hide_s: Option<u32>,
 }
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn delete_message(&self, mut input: SettleMessage) -> Outcome {
         let queue = self.queue(input.queue_url.take())?;
         self.settle(&queue, vec![Entry::delete(input)])

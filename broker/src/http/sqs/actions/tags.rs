@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millpond_wal::storage::Storage;
-
 use super::{Call, Outcome};
 use crate::http::sqs::error::SqsError;
 use crate::http::sqs::request::{QueueOnly, TAGS_MAX, TagQueue, Tags, UntagQueue};
@@ -15,7 +13,7 @@ const PREFIX: &str = "tag:";
 const KEY_CHARACTERS_MAX: usize = 128;
 const VALUE_CHARACTERS_MAX: usize = 256;
 
-impl<S: Storage> Call<'_, S> {
+impl Call<'_> {
     pub(super) async fn tag(&self, input: TagQueue) -> Outcome {
         let queue = self.queue(input.queue_url)?;
         if input.tags.0.count == 0 {

@@ -1,7 +1,7 @@
 //! Connects to the broker, using the CA and the token that the common options select.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use millpond_client::{Client, ClientBuilder, Error};
 
@@ -18,9 +18,38 @@ enum Trust {
 }
 
 /// Connects to the broker that the common options name.
+///
+/// A broker that starts for the first time has yet to write its CA. That wait counts towards the connect timeout.
 pub async fn connect(global: &GlobalArgs) -> Result<Client, Failure> {
+    let ca = ca_path(global.ca.as_deref(), global.data.as_deref());
+    let is_awaited = || ca.ends_with(CA_IN_DATA) && matches!(ca.try_exists(), Ok(false));
+    let mut timeout = global.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
+    let deadline = Instant::now().checked_add(timeout);
+    loop {
+        let was_awaited = is_awaited();
+        let failure = match connect_within(global, timeout).await {
+            Err(failure) if was_awaited => failure,
+            ended => return ended,
+        };
+        match failure {
+            Failure::NoCa(_) | Failure::Read { .. } => tokio::time::sleep(CA_POLL_INTERVAL).await,
+            // The broker that responded may be the one that has written the CA since.
+            Failure::SystemRoots { .. } if !is_awaited() => {}
+            _ => return Err(failure),
+        }
+        if let Some(deadline) = deadline {
+            timeout = deadline.saturating_duration_since(Instant::now());
+        }
+        if timeout.is_zero() {
+            return Err(failure);
+        }
+    }
+}
+
+async fn connect_within(global: &GlobalArgs, timeout: Duration) -> Result<Client, Failure> {
     let mut builder = Client::builder()
         .name(format!("millpond-cli/{}", std::process::id()))
+        .connect_timeout(timeout)
         // Disable the circuit breaker: the user needs the real connection error, not "circuit open".
         .circuit_breaker(u32::MAX, Duration::ZERO);
     let trust = trust(global)?;
@@ -28,9 +57,6 @@ pub async fn connect(global: &GlobalArgs) -> Result<Client, Failure> {
         Trust::File(path) => builder.ca_file(path),
         Trust::System | Trust::SystemInsteadOf(_) => builder.system_roots(),
     };
-    if let Some(timeout) = global.connect_timeout {
-        builder = builder.connect_timeout(timeout);
-    }
     let connected = with_token(builder, global).connect(&global.server).await;
     connected.map_err(|error| match (trust, error) {
         (Trust::SystemInsteadOf(path), error @ Error::Tls(_)) => {
@@ -73,11 +99,16 @@ fn trust(global: &GlobalArgs) -> Result<Trust, Failure> {
 
 /// The value of `--ca` that selects the system's roots, unless a file of this name exists.
 const SYSTEM: &str = "system";
+/// Where a broker writes its CA, within its data directory.
+const CA_IN_DATA: &str = "tls/ca.pem";
+/// The default of `--connect-timeout`.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const CA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn ca_path(ca: Option<&Path>, data: Option<&Path>) -> PathBuf {
     match ca {
         Some(file) => file.to_owned(),
-        None => data.unwrap_or(Path::new(DEFAULT_DATA)).join("tls/ca.pem"),
+        None => data.unwrap_or(Path::new(DEFAULT_DATA)).join(CA_IN_DATA),
     }
 }
 

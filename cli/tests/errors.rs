@@ -206,10 +206,28 @@ fn a_missing_broker_or_ca_is_retriable() {
     assert!(run.err.contains("is the broker running"), "{run:?}");
     let mut command = millpond();
     let dir = tempfile::tempdir().unwrap();
-    command.arg("status").arg("--data").arg(dir.path());
+    command.args(["status", "--connect-timeout", "300ms", "--data"]);
+    command.arg(dir.path());
     let run = crate::common::run(command);
     assert_eq!(run.code, 3, "{run:?}");
     assert!(run.err.contains("millpond serve"), "{run:?}");
+}
+
+#[test]
+fn a_command_waits_for_a_broker_that_starts_for_the_first_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let listen = crate::common::port::stable_address().to_string();
+    let ways_to_find_the_ca = ["--data millpond-data", "--ca millpond-data/tls/ca.pem", ""];
+    let commands = ways_to_find_the_ca.map(|options| {
+        let mut command = millpond();
+        command.args(["status", "--connect-timeout", "30s", "--server", &listen]);
+        command.args(options.split_whitespace()).current_dir(&dir);
+        Running::start(command)
+    });
+    // Lets the commands win the race.
+    std::thread::sleep(Duration::from_millis(500));
+    let _broker = Running::start(serve_command(&dir.path().join("millpond-data"), &listen));
+    assert_eq!(commands.map(|command| command.end().0), [0; 3]);
 }
 
 #[test]

@@ -86,6 +86,7 @@ fn three_brokers_form_a_cluster_with_the_documented_commands() {
     for line in ["cluster invite", &send] {
         let mut command = millpond();
         command.args(line.split(' ')).current_dir(elsewhere.path());
+        command.env("MILLPOND_CONNECT_TIMEOUT", "100ms");
         let run = run(command);
         assert_eq!(run.code, 3, "{run:?}");
         assert_says(&run.err, &["no CA certificate", "--data DIR", "--ca FILE"]);

@@ -1,5 +1,5 @@
-//! Runs the broker on unusual hosts, simulated with namespaces. A test is skipped with a note if the kernel or the
-//! user's privileges do not allow its namespace.
+//! Runs the broker on unusual hosts, simulated with namespaces. If the kernel or the user's privileges do not allow
+//! its namespace, a test is skipped with a note, unless `MILLPOND_REQUIRE_NAMESPACES` is set, as it is in the gate.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -29,10 +29,10 @@ impl Isolated {
         std::fs::write(directory.join(CONFIG), config).expect("the directory is writable");
         std::fs::create_dir_all(directory.join("data")).expect("the directory is writable");
         if !unshare(setup).status().is_ok_and(|status| status.success()) {
-            eprintln!(
-                "skipped: `unshare {}` does not work here",
-                namespaces.join(" ")
-            );
+            let cause = format!("`unshare {}` does not work here", namespaces.join(" "));
+            let is_required = std::env::var_os("MILLPOND_REQUIRE_NAMESPACES").is_some();
+            assert!(!is_required, "{cause}");
+            eprintln!("skipped: {cause}");
             return None;
         }
         let serve = serve_command(&directory.join("data"), "127.0.0.1:0");

@@ -12,7 +12,7 @@ use std::net::TcpStream;
 
 use serde_json::Value;
 
-use crate::common::{self, Broker};
+use crate::common::Broker;
 
 type Facts = BTreeSet<String>;
 

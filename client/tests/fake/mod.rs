@@ -376,10 +376,6 @@ impl Duplex {
     pub fn reset(&mut self, code: ErrorCode) {
         self.send.reset(u32::from(u16::from(code)).into()).unwrap();
     }
-
-    pub fn finish(&mut self) {
-        self.send.finish().unwrap();
-    }
 }
 
 pub fn opened(session: u64, mode: SubscriptionMode) -> ConsumerOpened {

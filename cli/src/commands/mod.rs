@@ -31,7 +31,7 @@ use crate::global::GlobalArgs;
 
 /// Millpond, a durable message queue with retries: the broker and its client commands.
 #[derive(Debug, Parser)]
-#[command(name = "millpond", version, after_help = EXIT_CODES)]
+#[command(name = "millpond", version = env!("MILLPOND_VERSION"), after_help = EXIT_CODES)]
 pub struct Cli {
     #[command(flatten)]
     pub global: GlobalArgs,

@@ -320,6 +320,7 @@ const DESCRIPTORS_MAX: usize = 128;
 const BUDGETS: [u64; 2] = [192 << 20, 512 << 20];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn abandoned_handshakes_stay_within_the_budget() {
     for budget in BUDGETS {
         let load = Load::on(budget).await;
@@ -338,6 +339,7 @@ async fn abandoned_handshakes_stay_within_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn an_idle_broker_stays_within_the_budget() {
     for budget in BUDGETS {
         let load = Load::on(budget).await;
@@ -346,6 +348,7 @@ async fn an_idle_broker_stays_within_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn idle_connections_stay_within_the_budget() {
     for budget in BUDGETS {
         let mut load = Load::on(budget).await;
@@ -355,6 +358,7 @@ async fn idle_connections_stay_within_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn small_messages_stay_within_the_budget() {
     for budget in BUDGETS {
         let mut load = Load::on(budget).await;
@@ -364,6 +368,7 @@ async fn small_messages_stay_within_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn large_messages_stay_within_the_budget() {
     for budget in BUDGETS {
         let mut load = Load::on(budget).await;
@@ -374,6 +379,7 @@ async fn large_messages_stay_within_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn consumers_that_never_ack_stay_within_the_budget() {
     for budget in BUDGETS {
         let mut load = Load::on(budget).await;
@@ -384,6 +390,7 @@ async fn consumers_that_never_ack_stay_within_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn consumers_that_never_read_stay_within_the_budget() {
     for budget in BUDGETS {
         let mut load = Load::on(budget).await;
@@ -394,6 +401,7 @@ async fn consumers_that_never_read_stay_within_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "measures the release binary; .ci/run runs it"]
 async fn all_loads_together_stay_within_the_budget() {
     for budget in BUDGETS {
         let mut load = Load::on(budget).await;

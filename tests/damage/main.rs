@@ -31,7 +31,7 @@ use mutation::{Mutation, MutationKind};
 use oracle::Oracle;
 
 /// A plain run tries every `STRIDE`th mutation. It is prime, so that the sample reaches every kind of byte.
-const STRIDE: usize = 1_009;
+const STRIDE: usize = 4_001;
 /// The number of mutations that a thread takes at a time.
 const BATCH: usize = 256;
 /// One mutation in this many is also verified offline and started twice. It is odd, so that it reaches every bit

@@ -38,7 +38,7 @@
 //!
 //! # Running and replaying
 //!
-//! `cargo test --test sim` runs 200 seeds with a single broker and 30 with a cluster. `.ci/simulate` runs many more,
+//! `cargo test --test sim` runs 50 seeds with a single broker and 10 with a cluster. `.ci/simulate` runs many more,
 //! and also checks that the oracle catches each bug of the `planted` feature. A failing seed is shrunk, and the command
 //! that replays it is printed:
 //!

@@ -14,14 +14,14 @@ use crate::world::Options;
 use crate::{Failure, env_number, run};
 
 /// Number of seeds in the short run, unless `MILLPOND_SIM_WORLDS` overrides it.
-const WORLDS: u64 = 200;
+const WORLDS: u64 = 50;
 /// Number of seeds in the long run, unless `MILLPOND_SIM_HISTORIES` overrides it.
 const HISTORIES: u64 = 100_000;
 /// The long run also needs this many crash recoveries per requested history. It runs up to 50% more histories to reach
 /// that.
 const RECOVERIES_PER_HISTORY: u64 = 5;
 /// Number of cluster worlds in the short run, unless `MILLPOND_SIM_WORLDS` overrides it.
-const CLUSTER_WORLDS: u64 = 30;
+const CLUSTER_WORLDS: u64 = 10;
 /// The long run has one cluster world for this many histories of a single broker, because they take longer.
 const HISTORIES_PER_CLUSTER_WORLD: u64 = 5;
 /// The long run stops after this many failures.

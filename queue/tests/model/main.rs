@@ -71,8 +71,8 @@ use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
 use world::World;
 
-/// Number of cases per property, unless `PROPTEST_CASES` overrides it. Each property takes about 10 seconds.
-const CASES: u32 = 1_000;
+/// Number of cases per property, unless `PROPTEST_CASES` overrides it. `.ci/soak` runs a hundred times as many.
+const CASES: u32 = 200;
 
 /// The kinds of operation to generate, with their relative weights.
 type Profile = &'static [(u32, Kind)];
@@ -282,7 +282,7 @@ fn lagging_consumers_lose_only_what_the_model_allows() {
     let mut runner = TestRunner::deterministic();
     let strategy = (any::<u8>(), ops(SHARING, 60));
     let mut recalls = 0;
-    for _ in 0..config().cases / 5 {
+    for _ in 0..taking::short_config().cases {
         let (shape, ops) = strategy.new_tree(&mut runner).unwrap().current();
         let world = run(SubscriptionMode::Queue, shape, &ops);
         let items = world.model.subs.values().flat_map(|sub| &sub.items);

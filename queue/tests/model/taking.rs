@@ -100,12 +100,12 @@ fn linking() -> impl Strategy<Value = Vec<Op>> {
     ops(LINKING, 60).prop_map(|ops| [&CHAIN[..], &ops].concat())
 }
 
-/// Returns a fifth of the usual cases. They are the same in every run, unless `PROPTEST_CASES` asks for a long one.
+/// Returns cases that are the same in every run, or a fifth of `PROPTEST_CASES` new ones if that is set.
 pub fn short_config() -> ProptestConfig {
     let mut config = config();
-    config.cases /= 5;
-    if std::env::var_os("PROPTEST_CASES").is_none() {
-        config.rng_seed = RngSeed::Fixed(1);
+    match std::env::var_os("PROPTEST_CASES") {
+        Some(_) => config.cases /= 5,
+        None => config.rng_seed = RngSeed::Fixed(1),
     }
     config
 }
@@ -139,7 +139,7 @@ fn random_operations_reach_every_rule() {
     for strategy in strategies
         .iter()
         .cycle()
-        .take(strategies.len() * crate::CASES as usize / 5)
+        .take(strategies.len() * crate::CASES as usize)
     {
         let tree = (any::<u8>(), strategy).new_tree(&mut runner).unwrap();
         let (shape, ops) = tree.current();

@@ -33,7 +33,8 @@ use crate::runner::thread::ShardThread;
 use crate::shard::member::{Addresses, ClusterId, MemberId, MemberState};
 use crate::shard::{Shard, ShardOptions, create_member_log};
 
-#[tokio::test]
+/// The suite sleeps for a second after each purge, which the paused clock skips.
+#[tokio::test(start_paused = true)]
 async fn the_log_store_passes_the_storage_suite_from_memory_and_from_disk() {
     for reads_disk in [false, true] {
         Box::pin(Suite::test_all(Builder { reads_disk }))

@@ -3,7 +3,9 @@
 FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo install --locked --path cli --root /usr/local
+# For `millpond --version`: add --build-arg MILLPOND_COMMIT="$(git rev-parse HEAD)"
+ARG MILLPOND_COMMIT
+RUN cargo install --locked --profile dist --path cli --root /usr/local
 
 FROM debian:bookworm-slim
 # The root certificates are for OTLP receivers, and curl is for health checks.

@@ -5,7 +5,7 @@ use std::time::Instant;
 use millpond_protocol::call::Members;
 
 /// The highest feature level that this version supports. See `cluster/upgrade.rs`.
-pub const LEVEL_MAX: u32 = 1;
+pub const LEVEL_MAX: u32 = millpond_queue::Level::NEWEST.number();
 
 /// Tells the client APIs whether to serve, and where to send clients otherwise.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

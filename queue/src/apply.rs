@@ -1,7 +1,7 @@
 //! The rules of `Queue::apply`: how each kind of record changes the state.
 //!
-//! Recovery runs these rules again on old logs, so a released rule must never change. New behavior needs a new record
-//! kind.
+//! Recovery runs these rules again on old logs, so a released rule must never change. A rule that replaces one applies
+//! only from a new [`Level`](crate::Level) on.
 
 mod claims;
 mod dead_letters;

@@ -28,6 +28,7 @@ mod effect;
 mod impact;
 mod invariants;
 mod journal;
+mod level;
 mod limits;
 mod maintenance;
 pub mod planted;
@@ -55,6 +56,7 @@ pub use effect::{
     SnapshotDelta, TakenMessage,
 };
 pub use journal::{EndedAttempt, JournalEntry, JournalEvent};
+pub use level::Level;
 pub use limits::{
     LABEL_BYTES_MAX, LABELS_MAX, LAG_MS, LONG_BROKER_STALL_MS, Options, PRODUCER_IDLE_MS,
     PROPOSED_BYTES_MAX, SESSION_GRACE_MS, STALL_MS, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX,

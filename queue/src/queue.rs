@@ -235,10 +235,7 @@ impl Queue {
             Record::TopicCreate { name, config } => self.topic_create(at, name, config),
             Record::TopicUpdate { topic, patch } => self.topic_update(at, *topic, patch),
             Record::Restored => self.restored(at, out),
-            Record::Level(level) => {
-                self.raised_level = self.raised_level.max(Some(*level));
-                Outcome::Done
-            }
+            Record::Level(level) => self.raise_level(*level),
             Record::WithRules(with) => self.apply_with_rules(at, with, out),
             Record::TopicPurge { topic } => self.topic_purge(*topic, out),
             Record::TopicDelete { topic } => self.topic_delete(*topic, out),
@@ -318,12 +315,6 @@ impl Queue {
             Record::Damaged { topic, ranges } => self.damaged(at, *topic, ranges, out),
             Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges),
         }
-    }
-
-    /// Returns the feature level, which every member of a cluster supports. It starts at 1 and never falls.
-    #[must_use]
-    pub fn level(&self) -> u32 {
-        self.raised_level.unwrap_or(1)
     }
 
     /// Returns the recovery epoch of the last `Start` record.

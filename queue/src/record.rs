@@ -216,7 +216,7 @@ pub enum Record<'a> {
     Admitted(PublishRecord<'a>),
     /// A create or update record together with rules. See [`Record::with_rules`].
     WithRules(Box<WithRules<'a>>),
-    /// Raises a cluster's feature level. See [`Queue::level`](crate::Queue::level).
+    /// Raises the feature level. See [`Level`](crate::Level).
     Level(u32),
     /// The first record of its own in a log that was restored from a backup.
     Restored,
@@ -426,7 +426,7 @@ kinds! {
     Trim = 40, Redrive = 41, RedriveStep = 42, RedriveCancel = 43, DeadPurge = 44,
     TokenAdd = 50, TokenRevoke = 51, TokenAddLimited = 52,
     Skip = 60, Damaged = 61, LetGo = 62, Mark = 63,
-    WithRules = 70, Level = 71, Labelled = 72,
+    WithRules = 70, Level = 71, Labelled = 72, RuleLevel = 73,
     Restored = 95,
     Lanes = 81,
     Steer = 80,
@@ -454,7 +454,8 @@ impl<'a> Record<'a> {
             Self::Publish { .. } => kind::Publish,
             Self::Admitted(_) => kind::Admitted,
             Self::WithRules(_) => kind::WithRules,
-            Self::Level(_) => kind::Level,
+            // A single broker that knows only `kind::Level` would ignore the level, and replay by the wrong rules.
+            Self::Level(_) => kind::RuleLevel,
             Self::Restored => kind::Restored,
             Self::Append(_) => kind::Append,
             Self::Keyed(_) => kind::Keyed,
@@ -684,7 +685,7 @@ impl<'a> Record<'a> {
                 }
             }
             kind::Expire => Self::Expire(get(kind, bytes)?),
-            kind::Level => Self::Level(get(kind, bytes)?),
+            kind::Level | kind::RuleLevel => Self::Level(get(kind, bytes)?),
             kind::Restored => get(kind, bytes).map(|()| Self::Restored)?,
             kind::Keyed => return KeyedPublish::decode(bytes),
             kind::Step => return StepRecord::decode(bytes),

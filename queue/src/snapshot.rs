@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use self::rules::encode_with_rules;
 use crate::effect::SnapshotDelta;
+use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::state::dirty::{self, ROWS_SHIFT, SETS_SHIFT};
@@ -30,9 +31,18 @@ use crate::state::offset_set::{CHUNK, OffsetSet};
 use crate::state::topic::Topic;
 use crate::table::{is_descriptor, is_page};
 
-/// The format that this version writes. Format 3 had no tables (see `legacy.rs`), and format 2 also had no message sizes
-/// or rules.
-pub const FORMAT: u32 = 4;
+/// The newest format that this version writes. Format 4 has no ledgers, format 3 also had no tables (see `legacy.rs`),
+/// and format 2 also had no message sizes or rules.
+pub const FORMAT: u32 = format_at(Level::NEWEST);
+
+/// Returns the format that is written at a level. Every level has its own, so that a version that cannot apply its rules
+/// refuses the snapshot.
+const fn format_at(level: Level) -> u32 {
+    match level {
+        Level::First => 4,
+        Level::Accounting => 5,
+    }
+}
 
 /// The first format with tables.
 const FORMAT_WITH_TABLES: u32 = 4;
@@ -319,7 +329,7 @@ impl Queue {
 
     fn meta_chunk(&self) -> MetaChunk {
         MetaChunk {
-            format: FORMAT,
+            format: format_at(self.rule_level()),
             last: self.last,
             recovery_epoch: self.recovery_epoch,
             next_topic: self.next_topic,

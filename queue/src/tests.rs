@@ -37,7 +37,7 @@ use millpond_protocol::{
 };
 
 use crate::{
-    Effect, LeaseRange, Options, Outcome, Proposal, PublishRecord, Queue, Record, RecordId,
+    Effect, LeaseRange, Level, Options, Outcome, Proposal, PublishRecord, Queue, Record, RecordId,
     Refusal, SettleEntry, StartPosition,
 };
 
@@ -59,6 +59,8 @@ struct Logged {
 
 struct Rig {
     queue: Queue,
+    /// The level before the first record.
+    first_level: Level,
     log: Vec<Logged>,
     now: Timestamp,
     effects: Vec<Effect>,
@@ -84,8 +86,18 @@ impl Rig {
     }
 
     fn with(options: Options) -> Self {
+        Self::starting(options, Level::NEWEST)
+    }
+
+    /// Returns a rig that applies the rules of `level` until a `Level` record raises it.
+    fn at(level: Level) -> Self {
+        Self::starting(Options::default(), level)
+    }
+
+    fn starting(options: Options, level: Level) -> Self {
         Self {
-            queue: Queue::new(options),
+            queue: queue_at(options, level),
+            first_level: level,
             log: Vec::new(),
             now: Timestamp(1_000_000_000_000),
             effects: Vec::new(),
@@ -453,10 +465,11 @@ impl Rig {
     fn check_replay(&mut self) {
         let want = self.queue.chunks();
         // With so little memory, most changes are flushed at once, which must make no difference.
-        let mut again = Queue::new(Options {
+        let options = Options {
             retry_bytes_max: 8 << 10,
             ..self.queue.options.clone()
-        });
+        };
+        let mut again = queue_at(options, self.first_level);
         let mut half = Vec::new();
         for (at, logged) in self.log.iter().enumerate() {
             if at == self.log.len() / 2 {
@@ -495,6 +508,12 @@ impl Drop for Rig {
             self.check_replay();
         }
     }
+}
+
+fn queue_at(options: Options, level: Level) -> Queue {
+    let mut queue = Queue::new(options);
+    queue.raise_level(level.number());
+    queue
 }
 
 fn replay(queue: &mut Queue, logged: &Logged) {

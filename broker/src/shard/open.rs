@@ -18,6 +18,7 @@ use super::replica::Replica;
 use super::respond::{Origin, rows_of};
 use super::{AdmissionFlags, Shard, tables};
 use crate::clock::{Clock, Timestamper};
+use crate::cluster_state::LEVEL_MAX;
 
 /// The settings of a shard.
 #[derive(Clone, Debug)]
@@ -96,6 +97,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut replayer = Replayer {
             last: queue.last_timestamp(),
             queue,
+            is_member: opened.log.replica().is_some(),
             gap: millpond_wal::LogIndex::NONE,
             records: 0,
             bytes: 0,
@@ -191,6 +193,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             for loss in shard.queue.open_losses() {
                 shard.push(&loss, Origin::Own);
             }
+            // A cluster's level waits for `cluster upgrade`. A single broker has no other version to wait for.
+            if shard.queue.level() < LEVEL_MAX {
+                shard.push(&Record::Level(LEVEL_MAX), Origin::Own);
+            }
             shard.commit(&mut super::Outbox::default())?;
         }
         Ok(shard)
@@ -200,6 +206,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 /// The state of replaying the log into the queue.
 struct Replayer {
     queue: Queue,
+    /// A member's level is checked later, by `Shard::set_level_max`.
+    is_member: bool,
     /// The first entry of the most recent gap of lost entries.
     gap: millpond_wal::LogIndex,
     last: Timestamp,
@@ -297,6 +305,9 @@ impl Replayer {
     /// is connected yet.
     fn apply(&mut self, record: &ReplayRecord<'_>) -> Result<Outcome, RecordError> {
         let decoded = Record::decode(record.kind, record.body)?;
+        if matches!(decoded, Record::Level(level) if level > LEVEL_MAX) && !self.is_member {
+            return Err(RecordError::Kind(record.kind));
+        }
         let place = place_of(record.place);
         self.last = Timestamp(record.stamp);
         self.records += 1;

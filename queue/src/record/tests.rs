@@ -185,6 +185,8 @@ fn the_bytes_of_cold_records_are_fixed_for_ever() {
         assert_eq!(Record::decode(record.kind(), &bytes), Ok(record));
     }
     assert_eq!(Record::decode(71, &[2]), Ok(Record::Level(2)));
+    assert_eq!(Record::decode(73, &[2]), Ok(Record::Level(2)));
+    assert_eq!(Record::Level(2).kind(), 73);
     assert_eq!(Record::decode(95, &[]), Ok(Record::Restored));
 }
 

@@ -166,7 +166,9 @@ impl Model {
             }
             Record::Skip { .. } | Record::Mark(_) => {}
             Record::WithRules(with) => self.apply_with_rules(with, applied),
-            Record::Level(_) | Record::Restored => unreachable!("the model generates none"),
+            // The model has only the newest rules, and every world begins by raising the level.
+            Record::Level(_) => {}
+            Record::Restored => unreachable!("the model generates none"),
             Record::Expire(Expired::Producers { producers }) => {
                 for key in producers {
                     let known = self.producers.get(key);

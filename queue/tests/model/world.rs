@@ -73,6 +73,7 @@ impl World {
             clients: Clients::default(),
         };
         world.commit(&Record::Start { recovery_epoch: 1 });
+        world.commit(&Record::Level(millpond_queue::Level::NEWEST.number()));
         world
     }
 

@@ -50,7 +50,7 @@ impl Cluster {
             cuts: Cuts::default(),
             relays: JoinSet::new(),
             catch_up_bytes: 1 << 30,
-            level_max: 1,
+            level_max: millpond_queue::Level::NEWEST.number(),
         };
         cluster.add_addresses().await;
         cluster

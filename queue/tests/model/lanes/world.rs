@@ -68,6 +68,7 @@ impl World {
             recovery_epoch: 1,
         };
         world.commit(&Record::Start { recovery_epoch: 1 });
+        world.commit(&Record::Level(millpond_queue::Level::NEWEST.number()));
         let (name, config) = (TOPIC, TopicConfig::default());
         world.commit(&Record::TopicCreate { name, config });
         world.topic = world.core.topic_id(TOPIC).unwrap();

@@ -168,6 +168,7 @@ impl Fixture {
             last: 0,
             effects: Vec::new(),
         };
+        fixture.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         let config = TopicConfig::default();
         let created = fixture.apply(&Record::TopicCreate { name: "t", config });
         let Outcome::TopicCreated(topic) = created else {

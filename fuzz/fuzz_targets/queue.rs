@@ -44,6 +44,7 @@ impl World {
             sequence: 0,
         };
         world.apply(&Record::Start { recovery_epoch: 1 });
+        world.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         world.apply(&Record::TopicCreate {
             name: "t",
             config: TopicConfig::default(),

@@ -16,6 +16,7 @@ mod dead_letters;
 mod explain;
 pub(crate) mod fields;
 mod lanes;
+mod ledger;
 mod schedule;
 mod selection;
 mod steer;
@@ -35,7 +36,7 @@ pub use self::cluster::{
     ClusterView, Invitation, InviteMember, MemberView, Members, RemoveMember, ShowCluster,
     TransferLeader, UpgradeCluster,
 };
-pub use self::configure::{Configure, Describe, Described};
+pub use self::configure::{Configure, Describe, DescribeFully, Described, Description};
 pub use self::dead_letters::{
     DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, FindDeadLetters,
     GroupCounter, GroupDeadLetters, Replacement, ResendDeadLetter, Resent,
@@ -43,7 +44,8 @@ pub use self::dead_letters::{
 pub use self::explain::{BreakerStatus, Explain, Explanation, FailedAttempt, WaitReason};
 pub(crate) use self::fields::tagged;
 pub use self::fields::{DecodeError, UnknownTags, Value};
-pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys};
+pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
+pub use self::ledger::Ledger;
 pub use self::schedule::{
     CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap, RUN_NOW_HEADER,
     RunSchedule, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleDeleted, ScheduleDetails,

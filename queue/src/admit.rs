@@ -86,14 +86,11 @@ impl Queue {
     pub(crate) fn check_capacity(&self, topic: &Topic, new: Usage) -> Result<(), WireError> {
         let config = &topic.config;
         let fits = |held: Usage| !(held + topic.admitted + new).exceeds(config);
-        if new.messages == 0
-            || config.on_limit != OnLimit::RefusePublish
-            || fits(topic.sizes.total())
-        {
+        if new.messages == 0 || config.on_limit != OnLimit::RefusePublish || fits(topic.stored()) {
             return Ok(());
         }
         // Dead letters that no subscription will read are left out: no consumer could make room there.
-        if fits(self.measured(topic).sum.unfinished) {
+        if fits(self.measured(topic).sum.unfinished + topic.returned.trimmed()) {
             return Ok(());
         }
         let advice = match topic.subscriptions.is_empty() {

@@ -6,6 +6,7 @@
 mod claims;
 mod dead_letters;
 mod expire;
+mod finish;
 pub(crate) mod flow;
 pub(crate) mod gap_recovery;
 mod labelled;
@@ -13,6 +14,7 @@ pub(crate) mod lanes;
 mod legacy_limit;
 mod moves;
 mod producers;
+mod redriven;
 mod restored;
 mod rules;
 mod schedules;

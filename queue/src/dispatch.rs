@@ -9,6 +9,7 @@ mod credit;
 mod moves;
 mod ready;
 mod recall;
+mod redriven;
 mod takes;
 mod timer_handlers;
 

@@ -56,7 +56,8 @@ impl Queue {
         for sub in self.subscriptions_of(topic) {
             add(&mut unfinished, open_runs(sub, 0..topic.next));
         }
-        // The topic's usage leaves out redriven messages, unless its retention keeps them anyway.
+        add(&mut unfinished, runs(topic.returned.offsets()));
+        // The topic's usage leaves out messages that were redriven at the first level, unless its retention keeps them.
         let uncounted_end = topic.replay_end(self.last).max(topic.first);
         let without_redriven = unfinished.count_between(0, uncounted_end);
         for sub in self.subscriptions_of(topic) {
@@ -188,7 +189,8 @@ impl Queue {
     ) -> Option<Impact> {
         let topic = self.topics.get(&id)?;
         let config = &topic.config;
-        let evicted_end = self.evicted_end(topic);
+        let redriven_end = self.evicted_end(topic);
+        let evicted_end = redriven_end.max(topic.first);
         let ttl = shortened(old.ttl_ms, config.ttl_ms).map(|ms| Lifetime {
             ms,
             spares_own_ttl: true,
@@ -200,6 +202,10 @@ impl Queue {
                 _ => &mut affected.dropped,
             };
             add(evicted, open_runs(sub, 0..evicted_end));
+            let returned = topic.returned.offsets().iter();
+            let returned = returned.take_while(|at| *at < redriven_end);
+            let returned = returned.filter(|at| sub.reopened.contains(*at));
+            add(evicted, returned.map(|at| at..at + 1));
             if let Some(ttl) = ttl {
                 affected.expire(sub, topic, evicted_end, ttl, now);
             }
@@ -231,11 +237,11 @@ impl Queue {
         Some(impact)
     }
 
-    /// Returns the offset below which the topic's limit evicts messages.
+    /// Returns the offset below which the topic's limit evicts messages. It can be below the topic's first.
     fn evicted_end(&self, topic: &Topic) -> u64 {
         match topic.config.on_limit {
-            OnLimit::RefusePublish => topic.first,
-            OnLimit::DeadLetter | OnLimit::Drop => self.fitting_start(topic, u64::MAX),
+            OnLimit::RefusePublish => 0,
+            OnLimit::DeadLetter | OnLimit::Drop => self.eviction_end(topic, u64::MAX),
         }
     }
 
@@ -280,7 +286,8 @@ impl Affected {
             return;
         }
         let expired_end = topic.index.older_end(now, lifetime.ms, topic.next);
-        // Leased and redriven messages do not expire.
+        // Leased messages do not expire, and the age of redriven ones counts from their redrive.
+        self.expire_redriven(sub, lifetime, now);
         let mut spared = OffsetSet::default();
         add(&mut spared, sub.leases.iter().map(|run| run.first..run.end));
         for (offset, retry) in sub.retries.range(first, topic.next) {
@@ -304,6 +311,20 @@ impl Affected {
         }
         let is_waiting = |offset| !sub.is_finished(offset) && !sub.retries.contains(offset);
         self.expire_delayed(topic, first, lifetime, now, is_waiting);
+    }
+
+    fn expire_redriven(&mut self, sub: &Subscription, lifetime: Lifetime, now: Timestamp) {
+        for offset in sub.arrivals.offsets() {
+            let end = sub.arrivals.get(offset).map(|at| at.plus_ms(lifetime.ms));
+            let due = sub.retries.get(offset).and_then(|retry| retry.due());
+            let set = match end.zip(due) {
+                Some((end, _)) if end <= now && sub.drops_expired() => &mut self.dropped,
+                Some((end, _)) if end <= now => &mut self.dead_lettered,
+                Some((end, due)) if end <= due => &mut self.expire_before_due,
+                _ => continue,
+            };
+            set.insert(offset);
+        }
     }
 
     /// Adds the delayed messages, from `first` on, that have not expired yet but will before they are due.

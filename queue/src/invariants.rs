@@ -1,7 +1,9 @@
 //! Checks the invariants that span several parts of the state.
 
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::active_subscriptions::ActiveSubscriptions;
+use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
 use crate::state::usage::UsageCache;
 use crate::table::AnyTable;
@@ -22,6 +24,7 @@ impl Queue {
             sub.retries.check_invariants();
             sub.check_lanes(&self.topics[&sub.topic]);
             let next = self.topics.get(&sub.topic).map_or(0, |topic| topic.next);
+            self.check_ledger(sub, next);
             assert!(
                 sub.ack_floor <= sub.cursor && sub.cursor <= next,
                 "ack_floor <= cursor <= next"
@@ -90,7 +93,42 @@ impl Queue {
         }
     }
 
+    fn check_ledger(&self, sub: &Subscription, next: u64) {
+        assert_eq!(sub.ledger.is_some(), self.has_level(Level::Accounting));
+        assert!(
+            sub.ledger
+                .is_none_or(|ledger| ledger.is_balanced(sub.backlog(next), next)),
+            "I7: every message that entered is unfinished or has a cause: {:?}",
+            self.ledger(sub.id)
+        );
+        assert!(
+            sub.arrivals.offsets().all(|at| !sub.is_finished(at)),
+            "a message with an arrival time is unfinished"
+        );
+    }
+
     fn check_usage(&self, topic: &Topic) {
+        let returned = &topic.returned;
+        assert!(
+            returned
+                .offsets()
+                .iter()
+                .all(|at| self.is_reopened(topic.id, at)),
+            "a returned message is unfinished below an ack floor"
+        );
+        assert_eq!(
+            (
+                returned.sum(0..topic.first),
+                returned.sum(0..u64::MAX).messages
+            ),
+            (returned.trimmed(), returned.offsets().len()),
+            "the sums of the returned messages are up to date"
+        );
+        let letters = &topic.dead_letters;
+        assert!(
+            letters.unseen.keys(..).all(|at| letters.get(at).is_some()),
+            "only dead letters are unseen"
+        );
         let stored = topic.sizes.span();
         assert!(
             stored.is_empty() || topic.first <= stored.start && stored.end <= topic.next,

@@ -35,6 +35,7 @@ pub mod planted;
 mod policy;
 mod queue;
 mod record;
+mod room;
 mod schedule;
 mod snapshot;
 mod sort;

@@ -369,7 +369,8 @@ pub enum Expired {
     },
     /// The messages before `below` are older than the topic's TTL.
     TopicTtl { topic: TopicId, below: Offset },
-    /// The messages before `below` are older than the subscription's `max_age`.
+    /// The messages before `below` are older than the subscription's `max_age`. From `Level::Accounting` on, this also
+    /// expires the redriven messages that are too old, wherever they are.
     MaxAge {
         subscription: SubscriptionId,
         below: Offset,

@@ -167,6 +167,9 @@ impl Queue {
             "the previous snapshot is not complete"
         );
         for sub in self.subscriptions.values_mut() {
+            if std::mem::replace(&mut sub.saved_ledger, sub.ledger) != sub.ledger {
+                self.dirty.mark(dirty::ledger(sub.id, 0));
+            }
             if let Some(lanes) = &mut sub.lanes
                 && lanes.saved.replace(lanes.progress) != Some(lanes.progress)
             {
@@ -311,6 +314,15 @@ impl Queue {
                 full_chunk(&topic.reclaimed, part, topic.next)
             }
             (14, _) => self.sizes_chunk(topic, part),
+            (15, _) if part == 4 => {
+                let spared = &self.subscriptions.get(&sub)?.spared;
+                let keys = spared.chunk_keys();
+                encode_list(keys.map(|key| (key, spared.chunk_bytes(key))))
+            }
+            (15, _) if part == 3 => {
+                let sub = self.subscriptions.get(&sub)?;
+                encode(&(sub.ledger?, &sub.filters))
+            }
             (15, _) if part == 2 => encode(&self.subscriptions.get(&sub)?.lanes.as_ref()?.progress),
             (15, _) if part == 1 => {
                 let flow = &self.subscriptions.get(&sub)?.flow;

@@ -26,13 +26,17 @@ const PRIORITY_DEFAULT: u8 = 4;
 pub(crate) struct Sorter {
     layout: Layout,
     filter: Filter,
+    /// Replaced filters, each with the offset below which it applies instead.
+    earlier: Vec<(u64, Filter)>,
     /// The hash key. Publishers do not know it, so they cannot choose keys that share a lane.
     salt: (u64, u64),
 }
 
 impl Sorter {
     pub fn of(sub: &Subscription) -> Option<Self> {
+        let earlier = sub.filters.earlier(sub.lanes.as_ref()?.progress.sorted_to);
         Some(Self {
+            earlier: earlier.map(|(end, filter)| (end, filter.clone())).collect(),
             layout: sub.lanes.as_ref()?.layout,
             filter: sub.rules.filter.clone().unwrap_or_default(),
             salt: (sub.created_at.0, sub.id.0.into()),
@@ -51,8 +55,13 @@ impl Sorter {
         SortedMessage {
             offset,
             lane: Some(lane),
-            matches: self.filter.matches(message),
+            matches: self.filter_at(offset).matches(message),
         }
+    }
+
+    fn filter_at(&self, offset: Offset) -> &Filter {
+        let earlier = self.earlier.iter().find(|(end, _)| offset.0 < *end);
+        earlier.map_or(&self.filter, |(_, filter)| filter)
     }
 
     fn hash(&self, key: &[u8]) -> KeyHash {

@@ -312,7 +312,7 @@ impl Queue {
         if self
             .topics
             .get(&dead)
-            .is_some_and(|topic| self.is_handled(topic, offset.0))
+            .is_some_and(|topic| !self.is_redrivable(topic, offset.0))
         {
             let text = format!(
                 "the dead letter at offset {offset} has been handled by the subscriptions of its dead-letter topic; to send it anyway, export it and publish it again"
@@ -329,8 +329,7 @@ impl Queue {
             let text = "the subscription that this dead letter came from was deleted; send it to the topic instead";
             return Err(WireError::new(ErrorCode::UnknownSubscription, text));
         }
-        let sub = self.subscriptions.get(&letter.subscription_id);
-        if sub.is_some_and(|sub| sub.is_blocker(letter.source_offset.0)) {
+        if self.blocks_key(&letter) {
             let text = "this dead letter blocks its key, and an edited copy would follow the key's later messages; \
                         redrive it unchanged, or purge it and publish the copy";
             return Err(WireError::new(ErrorCode::WrongMode, text));
@@ -461,8 +460,11 @@ impl Queue {
             return Some(EditResult::Finished);
         };
         let has_destination = match change {
-            Change::Redrive(_) if self.is_handled(self.topics.get(&id)?, offset) => {
+            Change::Redrive(_) if !self.is_redrivable(self.topics.get(&id)?, offset) => {
                 return Some(EditResult::Finished);
+            }
+            Change::Redrive(target) if !self.can_arrive(id, offset, *target) => {
+                return Some(EditResult::NoRoom);
             }
             Change::Redrive(RedriveTarget::Subscription) => {
                 self.subscriptions.contains_key(&letter.subscription_id)

@@ -11,6 +11,7 @@ mod flow;
 mod impact;
 mod labelled;
 mod lanes;
+mod ledger;
 mod limits;
 mod max_retrying;
 mod publish;

@@ -1,8 +1,7 @@
 //! How much of a topic is unfinished: the figures behind its limits, its size and the bytes each subscription pins.
 //!
-//! A message counts once, with its encoded size, until every subscription has finished it. A message that was redriven
-//! to a subscription after that subscription had moved past it does not count, because a limit cannot drop
-//! it. Only admission, dispatch and views use these figures; `apply` never decides by them.
+//! A message counts once, with its encoded size, until every subscription has finished it. That includes one that was
+//! redriven below an ack floor, even if the topic has trimmed its offset. `room.rs` compares these figures with the limit.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -37,7 +36,7 @@ impl Queue {
         // Blocks before the replay window count with what is needed of them, the others with all that they store.
         let replay_from = topic.replay_end(self.last);
         let cache = self.measured(topic);
-        let mut usage = cache.sum.total();
+        let mut usage = cache.sum.total() + topic.returned.trimmed();
         for (key, block) in topic.sizes.blocks(replay_from..topic.next) {
             let mut kept = Mask::starting_at(key, replay_from);
             if key * CHUNK < replay_from {
@@ -66,34 +65,6 @@ impl Queue {
         cache.sum.pinned.get(&id).copied().unwrap_or(0)
     }
 
-    /// Returns the lowest offset from which on the topic fits its limit. Stops early after `max` needed messages.
-    pub(crate) fn fitting_start(&self, topic: &Topic, mut max: u64) -> u64 {
-        if !topic.sizes.total().exceeds(&topic.config) {
-            return topic.first;
-        }
-        let cache = self.measured(topic);
-        let (mut left, mut start) = (cache.sum.total(), topic.first);
-        for (key, needed) in &cache.blocks {
-            // Pass over whole blocks while the rest is still too much; go through the last one message by message.
-            let whole = needed.total();
-            if whole.messages < max && (left - whole).exceeds(&topic.config) {
-                (left, max) = (left - whole, max - whole.messages);
-                continue;
-            }
-            let mask = self.needed_mask(topic, *key);
-            let blocks = topic.sizes.blocks(chunk(*key));
-            let messages = blocks.flat_map(|(_, block)| block.messages());
-            for (offset, size) in messages.filter(|(offset, _)| mask.contains(*offset)) {
-                if max == 0 || !left.exceeds(&topic.config) {
-                    break;
-                }
-                (left, max, start) = (left - Usage::of(1, size), max - 1, offset + 1);
-            }
-            break;
-        }
-        start
-    }
-
     /// Counts the unfinished messages below `first` that the topic's limit is about to drop without a dead letter.
     pub(crate) fn count_drops(&mut self, id: TopicId, first: u64) {
         let Some(topic) = self.topics.get(&id) else {
@@ -114,7 +85,12 @@ impl Queue {
             block.sum(&(lost & !Mask::starting_at(key, first)))
         };
         let dropped: Usage = topic.sizes.blocks(topic.first..first).map(of_block).sum();
-        if dropped.messages > 0 {
+        self.note_drops(id, dropped);
+    }
+
+    /// Counts messages that the topic's limit has dropped without a dead letter.
+    pub(crate) fn note_drops(&mut self, id: TopicId, dropped: Usage) {
+        if let Some(topic) = self.topics.get(&id).filter(|_| dropped.messages > 0) {
             *self.drops.totals.entry(id).or_default() += dropped.messages;
             let name = Arc::clone(&topic.name);
             *self.drops.unreported.entry(name).or_default() += dropped;
@@ -159,21 +135,23 @@ impl Queue {
         Needed {
             unfinished,
             unclaimed: block.sum(&(self.unclaimed_mask(topic, key) & !any)),
+            largest: block.largest(),
             pinned,
         }
     }
 
-    fn needed_mask(&self, topic: &Topic, key: u64) -> Mask {
+    pub(crate) fn needed_mask(&self, topic: &Topic, key: u64) -> Mask {
         self.unfinished_masks(topic, key).0 | self.unclaimed_mask(topic, key)
     }
 
     /// Returns the offsets of a chunk that at least one subscription has not finished, and those that at least two
-    /// have not. Without subscriptions nothing is ever finished.
+    /// have not. Those redriven below an ack floor are in both. Without subscriptions nothing is ever finished.
     fn unfinished_masks(&self, topic: &Topic, key: u64) -> (Mask, Mask) {
         if topic.subscriptions.is_empty() {
             return (Mask::ALL, Mask::ALL);
         }
-        let (mut any, mut several) = (Mask::NONE, Mask::NONE);
+        let returned = topic.returned.offsets().mask(key);
+        let (mut any, mut several) = (returned, returned);
         for sub in self.subscriptions_of(topic) {
             let mask = unfinished_mask(sub, key);
             (any, several) = (any | mask, several | (any & mask));
@@ -184,7 +162,7 @@ impl Queue {
         (any, several)
     }
 
-    /// Returns the dead letters of a chunk that precede the start of every subscription.
+    /// Returns the dead letters of a chunk that precede the start of every subscription, or that only filters have finished.
     fn unclaimed_mask(&self, topic: &Topic, key: u64) -> Mask {
         if topic.dead_letters.is_empty() {
             return Mask::NONE;
@@ -194,7 +172,8 @@ impl Queue {
         let letters = topic
             .dead_letters
             .keys(start..claimed.unwrap_or(0).clamp(start, end));
-        letters.collect()
+        let unseen = topic.dead_letters.unseen.keys(start..end);
+        letters.chain(unseen).collect()
     }
 }
 
@@ -203,6 +182,6 @@ fn unfinished_mask(sub: &Subscription, key: u64) -> Mask {
     (Mask::starting_at(key, sub.ack_floor) & !sub.done.mask(key)) | sub.parked.mask(key)
 }
 
-fn chunk(key: u64) -> Range<u64> {
+pub(crate) fn chunk(key: u64) -> Range<u64> {
     key * CHUNK..(key + 1).saturating_mul(CHUNK)
 }

@@ -5,6 +5,7 @@ mod explain;
 mod flow;
 mod labelled;
 mod lanes;
+mod ledger;
 
 pub use self::activity::{Activity, ConsumerInfo};
 pub use self::labelled::QueueInfo;

@@ -1,7 +1,7 @@
 //! Opens the checked-in store with the lanes, claims, steps and schedules of format 7. It has each twice: in a snapshot, and
 //! in the log after it.
 //!
-//! `MILLPOND_BLESS=1` regenerates it.
+//! `MILLPOND_BLESS=1` regenerates its copy in the newest format.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::format_6::{operate, take, target};
 use crate::released::{bless, read};
 
 const STREAM: StreamId = StreamId(1);
-const STORE: &str = "7-keys";
+/// The same store as the newest format writes it.
+const NEWEST: &str = "8-keys";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -28,14 +29,18 @@ const NAMES: [&str; 2] = ["snapshotted", "logged"];
 fn format_7_opens_with_its_lanes_claims_and_schedules() {
     let made = make();
     if std::env::var_os("MILLPOND_BLESS").is_some() {
-        bless(STORE, &made);
+        bless(NEWEST, &made);
     }
     assert!(
-        made == read(STORE),
+        made == read(NEWEST),
         "the bytes differ from the checked-in store"
     );
+    check(&read("7-keys"));
+    check(&made);
+}
 
-    let mut driver = Driver::begin(&Disk::of(&made), 10);
+fn check(store: &Contents) {
+    let mut driver = Driver::begin(&Disk::of(store), 10);
     for name in NAMES {
         // The repeat is not stored, and the new message joins the key that waits for its retry.
         let repeat = keyed("b").with_idempotency_key("once");
@@ -135,14 +140,14 @@ fn fill(driver: &mut Driver, name: &str) {
     );
 }
 
-fn keyed(key: &'static str) -> Message {
+pub fn keyed(key: &'static str) -> Message {
     Message {
         key: key.into(),
         ..Message::new("x")
     }
 }
 
-fn encode(messages: &[Message]) -> Bytes {
+pub fn encode(messages: &[Message]) -> Bytes {
     let mut bytes = BytesMut::new();
     for (sequence, message) in (1..).zip(messages) {
         message.encode(Sequence(sequence), &mut bytes);
@@ -150,7 +155,7 @@ fn encode(messages: &[Message]) -> Bytes {
     bytes.freeze()
 }
 
-fn append(driver: &mut Driver, topic: &str, messages: &[Message]) {
+pub fn append(driver: &mut Driver, topic: &str, messages: &[Message]) {
     driver.run_until_idle(vec![Input::Append {
         stream: STREAM,
         topic: topic.to_owned(),
@@ -160,7 +165,7 @@ fn append(driver: &mut Driver, topic: &str, messages: &[Message]) {
     }]);
 }
 
-fn call(driver: &mut Driver, call: Call) {
+pub fn call(driver: &mut Driver, call: Call) {
     let has_start = matches!(
         &call,
         Call::Configure(Configure {

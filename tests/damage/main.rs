@@ -15,6 +15,7 @@ mod disk;
 mod driver;
 mod format_6;
 mod format_7;
+mod format_8;
 mod golden;
 mod member;
 mod mutation;

@@ -103,4 +103,5 @@ fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
 /// - Format 4 no longer stores an unused random number with each producer.
 /// - Format 5 checks a topic's limit before a publish is logged, and stores message sizes in snapshots.
 /// - Format 7 stores retries, delays, overrides and dead letters in tables.
-const NEWEST: u32 = 7;
+/// - Format 8 raises the feature level at startup, and stores ledgers in snapshots.
+const NEWEST: u32 = 8;

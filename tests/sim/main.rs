@@ -75,6 +75,7 @@ mod flow;
 #[cfg(feature = "planted")]
 mod injected_bugs;
 mod lanes;
+mod ledger;
 mod many_seeds;
 mod network;
 mod observe;
@@ -128,6 +129,7 @@ fn run(seed: u64, options: Options) -> Result<Stats, Failure> {
     })?;
     let mut violations = check_history(&outcome.history);
     violations.extend(outcome.slots);
+    violations.extend(outcome.ledgers);
     if violations.is_empty() {
         let mut stats = outcome.stats;
         stats.counts.histories = 1;

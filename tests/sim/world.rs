@@ -28,6 +28,7 @@ use crate::consumer::Consumer;
 use crate::disk::Disk;
 use crate::history::{Event, History};
 use crate::lanes::LanesState;
+use crate::ledger::Ledgers;
 use crate::network::{ClientNo, Conn, ConnId, Conns, MachineNo, StreamNo, ToBroker, ToClient};
 use crate::observe::{self, SimShard};
 use crate::operator::Operator;
@@ -73,6 +74,8 @@ pub struct Outcome {
     pub stats: Stats,
     /// The first fault in the slots of the schedules, which are not part of the history.
     pub slots: Option<Violation>,
+    /// The first fault in the ledgers.
+    pub ledgers: Option<Violation>,
 }
 
 /// One simulated run: the brokers with their disks and clocks, the network and the clients.
@@ -104,6 +107,7 @@ pub struct World {
     seen_until: Vec<u64>,
     /// For each subscription, whether its initial ack floor has been recorded.
     has_initial_floor: Vec<bool>,
+    ledgers: Ledgers,
     trace: Option<Trace>,
 }
 
@@ -200,6 +204,7 @@ impl World {
             stats: Stats::default(),
             seen_until: vec![0; plan.topics.len()],
             has_initial_floor: vec![false; plan.subs.len()],
+            ledgers: Ledgers::default(),
             trace: options.trace,
             rng,
             plan,
@@ -213,6 +218,7 @@ impl World {
         self.end();
         Outcome {
             slots,
+            ledgers: self.ledgers.violation,
             history: self.history,
             stats: self.stats,
         }
@@ -603,6 +609,7 @@ impl World {
     }
 
     fn record_floors(&mut self, shard: &SimShard) {
+        self.ledgers.check(shard, &self.plan);
         for sub in 0..self.plan.subs.len() {
             if let Some(floor) = observe::floor(shard.queue(), &self.plan, sub) {
                 self.record(Event::Floor { sub, floor });

@@ -1,6 +1,6 @@
 //! Calls that set and read the [rules](crate::rules) of topics and subscriptions.
 
-use super::{BreakerStatus, LaneCounts, tagged};
+use super::{BreakerStatus, LaneCounts, Ledger, Method, tagged};
 use crate::control::{Request, Response};
 use crate::rules::{SubscriptionRules, TopicRules};
 
@@ -38,5 +38,33 @@ tagged! {
         4 => breaker: Option<BreakerStatus>,
         /// Present for a subscription that has order by key, fair sharing, priorities or a filter.
         5 => lanes: Option<LaneCounts>,
+    }
+}
+
+tagged! {
+    /// The same call as [`Describe`], with a reply type that has the later fields too.
+    pub struct DescribeFully {
+        1 => topic: String,
+        2 => subscription: Option<String>,
+    }
+}
+
+impl Method for DescribeFully {
+    const NUMBER: u32 = Describe::NUMBER;
+    const IS_IDEMPOTENT: bool = true;
+    type Reply = Description;
+}
+
+tagged! {
+    /// The reply to [`DescribeFully`]. Its first five fields are those of [`Described`], which cannot gain any.
+    #[non_exhaustive]
+    pub struct Description {
+        1 => response: Option<Response>,
+        2 => topic_rules: TopicRules,
+        3 => subscription_rules: SubscriptionRules,
+        4 => breaker: Option<BreakerStatus>,
+        5 => lanes: Option<LaneCounts>,
+        /// Present for a subscription, unless the broker or its cluster's feature level is too old.
+        6 => ledger: Option<Ledger>,
     }
 }

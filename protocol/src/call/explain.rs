@@ -36,6 +36,9 @@ tagged! {
         10 => history: Vec<FailedAttempt>,
         /// Not empty exactly if the message is ready or scheduled.
         11 => reasons: Vec<WaitReason>,
+        /// The state `Acked` covers every finished message that is no dead letter. For such a message, this names the
+        /// counts of the [`Ledger`](super::Ledger) that it can be in. Empty if that is not known.
+        12 => finished_as: Vec<String>,
     }
 }
 

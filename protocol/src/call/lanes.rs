@@ -60,7 +60,7 @@ tagged! {
     pub struct LaneCounts {
         /// The number of unfinished messages whose key, priority and headers the broker has yet to read.
         1 => unsorted: u64,
-        /// The offset from which a changed filter applies.
+        /// The offset up to which messages have been sorted.
         2 => sorted_to: Offset,
         /// With order by key or fair sharing, the number of keys that have unfinished messages. The messages without a
         /// key count as one.
@@ -69,5 +69,10 @@ tagged! {
         4 => priorities: Vec<u64>,
         /// The number of messages that the filter has excluded since the broker started.
         5 => filtered: u64,
+        /// The number of messages that the filter has tested since it was set, or 0 if it has matched any.
+        6 => unmatched: u64,
     }
 }
+
+/// The number of messages that a filter must exclude, without matching any, before it is reported.
+pub const UNMATCHED_REPORTED_MIN: u64 = 20;

@@ -43,6 +43,8 @@ named! {
         NotFound = "not_found",
         /// It cannot be dead-lettered yet, because the broker has not read its key and headers.
         Unsorted = "unsorted",
+        /// The dead letter would take its topic beyond its limit.
+        NoRoom = "no_room",
     }
 }
 
@@ -171,10 +173,13 @@ tagged! {
     pub struct MatchCount {
         /// The number that the job would change.
         1 => matched: u64,
-        /// Matches that it could not change: leased messages, and dead letters whose destination is deleted.
+        /// Matches that it could not change: leased messages, and dead letters whose destination is deleted or full.
         2 => skipped: u64,
         /// Where to continue counting, unless the end is reached.
         3 => next: Option<Offset>,
+        /// For a redrive that its topic's limit may cut short, about how many dead letters fit. `matched` is at most this,
+        /// and so is the sum of `matched` that the job would reach over all parts of the count.
+        4 => room: Option<u64>,
     }
 }
 

@@ -104,7 +104,7 @@ fn protocol_2_has_these_bytes() {
                 let reply = Explanation {
                     state: Some(MessageState::Ready), failures: 1, max_attempts: 2, deliveries: 3, redrives: 4,
                     due: Some(Timestamp(5)), consumer: Some("c".into()), dead_reason: Some(DeadReason::Rejected),
-                    dead_letter: Some(Offset(6)), history: vec![failure], reasons: vec![reason],
+                    dead_letter: Some(Offset(6)), history: vec![failure], reasons: vec![reason], finished_as: Vec::new(),
                 };
                 exchange(&mut listing, name, arguments, &reply)
             }
@@ -121,7 +121,7 @@ fn protocol_2_has_these_bytes() {
             }
             Call::BulkEdit(arguments) => exchange(&mut listing, name, arguments, &status()),
             Call::CountMatches(arguments) => {
-                exchange(&mut listing, name, arguments, &MatchCount { matched: 11, skipped: 12, next: Some(Offset(501)) })
+                exchange(&mut listing, name, arguments, &MatchCount { matched: 11, skipped: 12, next: Some(Offset(501)), room: None })
             }
             Call::ListJobs(arguments) => exchange(&mut listing, name, arguments, &JobList { jobs: vec![JobStatus::default()] }),
             Call::ShowJob(arguments) => exchange(&mut listing, name, arguments, &JobStatus::default()),
@@ -225,7 +225,7 @@ fn protocol_2_has_these_bytes() {
     let sorted = SubscriptionRules::new().order_by_key(true).block_key_on_dead(true).fair(true).max_in_flight_per_key(11)
         .priorities(true).filter(selection().filter);
     listing.bytes("SubscriptionRules(lanes)", &sorted.encode());
-    let lanes = Some(LaneCounts { unsorted: 11, sorted_to: Offset(12), keys: Some(13), priorities: vec![14, 0], filtered: 15 });
+    let lanes = Some(LaneCounts { unsorted: 11, sorted_to: Offset(12), keys: Some(13), priorities: vec![14, 0], filtered: 15, unmatched: 0 });
     listing.bytes("Described(lanes)", &Described { lanes, ..Described::default() }.encode());
     listing.bytes("FailedAttempt(error)", &FailedAttempt { error: "e".into(), ..FailedAttempt::default() }.encode());
     keys_and_steps(&mut listing);

@@ -13,10 +13,12 @@ use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId};
 use super::unknown_topic;
 use crate::effect::{Effect, Outcome};
 use crate::journal::JournalEvent;
+use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
 use crate::state::dirty;
+use crate::state::ledger::Cause;
 use crate::state::redelivery::Retry;
 use crate::state::redrive::{Job, JobPace, RUNNING_JOBS_MAX};
 use crate::state::subscription::Subscription;
@@ -87,7 +89,7 @@ impl Queue {
                 .collect(),
         };
         if planted::is(Bug::DeadLetterLost) {
-            self.finish(sub_id, offset, offset + 1);
+            self.finish(sub_id, offset..offset + 1, Cause::DeadLettered);
             return;
         }
         let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset));
@@ -110,7 +112,6 @@ impl Queue {
         }
         *self.counters.dead.entry(reason).or_default() += 1;
         if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
-            sub.counters.dead += 1;
             match location {
                 Some(location) => {
                     sub.dead.insert(offset, location);
@@ -123,7 +124,7 @@ impl Queue {
                 }
             }
         }
-        self.finish(sub_id, offset, offset + 1);
+        self.finish(sub_id, offset..offset + 1, Cause::DeadLettered);
     }
 
     /// Turns a dead letter that has failed again, in a chain of labelled queues, into an ordinary reference. Its new
@@ -181,9 +182,12 @@ impl Queue {
         let body = self.body_of(id, Offset(offset));
         self.pins.unpin_body(body);
         let is_needed = self.is_reopened(id, offset);
-        if let Some(topic) = self.topics.get_mut(&id)
-            && offset < topic.first
-            && !is_needed
+        let Some(topic) = self.topics.get_mut(&id).filter(|_| !is_needed) else {
+            return;
+        };
+        topic.returned.remove(offset, topic.first);
+        topic.invalidate_usage(offset..offset + 1);
+        if offset < topic.first
             && let Some(body) = topic.aliases.remove(offset)
         {
             self.pins.unpin_body(*body);
@@ -202,7 +206,13 @@ impl Queue {
 
     /// Removes a dead letter and leaves a hole that is finished for all current and future subscriptions of the
     /// dead-letter topic. If it was the last dead letter of a deleted subscription, the unused topic is removed too.
-    pub(super) fn withdraw(&mut self, dead: TopicId, offset: u64, out: &mut Vec<Effect>) {
+    pub(super) fn withdraw(
+        &mut self,
+        dead: TopicId,
+        offset: u64,
+        cause: Cause,
+        out: &mut Vec<Effect>,
+    ) {
         let Some(letter) = self.remove_dead_letter(dead, offset) else {
             return;
         };
@@ -226,7 +236,7 @@ impl Queue {
                 self.pins.unpin_record(retry.record_id());
             }
             if !sub.is_finished(offset) {
-                self.finish(id, offset, offset + 1);
+                self.finish(id, offset..offset + 1, cause);
             }
         }
         if self.is_unused_dead_topic(dead, &letter.source_topic, &letter.subscription) {
@@ -235,7 +245,7 @@ impl Queue {
     }
 
     /// Returns whether a dead letter has been handled: every subscription of its topic has finished it, none has parked
-    /// it, and at least one started at or before it.
+    /// it, and at least one that started at or before it has finished it by other means than its filter.
     pub(crate) fn is_handled(&self, dead: &Topic, offset: u64) -> bool {
         let mut was_offered = false;
         for id in dead.subscriptions.values() {
@@ -246,7 +256,21 @@ impl Queue {
                 was_offered |= sub.start <= offset;
             }
         }
-        was_offered
+        was_offered && !dead.dead_letters.unseen.contains(offset)
+    }
+
+    /// Returns whether a dead letter may be redriven: it has not been handled, or it still blocks its key.
+    pub(crate) fn is_redrivable(&self, dead: &Topic, offset: u64) -> bool {
+        let blocks = || {
+            let letter = dead.dead_letters.get(offset);
+            letter.is_some_and(|letter| self.blocks_key(&letter))
+        };
+        !self.is_handled(dead, offset) || (self.has_level(Level::Accounting) && blocks())
+    }
+
+    pub(crate) fn blocks_key(&self, letter: &DeadLetter) -> bool {
+        let sub = self.subscriptions.get(&letter.subscription_id);
+        sub.is_some_and(|sub| sub.is_blocker(letter.source_offset.0))
     }
 
     /// Removes the dead letters in `first..end` that have been handled and need not be kept for replay.
@@ -298,7 +322,7 @@ impl Queue {
         } else {
             let matching = matcher.select(&dead.dead_letters);
             matching
-                .filter(|(offset, _)| !self.is_handled(dead, *offset))
+                .filter(|(offset, _)| self.is_redrivable(dead, *offset))
                 .count() as u64
         };
         let mut job = Job {
@@ -351,7 +375,7 @@ impl Queue {
             let belongs = self.topics.get(&job.topic).is_some_and(|dead| {
                 let found = dead.dead_letters.get(letter.0);
                 found.is_some_and(|found| matcher.matches(letter.0, &found))
-                    && !self.is_handled(dead, letter.0)
+                    && self.is_redrivable(dead, letter.0)
             });
             if belongs && self.redrive_one(at, job.topic, letter.0, job.target, out) {
                 done += 1;
@@ -370,7 +394,8 @@ impl Queue {
         Outcome::Redrive(view)
     }
 
-    /// Redrives one dead letter and removes it. Returns false if the dead letter or its target no longer exists.
+    /// Redrives one dead letter and removes it. Returns false if the dead letter or its target no longer exists, or if
+    /// the target has no room for it.
     pub(super) fn redrive_one(
         &mut self,
         at: RecordMeta,
@@ -393,24 +418,39 @@ impl Queue {
             }
             RedriveTarget::Topic => self.topics.contains_key(&letter.source),
         };
-        if !possible {
+        if !possible || !self.can_arrive(dead, offset, target) {
             return false;
         }
         match target {
             RedriveTarget::Subscription if planted::is(Bug::RedriveLosesLetter) => {}
-            RedriveTarget::Subscription => self.reopen(at, &letter),
+            RedriveTarget::Subscription => self.reopen(at, dead, offset, &letter),
             RedriveTarget::Topic => self.republish(at, dead, offset, &letter),
         }
-        self.withdraw(dead, offset, out);
+        self.withdraw(dead, offset, Cause::Skipped, out);
         true
     }
 
     /// Returns the message to the subscription in which it failed, with its counters reset.
-    fn reopen(&mut self, at: RecordMeta, letter: &DeadLetter) {
+    fn reopen(&mut self, at: RecordMeta, dead: TopicId, location: u64, letter: &DeadLetter) {
         let (id, offset) = (letter.subscription_id, letter.source_offset.0);
+        let size = self.reference_size(dead, location).exact;
+        let is_accounting = self.has_level(Level::Accounting);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
+        if let Some(ledger) = sub.ledger.as_mut() {
+            ledger.enter_again(1);
+        }
+        if is_accounting && let Some(topic) = self.topics.get_mut(&letter.source) {
+            sub.arrivals.insert(offset, at.timestamp);
+            if let Some(ms) = sub.redriven_lifetime_ms(topic) {
+                let timer = Timer::Subscription(id);
+                self.scheduler.timers.arm(timer, at.timestamp.plus_ms(ms));
+            }
+            if offset < sub.ack_floor {
+                topic.returned.insert(offset, size, topic.first);
+            }
+        }
         self.dirty.mark_sets(id, offset, offset + 1);
         if offset < sub.ack_floor {
             sub.reopened.insert(offset);
@@ -498,7 +538,7 @@ impl Queue {
         let chosen = matcher.select(&topic.dead_letters).take(max);
         let chosen: Vec<_> = chosen.map(|(offset, _)| offset).collect();
         for letter in &chosen {
-            self.withdraw(dead, *letter, out);
+            self.withdraw(dead, *letter, Cause::Purged, out);
         }
         let count = chosen.len() as u64;
         self.counters.purged += count;

@@ -20,6 +20,7 @@ use crate::record::{Expired, FailureKind, LeaseRange, OffsetRun, Overdue};
 use crate::state::dirty;
 use crate::state::lanes::Stage;
 use crate::state::lease::LeaseRun;
+use crate::state::ledger::Cause;
 use crate::state::redelivery::Retry;
 use crate::state::timers::Timer;
 
@@ -296,13 +297,15 @@ impl Queue {
         for offset in from..below {
             self.expire_one(at, id, offset, DeadReason::MaxAge);
         }
+        self.expire_redriven(at, id);
         self.scheduler
             .timers
             .arm(Timer::Subscription(id), at.timestamp);
         Outcome::Done
     }
 
-    /// Dead-letters a waiting message. Leased, finished, redriven and unsorted messages are left alone.
+    /// Dead-letters a waiting message. Leased, finished and unsorted messages are left alone, and redriven ones are
+    /// left to `expire_redriven`.
     pub(super) fn expire_one(
         &mut self,
         at: RecordMeta,
@@ -346,13 +349,13 @@ impl Queue {
         };
         *self.drops.totals.entry(sub.topic).or_default() += 1;
         self.forget_retries(id, offset, offset + 1);
-        self.finish(id, offset, offset + 1);
+        self.finish(id, offset..offset + 1, Cause::Expired);
         self.wake(id);
         true
     }
 
     /// Dead-letters a message that is not leased.
-    fn dead_letter_waiting(
+    pub(super) fn dead_letter_waiting(
         &mut self,
         at: RecordMeta,
         id: SubscriptionId,
@@ -392,12 +395,13 @@ impl Queue {
             for sub in subs {
                 match on_limit {
                     OnLimit::RefusePublish => {}
-                    OnLimit::Drop => self.drop_below(sub, first, LostReason::Expired, out),
+                    OnLimit::Drop => self.drop_below(sub, first, Cause::Dropped, out),
                     OnLimit::DeadLetter => self.dead_letter_below(at, sub, first, out),
                 }
             }
         }
-        // A limit that evicts also removes dead letters that precede the start of every subscription.
+        self.evict_redriven(at, id, first, out);
+        // A limit that evicts also removes dead letters that no subscription has seen.
         let kept = match on_limit {
             OnLimit::RefusePublish => self.kept(id),
             OnLimit::Drop | OnLimit::DeadLetter => self.needed(id),
@@ -406,6 +410,7 @@ impl Queue {
         self.trim(id, kept);
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.trim_proposed = topic.first;
+            topic.is_eviction_proposed = false;
         }
         self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
         Outcome::Done
@@ -432,7 +437,7 @@ impl Queue {
                     sub.counters.dead += dead;
                 }
             }
-            self.drop_below(id, first, LostReason::Expired, out);
+            self.drop_below(id, first, Cause::Dropped, out);
             return;
         }
         let mut offset = sub.ack_floor;
@@ -477,16 +482,17 @@ impl Queue {
         self.dead_letter_message(at, id, offset, retry, reason);
     }
 
-    /// Dead-letters a message whose body could not be read for sorting.
-    pub(super) fn dead_letter_unreadable(
+    /// Dead-letters one message whether it is waiting or leased, and notifies its consumer.
+    pub(super) fn dead_letter_now(
         &mut self,
         at: RecordMeta,
         id: SubscriptionId,
         offset: u64,
+        reason: DeadReason,
         out: &mut Vec<Effect>,
     ) {
         let mut lost = LostLeases::new();
-        self.dead_letter_any_state(at, id, offset, DeadReason::Damaged, &mut lost);
+        self.dead_letter_any_state(at, id, offset, reason, &mut lost);
         self.notify_leases_lost(lost, out);
     }
 

@@ -12,7 +12,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use millpond_protocol::control::LostReason;
 use millpond_protocol::{
     Epoch, LogIndex, Offset, ProducerKey, Sequence, Timestamp, TopicConfig, TopicId,
 };
@@ -22,6 +21,7 @@ use crate::queue::{Queue, RecordMeta};
 use crate::record::{ProducerHint, Record, RecoveryHint, TopicHint};
 use crate::state::dedup::Producer;
 use crate::state::dirty;
+use crate::state::ledger::Cause;
 
 /// A range of log entries, `from..=to`, that has been accepted as lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -163,7 +163,7 @@ impl Queue {
         };
         let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
         for sub in subscriptions {
-            self.drop_below(sub, first, LostReason::Purged, &mut Vec::new());
+            self.drop_below(sub, first, Cause::Purged, &mut Vec::new());
         }
         self.trim(id, first);
     }
@@ -282,10 +282,8 @@ impl Queue {
         let reclaimed = |at| dirty::reclaimed(id, at);
         self.dirty
             .mark_span(reclaimed, dirty::SETS_SHIFT, first, end);
-        for sub in topic.subscriptions.values() {
-            if let Some(sub) = self.subscriptions.get_mut(sub) {
-                sub.finish(first, end, &mut self.dirty);
-            }
+        for sub in Vec::from_iter(topic.subscriptions.values().copied()) {
+            self.finish(sub, first..end, Cause::NotAddressed);
         }
         self.finished.insert(id);
     }

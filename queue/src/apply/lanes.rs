@@ -9,12 +9,15 @@ use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp, TopicId}
 
 use super::unknown_subscription;
 use crate::effect::{Effect, Outcome};
+use crate::level::Level;
 use crate::limits::{SORTED_IN_PUBLISH_MAX, WAKE_MAX};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{LaneRecord, SortedMessage};
 use crate::sort::Sorter;
 use crate::state::dirty;
 use crate::state::lanes::{Lanes, Layout, Progress};
+use crate::state::ledger::Cause;
+use crate::state::offset_set::OffsetSet;
 use crate::state::timers::Timer;
 
 impl Queue {
@@ -97,7 +100,7 @@ impl Queue {
         message: &SortedMessage,
         out: &mut Vec<Effect>,
     ) {
-        let offset = message.offset.0;
+        let (offset, is_accounting) = (message.offset.0, self.has_level(Level::Accounting));
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -115,20 +118,30 @@ impl Queue {
             return;
         }
         let Some(lane) = message.lane.filter(|lane| lane.is_valid()) else {
-            return self.dead_letter_unreadable(at, id, offset, out);
+            return self.dead_letter_now(at, id, offset, DeadReason::Damaged, out);
         };
         // The filter does not take back a message that has been delivered or redriven, or has passed an earlier filter.
-        let is_excluded = !message.matches
-            && offset >= lanes.progress.filtered_to
+        let is_tested = offset >= lanes.progress.filtered_to
+            && !sub.spared.contains(offset)
             && sub.leases.get(offset).is_none()
             && sub
                 .retries
                 .get(offset)
                 .is_none_or(|retry| retry.delivery == 0 && retry.redrives() == 0);
-        if is_excluded {
-            sub.counters.filtered += 1;
+        if is_at_frontier && !sub.spared.is_empty() && sub.spared.end() <= offset + 1 {
+            sub.spared.clear();
+            self.dirty.mark(dirty::spared(id, 0));
+        }
+        if is_tested && is_accounting && sub.rules.filter.is_some() && !sub.filters.has_matched() {
+            sub.filters.count(offset, message.matches);
+            self.dirty.mark(dirty::ledger(id, 0));
+        }
+        if is_tested && !message.matches {
+            if is_accounting {
+                self.note_unseen(topic.id, offset);
+            }
             self.forget_retries(id, offset, offset + 1);
-            return self.finish(id, offset, offset + 1);
+            return self.finish(id, offset..offset + 1, Cause::Filtered);
         }
         sub.enter_lane(offset, lane, topic, at.timestamp);
         if topic.is_expired(offset, at.timestamp) {
@@ -136,6 +149,7 @@ impl Queue {
         } else if offset < sub.age_floor {
             self.expire_one(at, id, offset, DeadReason::MaxAge);
         }
+        self.requeue_redriven(id, offset);
     }
 
     /// Changes a subscription's rules, which the caller has checked, and brings its state into line with them.
@@ -145,12 +159,25 @@ impl Queue {
         changes: &SubscriptionRules,
         now: Timestamp,
     ) {
+        let is_accounting = self.has_level(Level::Accounting);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
         let rules = sub.rules.updated(changes);
         let before = std::mem::replace(&mut sub.rules, rules);
         self.dirty.mark(dirty::subscription(id, 0));
+        // The filter that a subscription is created with applies to its whole backlog, and an update only to later
+        // messages. Removing the filter ends all filtering.
+        if is_accounting && before.filter != sub.rules.filter && sub.created_at < now {
+            let next = self.topics.get(&sub.topic).map_or(0, |topic| topic.next);
+            let sorted_to = match sub.rules.filter {
+                Some(_) => sub.frontier().unwrap_or(sub.ack_floor),
+                None => next,
+            };
+            let replaced = before.filter.clone().unwrap_or_default();
+            sub.filters.replace(replaced, sorted_to, next);
+            self.dirty.mark(dirty::ledger(id, 0));
+        }
         if Layout::of(&before) != Layout::of(&sub.rules) {
             self.rebuild_lanes(id, now);
         } else if let Some(lanes) = sub
@@ -190,6 +217,9 @@ impl Queue {
         if let Some((frontier, topic)) = frontier.zip(self.topics.get_mut(&sub.topic))
             && sub.lanes.is_none()
         {
+            for offset in Vec::from_iter(sub.arrivals.offsets()) {
+                sub.arrivals.requeue(offset);
+            }
             let from = frontier.min(sub.ack_floor);
             topic.rescan_expirations(from);
             sub.age_floor = sub.age_floor.min(from);
@@ -204,16 +234,35 @@ impl Queue {
         self.note_subscription(id);
     }
 
-    /// Empties a subscription's lanes, if it has any, so that sorting starts again at `from`.
+    /// Empties a subscription's lanes, if it has any, so that sorting starts again at `from`. The current filter then
+    /// tests the messages that become unfinished again, but takes back none that is waiting.
     pub(super) fn restart_lanes(&mut self, id: SubscriptionId, from: u64) {
-        if let Some(lanes) = self
-            .subscriptions
-            .get_mut(&id)
-            .and_then(|sub| sub.lanes.as_mut())
-        {
-            lanes.restart(from, self.last);
-            self.scheduler.to_sort.insert(id);
+        let is_accounting = self.has_level(Level::Accounting);
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let Some(progress) = sub.lanes.as_ref().map(|lanes| lanes.progress) else {
+            return;
+        };
+        let mut spared = OffsetSet::default();
+        if is_accounting && sub.rules.filter.is_some() {
+            let tested_to = progress.sorted_to.max(progress.filtered_to);
+            let end = tested_to.max(sub.ack_floor).max(sub.filters.current_from());
+            let (end, mut at) = (end.max(sub.spared.end()), sub.next_unfinished(from));
+            while at < end {
+                let run_end = sub.needed_until(at, end).clamp(at + 1, end);
+                spared.insert_range(at, run_end);
+                at = sub.next_unfinished(run_end);
+            }
         }
+        sub.spared = spared;
+        sub.filters.forget_earlier();
+        if let Some(lanes) = &mut sub.lanes {
+            lanes.restart(from, self.last);
+        }
+        self.dirty.mark(dirty::spared(id, 0));
+        self.dirty.mark(dirty::ledger(id, 0));
+        self.scheduler.to_sort.insert(id);
     }
 }
 

@@ -8,13 +8,19 @@ use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId};
 
 use super::{unknown_subscription, unknown_topic};
 use crate::effect::{Effect, Outcome};
+use crate::level::Level;
 use crate::limits::MOVE_TASKS_MAX;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty;
 use crate::state::labelled::{MoveState, MoveTask, MoveView};
+use crate::state::ledger::Cause;
 use crate::state::redrive::JobPace;
 use crate::state::timers::Timer;
 use crate::state::topic::Overrides;
+use crate::state::usage::Usage;
+
+const NO_ROOM: &str =
+    "the destination is at its limit; consume from it or raise the limit, and start another task";
 
 impl Queue {
     pub(super) fn start_move(
@@ -137,6 +143,9 @@ impl Queue {
                     "a message was sent to this queue directly, so it has no source; name a destination",
                 );
             }
+            if !self.can_arrive(topic, offset, RedriveTarget::Subscription) {
+                return Err(NO_ROOM);
+            }
             // Only the subscription in which it failed gets it again, unless that no longer exists.
             let is_moved = self.redrive_one(at, topic, offset, RedriveTarget::Subscription, out)
                 || self.redrive_one(at, topic, offset, RedriveTarget::Topic, out);
@@ -144,16 +153,19 @@ impl Queue {
                 .then_some(true)
                 .ok_or("the source of a message has been deleted; name a destination");
         };
-        if !self.topics.contains_key(&destination) {
+        let Some(target) = self.topics.get(&destination) else {
             return Err("the destination has been deleted");
-        }
+        };
         let (body, size) = (
             self.body_of(topic, Offset(offset)),
             self.reference_size(topic, offset),
         );
+        if self.has_level(Level::Accounting) && !self.has_room(target, Usage::of(1, size.exact)) {
+            return Err(NO_ROOM);
+        }
         self.append_alias(at, destination, body, size, Overrides::default());
         self.forget_retries(id, offset, offset + 1);
-        self.finish(id, offset, offset + 1);
+        self.finish(id, offset..offset + 1, Cause::Skipped);
         Ok(true)
     }
 

@@ -22,6 +22,7 @@ use crate::queue::{Queue, RecordMeta, Scheduler};
 use crate::record::{FailureHistory, FailureKind, LeaseKind, LeaseRange, OffsetRun};
 use crate::state::dirty::{self, Dirty};
 use crate::state::lease::LeaseRun;
+use crate::state::ledger::Cause;
 use crate::state::redrive::JobPace;
 use crate::state::session::{Live, Session};
 use crate::state::subscription::Subscription;
@@ -83,6 +84,7 @@ impl Queue {
             }
             topic.ttl_proposed = topic.ttl_floor;
             topic.trim_proposed = topic.first;
+            topic.is_eviction_proposed = false;
             topic.dead_letters_scanned = 0;
             topic.claims.sweep = Default::default();
             if !topic.claims.rows.is_empty() {
@@ -343,25 +345,17 @@ impl Queue {
                 "only the active consumer of a stream subscription can commit; wait to become active",
             );
         }
-        let topic = sub.topic;
-        let end = self.topics.get(&topic).map_or(0, |topic| topic.next);
+        let end = self.topics.get(&sub.topic).map_or(0, |topic| topic.next);
         if next.0 > end {
             let message = format!(
                 "cannot commit offset {next}, because the topic ends at {end}; commit at most {end}"
             );
             return Outcome::error(ErrorCode::OffsetOutOfRange, message);
         }
-        if next.0 > sub.ack_floor {
-            let skipped = sub.done.count_between(sub.ack_floor, next.0);
-            sub.counters.acked += next.0 - sub.ack_floor - skipped;
-            if let Some(topic) = self.topics.get_mut(&topic) {
-                topic.invalidate_usage(sub.ack_floor..next.0);
-            }
-            sub.set_ack_floor(next.0, &mut self.dirty);
-            self.finished.insert(topic);
-        }
+        let id = sub.id;
+        self.finish_below(id, next.0, Cause::Acked);
         Outcome::Committed {
-            next: sub.position(),
+            next: self.subscriptions[&id].position(),
         }
     }
 

@@ -22,6 +22,7 @@ use crate::queue::{Queue, RecordMeta};
 use crate::record::{FailureKind, SettleEntry};
 use crate::state::dirty;
 use crate::state::lease::LeaseRun;
+use crate::state::ledger::Cause;
 use crate::state::redelivery::{Failure, Retry, SettlementKind};
 use crate::state::subscription::Subscription;
 use crate::state::timers::Timer;
@@ -161,7 +162,6 @@ impl Queue {
             let is_mine = run.session == session && run.delivery == ack.delivery.0;
             if is_mine || planted::is(Bug::StaleSettlementAccepted) {
                 sub.leases.cut(offset, stop);
-                sub.counters.acked += stop - offset;
                 let has_breaker = sub.rules.has_breaker();
                 self.ack(sub_id, session, offset, stop);
                 if has_breaker {
@@ -186,11 +186,8 @@ impl Queue {
         }
         self.counters.acked += end - first;
         self.forget_retries(sub_id, first, end);
-        self.finish(
-            sub_id,
-            first,
-            end + u64::from(planted::is(Bug::AckTakesNeighbour)),
-        );
+        let end = end + u64::from(planted::is(Bug::AckTakesNeighbour));
+        self.finish(sub_id, first..end, Cause::Acked);
     }
 
     /// Removes the retry entries in `first..end` and releases their pins.
@@ -233,15 +230,10 @@ impl Queue {
             Err(MessageState::Acked) => return Ok(()),
             checked => checked?,
         }
-        let sub = self
-            .subscriptions
-            .get_mut(&sub_id)
-            .ok_or(MessageState::Gone)?;
         self.counters.acked += 1;
-        sub.counters.acked += 1;
         let has_breaker = sub.rules.has_breaker();
         self.forget_retries(sub_id, offset, offset + 1);
-        self.finish(sub_id, offset, offset + 1);
+        self.finish(sub_id, offset..offset + 1, Cause::Acked);
         if has_breaker {
             self.note_acks(sub_id, offset, offset + 1);
         }
@@ -499,6 +491,7 @@ impl Queue {
         if let Some(sub) = self.subscriptions.get_mut(&ended.sub) {
             sub.schedule_retry(offset, retry, max_attempts, at.timestamp);
         }
+        self.requeue_redriven(ended.sub, offset);
         self.wake(ended.sub);
     }
 
@@ -523,11 +516,10 @@ impl Queue {
         if is_counted && retry.deliveries >= sub.config.max_deliveries {
             return Some(DeadReason::MaxDeliveries);
         }
-        // A redrive is an explicit request to try the message again, so it does not expire.
-        if retry.redrives() > 0 {
-            return None;
-        }
         let topic = self.topics.get(&sub.topic)?;
+        if retry.redrives() > 0 {
+            return sub.redriven_expiry(offset, topic, now);
+        }
         if topic.is_expired(offset, now) {
             return Some(DeadReason::Expired);
         }
@@ -573,25 +565,6 @@ impl Queue {
                 };
                 policy::due_after_failure(&sub.config, attempt, now)
             }
-        }
-    }
-
-    /// Finishes `first..end` in a subscription, and notes that its topic may be trimmable.
-    pub(crate) fn finish(&mut self, sub_id: SubscriptionId, first: u64, end: u64) {
-        let Some(sub) = self.subscriptions.get_mut(&sub_id) else {
-            return;
-        };
-        let (before, topic) = (sub.ack_floor, sub.topic);
-        sub.finish(first, end, &mut self.dirty);
-        if sub.ack_floor > before {
-            self.finished.insert(topic);
-        }
-        if sub.dispatch.awaits_fewer_retries || sub.lanes.is_some() {
-            self.scheduler.runnable.insert(sub_id);
-        }
-        self.invalidate_usage(topic, first..end);
-        for offset in first..end.min(before) {
-            self.close_reopened(topic, offset);
         }
     }
 }

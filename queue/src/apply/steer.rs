@@ -15,6 +15,7 @@ use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Change, Collection, EditItem, JobPlan, SteerRecord};
 use crate::state::dirty;
+use crate::state::ledger::Cause;
 use crate::state::redrive::RUNNING_JOBS_MAX;
 use crate::state::steering::EditJob;
 use crate::state::timers::Timer;
@@ -109,9 +110,10 @@ impl Queue {
             }
             match self.edit_one(at, &plan.collection, &plan.change, offset, out) {
                 EditResult::Changed => job.changed += 1,
-                EditResult::Leased | EditResult::NotFound | EditResult::Unsorted => {
-                    job.skipped += 1
-                }
+                EditResult::Leased
+                | EditResult::NotFound
+                | EditResult::Unsorted
+                | EditResult::NoRoom => job.skipped += 1,
                 _ => {}
             }
         }
@@ -160,7 +162,9 @@ impl Queue {
                 self.move_delay(*id, offset, now.max(*due))
             }
             (Collection::Delayed(id), Change::RunNow) => self.move_delay(*id, offset, now),
-            (Collection::Subscription(id), Change::Cancel) => self.skip_message(*id, offset),
+            (Collection::Subscription(id), Change::Cancel) => {
+                self.skip_message(*id, offset, Cause::Cancelled)
+            }
             (Collection::Subscription(id), Change::Reschedule(_))
                 if planted::is(Bug::RescheduleIgnored) =>
             {
@@ -178,7 +182,7 @@ impl Queue {
                     u64::from(self.redrive_one(at, *topic, offset, *target, out));
             }
             (Collection::DeadLetters { topic, .. }, Change::Purge) => {
-                self.withdraw(*topic, offset, out);
+                self.withdraw(*topic, offset, Cause::Purged, out);
                 self.counters.purged += 1;
             }
             // `Queue::resolve_change` allows no other pair.
@@ -197,7 +201,7 @@ impl Queue {
                 .get(&sub)
                 .is_some_and(|sub| sub.is_queue())
             {
-                self.skip_message(sub, offset);
+                self.skip_message(sub, offset, Cause::Cancelled);
             }
         }
     }
@@ -242,9 +246,9 @@ impl Queue {
     }
 
     /// Finishes a message that is neither finished nor leased.
-    fn skip_message(&mut self, id: SubscriptionId, offset: u64) {
+    fn skip_message(&mut self, id: SubscriptionId, offset: u64, cause: Cause) {
         self.forget_retries(id, offset, offset + 1);
-        self.finish(id, offset, offset + 1);
+        self.finish(id, offset..offset + 1, cause);
         self.wake(id);
     }
 
@@ -319,13 +323,13 @@ impl Queue {
             let is_recipient =
                 |(_, failed_in): &(_, _)| target == RedriveTarget::Topic || *failed_in == sub;
             if !destination.as_ref().is_ok_and(is_recipient) {
-                self.skip_message(sub, copy);
+                self.skip_message(sub, copy, Cause::NotAddressed);
             }
         }
         if let Err(error) = destination {
             return Outcome::Error(error);
         }
-        self.withdraw(dead, letter.0, out);
+        self.withdraw(dead, letter.0, Cause::Skipped, out);
         self.counters.redriven += 1;
         Outcome::Resent(Offset(copy))
     }

@@ -17,11 +17,13 @@ use std::collections::BTreeMap;
 use super::topics::too_many_topics;
 use super::{unknown_subscription, unknown_topic};
 use crate::effect::{Effect, Outcome};
+use crate::level::Level;
 use crate::limits::SUBSCRIPTIONS_MAX;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::StartPosition;
 use crate::state::dirty::{self, ENTITY_MAX};
+use crate::state::ledger::Cause;
 use crate::state::subscription::Subscription;
 use crate::state::timers::Timer;
 use crate::state::topic::Topic;
@@ -89,6 +91,9 @@ impl Queue {
             topic.rescan_expirations(start);
         }
         self.finish_reclaimed(id);
+        if self.has_level(Level::Accounting) {
+            self.open_ledger(id);
+        }
         self.reset_dispatch(id);
         self.note_subscription(id);
         self.dirty.mark(dirty::META);
@@ -291,7 +296,7 @@ impl Queue {
 
     /// Moves a subscription to a new position.
     ///
-    /// In queue mode, messages below the target become acknowledged, and those from the target on become ready with
+    /// In queue mode, messages below the target are skipped, and those from the target on become ready with
     /// their counters reset. All leases are revoked, and dead letters stay in the dead-letter topic. In stream mode,
     /// the target becomes the committed offset.
     pub(crate) fn seek(
@@ -307,15 +312,19 @@ impl Queue {
         let Some(topic) = self.topics.get_mut(&topic_id) else {
             return unknown_topic();
         };
-        let target = resolve(topic, to);
+        let (target, next) = (resolve(topic, to), topic.next);
         topic.rescan_expirations(target);
         self.dirty.mark(dirty::topic(topic_id, 0));
         self.revoke(id, 0, u64::MAX, LostReason::Seek, out);
         self.drop_retries(id);
         self.restart_lanes(id, target);
+        self.finish_below(id, target, Cause::Skipped);
+        let kept = self.subscriptions[&id].backlog(next);
+        self.forget_reopened(id);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
+        let first_covered = sub.start;
         self.dirty.mark(dirty::subscription(id, 0));
         sub.mark_all_sets(&mut self.dirty);
         sub.parked.remove_from(target);
@@ -334,6 +343,15 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return unknown_subscription();
         };
+        let unfinished = sub.backlog(next);
+        let newly_covered = first_covered.saturating_sub(target);
+        let has_holes = newly_covered > sub.unfinished_between(target, first_covered.max(target));
+        if let Some(ledger) = &mut sub.ledger {
+            ledger.enter_again(unfinished.saturating_sub(kept));
+            // A redriven message is finished again if its delay was cancelled for the whole topic while it was dead.
+            ledger.count(Cause::Cancelled, kept.saturating_sub(unfinished));
+            ledger.is_partial |= has_holes;
+        }
         if let Some(active) = sub.active {
             out.push(Effect::Active {
                 session: active,
@@ -397,6 +415,7 @@ impl Queue {
     pub(super) fn remove_subscription(&mut self, id: SubscriptionId, out: &mut Vec<Effect>) {
         self.revoke(id, 0, u64::MAX, LostReason::Deleted, out);
         self.drop_retries(id);
+        self.forget_reopened(id);
         let Some(sub) = self.subscriptions.remove(&id) else {
             return;
         };
@@ -534,7 +553,7 @@ impl Queue {
         });
     }
 
-    /// Drops all retries and reopened messages of a subscription, and releases their pins.
+    /// Drops all retries of a subscription, and releases their pins.
     pub(super) fn drop_retries(&mut self, id: SubscriptionId) {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
@@ -543,6 +562,14 @@ impl Queue {
             self.pins.unpin_record(retry.record_id());
         }
         sub.retries.clear();
+        sub.arrivals.clear();
+    }
+
+    /// Forgets the messages that were redriven below the ack floor, because that floor is about to be replaced.
+    fn forget_reopened(&mut self, id: SubscriptionId) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
         let reopened = std::mem::take(&mut sub.reopened);
         let topic = sub.topic;
         for offset in reopened.iter() {
@@ -551,15 +578,18 @@ impl Queue {
         }
     }
 
-    /// Finishes all messages from the ack floor up to `first`, without dead-lettering them. Messages redriven below the
-    /// ack floor are kept, because dropping them would free no space and their dead letters no longer exist.
+    /// Finishes all messages from the ack floor up to `first`, whatever their state, without dead-lettering them.
     pub(super) fn drop_below(
         &mut self,
         id: SubscriptionId,
         first: u64,
-        reason: LostReason,
+        cause: Cause,
         out: &mut Vec<Effect>,
     ) {
+        let reason = match cause {
+            Cause::Dropped => LostReason::Expired,
+            _ => LostReason::Purged,
+        };
         let ack_floor = self
             .subscriptions
             .get(&id)
@@ -570,9 +600,6 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        if let Some(lanes) = &mut sub.lanes {
-            lanes.leave(from, first);
-        }
         for set in [&mut sub.ready_set, &mut sub.parked] {
             let firsts = set.chunk_keys().map(|key| key << dirty::SETS_SHIFT);
             for at in firsts.take_while(|at| *at < first) {
@@ -580,11 +607,10 @@ impl Queue {
             }
             set.remove_below(first);
         }
-        if sub.ack_floor < first {
-            sub.set_ack_floor(first, &mut self.dirty);
-            // The ack floor may have advanced past `first`, so more of the topic may be trimmable.
-            self.finished.insert(sub.topic);
-        }
+        self.finish(id, from..first, cause);
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
         if sub.dispatch.fresh == 0 {
             sub.dispatch.cursor = sub.cursor;
         }

@@ -209,7 +209,6 @@ impl Queue {
     pub(super) fn finish_unfinished(&mut self, id: SubscriptionId, offset: u64) {
         if let Some(sub) = self.subscriptions.get_mut(&id) {
             sub.leases.cut(offset, offset + 1);
-            sub.counters.acked += 1;
             let has_breaker = sub.rules.has_breaker();
             self.ack(id, LeaseKind::Visibility.holder(), offset, offset + 1);
             if has_breaker {

@@ -12,6 +12,7 @@ use crate::effect::{Effect, Outcome};
 use crate::limits::{TOPICS_MAX, TRIM_DIVISOR};
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty::{self, ENTITY_MAX};
+use crate::state::ledger::Cause;
 use crate::state::timers::Timer;
 use crate::state::topic::Topic;
 
@@ -99,6 +100,10 @@ impl Queue {
             if let Some(sub) = self.subscriptions.get_mut(id) {
                 sub.dispatch.reset_scan_hints();
                 self.scheduler.runnable.insert(*id);
+                if !sub.arrivals.is_empty() {
+                    let timer = Timer::Subscription(*id);
+                    self.scheduler.timers.arm(timer, at.timestamp);
+                }
             }
         }
         Outcome::Done
@@ -115,7 +120,8 @@ impl Queue {
             self.revoke(sub, 0, next, LostReason::Purged, out);
             self.drop_retries(sub);
             self.restart_lanes(sub, next);
-            self.drop_below(sub, next, LostReason::Purged, out);
+            self.finish_below(sub, next, Cause::Purged);
+            self.drop_below(sub, next, Cause::Purged, out);
         }
         self.trim(id, next);
         self.counters.purged += count;
@@ -217,15 +223,18 @@ impl Queue {
         self.trim(id, kept.min(end));
     }
 
-    /// Returns the earliest offset to keep: the first that a subscription needs, or a dead letter that precedes the
-    /// start of every subscription. Returns `None` if the topic has no subscriptions.
+    /// Returns the earliest offset to keep: the first that a subscription needs, or a dead letter that none has
+    /// seen. Returns `None` if the topic has no subscriptions.
     pub(crate) fn kept(&self, id: TopicId) -> Option<u64> {
         let topic = self.topics.get(&id)?;
         let subs = topic.subscriptions.values();
         let starts = subs.filter_map(|id| Some(self.subscriptions.get(id)?.start));
         let start = starts.min()?;
         let letter = topic.dead_letters.first_in(..start);
-        self.needed(id).into_iter().chain(letter).min()
+        let unseen = &topic.dead_letters.unseen;
+        let unseen = (!unseen.is_empty()).then(|| unseen.first_in(..));
+        let kept = [self.needed(id), letter, unseen.flatten()];
+        kept.into_iter().flatten().min()
     }
 
     /// Returns the earliest offset that a subscription needs, or `None` if the topic has no subscriptions.
@@ -264,6 +273,7 @@ impl Queue {
         self.dirty.mark_span(rows, dirty::ROWS_SHIFT, from, first);
         topic.index.drop_below(first);
         topic.forget_sizes(before..first, &mut self.dirty);
+        topic.returned.trim(before..first);
         topic.remove_overrides(0, first);
         let head = topic.delays.head();
         while let Some(offset) = topic.delays.next_in(0, first) {

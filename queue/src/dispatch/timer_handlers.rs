@@ -30,7 +30,10 @@ impl Queue {
             Timer::Job(_) | Timer::Move(_) if self.store.is_full() => {
                 self.scheduler.timers.arm(timer, after_snapshot(now))
             }
-            Timer::Subscription(id) => self.on_subscription_timer(id, now, out),
+            Timer::Subscription(id) => {
+                self.on_subscription_timer(id, now, out);
+                self.propose_redriven_expiry(id, now, out);
+            }
             Timer::Topic(id) => self.on_topic_timer(id, now, out),
             Timer::Session(id) => {
                 self.recall_if_due(id, now, out);
@@ -51,7 +54,7 @@ impl Queue {
         let Some(topic) = self.topics.get(&id) else {
             return;
         };
-        if topic.exceeds_limit(0, 0) || topic.sizes.total().exceeds(&topic.config) {
+        if topic.exceeds_limit(0, 0) || topic.stored().exceeds(&topic.config) {
             self.scheduler.timers.arm(Timer::Topic(id), now);
         }
         let retention = Some(topic.config.retention_ms).filter(|ms| *ms > 0);
@@ -286,23 +289,30 @@ impl Queue {
             OnLimit::DeadLetter => EXPIRE_MAX,
             // Lanes have rows for every message.
             OnLimit::Drop if !topic.active_subscriptions.with_lanes.is_empty() => EXPIRE_MAX,
+            OnLimit::Drop if !topic.returned.offsets().is_empty() => EXPIRE_MAX,
             OnLimit::Drop => u64::MAX,
         };
         let from = topic.trim_proposed.max(topic.first);
-        let mut first = self.fitting_start(topic, max);
+        let mut first = self.eviction_end(topic, max);
+        let mut eviction_end = first;
         if topic.config.retention_ms > 0 && topic.exceeds_limit(0, 0) {
             // Also trim finished messages that are kept only for replay.
             first = first.max(topic.limit_start(0, 0).min(self.kept(id).unwrap_or(0)));
         }
         if topic.config.on_limit == OnLimit::DeadLetter {
             let with_lanes = topic.active_subscriptions.with_lanes.iter();
-            let frontiers = with_lanes.filter_map(|id| self.subscriptions.get(id)?.frontier());
-            first = frontiers.fold(first, u64::min);
+            let unsorted = with_lanes.filter_map(|id| self.subscriptions.get(id)?.first_unsorted());
+            first = unsorted.fold(first, u64::min);
+            eviction_end = eviction_end.min(first);
         }
-        if first > from
+        let oldest_redriven = topic.returned.offsets().next_present(0);
+        let evicts_redriven = !topic.is_eviction_proposed
+            && oldest_redriven.is_some_and(|oldest| oldest < eviction_end);
+        if (first > from || evicts_redriven)
             && let Some(topic) = self.topics.get_mut(&id)
         {
-            topic.trim_proposed = first;
+            topic.trim_proposed = first.max(from);
+            topic.is_eviction_proposed |= evicts_redriven;
             out.push(trim(id, first));
         }
     }
@@ -448,7 +458,7 @@ impl Queue {
                     next = offset;
                     break;
                 }
-                if matcher.matches(offset, &letter) && !self.is_handled(topic, offset) {
+                if matcher.matches(offset, &letter) && self.is_redrivable(topic, offset) {
                     letters.push(Offset(offset));
                 }
             }
@@ -481,7 +491,7 @@ impl Queue {
 }
 
 /// Returns when work that waits for the tables to have memory again is next tried.
-fn after_snapshot(now: Timestamp) -> Timestamp {
+pub(super) fn after_snapshot(now: Timestamp) -> Timestamp {
     now.plus_ms(TABLES_FULL_RETRY_MS)
 }
 

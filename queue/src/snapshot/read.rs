@@ -144,6 +144,18 @@ impl Queue {
                 read_full(&mut topic.reclaimed, &decode(id, bytes)?)?;
             }
             (14, _) => self.read_sizes(topic, &decode::<Vec<_>>(id, bytes)?)?,
+            (15, _) if id == dirty::spared(sub, 0) => {
+                let spared = &mut self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.spared;
+                let mut chunks = decode::<Vec<(u64, Vec<u8>)>>(id, bytes)?.into_iter();
+                let is_valid = chunks.all(|(key, bytes)| spared.set_chunk(key, &bytes));
+                is_valid.then_some(()).ok_or(INVALID_SET)?;
+            }
+            (15, _) if id == dirty::ledger(sub, 0) => {
+                let (ledger, filters) = decode(id, bytes)?;
+                let sub = self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?;
+                (sub.ledger, sub.saved_ledger) = (Some(ledger), Some(ledger));
+                sub.filters = filters;
+            }
             (15, _) if id == dirty::lanes(sub, 0) => self.read_lanes(sub, decode(id, bytes)?)?,
             (15, _) if id == dirty::flow(sub, 0) => {
                 self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.flow = decode(id, bytes)?;
@@ -329,6 +341,7 @@ impl Queue {
                     "a topic's index is out of order",
                 ));
             }
+            topic.returned.derive(topic.first);
             topic.trim_proposed = topic.first;
             topic.ttl_proposed = topic.ttl_floor;
             topic.delays.find_head();

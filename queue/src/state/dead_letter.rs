@@ -140,6 +140,8 @@ pub struct DeadLetters {
     pub(super) rows: Table<u64, DeadLetter>,
     /// Keyed by subscription id. Counts the rows.
     pub(super) sources: Table<u64, Source>,
+    /// The dead letters that subscriptions of this topic have finished only by their filters.
+    pub unseen: Table<u64, ()>,
 }
 
 /// A subscription, possibly deleted, that has dead letters in a topic.
@@ -152,11 +154,12 @@ pub struct Source {
 }
 
 impl DeadLetters {
-    /// Creates the owner's tables 2 and 3.
+    /// Creates the owner's tables 2, 3 and 9.
     pub fn new(owner: Owner, store: &Store) -> Self {
         Self {
             rows: Table::new(TableId(owner, 2), store),
             sources: Table::new(TableId(owner, 3), store),
+            unseen: Table::new(TableId(owner, 9), store),
         }
     }
 
@@ -220,6 +223,7 @@ impl DeadLetters {
 
     pub fn remove(&mut self, offset: u64) -> Option<Box<DeadLetter>> {
         let letter = self.rows.remove(offset)?;
+        self.unseen.remove(offset);
         let id = letter.subscription_id.0.into();
         let is_last = |source: &mut Source| {
             source.count = source.count.saturating_sub(1);

@@ -110,9 +110,27 @@ pub fn lanes(id: SubscriptionId, _: u64) -> u64 {
     labelled(id, 2)
 }
 
+/// Returns the id of the chunk for a subscription's ledger and the history of its filter, the fourth part of class 15.
+pub fn ledger(id: SubscriptionId, _: u64) -> u64 {
+    labelled(id, 3)
+}
+
+/// Returns the id of the chunk for the messages that a seek spares from the filter, the fifth part of class 15.
+pub fn spared(id: SubscriptionId, _: u64) -> u64 {
+    labelled(id, 4)
+}
+
 /// The classes of which every subscription has exactly one chunk.
-pub const OF_SUBSCRIPTION: [fn(SubscriptionId, u64) -> u64; 6] =
-    [subscription, leases, sessions, labelled, flow, lanes];
+pub const OF_SUBSCRIPTION: &[fn(SubscriptionId, u64) -> u64] = &[
+    subscription,
+    ledger,
+    spared,
+    leases,
+    sessions,
+    labelled,
+    flow,
+    lanes,
+];
 
 /// Adds the chunks that record which of the given chunks are full. Each covers a span of 4,096 chunks and has the part
 /// number of the first. Class 12 does this for `done` in `sets`, and class 13 for `reclaimed`.

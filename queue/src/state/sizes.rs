@@ -1,7 +1,8 @@
 //! The size of every message that a topic stores, run-length encoded.
 //!
-//! Limits and the sizes shown to users are computed from this table. `apply` maintains it but never decides by it, so
-//! a table that had to be estimated (after an upgrade or a salvage) cannot change how a log is replayed.
+//! Limits and the sizes shown to users are computed from this table. From `Level::Accounting` on, `apply` also decides
+//! by it whether a redriven message fits. The table must therefore follow from the snapshot and the log alone, even where
+//! it had to be estimated after an upgrade or a salvage.
 //!
 //! Offsets are grouped into blocks of [`CHUNK`]. An offset without a stored message has size 0, and a block without
 //! messages is removed. Neighbors of equal size share a run of 4 bytes. Once all topics together hold more than
@@ -291,6 +292,10 @@ impl Block {
                 self.stored().map(of_run).sum()
             }
         }
+    }
+
+    pub fn largest(&self) -> u64 {
+        self.runs.iter().map(|run| run.size()).max().unwrap_or(0)
     }
 
     /// Returns the offset and size of each message.

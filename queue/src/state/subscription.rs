@@ -14,6 +14,7 @@
 //! that were reclaimed before the subscription started or sought back, and the holes left by removed dead letters.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use millpond_protocol::control::MessageState;
@@ -26,12 +27,15 @@ use crate::counters::SubscriptionCounters;
 use crate::limits::TAKER_ACTIVE_MS;
 use crate::policy::due_by;
 use crate::state::dirty::{self, Dirty};
+use crate::state::filters::FilterHistory;
 use crate::state::flow::Flow;
 use crate::state::labelled::Labelled;
 use crate::state::lanes::Lanes;
 use crate::state::lease::{LeaseRun, Leases};
+use crate::state::ledger::Ledger;
 use crate::state::offset_set::OffsetSet;
 use crate::state::redelivery::{Retries, Retry};
+use crate::state::redriven::Arrivals;
 use crate::state::steps::Steps;
 use crate::state::takers::Takers;
 use crate::state::topic::Topic;
@@ -46,6 +50,13 @@ pub struct Subscription {
     pub rules: SubscriptionRules,
     pub labelled: Labelled,
     pub flow: Flow,
+    /// `None` below `Level::Accounting`.
+    pub ledger: Option<Ledger>,
+    /// `ledger` as the last snapshot has it.
+    pub saved_ledger: Option<Ledger>,
+    pub filters: FilterHistory,
+    /// The messages that were waiting at the last seek, which the filter does not test again. Emptied once all are sorted.
+    pub spared: OffsetSet,
     pub created_at: Timestamp,
     /// The topic that receives its dead letters. `None` in stream mode, and for a native subscription of a
     /// dead-letter topic.
@@ -80,6 +91,7 @@ pub struct Subscription {
     pub lanes: Option<Box<Lanes>>,
     /// Maps each dead message's offset to the topic and offset of its dead letter.
     pub dead: Table<u64, (TopicId, Offset)>,
+    pub arrivals: Arrivals,
     pub steps: Steps,
     pub sessions: BTreeSet<SessionId>,
     /// In stream mode, the session that reads.
@@ -116,6 +128,8 @@ pub struct DispatchState {
     pub draining: Option<(Option<SessionId>, Timestamp)>,
     /// The offset up to which `max_age` expirations have been proposed.
     pub age_proposed: u64,
+    /// The expiry of redriven messages has been proposed and not applied yet.
+    pub is_redriven_expiry_proposed: bool,
     /// No search for an idle consumer is made before this time, because the last one found none.
     pub idle_search_at: Timestamp,
     pub takers: Takers,
@@ -170,6 +184,10 @@ impl Subscription {
             rules: SubscriptionRules::default(),
             labelled: Labelled::default(),
             flow: Flow::default(),
+            ledger: None,
+            saved_ledger: None,
+            filters: FilterHistory::default(),
+            spared: OffsetSet::default(),
             created_at,
             dead_topic: None,
             paused: false,
@@ -187,6 +205,7 @@ impl Subscription {
             retries: Retries::new(owner, store),
             lanes: None,
             dead: Table::new(TableId(owner, 4), store),
+            arrivals: Arrivals::new(owner, store),
             steps: Steps::new(owner, store),
             sessions: BTreeSet::new(),
             active: None,
@@ -200,6 +219,7 @@ impl Subscription {
         self.retries
             .tables()
             .chain([&self.dead as &dyn AnyTable])
+            .chain(self.arrivals.tables())
             .chain(self.steps.tables())
             .chain(of_lanes)
     }
@@ -209,6 +229,7 @@ impl Subscription {
         self.retries
             .tables_mut()
             .chain([&mut self.dead as &mut dyn AnyTable])
+            .chain(self.arrivals.tables_mut())
             .chain(self.steps.tables_mut())
             .chain(of_lanes)
     }
@@ -247,9 +268,12 @@ impl Subscription {
         redriven.unwrap_or_else(|| self.done.next_absent(from.max(self.ack_floor)))
     }
 
-    /// Marks unfinished offsets as finished. The caller must have removed their leases and retries.
-    pub fn finish(&mut self, first: u64, end: u64, dirty: &mut Dirty) {
-        dirty.mark_sets(self.id, first, end);
+    /// Marks offsets as finished, and returns how many were unfinished. Only `Queue::finish` may call it.
+    pub fn mark_finished(&mut self, offsets: Range<u64>, dirty: &mut Dirty) -> u64 {
+        let (first, end) = (offsets.start, offsets.end);
+        // The ack floor can pass a long range without changing its chunks, so each change below marks its own.
+        dirty.mark(dirty::sets(self.id, first));
+        self.arrivals.remove(offsets);
         if let Some(lanes) = &mut self.lanes {
             lanes.leave(first, end);
         }
@@ -257,19 +281,22 @@ impl Subscription {
             && offset < end
         {
             self.ready_set.remove(offset);
+            dirty.mark(dirty::sets(self.id, offset));
         }
         let below = self.ack_floor.clamp(first, end);
-        (first..below).for_each(|offset| {
-            self.reopened.remove(offset);
-        });
+        dirty.mark_sets(self.id, first, below);
+        let reopened = (first..below).filter(|at| self.reopened.remove(*at));
+        let reopened = reopened.count() as u64;
         if below == end {
-            return;
+            return reopened;
         }
-        if below == self.ack_floor {
-            self.set_ack_floor(end, dirty);
-        } else {
-            self.done.insert_range(below, end);
+        if below > self.ack_floor {
+            dirty.mark_sets(self.id, below, end);
+            return self.done.insert_range(below, end);
         }
+        let finished_before = self.done.count_between(below, end);
+        self.set_ack_floor(end, dirty);
+        reopened + (end - below - finished_before)
     }
 
     /// Raises the ack floor to `to`, and further past any finished offsets that follow. Everything below `to` must be

@@ -23,6 +23,7 @@ use crate::state::delays::Delays;
 use crate::state::dirty::{self, Dirty};
 use crate::state::mask::Mask;
 use crate::state::offset_set::{CHUNK, OffsetSet};
+use crate::state::redriven::Returned;
 use crate::state::schedule::TopicSchedules;
 use crate::state::sizes::{RunCounter, Sizes};
 use crate::state::usage::{Usage, UsageCache};
@@ -55,6 +56,7 @@ pub struct Topic {
     pub index: Index,
     /// The sizes of the messages from `first` on that are not in `reclaimed`.
     pub sizes: Sizes,
+    pub returned: Returned,
     pub delays: Delays,
     pub overrides: Table<u64, Overrides>,
     /// The expiry time and offset of each message that has its own TTL.
@@ -79,6 +81,8 @@ pub struct Topic {
     pub expirations_proposed: Option<(Timestamp, u64)>,
     pub ttl_proposed: u64,
     pub trim_proposed: u64,
+    /// Volatile: the eviction of redriven messages has been proposed and not applied yet.
+    pub is_eviction_proposed: bool,
     /// Volatile: the offset up to which dead letters have been checked for out-of-order reclamation.
     pub dead_letters_scanned: u64,
     /// Volatile: a subscription that needed the first message at the last check.
@@ -89,14 +93,14 @@ pub struct Topic {
     usage: Mutex<UsageCache>,
 }
 
-owns_tables!(Topic: delays.by_offset, delays.by_due, dead_letters.rows, dead_letters.sources, overrides, expirations, aliases, claims.rows, schedules.rows, schedules.messages);
+owns_tables!(Topic: delays.by_offset, delays.by_due, dead_letters.rows, dead_letters.sources, dead_letters.unseen, returned.sizes, overrides, expirations, aliases, claims.rows, schedules.rows, schedules.messages);
 
 /// The size of a dead letter or a redriven message, which counts as much as the body that it refers to.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct ReferenceSize {
     /// The estimate that goes into the index, by which `apply` decides.
     indexed: u64,
-    exact: u64,
+    pub exact: u64,
 }
 
 /// The settings that a message carries itself, which take precedence over those of its subscription and topic.
@@ -145,6 +149,7 @@ impl Topic {
             next: 0,
             index: Index::default(),
             sizes: Sizes::new(size_runs.clone()),
+            returned: Returned::new(owner, store),
             delays: Delays::new(owner, store),
             overrides: Table::new(TableId(owner, 4), store),
             expirations: Table::new(TableId(owner, 5), store),
@@ -161,6 +166,7 @@ impl Topic {
             expirations_proposed: None,
             ttl_proposed: 0,
             trim_proposed: 0,
+            is_eviction_proposed: false,
             dead_letters_scanned: 0,
             holder: None,
             admitted: Usage::default(),
@@ -225,8 +231,14 @@ impl Topic {
     /// Returns the size that a reference to this message gets.
     pub fn reference_size(&self, offset: u64) -> ReferenceSize {
         let indexed = self.bytes_of(offset);
-        let exact = self.sizes.get(offset).unwrap_or(indexed.max(1));
+        let exact = self.sizes.get(offset).or(self.returned.size(offset));
+        let exact = exact.unwrap_or(indexed.max(1));
         ReferenceSize { indexed, exact }
+    }
+
+    /// Returns the messages that the topic stores, finished or not. It is an upper bound on what counts towards the limit.
+    pub fn stored(&self) -> Usage {
+        self.sizes.total() + self.returned.trimmed()
     }
 
     /// Forgets the sizes of messages that are no longer stored.

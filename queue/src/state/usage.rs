@@ -76,8 +76,10 @@ impl Sum for Usage {
 pub struct Needed {
     /// Messages that at least one subscription has not finished; all messages if there is no subscription.
     pub unfinished: Usage,
-    /// Dead letters that precede the start of every subscription, so that no consumer can finish them.
+    /// Dead letters that no consumer can finish: they precede the start of every subscription, or only filters have.
     pub unclaimed: Usage,
+    /// The size of a block's largest message. Not summed.
+    pub largest: u64,
     /// For each subscription, the bytes that it alone has not finished. Never 0.
     pub pinned: BTreeMap<SubscriptionId, u64>,
 }

@@ -214,7 +214,7 @@ impl Queue {
             None | Some(EditResult::Changed) => false,
             // A message that a consumer holds is running already.
             Some(EditResult::Leased) if change == Some(&Change::RunNow) => return None,
-            Some(EditResult::Leased | EditResult::NotFound) => true,
+            Some(EditResult::Leased | EditResult::NotFound | EditResult::NoRoom) => true,
             Some(_) => return None,
         };
         let offset = Offset(offset);

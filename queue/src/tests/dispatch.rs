@@ -332,7 +332,7 @@ fn a_large_expired_backlog_is_not_rescanned() {
     assert_eq!(given, 10);
     assert!(lookups < 100, "{lookups}");
     rig.log.clear();
-    rig.queue = Queue::new(Options::default());
+    rig.queue = queue_at(Options::default(), Level::NEWEST);
 }
 
 #[test]
@@ -366,5 +366,5 @@ fn expired_messages_are_scanned_once_and_hide_no_earlier_delayed_one() {
     let is_it = |proposal: &Proposal| matches!(proposal, Proposal::Lease { ranges, .. } if ranges[0].offset == Offset(0));
     assert!(out.iter().any(is_it));
     rig.log.clear();
-    rig.queue = Queue::new(Options::default());
+    rig.queue = queue_at(Options::default(), Level::NEWEST);
 }

@@ -331,7 +331,7 @@ fn a_sort_record_from_before_a_change_of_the_filter_is_ignored() {
     lanes.rig.apply(&stale);
     assert_eq!(lanes.get(100), NONE);
     lanes.sort();
-    assert_eq!(lanes.get(0), [1]);
+    assert_eq!(lanes.get(0), [0], "the backlog keeps its filter");
 }
 
 #[test]

@@ -122,7 +122,7 @@ fn offsets_are_known_for_the_last_1024_batches() {
     let unknown = publish(&mut rig, topic, (key, 1), 8, &[9, 10]);
     assert_eq!(rows(&unknown), [(10, 0, 2, AckKind::DuplicateUnknown)]);
     rig.log.clear();
-    rig.queue = Queue::new(Options::default());
+    rig.queue = queue_at(Options::default(), Level::NEWEST);
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn a_small_change_is_a_small_delta() {
     );
     assert!(delta.dirty.len() <= 12, "{}", delta.dirty.len());
     rig.log.clear();
-    rig.queue = Queue::new(Options::default());
+    rig.queue = queue_at(Options::default(), Level::NEWEST);
 }
 
 #[test]
@@ -461,7 +461,7 @@ fn a_delta_includes_an_index_row_that_began_in_the_previous_chunk() {
     apply_delta(&mut kept, rig.queue.snapshot());
     assert_eq!(canonical(kept.clone()), rig.queue.chunks());
     rig.log.clear();
-    rig.queue = Queue::new(Options::default());
+    rig.queue = queue_at(Options::default(), Level::NEWEST);
 }
 
 /// Creates one waiting message, followed by `count` finished and reclaimed offsets.

@@ -640,7 +640,7 @@ fn steering_records_have_these_bytes() {
 /// The checked-in snapshot has a running job and a cancelled message. Its bytes are part of data format 7.
 #[test]
 fn a_stored_job_and_a_stored_cancellation_are_restored() {
-    let mut rig = Rig::new();
+    let mut rig = Rig::at(Level::First);
     let topic = rig.topic("t");
     rig.sub(topic, "s");
     rig.publish_delayed(topic, 3);

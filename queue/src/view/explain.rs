@@ -53,6 +53,9 @@ impl Queue {
             explanation.deliveries = letter.deliveries;
             explanation.redrives = letter.redrives;
         }
+        if status.state == Some(MessageState::Acked) {
+            explanation.finished_as = self.possible_causes(sub);
+        }
         if matches!(
             status.state,
             Some(MessageState::Ready | MessageState::Scheduled)
@@ -63,7 +66,7 @@ impl Queue {
                 .filter(|due| *due > now)
                 .map(|due| due.ms_since(now));
             self.own_reasons(sub, topic, offset.0, wait, now, reasons);
-            super::lanes::lane_reasons(sub, topic, offset.0, reasons);
+            super::lanes::lane_reasons(self, sub, topic, offset.0, reasons);
             self.shared_reasons(sub, topic, now, reasons);
             if reasons.is_empty() {
                 reasons.push(reason(
@@ -105,8 +108,11 @@ impl Queue {
                 },
             );
         }
-        let is_redriven = retry.is_some_and(|retry| retry.redrives() > 0);
-        if is_evicted(sub, topic, offset) || (!is_redriven && is_expired(sub, topic, offset, now)) {
+        let has_expired = match retry.is_some_and(|retry| retry.redrives() > 0) {
+            true => sub.redriven_expiry(offset, topic, now).is_some(),
+            false => is_expired(sub, topic, offset, now),
+        };
+        if has_expired || is_evicted(sub, topic, offset) {
             let text = "it has expired or is beyond the topic's limit, and is about to be removed";
             reasons.push(reason("expired", text, None));
         }

@@ -1,6 +1,7 @@
 //! Queries about a subscription's lanes and keys.
 
 use millpond_protocol::call::WaitReason;
+use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use super::explain::{reason, update_command};
@@ -149,6 +150,7 @@ impl Queue {
 
 /// Adds the reasons for which the lanes hold a waiting message back.
 pub(super) fn lane_reasons(
+    queue: &Queue,
     sub: &Subscription,
     topic: &Topic,
     offset: u64,
@@ -184,7 +186,17 @@ pub(super) fn lane_reasons(
             let text = format!(
                 "message {dead} is a dead letter, and blocks its key until it is redriven or purged"
             );
-            reasons.push(reason("key_dead", text, explain(dead)));
+            let letter = sub.dead.get(dead).map(|letter| *letter);
+            let can_arrive = |(topic, at): (_, Offset)| {
+                queue.can_arrive(topic, at.0, RedriveTarget::Subscription)
+            };
+            reasons.push(match letter.is_none_or(can_arrive) {
+                true => reason("key_dead", text, explain(dead)),
+                false => {
+                    let text = format!("{text}; the topic's limit leaves no room to redrive it");
+                    reason("key_dead", text, Some(raise_limit_command(topic)))
+                }
+            });
         }
     } else if row.leases >= sub.key_leases_max() {
         let text = format!(
@@ -208,6 +220,13 @@ pub(super) fn lane_reasons(
         );
         reasons.push(reason("lower_priority", text, None));
     }
+}
+
+fn raise_limit_command(topic: &Topic) -> String {
+    let config = &topic.config;
+    let messages = config.max_messages.map_or("", |_| " --max-messages N");
+    let bytes = config.max_bytes.map_or("", |_| " --max-bytes N");
+    format!("millpond topic update {}{messages}{bytes}", topic.name)
 }
 
 /// Returns why a subscription with ready messages delivers none, if its lanes are the cause.

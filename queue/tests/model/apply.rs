@@ -522,7 +522,6 @@ impl Model {
             return;
         }
         for sub in self.subs_of(id) {
-            // Redriven messages below the floor are kept.
             for offset in self.subs[&sub].floor..end {
                 let item = self.subs[&sub].items.get(offset as usize);
                 if item.is_none_or(Item::is_finished) {
@@ -541,6 +540,7 @@ impl Model {
             let sub = self.subs.get_mut(&sub).unwrap();
             sub.committed = sub.committed.max(end);
         }
+        self.evict_redriven(id, end, applied);
     }
 
     /// Returns whether the message's TTL has passed and its topic has no subscription.

@@ -119,6 +119,7 @@ impl World {
             queue: Queue::new(options()),
             ..Self::default()
         };
+        world.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         let config = TopicConfig {
             retention_ms: 3_600_000,
             ..TopicConfig::default()

@@ -169,7 +169,7 @@ impl Model {
                 RedriveTarget::Subscription => self.letter_is_of(known.dead, at.0, sub),
                 RedriveTarget::Topic => self.letter_is_from(known.dead, at.0, source),
             };
-            if !goes_to {
+            if !goes_to || !self.can_arrive(known.dead, at.0, known.target) {
                 continue;
             }
             self.jobs.get_mut(&job).unwrap().letters.remove(&at.0);
@@ -183,7 +183,7 @@ impl Model {
             }
             self.counts.redriven += 1;
             match (known.target, sub, source) {
-                (RedriveTarget::Subscription, Some(sub), _) => self.revive(sub, &letter),
+                (RedriveTarget::Subscription, Some(sub), _) => self.revive(sub, &letter, applied),
                 (RedriveTarget::Topic, _, Some(source)) => self.copy(source, &letter, applied),
                 _ => unreachable!("checked above"),
             }
@@ -206,7 +206,7 @@ impl Model {
     }
 
     /// Makes a dead message ready again. Its failure count restarts, while deliveries and releases keep counting.
-    pub fn revive(&mut self, sub: SubscriptionId, letter: &ExpectedLetter) {
+    pub fn revive(&mut self, sub: SubscriptionId, letter: &ExpectedLetter, applied: &Applied<'_>) {
         if letter.sub != sub {
             return;
         }
@@ -219,6 +219,7 @@ impl Model {
         item.state = State::Ready;
         item.failures = 0;
         item.redrives += 1;
+        (item.redriven_at, item.is_expired) = (applied.stamp, false);
         item.leases_before_redrive = item.leases.len();
         item.first_taken = None;
         item.before_redrive = (item.deliveries, item.releases);
@@ -276,6 +277,7 @@ impl Model {
             at: applied.stamp,
         };
         self.item(id, offset).state = State::Dead;
+        self.item(id, offset).is_parked = death.dead_topic.is_empty();
         self.counts.dead += 1;
         self.subs.get_mut(&id).unwrap().has_parked |= death.dead_topic.is_empty();
         if !death.dead_topic.is_empty() {

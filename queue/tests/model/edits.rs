@@ -126,7 +126,7 @@ impl Model {
             }
             match self.edit(&plan.collection, &plan.change, at, applied) {
                 EditResult::Changed => job.changed += 1,
-                EditResult::Leased | EditResult::NotFound => job.skipped += 1,
+                EditResult::Leased | EditResult::NotFound | EditResult::NoRoom => job.skipped += 1,
                 _ => {}
             }
         }
@@ -144,7 +144,7 @@ impl Model {
     pub fn is_candidate(&self, plan: &JobPlan, at: u64, now: Timestamp) -> bool {
         self.is_selected(plan, at, now)
             && match self.edit_result(&plan.collection, &plan.change, at, now) {
-                EditResult::Changed | EditResult::NotFound => true,
+                EditResult::Changed | EditResult::NotFound | EditResult::NoRoom => true,
                 EditResult::Leased => plan.change != Change::RunNow,
                 _ => false,
             }
@@ -217,6 +217,9 @@ impl Model {
                 }
                 (Some(letter), Change::Redrive(_)) if !self.topics.contains_key(&letter.topic) => {
                     None
+                }
+                (Some(_), Change::Redrive(target)) if !self.can_arrive(*topic, at, *target) => {
+                    Some(EditResult::NoRoom)
                 }
                 (Some(_), _) => Some(EditResult::Changed),
             },
@@ -357,7 +360,7 @@ impl Model {
             return Rule::PurgedByJob;
         };
         match target {
-            RedriveTarget::Subscription => self.revive(letter.sub, &letter),
+            RedriveTarget::Subscription => self.revive(letter.sub, &letter, applied),
             RedriveTarget::Topic => self.copy(letter.topic, &letter, applied),
         }
         self.counts.redriven += 1;

@@ -188,7 +188,6 @@ impl Model {
         };
         let expired = match self.is_trim_pending(sub.topic, at) {
             true => None,
-            false if item.redrives > 0 => Some(false),
             false => self.outlived(sub, at, now),
         };
         [

@@ -51,6 +51,7 @@ mod notifications;
 mod ops;
 mod producers;
 mod proposals;
+mod room;
 mod schedules;
 mod sessionless;
 mod settle;

@@ -1,5 +1,6 @@
 //! The model's rules for move tasks. A task moves every message that waits when it is reached, each exactly once.
 
+use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId};
 use millpond_queue::{LabelledRecord, MoveState, MoveView, Outcome, Record};
 
@@ -106,7 +107,7 @@ impl Model {
         *self.running_move(id, number).unwrap() = task;
     }
 
-    /// Appends a message to `topic` as a new one with the same body. Returns false if the topic is gone.
+    /// Appends a message to `topic` as a new one with the same body. Returns false if the topic is gone or full.
     fn move_to(
         &mut self,
         id: SubscriptionId,
@@ -114,7 +115,8 @@ impl Model {
         topic: TopicId,
         applied: &Applied<'_>,
     ) -> bool {
-        if !self.topics.contains_key(&topic) {
+        let bytes = self.message(&self.subs[&id], at).bytes;
+        if !self.topics.contains_key(&topic) || !self.has_room(topic, Some(bytes)) {
             return false;
         }
         let message = Message {
@@ -135,16 +137,18 @@ impl Model {
     }
 
     /// Returns a dead letter to the subscription in which it failed, or else to that topic. Returns false if the
-    /// message is no dead letter, or both are gone.
+    /// message is no dead letter, if both are gone, or if the topic is full.
     fn move_back(&mut self, id: SubscriptionId, at: u64, applied: &Applied<'_>) -> bool {
         let sub = &self.subs[&id];
         let letter = self.message(sub, at).letter.as_ref();
-        if !letter.is_some_and(|letter| self.topics.contains_key(&letter.topic)) {
+        if !letter.is_some_and(|letter| self.topics.contains_key(&letter.topic))
+            || !self.can_arrive(sub.topic, at, RedriveTarget::Subscription)
+        {
             return false;
         }
         let letter = self.take_letter(sub.topic, at, applied).unwrap();
         match self.subs.contains_key(&letter.sub) {
-            true => self.revive(letter.sub, &letter),
+            true => self.revive(letter.sub, &letter, applied),
             false => self.copy(letter.topic, &letter, applied),
         }
         self.reached.insert(Rule::MovedBack);

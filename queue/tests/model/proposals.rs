@@ -451,6 +451,11 @@ impl Model {
                     assert!(over <= now, "a message lives until {over:?}, not {now:?}");
                 }
             }
+            // This form is for redriven messages, and `apply` decides which.
+            Expired::MaxAge {
+                below: millpond_protocol::Offset(0),
+                ..
+            } => {}
             Expired::MaxAge {
                 subscription,
                 below,
@@ -563,8 +568,9 @@ impl Model {
 
     fn check_trim(&self, id: TopicId, first: u64, now: Timestamp) {
         let topic = &self.topics[&id];
+        let is_over_limit = !self.has_room(id, None);
         assert!(
-            first > topic.first && first <= topic.next(),
+            (first > topic.first || is_over_limit) && first <= topic.next(),
             "{first} of {topic:?}"
         );
         let full = exceeds_limit_from(topic, first - 1);

@@ -180,6 +180,7 @@ impl World {
             durable: Model::default(),
             appended: Vec::new(),
         };
+        world.apply(&Record::Level(millpond_queue::Level::NEWEST.number()));
         let config = TopicConfig {
             max_messages: Some(MESSAGES_MAX),
             ..TopicConfig::default()

@@ -118,8 +118,11 @@ impl Model {
                     .get(subscription)
                     .map_or(0, |sub| sub.items.len() as u64);
                 for offset in 0..end.min(below.0) {
-                    self.expire(*subscription, offset, DeadReason::MaxAge, applied);
+                    if self.subs[subscription].items[offset as usize].redrives == 0 {
+                        self.expire(*subscription, offset, DeadReason::MaxAge, applied);
+                    }
                 }
+                self.expire_redriven(*subscription, applied);
             }
             Record::Damaged { topic, ranges } => {
                 for run in ranges {
@@ -214,7 +217,7 @@ impl Model {
     }
 
     /// Ends a message for one of these reasons. If it has only expired, its subscription may drop it instead.
-    fn end_message(
+    pub fn end_message(
         &mut self,
         id: SubscriptionId,
         offset: u64,

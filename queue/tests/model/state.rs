@@ -182,6 +182,10 @@ pub struct Item {
     pub recalls: u32,
     pub releases: u32,
     pub redrives: u32,
+    /// The time of the last redrive, from which its age counts.
+    pub redriven_at: Timestamp,
+    /// It died in a subscription without a dead-letter topic.
+    pub is_parked: bool,
     /// Deliveries and releases before the last redrive. A redrive restarts the delivery limit.
     pub before_redrive: (u32, u32),
     pub suspect: Suspect,
@@ -535,7 +539,13 @@ impl Model {
     /// Returns whether the message is too old to be delivered, or `None` if either result is acceptable.
     pub fn outlived(&self, sub: &Sub, offset: u64, now: Timestamp) -> Option<bool> {
         let message = self.message(sub, offset);
-        if sub.items[offset as usize].redrives > 0 || message.copy {
+        let item = &sub.items[offset as usize];
+        if item.redrives > 0 {
+            let limits = [self.topics[&sub.topic].config.ttl_ms, sub.config.max_age_ms];
+            let mut limits = limits.into_iter().flatten();
+            return Some(limits.any(|ms| item.redriven_at.plus_ms(ms) <= now));
+        }
+        if message.copy {
             return None;
         }
         let mut result = Some(false);

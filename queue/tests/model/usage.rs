@@ -29,7 +29,7 @@ impl World {
         match code {
             ErrorCode::BacklogLimit => {
                 assert_eq!(config.on_limit, OnLimit::RefusePublish);
-                let held = self.model.messages_where(publish.topic, Model::is_needed);
+                let held = self.model.messages_where(publish.topic, Model::is_held);
                 let all: Vec<_> = held.chain(new).collect();
                 let bytes = all.iter().map(|message| message.bytes).sum::<u64>();
                 let is_full = config
@@ -43,7 +43,7 @@ impl World {
         }
     }
 
-    /// Checks that each topic's size is that of its unfinished messages. Only redriven ones may be left out.
+    /// Checks that each topic's size is that of its unfinished messages.
     pub fn check_sizes(&self) {
         for (id, topic) in &self.model.topics {
             let mut messages = (0..).zip(&topic.messages);
@@ -56,10 +56,10 @@ impl World {
                 messages.map(|message| message.bytes).sum::<u64>()
             };
             let at_most = match topic.config.retention_ms {
-                0 => sum(Model::is_needed),
-                _ => sum(|_, _, _| true),
+                0 => sum(Model::is_held),
+                _ => sum(|model, id, at| at >= model.topics[&id].first || model.is_held(id, at)),
             };
-            let expected = sum(Model::is_unread)..=at_most;
+            let expected = sum(Model::is_held)..=at_most;
             let bytes = self.core.topic_view(*id).unwrap().bytes;
             assert!(expected.contains(&bytes), "{bytes} is not in {expected:?}");
         }
@@ -71,7 +71,7 @@ type Predicate = fn(&Model, TopicId, u64) -> bool;
 impl Model {
     fn messages_where(&self, id: TopicId, predicate: Predicate) -> impl Iterator<Item = &Message> {
         let topic = &self.topics[&id];
-        let offsets = (topic.first..topic.next()).filter(move |at| predicate(self, id, *at));
+        let offsets = (0..topic.next()).filter(move |at| predicate(self, id, *at));
         offsets.map(|at| &topic.messages[at as usize])
     }
 }

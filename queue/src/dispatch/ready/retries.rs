@@ -31,10 +31,11 @@ impl Dispatcher<'_> {
         self.sub.dispatch.proposed_until(offset).is_none() && !self.is_retry_expired(offset)
     }
 
-    /// Returns whether a retry has expired or the topic's limit is about to evict it. A redriven message never expires,
-    /// and is not evicted if it is below the ack floor.
+    /// Returns whether a retry has expired or the topic's limit is about to evict it. A redriven message has an age of
+    /// its own.
     fn is_retry_expired(&self, offset: u64) -> bool {
-        if (self.sub.ack_floor..self.first).contains(&offset) {
+        let redriven_expiry = self.sub.redriven_expiry(offset, self.topic, self.now);
+        if (self.sub.ack_floor..self.first).contains(&offset) || redriven_expiry.is_some() {
             return true;
         }
         self.is_expired(offset)

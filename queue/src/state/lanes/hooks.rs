@@ -23,6 +23,12 @@ impl Subscription {
         Some(self.done.next_absent(sorted_to.max(self.ack_floor)))
     }
 
+    /// Returns the first straggler, or else the frontier.
+    pub fn first_unsorted(&self) -> Option<u64> {
+        let straggler = self.lanes.as_ref()?.stragglers.first_in(..);
+        straggler.or_else(|| self.frontier())
+    }
+
     /// Returns whether an unfinished message has yet to be sorted.
     pub fn is_unsorted(&self, offset: u64) -> bool {
         self.lanes.as_ref().is_some_and(|lanes| {

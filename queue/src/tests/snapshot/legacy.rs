@@ -4,7 +4,7 @@ use super::*;
 
 /// Returns a subscription with retries in every state.
 fn retries_of_all_kinds() -> (Rig, SubscriptionId) {
-    let mut rig = Rig::new();
+    let mut rig = Rig::at(Level::First);
     let topic = rig.topic("t");
     let config = SubscriptionConfig {
         max_attempts: 50,
@@ -91,7 +91,7 @@ fn retries_of_every_format_migrate_unchanged() {
 
 #[test]
 fn delays_overrides_dead_letters_and_aliases_migrate_unchanged() {
-    let mut rig = Rig::new();
+    let mut rig = Rig::at(Level::First);
     let topic = rig.topic("t");
     rig.sub(topic, "s");
     let mut message = Message::new("m");

@@ -56,6 +56,8 @@ pub struct Message {
     pub is_sorted: bool,
     /// It has been sorted under earlier rules, so no filter applies to it again.
     has_passed: bool,
+    /// The filter that tests it, as an index into `FILTERS`: the one in force when it arrived or was replayed.
+    filter: Option<usize>,
     /// It has been delivered or redriven since the last seek, so no filter applies to it.
     was_handed_out: bool,
     /// It died before it was sorted, so it blocks no key, and has no place in its key until it is sorted.
@@ -70,6 +72,10 @@ pub struct Sub {
     pub topic: TopicId,
     pub name: &'static str,
     pub rules: SubscriptionRules,
+    /// Whether `rules` has been read from the queue yet.
+    has_rules: bool,
+    /// A seek spares the waiting messages below this offset, which arrived before the current filter.
+    filter_from: u64,
     /// By offset.
     pub messages: Vec<Message>,
     /// The message that holds each ordered key.
@@ -174,17 +180,10 @@ impl Sub {
         !self.messages.iter().any(Message::is_unfinished)
     }
 
-    fn matches(&self, label: Label) -> bool {
-        let holds = |text| {
-            FILTERS
-                .iter()
-                .any(|filter| filter.0 == text && filter.1(label))
-        };
-        self.rules
-            .filter
-            .iter()
-            .flat_map(|filter| filter.conditions())
-            .all(holds)
+    /// Returns the index of the current filter in `FILTERS`.
+    fn filter(&self) -> Option<usize> {
+        let condition = self.rules.filter.as_ref()?.conditions().next()?;
+        FILTERS.iter().position(|filter| filter.0 == condition)
     }
 }
 
@@ -195,6 +194,8 @@ impl Sub {
             topic,
             name,
             rules: SubscriptionRules::new(),
+            has_rules: false,
+            filter_from: 0,
             messages: Vec::new(),
             holders: BTreeMap::new(),
             served: BTreeMap::new(),
@@ -216,6 +217,7 @@ impl Sub {
                 due: None,
                 is_sorted: false,
                 has_passed: false,
+                filter: self.filter(),
                 was_handed_out: false,
                 died_unsorted: false,
                 free_since: None,
@@ -278,6 +280,7 @@ impl Sub {
 
     /// Takes over changed rules. Every message is unsorted again if they need other lanes.
     fn follow_rules(&mut self, core: &Queue) {
+        let is_new = !std::mem::replace(&mut self.has_rules, true);
         let rules = core.subscription_rules(self.id).unwrap();
         if layout(rules) != layout(&self.rules) {
             self.served.clear();
@@ -286,24 +289,36 @@ impl Sub {
                 (message.is_sorted, message.free_since) = (false, None);
             }
         }
+        if !is_new && self.rules.filter != rules.filter {
+            self.filter_from = self.messages.len() as u64;
+        }
         self.rules = rules.clone();
+        let filter = self.filter();
+        // An update does not change the filter of a message that has arrived, except by removing all filtering.
+        if is_new || filter.is_none() {
+            self.messages
+                .iter_mut()
+                .for_each(|message| message.filter = filter);
+        }
     }
 
-    /// Forgets everything that a seek undoes.
+    /// Forgets everything that a seek undoes. The current filter tests the replayed messages, but no waiting one that
+    /// the filter has passed, or that arrived before it.
     fn start_over(&mut self) {
         self.holders.clear();
-        for message in self
-            .messages
-            .iter_mut()
-            .filter(|message| message.state != State::Dead)
-        {
-            (
-                message.is_sorted,
-                message.has_passed,
-                message.was_handed_out,
-            ) = (false, false, false);
+        let filter = self.filter();
+        for (offset, message) in self.messages.iter_mut().enumerate() {
+            if message.state == State::Dead {
+                continue;
+            }
+            let is_spared = message.has_passed || (offset as u64) < self.filter_from;
+            message.has_passed = message.is_unfinished() && is_spared && filter.is_some();
+            (message.is_sorted, message.was_handed_out) = (false, false);
             (message.state, message.died_unsorted) = (State::Waiting, false);
+            message.filter = filter;
         }
+        let last_spared = self.messages.iter().rposition(|message| message.has_passed);
+        self.filter_from = last_spared.map_or(0, |last| last as u64 + 1);
     }
 
     /// Checks each lease that a record has granted against the state before it.
@@ -431,11 +446,12 @@ impl Sub {
         reached: &mut BTreeSet<Case>,
     ) {
         let is_spared = before.has_passed || before.was_handed_out;
-        let is_excluded = !self.matches(before.label) && !is_spared;
+        let fails = |filter: Option<usize>| filter.is_some_and(|at| !FILTERS[at].1(before.label));
+        let is_excluded = fails(before.filter) && !is_spared;
         let sorts = is_sort || matches!(record, Record::Append(_));
         let is_right = match after.state {
             State::Waiting | State::Leased => {
-                if after.is_sorted && !self.matches(before.label) {
+                if after.is_sorted && fails(self.filter()) {
                     reached.insert(Case::SparedByFilter);
                 }
                 !(after.is_sorted && is_excluded)

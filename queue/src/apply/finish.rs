@@ -1,0 +1,88 @@
+//! Finishes messages. Every message that leaves a subscription goes through `Queue::finish`, which enters the cause in
+//! the ledger.
+
+use std::ops::Range;
+
+use millpond_protocol::{SubscriptionId, TopicId};
+
+use crate::queue::Queue;
+use crate::state::ledger::{Cause, Ledger};
+
+impl Queue {
+    /// Finishes those of `offsets` that are unfinished, and notes that the topic may be trimmable. The caller must have
+    /// removed their leases and retries. Offsets below the ack floor must all be unfinished.
+    pub(crate) fn finish(&mut self, id: SubscriptionId, offsets: Range<u64>, cause: Cause) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let (before, topic) = (sub.ack_floor, sub.topic);
+        if cause != Cause::Filtered
+            && let Some(topic) = self.topics.get_mut(&topic)
+            && !topic.dead_letters.unseen.is_empty()
+        {
+            let unseen = &mut topic.dead_letters.unseen;
+            let seen = unseen.keys(offsets.clone());
+            for offset in Vec::from_iter(seen.filter(|at| !sub.is_finished(*at))) {
+                unseen.remove(offset);
+            }
+        }
+        let count = sub.mark_finished(offsets.clone(), &mut self.dirty);
+        if let Some(ledger) = &mut sub.ledger {
+            ledger.count(cause, count);
+        }
+        match cause {
+            Cause::Acked => sub.counters.acked += count,
+            Cause::DeadLettered => sub.counters.dead += count,
+            Cause::Filtered => sub.counters.filtered += count,
+            _ => {}
+        }
+        if sub.ack_floor > before {
+            self.finished.insert(topic);
+        }
+        if sub.dispatch.awaits_fewer_retries || sub.lanes.is_some() {
+            self.scheduler.runnable.insert(id);
+        }
+        self.invalidate_usage(topic, offsets.clone());
+        for offset in offsets.start..offsets.end.min(before) {
+            self.close_reopened(topic, offset);
+        }
+    }
+
+    /// Finishes every unfinished message below `end`, redriven ones included. None may have a lease or a retry.
+    pub(super) fn finish_below(&mut self, id: SubscriptionId, end: u64, cause: Cause) {
+        while let Some(sub) = self.subscriptions.get(&id) {
+            match sub.next_unfinished(0) {
+                first if first >= end => return,
+                first if first < sub.ack_floor => self.finish(id, first..first + 1, cause),
+                first => return self.finish(id, first..end, cause),
+            }
+        }
+    }
+
+    /// Marks a dead letter that a filter is about to exclude as unseen, unless a subscription has already finished it.
+    /// If that was by a filter too, the mark is there.
+    pub(super) fn note_unseen(&mut self, dead: TopicId, offset: u64) {
+        let Some(topic) = self.topics.get(&dead) else {
+            return;
+        };
+        let is_unseen = topic.dead_letters.get(offset).is_some()
+            && self
+                .subscriptions_of(topic)
+                .all(|sub| offset < sub.start || !sub.is_finished(offset));
+        if is_unseen && let Some(topic) = self.topics.get_mut(&dead) {
+            topic.dead_letters.unseen.insert(offset, ());
+        }
+    }
+
+    /// Starts a subscription's ledger with the messages that are unfinished now.
+    pub(crate) fn open_ledger(&mut self, id: SubscriptionId) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let next = self.topics.get(&sub.topic).map_or(0, |topic| topic.next);
+        let unfinished = sub.backlog(next);
+        let mut ledger = Ledger::new(self.last, unfinished, next);
+        ledger.is_partial = unfinished < next - sub.start;
+        sub.ledger = Some(ledger);
+    }
+}

@@ -1,0 +1,123 @@
+//! Expires and evicts the messages that were redriven to their subscription. Their age counts from the redrive, and the
+//! topic's limit reaches them even below the ack floor.
+
+use millpond_protocol::control::{DeadReason, LostReason};
+use millpond_protocol::policy::OnLimit;
+use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
+
+use crate::effect::Effect;
+use crate::limits::EXPIRE_MAX;
+use crate::queue::{Queue, RecordMeta};
+use crate::state::ledger::Cause;
+use crate::state::subscription::Subscription;
+use crate::state::timers::Timer;
+use crate::state::topic::Topic;
+use crate::state::usage::Usage;
+
+impl Queue {
+    /// Expires up to `EXPIRE_MAX` redriven messages that are too old. A leased or unsorted one is only taken out of the
+    /// queue for expiry, until `requeue_redriven`.
+    pub(super) fn expire_redriven(&mut self, at: RecordMeta, id: SubscriptionId) {
+        for _ in 0..EXPIRE_MAX {
+            let Some(sub) = self.subscriptions.get_mut(&id) else {
+                return;
+            };
+            sub.dispatch.is_redriven_expiry_proposed = false;
+            let Some(((arrived, offset), topic)) =
+                sub.arrivals.oldest().zip(self.topics.get(&sub.topic))
+            else {
+                return;
+            };
+            let Some(reason) = sub.redriven_expiry(offset, topic, at.timestamp) else {
+                return;
+            };
+            sub.arrivals.dequeue((arrived, offset));
+            let is_waiting = sub.leases.get(offset).is_none() && !sub.is_unsorted(offset);
+            if is_waiting && !self.drop_if_expired(id, offset, reason) {
+                self.dead_letter_waiting(at, id, offset, reason);
+            }
+        }
+    }
+
+    /// Lets a redriven message expire again, now that it is sorted or its lease has ended.
+    pub(super) fn requeue_redriven(&mut self, id: SubscriptionId, offset: u64) {
+        let sub = self.subscriptions.get_mut(&id);
+        if sub.is_some_and(|sub| sub.arrivals.requeue(offset)) {
+            self.scheduler
+                .timers
+                .arm(Timer::Subscription(id), self.last);
+        }
+    }
+
+    /// Evicts the oldest redriven messages below `end` and below an ack floor, for as long as the topic is over its limit.
+    /// A trim for retention therefore evicts none.
+    pub(super) fn evict_redriven(
+        &mut self,
+        at: RecordMeta,
+        id: TopicId,
+        end: u64,
+        out: &mut Vec<Effect>,
+    ) {
+        for _ in 0..EXPIRE_MAX {
+            let Some(topic) = self.topics.get(&id) else {
+                return;
+            };
+            let on_limit = topic.config.on_limit;
+            let oldest = topic.returned.offsets().next_present(0);
+            let Some(offset) = oldest.filter(|oldest| {
+                *oldest < end
+                    && on_limit != OnLimit::RefusePublish
+                    && !self.has_room(topic, Usage::default())
+            }) else {
+                return;
+            };
+            let size = topic.returned.size(offset).unwrap_or_default();
+            let holders = self.subscriptions_of(topic);
+            let holders: Vec<_> = holders
+                .filter(|sub| sub.reopened.contains(offset))
+                .collect();
+            if on_limit == OnLimit::DeadLetter && holders.iter().any(|sub| sub.is_unsorted(offset))
+            {
+                // Its key may have to be blocked, so the limit waits for the sorter.
+                return;
+            }
+            let (kept, dropped): (Vec<_>, Vec<_>) = holders
+                .into_iter()
+                .map(|sub| (sub.id, sub.dead_topic))
+                .partition(|(_, dead)| on_limit == OnLimit::DeadLetter && dead.is_some());
+            for (sub, _) in kept {
+                self.dead_letter_now(at, sub, offset, DeadReason::Expired, out);
+            }
+            self.note_drops(id, Usage::of((!dropped.is_empty()).into(), size));
+            for (sub, _) in dropped {
+                self.revoke(sub, offset, offset + 1, LostReason::Expired, out);
+                self.forget_retries(sub, offset, offset + 1);
+                self.finish(sub, offset..offset + 1, Cause::Dropped);
+                self.wake(sub);
+            }
+        }
+    }
+}
+
+impl Subscription {
+    /// Returns how long a redriven message may wait. `topic` must be this subscription's, here and below.
+    pub(crate) fn redriven_lifetime_ms(&self, topic: &Topic) -> Option<u64> {
+        let limits = [topic.config.ttl_ms, self.config.max_age_ms];
+        limits.into_iter().flatten().min()
+    }
+
+    /// Returns the limit that a redriven message has outlived, if any. Its own TTL ended with the redrive.
+    pub(crate) fn redriven_expiry(
+        &self,
+        offset: u64,
+        topic: &Topic,
+        now: Timestamp,
+    ) -> Option<DeadReason> {
+        let ms = self.redriven_lifetime_ms(topic)?;
+        let has_passed = self.arrivals.get(offset)?.plus_ms(ms) <= now;
+        has_passed.then_some(match topic.config.ttl_ms == Some(ms) {
+            true => DeadReason::Expired,
+            false => DeadReason::MaxAge,
+        })
+    }
+}

@@ -1,0 +1,81 @@
+//! A subscription's ledger: how many messages have entered it, and why the finished ones were finished.
+//!
+//! Invariant: `entered = unfinished + the sum over all causes`. The unfinished messages are counted from the offset sets,
+//! and `entered` from the end of the topic, so a publish does not touch the ledger.
+
+use millpond_protocol::Timestamp;
+use serde::{Deserialize, Serialize};
+
+/// Why a message is finished.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// By a consumer's ack, or by its commit in stream mode.
+    Acked,
+    /// Also a message that is parked.
+    DeadLettered,
+    Cancelled,
+    Filtered,
+    /// Past its TTL or max age, in a subscription that makes no dead letter of that.
+    Expired,
+    /// Evicted by the topic's limit without a dead letter.
+    Dropped,
+    Purged,
+    /// Passed by a seek, or taken away by a move task, a redrive or a resend.
+    Skipped,
+    /// The offset holds no message for this subscription, so it does not count as having entered.
+    NotAddressed,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ledger {
+    /// When counting began. The messages that were unfinished then have entered.
+    pub since: Timestamp,
+    /// The number of messages that have entered, minus the topic's next offset. Wraps.
+    entered_less_next: u64,
+    /// Indexed by `Cause`.
+    finished: [u64; Cause::NotAddressed as usize],
+    /// Whether some finished offsets are not counted, because they were finished before they could enter.
+    pub is_partial: bool,
+}
+
+impl Ledger {
+    /// Starts a ledger for a subscription with `unfinished` messages, whose topic ends at `next`.
+    pub fn new(since: Timestamp, unfinished: u64, next: u64) -> Self {
+        Self {
+            since,
+            entered_less_next: unfinished.wrapping_sub(next),
+            finished: Default::default(),
+            is_partial: false,
+        }
+    }
+
+    /// Counts finished messages that have become unfinished again.
+    pub fn enter_again(&mut self, count: u64) {
+        self.entered_less_next = self.entered_less_next.wrapping_add(count);
+    }
+
+    pub fn count(&mut self, cause: Cause, count: u64) {
+        match self.finished.get_mut(cause as usize) {
+            Some(finished) => *finished = finished.wrapping_add(count),
+            None => {
+                self.entered_less_next = self.entered_less_next.wrapping_sub(count);
+                self.is_partial |= count > 0;
+            }
+        }
+    }
+
+    /// Returns the number of messages that have entered, if the topic ends at `next`.
+    pub fn entered(&self, next: u64) -> u64 {
+        next.wrapping_add(self.entered_less_next)
+    }
+
+    pub fn finished(&self, cause: Cause) -> u64 {
+        self.finished.get(cause as usize).copied().unwrap_or(0)
+    }
+
+    /// Returns whether the invariant holds.
+    pub fn is_balanced(&self, unfinished: u64, next: u64) -> bool {
+        let counts = self.finished.into_iter();
+        self.entered(next) == counts.fold(unfinished, u64::wrapping_add)
+    }
+}

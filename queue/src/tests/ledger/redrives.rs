@@ -1,0 +1,195 @@
+//! Redrives and dead letters under limits and expiry.
+
+use millpond_protocol::control::DeadReason;
+
+use super::*;
+
+const TARGETS: [RedriveTarget; 2] = [RedriveTarget::Subscription, RedriveTarget::Topic];
+
+fn blocking(level: Level) -> Case {
+    let rules = SubscriptionRules::new().order_by_key(true);
+    Case::with(level, rules.block_key_on_dead(true))
+}
+
+#[test]
+fn a_dead_letter_without_room_stays_dead() {
+    for on_limit in [OnLimit::RefusePublish, OnLimit::Drop, OnLimit::DeadLetter] {
+        for target in TARGETS {
+            let mut case = Case::new();
+            case.publish_dead("aaaaaaaa");
+            case.publish("b");
+            case.limit(4, on_limit);
+            let offsets: Vec<_> = (0..8).map(Offset).collect();
+            for sample in [&offsets[..], &offsets[..2]] {
+                let room = case
+                    .rig
+                    .queue
+                    .redrive_room(case.dead_topic(), sample, target);
+                assert_eq!(room, Some(3));
+            }
+            let job = case.redrive(target);
+            assert_eq!((job.done, job.total, job.finished), (3, 8, true));
+            assert_eq!(case.backlog_and_dead(), (4, 5), "{on_limit:?} {target:?}");
+            case.consume(4, None);
+            assert_eq!(case.redrive(target).done, 4);
+        }
+    }
+}
+
+#[test]
+fn at_the_first_level_a_redrive_ignores_the_limit_and_an_upgrade_evicts_none_of_it() {
+    let mut case = Case::with(Level::First, SubscriptionRules::new());
+    case.publish_dead("aaaaaaaa");
+    case.limit(4, OnLimit::Drop);
+    assert_eq!(case.redrive(RedriveTarget::Subscription).done, 8);
+    case.rig.apply(&Record::Level(Level::Accounting.number()));
+    case.publish("b");
+    case.settle_down();
+    assert_eq!(case.backlog_and_dead(), (9, 0));
+}
+
+#[test]
+fn a_message_that_another_subscription_still_needs_takes_no_more_room() {
+    let mut case = Case::new();
+    case.rig.sub(case.topic, "slow");
+    case.publish_dead("aaaa");
+    case.limit(4, OnLimit::RefusePublish);
+    assert_eq!(case.redrive(RedriveTarget::Topic).done, 0);
+    assert_eq!(case.redrive(RedriveTarget::Subscription).done, 4);
+    assert_eq!(case.rig.queue.topic_usage(case.topic).messages, 4);
+}
+
+#[test]
+fn a_message_that_is_redriven_below_the_ack_floor_counts_towards_the_limit() {
+    let expected = [
+        (
+            OnLimit::Drop,
+            "7 = 3 unfinished + 3 dead_lettered + 1 dropped",
+        ),
+        (OnLimit::DeadLetter, "7 = 3 unfinished + 4 dead_lettered"),
+        (OnLimit::RefusePublish, "6 = 3 unfinished + 3 dead_lettered"),
+    ];
+    for (on_limit, ledger) in expected {
+        for is_retained in [false, true] {
+            let mut case = Case::new();
+            if is_retained {
+                case.retain(case.topic);
+            }
+            case.publish("aaa");
+            let usage = case.rig.queue.topic_usage(case.topic);
+            case.consume(3, Some(reject()));
+            case.limit(3, on_limit);
+            case.redrive(RedriveTarget::Subscription);
+            assert_eq!(case.rig.queue.topic_usage(case.topic), usage);
+            let outcome = case.rig.try_publish(case.topic, &[Message::new("x")]);
+            assert_eq!(code(&outcome).is_some(), on_limit == OnLimit::RefusePublish);
+            case.settle_down();
+            assert_eq!(case.ledger(), ledger);
+        }
+    }
+}
+
+#[test]
+fn a_redriven_message_expires_by_the_time_since_its_redrive() {
+    for (level, after) in [(Level::First, (2, 0)), (Level::Accounting, (1, 1))] {
+        let mut case = Case::with(level, SubscriptionRules::new());
+        case.publish_dead("aa");
+        case.update_topic(case.topic, |patch| patch.ttl_ms = Some(Some(5_000)));
+        case.rig.run_for(6_000);
+        case.redrive(RedriveTarget::Subscription);
+        case.rig.queue.renew(SessionId(1), case.rig.now);
+        case.rig.grant(1, 1);
+        let (_, leased) = case.rig.run_for(4_900)[0];
+        assert_eq!(case.backlog_and_dead(), (2, 0));
+        case.rig.run_for(200);
+        assert_eq!(case.backlog_and_dead(), after, "the leased one is left");
+        case.rig.nack(case.sub, 1, leased.offset, leased.delivery);
+        let letters = case.rig.dead_letters("t", "s");
+        assert_eq!(letters.len() as u64, 2 * after.1);
+        assert!(letters.iter().all(|at| at.1.reason == DeadReason::Expired));
+    }
+}
+
+#[test]
+fn an_oversized_dead_letter_evicts_nothing() {
+    let mut case = Case::new();
+    case.publish_dead("aaaaa");
+    let topic = case.dead_topic();
+    let bytes = case.rig.queue.topic_usage(topic).bytes;
+    case.update_topic(topic, |patch| {
+        (patch.max_bytes, patch.on_limit) = (Some(Some(bytes)), Some(OnLimit::Drop));
+    });
+    case.send(Message::new(vec![0; 1_000]));
+    case.consume(1, Some(reject()));
+    case.settle_down();
+    assert_eq!(case.backlog_and_dead(), (0, 6));
+    // The others still have their limit.
+    case.publish_dead("a");
+    case.settle_down();
+    let letters = case.rig.dead_letters("t", "s");
+    let offsets = Vec::from_iter(letters.iter().map(|letter| letter.0));
+    assert_eq!(offsets, [1, 2, 3, 4, 5, 6]);
+}
+
+#[test]
+fn a_dead_letter_that_still_blocks_its_key_is_redriven_after_a_reader_has_had_it() {
+    for (level, done) in [(Level::First, 0), (Level::Accounting, 1)] {
+        let mut case = blocking(level);
+        let topic = case.dead_topic();
+        case.retain(topic);
+        let alert = case.rig.sub(topic, "alert");
+        case.rig.consumer(alert, 2, 0);
+        case.publish_dead("a");
+        case.publish("a");
+        case.consume_in(alert, 2, 1, None);
+        assert_eq!(case.redrive(RedriveTarget::Subscription).done, done);
+        assert_eq!(case.consume(done, None), [0][..done as usize]);
+    }
+}
+
+#[test]
+fn a_topic_that_is_full_behind_a_blocking_dead_letter_can_be_drained() {
+    for on_limit in [OnLimit::RefusePublish, OnLimit::Drop] {
+        let mut case = blocking(Level::NEWEST);
+        case.publish_dead("a");
+        case.publish("aa");
+        case.limit(2, on_limit);
+        if on_limit == OnLimit::Drop {
+            assert_eq!(case.redrive(RedriveTarget::Subscription).done, 0);
+            let explanation = case.rig.queue.explain(case.sub, Offset(1), case.rig.now);
+            let command = explanation.unwrap().reasons.remove(0).command;
+            assert_eq!(command.unwrap(), "millpond topic update t --max-messages N");
+            case.limit(3, on_limit);
+        }
+        assert_eq!(case.redrive(RedriveTarget::Subscription).done, 1);
+        for offset in 0..3 {
+            assert_eq!(case.consume(1, None), [offset]);
+        }
+    }
+}
+
+#[test]
+fn the_preview_of_a_topic_update_counts_redriven_messages() {
+    let limit = TopicPatch {
+        max_messages: Some(Some(1)),
+        on_limit: Some(OnLimit::Drop),
+        ..Default::default()
+    };
+    let ttl = TopicPatch {
+        ttl_ms: Some(Some(1_000)),
+        ..Default::default()
+    };
+    for (patch, dropped, dead) in [(limit, 2, 0), (ttl, 0, 3)] {
+        let mut case = Case::new();
+        case.publish_dead("aaa");
+        case.redrive(RedriveTarget::Subscription);
+        case.rig.wait(2_000);
+        let topic = case.topic;
+        let update = Record::TopicUpdate { topic, patch };
+        let impact = case.rig.queue.impact(&update, case.rig.now);
+        assert_eq!((impact.dropped, impact.dead_lettered), (dropped, dead));
+        case.rig.apply(&update);
+        case.settle_down();
+        assert_eq!(case.backlog_and_dead(), (3 - dropped - dead, dead));
+    }
+}

@@ -1,0 +1,186 @@
+//! Opens the checked-in store with the state that format 8 adds. It has each part twice: in a snapshot, and in the log
+//! after it.
+//!
+//! `MILLPOND_BLESS=1` regenerates it.
+
+use millpond_broker::shard::io::ResolvedRequest;
+use millpond_broker::shard::operation::{Done, Operation};
+use millpond_protocol::call::{Call, Configure};
+use millpond_protocol::control::{DeadFilter, RedriveTarget, RejectKind, Request};
+use millpond_protocol::filter::Filter;
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::{MessageView, StartAt, SubscriptionConfig};
+use millpond_queue::{LeaseKind, Settlement, StartPosition};
+
+use crate::disk::{Contents, Disk};
+use crate::driver::Driver;
+use crate::format_6::{operate, take, target};
+use crate::format_7::{append, call, encode, keyed};
+use crate::released::{bless, read};
+
+const STORE: &str = "8-ledger";
+const HOUR_MS: u64 = 3_600_000;
+const NAMES: [&str; 2] = ["snapshotted", "logged"];
+
+#[test]
+fn format_8_opens_with_its_ledgers_filters_and_redriven_messages() {
+    let made = make();
+    if std::env::var_os("MILLPOND_BLESS").is_some() {
+        bless(STORE, &made);
+    }
+    assert!(
+        made == read(STORE),
+        "the bytes differ from the checked-in store"
+    );
+
+    let mut driver = Driver::begin(&Disk::of(&made), 10);
+    sort(&mut driver);
+    for name in NAMES {
+        let queue = driver.shard.queue();
+        let usage = |topic: &str| queue.topic_usage(queue.topic_id(topic).unwrap());
+        assert_eq!(usage(name).messages, 1, "the redriven message counts");
+        assert_eq!(usage(&dead_name(name)).messages, 1, "the unseen one stays");
+        assert_eq!(counts(&driver, name), [4, 1, 1, 2, 0]);
+        assert_eq!(counts(&driver, &format!("{name}-updated")), [3, 2, 0, 0, 1]);
+        assert_eq!(counts(&driver, &format!("{name}-sought")), [3, 2, 0, 0, 1]);
+    }
+    driver.advance(HOUR_MS * 1_000);
+    for name in NAMES {
+        assert_eq!(counts(&driver, name), [4, 0, 1, 3, 0], "it has expired");
+    }
+}
+
+fn make() -> Contents {
+    let disk = Disk::default();
+    let mut driver = Driver::begin(&disk, 0);
+    for name in NAMES {
+        fill_with_dead_letters(&mut driver, name);
+        fill_behind_filter(&mut driver, &format!("{name}-updated"));
+        let topic = format!("{name}-sought");
+        fill_behind_filter(&mut driver, &topic);
+        let seek = Request::SubscriptionSeek {
+            topic,
+            name: "q".to_owned(),
+            to: StartAt::Earliest,
+        };
+        // The last message is sorted only after the seek, which therefore does not spare it.
+        driver.request(vec![ResolvedRequest::At(seek, StartPosition::Earliest)]);
+        if name == NAMES[0] {
+            driver.snapshot();
+        }
+    }
+    driver.write_commit_marker();
+    drop(driver);
+    disk.contents()
+}
+
+/// Leaves one message acked, one redriven below the ack floor, and one as a dead letter that a filter has excluded.
+fn fill_with_dead_letters(driver: &mut Driver, name: &str) {
+    create_topic(driver, name);
+    subscribe(driver, name, SubscriptionRules::new());
+    subscribe(driver, &dead_name(name), only_key_b());
+    append(driver, name, &[keyed("a"), keyed("a"), keyed("a")]);
+    let reject = || Settlement::Reject {
+        kind: RejectKind::Rejected,
+        code: 1,
+        reason: "never".to_owned(),
+    };
+    for settlement in [Settlement::Ack, reject(), reject()] {
+        settle_next(driver, name, settlement);
+    }
+    sort(driver);
+    driver.request(vec![ResolvedRequest::Plain(Request::DeadRedrive {
+        topic: name.to_owned(),
+        subscription: "q".to_owned(),
+        filter: DeadFilter {
+            limit: Some(1),
+            ..DeadFilter::default()
+        },
+        rate_per_s: None,
+        target: RedriveTarget::Subscription,
+    })]);
+}
+
+/// Leaves three unsorted messages that the filter does not match. The first two were published before it was set.
+fn fill_behind_filter(driver: &mut Driver, topic: &str) {
+    create_topic(driver, topic);
+    subscribe(driver, topic, SubscriptionRules::new());
+    append(driver, topic, &[keyed("a"), keyed("a")]);
+    let update = Request::SubscriptionUpdate {
+        topic: topic.to_owned(),
+        name: "q".to_owned(),
+        patch: Default::default(),
+    };
+    configure(driver, update, only_key_b());
+    append(driver, topic, &[keyed("a")]);
+}
+
+fn create_topic(driver: &mut Driver, name: &str) {
+    let (name, config) = (name.to_owned(), Default::default());
+    let create = Request::TopicCreate { name, config };
+    configure(driver, create, SubscriptionRules::new());
+}
+
+fn subscribe(driver: &mut Driver, topic: &str, rules: SubscriptionRules) {
+    let create = Request::SubscriptionCreate {
+        topic: topic.to_owned(),
+        name: "q".to_owned(),
+        config: SubscriptionConfig {
+            max_age_ms: Some(HOUR_MS),
+            ..SubscriptionConfig::default()
+        },
+        start: StartAt::Earliest,
+    };
+    configure(driver, create, rules);
+}
+
+fn configure(driver: &mut Driver, request: Request, subscription_rules: SubscriptionRules) {
+    let configure = Configure {
+        request: Some(request),
+        subscription_rules,
+        ..Configure::default()
+    };
+    call(driver, Call::Configure(configure));
+}
+
+fn settle_next(driver: &mut Driver, topic: &str, settlement: Settlement) {
+    let Done::Taken(Some(leased)) = take(driver, topic, LeaseKind::Native, HOUR_MS) else {
+        panic!("a message was ready");
+    };
+    let item = (leased.subscription, leased.messages[0].0.lease, settlement);
+    operate(driver, Operation::Settle(target(topic), vec![item]));
+}
+
+/// Sorts every backlog. All of their messages have the key `a`.
+fn sort(driver: &mut Driver) {
+    let bytes = encode(&[keyed("a")]);
+    let (message, _) = MessageView::split(&bytes).unwrap();
+    while let Some(mut step) = driver.shard.sort_step() {
+        while step.next_body().is_some() {
+            step.push(Some(&message));
+        }
+        operate(driver, Operation::Sort(step));
+    }
+}
+
+/// Returns the numbers of messages that have entered, and that are unfinished, acked, dead-lettered and filtered.
+fn counts(driver: &Driver, topic: &str) -> [u64; 5] {
+    let queue = driver.shard.queue();
+    let id = queue.subscription_id(queue.topic_id(topic).unwrap(), "q");
+    let ledger = queue.ledger(id.unwrap()).unwrap();
+    [
+        ledger.entered,
+        ledger.unfinished,
+        ledger.acked,
+        ledger.dead_lettered,
+        ledger.filtered,
+    ]
+}
+
+fn only_key_b() -> SubscriptionRules {
+    SubscriptionRules::new().filter(Filter::new(["@key=b"]).unwrap())
+}
+
+fn dead_name(name: &str) -> String {
+    format!("{name}.q.dead")
+}

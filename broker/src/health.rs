@@ -247,7 +247,13 @@ impl Health {
             let status = shard.status();
             let ids = status.subscriptions.iter().map(|view| view.id);
             let per_subscription: Vec<_> = ids
-                .map(|id| (queue.subscription_counters(id), shard.lane_counts(id)))
+                .map(|id| {
+                    (
+                        queue.subscription_counters(id),
+                        shard.lane_counts(id),
+                        queue.ledger(id),
+                    )
+                })
                 .collect();
             let topics = status.topics.iter();
             let drops: Vec<_> = topics.map(|view| queue.dropped_by_limit(view.id)).collect();
@@ -273,7 +279,7 @@ impl Health {
         samples.extend(metrics::of_counters(&counters));
         samples.extend(metrics::of_tables(tables));
         samples.extend(metrics::of_schedules(schedules));
-        for (view, (counters, lanes)) in status.subscriptions.iter().zip(per_subscription) {
+        for (view, (counters, lanes, ledger)) in status.subscriptions.iter().zip(per_subscription) {
             samples.extend(metrics::of_subscription_counters(
                 view,
                 counters.unwrap_or_default(),
@@ -283,6 +289,7 @@ impl Health {
                     .iter()
                     .flat_map(|lanes| metrics::of_lanes(view, lanes)),
             );
+            samples.extend(ledger.iter().flat_map(|one| metrics::of_ledger(view, one)));
         }
         Some(samples)
     }

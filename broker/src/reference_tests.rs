@@ -178,6 +178,7 @@ fn metrics_of_a_busy_broker() -> String {
     let mut lanes = millpond_protocol::call::LaneCounts::default();
     (lanes.keys, lanes.priorities) = (Some(1), vec![1]);
     samples.extend(metrics::of_lanes(subscription, &lanes));
+    samples.extend(metrics::of_ledger(subscription, &Default::default()));
     samples.extend(metrics::of_member(&MemberHealth {
         peer_lags: vec![("127.0.0.1:7410".to_owned(), 1)],
         ..MemberHealth::default()

@@ -288,7 +288,7 @@ fn state_text(state: Option<MessageState>) -> &'static str {
         Some(MessageState::Ready) => "the message is waiting for its next delivery",
         Some(MessageState::Leased) => "the message is leased to another delivery",
         Some(MessageState::Scheduled) => "the message is scheduled for a retry",
-        Some(MessageState::Acked) => "the message has already been acknowledged",
+        Some(MessageState::Acked) => "the message has already been acknowledged or removed",
         Some(MessageState::Dead) => "the message is in the dead-letter topic",
         Some(MessageState::Gone) => "the message is no longer in the subscription",
     }

@@ -106,9 +106,9 @@ mod tokens;
 pub use millpond_protocol::call::{
     BreakerStatus, BulkEdit, ClusterView, CreatedToken, DeadLetterDetails, DeadLetterGroup, Edit,
     EditAction, EditResult, EditedMessage, Explanation, FailedAttempt, Impact, Invitation,
-    JobState, JobStatus, KeyList, KeyStatus, LaneCounts, ListedMessage, MatchCount, MemberView,
-    MessagePage, MessageStatus, PendingState, ReadyList, ReadyMessage, RedriveJob, Replacement,
-    Selection, SqsKeyPair, TokenDetails, TokenLimits, WaitReason,
+    JobState, JobStatus, KeyList, KeyStatus, LaneCounts, Ledger, ListedMessage, MatchCount,
+    MemberView, MessagePage, MessageStatus, PendingState, ReadyList, ReadyMessage, RedriveJob,
+    Replacement, Selection, SqsKeyPair, TokenDetails, TokenLimits, WaitReason,
 };
 pub use millpond_protocol::call::{
     MissedSlots, Overlap, ScheduleDetails, ScheduleSettings, ScheduledMessage,

@@ -1,7 +1,9 @@
 //! Sets and reads rules, the settings that `TopicConfig` and `SubscriptionConfig` have no field for. Against a broker
 //! of version 0.1.0 these methods fail with `Error::Version` and change nothing.
 
-use millpond_protocol::call::{BreakerStatus, Configure, Describe, Described, Impact, LaneCounts};
+use millpond_protocol::call::{
+    BreakerStatus, Configure, DescribeFully, Description, Impact, LaneCounts, Ledger,
+};
 use millpond_protocol::control::{Request, Response, SubscriptionView, TopicView};
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
@@ -33,6 +35,8 @@ pub struct SubscriptionDetails {
     /// The counts of keys, priorities and unsorted messages, if the rules include order by key, fair sharing,
     /// priorities or a filter.
     pub lanes: Option<LaneCounts>,
+    /// What has become of its messages. `None` if the broker is older than 0.2.0, or its cluster is at feature level 1.
+    pub ledger: Option<Ledger>,
 }
 
 impl Client {
@@ -156,6 +160,7 @@ impl Client {
             rules: described.subscription_rules,
             breaker: described.breaker,
             lanes: described.lanes,
+            ledger: described.ledger,
         })
     }
 
@@ -187,8 +192,12 @@ impl Client {
         Ok((subscription_view(executed.response)?, executed.impact))
     }
 
-    async fn describe(&self, topic: &str, subscription: Option<&str>) -> Result<Described, Error> {
-        let call = Describe {
+    async fn describe(
+        &self,
+        topic: &str,
+        subscription: Option<&str>,
+    ) -> Result<Description, Error> {
+        let call = DescribeFully {
             topic: topic.to_owned(),
             subscription: subscription.map(str::to_owned),
         };

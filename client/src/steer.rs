@@ -151,8 +151,11 @@ impl Client {
         loop {
             let (job, from) = (job.clone(), sum.next.unwrap_or_default());
             let part = self.call(&CountMatches { job, from }).await?;
-            sum.matched = limit.min(sum.matched + part.matched);
-            sum.skipped += part.skipped;
+            sum.room = sum.room.or(part.room.map(|room| sum.matched + room));
+            let matched = sum.matched + part.matched;
+            let fitting = matched.min(sum.room.unwrap_or(u64::MAX));
+            sum.matched = limit.min(fitting);
+            sum.skipped += part.skipped + (matched - fitting);
             sum.next = part.next.filter(|_| sum.matched < limit);
             match sum.next {
                 Some(_) => progress(&sum),

@@ -33,6 +33,9 @@ def test_the_overview_puts_the_most_urgent_problems_first(broker):
     assert overview["totals"].items() >= {"topics": 1, "published": 2, "backlog": 6, "dead": 1}.items()
     (billing,) = overview["subscriptions"]
     assert billing["counters"] == {"delivered": 2, "acked": 1, "failed": 1, "dead": 1}
+    ledger = api.ok("GET", f"{ORDERS}/subscriptions/billing")["ledger"]
+    assert ledger.items() >= {"entered": 2, "unfinished": 0, "acked": 1, "dead_lettered": 1}.items()
+    assert api.ok("GET", f"{ORDERS}/subscriptions/billing/activity")["ledger"] == ledger
 
 
 def test_the_overview_searches_sorts_and_pages(broker):

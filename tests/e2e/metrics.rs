@@ -95,6 +95,15 @@ async fn each_subscription_has_its_own_counters_until_it_is_deleted() {
         counts(http, "billing").await,
         [5.0, 2.0, 3.0, 1.0].map(Some)
     );
+    let text = scrape(http, "*/*").await;
+    let labels = r#"topic="orders",subscription="billing""#;
+    let entered = format!("millpond_subscription_ledger_entered_total{{{labels}}}");
+    assert_eq!(value(&text, &entered), Some(3.0));
+    for (cause, count) in [("acked", 2.0), ("dead_lettered", 1.0), ("dropped", 0.0)] {
+        let name = "millpond_subscription_ledger_finished_total";
+        let series = format!("{name}{{{labels},cause=\"{cause}\"}}");
+        assert_eq!(value(&text, &series), Some(count), "{cause}");
+    }
 
     let stream = SubscriptionConfig {
         mode: SubscriptionMode::Stream,

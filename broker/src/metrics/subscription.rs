@@ -1,6 +1,6 @@
 //! Counters per subscription. They are read for the subscriptions in a status, which bounds them.
 
-use millpond_protocol::call::LaneCounts;
+use millpond_protocol::call::{LaneCounts, Ledger};
 use millpond_protocol::control::SubscriptionView;
 use millpond_queue::SubscriptionCounters;
 
@@ -43,6 +43,26 @@ pub(crate) fn of_subscription_counters(
             counters.breaker_openings,
         ),
     ]
+}
+
+/// Returns the counts of a subscription's ledger, except the unfinished messages, which are its backlog.
+pub(crate) fn of_ledger(view: &SubscriptionView, ledger: &Ledger) -> Vec<Sample> {
+    let counter = |name, help, value| {
+        Sample::counter(name, help, value)
+            .with("topic", &view.topic)
+            .with("subscription", &view.name)
+    };
+    let entered = "Messages that have entered the subscription, across restarts";
+    let finished = "Finished messages by cause, across restarts";
+    let mut samples = vec![counter(
+        "subscription_ledger_entered",
+        entered,
+        ledger.entered,
+    )];
+    samples.extend(ledger.finished().into_iter().map(|(cause, count)| {
+        counter("subscription_ledger_finished", finished, count).with("cause", cause)
+    }));
+    samples
 }
 
 /// Returns the metrics of a subscription that has order by key, fair sharing, priorities or a filter.

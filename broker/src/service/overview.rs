@@ -3,7 +3,7 @@
 //! Each query starts with an ordinary request, which checks the caller's rights and confirms that this broker still
 //! leads. The activity of the subscriptions in its response is then read by id.
 
-use millpond_protocol::call::LaneCounts;
+use millpond_protocol::call::{LaneCounts, Ledger};
 use millpond_protocol::control::{Request, Response, StatusView, SubscriptionView};
 use millpond_protocol::{Timestamp, WireError};
 use millpond_queue::{Activity, ConsumerInfo};
@@ -37,6 +37,7 @@ pub struct Details {
     pub row: Row,
     pub consumers: Vec<ConsumerInfo>,
     pub lanes: Option<LaneCounts>,
+    pub ledger: Option<Ledger>,
     pub now: Timestamp,
 }
 
@@ -91,6 +92,7 @@ pub async fn details(
         Details {
             consumers: shard.queue().consumers(view.id, CONSUMERS_MAX),
             lanes: shard.lane_counts(view.id),
+            ledger: shard.queue().ledger(view.id),
             row: Row::new(view, activity, now),
             now,
         }

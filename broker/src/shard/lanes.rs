@@ -1,7 +1,8 @@
 //! Connects the queue's lanes to the sorter task (`service::sorter`), and reports their figures.
 
 use millpond_protocol::SubscriptionId;
-use millpond_protocol::call::LaneCounts;
+use millpond_protocol::call::{LaneCounts, UNMATCHED_REPORTED_MIN};
+use millpond_protocol::control::SubscriptionView;
 use millpond_queue::SortStep;
 use millpond_wal::storage::Storage;
 
@@ -9,6 +10,9 @@ use super::operate::done;
 use super::operation::Done;
 use super::{Outbox, Shard};
 use crate::clock::Clock;
+
+/// The number of filters without a match that the status names.
+const UNMATCHED_NAMED_MAX: usize = 10;
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns the next messages to sort, unless there are none or nothing can be logged.
@@ -39,6 +43,25 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             counts.priorities = status.priorities.into();
         }
         counts.filtered = self.queue.subscription_counters(id)?.filtered;
+        counts.unmatched = self.queue.unmatched(id);
         Some(counts)
+    }
+
+    /// Names the subscriptions whose filter has excluded many messages and matched none, if there are any.
+    pub(super) fn unmatched_warning(&self, views: &[SubscriptionView]) -> Option<String> {
+        let counts = views
+            .iter()
+            .map(|view| (view, self.queue.unmatched(view.id)));
+        let mut doubtful = counts.filter(|(_, count)| *count >= UNMATCHED_REPORTED_MIN);
+        let named = doubtful.by_ref().take(UNMATCHED_NAMED_MAX);
+        let named: Vec<_> = named
+            .map(|(view, count)| format!("{}/{} ({count} discarded)", view.topic, view.name))
+            .collect();
+        let rest = match doubtful.count() {
+            0 => String::new(),
+            more => format!(" and {more} more"),
+        };
+        let text = "the filter has matched no message, so check its conditions";
+        (!named.is_empty()).then(|| format!("{text}: {}{rest}", named.join(", ")))
     }
 }

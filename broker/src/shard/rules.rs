@@ -1,6 +1,6 @@
 //! Handles the calls that set and read the rules of topics and subscriptions.
 
-use millpond_protocol::call::{Configure, Describe, Described, Value};
+use millpond_protocol::call::{Configure, Describe, Description, Value};
 use millpond_protocol::control::Request;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_queue::{Rules, StartPosition};
@@ -58,13 +58,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
         };
         let subscription_rules = id.and_then(|id| self.queue.subscription_rules(id));
-        let described = Described {
-            response: Some(response),
-            topic_rules: topic_rules.cloned().unwrap_or_default(),
-            subscription_rules: subscription_rules.cloned().unwrap_or_default(),
-            breaker: id.and_then(|id| self.queue.breaker_status(id)),
-            lanes: id.and_then(|id| self.lane_counts(id)),
-        };
+        let mut described = Description::default();
+        described.response = Some(response);
+        described.topic_rules = topic_rules.cloned().unwrap_or_default();
+        described.subscription_rules = subscription_rules.cloned().unwrap_or_default();
+        described.breaker = id.and_then(|id| self.queue.breaker_status(id));
+        described.lanes = id.and_then(|id| self.lane_counts(id));
+        described.ledger = id.and_then(|id| self.queue.ledger(id));
         Ok(described.encode())
     }
 }

@@ -171,6 +171,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut warnings = self.warnings();
         let ready = warnings.is_empty();
         warnings.extend(self.unenforced_warning(is_visible));
+        warnings.extend(self.unmatched_warning(&subscriptions));
         if truncated {
             warnings.push(format!(
                 "only the first {STATUS_ROWS_MAX} topics and subscriptions are shown"

@@ -20,6 +20,7 @@ pub fn explanation(explanation: &Explanation) -> Value {
     let reason = |reason: &WaitReason| json!({"code": reason.code, "text": reason.text, "command": reason.command});
     json!({
         "state": explanation.state,
+        "finished_as": explanation.finished_as,
         "failures": explanation.failures,
         "max_attempts": explanation.max_attempts,
         "deliveries": explanation.deliveries,

@@ -30,5 +30,6 @@ pub fn lanes(counts: &LaneCounts) -> Value {
         "keys": counts.keys,
         "priorities": Some(&counts.priorities).filter(|counts| !counts.is_empty()),
         "filtered": counts.filtered,
+        "unmatched": counts.unmatched,
     })
 }

@@ -5,6 +5,7 @@
 
 mod explanation;
 mod lanes;
+mod ledger;
 mod message;
 mod schedule;
 mod steering;
@@ -21,6 +22,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 pub use self::lanes::{key_status, lanes};
+pub use self::ledger::ledger;
 pub use self::message::{
     ReceivedMessage, dead_letter, peeked, put, put_headers, put_key, put_message,
 };

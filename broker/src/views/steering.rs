@@ -59,7 +59,7 @@ pub fn job(job: &JobStatus) -> Value {
 /// Returns the JSON form of a job's dry run.
 #[must_use]
 pub fn match_count(count: &MatchCount) -> Value {
-    json!({"matched": count.matched, "skipped": count.skipped, "next": count.next})
+    json!({"matched": count.matched, "skipped": count.skipped, "next": count.next, "room": count.room})
 }
 
 /// Returns the conditions that a selection has, under the names of the HTTP API's parameters.

@@ -72,10 +72,36 @@ pub async fn run(
         ))
         .await?;
     }
+    if extent == Extent::Start {
+        warn_if_topic_is_full(client, job, format).await;
+    }
     let status = client.start_job(job).await?;
     match extent {
         Extent::Wait => wait(client, status, format).await,
         _ => print(&status, format),
+    }
+}
+
+/// Warns of the dead letters for which a redrive will find no room. It is for a command that does not wait for the result.
+pub async fn warn_if_topic_is_full(client: &Client, job: &BulkEdit, format: Format) {
+    if !matches!(
+        job.edit.action,
+        EditAction::Redrive | EditAction::RedriveToTopic
+    ) {
+        return;
+    }
+    // The redrive itself reports any error.
+    let topic = client.topic(&job.topic).await;
+    if topic.is_ok_and(|view| view.config.max_messages.or(view.config.max_bytes).is_some())
+        && let Ok(count @ MatchCount { skipped: 1.., .. }) = count(client, job, format).await
+    {
+        let text = format!(
+            "topic {} has room for only {}, so {} may stay dead; redrive them once consumers have caught up, or raise the limit",
+            job.topic,
+            counted(count.matched, "dead letter"),
+            count.skipped
+        );
+        output::warn(format, text);
     }
 }
 
@@ -184,7 +210,9 @@ const fn noun(action: EditAction) -> &'static str {
 fn skipped(action: EditAction, count: u64) -> String {
     match (count, action.is_for_dead_letters()) {
         (0, _) => String::new(),
-        (_, true) => format!(" (skipping {count} whose subscription or topic was deleted)"),
+        (_, true) => format!(
+            " (skipping {count} whose topic is at its limit, or whose subscription or topic was deleted)"
+        ),
         (_, false) => format!(" (skipping {count} leased or just changed)"),
     }
 }

@@ -2,11 +2,11 @@
 //! the calls for rules only when they must.
 
 use millpond_client::{
-    Client, Error, LaneCounts, SubscriptionRules, SubscriptionView, TopicRules, TopicView,
+    Client, Error, LaneCounts, Ledger, SubscriptionRules, SubscriptionView, TopicRules, TopicView,
 };
 
 use crate::values::duration::format_ms;
-use crate::values::{rate, text};
+use crate::values::{rate, text, timestamp};
 
 /// Returns a topic and its rules.
 pub async fn topic(client: &Client, name: &str) -> Result<(TopicView, TopicRules), Error> {
@@ -113,6 +113,25 @@ pub fn lane_fields(counts: &LaneCounts, rules: &SubscriptionRules) -> Vec<(&'sta
         ));
     }
     fields
+}
+
+/// Returns the lines that `subscription show` prints for the ledger. Causes that have finished no message are left out.
+pub fn ledger_fields(ledger: &Ledger) -> [(&'static str, String); 2] {
+    let finished = ledger
+        .finished()
+        .into_iter()
+        .filter(|(_, count)| *count > 0);
+    let terms = [("unfinished", ledger.unfinished)]
+        .into_iter()
+        .chain(finished);
+    let terms: Vec<_> = terms
+        .map(|(name, count)| format!("{count} {}", name.replace('_', "-")))
+        .collect();
+    let sum = format!("{} entered = {}", ledger.entered, terms.join(" + "));
+    [
+        ("ledger", sum),
+        ("ledger since", timestamp::short(ledger.since)),
+    ]
 }
 
 fn description(value: Option<&str>) -> Option<(&'static str, String)> {

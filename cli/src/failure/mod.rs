@@ -62,7 +62,7 @@ pub enum Failure {
     #[error("sent only {sent} of the messages: {cause}")]
     Partial { sent: u64, cause: Box<Self> },
     #[error(
-        "{} of {total} dead letters were not redriven: they were already consumed or purged, they do not match --reason, their subscription no longer exists, or the redrive was cancelled",
+        "{} of {total} dead letters were not redriven: their topic is at its limit, they were already consumed or purged, they do not match --reason, their subscription no longer exists, or the redrive was cancelled",
         total - done
     )]
     NotRedriven { done: u64, total: u64 },

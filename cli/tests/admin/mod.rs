@@ -6,6 +6,7 @@ mod counts;
 mod demo;
 mod exactly_once;
 mod keys;
+mod ledger;
 mod prompts;
 mod settings;
 mod tokens;

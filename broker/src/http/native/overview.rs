@@ -93,6 +93,7 @@ pub(super) async fn activity(request: ApiRequest) -> Handled {
     let mut body = row(&details.row);
     body["now"] = json!(rfc3339(details.now));
     body["sessions"] = details.consumers.iter().map(consumer).collect();
+    body["ledger"] = details.ledger.as_ref().map(views::ledger).into();
     if let Some(lanes) = &details.lanes {
         body["lanes"] = views::lanes(lanes);
     }

@@ -1,7 +1,9 @@
 //! Administers subscriptions, and shows the state of their messages.
 
 use axum::http::StatusCode;
-use millpond_protocol::call::{Configure, Describe, Explain, ListKeys, ListReady, ShowMessage};
+use millpond_protocol::call::{
+    Configure, DescribeFully, Explain, ListKeys, ListReady, ShowMessage,
+};
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::filter::Filter;
 use millpond_protocol::policy::{SubscriptionConfig, SubscriptionPatch};
@@ -180,7 +182,7 @@ pub(super) async fn explain(mut request: ApiRequest) -> Handled {
 }
 
 async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
-    let describe = Describe {
+    let describe = DescribeFully {
         topic: request.topic.clone(),
         subscription: Some(request.subscription.clone()),
     };
@@ -195,6 +197,7 @@ async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
     if let Some(lanes) = &described.lanes {
         details["lanes"] = views::lanes(lanes);
     }
+    details["ledger"] = described.ledger.as_ref().map(views::ledger).into();
     Ok(details)
 }
 

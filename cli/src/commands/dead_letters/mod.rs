@@ -197,7 +197,8 @@ pub async fn run(
             } else {
                 EditAction::Redrive
             };
-            if let (mut job, true) = selection.job(&topic, &subscription, action)? {
+            let (mut job, is_needed) = selection.job(&topic, &subscription, action)?;
+            if is_needed {
                 job.rate_per_s = rate;
                 let extent = Extent::of(selection.dry_run, wait);
                 return bulk::run(client, &job, extent, ConfirmArgs::default(), format).await;
@@ -212,6 +213,12 @@ pub async fn run(
             } else {
                 RedriveTarget::Subscription
             };
+            if !wait {
+                if !named.is_empty() {
+                    job.limit = Some(job.limit.unwrap_or(u64::MAX).min(named.len() as u64));
+                }
+                bulk::warn_if_topic_is_full(client, &job, format).await;
+            }
             let mut job = client
                 .redrive(&topic, &subscription, selection.filter(), rate, target)
                 .await?;

@@ -21,8 +21,10 @@ pub async fn run(
     if format == Format::Json {
         return output::json(&json);
     }
+    let finished = finished_text(&explanation.finished_as);
     let state = match json["state"].as_str().unwrap_or_default() {
         "gone" => "not in this subscription: before its start, or not published yet",
+        "acked" => &finished,
         state => state,
     };
     let mut fields = vec![("state", state.to_owned())];
@@ -52,6 +54,16 @@ pub async fn run(
     output::fields(&fields)?;
     print_reasons(&explanation)?;
     print_history(&explanation)
+}
+
+/// Describes a finished message by what can have finished it. An ack is claimed only if nothing else can have.
+fn finished_text(causes: &[String]) -> String {
+    let text = causes.join(" or ").replace('_', "-");
+    match causes.len() {
+        0 => "finished; whether a consumer had it is not recorded".to_owned(),
+        1 => text,
+        _ => format!("finished: {text}"),
+    }
 }
 
 fn print_reasons(explanation: &Explanation) -> Result<(), Failure> {

@@ -5,8 +5,9 @@ mod settings;
 
 use clap::Subcommand;
 use millpond_broker::views;
-use millpond_client::{Client, Error, LaneCounts, Request};
+use millpond_client::{Client, Error, LaneCounts, Ledger, Request};
 use millpond_protocol::StartAt;
+use millpond_protocol::call::UNMATCHED_REPORTED_MIN;
 use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::policy::{Backoff, Jitter, SubscriptionConfig, SubscriptionMode};
 use millpond_protocol::rules::SubscriptionRules;
@@ -78,17 +79,24 @@ pub async fn run(
             }
         }
         SubscriptionCommand::Show { topic, name } => {
-            let (details, breaker, lanes) = match client.subscription_details(&topic, &name).await {
-                Ok(all) => ((all.view, all.rules), all.breaker, all.lanes),
-                Err(Error::Version(_)) => {
-                    let view = client.subscription(&topic, &name).await?;
-                    ((view, SubscriptionRules::new()), None, None)
-                }
-                Err(error) => return Err(error.into()),
-            };
+            let (details, breaker, lanes, ledger) =
+                match client.subscription_details(&topic, &name).await {
+                    Ok(all) => ((all.view, all.rules), all.breaker, all.lanes, all.ledger),
+                    Err(Error::Version(_)) => {
+                        let view = client.subscription(&topic, &name).await?;
+                        ((view, SubscriptionRules::new()), None, None, None)
+                    }
+                    Err(error) => return Err(error.into()),
+                };
             if format == Format::Human
                 && let Some(text) = conflicts::of_stored_subscription(&details.0.config)
             {
+                output::warn(format, text);
+            }
+            if let Some(count @ UNMATCHED_REPORTED_MIN..) = lanes.as_ref().map(|of| of.unmatched) {
+                let text = format!(
+                    "the filter has matched none of {count} messages, and has discarded them; check its conditions"
+                );
                 output::warn(format, text);
             }
             match format {
@@ -100,9 +108,10 @@ pub async fn run(
                     if let Some(lanes) = &lanes {
                         json["lanes"] = views::lanes(lanes);
                     }
+                    json["ledger"] = ledger.as_ref().map(views::ledger).into();
                     output::json(&json)
                 }
-                Format::Human => show(&details, lanes.as_ref()),
+                Format::Human => show(&details, lanes.as_ref(), ledger.as_ref()),
             }
         }
         SubscriptionCommand::Keys(args) => keys::run(&args, client, format).await,
@@ -188,6 +197,7 @@ const fn mode(view: &SubscriptionView) -> &'static str {
 fn show(
     (view, rules): &(SubscriptionView, SubscriptionRules),
     lanes: Option<&LaneCounts>,
+    ledger: Option<&Ledger>,
 ) -> Result<(), Failure> {
     let none = || "none".to_owned();
     let mut fields = vec![
@@ -211,6 +221,7 @@ fn show(
         ),
         ("pinned", size::format(view.pinned_bytes)),
     ];
+    fields.extend(ledger.into_iter().flat_map(rules::ledger_fields));
     fields.extend(
         lanes
             .iter()

@@ -79,7 +79,11 @@ export interface Lanes {
   keys: Int | null;
   priorities: Int[] | null;
   filtered: Int;
+  unmatched: Int;
 }
+
+export type Cause = "acked" | "dead_lettered" | "cancelled" | "filtered" | "expired" | "dropped" | "purged" | "skipped";
+export type Ledger = Record<"entered" | "unfinished" | Cause, Int> & { since: string };
 
 export interface Key extends Content {
   key_unknown: boolean;
@@ -124,6 +128,7 @@ export interface Row extends Subscription {
 
 export interface Activity extends Row {
   lanes?: Lanes;
+  ledger: Ledger | null;
   now: string;
   sessions: { name: string; opened_at: string; in_flight: Int; connected: boolean }[];
 }
@@ -210,6 +215,7 @@ export interface Attempt {
 
 export interface Explanation {
   state: "ready" | "leased" | "scheduled" | "acked" | "dead" | "gone";
+  finished_as: Cause[];
   failures: number;
   max_attempts: number;
   deliveries: number;

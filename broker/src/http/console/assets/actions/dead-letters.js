@@ -33,11 +33,13 @@ export function redrive(target, after) {
     command: ({ to, rate }) => commandOf("redrive", target, { rate: rate || null, "to-topic": to === "topic" }),
     async preview({ rate }, work) {
       const perSecond = readRate(rate);
-      limit = await countMatches(work);
+      const { matched, skipped } = await countMatches(work);
+      limit = matched;
       const letters = plural(limit, "dead letter");
+      const rest = skipped > 0 ? ` ${plural(skipped, "other")} will stay dead: the destination is full or deleted.` : "";
       const time = perSecond ? ` That takes about ${duration((limit / Number(perSecond)) * 1_000)}.` : "";
       return {
-        text: `${letters} will be delivered again, with attempts reset.${time}`,
+        text: `${letters} will be delivered again, with attempts reset.${time}${rest}`,
         confirm: `Redrive ${letters}`,
         isPointless: limit === 0,
       };
@@ -68,7 +70,7 @@ export function purge(target, after) {
     isDestructive: true,
     command: () => commandOf("purge", target, {}),
     async preview(_, work) {
-      limit = await countMatches(work);
+      limit = (await countMatches(work)).matched;
       const letters = plural(limit, "dead letter");
       return { text: `${letters} will be deleted for good.`, confirm: `Purge ${letters}`, isPointless: limit === 0 };
     },
@@ -114,14 +116,14 @@ export function exportLetters({ sub, conditions }) {
   });
 }
 
-/** @type {(action: string, target: Target) => (work: Work) => Promise<number>} */
+/** @type {(action: string, target: Target) => (work: Work) => Promise<import("./matches.js").Matches>} */
 function counter(action, { sub, offsets, conditions }) {
-  if (offsets.length > 0) return async () => offsets.length;
-  if (describe(conditions).length === 0) {
-    return async ({ signal }) => Number((await get(subscriptionPath(sub), {}, signal)).dead);
+  if (offsets.length > 0) return async () => ({ matched: offsets.length, skipped: 0 });
+  // A redrive is always counted, because its topic may have room for only some.
+  if (action === "purge" && describe(conditions).length === 0) {
+    return async ({ signal }) => ({ matched: Number((await get(subscriptionPath(sub), {}, signal)).dead), skipped: 0 });
   }
-  const countMatches = matchCounter(subscriptionPath(sub, "dead", "jobs"), { action, ...conditions });
-  return async (work) => (await countMatches(work)).matched;
+  return matchCounter(subscriptionPath(sub, "dead", "jobs"), { action, ...conditions });
 }
 
 /** @type {(verb: string, target: Target, more: import("../lib/command.js").Flags) => string} */

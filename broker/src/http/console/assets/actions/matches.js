@@ -31,13 +31,16 @@ export function matchCounter(path, body) {
   const total = { matched: 0, skipped: 0 };
   /** @type {Int | null} */
   let from = 0;
+  let room = Infinity;
   return async ({ signal, report }) => {
     while (from !== null) {
-      /** @type {Matches & {next: Int | null}} */
+      /** @type {Matches & {next: Int | null, room: Int | null}} */
       const part = await call("POST", path, { query: { preview: true, from }, body, signal });
       signal.throwIfAborted();
-      total.matched += part.matched;
-      total.skipped += part.skipped;
+      if (room === Infinity && part.room !== null) room = total.matched + Number(part.room);
+      const fitting = Math.min(part.matched, room - total.matched);
+      total.matched += fitting;
+      total.skipped += part.skipped + part.matched - fitting;
       from = part.next;
       if (from !== null) report(`Counting… ${count(total.matched)} so far`);
     }

@@ -88,7 +88,7 @@ export async function messagePage(visit, topic, name, offset) {
 }
 
 /** @type {(story: Explanation) => {label: string, tone: Tone, text: string}} */
-function summary({ state, failures, max_attempts: attempts, due, consumer, dead_reason: reason }) {
+function summary({ state, finished_as: causes, failures, max_attempts: attempts, due, consumer, dead_reason: reason }) {
   const failed = `${count(failures)} of its ${count(attempts)} attempts failed.`;
   switch (state) {
     case "ready":
@@ -105,8 +105,8 @@ function summary({ state, failures, max_attempts: attempts, due, consumer, dead_
     case "acked":
       return {
         label: "Finished",
-        tone: "good",
-        text: "This message is finished: it was acknowledged, cancelled or skipped. No history is kept.",
+        tone: causes.join() === "acked" ? "good" : "info",
+        text: `This message is finished: it was ${causes.join(" or ").replace("_", "-") || "acked or removed"}. No history is kept.`,
       };
     case "dead":
       return {

@@ -1,4 +1,4 @@
-// A subscription's summary: why it stalls, its counts, its consumers, its retry schedule and its settings.
+// A subscription's summary: why it stalls, its counts, its ledger, its consumers, its retry schedule and its settings.
 
 import { deleteSubscription, resume } from "../actions/subscription.js";
 import { rateText } from "../actions/subscription-settings.js";
@@ -16,7 +16,10 @@ import { loadActivity, subscriptionHeader } from "../ui/subscription-header.js";
 import { table, tableFooter } from "../ui/table.js";
 import { badge, button, card, copyable, empty, facts, figure, muted, notice, stats, time } from "../ui/widgets.js";
 
-/** @import { Activity, Problem, Rules, View, Visit } from "../types.js" */
+/** @import { Activity, Int, Problem, Rules, View, Visit } from "../types.js" */
+
+/** The number of messages that a filter must exclude, without matching any, before it is reported. */
+const UNMATCHED_MIN = 20;
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function subscriptionPage(visit, topic, name) {
@@ -35,13 +38,14 @@ export async function subscriptionPage(visit, topic, name) {
     subscriptionHeader(sub, ""),
     rules.description && h("p.muted", {}, rules.description),
     stalls(sub).map((problem) => stall(sub, problem)),
+    unmatched(sub),
     counts(sub),
     activityCharts(samples),
     h(
       "div.columns",
       { "data-key": "columns" },
       h("div", {}, card("Consumers", { isFlush: true }, consumers(sub)), priorities(sub), schedule && settingsCard),
-      h("div", {}, schedule || settingsCard),
+      h("div", {}, ledgerCard(sub), schedule || settingsCard),
     ),
   ];
   return { title: `${topic}/${name}`, content };
@@ -87,6 +91,32 @@ function counts(sub) {
     { label: "Acked since start", value: count(sub.counters.acked) },
     Number(sub.lanes?.unsorted) > 0 && { label: "Unsorted", value: count(sub.lanes?.unsorted ?? 0) },
   ]);
+}
+
+/** @param {Activity} sub */
+function unmatched({ lanes }) {
+  if (!lanes || Number(lanes.unmatched) < UNMATCHED_MIN) return null;
+  return notice("warn", `The filter has matched none of ${count(lanes.unmatched)} messages. Check its conditions.`);
+}
+
+/** @param {Activity} sub */
+function ledgerCard({ ledger }) {
+  if (!ledger) return null;
+  const unlessZero = (/** @type {Int} */ value) => Number(value) > 0 && count(value);
+  const rows = facts([
+    ["Entered", count(ledger.entered)],
+    ["Unfinished", count(ledger.unfinished)],
+    ["Acked", count(ledger.acked)],
+    ["Dead-lettered", count(ledger.dead_lettered)],
+    ["Cancelled", unlessZero(ledger.cancelled)],
+    ["Filtered", unlessZero(ledger.filtered)],
+    ["Expired and dropped", unlessZero(ledger.expired)],
+    ["Dropped by the limit", unlessZero(ledger.dropped)],
+    ["Purged", unlessZero(ledger.purged)],
+    ["Skipped", unlessZero(ledger.skipped)],
+    ["Counting began", time(ledger.since)],
+  ]);
+  return card("Ledger", {}, rows);
 }
 
 /** @param {Activity} sub */

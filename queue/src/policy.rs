@@ -1,4 +1,4 @@
-//! Computes when a retry is due. No other code decides this.
+//! Computes when a retry is due, and how often a message may be delivered. No other code decides this.
 //!
 //! The wait after the n-th failure follows the subscription's backoff. A message's own `backoff_initial` replaces the
 //! initial wait, except in a list of waits, which has no initial wait. Jitter is a hash of the attempt, so replay gives
@@ -12,6 +12,9 @@ use millpond_protocol::{SubscriptionConfig, SubscriptionId, Timestamp};
 use millpond_protocol::control::DeadReason;
 
 use crate::planted::{self, Bug};
+
+/// The default `max_deliveries`, which is also what a raised limit allows beyond the attempts. Records depend on it.
+const SPARE_DELIVERIES: u32 = 100;
 
 /// Identifies the n-th failure of one message.
 #[derive(Copy, Clone, Debug)]
@@ -50,6 +53,21 @@ pub fn due_by(now: Timestamp) -> Timestamp {
 /// Returns when a message is due if its settlement specified a delay.
 pub fn due_after_delay(delay_ms: u64, now: Timestamp) -> Timestamp {
     now.plus_ms(delay_ms.min(DELAY_MS_MAX))
+}
+
+/// Returns the delivery limit of a message that has `own_attempts` as its own `max_attempts`, or 0 for none.
+///
+/// A limit that the broker has supplied makes room for those attempts, as it does for the subscription's. Any other was
+/// chosen on purpose, and holds for every message.
+pub fn max_deliveries(config: &SubscriptionConfig, own_attempts: u16) -> u32 {
+    let (limit, own_attempts) = (config.max_deliveries, u32::from(own_attempts));
+    let is_supplied = limit == SPARE_DELIVERIES
+        || (config.max_attempts > SPARE_DELIVERIES
+            && limit == config.max_attempts.saturating_add(SPARE_DELIVERIES));
+    match is_supplied && own_attempts > limit {
+        true => own_attempts + SPARE_DELIVERIES,
+        false => limit,
+    }
 }
 
 pub fn reason_of_reject(kind: RejectKind) -> DeadReason {
@@ -190,6 +208,28 @@ mod tests {
             ..attempt(2)
         };
         assert_eq!(due_ms(&config, initial_override), 100);
+    }
+
+    #[test]
+    fn only_a_supplied_delivery_limit_makes_room_for_a_messages_own_attempts() {
+        let limit = |max_attempts, max_deliveries, own_attempts| {
+            let config = SubscriptionConfig {
+                max_attempts,
+                max_deliveries,
+                ..Default::default()
+            };
+            super::max_deliveries(&config.with_room_for_attempts(), own_attempts)
+        };
+        let default = SubscriptionConfig::default().max_deliveries;
+        assert_eq!(
+            [0, 100, 150].map(|own| limit(5, default, own)),
+            [100, 100, 250]
+        );
+        assert_eq!([0, 500].map(|own| limit(200, default, own)), [300, 600]);
+        assert_eq!(
+            [3, 105, 120].map(|chosen| limit(5, chosen, 150)),
+            [3, 105, 120]
+        );
     }
 
     #[test]

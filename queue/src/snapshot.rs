@@ -326,10 +326,8 @@ impl Queue {
             (15, _) if part == 2 => encode(&self.subscriptions.get(&sub)?.lanes.as_ref()?.progress),
             (15, _) if part == 1 => {
                 let flow = &self.subscriptions.get(&sub)?.flow;
-                encode_unless_empty(
-                    *flow == Flow::default() || planted::is(Bug::FlowNotInSnapshot),
-                    flow,
-                )
+                let is_empty = *flow == Flow::default() || planted::is(Bug::FlowNotInSnapshot);
+                (!is_empty).then(|| flow.encode().into())
             }
             (15, _) => {
                 let labelled = &self.subscriptions.get(&sub)?.labelled;

@@ -534,7 +534,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&subscription) else {
             return false;
         };
-        let is_full = sub.free_leases() == 0 || sub.flow.outage.is_some();
+        let is_full = sub.free_leases() == 0 || sub.outages().next().is_some();
         let gets_none = sub.dispatch.is_draining(session)
             || self.sessions.get(&session).is_some_and(|session| {
                 session.live.isolated.is_some() || session.left_to_hold() == 0
@@ -585,6 +585,8 @@ impl Queue {
             "it is at its rate limit"
         } else if self.store.holds_deliveries() {
             TABLES_FULL
+        } else if sub.has_key_outages() {
+            "its circuit breaker is open for some keys, so those get only probes"
         } else if sub.is_at_max_retrying() {
             "max_retrying retries are waiting, so no new message is delivered"
         } else {

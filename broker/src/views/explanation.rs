@@ -41,5 +41,6 @@ pub fn breaker(status: &BreakerStatus) -> Value {
         "opened_at": status.opened_at.map(rfc3339),
         "next_probe_at": status.next_probe_at.map(rfc3339),
         "in_flight_limit": status.in_flight_limit,
+        "open_keys": status.open_keys,
     })
 }

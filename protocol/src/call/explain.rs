@@ -84,5 +84,7 @@ tagged! {
         3 => next_probe_at: Option<Timestamp>,
         /// The temporary limit on leases that follows an outage. It grows with every ack.
         4 => in_flight_limit: Option<u32>,
+        /// With fair sharing, the number of keys for which the breaker is open, unless it is closed or open for all.
+        5 => open_keys: Option<u32>,
     }
 }

@@ -10,20 +10,28 @@
 //!
 //! The time from opening to closing is an *outage*. During it, at most one new lease stands at a time, and nacks, timeouts
 //! and releases count towards neither `max_attempts` nor `max_deliveries`. Rejects and lost sessions count as usual.
+//!
+//! With fair sharing, keys stand for tenants, and one of them can fail alone. From level 2 on, each key whose failures open
+//! the breaker therefore gets an outage of its own (`state/flow/keys.rs`), which one acknowledged probe ends. The whole
+//! subscription has an outage only if several keys have failed with no ack between them.
+
+use std::ops::Range;
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{Delivery, Offset, SubscriptionId, Timestamp};
+use millpond_protocol::{SubscriptionId, Timestamp};
 
 use super::settle::{EndedLease, LeaseEnd};
+use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, Scheduler};
 use crate::record::FailureKind;
 use crate::state::dirty;
 use crate::state::flow::{
-    Bucket, Flow, OPENERS_MAX, Outage, PROBE_MS_MAX, PROBES_TO_CLOSE, RAMP_START,
+    Bucket, DeliveryOrder, Flow, KeyBreakers, OPENERS_MAX, Outage, PROBE_MS_MAX, PROBES_TO_CLOSE,
+    RAMP_START,
 };
-use crate::state::lanes::Layout;
+use crate::state::lanes::{KeyHash, Layout};
 use crate::state::lease::LeaseRun;
 use crate::state::subscription::Subscription;
 use crate::state::timers::Timer;
@@ -31,21 +39,32 @@ use crate::state::timers::Timer;
 impl Subscription {
     /// Returns whether the breaker lets these leases be granted. It may have opened after they were proposed.
     pub(super) fn breaker_admits(&self, run: &LeaseRun, now: Timestamp) -> bool {
-        let may_probe = |outage: Outage| {
-            run.end - run.first == 1 && outage.probe_at <= now && !self.has_probe()
-        };
-        self.flow.outage.is_none_or(may_probe)
+        let is_probe = |outage| run.end - run.first == 1 && self.may_probe(outage, now);
+        self.flow.outage.as_ref().is_none_or(is_probe)
     }
 
-    /// Counts `count` new leases of `run` against the rate limit, and notes a probe.
-    pub(super) fn count_leases(&mut self, run: &LeaseRun, count: u64, now: Timestamp) {
+    /// Counts `count` new leases of `run` against the rate limit, and notes them for the breaker.
+    pub(super) fn count_leases(
+        &mut self,
+        run: &LeaseRun,
+        count: u64,
+        now: Timestamp,
+        level: Level,
+    ) {
         if let Some(bucket) = Bucket::of(&self.rules) {
             self.flow.full_at_ns = bucket.take(self.flow.full_at_ns, count, now);
         }
         if let Some(outage) = &mut self.flow.outage {
-            outage.probe = Some(lease_of(run.first, run));
-            // A probe that ends without a verdict, such as one that is released, is not followed at once by another.
-            outage.probe_at = now.plus_ms(outage.wait_ms);
+            outage.begin_probe(run.name_of(run.first), now);
+        }
+        if level < Level::Accounting || self.rules.breaker_after.is_none() {
+            return;
+        }
+        // Parts of the run may have been refused.
+        let granted = self.leases.between(run.first, run.end);
+        for lease in granted.filter(|it| (it.session, it.delivery) == (run.session, run.delivery)) {
+            let offsets = lease.first.max(run.first)..lease.end.min(run.end);
+            self.flow.order.deliver(offsets, &self.leases);
         }
     }
 
@@ -54,11 +73,18 @@ impl Subscription {
         &mut self,
         ended: &EndedLease<'_>,
         ending: LeaseEnd,
-        now: Timestamp,
+        (now, level): (Timestamp, Level),
         scheduler: &mut Scheduler,
     ) -> LeaseEnd {
         debug_assert!(self.rules.has_breaker(), "the caller checks the rules");
         let (offset, run) = (ended.offset, &ended.run);
+        let (is_overtaken, key) = match level {
+            Level::First => {
+                let is_first_delivery = run.delivery == self.delivery_base + 1;
+                (offset < self.flow.acked_end && is_first_delivery, None)
+            }
+            _ => (self.flow.order.end_lease(offset), self.fair_key(offset)),
+        };
         let (failure, delay_ms) = match ending {
             LeaseEnd::Failure {
                 kind: kind @ (FailureKind::Nack | FailureKind::ProcessingTimeout),
@@ -77,15 +103,16 @@ impl Subscription {
             delay_ms,
             has_failed,
         };
-        if let Some(outage) = &mut self.flow.outage {
-            let is_probe = outage.probe == Some(lease_of(offset, run));
-            if is_probe && has_failed {
-                outage.successes = 0;
-                outage.wait_ms = outage.wait_ms.max((outage.wait_ms * 2).min(PROBE_MS_MAX));
-                outage.probe_at = now.plus_ms(outage.wait_ms);
+        if self.flow.outage.is_some() || key.is_some_and(|key| self.has_key_outage(key)) {
+            let lease = run.name_of(offset);
+            let is_overlong_probe = |outage: &Outage| {
+                outage.probe == Some(lease) && outage.is_overlong(&self.rules, now)
+            };
+            let is_charged =
+                self.outages().any(is_overlong_probe) || planted::is(Bug::OutageCharges);
+            if has_failed {
+                self.fail_probe(lease, key, now);
             }
-            let is_charged = (is_probe && outage.is_overlong(&self.rules, now))
-                || planted::is(Bug::OutageCharges);
             return if is_charged { ending } else { uncharged };
         }
         let Some((kind, code)) = failure else {
@@ -101,27 +128,70 @@ impl Subscription {
             if self.flow.openers.len() > OPENERS_MAX {
                 self.flow.openers.pop_first();
             }
-            self.open_breaker(now, scheduler);
+            self.flow.keys.failing.extend(key);
+            self.open_breaker(key, now, scheduler);
             return uncharged;
         }
-        // Clients send a batch's acks before its nacks. So a first delivery does not count if a later one succeeded.
-        let is_overtaken = offset < self.flow.acked_end && run.delivery == self.delivery_base + 1;
         if let Some(after) = self.rules.breaker_after.filter(|_| !is_overtaken) {
             self.flow.failing.insert(offset);
+            self.flow.keys.failing.extend(key);
             if self.flow.failing.len() >= after as usize {
-                self.open_breaker(now, scheduler);
+                self.open_breaker(key, now, scheduler);
             }
         }
         ending
     }
 
-    fn open_breaker(&mut self, now: Timestamp, scheduler: &mut Scheduler) {
+    /// Updates the outages, if any, whose probe is this failed lease.
+    fn fail_probe(&mut self, lease: LeaseName, key: Option<KeyHash>, now: Timestamp) {
+        let Flow { outage, keys, .. } = &mut self.flow;
+        let is_probed = |outage: &&mut Outage| outage.probe == Some(lease);
+        let of_key = key.and_then(|key| keys.outages.get_mut(&key));
+        if let Some(outage) = of_key.filter(is_probed) {
+            outage.double_wait();
+            outage.fail_probe(now);
+        }
+        if let Some(outage) = outage.as_mut().filter(is_probed) {
+            // If the key can take the blame, it does the waiting, and the next probe tries another key in good time.
+            if !key.is_some_and(|key| keys.open(key, &self.rules, now)) {
+                outage.double_wait();
+            }
+            outage.fail_probe(now);
+        }
+    }
+
+    /// Opens the breaker for the keys that have failed, and for the whole subscription unless they are only `key`.
+    fn open_breaker(&mut self, key: Option<KeyHash>, now: Timestamp, scheduler: &mut Scheduler) {
         self.flow.failing.clear();
+        self.counters.breaker_openings += 1;
+        let keys = &mut self.flow.keys;
+        let failing = std::mem::take(&mut keys.failing);
+        let all_fit = failing.iter().all(|key| keys.open(*key, &self.rules, now));
+        if key.is_some() && failing.len() == 1 && all_fit {
+            // If another key fails before any ack, the outage is probably everyone's.
+            keys.failing = failing;
+            return;
+        }
         self.flow.ramp = None;
         self.flow.outage = Some(Outage::begin(&self.rules, now));
-        self.counters.breaker_openings += 1;
         scheduler.timers.arm(Timer::Breaker(self.id), now);
         scheduler.breakers_changed.insert(self.id);
+    }
+
+    /// Ends the outages of the keys whose probes are among these acknowledged messages. Also ends those of the keys that
+    /// have long had no message to probe with, which would otherwise last for ever.
+    fn close_key_outages(&mut self, acked: Range<u64>, now: Timestamp) {
+        let Some(lanes) = &self.lanes else {
+            return;
+        };
+        self.flow.keys.outages.retain(|key, outage| {
+            let has_succeeded = outage
+                .probe
+                .is_some_and(|probe| acked.contains(&probe.offset.0));
+            let is_idle =
+                outage.probe_at.plus_ms(PROBE_MS_MAX) <= now && !lanes.keys.contains(*key);
+            !has_succeeded && !is_idle
+        });
     }
 }
 
@@ -129,13 +199,19 @@ impl Queue {
     /// Updates the breaker after the messages `first..end` have been acknowledged. The caller checks that there is a
     /// breaker, so that other subscriptions pay for no lookup.
     pub(super) fn note_acks(&mut self, id: SubscriptionId, first: u64, end: u64) {
+        let level = self.rule_level();
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
         debug_assert!(sub.rules.has_breaker(), "the caller checks the rules");
         self.dirty.mark(dirty::flow(id, 0));
         sub.flow.failing.clear();
-        sub.flow.acked_end = end;
+        sub.flow.keys.failing.clear();
+        match level {
+            Level::First => sub.flow.acked_end = end,
+            _ => sub.flow.order.ack(first..end),
+        }
+        sub.close_key_outages(first..end, self.last);
         sub.flow
             .openers
             .retain(|offset| !(first..end).contains(offset));
@@ -182,9 +258,11 @@ impl Queue {
         if let Some(sub) = self
             .subscriptions
             .get_mut(&id)
-            .filter(|sub| sub.flow.outage.is_some())
+            .filter(|sub| sub.outages().next().is_some())
         {
             sub.flow.openers.clear();
+            sub.flow.keys = KeyBreakers::default();
+            self.dirty.mark(dirty::flow(id, 0));
             self.close_breaker(id);
         }
     }
@@ -221,6 +299,11 @@ impl Queue {
         }
         if sub.rules.breaker_after.is_none() {
             sub.flow.failing.clear();
+            sub.flow.keys.failing.clear();
+            sub.flow.order = DeliveryOrder::default();
+        }
+        if !sub.rules.is_fair() {
+            sub.flow.keys = KeyBreakers::default();
         }
         self.dirty.mark(dirty::flow(id, 0));
     }
@@ -235,11 +318,4 @@ pub fn needs_queue_mode(rules: &SubscriptionRules) -> bool {
         || rules.drop_expired.is_some()
         || rules.max_retrying.is_some()
         || Layout::of(&rules).is_some()
-}
-
-fn lease_of(offset: u64, run: &LeaseRun) -> LeaseName {
-    LeaseName {
-        offset: Offset(offset),
-        delivery: Delivery(run.delivery),
-    }
 }

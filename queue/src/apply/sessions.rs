@@ -435,6 +435,7 @@ impl Queue {
         run: LeaseRun,
         lost: &mut Vec<LeaseName>,
     ) {
+        let level = self.rule_level();
         let Some(sub) = self.subscriptions.get_mut(&sub_id) else {
             return;
         };
@@ -453,7 +454,7 @@ impl Queue {
             false => sub.lease_without_lanes(run, topic, timestamp, &mut self.dirty, lost),
         };
         if leased > 0 && sub.is_throttled() {
-            sub.count_leases(&run, leased, timestamp);
+            sub.count_leases(&run, leased, timestamp, level);
             self.dirty.mark(dirty::flow(sub_id, 0));
             // The limit may now allow more at a later time, for which the next dispatch pass sets the timer.
             self.scheduler.runnable.insert(sub_id);

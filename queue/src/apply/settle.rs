@@ -15,6 +15,7 @@ use millpond_protocol::{Delivery, ErrorCode, Offset, SessionId, SubscriptionId, 
 use super::unknown_subscription;
 use crate::effect::{Outcome, Refusal};
 use crate::journal::{EndedAttempt, JournalEvent};
+use crate::level::Level;
 use crate::limits::{ERROR_BYTES_MAX, TAKER_NAME};
 use crate::planted::{self, Bug};
 use crate::policy::{self, FailedAttempt};
@@ -404,12 +405,13 @@ impl Queue {
     pub(super) fn end_lease(&mut self, at: RecordMeta, ended: EndedLease<'_>, ending: LeaseEnd) {
         let (offset, settlement_kind) = (ended.offset, ending.settlement_kind());
         self.add_to_journal(ended.sub, offset..offset + 1, |_| ended.event(ending));
+        let level = self.rule_level();
         let Some(sub) = self.subscriptions.get_mut(&ended.sub) else {
             return;
         };
         let ending = if sub.rules.has_breaker() {
             self.dirty.mark(dirty::flow(ended.sub, 0));
-            sub.ending_under_breaker(&ended, ending, at.timestamp, &mut self.scheduler)
+            sub.ending_under_breaker(&ended, ending, (at.timestamp, level), &mut self.scheduler)
         } else {
             ending
         };
@@ -513,7 +515,7 @@ impl Queue {
             return Some(DeadReason::MaxAttempts);
         }
         let is_counted = !matches!(ending, LeaseEnd::Recall | LeaseEnd::Uncharged { .. });
-        if is_counted && retry.deliveries >= sub.config.max_deliveries {
+        if is_counted && retry.deliveries >= self.max_deliveries(sub, offset, retry) {
             return Some(DeadReason::MaxDeliveries);
         }
         let topic = self.topics.get(&sub.topic)?;
@@ -526,6 +528,15 @@ impl Queue {
         let age = sub.config.max_age_ms?;
         let expires_at = topic.index.reaches_age_at(offset, age)?;
         (expires_at <= now || offset < sub.age_floor).then_some(DeadReason::MaxAge)
+    }
+
+    /// Returns the number of deliveries after which the message is dead-lettered.
+    fn max_deliveries(&self, sub: &Subscription, offset: u64, retry: &Retry) -> u32 {
+        // Most messages are far from the limit, and need no lookup of their overrides.
+        if retry.deliveries < sub.config.max_deliveries || !self.has_level(Level::Accounting) {
+            return sub.config.max_deliveries;
+        }
+        policy::max_deliveries(&sub.config, self.overrides(sub, offset, retry).max_attempts)
     }
 
     /// Returns when a message is due again: after the delay that its settlement specified, otherwise after the backoff

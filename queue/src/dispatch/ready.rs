@@ -252,6 +252,9 @@ impl Dispatcher<'_> {
         let breaker = self.sub.breaker_allowance(self.now);
         // A probe is a message that has not been tried, if there is one. A failed probe may simply be a bad message.
         self.sub.dispatch.new_first |= breaker.is_some();
+        if let Some(at) = self.sub.next_key_probe_at(self.now) {
+            self.timers.arm(Timer::Subscription(self.sub.id), at);
+        }
         let mut count = u64::MAX;
         for allowance in breaker.into_iter().chain(self.sub.rate_allowance(self.now)) {
             count = count.min(allowance.count);

@@ -21,6 +21,7 @@ use crate::record::LeaseKind;
 use crate::snapshot::RestoreError;
 use crate::state::dedup::Producer;
 use crate::state::dirty::{self, SETS_SHIFT};
+use crate::state::flow::Flow;
 use crate::state::labelled::Labelled;
 use crate::state::lanes::{Lanes, Layout, Progress};
 use crate::state::lease::{LeaseRun, Term};
@@ -158,7 +159,8 @@ impl Queue {
             }
             (15, _) if id == dirty::lanes(sub, 0) => self.read_lanes(sub, decode(id, bytes)?)?,
             (15, _) if id == dirty::flow(sub, 0) => {
-                self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.flow = decode(id, bytes)?;
+                let flow = Flow::decode(bytes).ok_or(RestoreError::Chunk { chunk: id })?;
+                self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.flow = flow;
             }
             (15, _) => {
                 let labelled: Labelled = decode(id, bytes)?;

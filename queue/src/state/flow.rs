@@ -3,6 +3,9 @@
 //! Only `apply` changes this state (`apply/flow.rs`), so a restart, a failover or a seek grants no new burst and closes
 //! no breaker. Snapshots store it as it is.
 
+mod delivery_order;
+mod keys;
+
 use std::collections::BTreeSet;
 
 use millpond_protocol::Timestamp;
@@ -10,6 +13,10 @@ use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::{MAX_RETRYING_DEFAULT, SubscriptionRules};
 use serde::{Deserialize, Serialize};
 
+pub use self::delivery_order::DeliveryOrder;
+#[cfg(test)]
+pub use self::keys::KEY_OUTAGES_MAX;
+pub use self::keys::KeyBreakers;
 use super::session::Session;
 use super::subscription::Subscription;
 
@@ -31,7 +38,7 @@ pub struct Flow {
     pub full_at_ns: u64,
     /// The messages that have failed since the last ack. Fewer than `breaker_after`.
     pub failing: BTreeSet<u64>,
-    /// The offset after the message that was acknowledged last.
+    /// The offset after the message that was acknowledged last. `order` replaces it from level 2 on.
     pub acked_end: u64,
     /// Unacknowledged messages whose breaker code has opened the breaker.
     pub openers: BTreeSet<u64>,
@@ -39,6 +46,32 @@ pub struct Flow {
     pub outage: Option<Outage>,
     /// The limit on leases after an outage, until it has grown to `max_in_flight`.
     pub ramp: Option<u32>,
+    #[serde(skip)]
+    pub order: DeliveryOrder,
+    #[serde(skip)]
+    pub keys: KeyBreakers,
+}
+
+impl Flow {
+    /// Returns the snapshot chunk. The fields of level 2 follow the others, unless they are empty.
+    pub fn encode(&self) -> Vec<u8> {
+        let is_first_level =
+            self.order == DeliveryOrder::default() && self.keys == KeyBreakers::default();
+        let bytes = match is_first_level {
+            true => postcard::to_allocvec(self),
+            false => postcard::to_allocvec(&(self, &self.order, &self.keys)),
+        };
+        bytes.expect("encoding into memory cannot fail")
+    }
+
+    /// Decodes a snapshot chunk. Returns `None` if it is invalid.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (mut flow, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
+        if !rest.is_empty() {
+            (flow.order, flow.keys) = postcard::from_bytes(rest).ok()?;
+        }
+        Some(flow)
+    }
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +96,22 @@ impl Outage {
             probe: None,
             successes: 0,
         }
+    }
+
+    /// Notes a probe. One that ends without a verdict, such as one that is released, is not followed at once by another.
+    pub fn begin_probe(&mut self, lease: LeaseName, now: Timestamp) {
+        self.probe = Some(lease);
+        self.probe_at = now.plus_ms(self.wait_ms);
+    }
+
+    pub fn double_wait(&mut self) {
+        self.wait_ms = self.wait_ms.max((self.wait_ms * 2).min(PROBE_MS_MAX));
+    }
+
+    /// Notes a probe that has failed.
+    pub fn fail_probe(&mut self, now: Timestamp) {
+        self.successes = 0;
+        self.probe_at = now.plus_ms(self.wait_ms);
     }
 
     /// Returns whether the outage has lasted so long that failed probes cost attempts again.
@@ -177,20 +226,30 @@ impl Subscription {
         Some(Allowance { count, more_at })
     }
 
-    /// Returns `None` while the breaker is closed.
+    /// Returns `None` unless the breaker is open for the whole subscription.
     pub fn breaker_allowance(&self, now: Timestamp) -> Option<Allowance> {
         let outage = self.flow.outage?;
-        let is_probing = self.dispatch.count > 0 || self.has_probe();
+        let is_probing = self.dispatch.count > 0 || self.has_probe(&outage);
         Some(Allowance {
             count: u64::from(!is_probing && outage.probe_at <= now),
             more_at: Some(outage.probe_at).filter(|at| !is_probing && *at > now),
         })
     }
 
-    /// Returns whether a probe is leased.
-    pub fn has_probe(&self) -> bool {
-        let probe = self.flow.outage.and_then(|outage| outage.probe);
-        probe.is_some_and(|probe| {
+    /// Returns the outage of the whole subscription, and those of single keys.
+    pub fn outages(&self) -> impl Iterator<Item = &Outage> + Clone {
+        let of_keys = self.flow.keys.outages.values();
+        self.flow.outage.iter().chain(of_keys)
+    }
+
+    /// Returns whether an outage allows another probe at `now`.
+    pub fn may_probe(&self, outage: &Outage, now: Timestamp) -> bool {
+        outage.probe_at <= now && !self.has_probe(outage)
+    }
+
+    /// Returns whether an outage's probe is leased.
+    pub fn has_probe(&self, outage: &Outage) -> bool {
+        outage.probe.is_some_and(|probe| {
             let run = self.leases.get(probe.offset.0);
             run.is_some_and(|run| run.delivery == probe.delivery.0)
         })

@@ -8,7 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use millpond_protocol::{SessionId, Timestamp};
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::{Delivery, Offset, SessionId, Timestamp};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default)]
@@ -44,6 +45,14 @@ pub struct Term {
 }
 
 impl LeaseRun {
+    /// Returns the name of this run's lease on one message.
+    pub fn name_of(&self, offset: u64) -> LeaseName {
+        LeaseName {
+            offset: Offset(offset),
+            delivery: Delivery(self.delivery),
+        }
+    }
+
     fn is_like(&self, other: &Self) -> bool {
         (self.session, self.delivery, self.started_at, self.term)
             == (other.session, other.delivery, other.started_at, other.term)

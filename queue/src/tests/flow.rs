@@ -1,5 +1,7 @@
 //! The rate limit, the circuit breaker, and the explanations of waiting messages.
 
+mod out_of_order;
+
 use millpond_protocol::SubscriptionMode;
 use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::SubscriptionRules;

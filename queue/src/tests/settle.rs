@@ -1,5 +1,6 @@
 //! Acks, nacks, rejects and releases, including late and repeated ones, and pause and seek.
 
+use millpond_protocol::control::DeadReason;
 use millpond_protocol::control::MessageState;
 use millpond_protocol::policy::{Backoff, SubscriptionPatch};
 
@@ -473,4 +474,28 @@ fn an_ack_counts_although_the_lease_was_lost_in_a_crash() {
         late(MessageState::Leased),
         "a newer lease is untouched"
     );
+}
+
+#[test]
+fn a_messages_own_attempts_may_exceed_the_default_delivery_limit() {
+    for (level, failures, reason) in [
+        (crate::Level::NEWEST, 150, DeadReason::MaxAttempts),
+        (crate::Level::First, 100, DeadReason::MaxDeliveries),
+    ] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        let message = Message {
+            max_attempts: 150,
+            ..Message::new("x")
+        };
+        rig.publish_messages(topic, &[message]);
+        rig.consumer(sub, 1, 1_000);
+        while let [got] = rig.run()[..] {
+            rig.nack(sub, 1, 0, got.delivery);
+            rig.wait(600_000);
+        }
+        let (_, letter) = &rig.dead_letters("t", "s")[0];
+        assert_eq!((letter.failures, letter.reason), (failures, reason));
+    }
 }

@@ -120,6 +120,11 @@ impl Queue {
             let text = "it may have crashed a consumer, so it goes only to a consumer that holds nothing else";
             reasons.push(reason("suspect", text, None));
         }
+        if sub.flow.outage.is_none() && sub.key_in_outage(offset).is_some() {
+            let text = "the circuit breaker is open for its key, which gets only probes until one succeeds";
+            let resume = format!("millpond subscription resume {} {}", topic.name, sub.name);
+            reasons.push(reason("breaker_open", text, Some(resume)));
+        }
         if (retry.is_none() || sub.lanes.is_some()) && self.store.holds_deliveries() {
             reasons.push(reason("broker", super::TABLES_FULL, None));
         }

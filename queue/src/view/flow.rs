@@ -4,6 +4,7 @@ use millpond_protocol::call::BreakerStatus;
 use millpond_protocol::{SessionId, SubscriptionId, Timestamp};
 
 use crate::queue::Queue;
+use crate::state::flow::Outage;
 
 impl Queue {
     /// Returns whether this subscription's deliveries must wait until their leases are durable.
@@ -14,7 +15,7 @@ impl Queue {
             .is_some_and(|sub| sub.is_throttled() || sub.lanes.is_some())
     }
 
-    /// Returns whether a subscription's circuit breaker is open or half-open.
+    /// Returns whether a subscription's circuit breaker is open or half-open for all of its keys.
     #[must_use]
     pub fn is_breaker_open(&self, id: SubscriptionId) -> bool {
         let sub = self.subscriptions.get(&id);
@@ -36,18 +37,23 @@ impl Queue {
             .subscriptions
             .get(&id)
             .filter(|sub| sub.rules.has_breaker())?;
-        let outage = sub.flow.outage;
+        // The outage of the whole subscription hides those of its keys.
+        let shown = sub.flow.outage.map_or(usize::MAX, |_| 1);
+        let outages = sub.outages().take(shown);
+        let is_half_open = |outage: &Outage| outage.successes > 0 || sub.has_probe(outage);
         let mut status = BreakerStatus::default();
-        status.state = match outage {
+        status.opened_at = outages.clone().map(|outage| outage.since).min();
+        status.state = match status.opened_at {
             None => "closed",
-            Some(outage) if outage.successes > 0 || sub.has_probe() => "half_open",
+            Some(_) if outages.clone().all(is_half_open) => "half_open",
             Some(_) => "open",
         }
         .to_owned();
-        status.opened_at = outage.map(|outage| outage.since);
-        status.next_probe_at = outage
-            .filter(|_| !sub.has_probe())
-            .map(|outage| outage.probe_at);
+        if sub.flow.outage.is_none() && sub.has_key_outages() {
+            status.open_keys = Some(sub.flow.keys.outages.len() as u32);
+        }
+        let waiting = outages.filter(|outage| !sub.has_probe(outage));
+        status.next_probe_at = waiting.map(|outage| outage.probe_at).min();
         status.in_flight_limit = sub.flow.ramp;
         Some(status)
     }

@@ -16,7 +16,9 @@ use crate::state::*;
 pub struct Breaker {
     /// The messages that have failed since the last ack.
     failing: BTreeSet<u64>,
-    last_acked: Option<u64>,
+    /// The leases that were granted under `breaker_after`, in order, and how many of them precede one that was acknowledged.
+    delivered: Vec<LeaseName>,
+    overtaken: Option<usize>,
     /// Messages whose code has opened the breaker, and so cannot open it again.
     openers: BTreeSet<u64>,
     pub outage: Option<Outage>,
@@ -71,6 +73,7 @@ impl Model {
         };
         if sub.rules.breaker_after.is_none() {
             sub.breaker.failing.clear();
+            (sub.breaker.delivered, sub.breaker.overtaken) = (Vec::new(), None);
         }
         if !sub.rules.has_breaker() && std::mem::take(&mut sub.breaker).outage.is_some() {
             self.reached.insert(Rule::BreakerRemoved);
@@ -101,20 +104,33 @@ impl Model {
         if sub.rules.rate_per_hour.is_some() {
             sub.spending.grants.push(stamp);
         }
+        if sub.rules.breaker_after.is_some() {
+            sub.breaker.delivered.push(lease);
+        }
         if let Some(outage) = &mut sub.breaker.outage {
             (outage.probe, outage.probe_at) = (Some(lease), stamp.plus_ms(outage.wait_ms));
         }
     }
 
-    /// Updates the breaker for a message that has just been acknowledged.
-    pub fn note_ack(&mut self, id: SubscriptionId, offset: u64, applied: &Applied<'_>) {
+    /// Updates the breaker for a message that has just been acknowledged. `held` is its lease, unless that had ended.
+    pub fn note_ack(
+        &mut self,
+        id: SubscriptionId,
+        offset: u64,
+        held: Option<LeaseName>,
+        applied: &Applied<'_>,
+    ) {
         let sub = self.subs.get_mut(&id).unwrap();
         if !sub.rules.has_breaker() {
             return;
         }
         let breaker = &mut sub.breaker;
         breaker.failing.clear();
-        breaker.last_acked = Some(offset);
+        let position = breaker
+            .delivered
+            .iter()
+            .rposition(|lease| Some(*lease) == held);
+        breaker.overtaken = breaker.overtaken.max(position);
         breaker.openers.remove(&offset);
         let grown = breaker.ramp.map(|limit| limit + 1);
         breaker.ramp = grown.filter(|limit| *limit < sub.config.max_in_flight);
@@ -215,8 +231,8 @@ impl Model {
             });
             return opens;
         }
-        let is_first_delivery = item.leases.len() == item.leases_before_seek + 1;
-        let is_overtaken = is_first_delivery && sub.breaker.last_acked >= Some(offset);
+        let position = sub.breaker.delivered.iter().rposition(|it| *it == lease);
+        let is_overtaken = position < sub.breaker.overtaken;
         if let Some(after) = sub.rules.breaker_after.filter(|_| !is_overtaken) {
             sub.breaker.failing.insert(offset);
             if sub.breaker.failing.len() >= after as usize {

@@ -430,7 +430,7 @@ impl Model {
             None => {
                 item.state = State::Acked;
                 self.counts.acked += 1;
-                self.note_ack(id, offset, applied);
+                self.note_ack(id, offset, held.then_some(lease), applied);
             }
             Some(SettleOutcome::Nack { delay_ms, code, .. }) => {
                 self.fail(id, offset, FailureKind::Nack, *code, *delay_ms, applied)

@@ -179,10 +179,13 @@ impl Model {
             _ => {}
         }
         let item = self.item(id, lease.offset.0);
+        // A restored lease was no new delivery.
+        let held = item.lease().filter(|_| !item.is_restored);
+        let held = held.map(|(_, delivery)| name(lease.offset.0, delivery));
         item.end(Some(Ending::Ack));
         item.state = State::Acked;
         self.counts.acked += 1;
-        self.note_ack(id, lease.offset.0, applied);
+        self.note_ack(id, lease.offset.0, held, applied);
         Ok(())
     }
 

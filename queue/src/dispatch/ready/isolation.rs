@@ -26,7 +26,9 @@ impl Dispatcher<'_> {
         let isolated = self.sub.retries.isolated();
         let available = || {
             let due = isolated.keys(self.isolated_from..=end);
-            due.filter(|(_, offset)| self.is_retry_available(*offset))
+            due.filter(|(_, offset)| {
+                self.is_retry_available(*offset) && self.sub.key_outage_admits(*offset, self.now)
+            })
         };
         let next = available().find(|(_, offset)| self.sub.lanes_admit(*offset));
         if next.is_none()

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use millpond_protocol::Timestamp;
+
 use super::{Dispatcher, ReadyRange, push};
 use crate::effect::Proposal;
 use crate::limits::LANE_SKIPS_MAX;
@@ -84,7 +86,7 @@ impl Dispatcher<'_> {
 
         let mut walk = std::mem::take(&mut self.walk);
         if self.sub.flow.outage.is_some() {
-            walk = Walk::for_probe(self.sub, lanes);
+            walk = Walk::for_probe(self.sub, lanes, self.now);
         }
         let mut offsets = Vec::new();
         while (offsets.len() as u64) < share
@@ -124,6 +126,13 @@ impl Dispatcher<'_> {
         while walk.skips < LANE_SKIPS_MAX {
             let (turn, mut cursor) = walk.next_turn(lanes, self.sub.key_leases_max())?;
             let (key, is_ordered) = (cursor.key, lanes.layout.orders(cursor.key));
+            if self.sub.has_key_outage(key) {
+                let probe = self.sub.key_probe_turn(key, self.now);
+                let is_probe = probe.is_some_and(|probe| probe.priority() == cursor.lane.priority);
+                if !is_probe || walk.given.contains_key(&key) {
+                    continue;
+                }
+            }
             let next = match is_ordered {
                 true => cursor.next_in_order,
                 false => self.next_in_lane(&mut cursor, lanes),
@@ -166,11 +175,11 @@ impl Dispatcher<'_> {
             next.map(|entry| (entry, true))
         };
         // A probe is a message that has not been tried, if there is one.
-        let ((position, offset), is_retry) =
-            match lane.is_retry_next && self.sub.flow.outage.is_none() {
-                true => retry().or_else(new)?,
-                false => new().or_else(retry)?,
-            };
+        let is_probe = self.sub.flow.outage.is_some() || self.sub.has_key_outage(key);
+        let ((position, offset), is_retry) = match lane.is_retry_next && !is_probe {
+            true => retry().or_else(new)?,
+            false => new().or_else(retry)?,
+        };
         match is_retry {
             true => cursor.retries_from = position + 1,
             false => cursor.main_from = position + 1,
@@ -183,7 +192,8 @@ impl Dispatcher<'_> {
 impl Walk {
     /// Returns a walk that starts with the lane that a probe should come from: the first with an untried message, or else
     /// the one that has waited longest. A message that always fails must not be every probe, whatever its priority.
-    fn for_probe(sub: &Subscription, lanes: &Lanes) -> Self {
+    /// Keys that have an outage of their own come last.
+    fn for_probe(sub: &Subscription, lanes: &Lanes, now: Timestamp) -> Self {
         let candidates = sub.probe_candidates();
         let may_start = !sub.dispatch.awaits_fewer_retries;
         let untried = candidates
@@ -191,8 +201,9 @@ impl Walk {
             .find(|(_, is_untried)| *is_untried && may_start);
         let oldest = || candidates.iter().min_by_key(|(turn, _)| turn.ticket);
         let mut walk = Self::default();
-        if let Some((turn, _)) = untried.or_else(oldest) {
-            walk.from = *turn;
+        let chosen = untried.or_else(oldest).map(|(turn, _)| *turn);
+        if let Some(turn) = chosen.or_else(|| sub.most_overdue_key_probe(now)) {
+            walk.from = turn;
             walk.read_turn(lanes, u32::MAX);
             // It moves before every other turn. Those follow in case it has nothing that may be delivered.
             let chosen = walk.open.pop_first();

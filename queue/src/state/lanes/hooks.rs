@@ -72,8 +72,8 @@ impl Subscription {
         row.is_none_or(|row| row.leases < self.key_leases_max())
     }
 
-    /// Returns the turns from which a circuit breaker's probe is chosen: the first few of each priority. With each comes
-    /// whether its lane offers a message that was never delivered.
+    /// Returns the turns from which a circuit breaker's probe is chosen: the first few of each priority, among the keys
+    /// without an outage of their own. With each comes whether its lane offers a message that was never delivered.
     pub fn probe_candidates(&self) -> Vec<(Turn, bool)> {
         let Some(lanes) = &self.lanes else {
             return Vec::new();
@@ -93,6 +93,7 @@ impl Subscription {
             lanes
                 .turns
                 .range(first_of(rank)..first_of(rank + 1))
+                .filter(|(_, key)| !self.has_key_outage(**key))
                 .take(PROBE_CANDIDATES)
         };
         let turns = (0..PRIORITIES as u8)
@@ -187,7 +188,8 @@ impl Subscription {
             end: offset + 1,
             ..run
         };
-        let Some(lanes) = &self.lanes else {
+        let lanes = self.lanes.as_ref();
+        let Some(lanes) = lanes.filter(|_| self.key_outage_admits(offset, now)) else {
             return false;
         };
         // One visibility take may have several consecutive messages of an ordered key.
@@ -203,6 +205,7 @@ impl Subscription {
             self.delivery_top = self.delivery_top.max(run.delivery);
             self.leases.insert(run);
         }
+        self.note_key_probe(run.name_of(offset), now);
         if let Some(lanes) = &mut self.lanes {
             lanes.set_stage(offset, Stage::Leased);
             if is_batch {

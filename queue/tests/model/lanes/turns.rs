@@ -33,7 +33,8 @@ impl Sub {
         }
         let horizon = self.woken_at.take().unwrap_or(now);
         // A probe is chosen by other rules.
-        if !self.has_lanes() || core.is_breaker_open(self.id) {
+        let breaker = core.breaker_status(self.id);
+        if !self.has_lanes() || breaker.is_some_and(|status| status.opened_at.is_some()) {
             return;
         }
         let has_any = |offset, codes: &[&str]| {

@@ -123,7 +123,13 @@ export interface Row extends Subscription {
   counters: Counters;
   last_dead_at: string | null;
   last_take_at: string | null;
-  breaker?: { state: string; opened_at: string | null; next_probe_at: string | null; in_flight_limit: number | null };
+  breaker?: {
+    state: string;
+    opened_at: string | null;
+    next_probe_at: string | null;
+    in_flight_limit: number | null;
+    open_keys: number | null;
+  };
 }
 
 export interface Activity extends Row {

@@ -28,9 +28,10 @@ export function finding(sub, problem) {
   const letters = plural(sub.dead, "dead letter");
   switch (problem) {
     case "breaker_open": {
-      const { opened_at: opened, next_probe_at: probe } = sub.breaker ?? {};
+      const { opened_at: opened, next_probe_at: probe, open_keys: keys } = sub.breaker ?? {};
       const next = probe && relative(probe).startsWith("in") ? `, the next ${relative(probe)}` : "";
-      const text = `The circuit breaker opened ${relative(opened ?? "")}. Only probes are delivered${next}.`;
+      const scope = keys ? ` for ${plural(keys, "key")}` : "";
+      const text = `The circuit breaker opened ${relative(opened ?? "")}. Only probes are delivered${scope}${next}.`;
       return { tone: "bad", label: "Breaker open", text, href };
     }
     case "new_dead_letters": {

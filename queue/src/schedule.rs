@@ -108,6 +108,8 @@ impl Queue {
         row: ScheduleRow,
         now: Timestamp,
     ) -> Result<SchedulePlan, WireError> {
+        let is_running = || row.offsets().any(|at| self.is_unfinished(topic, at));
+        let overlaps = row.schedule.skips_overlap && is_running();
         let mut schedule = row.schedule;
         let progress = &mut schedule.progress;
         let mut message = None;
@@ -119,11 +121,12 @@ impl Queue {
             }
             if schedule.skips_missed && now > slot.plus_ms(LATE_MS_MAX) {
                 counts.missed += 1;
-            } else if schedule.skips_overlap && self.is_unfinished(topic, row.last_offset) {
+            } else if overlaps {
                 counts.overlap += 1;
             } else {
                 // A full topic is found out before the message is read from disk.
                 let usage = Usage::of(1, schedule.message_bytes.into());
+                crate::admit::check_size(&self.topics[&topic], usage.bytes)?;
                 self.check_capacity(&self.topics[&topic], usage)?;
                 message = Some(self.admit_scheduled::<C>(&row.name, topic, slot, &[])?);
                 counts.fired += 1;
@@ -134,8 +137,9 @@ impl Queue {
     }
 
     /// Returns whether a subscription has yet to finish a message. Without subscriptions, it is unfinished while kept.
-    fn is_unfinished(&self, topic: TopicId, offset: Option<Offset>) -> bool {
-        let (Some(topic), Some(Offset(offset))) = (self.topics.get(&topic), offset) else {
+    /// `apply` decides by this too.
+    pub(crate) fn is_unfinished(&self, topic: TopicId, Offset(offset): Offset) -> bool {
+        let Some(topic) = self.topics.get(&topic) else {
             return false;
         };
         match topic.subscriptions.is_empty() {

@@ -4,11 +4,15 @@ use millpond_protocol::{Offset, TopicId};
 
 use super::unknown_topic;
 use crate::effect::Outcome;
+use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{ScheduleChange, ScheduleRecord};
 use crate::schedule::unknown_schedule;
 use crate::state::schedule::{MessageRow, ScheduleRow};
+
+/// The number of unfinished messages that a schedule remembers apart from its last. Records depend on it.
+const EARLIER_RUNS_MAX: usize = 100;
 
 impl Queue {
     pub(crate) fn apply_schedule(&mut self, at: RecordMeta, record: &ScheduleRecord) -> Outcome {
@@ -43,6 +47,7 @@ impl Queue {
             }
             (None, _) => return Outcome::Error(unknown_schedule(name)),
         };
+        let unfinished = self.unfinished_runs(record, id);
         let topic = self.topics.get_mut(&record.topic).expect("checked above");
         let (tables, totals) = (&mut topic.schedules, &mut self.slot_counts);
         match &record.change {
@@ -53,7 +58,8 @@ impl Queue {
                 let row = ScheduleRow {
                     name: name.to_owned(),
                     schedule: schedule.clone(),
-                    last_offset: old.and_then(|row| row.last_offset),
+                    last_offset: old.as_ref().and_then(|row| row.last_offset),
+                    earlier_offsets: old.map(|row| row.earlier_offsets).unwrap_or_default(),
                 };
                 tables.rows.insert_new(id, row);
                 if let Some(message) = message {
@@ -69,11 +75,40 @@ impl Queue {
                     totals.add_growth(row.schedule.progress.counts, progress.counts);
                     row.schedule.progress = *progress;
                     row.last_offset = offset.map(Offset).or(row.last_offset);
+                    if let Some(unfinished) = unfinished {
+                        row.earlier_offsets = unfinished;
+                    }
                 });
             }
             ScheduleChange::Delete => self.remove_schedule(name),
         }
         Outcome::Done
+    }
+
+    /// Returns a schedule's unfinished messages if the record adds another, which may finish before they do.
+    fn unfinished_runs(&self, record: &ScheduleRecord, id: u64) -> Option<Vec<Offset>> {
+        let ScheduleChange::Advance {
+            has_published: true,
+            ..
+        } = record.change
+        else {
+            return None;
+        };
+        let topic = self.topics.get(&record.topic);
+        let row = topic
+            .filter(|_| self.has_level(Level::Accounting))?
+            .schedules
+            .rows
+            .get(id)?;
+        let unfinished = row
+            .offsets()
+            .filter(|at| self.is_unfinished(record.topic, *at));
+        let mut unfinished: Vec<_> = unfinished.collect();
+        if unfinished.len() > EARLIER_RUNS_MAX {
+            // The last to finish is usually the newest, or else an old one that is stuck.
+            unfinished.remove(EARLIER_RUNS_MAX / 2);
+        }
+        Some(unfinished)
     }
 
     fn remove_schedule(&mut self, name: &str) {

@@ -66,6 +66,16 @@ pub struct ScheduleRow {
     pub name: String,
     pub schedule: Schedule,
     pub last_offset: Option<Offset>,
+    /// Its earlier messages that were unfinished when the last one was published, oldest first. Empty below level 2.
+    #[serde(skip)]
+    pub earlier_offsets: Vec<Offset>,
+}
+
+impl ScheduleRow {
+    /// Returns the schedule's messages that may be unfinished, oldest first.
+    pub fn offsets(&self) -> impl Iterator<Item = Offset> {
+        self.earlier_offsets.iter().copied().chain(self.last_offset)
+    }
 }
 
 impl Row for ScheduleRow {
@@ -73,14 +83,22 @@ impl Row for ScheduleRow {
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.value(self);
+        if !self.earlier_offsets.is_empty() {
+            out.value(&self.earlier_offsets);
+        }
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
-        input.value()
+        let mut row: Self = input.value()?;
+        if !input.0.is_empty() {
+            row.earlier_offsets = input.value()?;
+        }
+        Some(row)
     }
 
     fn heap_bytes(&self) -> usize {
         self.name.len()
+            + size_of_val(&*self.earlier_offsets)
             + match &self.schedule.timing {
                 Timing::Every { .. } => 0,
                 Timing::Cron { expression, zone } => expression.len() + zone.len(),

@@ -10,7 +10,7 @@ use millpond_protocol::limits::{SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_MAX};
 
 use super::snapshot::tables::Disk;
 use super::*;
-use crate::{Calendar, Loss, SchedulePlan};
+use crate::{Calendar, Level, Loss, SchedulePlan};
 
 /// The calendar of tests that use only intervals.
 struct NoCron;
@@ -59,6 +59,15 @@ impl Rig {
         assert_eq!(self.apply(plan.record()), Outcome::Done);
     }
 
+    fn run_now(&mut self) {
+        let target = ScheduleName {
+            name: "s".to_owned(),
+            topic: None,
+        };
+        let plan = self.queue.plan_schedule_run::<NoCron>(&target, self.now);
+        self.apply_plan(&plan.unwrap());
+    }
+
     /// Lets a second pass, and fires the schedule that is due.
     fn tick(&mut self) -> ScheduleDetails {
         self.wait(1_000);
@@ -92,6 +101,47 @@ fn a_slot_overlaps_until_every_subscription_has_finished_the_last_message() {
     }
     let after = rig.tick();
     assert_eq!((after.fired, after.last_offset), (2, Some(Offset(1))));
+}
+
+#[test]
+fn a_slot_overlaps_any_unfinished_message_of_its_schedule() {
+    // One slot and two runs by hand, of which one is still running.
+    for (level, running) in [
+        (Level::NEWEST, 0),
+        (Level::NEWEST, 1),
+        (Level::NEWEST, 2),
+        (Level::First, 0),
+    ] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "a");
+        rig.schedule("s", topic, each_second().overlap(Overlap::Skip))
+            .unwrap();
+        rig.tick();
+        rig.run_now();
+        rig.run_now();
+        rig.consumer(sub, 1, 3);
+        assert_eq!(rig.offsets(), [0, 1, 2]);
+        for offset in (0..3).filter(|offset| *offset != running) {
+            rig.ack(sub, 1, offset, 1);
+        }
+        rig.restart_from_snapshot();
+        // The first level remembers only the last message.
+        let skips = u64::from(level > Level::First);
+        assert_eq!(rig.tick().dropped_overlap, skips);
+        rig.ack(sub, 1, running, 1);
+        assert_eq!(rig.tick().fired, 2);
+    }
+}
+
+#[test]
+fn a_schedule_remembers_its_oldest_and_its_newest_unfinished_messages() {
+    let mut rig = Rig::large();
+    let topic = rig.topic("t");
+    rig.schedule("s", topic, each_second()).unwrap();
+    (0..300).for_each(|_| rig.run_now());
+    let (_, row) = rig.queue.schedule_row("s").unwrap();
+    assert!(row.offsets().eq((0..50).chain(249..300).map(Offset)));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Admission: whether a topic accepts a publish. The owner of the log asks before it writes the record.
 //!
-//! A publish is refused permanently if one of its messages is larger than the topic's limit or could never be
+//! A publish is refused permanently if it cannot be split to fit into the empty topic or has a message that could never be
 //! delivered, and temporarily if the topic is full. A refused publish never reaches the log, so these rules can change
 //! without changing how a log is replayed. Fencing, sequences and offsets are still decided by `apply`.
 
@@ -32,7 +32,7 @@ impl Queue {
             return Ok(());
         };
         let new = views(publish.messages).filter(|m| m.sequence() > producer.last);
-        self.check_messages(topic, new)
+        self.check_messages(topic, new, Batching::Divisible)
     }
 
     /// Checks a publish without a producer as [`check_publish`](Self::check_publish) does. If it passes, returns its
@@ -42,7 +42,7 @@ impl Queue {
         publish: PublishRecord<'a>,
     ) -> Result<Record<'a>, WireError> {
         if let Some(topic) = self.topics.get(&publish.topic) {
-            self.check_messages(topic, views(publish.messages))?;
+            self.check_messages(topic, views(publish.messages), Batching::ATOMIC)?;
         }
         self.admit(publish);
         Ok(Record::Append(publish))
@@ -52,6 +52,7 @@ impl Queue {
         &self,
         topic: &Topic,
         messages: impl Iterator<Item = MessageView<'a>>,
+        batching: Batching,
     ) -> Result<(), WireError> {
         let mut new = Usage::default();
         let mut max_age = None;
@@ -64,7 +65,17 @@ impl Queue {
             }
             new += Usage::of(1, size);
         }
-        self.check_capacity(topic, new)
+        match batching {
+            Batching::Atomic { freed } => {
+                check_batch_size(topic, new)?;
+                self.check_capacity(topic, new - freed)
+            }
+            Batching::Divisible => {
+                // This code makes every client halve its frames. At a permanent error they would send each message alone.
+                check_batch_size(topic, new).map_err(|error| full(error.message))?;
+                self.check_capacity(topic, new)
+            }
+        }
     }
 
     /// Returns the record for a publish that passed [`check_publish`](Self::check_publish), and reserves its share of
@@ -86,7 +97,10 @@ impl Queue {
     pub(crate) fn check_capacity(&self, topic: &Topic, new: Usage) -> Result<(), WireError> {
         let config = &topic.config;
         let fits = |held: Usage| !(held + topic.admitted + new).exceeds(config);
-        if new.messages == 0 || config.on_limit != OnLimit::RefusePublish || fits(topic.stored()) {
+        if new == Usage::default()
+            || config.on_limit != OnLimit::RefusePublish
+            || fits(topic.stored())
+        {
             return Ok(());
         }
         // Dead letters that no subscription will read are left out: no consumer could make room there.
@@ -97,8 +111,7 @@ impl Queue {
             true => "it has no subscription, so create one or raise the limit",
             false => "wait until consumers catch up, or raise the limit",
         };
-        let text = format!("the topic has reached its limit; {advice}");
-        Err(WireError::new(ErrorCode::BacklogLimit, text).retry_after(FULL_RETRY_MS))
+        Err(full(format!("the topic has reached its limit; {advice}")))
     }
 
     /// Returns the age up to which some subscription still delivers a message.
@@ -113,6 +126,24 @@ impl Queue {
     }
 }
 
+/// Whether the messages of a publish must be stored together.
+#[derive(Copy, Clone, Debug)]
+enum Batching {
+    /// They are a frame of a producer, which sends them in smaller frames if the topic lacks the room.
+    Divisible,
+    /// All are stored or none. `freed` is the room that their own record makes.
+    Atomic { freed: Usage },
+}
+
+impl Batching {
+    const ATOMIC: Self = Self::Atomic {
+        freed: Usage {
+            messages: 0,
+            bytes: 0,
+        },
+    };
+}
+
 /// How long a subscription lets a message wait, from the strictest to the most lenient.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum MaxAge {
@@ -120,6 +151,10 @@ enum MaxAge {
     None,
     /// A stream subscription delivers at once and ignores both delay and time to live.
     Ignored,
+}
+
+fn full(text: String) -> WireError {
+    WireError::new(ErrorCode::BacklogLimit, text).retry_after(FULL_RETRY_MS)
 }
 
 pub(crate) fn check_size(topic: &Topic, size: u64) -> Result<(), WireError> {
@@ -134,6 +169,23 @@ pub(crate) fn check_size(topic: &Topic, size: u64) -> Result<(), WireError> {
         )),
         _ => Ok(()),
     }
+}
+
+/// Refuses a batch that no amount of waiting would make room for. A limit that evicts accepts any batch.
+fn check_batch_size(topic: &Topic, batch: Usage) -> Result<(), WireError> {
+    let config = &topic.config;
+    let (size, max, unit) = match (config.max_messages, config.max_bytes) {
+        _ if config.on_limit != OnLimit::RefusePublish => return Ok(()),
+        (Some(max), _) if batch.messages > max => (batch.messages, max, "messages"),
+        (_, Some(max)) if batch.bytes > max => (batch.bytes, max, "bytes"),
+        _ => return Ok(()),
+    };
+    let text = format!(
+        "the batch has {size} {unit}, but topic {} holds at most {max}; \
+         send smaller batches or raise the topic's max {unit}",
+        topic.name
+    );
+    Err(WireError::new(ErrorCode::TooLarge, text))
 }
 
 /// Refuses a message that would expire in every subscription before its delay is over.

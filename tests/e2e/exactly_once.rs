@@ -117,7 +117,13 @@ async fn a_refused_step_returns_the_delivery_and_changes_nothing() {
         max_messages: Some(1),
         ..TopicConfig::default()
     };
-    admin.create_topic("invoices", limited).await.unwrap();
+    admin
+        .create_topic("invoices", limited.clone())
+        .await
+        .unwrap();
+    admin.create_topic("full", limited).await.unwrap();
+    let filler = admin.producer("full").open().await.unwrap();
+    filler.send(Message::new("x")).await.unwrap();
     publish(&admin, &["order"]).await;
     let mut consumer = subscribe(&client, "billing", quick_retries(1, 3)).await;
     let outputs = |last| {
@@ -127,7 +133,8 @@ async fn a_refused_step_returns_the_delivery_and_changes_nothing() {
     let mut delivery = next(&mut consumer).await;
     for (last, code) in [
         ("missing", ErrorCode::UnknownTopic),
-        ("invoices", ErrorCode::BacklogLimit),
+        ("invoices", ErrorCode::TooLarge),
+        ("full", ErrorCode::BacklogLimit),
     ] {
         let failure = delivery.ack_and_send(outputs(last)).await.unwrap_err();
         // On a slow machine, the last attempt may still be in flight at the timeout.

@@ -98,3 +98,25 @@ async fn dropped_messages_are_counted_per_topic() {
         "{metrics}"
     );
 }
+
+#[tokio::test]
+async fn a_producer_gets_a_burst_through_a_topic_that_is_smaller_than_its_batches() {
+    let (_broker, client, _) = broker().await;
+    limit(&client, 1_000, OnLimit::RefusePublish).await;
+    let mut consumer = subscribe(&client, "billing", SubscriptionConfig::default()).await;
+    let producer = producer(&client).await;
+    for nth in 0..200 {
+        drop(
+            producer
+                .enqueue(Message::new(nth.to_string()))
+                .await
+                .unwrap(),
+        );
+    }
+    for nth in 0..200 {
+        let delivery = next(&mut consumer).await;
+        assert_eq!(crate::common::text(&delivery), nth.to_string());
+        delivery.ack().await.unwrap();
+    }
+    producer.flush().await.unwrap();
+}

@@ -6,6 +6,7 @@ use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Offset, Sequence, Timestamp, TopicId, WireError};
 
+use super::Batching;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{KeyCheck, KeyedPublish, PUBLISH_FIXED_BYTES, PublishRecord, Record, views};
@@ -43,7 +44,8 @@ impl Queue {
             check = self.find_claims(topic, unseen.clone(), now, |_, _| false);
             // `apply` has a more specific error for a producer that is fenced or unknown.
             if producer.is_some() || !publish.has_producer() {
-                self.check_unclaimed(topic, unseen, &check)?;
+                let batching = producer.map_or(Batching::ATOMIC, |_| Batching::Divisible);
+                self.check_unclaimed(topic, unseen, &check, batching)?;
             }
         }
         self.admit(publish);
@@ -66,7 +68,7 @@ impl Queue {
         topics.map(|topic| topic.claims.rows.len()).sum()
     }
 
-    /// Looks up the keys of these messages. `is_finishing` tells whether the same record finishes a message.
+    /// Looks up the keys of these messages. `is_finishing` tells whether to treat a message as finished.
     pub(super) fn find_claims<'a>(
         &self,
         topic: &Topic,
@@ -92,6 +94,7 @@ impl Queue {
         topic: &Topic,
         messages: impl Iterator<Item = (u32, MessageView<'a>)> + Clone,
         check: &KeyCheck,
+        batching: Batching,
     ) -> Result<(), WireError> {
         let is_known = |index| {
             check
@@ -102,15 +105,16 @@ impl Queue {
         let new = messages.filter(|(index, _)| !is_known(*index));
         let new = new.map(|(_, message)| message);
         // Finding the repeats within the batch is slow, and matters only if the batch would be refused with them.
-        self.check_messages(topic, new.clone()).or_else(|_| {
-            let mut seen = BTreeSet::new();
-            let is_first = |message: &MessageView<'a>| {
-                message
-                    .idempotency_key()
-                    .is_none_or(|key| seen.insert(key.bytes))
-            };
-            self.check_messages(topic, new.filter(is_first))
-        })
+        self.check_messages(topic, new.clone(), batching)
+            .or_else(|_| {
+                let mut seen = BTreeSet::new();
+                let is_first = |message: &MessageView<'a>| {
+                    message
+                        .idempotency_key()
+                        .is_none_or(|key| seen.insert(key.bytes))
+                };
+                self.check_messages(topic, new.filter(is_first), batching)
+            })
     }
 
     fn holds(

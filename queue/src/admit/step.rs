@@ -6,9 +6,12 @@ use millpond_protocol::{
     ErrorCode, Offset, SessionId, SubscriptionId, Timestamp, TopicId, WireError,
 };
 
+use super::Batching;
 use crate::queue::Queue;
 use crate::record::{Record, StepAck, StepOutput, StepRecord, views};
 use crate::state::subscription::Subscription;
+use crate::state::topic::Topic;
+use crate::state::usage::Usage;
 
 impl Queue {
     /// Returns whether `token` is the secret of this session, or `None` if the session has ended.
@@ -31,10 +34,14 @@ impl Queue {
         finishing: &BTreeSet<(SubscriptionId, Offset)>,
         now: Timestamp,
     ) -> Result<Record<'a>, WireError> {
-        // A job may publish its successor under its own unique key.
+        // A job hands its unique key on to its successor, even if other subscriptions have yet to finish it. If it is a dead
+        // letter or was redriven to its topic, the claim names the message that first had its body.
+        let source = self.subscriptions.get(&ack.subscription);
+        let acked = source.map(|sub| (sub.topic, ack.lease.offset));
+        let original = acked.map(|(topic, offset)| self.body_of(topic, offset));
         let is_finishing = |sub: &Subscription, offset| {
-            let message = (sub.id, Offset(offset));
-            message == (ack.subscription, ack.lease.offset) || finishing.contains(&message)
+            [acked, original].contains(&Some((sub.topic, Offset(offset))))
+                || finishing.contains(&(sub.id, Offset(offset)))
         };
         let (mut outputs, mut rest) = (Vec::with_capacity(topics.len()), messages);
         for &(id, count) in topics {
@@ -47,7 +54,8 @@ impl Queue {
             let topic = self.topics.get(&id).ok_or_else(missing)?;
             let own = (0..count).zip(views(rest));
             let check = self.find_claims(topic, own.clone(), now, is_finishing);
-            self.check_unclaimed(topic, own.clone(), &check)
+            let freed = self.freed_by(ack, topic);
+            self.check_unclaimed(topic, own.clone(), &check, Batching::Atomic { freed })
                 .map_err(|mut error| {
                     error.message =
                         format!("cannot publish to {:?}: {}", topic.name, error.message);
@@ -72,5 +80,24 @@ impl Queue {
             self.admit(publish);
         }
         Ok(Record::Step(Box::new(step)))
+    }
+
+    /// Returns the room that a step's ack makes in a topic. Without it, jobs that queue their successors would wait for
+    /// each other for ever once they had filled their topic.
+    fn freed_by(&self, ack: StepAck, topic: &Topic) -> Usage {
+        let offset = ack.lease.offset.0;
+        let needs_it =
+            |sub: &&Subscription| !sub.is_finished(offset) || sub.parked.contains(offset);
+        let needing = self.subscriptions_of(topic).filter(needs_it);
+        match needing.map(|sub| sub.id).eq([ack.subscription]) {
+            true => {
+                let size = topic
+                    .returned
+                    .size(offset)
+                    .or_else(|| topic.sizes.get(offset));
+                Usage::of(1, size.unwrap_or(0))
+            }
+            false => Usage::default(),
+        }
     }
 }

@@ -131,7 +131,7 @@ fn a_refused_publish_claims_nothing_and_a_repeat_needs_no_room() {
     let topic = rig.topic_with("t", config);
     assert_eq!(
         code(&rig.append_keyed(topic, &keyed("abc"))),
-        Some(ErrorCode::BacklogLimit)
+        Some(ErrorCode::TooLarge)
     );
     assert_eq!(
         acks(&rig.append_keyed(topic, &keyed("cbc"))),

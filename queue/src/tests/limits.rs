@@ -307,3 +307,35 @@ fn a_legacy_publish_is_replayed_with_the_legacy_limit_check() {
     rig.is_legacy = false;
     assert_eq!(rig.publish_messages(topic, &[of_size(20_000)]), 2);
 }
+
+#[test]
+fn a_batch_that_would_not_fit_the_empty_topic_is_refused_for_good_unless_its_producer_can_split_it()
+{
+    let size = batch(&[Message::new("x")], 1..).len() as u64;
+    for (max_messages, max_bytes) in [(Some(3), None), (None, Some(3 * size))] {
+        let mut rig = Rig::new();
+        let config = TopicConfig {
+            max_messages,
+            max_bytes,
+            ..TopicConfig::default()
+        };
+        let topic = rig.topic_with("t", config);
+        let messages = vec![Message::new("x"); 4];
+        let too_large = Some(ErrorCode::TooLarge);
+        let Outcome::PublishRefused { error, .. } = rig.try_publish(topic, &messages) else {
+            panic!("the frame was accepted");
+        };
+        assert_eq!(error.code, ErrorCode::BacklogLimit);
+        assert!(error.message.contains("smaller batches"), "{error}");
+        let bytes = batch(&messages, 1..);
+        let append = PublishRecord::without_producer(topic, 4, &bytes);
+        let refused = rig.queue.admit_append(append).unwrap_err();
+        assert_eq!(
+            (Some(refused.code), refused.retry_after_ms),
+            (too_large, None)
+        );
+        let keyed = super::claims::keyed("abcd");
+        assert_eq!(code(&rig.append_keyed(topic, &keyed)), too_large);
+        rig.publish(topic, 3);
+    }
+}

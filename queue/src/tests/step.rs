@@ -76,8 +76,11 @@ fn one_full_topic_refuses_the_whole_step_and_reserves_nothing() {
     };
     let (roomy, full) = (
         rig.topic_with("roomy", limit(2)),
-        rig.topic_with("full", limit(1)),
+        rig.topic_with("full", limit(2)),
     );
+    rig.publish(full, 1);
+    let tiny = rig.topic_with("tiny", limit(1));
+    assert_eq!(rig.step(sub, 0, &[roomy, tiny]), Err(ErrorCode::TooLarge));
     assert_eq!(
         rig.step(sub, 0, &[roomy, full]),
         Err(ErrorCode::BacklogLimit)
@@ -226,4 +229,97 @@ fn the_second_of_two_steps_in_one_group_stores_the_successor_of_a_unique_job() {
         rig.apply(step);
     }
     assert_eq!(rig.queue.topics[&topic].next, 2);
+}
+
+impl Rig {
+    /// Delivers the next message to `session`, which acknowledges it and publishes `successor` to `topic`. Returns whether
+    /// that was stored.
+    fn run_job(
+        &mut self,
+        (subscription, session): (SubscriptionId, u64),
+        topic: TopicId,
+        successor: &Message,
+    ) -> Result<bool, ErrorCode> {
+        self.grant(session, 1);
+        self.run();
+        let run = self.queue.subscriptions[&subscription]
+            .leases
+            .of(SessionId(session))[0];
+        let ack = StepAck {
+            subscription,
+            holder: SessionId(session),
+            lease: lease(run.first, run.delivery),
+        };
+        let (bytes, next) = (
+            batch(std::slice::from_ref(successor), 1..),
+            self.queue.topics[&topic].next,
+        );
+        let record =
+            self.queue
+                .admit_step(ack, &[(topic, 1)], &bytes, &Default::default(), self.now);
+        self.apply(&record.map_err(|error| error.code)?);
+        Ok(self.queue.topics[&topic].next > next)
+    }
+}
+
+#[test]
+fn a_unique_job_hands_its_key_to_one_successor_although_another_subscription_lags() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let (worker, lagging) = ((rig.sub(topic, "a"), 1), (rig.sub(topic, "b"), 2));
+    let job = Message::new("x").with_unique_key("k");
+    rig.append_keyed(topic, std::slice::from_ref(&job));
+    rig.consumer(worker.0, 1, 0);
+    rig.consumer(lagging.0, 2, 0);
+    for _ in 0..3 {
+        assert_eq!(rig.run_job(worker, topic, &job), Ok(true));
+    }
+    assert_eq!(rig.run_job(lagging, topic, &job), Ok(false));
+    rig.append_keyed(topic, std::slice::from_ref(&job));
+    assert_eq!(rig.queue.topics[&topic].next, 4);
+}
+
+#[test]
+fn a_unique_job_that_was_redriven_to_its_topic_hands_its_key_on_too() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.sub(topic, "lagging");
+    let job = Message::new("x").with_unique_key("k");
+    rig.append_keyed(topic, std::slice::from_ref(&job));
+    rig.consumer(sub, 1, 1);
+    rig.run();
+    rig.settle(sub, 1, 0, 1, reject());
+    rig.apply(&Record::Redrive {
+        topic: rig.queue.dead_topic("t", "s").unwrap(),
+        source_topic: "t",
+        subscription: "s",
+        filter: Default::default(),
+        rate_per_s: None,
+        target: millpond_protocol::control::RedriveTarget::Topic,
+    });
+    rig.run();
+    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
+}
+
+#[test]
+fn a_successor_takes_the_room_of_its_job_once_no_other_subscription_needs_that() {
+    let mut rig = Rig::new();
+    let config = TopicConfig {
+        max_messages: Some(1),
+        ..TopicConfig::default()
+    };
+    let topic = rig.topic_with("t", config);
+    let (sub, other) = (rig.sub(topic, "a"), rig.sub(topic, "b"));
+    rig.publish(topic, 1);
+    rig.consumer(sub, 1, 0);
+    rig.consumer(other, 2, 1);
+    let job = Message::new("x");
+    assert_eq!(
+        rig.run_job((sub, 1), topic, &job),
+        Err(ErrorCode::BacklogLimit)
+    );
+    rig.ack(other, 2, 0, 1);
+    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
+    assert_eq!(rig.queue.topic_usage(topic).messages, 1);
 }

@@ -116,7 +116,7 @@ fn a_refused_append_does_not_affect_the_next() {
     let message = Message::new("x");
     assert_eq!(
         rig.append(topic, &vec![message.clone(); 3]),
-        Err(ErrorCode::BacklogLimit)
+        Err(ErrorCode::TooLarge)
     );
     assert_eq!(rig.append(topic, std::slice::from_ref(&message)), Ok(0));
     assert_eq!(

@@ -445,6 +445,8 @@ impl World {
             .unwrap();
         self.subs[sub].unfinished.remove(&offset);
         let mut holding = self.holding();
+        // A job hands its unique key on, whether or not the other subscription has finished it.
+        holding.retain(|key, claimant| *claimant != offset || !self.claims[key].is_unique);
         let outcome = self.apply(&record);
         let expected = self.store(choices, &mut holding);
         let Outcome::Step { result, .. } = &outcome else {

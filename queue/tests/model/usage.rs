@@ -1,7 +1,7 @@
 //! Checks admission and the reported sizes against the model's own sums of message sizes.
 
 use millpond_protocol::policy::OnLimit;
-use millpond_protocol::{ErrorCode, TopicId};
+use millpond_protocol::{ErrorCode, ProducerKey, TopicId};
 use millpond_queue::PublishRecord;
 
 use crate::producers::Batch;
@@ -26,17 +26,25 @@ impl World {
         let new = batch.messages.iter().filter(|(number, _)| *number > last);
         let new: Vec<_> = new.map(|(_, message)| message).collect();
         let config = &self.model.topics[&publish.topic].config;
+        let exceeds = |all: &[&Message]| {
+            let bytes = all.iter().map(|message| message.bytes).sum::<u64>();
+            config
+                .max_messages
+                .is_some_and(|max| all.len() as u64 > max)
+                || config.max_bytes.is_some_and(|max| bytes > max)
+        };
         match code {
             ErrorCode::BacklogLimit => {
                 assert_eq!(config.on_limit, OnLimit::RefusePublish);
+                let can_succeed = publish.producer != ProducerKey(0) || !exceeds(&new);
+                assert!(can_succeed, "waiting would never make room");
                 let held = self.model.messages_where(publish.topic, Model::is_held);
                 let all: Vec<_> = held.chain(new).collect();
-                let bytes = all.iter().map(|message| message.bytes).sum::<u64>();
-                let is_full = config
-                    .max_messages
-                    .is_some_and(|max| all.len() as u64 > max)
-                    || config.max_bytes.is_some_and(|max| bytes > max);
-                assert!(is_full, "refused below the limit: {bytes} bytes");
+                assert!(exceeds(&all), "refused below the limit");
+            }
+            ErrorCode::TooLarge => {
+                assert_eq!(config.on_limit, OnLimit::RefusePublish);
+                assert!(exceeds(&new), "it fits into the empty topic");
             }
             ErrorCode::InvalidPolicy => assert!(new.iter().any(|message| message.delay_ms > 0)),
             other => panic!("refused with {other:?}"),

@@ -5,7 +5,7 @@
 use std::str::FromStr;
 
 use crate::call::{DecodeError, UnknownTags, Value};
-use crate::message::MessageView;
+use crate::message::{Headers, MessageView};
 
 /// Maximum number of conditions in a filter.
 pub const FILTER_CONDITIONS_MAX: usize = 16;
@@ -94,16 +94,32 @@ impl Filter {
     /// Returns whether every condition holds for the message.
     #[must_use]
     pub fn matches(&self, message: &MessageView<'_>) -> bool {
-        self.0.iter().all(|condition| condition.holds(message))
+        self.matches_with(message, &[])
+    }
+
+    /// Like [`matches`](Self::matches), for a message to which the broker adds the encoded headers `added` on delivery.
+    #[must_use]
+    pub fn matches_with(&self, message: &MessageView<'_>, added: &[u8]) -> bool {
+        self.0
+            .iter()
+            .all(|condition| condition.holds(message, added))
+    }
+
+    /// Returns whether a condition names one of the headers that the broker adds to a dead letter.
+    #[must_use]
+    pub fn tests_dead_letter_headers(&self) -> bool {
+        self.0
+            .iter()
+            .any(|condition| condition.name.starts_with("mp-dead-"))
     }
 }
 
 impl Condition {
-    fn holds(&self, message: &MessageView<'_>) -> bool {
+    fn holds(&self, message: &MessageView<'_>, added: &[u8]) -> bool {
         let value = if self.name == KEY {
             Some(message.key()).filter(|key| !key.is_empty())
         } else {
-            let mut headers = message.headers().flatten();
+            let mut headers = message.headers().chain(Headers::new(added)).flatten();
             headers.find_map(|(name, value)| (name == self.name).then_some(value))
         };
         let is_among = |list: &[String]| list.iter().any(|one| Some(one.as_bytes()) == value);

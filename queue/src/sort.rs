@@ -3,6 +3,7 @@
 //! `apply` sorts a publish from the record's own bytes if nothing before it is unsorted. Every other message must be
 //! read from the log, which is the caller's job.
 
+use std::collections::BTreeMap;
 use std::hash::Hasher;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -15,6 +16,7 @@ use crate::limits::SORT_STEP_MAX;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{LaneRecord, Record, SortedMessage};
+use crate::state::dead_letter::DeadLetter;
 use crate::state::lanes::{KeyHash, LaneId, Layout};
 use crate::state::subscription::Subscription;
 
@@ -43,7 +45,8 @@ impl Sorter {
         })
     }
 
-    pub fn sort(&self, offset: Offset, message: &MessageView<'_>) -> SortedMessage {
+    /// `added` are the encoded headers that the broker adds to the message on delivery.
+    pub fn sort(&self, offset: Offset, message: &MessageView<'_>, added: &[u8]) -> SortedMessage {
         let key = Some(message.key()).filter(|key| self.layout.uses_keys && !key.is_empty());
         let key = key.filter(|_| self.layout.is_ordered || !planted::is(Bug::FairnessIgnoresKeys));
         let uses_priorities = self.layout.uses_priorities && !planted::is(Bug::PriorityIgnored);
@@ -55,13 +58,20 @@ impl Sorter {
         SortedMessage {
             offset,
             lane: Some(lane),
-            matches: self.filter_at(offset).matches(message),
+            matches: self.filter_at(offset).matches_with(message, added),
         }
     }
 
     fn filter_at(&self, offset: Offset) -> &Filter {
         let earlier = self.earlier.iter().find(|(end, _)| offset.0 < *end);
         earlier.map_or(&self.filter, |(_, filter)| filter)
+    }
+
+    fn tests_dead_letter_headers(&self) -> bool {
+        let earlier = self.earlier.iter().map(|(_, filter)| filter);
+        earlier
+            .chain([&self.filter])
+            .any(Filter::tests_dead_letter_headers)
     }
 
     fn hash(&self, key: &[u8]) -> KeyHash {
@@ -87,6 +97,8 @@ pub struct SortStep {
     sorter: Sorter,
     /// Each message's offset, and the topic and offset of its body.
     wanted: Vec<(Offset, (TopicId, Offset))>,
+    /// The wanted messages that are dead letters, if the filter tests the headers of those.
+    dead_letters: BTreeMap<Offset, DeadLetter>,
     sorted: Vec<SortedMessage>,
 }
 
@@ -104,8 +116,20 @@ impl SortStep {
         self.bodies().next()
     }
 
+    /// Returns the dead letter that is the `nth` message still to be pushed, if the filter needs its `mp-dead-*` headers.
+    #[must_use]
+    pub fn dead_letter(&self, nth: usize) -> Option<&DeadLetter> {
+        let (offset, _) = self.wanted.get(self.sorted.len() + nth)?;
+        self.dead_letters.get(offset)
+    }
+
     /// Sorts the next message. `None` means that its body is corrupt or gone, which dead-letters it.
     pub fn push(&mut self, message: Option<&MessageView<'_>>) {
+        self.push_with(message, &[]);
+    }
+
+    /// Like [`Self::push`]. `added` are the encoded headers of the message's [dead letter](Self::dead_letter).
+    pub fn push_with(&mut self, message: Option<&MessageView<'_>>, added: &[u8]) {
         let Some(&(offset, _)) = self.wanted.get(self.sorted.len()) else {
             return;
         };
@@ -114,7 +138,7 @@ impl SortStep {
             lane: None,
             matches: true,
         };
-        let sorted = message.map(|message| self.sorter.sort(offset, message));
+        let sorted = message.map(|message| self.sorter.sort(offset, message, added));
         let mut sorted = sorted.unwrap_or(unreadable);
         sorted.matches |= planted::is(Bug::BacklogNotFiltered);
         self.sorted.push(sorted);
@@ -151,11 +175,19 @@ impl Queue {
             .keys(..)
             .chain(unsorted.take_while(|at| *at < end));
         let offsets = offsets.take(SORT_STEP_MAX).map(Offset);
+        let offsets = Vec::from_iter(offsets);
+        let sorter = Sorter::of(sub)?;
+        let dead_letters = match sorter.tests_dead_letter_headers() {
+            true => self.dead_letters_among(sub.topic, offsets.iter().copied()),
+            false => BTreeMap::new(),
+        };
         Some(SortStep {
             subscription: id,
             generation: lanes.progress.generation,
-            sorter: Sorter::of(sub)?,
+            sorter,
+            dead_letters,
             wanted: offsets
+                .into_iter()
                 .map(|at| (at, self.body_of(sub.topic, at)))
                 .collect(),
             sorted: Vec::new(),

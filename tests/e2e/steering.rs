@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use millpond_client::{
     BulkEdit, Client, DeadFilter, DeadReason, Edit, EditAction, EditResult, ErrorCode, Filter,
     JobState, JobStatus, Message, Nack, Offset, PendingState, RedriveTarget, Reject, Replacement,
-    Request, Selection, StartAt,
+    Request, Selection, StartAt, SubscriptionRules,
 };
 use tokio::time::timeout;
 
@@ -399,5 +399,51 @@ async fn an_edited_dead_letter_keeps_its_other_parts_and_survives_a_restart() {
     );
     assert_eq!(billing(&client).await.dead, 0);
     subscription.close().await;
+    broker.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn every_filter_sees_the_headers_that_a_consumer_of_dead_letters_gets() {
+    const DEAD: &str = "orders.billing.dead";
+    let (broker, client) = broker().await;
+    publish(&client, &["a", "b", "c"]).await;
+    let mut consumer = subscribe(&client, "billing", quick_retries(HOUR_MS, 1)).await;
+    for error in ["gone", "late", "gone"] {
+        let delivery = next(&mut consumer).await;
+        delivery.reject(Reject::new(error)).await.unwrap();
+    }
+    let filter = |condition| Filter::new([condition]).unwrap();
+    let selecting = |condition| Selection::all().filter(filter(condition));
+
+    // A listing of the dead-letter topic's own subscription.
+    let all = client.ensure_subscription(DEAD, "all", Default::default(), StartAt::Earliest);
+    all.await.unwrap();
+    let late = selecting("mp-dead-error=late");
+    let page = client.messages(DEAD, Some("all"), &late, Offset(0), 10);
+    let offsets = page
+        .await
+        .unwrap()
+        .messages
+        .into_iter()
+        .map(|it| it.offset.0);
+    assert_eq!(Vec::from_iter(offsets), [1]);
+
+    // A subscription's filter.
+    let rules = SubscriptionRules::new().filter(filter("mp-dead-error=gone"));
+    let created =
+        client.create_subscription_with(DEAD, "gone", Default::default(), StartAt::Earliest, rules);
+    created.await.unwrap();
+    let mut watcher = client.subscribe(DEAD, "gone").open().await.unwrap();
+    for expected in ["a", "c"] {
+        let delivery = next(&mut watcher).await;
+        assert_eq!(text(&delivery), expected);
+        delivery.ack().await.unwrap();
+    }
+
+    // A job among the dead letters.
+    for (condition, purged) in [("mp-dead-reason!=rejected", 0), ("mp-dead-offset=0,2", 2)] {
+        let job = run(&client, EditAction::Purge, selecting(condition)).await;
+        assert_eq!(job.changed, purged, "{condition}");
+    }
     broker.shutdown().await.unwrap();
 }

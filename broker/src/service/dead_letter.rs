@@ -262,7 +262,7 @@ fn from_text(text: &str) -> FailureDetails {
 
 /// Encodes the `mp-dead-*` headers in the message header layout, in at most `EXTRA_BYTES_MAX` bytes. `published_at` is
 /// `None` if the body is corrupt.
-fn headers(
+pub(super) fn headers(
     letter: &DeadLetter,
     failure: &FailureDetails,
     published_at: Option<Timestamp>,

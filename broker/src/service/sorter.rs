@@ -8,6 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{MessageView, WireError};
 use millpond_queue::SortStep;
@@ -16,6 +17,7 @@ use tokio::time::{Instant, sleep};
 use super::Context;
 use super::ask::{Ask, stopped};
 use super::body_reader::{BodyReader, SMALL_READ_BYTES_MAX};
+use super::dead_letter::{self, FailureReader};
 use super::warnings::Warnings;
 use crate::bodies::BodyError;
 use crate::memory::Class;
@@ -82,6 +84,7 @@ async fn read_bodies(context: &Context, step: &mut SortStep) -> Result<(), WireE
     // Deliveries wait for the sorter, so it asks for the memory of a large message only when it meets one.
     let mut permit = reserve(SMALL_READ_BYTES_MAX).await?;
     let mut reader = BodyReader::new(&context.bodies);
+    let mut failures = FailureReader::new(&context.bodies);
     let deadline = Instant::now() + STEP_READ_TIME;
     while let Some(body) = step.next_body() {
         let run = match reader.read_small(body, step.bodies().skip(1)).await {
@@ -95,7 +98,14 @@ async fn read_bodies(context: &Context, step: &mut SortStep) -> Result<(), WireE
         let message = run
             .as_ref()
             .and_then(|run| MessageView::split(&run.messages).ok());
-        step.push(message.as_ref().map(|(message, _)| message));
+        let added = match step.dead_letter(0) {
+            Some(letter) => {
+                let failure = failures.read(letter, |nth| step.dead_letter(nth + 1)).await;
+                dead_letter::headers(letter, &failure, run.as_ref().map(|run| run.stamp))
+            }
+            None => Bytes::new(),
+        };
+        step.push_with(message.as_ref().map(|(message, _)| message), &added);
         if Instant::now() >= deadline {
             break;
         }

@@ -143,6 +143,13 @@ impl Selection {
     /// Returns whether the conditions on the message's bytes hold.
     #[must_use]
     pub fn matches_content(&self, message: &MessageView<'_>) -> bool {
+        self.matches_content_with(message, &[])
+    }
+
+    /// Like [`matches_content`](Self::matches_content), for a message to which the broker adds the encoded headers
+    /// `added`. The filter sees them. A search does not, or a topic's name would be found in each of its dead letters.
+    #[must_use]
+    pub fn matches_content_with(&self, message: &MessageView<'_>, added: &[u8]) -> bool {
         let is_found = |text: &str| {
             let (text, payload) = (text.to_lowercase(), message.payload());
             let payload = &payload[..payload.len().min(SEARCHED_PAYLOAD_BYTES_MAX)];
@@ -151,7 +158,7 @@ impl Selection {
             let mut parts = headers.chain([message.key(), payload]);
             parts.any(|part| contains(part, &text))
         };
-        self.filter.matches(message) && self.search.as_deref().is_none_or(is_found)
+        self.filter.matches_with(message, added) && self.search.as_deref().is_none_or(is_found)
     }
 }
 

@@ -85,7 +85,7 @@ impl Queue {
                 self.sort_one(
                     at,
                     id,
-                    &sorter.sort(Offset(offset), &message),
+                    &sorter.sort(Offset(offset), &message, &[]),
                     &mut Vec::new(),
                 );
             }

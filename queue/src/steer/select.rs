@@ -1,5 +1,6 @@
 //! Finds the messages and dead letters that a selection matches, as far as the state can tell, in bounded slices.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use millpond_protocol::call::{EditResult, ListedMessage, PendingState, Selection};
@@ -100,6 +101,33 @@ impl Queue {
             candidates: Vec::new(),
             next: Offset(search.offsets.end),
         })
+    }
+
+    /// Returns the dead letters behind a slice of a subscription's messages, if the search's filter tests their headers.
+    #[must_use]
+    pub fn dead_letters_to_test(
+        &self,
+        search: &Search,
+        slice: &Selected,
+    ) -> BTreeMap<Offset, DeadLetter> {
+        let sub = match &search.collection {
+            Collection::Subscription(id) => self.subscriptions.get(id),
+            _ => None,
+        };
+        let Some(sub) = sub.filter(|_| search.selection.filter.tests_dead_letter_headers()) else {
+            return BTreeMap::new();
+        };
+        self.dead_letters_among(sub.topic, slice.candidates.iter().map(|it| it.offset))
+    }
+
+    /// Returns the dead letters at these offsets of a topic.
+    pub(crate) fn dead_letters_among(
+        &self,
+        topic: TopicId,
+        offsets: impl Iterator<Item = Offset>,
+    ) -> BTreeMap<Offset, DeadLetter> {
+        let found = |at| Some((at, self.dead_letter_at(topic, at)?.into_owned()));
+        offsets.filter_map(found).collect()
     }
 
     /// Returns whether a message that a job has selected is still unfinished, but has changed so that it no longer

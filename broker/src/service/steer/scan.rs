@@ -3,7 +3,7 @@
 //! A scan ends after a set time, so that no call takes long however few messages match. It always makes progress,
 //! and tells where to continue.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use super::query;
 use crate::bodies::Run;
 use crate::service::Context;
 use crate::service::body_reader::BodyReader;
-use crate::service::dead_letter::{FailureDetails, FailureReader};
+use crate::service::dead_letter::{self, FailureDetails, FailureReader};
 
 /// The time after which a scan stops, unless its caller sets another.
 const SCAN_TIME: Duration = Duration::from_millis(500);
@@ -27,6 +27,8 @@ pub(super) struct Scan<'a> {
     /// The number of candidates to ask the shard for.
     slice_max: usize,
     candidates: VecDeque<Candidate>,
+    /// The candidates that are dead letters, if the filter tests their headers and their rows do not have them.
+    dead_letters: BTreeMap<Offset, DeadLetter>,
     time_max: Duration,
     /// `None` until the first candidate or slice has been examined.
     deadline: Option<Instant>,
@@ -45,6 +47,7 @@ impl<'a> Scan<'a> {
             search,
             slice_max: if may_drop { usize::MAX } else { wanted },
             candidates: VecDeque::new(),
+            dead_letters: BTreeMap::new(),
             time_max: SCAN_TIME,
             deadline: None,
             bodies: BodyReader::new(&context.bodies),
@@ -64,10 +67,13 @@ impl<'a> Scan<'a> {
         while self.remainder().is_some() && self.deadline.is_none_or(|at| Instant::now() < at) {
             if self.candidates.is_empty() {
                 let (search, max) = (self.search.clone(), self.slice_max);
-                let slice = query(self.context, move |queue, now| {
-                    Ok(queue.select(&search, max, now))
+                let (slice, dead_letters) = query(self.context, move |queue, now| {
+                    let slice = queue.select(&search, max, now);
+                    let dead_letters = queue.dead_letters_to_test(&search, &slice);
+                    Ok((slice, dead_letters))
                 })
                 .await?;
+                self.dead_letters = dead_letters;
                 self.candidates = slice.candidates.into();
                 self.search.offsets.start = slice.next.0;
             }
@@ -101,13 +107,7 @@ impl<'a> Scan<'a> {
 
     /// Returns the final error and the history of the last candidate, which is `letter`.
     pub async fn failure(&mut self, letter: &DeadLetter) -> FailureDetails {
-        let following = |nth| match self.candidates.get(nth) {
-            Some(Candidate {
-                row: CandidateRow::Dead(letter),
-                ..
-            }) => Some(letter),
-            _ => None,
-        };
+        let following = |nth| dead_letter_of(self.candidates.get(nth)?, &self.dead_letters);
         let failure = match self.failure.take() {
             Some(failure) => failure,
             None => self.failures.read(letter, following).await,
@@ -136,11 +136,30 @@ impl<'a> Scan<'a> {
         if !self.search.selection.tests_content() {
             return Ok(true);
         }
-        let bytes = self
-            .body(candidate)
-            .await?
-            .map_or_else(Bytes::new, |run| run.messages);
-        let message = MessageView::split(&bytes);
-        Ok(message.is_ok_and(|(message, _)| self.search.selection.matches_content(&message)))
+        let Some(body) = self.body(candidate).await? else {
+            return Ok(false);
+        };
+        let is_tested = self.search.selection.filter.tests_dead_letter_headers();
+        let letter = dead_letter_of(candidate, &self.dead_letters).filter(|_| is_tested);
+        let added = match letter.cloned() {
+            Some(letter) => {
+                let failure = self.failure(&letter).await;
+                dead_letter::headers(&letter, &failure, Some(body.stamp))
+            }
+            None => Bytes::new(),
+        };
+        let selection = &self.search.selection;
+        let message = MessageView::split(&body.messages);
+        Ok(message.is_ok_and(|(message, _)| selection.matches_content_with(&message, &added)))
+    }
+}
+
+fn dead_letter_of<'a>(
+    candidate: &'a Candidate,
+    pending: &'a BTreeMap<Offset, DeadLetter>,
+) -> Option<&'a DeadLetter> {
+    match &candidate.row {
+        CandidateRow::Dead(letter) => Some(letter),
+        CandidateRow::Pending(_) => pending.get(&candidate.offset),
     }
 }

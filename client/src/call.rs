@@ -11,7 +11,8 @@ use crate::control::{ControlRequest, ControlResponse};
 use crate::error::Error;
 
 impl Client {
-    /// Counts the messages that a purge, a deletion, a seek or an update would affect now. Changes nothing.
+    /// Counts the messages that a purge, a deletion, a seek or an update would affect now. Changes nothing. For an update
+    /// that also changes rules, use [`preview_subscription_update`](Self::preview_subscription_update).
     ///
     /// # Errors
     /// `Version` if the broker is too old; `Rejected` for any other kind of request.

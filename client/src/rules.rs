@@ -3,6 +3,7 @@
 
 use millpond_protocol::call::{
     BreakerStatus, Configure, DescribeFully, Description, Impact, LaneCounts, Ledger,
+    PreviewConfigure,
 };
 use millpond_protocol::control::{Request, Response, SubscriptionView, TopicView};
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
@@ -143,6 +144,27 @@ impl Client {
         let (topic, name) = (topic.to_owned(), name.to_owned());
         let request = Request::SubscriptionUpdate { topic, name, patch };
         self.configure_subscription(request, changes).await
+    }
+
+    /// Checks an update as [`update_subscription_with`](Self::update_subscription_with) would, and counts the messages
+    /// that it would affect now. Changes nothing.
+    ///
+    /// # Errors
+    /// As that update; `Version` if the broker is too old to preview rules.
+    pub async fn preview_subscription_update(
+        &self,
+        topic: &str,
+        name: &str,
+        patch: SubscriptionPatch,
+        changes: SubscriptionRules,
+    ) -> Result<Impact, Error> {
+        let (topic, name) = (topic.to_owned(), name.to_owned());
+        let update = Configure {
+            request: Some(Request::SubscriptionUpdate { topic, name, patch }),
+            subscription_rules: changes,
+            ..Configure::default()
+        };
+        self.call(&PreviewConfigure::of(update)).await
     }
 
     /// Returns a subscription's settings, rules and current state.

@@ -36,7 +36,9 @@ pub use self::cluster::{
     ClusterView, Invitation, InviteMember, MemberView, Members, RemoveMember, ShowCluster,
     TransferLeader, UpgradeCluster,
 };
-pub use self::configure::{Configure, Describe, DescribeFully, Described, Description};
+pub use self::configure::{
+    Configure, Describe, DescribeFully, Described, Description, PreviewConfigure,
+};
 pub use self::dead_letters::{
     DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, FindDeadLetters,
     GroupCounter, GroupDeadLetters, Replacement, ResendDeadLetter, Resent,
@@ -157,6 +159,7 @@ methods! {
     25 => FindDeadLetters -> DeadLettersFound, idempotent: true;
     26 => GroupDeadLetters -> DeadLetterGroups, idempotent: true;
     27 => ResendDeadLetter -> Resent, idempotent: false;
+    // 28 is `PreviewConfigure`.
     40 => ListKeys -> KeyList, idempotent: true;
     50 => CreateSchedule -> ScheduleDetails, idempotent: false;
     51 => UpdateSchedule -> ScheduleDetails, idempotent: false;
@@ -219,6 +222,9 @@ tagged! {
         8 => to: Option<Offset>,
         /// Whether the topic is over its new limit and refuses publishes until consumers catch up.
         9 => blocks_publishes: bool,
+        /// Whether a filter has yet to test some of the messages. It skips those that do not match, so the counts are
+        /// not exact.
+        10 => depends_on_filter: bool,
     }
 }
 

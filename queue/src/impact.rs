@@ -10,11 +10,13 @@ use millpond_protocol::call::Impact;
 use millpond_protocol::control::DeadFilter;
 use millpond_protocol::message::PLAIN_BYTES;
 use millpond_protocol::policy::{OnLimit, SubscriptionPatch, TopicPatch};
-use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicConfig, TopicId};
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicConfig, TopicId, WireError};
 
 use crate::apply::resolve;
+use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::{Record, StartPosition};
+use crate::record::{Record, Rules, StartPosition};
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offset_set::OffsetSet;
 use crate::state::subscription::Subscription;
@@ -23,6 +25,15 @@ use crate::state::usage::Usage;
 
 impl Queue {
     /// Returns the messages that applying `record` at `now` would affect. Leaves the state unchanged.
+    ///
+    /// # Errors
+    /// Fails with the error with which `apply` would refuse an update.
+    pub fn preview(&mut self, record: &Record<'_>, now: Timestamp) -> Result<Impact, WireError> {
+        self.check_update(record)?;
+        Ok(self.impact(record, now))
+    }
+
+    /// Like [`Self::preview`], for a record that is about to be applied. The counts of one that is refused mean nothing.
     pub fn impact(&mut self, record: &Record<'_>, now: Timestamp) -> Impact {
         let impact = match record.without_rules() {
             Record::TopicPurge { topic } => self.purge_impact(*topic),
@@ -34,7 +45,13 @@ impl Queue {
             Record::SubscriptionUpdate {
                 subscription,
                 patch,
-            } => self.subscription_update_impact(*subscription, patch, now),
+            } => {
+                let rules = match record {
+                    Record::WithRules(with) => Some(with.parts().1),
+                    _ => None,
+                };
+                self.subscription_update_impact(*subscription, (patch, rules), now)
+            }
             Record::SubscriptionSeek { subscription, to } => {
                 self.seek_impact(*subscription, *to, now)
             }
@@ -123,6 +140,7 @@ impl Queue {
         impact.to = Some(Offset(target));
         impact.dropped = sub.backlog(topic.next) - kept;
         impact.replayed = replayed;
+        impact.depends_on_filter = sub.rules.filter.is_some() && replayed > 0;
         if sub.is_queue() {
             // A replayed message that is too old dies at once. Its own TTL replaces the topic's.
             let older =
@@ -149,18 +167,32 @@ impl Queue {
     fn subscription_update_impact(
         &self,
         id: SubscriptionId,
-        patch: &SubscriptionPatch,
+        (patch, changes): (&SubscriptionPatch, Option<&Rules>),
         now: Timestamp,
     ) -> Option<Impact> {
         let (sub, topic) = self.subscription_and_topic(id)?;
         let config = sub.config.patched(patch);
         config.check().ok()?;
-        let lifetime = Lifetime {
-            ms: shortened(sub.config.max_age_ms, config.max_age_ms)?,
-            spares_own_ttl: false,
+        let rules = match changes {
+            Some(Rules::Subscription(changes)) => sub.rules.updated(changes),
+            _ => sub.rules.clone(),
         };
         let mut affected = Affected::default();
-        affected.expire(sub, topic, 0, lifetime, now);
+        if let Some(ms) = shortened(sub.config.max_age_ms, config.max_age_ms) {
+            let spares_own_ttl = false;
+            affected.expire(
+                (sub, &rules),
+                topic,
+                0,
+                Lifetime { ms, spares_own_ttl },
+                now,
+            );
+        }
+        // Until a cluster has been upgraded, a new filter also tests the backlog that is not sorted yet.
+        affected.depends_on_filter |= !self.has_level(Level::Accounting)
+            && rules.filter.is_some()
+            && rules.filter != sub.rules.filter
+            && sub.frontier().unwrap_or(sub.ack_floor) < topic.next;
         Some(affected.impact())
     }
 
@@ -206,8 +238,9 @@ impl Queue {
             let returned = returned.take_while(|at| *at < redriven_end);
             let returned = returned.filter(|at| sub.reopened.contains(*at));
             add(evicted, returned.map(|at| at..at + 1));
+            affected.depends_on_filter |= is_untested_below(sub, evicted_end);
             if let Some(ttl) = ttl {
-                affected.expire(sub, topic, evicted_end, ttl, now);
+                affected.expire((sub, &sub.rules), topic, evicted_end, ttl, now);
             }
         }
         let Some(kept) = self.kept(id) else {
@@ -270,13 +303,15 @@ struct Affected {
     dropped: OffsetSet,
     dead_lettered: OffsetSet,
     expire_before_due: OffsetSet,
+    depends_on_filter: bool,
 }
 
 impl Affected {
     /// Adds the messages of a subscription, from `first` on, that a shorter lifetime kills now or before they are due.
+    /// `rules` are the subscription's after the update.
     fn expire(
         &mut self,
-        sub: &Subscription,
+        (sub, rules): (&Subscription, &SubscriptionRules),
         topic: &Topic,
         first: u64,
         lifetime: Lifetime,
@@ -287,7 +322,7 @@ impl Affected {
         }
         let expired_end = topic.index.older_end(now, lifetime.ms, topic.next);
         // Leased messages do not expire, and the age of redriven ones counts from their redrive.
-        self.expire_redriven(sub, lifetime, now);
+        self.expire_redriven((sub, rules), lifetime, now);
         let mut spared = OffsetSet::default();
         add(&mut spared, sub.leases.iter().map(|run| run.first..run.end));
         for (offset, retry) in sub.retries.range(first, topic.next) {
@@ -305,7 +340,8 @@ impl Affected {
             add(&mut spared, own_ttls(topic, first..expired_end));
         }
         let expired = open_runs(sub, first..expired_end).flat_map(|run| gaps(&spared, run));
-        match sub.drops_expired() {
+        self.depends_on_filter |= is_untested_below(sub, expired_end);
+        match rules.drop_expired == Some(true) {
             true => add(&mut self.dropped, expired),
             false => add(&mut self.dead_lettered, expired),
         }
@@ -313,12 +349,18 @@ impl Affected {
         self.expire_delayed(topic, first, lifetime, now, is_waiting);
     }
 
-    fn expire_redriven(&mut self, sub: &Subscription, lifetime: Lifetime, now: Timestamp) {
+    fn expire_redriven(
+        &mut self,
+        (sub, rules): (&Subscription, &SubscriptionRules),
+        lifetime: Lifetime,
+        now: Timestamp,
+    ) {
+        let drops = rules.drop_expired == Some(true);
         for offset in sub.arrivals.offsets() {
             let end = sub.arrivals.get(offset).map(|at| at.plus_ms(lifetime.ms));
             let due = sub.retries.get(offset).and_then(|retry| retry.due());
             let set = match end.zip(due) {
-                Some((end, _)) if end <= now && sub.drops_expired() => &mut self.dropped,
+                Some((end, _)) if end <= now && drops => &mut self.dropped,
                 Some((end, _)) if end <= now => &mut self.dead_lettered,
                 Some((end, due)) if end <= due => &mut self.expire_before_due,
                 _ => continue,
@@ -349,6 +391,7 @@ impl Affected {
         impact.dropped = self.dropped.len();
         impact.dead_lettered = self.dead_lettered.len();
         impact.expire_before_due = self.expire_before_due.len();
+        impact.depends_on_filter = self.depends_on_filter;
         impact
     }
 }
@@ -363,6 +406,19 @@ impl Lifetime {
                 .reaches_age_at(offset, self.ms)
                 .is_some_and(|end| end <= due)
     }
+}
+
+/// Returns whether a subscription's filter has yet to test a message below `end`.
+fn is_untested_below(sub: &Subscription, end: u64) -> bool {
+    let Some((frontier, current)) = sub.frontier().zip(sub.rules.filter.as_ref()) else {
+        return false;
+    };
+    let mut from = frontier;
+    let earlier = sub.filters.earlier(frontier);
+    earlier.chain([(u64::MAX, current)]).any(|(until, filter)| {
+        let start = std::mem::replace(&mut from, until);
+        start < end && !filter.is_empty()
+    })
 }
 
 /// Returns the new lifetime if it is shorter than the old one. `None` means unlimited.

@@ -125,6 +125,20 @@ def test_failures_are_retried_then_dead_lettered_and_can_be_redriven(broker):
     assert api.ok("POST", f"{BILLING}/dead/purge", {"reason": "undecodable"})["purged"] == 1
 
 
+def test_a_preview_sees_the_rules_of_its_update(api):
+    api.publish("old")
+    change = {"max_age": "1ms", "drop_expired": True}
+    wait_until(lambda: api.ok("PATCH", f"{BILLING}?preview=true", change)["dropped"] == 1)
+    api.refused(400, "PATCH", f"{BILLING}?preview=true", {"order_by_key": True})
+    done = api.ok("PATCH", BILLING, change)
+    assert (done["dropped"], done["dead_lettered"], done["exact"]) == (1, 0, True)
+
+
+def test_a_batch_above_its_topics_limit_is_too_large(api):
+    api.ok("PATCH", ORDERS, {"max_messages": 2})
+    assert "smaller batches" in api.refused(413, "POST", f"{ORDERS}/messages/batch", [{"payload": "x"}] * 3)
+
+
 def test_a_release_is_no_failure_and_an_extended_lease_survives_a_kill(broker, api):
     api.publish("slow")
     assert api.settle(api.take()[0], "release")["settled"]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use millpond_protocol::call::{CALLS_SINCE_VERSION, Call, CallFrame, ReplyFrame};
+use millpond_protocol::call::{CALLS_SINCE_VERSION, CallFrame, ReplyFrame};
 use millpond_protocol::control::{GoAway, RequestFrame, ResponseFrame};
 use millpond_protocol::frame::{Frame, FrameError, FrameType, encode};
 use millpond_protocol::{ErrorCode, WireError};
@@ -177,8 +177,8 @@ impl ControlStream<'_> {
 fn decode(frame: &Frame) -> Result<(u64, AdminRequest), FrameError> {
     if frame.kind == FrameType::Call {
         let CallFrame { id, method, fields } = frame.decode()?;
-        return Ok(match Call::decode(method, &fields) {
-            Ok(call) => (id, AdminRequest::Call(Box::new(call))),
+        return Ok(match AdminRequest::of_call(method, &fields) {
+            Ok(call) => (id, call),
             Err(error) => (id, AdminRequest::InvalidCall(error.into())),
         });
     }

@@ -15,8 +15,8 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
-use millpond_protocol::SubscriptionId;
-use millpond_protocol::call::LaneCounts;
+use millpond_protocol::call::{Configure, Impact, LaneCounts};
+use millpond_protocol::{SubscriptionId, WireError};
 use millpond_wal::storage::Storage;
 use millpond_wal::{CaptureJob, LogIndex};
 use tokio::sync::{oneshot, watch};
@@ -117,6 +117,7 @@ pub trait ShardView {
     fn step_time(&mut self, limit: millpond_protocol::Timestamp, handlers: Handlers) -> TimeStep;
     fn sort_step(&mut self) -> Option<millpond_queue::SortStep>;
     fn lane_counts(&self, id: SubscriptionId) -> Option<LaneCounts>;
+    fn preview_configure(&mut self, update: Configure) -> Result<Impact, WireError>;
 }
 
 impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
@@ -126,6 +127,10 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
 
     fn status(&self) -> millpond_protocol::control::StatusView {
         Shard::status(self)
+    }
+
+    fn preview_configure(&mut self, update: Configure) -> Result<Impact, WireError> {
+        Shard::preview_configure(self, update)
     }
 
     fn warnings(&self) -> Vec<String> {

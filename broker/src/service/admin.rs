@@ -17,9 +17,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use millpond_protocol::call::{Call, Execute, MessagesRead, NewToken, Preview, Value};
+use millpond_protocol::call::{
+    Call, DecodeError, Execute, MessagesRead, Method, NewToken, Preview, PreviewConfigure,
+    UnknownTags, Value,
+};
 use millpond_protocol::control::{Request, Response};
-use millpond_protocol::limits::FRAME_BYTES_MAX;
+use millpond_protocol::limits::{CALL_BYTES_MAX, FRAME_BYTES_MAX};
 use millpond_protocol::{ErrorCode, WireError};
 use parking_lot::Mutex;
 
@@ -46,6 +49,8 @@ pub enum AdminRequest {
     /// A protocol 1 request that this broker does not know.
     UnknownRequest,
     Call(Box<Call>),
+    /// A `Configure` call that is only to be checked and counted.
+    Preview(Box<Call>),
     /// A call that is unknown or malformed.
     InvalidCall(WireError),
 }
@@ -142,7 +147,7 @@ impl<'a> AdminSession<'a> {
         }
         let is_call = matches!(
             request,
-            AdminRequest::Call(_) | AdminRequest::InvalidCall(_)
+            AdminRequest::Call(_) | AdminRequest::Preview(_) | AdminRequest::InvalidCall(_)
         );
         let mut audit = None;
         let resolving = async {
@@ -247,6 +252,7 @@ impl<'a> AdminSession<'a> {
         let operation = match request {
             AdminRequest::Request(request) => Operation::of_request(request),
             AdminRequest::Call(call) => Operation::of_call(call),
+            AdminRequest::Preview(call) => Operation::of_call(call).previewed(),
             AdminRequest::UnknownRequest | AdminRequest::InvalidCall(_) => return Ok(()),
         };
         let result = rights::check(self.context, self.caller, operation.need).await;
@@ -290,6 +296,7 @@ impl<'a> AdminSession<'a> {
                     _ => Ok((self.resolve_call(call).await?, None)),
                 };
             }
+            AdminRequest::Preview(call) => return Ok((self.resolve_preview(*call).await?, None)),
             AdminRequest::InvalidCall(error) => return Err(error.into()),
         };
         match &request {
@@ -317,6 +324,17 @@ impl<'a> AdminSession<'a> {
     ) -> Result<(ResolvedRequest, Option<Minted>), ServiceError> {
         let (request, minted) = mint::mint(self.context, self.caller, new).await?;
         Ok((request, Some(minted)))
+    }
+
+    async fn resolve_preview(&self, call: Call) -> Result<ResolvedRequest, ServiceError> {
+        let Call::Configure(update) = call else {
+            return Err(mismatched().into());
+        };
+        let shard = &self.context.shard;
+        let impact = shard
+            .inspect(|shard| shard.preview_configure(update))
+            .await??;
+        Ok(ResolvedRequest::Replied(impact.encode().into()))
     }
 
     /// Resolves the position of the seek or the new subscription that a call carries, if any.
@@ -396,6 +414,18 @@ impl<'a> AdminSession<'a> {
 }
 
 impl AdminRequest {
+    /// Decodes the arguments of a call, refusing unknown fields.
+    pub fn of_call(method: u32, fields: &[u8]) -> Result<Self, DecodeError> {
+        if method != PreviewConfigure::NUMBER {
+            return Call::decode(method, fields).map(|call| Self::Call(Box::new(call)));
+        }
+        if fields.len() > CALL_BYTES_MAX {
+            return Err(DecodeError::Malformed);
+        }
+        let preview = PreviewConfigure::decode(fields, UnknownTags::Refuse)?;
+        Ok(Self::Preview(Box::new(Call::Configure(preview.update))))
+    }
+
     /// Returns true if the response may be long, and is built as soon as the request is submitted.
     fn is_listing(&self) -> bool {
         matches!(
@@ -416,7 +446,7 @@ impl AdminRequest {
                 matches!(request, Request::Status | Request::TopicList { .. })
             }
             Self::Call(call) => matches!(**call, Call::ListRedrives(_) | Call::ListSchedules(_)),
-            Self::UnknownRequest | Self::InvalidCall(_) => false,
+            Self::UnknownRequest | Self::Preview(_) | Self::InvalidCall(_) => false,
         }
     }
 
@@ -427,7 +457,7 @@ impl AdminRequest {
                 matches!(request, Request::Peek { .. } | Request::DeadList { .. })
             }
             Self::Call(call) => matches!(**call, Call::ReadMessages(_)),
-            Self::UnknownRequest | Self::InvalidCall(_) => false,
+            Self::UnknownRequest | Self::Preview(_) | Self::InvalidCall(_) => false,
         }
     }
 }

@@ -79,6 +79,14 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// Returns the preview of this operation, which needs the same rights but changes nothing.
+    pub fn previewed(self) -> Self {
+        Self {
+            is_action: false,
+            ..self
+        }
+    }
+
     #[rustfmt::skip]
     pub fn of_call(call: &'a Call) -> Self {
         use Need::{Broker, DeadLetters, Job, Messages, Nothing, On, See, Unlimited};
@@ -86,7 +94,7 @@ impl<'a> Operation<'a> {
         // The shard refuses a call that carries no request.
         let carried = |request: &'a Option<Request>| request.as_ref().map_or(query("call", &[], Nothing), Self::of_request);
         match call {
-            Call::Preview(Preview { request }) => Self { is_action: false, ..carried(request) },
+            Call::Preview(Preview { request }) => carried(request).previewed(),
             Call::Execute(Execute { request }) => carried(request),
             Call::Configure(call) => carried(&call.request).with_rules(call),
             Call::Describe(call) => match &call.subscription {

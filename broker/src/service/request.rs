@@ -3,7 +3,7 @@
 use std::ops::Deref;
 
 use millpond_protocol::WireError;
-use millpond_protocol::call::{Call, Method, UnknownTags, Value};
+use millpond_protocol::call::{Method, UnknownTags, Value};
 use millpond_protocol::control::{Request, Response};
 
 use super::admin::{AdminRequest, AdminResponse, AdminSession, Completed};
@@ -51,12 +51,12 @@ pub async fn call<M: Method>(
     caller: &Caller,
     method: M,
 ) -> Result<Reply<M::Reply>, WireError> {
-    let call = Box::new(Call::decode(M::NUMBER, &method.encode())?);
+    let call = AdminRequest::of_call(M::NUMBER, &method.encode())?;
     let Completed {
         response,
         resources,
         ..
-    } = run(context, caller, AdminRequest::Call(call)).await?;
+    } = run(context, caller, call).await?;
     match response {
         AdminResponse::Reply(result) => {
             let value = M::Reply::decode(&result?, UnknownTags::Skip)?;

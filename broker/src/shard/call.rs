@@ -4,7 +4,7 @@ use bytes::Bytes;
 use millpond_protocol::call::{Call, Executed, Impact, RedriveList, Value, has_impact};
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::{ErrorCode, WireError};
-use millpond_queue::StartPosition;
+use millpond_queue::{Rules, StartPosition};
 use millpond_wal::storage::Storage;
 
 use super::io::{Output, ResolvedRequest, ShardResponse, StreamId};
@@ -22,7 +22,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) {
         let result = match call {
-            Call::Preview(preview) => self.preview(preview.request, start),
+            Call::Preview(preview) => self
+                .preview(preview.request, None, start)
+                .map(|impact| impact.encode()),
             Call::Execute(execute) => match self.execute((stream, id), execute.request, start) {
                 // The reply follows the commit.
                 Ok(()) => return,
@@ -90,15 +92,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out.replies.push((stream, reply(id, result)));
     }
 
-    fn preview(
+    /// Plans and checks a request as [`Self::submit`] does, and counts its messages instead of logging it.
+    pub(super) fn preview(
         &mut self,
         request: Option<Request>,
+        rules: Option<Rules>,
         start: Option<StartPosition>,
-    ) -> Result<Vec<u8>, WireError> {
+    ) -> Result<Impact, WireError> {
         let request = carried(request, start)?;
-        let (record, _) = self.plan(&request)?;
+        let (record, _) = self.plan_with_rules(&request, rules)?;
         let now = self.timestamper.now();
-        Ok(self.queue.impact(&record, now).encode())
+        self.queue.preview(&record, now)
     }
 
     fn execute(

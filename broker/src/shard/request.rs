@@ -66,11 +66,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.admission.read_only {
             return Err(read_only());
         }
-        let (record, on_success) = self.plan(request)?;
-        let record = match rules {
-            Some(rules) => record.with_rules(rules).ok_or_else(unknown_request)?,
-            None => record,
-        };
+        let (record, on_success) = self.plan_with_rules(request, rules)?;
         if let Some(job) = self.queue.stepped_purge(&record) {
             self.push(&job, Origin::Purge(Box::new(origin(on_success))));
             return Ok(());
@@ -80,6 +76,20 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.seek_active_consumer(subscription);
         }
         Ok(())
+    }
+
+    /// Returns the record for a request and its rules, if it has any.
+    pub(super) fn plan_with_rules<'a>(
+        &self,
+        request: &'a ResolvedRequest,
+        rules: Option<Rules>,
+    ) -> Result<Planned<'a>, WireError> {
+        let (record, on_success) = self.plan(request)?;
+        let record = match rules {
+            Some(rules) => record.with_rules(rules).ok_or_else(unknown_request)?,
+            None => record,
+        };
+        Ok((record, on_success))
     }
 
     /// Makes sure that a stream subscription's active consumer follows the seek in the open group, instead of
@@ -134,7 +144,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Validates a request and builds its record, without logging it.
-    pub(super) fn plan<'a>(&self, request: &'a ResolvedRequest) -> Result<Planned<'a>, WireError> {
+    fn plan<'a>(&self, request: &'a ResolvedRequest) -> Result<Planned<'a>, WireError> {
         match request {
             ResolvedRequest::Plain(request) => self.plan_plain(request),
             ResolvedRequest::At(request, start) => self.plan_start(request, *start),

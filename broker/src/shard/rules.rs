@@ -1,6 +1,6 @@
 //! Handles the calls that set and read the rules of topics and subscriptions.
 
-use millpond_protocol::call::{Configure, Describe, Description, Value};
+use millpond_protocol::call::{Configure, Describe, Description, Impact, Value};
 use millpond_protocol::control::Request;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_queue::{Rules, StartPosition};
@@ -19,22 +19,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         call: Configure,
         start: Option<StartPosition>,
     ) -> Result<(), WireError> {
-        let (request, rules) = match call.request {
-            Some(request @ (Request::TopicCreate { .. } | Request::TopicUpdate { .. }))
-                if call.subscription_rules.is_empty() =>
-            {
-                (request, Rules::Topic(call.topic_rules))
-            }
-            Some(
-                request @ (Request::SubscriptionCreate { .. } | Request::SubscriptionUpdate { .. }),
-            ) if call.topic_rules.is_empty() => {
-                (request, Rules::Subscription(call.subscription_rules))
-            }
-            _ => {
-                let text = "rules must come with a request that creates or updates their topic or subscription";
-                return Err(WireError::new(ErrorCode::Malformed, text));
-            }
-        };
+        let (request, rules) = split(call)?;
         let request = match start {
             Some(start) => ResolvedRequest::At(request, start),
             None => ResolvedRequest::Plain(request),
@@ -45,6 +30,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             on_success,
             impact: Box::default(),
         })
+    }
+
+    /// Plans and checks an update as [`Self::configure`] does, and counts its messages instead of logging it.
+    pub(crate) fn preview_configure(&mut self, update: Configure) -> Result<Impact, WireError> {
+        let (request, rules) = split(update)?;
+        self.preview(Some(request), Some(rules), None)
     }
 
     pub(super) fn describe(&self, call: &Describe) -> Result<Vec<u8>, WireError> {
@@ -66,5 +57,25 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         described.lanes = id.and_then(|id| self.lane_counts(id));
         described.ledger = id.and_then(|id| self.queue.ledger(id));
         Ok(described.encode())
+    }
+}
+
+/// Returns the request of a call, and the rules that go with it.
+fn split(call: Configure) -> Result<(Request, Rules), WireError> {
+    match call.request {
+        Some(request @ (Request::TopicCreate { .. } | Request::TopicUpdate { .. }))
+            if call.subscription_rules.is_empty() =>
+        {
+            Ok((request, Rules::Topic(call.topic_rules)))
+        }
+        Some(
+            request @ (Request::SubscriptionCreate { .. } | Request::SubscriptionUpdate { .. }),
+        ) if call.topic_rules.is_empty() => {
+            Ok((request, Rules::Subscription(call.subscription_rules)))
+        }
+        _ => {
+            let text = "rules must come with a request that creates or updates their topic or subscription";
+            Err(WireError::new(ErrorCode::Malformed, text))
+        }
     }
 }

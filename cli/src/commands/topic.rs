@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand, ValueEnum};
 use millpond_broker::views;
-use millpond_client::{Client, ErrorCode, Request, Response};
+use millpond_client::{Client, ErrorCode, Request, Response, SubscriptionRules};
 use millpond_protocol::control::TopicView;
 use millpond_protocol::policy::{OnLimit, TopicConfig, TopicPatch};
 use millpond_protocol::rules::TopicRules;
@@ -303,7 +303,7 @@ async fn update(
     let changed = if rules.is_empty() {
         change::run(client, request, confirm, format).await?
     } else {
-        change::ask(client, &request, confirm, format).await?;
+        change::ask(client, &request, &SubscriptionRules::new(), confirm, format).await?;
         let (view, impact) = client
             .update_topic_with(&name, patch.clone(), rules)
             .await?;

@@ -45,6 +45,11 @@ fn every_destructive_command_prompts_and_declining_changes_nothing() {
             "4 unfinished messages",
             "n\n",
         ),
+        (
+            "subscription update orders work --max-age 1ms --drop-expired true",
+            "4 unfinished messages will be dropped",
+            "n\n",
+        ),
         ("token revoke only", "last token", "n\n"),
     ] {
         let (code, screen) = on_terminal(&broker, &format!("millpond {line}"), answer);

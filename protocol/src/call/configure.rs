@@ -1,6 +1,6 @@
 //! Calls that set and read the [rules](crate::rules) of topics and subscriptions.
 
-use super::{BreakerStatus, LaneCounts, Ledger, Method, tagged};
+use super::{BreakerStatus, Impact, LaneCounts, Ledger, Method, tagged};
 use crate::control::{Request, Response};
 use crate::rules::{SubscriptionRules, TopicRules};
 
@@ -15,6 +15,31 @@ tagged! {
         /// Must be empty unless the request is about a subscription.
         3 => subscription_rules: SubscriptionRules,
     }
+}
+
+tagged! {
+    /// Checks an update as [`Configure`] would, counts the messages that it would affect, and changes nothing.
+    ///
+    /// [`Call`](super::Call) cannot gain a variant, so decode this with [`Value::decode`](super::Value::decode).
+    #[non_exhaustive]
+    pub struct PreviewConfigure {
+        /// Its request must be `TopicUpdate` or `SubscriptionUpdate`.
+        1 => update: Configure,
+    }
+}
+
+impl PreviewConfigure {
+    /// Returns the preview of an update.
+    #[must_use]
+    pub const fn of(update: Configure) -> Self {
+        Self { update }
+    }
+}
+
+impl Method for PreviewConfigure {
+    const NUMBER: u32 = 28;
+    const IS_IDEMPOTENT: bool = true;
+    type Reply = Impact;
 }
 
 tagged! {
@@ -66,5 +91,22 @@ tagged! {
         5 => lanes: Option<LaneCounts>,
         /// Present for a subscription, unless the broker or its cluster's feature level is too old.
         6 => ledger: Option<Ledger>,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::call::Value;
+
+    #[test]
+    fn a_preview_has_the_bytes_of_its_update_under_tag_1() {
+        let update = Configure {
+            subscription_rules: SubscriptionRules::new().drop_expired(true),
+            ..Configure::default()
+        };
+        let inner = update.encode();
+        let expected = [&[1, 1, inner.len() as u8], &inner[..]].concat();
+        assert_eq!(PreviewConfigure::of(update).encode(), expected);
     }
 }

@@ -1,10 +1,11 @@
 //! Applies a create or update record together with its rules: either both take effect or neither does.
 
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
-use millpond_protocol::{ErrorCode, SubscriptionMode, TopicId};
+use millpond_protocol::{ErrorCode, SubscriptionMode, TopicId, WireError};
 
 use super::flow::needs_queue_mode;
 use super::lanes::rule_conflict;
+use super::unknown_topic;
 use crate::effect::{Effect, Outcome};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{Record, Rules, WithRules};
@@ -18,25 +19,8 @@ impl Queue {
         out: &mut Vec<Effect>,
     ) -> Outcome {
         let (record, rules) = with.parts();
-        let checked = match rules {
-            Rules::Topic(rules) => rules.check(),
-            Rules::Subscription(rules) => rules.check(),
-        };
-        if let Err(error) = checked {
-            return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
-        }
-        if let Rules::Subscription(rules) = rules
-            && needs_queue_mode(rules)
-            && self.configures_stream(record)
-        {
-            let text = "order by key, fair sharing, priorities, filters, rate limits, circuit breakers, limits on retries \
-                        and dropping expired messages need a queue subscription, but this is a stream subscription";
-            return Outcome::error(ErrorCode::WrongMode, text);
-        }
-        if let Rules::Subscription(rules) = rules
-            && let Some(text) = self.conflict_in(record, rules)
-        {
-            return Outcome::error(ErrorCode::InvalidPolicy, text);
+        if let Err(refused) = self.check_rules(record, rules) {
+            return refused;
         }
         // On success the inner record has marked the snapshot chunk that also holds the rules.
         let outcome = self.apply_record(at, record, out);
@@ -58,6 +42,46 @@ impl Queue {
             _ => {}
         }
         outcome
+    }
+
+    /// Returns the error with which `apply` would refuse an update of a topic or a subscription. Other records pass.
+    pub(crate) fn check_update(&self, record: &Record<'_>) -> Result<(), WireError> {
+        let checked = || {
+            if let Record::WithRules(with) = record {
+                let (record, rules) = with.parts();
+                self.check_rules(record, rules)?;
+            }
+            match record.without_rules() {
+                Record::TopicUpdate { topic, patch } => {
+                    let topic = self.topics.get(topic).ok_or_else(unknown_topic)?;
+                    topic.config.patched(patch).check().map_err(invalid)
+                }
+                Record::SubscriptionUpdate {
+                    subscription,
+                    patch,
+                } => self.check_subscription_update(*subscription, patch),
+                _ => Ok(()),
+            }
+        };
+        match checked() {
+            Err(Outcome::Error(error)) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_rules(&self, record: &Record<'_>, rules: &Rules) -> Result<(), Outcome> {
+        let rules = match rules {
+            Rules::Topic(rules) => return rules.check().map_err(invalid),
+            Rules::Subscription(rules) => rules,
+        };
+        rules.check().map_err(invalid)?;
+        if needs_queue_mode(rules) && self.configures_stream(record) {
+            let text = "order by key, fair sharing, priorities, filters, rate limits, circuit breakers, limits on retries \
+                        and dropping expired messages need a queue subscription, but this is a stream subscription";
+            return Err(Outcome::error(ErrorCode::WrongMode, text));
+        }
+        self.conflict_in(record, rules)
+            .map_or(Ok(()), |text| Err(invalid(text)))
     }
 
     /// Updates a topic's rules without checking them.
@@ -99,4 +123,8 @@ impl Queue {
         };
         config.is_some_and(|config| config.mode == SubscriptionMode::Stream)
     }
+}
+
+fn invalid(problem: impl ToString) -> Outcome {
+    Outcome::error(ErrorCode::InvalidPolicy, problem.to_string())
 }

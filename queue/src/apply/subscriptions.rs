@@ -117,6 +117,21 @@ impl Queue {
         name: &str,
         config: &SubscriptionConfig,
     ) -> Result<Option<TopicId>, Outcome> {
+        let Some(target) = self.check_dead_topic(topic_id, name, config)? else {
+            return Ok(None);
+        };
+        let existing = self.topic_names.get(target.as_str()).copied();
+        let dead = existing.or_else(|| self.new_topic(at, &target, TopicConfig::default()));
+        dead.map(Some).ok_or_else(too_many_topics)
+    }
+
+    /// Returns the name of the dead-letter topic for a subscription, if it is to have one and may use that topic.
+    fn check_dead_topic(
+        &self,
+        topic_id: TopicId,
+        name: &str,
+        config: &SubscriptionConfig,
+    ) -> Result<Option<String>, Outcome> {
         let cycle = |message: &str| Err(Outcome::error(ErrorCode::DeadLetterCycle, message));
         let Some(topic) = self.topics.get(&topic_id) else {
             return Err(unknown_topic());
@@ -140,8 +155,7 @@ impl Queue {
             return Err(Outcome::error(ErrorCode::InvalidName, message));
         }
         let Some(&dead) = self.topic_names.get(target) else {
-            let created = self.new_topic(at, target, TopicConfig::default());
-            return created.map(Some).ok_or_else(too_many_topics);
+            return Ok(Some(target.to_owned()));
         };
         let has_dead_letters = |id| {
             let sub: Option<&Subscription> = self.subscriptions.get(id);
@@ -155,7 +169,7 @@ impl Queue {
                  topics; choose another topic",
             );
         }
-        Ok(Some(dead))
+        Ok(Some(target.to_owned()))
     }
 
     pub(super) fn link_dead_topic(&mut self, sub: SubscriptionId, dead: Option<TopicId>) {
@@ -184,18 +198,13 @@ impl Queue {
         patch: &SubscriptionPatch,
         out: &mut Vec<Effect>,
     ) -> Outcome {
-        let Some(sub) = self.subscriptions.get(&id) else {
-            return unknown_subscription();
-        };
-        let config = sub.config.patched(patch);
-        if let Err(error) = config.check() {
-            return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
+        if let Err(refused) = self.check_subscription_update(id, patch) {
+            return refused;
         }
+        let sub = &self.subscriptions[&id];
+        let config = sub.config.patched(patch);
         let (topic, name, old) = (sub.topic, sub.name.clone(), sub.dead_topic);
-        if let Some(target) = &patch.dead_letter {
-            if let Err(outcome) = self.check_dead_topic_change(sub, target) {
-                return outcome;
-            }
+        if patch.dead_letter.is_some() {
             let dead = match self.dead_topic_for(at, topic, &name, &config) {
                 Ok(dead) => dead,
                 Err(outcome) => return outcome,
@@ -238,6 +247,27 @@ impl Queue {
             .arm(Timer::Subscription(id), at.timestamp);
         self.wake(id);
         Outcome::Done
+    }
+
+    /// Checks an update, both for `apply` and for its preview.
+    pub(super) fn check_subscription_update(
+        &self,
+        id: SubscriptionId,
+        patch: &SubscriptionPatch,
+    ) -> Result<(), Outcome> {
+        let sub = self
+            .subscriptions
+            .get(&id)
+            .ok_or_else(unknown_subscription)?;
+        let config = sub.config.patched(patch);
+        if let Err(error) = config.check() {
+            return Err(Outcome::error(ErrorCode::InvalidPolicy, error.to_string()));
+        }
+        if let Some(target) = &patch.dead_letter {
+            self.check_dead_topic_change(sub, target)?;
+            self.check_dead_topic(sub.topic, &sub.name, &config)?;
+        }
+        Ok(())
     }
 
     /// Refuses to change the dead-letter topic while it holds dead letters of this subscription. They are looked up

@@ -2,7 +2,9 @@
 
 use millpond_protocol::call::Impact;
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
+use millpond_protocol::filter::Filter;
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
+use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Backoff, OnLimit, SubscriptionMode};
 
 use super::*;
@@ -252,4 +254,166 @@ fn a_shorter_max_age_counts_retries_that_are_due_too_late() {
         patch,
     });
     assert_eq!((impact.dead_lettered, impact.expire_before_due), (0, 2));
+}
+
+fn update(
+    subscription: SubscriptionId,
+    patch: SubscriptionPatch,
+    rules: SubscriptionRules,
+) -> Record<'static> {
+    let update = Record::SubscriptionUpdate {
+        subscription,
+        patch,
+    };
+    update
+        .with_rules(crate::Rules::Subscription(rules))
+        .unwrap()
+}
+
+#[test]
+fn a_shorter_max_age_is_counted_by_the_rules_that_follow_the_update() {
+    for (before, change, drops) in [
+        (false, None, false),
+        (false, Some(true), true),
+        (true, None, true),
+        (true, Some(false), false),
+    ] {
+        let mut rig = Rig::new();
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        rig.set_rules(sub, SubscriptionRules::new().drop_expired(before));
+        rig.publish(topic, 10);
+        rig.run_for(2 * HOUR);
+        let mut rules = SubscriptionRules::new();
+        rules.drop_expired = change;
+        let patch = SubscriptionPatch {
+            max_age_ms: Some(Some(HOUR)),
+            ..SubscriptionPatch::default()
+        };
+        let impact = rig.counted(&update(sub, patch, rules));
+        let dead = if drops { 0 } else { 10 };
+        assert_eq!((impact.dropped, impact.dead_lettered), (10 - dead, dead));
+        assert_eq!((rig.view(sub).backlog, rig.view(sub).dead), (0, dead));
+    }
+}
+
+#[test]
+fn a_preview_refuses_what_the_update_refuses() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.partly_finished(topic);
+    let empty = rig.sub(topic, "empty");
+    let mode = SubscriptionMode::Stream;
+    let stream = rig.sub_with(topic, "stream", SubscriptionConfig { mode, ..plain() });
+    let (none, no_rules) = (SubscriptionPatch::default, SubscriptionRules::new);
+    let dead_letter = |name: &str| SubscriptionPatch {
+        dead_letter: Some(name.to_owned()),
+        ..none()
+    };
+    let no_attempts = SubscriptionPatch {
+        max_attempts: Some(0),
+        ..none()
+    };
+    for (record, expected) in [
+        (
+            update(sub, no_attempts, no_rules()),
+            ErrorCode::InvalidPolicy,
+        ),
+        (
+            update(sub, none(), no_rules().breaker_after(1)),
+            ErrorCode::InvalidPolicy,
+        ),
+        (
+            update(sub, none(), no_rules().order_by_key(true)),
+            ErrorCode::InvalidPolicy,
+        ),
+        (
+            update(stream, none(), no_rules().fair(true)),
+            ErrorCode::WrongMode,
+        ),
+        (
+            update(sub, dead_letter("other"), no_rules()),
+            ErrorCode::NotEmpty,
+        ),
+        (
+            update(empty, dead_letter("t"), no_rules()),
+            ErrorCode::DeadLetterCycle,
+        ),
+        (
+            Record::TopicUpdate {
+                topic,
+                patch: ttl(0),
+            },
+            ErrorCode::InvalidPolicy,
+        ),
+    ] {
+        let refused = rig.queue.preview(&record, rig.now).unwrap_err();
+        assert_eq!(refused.code, expected);
+        assert_eq!(rig.apply(&record), Outcome::Error(refused));
+    }
+}
+
+#[test]
+fn counts_say_when_a_filter_has_yet_to_test_their_messages() {
+    let mut rig = Rig::new();
+    let topic = rig.replayable_topic();
+    let sub = rig.sub(topic, "s");
+    let filter = Filter::new(["region=eu"]).unwrap();
+    rig.set_rules(sub, SubscriptionRules::new().filter(filter));
+    rig.publish(topic, 10);
+    rig.run_for(2 * HOUR);
+    assert!(!rig.counted_seek(sub, 10).depends_on_filter);
+    let back = rig.counted_seek(sub, 0);
+    assert_eq!((back.replayed, back.depends_on_filter), (10, true));
+    assert!(rig.counted_update(topic, ttl(HOUR)).depends_on_filter);
+}
+
+#[test]
+fn only_at_the_first_level_does_a_new_filter_put_the_backlog_at_risk() {
+    for (level, is_at_risk) in [(crate::Level::First, true), (crate::Level::NEWEST, false)] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        rig.publish(topic, 10);
+        let rules = SubscriptionRules::new().filter(Filter::new(["region=eu"]).unwrap());
+        let impact = rig.counted(&update(sub, SubscriptionPatch::default(), rules));
+        assert_eq!((impact.dropped, impact.depends_on_filter), (0, is_at_risk));
+        rig.run_for(2 * HOUR);
+        let impact = rig.counted_update(topic, ttl(HOUR));
+        assert_eq!(
+            (impact.dead_lettered, impact.depends_on_filter),
+            (10, is_at_risk)
+        );
+    }
+}
+
+#[test]
+fn a_redriven_message_is_counted_by_the_rules_that_follow_the_update_too() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish(topic, 1);
+    rig.consumer(sub, 1, 1);
+    rig.run();
+    rig.settle(sub, 1, 0, 1, reject());
+    rig.counted(&Record::Redrive {
+        topic: rig.queue.dead_topic("t", "s").unwrap(),
+        source_topic: "t",
+        subscription: "s",
+        filter: DeadFilter::default(),
+        rate_per_s: None,
+        target: RedriveTarget::Subscription,
+    });
+    rig.run_for(2 * HOUR);
+    let patch = SubscriptionPatch {
+        max_age_ms: Some(Some(HOUR)),
+        ..SubscriptionPatch::default()
+    };
+    let impact = rig.counted(&update(
+        sub,
+        patch,
+        SubscriptionRules::new().drop_expired(true),
+    ));
+    assert_eq!((impact.dropped, impact.dead_lettered), (1, 0));
+    assert_eq!((rig.view(sub).backlog, rig.view(sub).dead), (0, 0));
 }

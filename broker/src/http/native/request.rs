@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::RawPathParams;
 use axum::http::Uri;
 use bytes::Bytes;
-use millpond_protocol::call::{Configure, Execute, Impact, Method, Preview};
+use millpond_protocol::call::{Configure, Execute, Impact, Method, Preview, PreviewConfigure};
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::{ErrorCode, TraceContext, WireError, name};
 use serde_json::{Map, Value, json};
@@ -195,8 +195,11 @@ impl ApiRequest {
 
     /// Runs a purge, a deletion or a seek, or only counts its messages if the URL asks for a preview.
     pub(super) async fn change(&mut self, request: Request) -> Result<Value, Refusal> {
-        if let Some(preview) = self.preview(&request).await? {
-            return Ok(preview);
+        if self.url.flag("preview")? {
+            let preview = Preview {
+                request: Some(request.clone()),
+            };
+            return self.preview(preview, &request).await;
         }
         let execute = Execute {
             request: Some(request.clone()),
@@ -211,10 +214,10 @@ impl ApiRequest {
         request: Request,
         mut rules: Configure,
     ) -> Result<Value, Refusal> {
-        if let Some(preview) = self.preview(&request).await? {
-            return Ok(preview);
-        }
         rules.request = Some(request.clone());
+        if self.url.flag("preview")? {
+            return self.preview(PreviewConfigure::of(rules), &request).await;
+        }
         let executed = self.call(rules).await?;
         let view = match &executed.response {
             Some(Response::Topic(view)) => views::topic(view),
@@ -224,20 +227,18 @@ impl ApiRequest {
         Ok(counted(view, &request, &executed.impact))
     }
 
-    async fn preview(&mut self, request: &Request) -> Result<Option<Value>, Refusal> {
-        if !self.url.flag("preview")? {
-            return Ok(None);
-        }
-        let preview = Preview {
-            request: Some(request.clone()),
-        };
-        let impact = self.call(preview).await?;
-        Ok(Some(counted(json!({"done": false}), request, &impact)))
+    async fn preview(
+        &self,
+        call: impl Method<Reply = Impact>,
+        request: &Request,
+    ) -> Result<Value, Refusal> {
+        let impact = self.call(call).await?;
+        Ok(counted(json!({"done": false}), request, &impact))
     }
 }
 
 fn counted(mut object: Value, request: &Request, impact: &Impact) -> Value {
-    object["exact"] = json!(true);
+    object["exact"] = json!(!impact.depends_on_filter);
     views::put_counts(&mut object, request, Some(impact));
     object
 }

@@ -201,7 +201,7 @@ async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
     Ok(details)
 }
 
-/// Reads the settings that can be changed later, and checks their ranges. The queue would not for a preview.
+/// Reads the settings that can be changed later, and checks their ranges.
 fn settings(mut fields: Fields) -> Result<(SubscriptionPatch, SubscriptionRules), Refusal> {
     let patch = SubscriptionPatch {
         lease_ms: fields.ms("lease", u64::MAX)?,

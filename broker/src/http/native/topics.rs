@@ -128,7 +128,7 @@ async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
     ))
 }
 
-/// Reads the settings in the body, and checks their ranges. The queue would not for a preview.
+/// Reads the settings in the body, and checks their ranges.
 fn settings(request: &mut ApiRequest) -> Result<(TopicPatch, TopicRules), Refusal> {
     let mut fields = request.object()?;
     let mut count = |name| fields.limit(&[name], |all| all.number(name, 1..=u64::MAX));

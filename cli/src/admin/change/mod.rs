@@ -6,7 +6,7 @@
 mod estimate;
 
 use millpond_broker::views;
-use millpond_client::{Client, Error, Impact, Request, Response};
+use millpond_client::{Client, Error, Impact, Request, Response, SubscriptionRules};
 use serde_json::{Value, json};
 
 use crate::admin::confirm::{self, ConfirmArgs};
@@ -42,7 +42,7 @@ pub async fn run(
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<Changed, Failure> {
-    ask(client, &request, confirm, format).await?;
+    ask(client, &request, &SubscriptionRules::new(), confirm, format).await?;
     let (response, counts) = match client.execute(request.clone()).await {
         Err(Error::Version(_)) => estimate::execute(client, &request).await?,
         executed => executed.map(|(response, impact)| (response, Counts::Exact(impact)))?,
@@ -54,25 +54,42 @@ pub async fn run(
     })
 }
 
-/// Asks for confirmation if the request loses messages and there is a terminal to ask on.
+/// Asks for confirmation if the request loses messages and there is a terminal to ask on. `rules` are those
+/// that an update of a subscription changes.
 pub async fn ask(
     client: &Client,
     request: &Request,
+    rules: &SubscriptionRules,
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<(), Failure> {
     if !confirm.asks(format) {
         return Ok(());
     }
-    let counts = preview(client, request).await?;
+    let counts = preview(client, request, rules).await?;
     if needs_confirmation(request, &counts) {
         confirm::ask(&sentence(request, &counts, Tense::Future)).await?;
     }
     Ok(())
 }
 
-/// Counts the messages that a request would affect.
-pub async fn preview(client: &Client, request: &Request) -> Result<Counts, Error> {
+/// Counts the messages that a request would affect. `rules` are those that an update of a subscription changes.
+pub async fn preview(
+    client: &Client,
+    request: &Request,
+    rules: &SubscriptionRules,
+) -> Result<Counts, Error> {
+    if let Request::SubscriptionUpdate { topic, name, patch } = request
+        && !rules.is_empty()
+    {
+        let preview = client.preview_subscription_update(topic, name, patch.clone(), rules.clone());
+        match preview.await {
+            // An older broker counts without the rules, which is right unless they decide the fate of messages.
+            Err(Error::Version(_)) if rules.drop_expired.is_none() && rules.filter.is_none() => {}
+            Err(Error::Version(_)) => return Ok(Counts::Unknown),
+            impact => return impact.map(Counts::Exact),
+        }
+    }
     match client.preview(request.clone()).await {
         Err(Error::Version(_)) => estimate::before(client, request).await,
         impact => impact.map(Counts::Exact),
@@ -101,7 +118,8 @@ impl Changed {
         if format == Format::Human {
             return output::line(sentence(&self.request, &self.counts, Tense::Past));
         }
-        object["exact"] = json!(matches!(self.counts, Counts::Exact(_)));
+        object["exact"] =
+            json!(matches!(&self.counts, Counts::Exact(impact) if !impact.depends_on_filter));
         views::put_counts(&mut object, &self.request, self.counts.impact());
         output::json(&object)
     }
@@ -188,6 +206,9 @@ fn all_effects(request: &Request, counts: &Counts, tense: Tense) -> String {
     };
     let note = match counts {
         Counts::Estimated(_) => " (estimated: the broker is too old to count)",
+        Counts::Exact(impact) if impact.depends_on_filter => {
+            " (a filter will skip the messages that do not match it)"
+        }
         Counts::Exact(_) | Counts::Unknown => "",
     };
     effects + note

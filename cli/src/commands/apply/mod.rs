@@ -117,7 +117,7 @@ async fn count_messages(
         let Some(request) = step.request() else {
             continue;
         };
-        step.counts = match change::preview(client, request).await {
+        step.counts = match change::preview(client, request, &step.subscription_rules).await {
             // A read-only token may see the differences, but not preview them.
             Err(error) if args.dry_run && error.code() == Some(ErrorCode::Unauthorized) => None,
             counts => Some(counts?),

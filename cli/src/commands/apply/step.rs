@@ -23,7 +23,8 @@ pub struct Step {
     /// The messages that the step affects, once they have been counted.
     pub counts: Option<Counts>,
     topic_rules: TopicRules,
-    subscription_rules: SubscriptionRules,
+    /// The rules that the step sets or removes.
+    pub subscription_rules: SubscriptionRules,
 }
 
 enum Change {

@@ -140,7 +140,7 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     let changed = if rules.is_empty() {
         change::run(client, request, args.confirm, format).await?
     } else {
-        change::ask(client, &request, args.confirm, format).await?;
+        change::ask(client, &request, &rules, args.confirm, format).await?;
         let (view, impact) = client
             .update_subscription_with(topic, name, patch, rules)
             .await?;

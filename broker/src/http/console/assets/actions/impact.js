@@ -18,6 +18,8 @@ const EFFECTS = {
 /** @param {Record<string, Int>} counts A response to a request with `preview`. */
 export function impact(counts) {
   const effects = Object.entries(EFFECTS).filter(([name]) => Number(counts[name] ?? 0) > 0);
-  const text = effects.map(([name, say]) => say((noun) => plural(counts[name], noun))).join(" ");
+  const sentences = effects.map(([name, say]) => say((noun) => plural(counts[name], noun)));
+  if (!counts.exact) sentences.push("A filter will skip the messages that do not match it.");
+  const text = sentences.join(" ");
   return { text: text || "No message is lost.", isHarmful: text !== "" };
 }

@@ -63,7 +63,7 @@ fn a_redrive_reports_the_dead_letters_that_have_no_room() {
     let redrive = "dead-letters redrive orders work --all";
     let preview = broker.json(&format!("{redrive} --dry-run"));
     assert_has(&preview, &json!({"matched": 2, "skipped": 2}));
-    let within_room = broker.json(&format!("{redrive} --dry-run --limit 1"));
+    let within_room = broker.json("dead-letters redrive orders work --dry-run --limit 1");
     assert_has(&within_room, &json!({"matched": 1, "skipped": 0}));
 
     let warning = broker.good(redrive).err;

@@ -5,8 +5,9 @@
 
 use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::policy::OnLimit;
-use millpond_protocol::{Offset, TopicId};
+use millpond_protocol::{ErrorCode, Offset, TopicId, WireError};
 
+use crate::admit::check_size;
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::topic::Topic;
@@ -24,6 +25,22 @@ impl Queue {
     pub(crate) fn can_arrive(&self, dead: TopicId, offset: u64, target: RedriveTarget) -> bool {
         let arrival = self.arrival(dead, offset, target);
         arrival.is_none_or(|(topic, new)| self.has_room(topic, new))
+    }
+
+    /// Refuses the edited copy of a dead letter if the topic's limit would evict a message for it. A topic that refuses
+    /// publishes is left to admission.
+    pub(crate) fn check_evicts_nothing(&self, id: TopicId, size: u64) -> Result<(), WireError> {
+        let topic = self.topics.get(&id);
+        let Some(topic) = topic.filter(|topic| topic.config.on_limit != OnLimit::RefusePublish)
+        else {
+            return Ok(());
+        };
+        check_size(topic, size)?;
+        if self.has_room(topic, topic.admitted + Usage::of(1, size)) {
+            return Ok(());
+        }
+        let text = "the topic has reached its limit, so the dead letter was kept; wait until consumers catch up, or raise the limit";
+        Err(WireError::new(ErrorCode::BacklogLimit, text))
     }
 
     /// Returns how many of these dead letters a redrive would find room for. If all fit, it adds how many more of their

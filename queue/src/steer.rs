@@ -340,7 +340,8 @@ impl Queue {
     /// Like [`Self::resend_destination`], but also checks the edited copy, which is one encoded message.
     ///
     /// # Errors
-    /// Also fails if the copy is meant for one subscription, whose filter would discard it.
+    /// Also fails if the copy is meant for one subscription, whose filter would discard it, or if it would evict another
+    /// message.
     pub fn check_resend(
         &self,
         (dead, offset): (TopicId, Offset),
@@ -348,6 +349,7 @@ impl Queue {
         copy: &[u8],
     ) -> Result<TopicId, WireError> {
         let (topic, id) = self.resend_destination(dead, offset, target)?;
+        self.check_evicts_nothing(topic, copy.len() as u64)?;
         let sub = self
             .subscriptions
             .get(&id)

@@ -59,7 +59,12 @@ pub fn job(job: &JobStatus) -> Value {
 /// Returns the JSON form of a job's dry run.
 #[must_use]
 pub fn match_count(count: &MatchCount) -> Value {
-    json!({"matched": count.matched, "skipped": count.skipped, "next": count.next, "room": count.room})
+    let mut object =
+        json!({"matched": count.matched, "skipped": count.skipped, "next": count.next});
+    if let Some(room) = count.room {
+        object["room"] = json!(room);
+    }
+    object
 }
 
 /// Returns the conditions that a selection has, under the names of the HTTP API's parameters.

@@ -120,6 +120,7 @@ fn redrive_jobs_are_listed_with_their_progress() {
     broker.good("subscription create orders idle --from latest");
     assert_eq!(broker.good("dead-letters jobs").out, "no redrive jobs\n");
     dead_letter(&broker, 2);
+    broker.good("topic update orders --max-messages 5");
     broker.good("dead-letters redrive orders work -a -r 500 -w");
     let jobs = broker.json("dead-letters jobs orders work");
     let job = json!({"job": 1, "topic": "orders", "subscription": "work", "state": "finished", "done": 2, "total": 2, "rate_per_s": 500});

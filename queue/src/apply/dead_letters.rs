@@ -484,9 +484,18 @@ impl Queue {
         size.unwrap_or_default()
     }
 
-    /// Appends the message to its source topic again, so that every subscription sees it as new.
+    /// Appends the message to its source topic again, so that every subscription sees it as new. The one in which it failed
+    /// gets it whatever its filter has become.
     fn republish(&mut self, at: RecordMeta, dead: TopicId, location: u64, letter: &DeadLetter) {
         let size = self.reference_size(dead, location);
+        if self.has_level(Level::Accounting)
+            && let Some(topic) = self.topics.get(&letter.source)
+            && let Some(sub) = self.subscriptions.get_mut(&letter.subscription_id)
+            && sub.rules.filter.is_some()
+        {
+            sub.spared.insert(topic.next);
+            self.dirty.mark(dirty::spared(sub.id, 0));
+        }
         self.append_alias(at, letter.source, letter.body, size, letter.overrides);
     }
 

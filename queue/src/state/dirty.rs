@@ -115,7 +115,7 @@ pub fn ledger(id: SubscriptionId, _: u64) -> u64 {
     labelled(id, 3)
 }
 
-/// Returns the id of the chunk for the messages that a seek spares from the filter, the fifth part of class 15.
+/// Returns the id of the chunk for the messages that are spared from the filter, the fifth part of class 15.
 pub fn spared(id: SubscriptionId, _: u64) -> u64 {
     labelled(id, 4)
 }

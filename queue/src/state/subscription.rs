@@ -55,7 +55,8 @@ pub struct Subscription {
     /// `ledger` as the last snapshot has it.
     pub saved_ledger: Option<Ledger>,
     pub filters: FilterHistory,
-    /// The messages that were waiting at the last seek, which the filter does not test again. Emptied once all are sorted.
+    /// The messages that the filter does not test: those that were waiting at the last seek, and its own dead letters
+    /// that were redriven to the topic. Emptied once all are sorted.
     pub spared: OffsetSet,
     pub created_at: Timestamp,
     /// The topic that receives its dead letters. `None` in stream mode, and for a native subscription of a

@@ -109,3 +109,17 @@ fn a_dead_letter_is_handled_once_one_reader_has_had_it_and_the_others_have_exclu
     let letters = case.rig.dead_letters("t", "s");
     assert_eq!(Vec::from_iter(letters.iter().map(|letter| letter.0)), [2]);
 }
+
+#[test]
+fn a_redrive_to_the_topic_reaches_the_subscription_whose_filter_has_changed_since() {
+    for (level, backlog) in [(Level::First, 0), (Level::Accounting, 1)] {
+        let mut case = Case::with(level, only_key("a"));
+        let other = subscribe(&mut case.rig, case.topic, "other", only_key("b"));
+        case.publish_dead("a");
+        case.set_rules(only_key("b"));
+        assert_eq!(case.redrive(RedriveTarget::Topic).done, 1);
+        case.settle_down();
+        assert_eq!(case.backlog_and_dead(), (backlog, 0), "{level:?}");
+        assert_eq!(case.rig.view(other).backlog, 0);
+    }
+}

@@ -193,3 +193,17 @@ fn the_preview_of_a_topic_update_counts_redriven_messages() {
         assert_eq!(case.backlog_and_dead(), (3 - dropped - dead, dead));
     }
 }
+
+#[test]
+fn an_edited_copy_that_would_evict_a_message_is_refused() {
+    let mut case = Case::new();
+    case.publish_dead("a");
+    case.publish("b");
+    let copy = batch(&[Message::new("x")], 1..);
+    for (limit, refusal) in [(1, Some(ErrorCode::BacklogLimit)), (2, None)] {
+        case.limit(limit, OnLimit::Drop);
+        let letter = (case.dead_topic(), Offset(0));
+        let checked = case.rig.queue.check_resend(letter, TARGETS[0], &copy);
+        assert_eq!(checked.err().map(|error| error.code), refusal);
+    }
+}

@@ -49,6 +49,7 @@ pub enum State {
 #[derive(Copy, Clone, Debug)]
 pub struct Message {
     pub label: Label,
+    body: Offset,
     pub state: State,
     /// `None` for a message that has neither a delay nor a retry.
     pub due: Option<Timestamp>,
@@ -211,12 +212,23 @@ impl Sub {
             // A reference that has been removed has no body, and is finished for every subscription.
             let (_, body) = core.body_of(self.topic, Offset(offset));
             let (label, _) = bodies.get(&body).or(bodies.values().next()).unwrap();
+            // The filter spares this subscription's own dead letter if that is redriven to the topic.
+            let has_left = |(at, message): (u64, &Message)| {
+                let status = core.message_status(self.id, Offset(at), core.last_timestamp());
+                (message.state, message.body) == (State::Dead, body)
+                    && status.unwrap().dead_reason.is_none()
+            };
+            let is_spared = self.filter().is_some() && (0..).zip(&self.messages).any(has_left);
+            if is_spared {
+                self.filter_from = offset + 1;
+            }
             self.messages.push(Message {
                 label: *label,
+                body,
                 state: State::Waiting,
                 due: None,
                 is_sorted: false,
-                has_passed: false,
+                has_passed: is_spared,
                 filter: self.filter(),
                 was_handed_out: false,
                 died_unsorted: false,

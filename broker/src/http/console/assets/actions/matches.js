@@ -34,10 +34,10 @@ export function matchCounter(path, body) {
   let room = Infinity;
   return async ({ signal, report }) => {
     while (from !== null) {
-      /** @type {Matches & {next: Int | null, room: Int | null}} */
+      /** @type {Matches & {next: Int | null, room?: Int}} */
       const part = await call("POST", path, { query: { preview: true, from }, body, signal });
       signal.throwIfAborted();
-      if (room === Infinity && part.room !== null) room = total.matched + Number(part.room);
+      if (room === Infinity && part.room !== undefined) room = total.matched + Number(part.room);
       const fitting = Math.min(part.matched, room - total.matched);
       total.matched += fitting;
       total.skipped += part.skipped + part.matched - fitting;

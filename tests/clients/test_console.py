@@ -69,6 +69,15 @@ def test_a_new_user_finds_why_a_message_died_and_redrives_it(broker, tab):
     assert [message["payload"] for message in api.take(wait="20s")] == ['{"order": 0}']
 
 
+def test_a_subscription_shows_its_ledger_and_warns_of_a_filter_without_a_match(broker, tab):
+    api = Api(broker).with_billing(filter=["region=eu"])
+    api.publish(*["x"] * 25)
+
+    console = tab(broker).open(SUBSCRIPTION)
+    expect(console.section("Ledger")).to_contain_text(re.compile("Entered25Unfinished0.*Filtered25"))
+    expect(console.main.locator(".notice")).to_contain_text("matched none of 25 messages")
+
+
 def test_signing_in_keeps_the_page_and_a_revoked_token_signs_out(secured, tab):
     api = Api(secured).with_billing()
     console = tab(secured).open("tokens")

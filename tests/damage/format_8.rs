@@ -3,13 +3,17 @@
 //!
 //! `MILLPOND_BLESS=1` regenerates it.
 
+use std::time::Duration;
+
 use millpond_broker::shard::io::ResolvedRequest;
 use millpond_broker::shard::operation::{Done, Operation};
-use millpond_protocol::call::{Call, Configure};
+use millpond_protocol::call::{
+    Call, Configure, CreateSchedule, RunSchedule, ScheduleName, ScheduleSettings,
+};
 use millpond_protocol::control::{DeadFilter, RedriveTarget, RejectKind, Request};
 use millpond_protocol::filter::Filter;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{MessageView, StartAt, SubscriptionConfig};
+use millpond_protocol::{MessageView, StartAt, SubscriptionConfig, SubscriptionId};
 use millpond_queue::{LeaseKind, Settlement, StartPosition};
 
 use crate::disk::{Contents, Disk};
@@ -41,6 +45,12 @@ fn format_8_opens_with_its_ledgers_filters_and_redriven_messages() {
         assert_eq!(usage(name).messages, 1, "the redriven message counts");
         assert_eq!(usage(&dead_name(name)).messages, 1, "the unseen one stays");
         assert_eq!(counts(&driver, name), [4, 1, 1, 2, 0]);
+        let breaker = queue.breaker_status(subscription(&driver, &format!("{name}-fair")));
+        assert_eq!(breaker.unwrap().open_keys, Some(1));
+        assert_eq!(
+            counts(&driver, &format!("{name}-scheduled")),
+            [2, 2, 0, 0, 0]
+        );
         assert_eq!(counts(&driver, &format!("{name}-updated")), [3, 2, 0, 0, 1]);
         assert_eq!(counts(&driver, &format!("{name}-sought")), [3, 2, 0, 0, 1]);
     }
@@ -55,6 +65,8 @@ fn make() -> Contents {
     let mut driver = Driver::begin(&disk, 0);
     for name in NAMES {
         fill_with_dead_letters(&mut driver, name);
+        fill_with_key_outage(&mut driver, &format!("{name}-fair"));
+        fill_by_schedule(&mut driver, &format!("{name}-scheduled"));
         fill_behind_filter(&mut driver, &format!("{name}-updated"));
         let topic = format!("{name}-sought");
         fill_behind_filter(&mut driver, &topic);
@@ -115,6 +127,39 @@ fn fill_behind_filter(driver: &mut Driver, topic: &str) {
     append(driver, topic, &[keyed("a")]);
 }
 
+/// Leaves a breaker that is open for the key `a`, and a message of another key leased.
+fn fill_with_key_outage(driver: &mut Driver, topic: &str) {
+    create_topic(driver, topic);
+    let rules = SubscriptionRules::new().fair(true).breaker_after(5);
+    subscribe(driver, topic, rules.breaker_codes([503]));
+    append(driver, topic, &[keyed("b"), keyed("a")]);
+    take(driver, topic, LeaseKind::Native, HOUR_MS);
+    let nack = Settlement::Nack {
+        delay_ms: None,
+        code: 503,
+        reason: "down".to_owned(),
+    };
+    settle_next(driver, topic, nack);
+}
+
+/// Leaves a schedule with two unfinished messages.
+fn fill_by_schedule(driver: &mut Driver, topic: &str) {
+    create_topic(driver, topic);
+    subscribe(driver, topic, SubscriptionRules::new());
+    let every = Duration::from_millis(24 * HOUR_MS);
+    let create = CreateSchedule {
+        name: topic.to_owned(),
+        topic: topic.to_owned(),
+        settings: ScheduleSettings::new().every(every).payload("tick"),
+    };
+    call(driver, Call::CreateSchedule(create));
+    for _ in 0..2 {
+        let (name, topic) = (topic.to_owned(), None);
+        let schedule = ScheduleName { name, topic };
+        call(driver, Call::RunSchedule(RunSchedule { schedule }));
+    }
+}
+
 fn create_topic(driver: &mut Driver, name: &str) {
     let (name, config) = (name.to_owned(), Default::default());
     let create = Request::TopicCreate { name, config };
@@ -154,7 +199,7 @@ fn settle_next(driver: &mut Driver, topic: &str, settlement: Settlement) {
 /// Sorts every backlog. All of their messages have the key `a`.
 fn sort(driver: &mut Driver) {
     let bytes = encode(&[keyed("a")]);
-    let (message, _) = MessageView::split(&bytes).unwrap();
+    let (message, _) = MessageView::split(&bytes).expect("it was just encoded");
     while let Some(mut step) = driver.shard.sort_step() {
         while step.next_body().is_some() {
             step.push(Some(&message));
@@ -165,9 +210,11 @@ fn sort(driver: &mut Driver) {
 
 /// Returns the numbers of messages that have entered, and that are unfinished, acked, dead-lettered and filtered.
 fn counts(driver: &Driver, topic: &str) -> [u64; 5] {
-    let queue = driver.shard.queue();
-    let id = queue.subscription_id(queue.topic_id(topic).unwrap(), "q");
-    let ledger = queue.ledger(id.unwrap()).unwrap();
+    let ledger = driver
+        .shard
+        .queue()
+        .ledger(subscription(driver, topic))
+        .expect("it has a ledger");
     [
         ledger.entered,
         ledger.unfinished,
@@ -177,8 +224,16 @@ fn counts(driver: &Driver, topic: &str) -> [u64; 5] {
     ]
 }
 
+fn subscription(driver: &Driver, topic: &str) -> SubscriptionId {
+    let queue = driver.shard.queue();
+    let id = queue
+        .topic_id(topic)
+        .and_then(|topic| queue.subscription_id(topic, "q"));
+    id.expect("the subscription exists")
+}
+
 fn only_key_b() -> SubscriptionRules {
-    SubscriptionRules::new().filter(Filter::new(["@key=b"]).unwrap())
+    SubscriptionRules::new().filter(Filter::new(["@key=b"]).expect("it is valid"))
 }
 
 fn dead_name(name: &str) -> String {

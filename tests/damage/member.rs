@@ -104,8 +104,13 @@ fn a_members_log_opens_with_its_identity_its_vote_and_its_uncommitted_entry() {
         copy_log(&made, &fixture);
     }
     copy_log(&fixture, &kept);
-    for path in [made, kept] {
+    for (path, level) in [(made, 2), (kept, 1)] {
         let mut shard = open(&path);
+        // A new cluster starts at the newest level. A member of an older one does not raise it, but asks for that.
+        assert_eq!(shard.queue().level(), level);
+        let remarks = shard.status().remarks;
+        let asks = remarks.iter().any(|text| text.contains("cluster upgrade"));
+        assert_eq!(asks, level == 1, "{remarks:?}");
         let state = shard.member_state().expect("it is a member").clone();
         assert_eq!(
             (state.cluster, state.id, state.vote),

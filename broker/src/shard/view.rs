@@ -10,6 +10,7 @@ use super::input::{unknown_subscription, unknown_topic};
 use super::io::{BodyRef, Output, PeekPage, ShardResponse};
 use super::respond::ready;
 use crate::clock::Clock;
+use crate::cluster_state::LEVEL_MAX;
 
 /// Maximum number of topics, and of subscriptions, in a status. A truncated status carries a warning.
 const STATUS_ROWS_MAX: usize = 5_000;
@@ -172,6 +173,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let ready = warnings.is_empty();
         warnings.extend(self.unenforced_warning(is_visible));
         warnings.extend(self.unmatched_warning(&subscriptions));
+        if self.replica.is_some() && self.queue.level() < LEVEL_MAX {
+            warnings.push(format!(
+                "the cluster keeps the older rules of feature level {}; once every member runs this version, run \
+                 `millpond cluster upgrade`",
+                self.queue.level()
+            ));
+        }
         if truncated {
             warnings.push(format!(
                 "only the first {STATUS_ROWS_MAX} topics and subscriptions are shown"

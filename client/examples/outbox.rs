@@ -1,15 +1,18 @@
 //! Relays a transactional outbox to a topic, with no loss and no duplicates across crashes.
 //!
 //! The application writes each event to an outbox table, in the same transaction as the change that the event
-//! describes. A relay publishes the rows, each with its ID as the idempotency key, and then deletes them. If it crashes
-//! between those two steps, the rows are sent again and the broker recognizes their keys. So any number of relays may
-//! run at once, and rows may commit in any order. A key is remembered for the topic's idempotency window, so a relay
-//! must run again within that time.
+//! describes, and gives the row a random key. A relay publishes the rows with those idempotency keys, and then deletes
+//! them. If it crashes between those two steps, the rows are sent again and the broker recognizes their keys. So any
+//! number of relays may run at once, and rows may commit in any order. A key is remembered for the topic's idempotency
+//! window, so a relay must run again within that time.
 //!
-//! A directory stands in for the table: each file is a row, and its name is the ID. A rename commits it.
+//! The row's ID only sets the order. As a key it would lose rows, because databases reuse IDs: after a restore, a
+//! `TRUNCATE`, or in SQLite whenever the table is empty. The broker would take the new row for a repeat.
+//!
+//! A directory stands in for the table: each file is a row, named `ID-KEY`. A rename commits it.
 //!
 //! ```text
-//! mkdir outbox; echo '{"id":1,"cents":250}' > outbox/1.new; mv outbox/1.new outbox/1
+//! mkdir outbox; echo '{"id":1,"cents":250}' > outbox/1.new; mv outbox/1.new outbox/1-$(uuidgen)
 //! cargo run -p millpond-client --example outbox -- outbox
 //! ```
 
@@ -70,13 +73,13 @@ async fn relay_rows(client: &Client, outbox: &Outbox) -> anyhow::Result<()> {
             sleep(POLL_INTERVAL).await;
         }
         let mut receipts = Vec::new();
-        for (id, payload) in rows {
-            let message = Message::new(payload).with_idempotency_key(format!("outbox-{id}"));
-            receipts.push((id, producer.enqueue(message).await?));
+        for (row, payload) in rows {
+            let message = Message::new(payload).with_idempotency_key(&row.key);
+            receipts.push((row, producer.enqueue(message).await?));
         }
-        for (id, receipt) in receipts {
+        for (row, receipt) in receipts {
             receipt.await?;
-            outbox.delete(id).await?;
+            outbox.delete(&row).await?;
         }
     }
 }
@@ -86,25 +89,39 @@ pub struct Outbox {
     pub directory: PathBuf,
 }
 
+/// The columns `id bigserial` and `key uuid NOT NULL DEFAULT gen_random_uuid()`.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Row {
+    id: u64,
+    key: String,
+    file: PathBuf,
+}
+
 impl Outbox {
-    /// `SELECT id, payload FROM outbox ORDER BY id LIMIT 500`. An ID must never be used twice.
-    async fn rows(&self) -> io::Result<Vec<(u64, Vec<u8>)>> {
-        let (mut files, mut ids) = (fs::read_dir(&self.directory).await?, Vec::new());
+    /// `SELECT id, key, payload FROM outbox ORDER BY id LIMIT 500`
+    async fn rows(&self) -> anyhow::Result<Vec<(Row, Vec<u8>)>> {
+        let (mut files, mut committed) = (fs::read_dir(&self.directory).await?, Vec::new());
         while let Some(file) = files.next_entry().await? {
-            ids.extend(file.file_name().to_string_lossy().parse::<u64>());
+            let name = file.file_name().to_string_lossy().into_owned();
+            if !name.ends_with(".new") {
+                let parts = name.split_once('-');
+                let (id, key) = parts.with_context(|| format!("row {name} has no key"))?;
+                let (id, key, file) = (id.parse()?, key.to_owned(), file.path());
+                committed.push(Row { id, key, file });
+            }
         }
-        ids.sort_unstable();
+        committed.sort_unstable();
         let mut rows = Vec::new();
-        for id in ids.into_iter().take(BATCH_ROWS) {
-            let payload = unless_deleted(fs::read(self.directory.join(id.to_string())).await)?;
-            rows.extend(payload.map(|payload| (id, payload)));
+        for row in committed.into_iter().take(BATCH_ROWS) {
+            let payload = unless_deleted(fs::read(&row.file).await)?;
+            rows.extend(payload.map(|payload| (row, payload)));
         }
         Ok(rows)
     }
 
-    /// `DELETE FROM outbox WHERE id = $1`
-    async fn delete(&self, id: u64) -> io::Result<()> {
-        unless_deleted(fs::remove_file(self.directory.join(id.to_string())).await).map(drop)
+    /// `DELETE FROM outbox WHERE id = $1 AND key = $2`. By now, the ID alone may belong to a new row.
+    async fn delete(&self, row: &Row) -> io::Result<()> {
+        unless_deleted(fs::remove_file(&row.file).await).map(drop)
     }
 }
 

@@ -38,7 +38,7 @@
 //! | connect | [`Client::from_env`] or [`Client::builder`] |
 //! | declare topics and subscriptions | [`Client::ensure_topic`], [`Client::ensure_subscription`] |
 //! | publish | [`Producer`], [`Message`] |
-//! | publish exactly once from an outbox table | [`Producer::send_with_sequence`] |
+//! | publish exactly once from an outbox table | [`Message::with_idempotency_key`], with a random key per row |
 //! | run a handler for each message | [`WorkerBuilder::run`], [`Job`], [`HandlerError`] |
 //! | settle messages yourself | [`Subscription`], [`Delivery`] |
 //! | read in order and commit offsets | [`StreamSubscription`] |

@@ -6,6 +6,8 @@ import re
 import subprocess
 import sys
 
+import pytest
+
 from harness import EXAMPLES, REPOSITORY
 from http_support import BILLING, Api
 
@@ -46,4 +48,37 @@ def test_the_python_worker_acks_orders_and_rejects_the_rest(secured):
 def test_the_node_example_publishes_and_acks(secured):
     api = Api(secured).with_billing()
     assert run(secured, "node", EXAMPLES / "http_fetch.js") == "charging 1\ncharging 2\n"
+    assert api.ok("GET", BILLING)["backlog"] == 0
+
+
+# Each job outlasts its lease, and the first attempt of order 2 fails.
+SLOW_JOBS = {
+    "http_worker.py": (
+        '    print("charging", order_id)\n',
+        '    __import__("time").sleep(3)\n'
+        '    if order_id == 2 and not vars(charge).get("failed"):\n'
+        '        vars(charge)["failed"] = True\n'
+        '        raise ValueError("declined")\n',
+    ),
+    "http_fetch.js": (
+        '  console.log("charging", id);\n',
+        "  await new Promise((resolve) => setTimeout(resolve, 3000));\n"
+        '  if (id === 2 && !charge.failed) throw (charge.failed = new Error("declined"));\n',
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SLOW_JOBS)
+def test_a_worker_runs_slow_jobs_once_and_has_a_failed_one_retried(broker, tmp_path, name):
+    api = Api(broker).with_billing(lease="2s", max_attempts=2, backoff={"fixed": {"wait_ms": 0}})
+    work, slow = SLOW_JOBS[name]
+    source = (EXAMPLES / name).read_text()
+    assert work in source and "LEASE_SECONDS = 30" in source
+    script = tmp_path / name.replace(".js", ".mjs")
+    script.write_text(source.replace(work, work + slow).replace("LEASE_SECONDS = 30", "LEASE_SECONDS = 2"))
+    is_python = name.endswith(".py")
+    if is_python:
+        api.publish('{"id": 1}', '{"id": 2}')
+    assert run(broker, sys.executable if is_python else "node", script) == "charging 1\ncharging 2\ncharging 2\n"
+    assert api.ok("GET", f"{BILLING}/dead") == []
     assert api.ok("GET", BILLING)["backlog"] == 0

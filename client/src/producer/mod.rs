@@ -212,7 +212,7 @@ impl Producer {
         self.enqueue(message).await?.await
     }
 
-    /// Like [`send`](Self::send), with the application's own sequence number, such as the ID of an outbox row. Sequence
+    /// Like [`send`](Self::send), with the application's own sequence number, such as a position in a file. Sequence
     /// numbers must increase, and may have gaps.
     ///
     /// The broker treats any sequence at or below the highest that it has for the producer ID as a duplicate, and does

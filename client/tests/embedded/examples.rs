@@ -144,6 +144,20 @@ async fn the_outbox_relay_survives_crashes_without_loss_or_duplicates() {
 }
 
 #[tokio::test]
+async fn the_outbox_relay_publishes_a_new_row_that_reuses_an_id() {
+    let (broker, client) = start().await;
+    let directory = tempfile::tempdir().unwrap();
+    let outbox = Outbox {
+        directory: directory.path().to_owned(),
+    };
+    for (count, row) in [(1, "1-5f0c"), (2, "1-a9e2")] {
+        fs::write(outbox.directory.join(row), "order").unwrap();
+        relay_then_crash(&broker, &outbox, count).await;
+    }
+    assert_eq!(client.topic("orders").await.unwrap().next, Offset(2));
+}
+
+#[tokio::test]
 async fn the_outbox_relay_stops_at_a_row_that_cannot_be_published() {
     let (_broker, client) = start().await;
     let directory = tempfile::tempdir().unwrap();
@@ -151,19 +165,20 @@ async fn the_outbox_relay_stops_at_a_row_that_cannot_be_published() {
         directory: directory.path().to_owned(),
     };
     let too_large = "x".repeat((16 << 20) + 1);
-    fs::write(outbox.directory.join("1"), too_large).unwrap();
+    fs::write(outbox.directory.join("1-large"), too_large).unwrap();
     write_rows(&outbox, 2..=2);
     let relayed = timeout(TIMEOUT, outbox::relay(&client, &outbox)).await;
     let error = relayed.unwrap().unwrap_err();
     assert!(matches!(error.downcast_ref(), Some(Error::Message(_))));
-    assert!(outbox.directory.join("1").exists());
+    assert!(outbox.directory.join("1-large").exists());
     assert_eq!(client.topic("orders").await.unwrap().next, Offset(0));
 }
 
 /// Writes rows, each with its ID as the payload, and one that is not committed.
 fn write_rows(outbox: &Outbox, ids: impl Iterator<Item = u64>) {
     for id in ids {
-        fs::write(outbox.directory.join(id.to_string()), id.to_string()).unwrap();
+        let file = outbox.directory.join(format!("{id}-key{id}"));
+        fs::write(file, id.to_string()).unwrap();
     }
     fs::write(outbox.directory.join("0.new"), "uncommitted").unwrap();
 }

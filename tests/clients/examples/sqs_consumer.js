@@ -8,6 +8,8 @@ await sqs.send(new SendMessageCommand({ QueueUrl, MessageBody: "welcome" }));
 const consumer = Consumer.create({
   sqs,
   queueUrl: QueueUrl,
+  visibilityTimeout: 30,
+  heartbeatInterval: 10, // renews the timeout while a slow job runs
   handleMessage: async (message) => {
     console.log(message.Body);
     return message; // deletes it

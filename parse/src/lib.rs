@@ -6,8 +6,10 @@
 pub mod address;
 pub mod duration;
 pub mod encoding;
+pub mod json_shape;
 pub mod size;
 pub mod text_file;
+pub mod toml_shape;
 
 /// Trims `text` and replaces each run of white space, including no-break spaces, with one space.
 fn normalize_spaces(text: &str) -> String {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use millpond_parse::text_file::{self, TextError, line_at};
+use millpond_parse::toml_shape::{self, SECTION_TOKENS_MAX};
 use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
@@ -14,6 +15,14 @@ use super::{Config, ConfigError, Extension};
 /// Reads and checks the file at `path`.
 pub(crate) fn load<E: Extension>(path: &Path) -> Result<(Config, E), ConfigError> {
     let text = read(path)?;
+    if !toml_shape::is_small(&text) {
+        return Err(ConfigError::Invalid {
+            path: path.to_owned(),
+            detail: format!(
+                "it has more than {SECTION_TOKENS_MAX} words and signs; check that this is the right file"
+            ),
+        });
+    }
     let (config, extension) = deserialize::<E>(&text).map_err(|error| ConfigError::Invalid {
         path: path.to_owned(),
         detail: describe(&error, &text),

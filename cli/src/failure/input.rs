@@ -12,6 +12,17 @@ pub enum InputError {
     Encoding(String),
     #[error("the JSON object is longer than {} MiB, the limit for one message in JSON", .limit >> 20)]
     RecordTooLong { limit: u64 },
+    #[error(
+        "the JSON object has more than {limit} values, which is too many for one message; if it wraps a list of \
+         messages, send the list itself, as from jq -c '.messages[]'"
+    )]
+    TooManyValues { limit: usize },
+    #[error(
+        "the JSON object has more than {} MiB of text, but the limit for one message is {} MiB",
+        .limit >> 20,
+        PAYLOAD_BYTES_MAX >> 20
+    )]
+    TooMuchText { limit: usize },
     #[error("invalid JSON: {problem} (line {line}, column {column})")]
     Json {
         problem: String,

@@ -39,6 +39,13 @@ impl Problem {
 }
 
 impl Problems {
+    pub fn one(file: &str, problem: Problem) -> Self {
+        Self {
+            file: file.to_owned(),
+            problems: vec![problem],
+        }
+    }
+
     /// Fails if there are any problems.
     pub fn refuse(file: &str, mut problems: Vec<Problem>) -> Result<(), Self> {
         if problems.is_empty() {

@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use millpond_parse::encoding::Decoder;
+use millpond_parse::json_shape::JsonShape;
 use millpond_protocol::{ErrorCode, WireError};
 use serde_json::Value;
 
@@ -37,29 +38,15 @@ pub(super) fn parse(body: &[u8]) -> Result<Option<Value>, Refusal> {
 
 /// Counts the values and the nesting without allocating. The parser reports any syntax error afterwards.
 fn check_shape(text: &[u8]) -> Result<(), Refusal> {
-    let (mut depth, mut values) = (0usize, 0);
-    let mut bytes = text.iter();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => {
-                // Skip to the closing quote, and over the character after each backslash.
-                while bytes.find(|byte| matches!(byte, b'"' | b'\\')) == Some(&b'\\') {
-                    bytes.next();
-                }
-            }
-            b'[' | b'{' => (depth, values) = (depth + 1, values + 1),
-            b']' | b'}' => depth = depth.saturating_sub(1),
-            b',' => values += 1,
-            _ => {}
-        }
-        if depth > DEPTH_MAX {
-            let text = format!("the body nests more than {DEPTH_MAX} arrays and objects");
-            return Err(Refusal::malformed(text));
-        }
-        if values > VALUES_MAX {
-            let text = format!("the body has more than {VALUES_MAX} values; send smaller batches");
-            return Err(WireError::new(ErrorCode::TooLarge, text).into());
-        }
+    let mut shape = JsonShape::default();
+    shape.add(text);
+    if shape.depth_max > DEPTH_MAX {
+        let text = format!("the body nests more than {DEPTH_MAX} arrays and objects");
+        return Err(Refusal::malformed(text));
+    }
+    if shape.values > VALUES_MAX {
+        let text = format!("the body has more than {VALUES_MAX} values; send smaller batches");
+        return Err(WireError::new(ErrorCode::TooLarge, text).into());
     }
     Ok(())
 }

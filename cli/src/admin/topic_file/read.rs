@@ -7,6 +7,7 @@ use std::path::Path;
 
 use millpond_client::{ScheduleSettings, StartAt};
 use millpond_parse::text_file::{self, TextError};
+use millpond_parse::toml_shape::{self, Part};
 use millpond_protocol::name::{NameError, check_subscription, check_topic};
 use serde_json::Value;
 use toml::Spanned;
@@ -19,6 +20,8 @@ use crate::values::timestamp;
 
 /// The maximum size of a file. It has room for the broker's 100,000 topics and 100,000 subscriptions.
 const FILE_BYTES_MAX: u64 = 64 << 20;
+/// The maximum number of table headers. It has room for those, and for 10,000 schedules.
+const HEADERS_MAX: usize = 250_000;
 
 /// A valid topic file.
 #[derive(Debug)]
@@ -80,7 +83,27 @@ impl TopicFile {
     }
 
     pub fn parse(name: String, text: &str) -> Result<Self, Problems> {
+        let parts = toml_shape::parts(text, HEADERS_MAX)
+            .map_err(|error| Problems::one(&name, Problem::at(error.line(), &error.to_string())))?;
+        // A parsed file takes up to a hundred times its size. Each part of a valid file is valid, so a large file of
+        // another kind is refused for the memory of one part.
+        if parts.len() > 1 {
+            for part in &parts {
+                Self::parse_part(name.clone(), part)?;
+            }
+        }
+        Self::parse_part(
+            name,
+            &Part {
+                first_line: 1,
+                text,
+            },
+        )
+    }
+
+    fn parse_part(name: String, &Part { first_line, text }: &Part<'_>) -> Result<Self, Problems> {
         let mut reader = Reader {
+            first_line,
             line_ends: text.match_indices('\n').map(|(at, _)| at).collect(),
             problems: Vec::new(),
             schedule_lines: BTreeMap::new(),
@@ -89,7 +112,7 @@ impl TopicFile {
             Ok(root) => reader.root(root.get_ref()),
             Err(error) => {
                 let line = reader.line(error.span().map_or(0, |span| span.start));
-                let source = text.lines().nth(line - 1).unwrap_or_default();
+                let source = text.lines().nth(line - first_line).unwrap_or_default();
                 reader.report(line, syntax_error(error.message(), source));
                 BTreeMap::new()
             }
@@ -103,6 +126,8 @@ impl TopicFile {
 type Entry<'a, 'i> = (usize, &'a DeValue<'i>);
 
 struct Reader {
+    /// The line of the file on which the text starts.
+    first_line: usize,
     /// The position of each line feed.
     line_ends: Vec<usize>,
     problems: Vec<Problem>,
@@ -335,7 +360,7 @@ impl Reader {
     }
 
     fn line(&self, position: usize) -> usize {
-        1 + self.line_ends.partition_point(|end| *end < position)
+        self.first_line + self.line_ends.partition_point(|end| *end < position)
     }
 }
 

@@ -7,6 +7,7 @@ use std::io::{self, BufRead, Read};
 use std::path::Path;
 
 use millpond_client::Message;
+use millpond_parse::json_shape::JsonShape;
 use millpond_protocol::limits::MESSAGE_BYTES_MAX;
 use serde_json::{Deserializer, Map, Value};
 
@@ -79,7 +80,8 @@ impl<R: BufRead> Objects<'_, R> {
 
     /// Parses the object that starts at the next byte, without reading past its closing brace.
     fn parse_object(&mut self) -> Result<Map<String, Value>, Failure> {
-        // Parsing from the buffer is much faster, and works whenever the whole object is in it.
+        // Parsing from the buffer is much faster, and works whenever the whole object is in it. The buffer is too
+        // small for an object that exceeds a limit.
         if let Ok(buffer) = self.input.fill_buf() {
             let mut objects = Deserializer::from_slice(buffer).into_iter();
             if let Some(Ok(object)) = objects.next() {
@@ -90,17 +92,22 @@ impl<R: BufRead> Objects<'_, R> {
             }
         }
         let (path, first_line) = (self.path, self.line);
-        let mut limited = self.take(OBJECT_BYTES_MAX);
+        let mut limited = Limited {
+            input: self,
+            bytes: 0,
+            shape: JsonShape::default(),
+        };
         let parsed = Deserializer::from_reader(&mut limited).into_iter().next();
-        let error = match parsed.expect("the input starts with a brace") {
-            Ok(object) => return Ok(object),
-            Err(error) if error.is_io() => {
+        let error = match (
+            parsed.expect("the input starts with a brace"),
+            limited.excess(),
+        ) {
+            (Ok(object), _) => return Ok(object),
+            (Err(_), Some(excess)) => excess,
+            (Err(error), None) if error.is_io() => {
                 return Err(read_failure(path, first_line, error.into()));
             }
-            Err(_) if limited.limit() == 0 => InputError::RecordTooLong {
-                limit: OBJECT_BYTES_MAX,
-            },
-            Err(error) => syntax_error(&error, first_line),
+            (Err(error), None) => syntax_error(&error, first_line),
         };
         Err(Failure::from(error).at_line(Some(first_line)))
     }
@@ -111,6 +118,45 @@ impl<R: BufRead> Read for Objects<'_, R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let count = self.input.read(out)?;
         self.line += count_lines(&out[..count]);
+        Ok(count)
+    }
+}
+
+/// The input of one object. It ends as soon as the object is too large to be a message.
+struct Limited<R> {
+    input: R,
+    bytes: u64,
+    shape: JsonShape,
+}
+
+impl<R> Limited<R> {
+    fn excess(&self) -> Option<InputError> {
+        if self.shape.values > OBJECT_VALUES_MAX {
+            Some(InputError::TooManyValues {
+                limit: OBJECT_VALUES_MAX,
+            })
+        } else if self.shape.string_bytes > OBJECT_STRING_BYTES_MAX {
+            Some(InputError::TooMuchText {
+                limit: OBJECT_STRING_BYTES_MAX,
+            })
+        } else if self.bytes >= OBJECT_BYTES_MAX {
+            Some(InputError::RecordTooLong {
+                limit: OBJECT_BYTES_MAX,
+            })
+        } else {
+            None
+        }
+    }
+}
+
+impl<R: Read> Read for Limited<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if self.excess().is_some() {
+            return Ok(0);
+        }
+        let count = self.input.read(out)?;
+        self.bytes += count as u64;
+        self.shape.add(&out[..count]);
         Ok(count)
     }
 }
@@ -133,6 +179,11 @@ fn syntax_error(error: &serde_json::Error, first_line: u64) -> InputError {
 /// The maximum length of one object. It fits the largest message with every byte escaped as `\u0000`.
 const OBJECT_BYTES_MAX: u64 = 100 << 20;
 const _: () = assert!(6 * MESSAGE_BYTES_MAX as u64 + (1 << 20) <= OBJECT_BYTES_MAX);
+/// The maximum length of an object's strings. It fits the largest message in base64 with line breaks.
+const OBJECT_STRING_BYTES_MAX: usize = 24 << 20;
+const _: () = assert!(MESSAGE_BYTES_MAX / 5 * 7 + (1 << 20) <= OBJECT_STRING_BYTES_MAX);
+/// The maximum number of values in an object. A message has about a thousand at most, and each takes up to 700 bytes.
+const OBJECT_VALUES_MAX: usize = 100_000;
 /// The maximum number of characters that an error quotes from a line.
 const QUOTED_CHARS_MAX: usize = 40;
 

@@ -1,12 +1,14 @@
 //! Connects to the broker, using the CA and the token that the common options select.
 
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use millpond_client::{Client, ClientBuilder, Error};
 
 use crate::failure::Failure;
 use crate::global::{DEFAULT_DATA, DEFAULT_SERVER, GlobalArgs};
+use crate::output;
 
 /// The certificates that a command trusts.
 enum Trust {
@@ -21,6 +23,8 @@ enum Trust {
 ///
 /// A broker that starts for the first time has yet to write its CA. That wait counts towards the connect timeout.
 pub async fn connect(global: &GlobalArgs) -> Result<Client, Failure> {
+    static TOKEN_CHECKED: Once = Once::new();
+    TOKEN_CHECKED.call_once(|| warn_of_foreign_token(global));
     let ca = ca_path(global.ca.as_deref(), global.data.as_deref());
     let is_awaited = || ca.ends_with(CA_IN_DATA) && matches!(ca.try_exists(), Ok(false));
     let mut timeout = global.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
@@ -75,6 +79,31 @@ fn with_token(builder: ClientBuilder, global: &GlobalArgs) -> ClientBuilder {
         (None, Some(path)) => builder.token_file(path),
         (None, None) => builder,
     }
+}
+
+/// Warns if the environment holds a token for one broker, and `--server` sends it to another.
+fn warn_of_foreign_token(global: &GlobalArgs) {
+    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let file = variable("MILLPOND_TOKEN_FILE").map(PathBuf::from);
+    let is_from_environment = (global.token.is_some() || global.token_file.is_some())
+        && global.token == variable("MILLPOND_TOKEN")
+        && global.token_file == file;
+    let Some(own) = variable("MILLPOND_SERVER").filter(|_| is_from_environment) else {
+        return;
+    };
+    if addresses(&global.server).any(|named| addresses(&own).all(|one| one != named)) {
+        let text = "the token from the environment goes to --server, which is not the broker in MILLPOND_SERVER; \
+                    give that broker's token with --token or --token-file";
+        output::warn(global.output, text);
+    }
+}
+
+/// Splits a list of addresses, and removes the parts that are optional.
+fn addresses(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(|one| {
+        let one = one.trim().trim_start_matches("millpond://");
+        one.trim_end_matches('/').trim_end_matches(":7400")
+    })
 }
 
 /// Selects the certificates to trust. The system's roots are the fallback only if another server is named, but neither

@@ -218,6 +218,7 @@ fn check(variables: &BTreeMap<String, String>) -> Result<(), String> {
             ));
         }
     }
+    check_identity_receiver(variables)?;
     // Without these, the library would ask the instance metadata service, which hangs on most machines.
     let sources: [&[&str]; 4] = [
         &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
@@ -240,6 +241,33 @@ fn check(variables: &BTreeMap<String, String>) -> Result<(), String> {
          AWS_EC2_METADATA_DISABLED=false to use the role of an EC2 instance"
             .to_owned(),
     )
+}
+
+/// Refuses to send a web identity token to Amazon when the endpoint for all services is another store's. The library
+/// applies that endpoint to S3 alone.
+fn check_identity_receiver(variables: &BTreeMap<String, String>) -> Result<(), String> {
+    let has = |name| variables.contains_key(name);
+    let is_exchanged =
+        has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN") && !has("AWS_ACCESS_KEY_ID");
+    let is_other_store = |name: &&str| {
+        let url = variables
+            .get(*name)
+            .and_then(|value| url::Url::parse(value).ok());
+        url.is_some_and(|url| {
+            !url.host_str()
+                .is_some_and(|host| host.ends_with(".amazonaws.com"))
+        })
+    };
+    match ["AWS_ENDPOINT_URL", "AWS_ENDPOINT"]
+        .into_iter()
+        .find(is_other_store)
+    {
+        Some(name) if is_exchanged && !has("AWS_ENDPOINT_URL_STS") => Err(format!(
+            "{name} names another store, but the web identity token would go to Amazon; set AWS_ENDPOINT_URL_STS to \
+             the service that should get it"
+        )),
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -313,5 +341,31 @@ mod tests {
                 .mode();
             assert_eq!(mode & 0o777, 0o700);
         }
+    }
+
+    #[test]
+    fn the_identity_token_for_another_store_needs_an_explicit_receiver() {
+        let checked = |endpoints: &[(&str, &str)]| {
+            let role = [
+                ("AWS_WEB_IDENTITY_TOKEN_FILE", "token"),
+                ("AWS_ROLE_ARN", "role"),
+            ];
+            let all = role.iter().chain(endpoints);
+            check(&variables(all.map(|(name, value)| {
+                ((*name).to_owned(), (*value).to_owned())
+            })))
+        };
+        let store = ("AWS_ENDPOINT_URL", "https://store.test");
+        assert!(
+            checked(&[store])
+                .unwrap_err()
+                .contains("set AWS_ENDPOINT_URL_STS")
+        );
+        assert_eq!(checked(&[store, ("AWS_ENDPOINT_URL_STS", store.1)]), Ok(()));
+        assert_eq!(checked(&[("AWS_ENDPOINT_URL_S3", store.1)]), Ok(()));
+        assert_eq!(
+            checked(&[(store.0, "https://s3.eu-west-1.amazonaws.com")]),
+            Ok(())
+        );
     }
 }

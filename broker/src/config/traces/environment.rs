@@ -2,6 +2,10 @@
 //!
 //! A platform often sets them for all of its programs. So, as the OpenTelemetry specification asks, a value that the
 //! broker cannot use is ignored with a warning, and an empty one counts as unset.
+//!
+//! A key goes only to the receiver that is configured beside it. One without an endpoint beside it goes to any.
+
+use hyper::Uri;
 
 use super::{HEADERS_MAX, TRACES_PATH, TracesConfig, header};
 
@@ -9,6 +13,7 @@ impl TracesConfig {
     /// Overrides these settings with the `OTEL_` variables that `variable` returns, as `millpond serve` does. Returns a
     /// warning for each value that is ignored.
     pub fn apply_environment(&mut self, variable: impl Fn(&str) -> Option<String>) -> Vec<String> {
+        let receiver_of_file = self.endpoint.as_deref().map(origin);
         let mut reader = Reader {
             config: self,
             variable: &variable,
@@ -17,7 +22,10 @@ impl TracesConfig {
         reader.read_destination();
         // So far, only a rejected endpoint can have caused a warning.
         let is_rejected = !reader.warnings.is_empty();
-        if reader.config.endpoint.is_some() {
+        if let Some(receiver) = reader.config.endpoint.as_deref().map(origin) {
+            if receiver_of_file.is_some_and(|of_file| of_file != receiver) {
+                reader.skip_keys_of_file();
+            }
             match is_rejected {
                 true => reader.skip_connection(),
                 false => reader.read_connection(),
@@ -79,8 +87,42 @@ impl Reader<'_> {
         }
     }
 
+    /// Ignores the file's keys, which were meant for the endpoint that the environment has replaced.
+    fn skip_keys_of_file(&mut self) {
+        self.config.key = None;
+        let paths = [
+            ("traces.headers_file", self.config.headers_file.take()),
+            ("traces.cert", self.config.cert.take()),
+        ];
+        for (name, _) in paths.iter().filter(|(_, path)| path.is_some()) {
+            self.warnings.push(format!(
+                "{name} is ignored, because the environment names another receiver than traces.endpoint; to use it \
+                 there, remove traces.endpoint"
+            ));
+        }
+    }
+
+    /// Returns a variable that holds or names a key, unless it was meant for the receiver of the other signals.
+    fn credential(&mut self, suffix: &str) -> Option<Variable> {
+        let variable = self.exporter(suffix)?;
+        let general = self.get("OTEL_EXPORTER_OTLP_ENDPOINT");
+        let receiver = self.config.endpoint.as_deref().map(origin);
+        if variable.0.contains("_TRACES_")
+            || general.is_none_or(|(_, url)| Some(origin(&url)) == receiver)
+        {
+            return Some(variable);
+        }
+        self.warnings.push(format!(
+            "{} is ignored, because spans go to another receiver than OTEL_EXPORTER_OTLP_ENDPOINT; set \
+             OTEL_EXPORTER_OTLP_TRACES_{suffix} for that one",
+            variable.0
+        ));
+        None
+    }
+
     fn read_connection(&mut self) {
-        self.set(self.exporter("HEADERS"), |config, list| {
+        let headers = self.credential("HEADERS");
+        self.set(headers, |config, list| {
             let pairs = pairs(list).filter(|pairs| pairs.len() <= HEADERS_MAX)?;
             let headers = pairs.iter().map(|(name, value)| header(name, value));
             config.environment_headers.0 = headers.collect::<Option<_>>()?;
@@ -90,7 +132,8 @@ impl Reader<'_> {
             self.config.ca = Some(path.into());
         }
         let key = self.exporter("CLIENT_KEY").map(|(_, path)| path.into());
-        self.set(self.exporter("CLIENT_CERTIFICATE"), |config, path| {
+        let certificate = self.credential("CLIENT_CERTIFICATE");
+        self.set(certificate, |config, path| {
             (config.cert, config.key) = (Some(path.into()), key);
             Some(())
         });
@@ -174,6 +217,14 @@ impl Reader<'_> {
         let value = (self.variable)(name)?.trim().to_owned();
         (!value.is_empty()).then(|| (name.to_owned(), value))
     }
+}
+
+/// Returns the scheme, host and port of a URL, which together identify a receiver.
+fn origin(url: &str) -> Option<(bool, String, u16)> {
+    let url: Uri = url.trim().parse().ok()?;
+    let is_tls = url.scheme_str()? == "https";
+    let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
+    Some((is_tls, url.host()?.to_ascii_lowercase(), port))
 }
 
 /// Parses `a=1,b=2`, whose values are percent-encoded.
@@ -286,5 +337,48 @@ mod tests {
             assert!(warnings[0].starts_with(&format!("OTEL_{} is ignored", variable.0)));
             assert!(!warnings[0].contains("hunter"), "{warnings:?}");
         }
+    }
+
+    #[test]
+    fn the_keys_of_the_file_go_only_to_its_own_receiver() {
+        for (of_file, of_environment, are_kept) in [
+            (Some("https://vendor/in"), "https://VENDOR:443", true),
+            (None, "https://other", true),
+            (Some("https://vendor"), "https://other", false),
+            (Some("https://vendor"), "https://vendor:4318", false),
+            (Some("https://vendor"), "http://vendor:443", false),
+        ] {
+            let mut config = TracesConfig {
+                endpoint: of_file.map(str::to_owned),
+                headers_file: Some("headers".into()),
+                cert: Some("cert.pem".into()),
+                key: Some("key.pem".into()),
+                ..TracesConfig::default()
+            };
+            let warnings = config.apply_environment(|name| {
+                (name == "OTEL_EXPORTER_OTLP_ENDPOINT").then(|| of_environment.to_owned())
+            });
+            let kept = [config.headers_file, config.cert, config.key].map(|path| path.is_some());
+            assert_eq!(kept, [are_kept; 3], "{of_environment}");
+            assert_eq!(warnings.len(), if are_kept { 0 } else { 2 }, "{warnings:?}");
+        }
+    }
+
+    #[test]
+    fn the_keys_for_all_signals_do_not_go_to_a_separate_receiver_of_spans() {
+        let count = |endpoint, headers| {
+            let own = ("EXPORTER_OTLP_TRACES_ENDPOINT", endpoint);
+            let (config, warnings) = apply(&[BASE, own, (headers, "api-key=hunter")]);
+            (config.headers().unwrap().len(), warnings.len())
+        };
+        assert_eq!(count("http://own/in", "EXPORTER_OTLP_HEADERS"), (0, 1));
+        assert_eq!(
+            count("http://own/in", "EXPORTER_OTLP_TRACES_HEADERS"),
+            (1, 0)
+        );
+        assert_eq!(
+            count("http://base:4318/in", "EXPORTER_OTLP_HEADERS"),
+            (1, 0)
+        );
     }
 }

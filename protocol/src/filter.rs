@@ -2,14 +2,15 @@
 //!
 //! A filter is stored and sent as the text of its conditions, so the syntax may gain forms but never change one.
 
-use std::str::FromStr;
+mod slips;
+mod syntax;
 
 use crate::call::{DecodeError, UnknownTags, Value};
 use crate::message::{Headers, MessageView};
 
 /// Maximum number of conditions in a filter.
 pub const FILTER_CONDITIONS_MAX: usize = 16;
-/// Maximum size of a filter's conditions together, in bytes.
+/// Maximum size of a filter's conditions together, in bytes. Quotes and escapes do not count.
 pub const FILTER_BYTES_MAX: usize = 4 << 10;
 
 /// Conditions that must all hold for a message. The default has none, and matches every message.
@@ -24,9 +25,15 @@ pub const FILTER_BYTES_MAX: usize = 4 << 10;
 ///
 /// The name `@key` stands for the message's key. Bytes are compared exactly, with the first header of that name.
 ///
+/// Text that could be taken for another operator, a pattern or a second condition must be in quotes, after a second
+/// `=`: `NAME=="A, B","C"`, `NAME!=="A"` or `NAME^=="PREFIX"`. Such a name is written `@"NAME"`. Within quotes, `\"` is a
+/// quote and `\\` a backslash. Filters that differ only in their quoting are equal.
+///
 /// ```
 /// # use millpond_protocol::filter::Filter;
 /// let filter = Filter::new(["region=eu,us", "@key^=order-"])?;
+/// assert!(Filter::new(["team=Sales, EMEA"]).is_err());
+/// let filter = Filter::new([r#"team=="Sales, EMEA""#])?;
 /// # Ok::<(), millpond_protocol::filter::FilterError>(())
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,20 +45,38 @@ pub struct Filter(Vec<Condition>);
 pub enum FilterError {
     #[error(
         "the condition {0:?} is not valid; write NAME=A,B or NAME!=A,B or NAME^=PREFIX or NAME or !NAME, without \
-         spaces around the operator; NAME is a header or @key"
+         spaces around the operator; NAME is a header or @key; literal text is written NAME==\"TEXT\""
     )]
     Syntax(String),
     #[error(
         "the filter is too large; it may have {FILTER_CONDITIONS_MAX} conditions of {FILTER_BYTES_MAX} bytes in total"
     )]
     TooLarge,
+    /// The condition looks like syntax that filters do not have. `literal` is its spelling with quotes.
+    #[error(
+        "the condition {condition:?} is ambiguous: {cause}; to match this text literally, write {literal}"
+    )]
+    #[non_exhaustive]
+    Ambiguous {
+        condition: String,
+        cause: &'static str,
+        literal: String,
+    },
+    /// No message can meet all of the conditions on this name.
+    #[error(
+        "the conditions on {0:?} match no message, because all of them must hold; write alternatives in one \
+         condition, as NAME=A,B"
+    )]
+    Contradiction(String),
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Eq)]
 struct Condition {
     text: String,
     name: String,
     test: Test,
+    has_quoted_name: bool,
+    has_quoted_values: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,17 +92,53 @@ impl Filter {
     /// Parses conditions.
     ///
     /// # Errors
-    /// Fails if one is malformed, or if there are more than 16 or they exceed 4 KiB.
+    /// Fails if one is malformed or ambiguous, if they contradict each other, or if there are more than 16 or they
+    /// exceed 4 KiB.
     pub fn new(conditions: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, FilterError> {
+        let filter = Self::literally(conditions)?;
+        filter.check().map(|()| filter)
+    }
+
+    /// Parses conditions without looking for slips. A stored filter keeps its meaning, however doubtful that is.
+    fn literally(conditions: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, FilterError> {
         let (mut parsed, mut bytes) = (Vec::new(), 0);
         for text in conditions {
-            bytes += text.as_ref().len();
-            if parsed.len() == FILTER_CONDITIONS_MAX || bytes > FILTER_BYTES_MAX {
+            let text = text.as_ref();
+            if parsed.len() == FILTER_CONDITIONS_MAX || text.len() > QUOTED_BYTES_MAX {
                 return Err(FilterError::TooLarge);
             }
-            parsed.push(text.as_ref().parse()?);
+            let condition =
+                Condition::parse(text).ok_or_else(|| FilterError::Syntax(text.to_owned()))?;
+            bytes += condition.plain_bytes();
+            parsed.push(condition);
         }
-        Ok(Self(parsed))
+        match bytes {
+            ..=FILTER_BYTES_MAX => Ok(Self(parsed)),
+            _ => Err(FilterError::TooLarge),
+        }
+    }
+
+    /// Checks a filter that was read from a broker for the slips that [`new`](Self::new) refuses.
+    ///
+    /// # Errors
+    /// Fails if a condition is ambiguous, or if the conditions contradict each other.
+    pub fn check(&self) -> Result<(), FilterError> {
+        slips::find(&self.0).map_or(Ok(()), Err)
+    }
+
+    /// Returns an equal filter whose conditions [`new`](Self::new) accepts, with quotes if it needs them.
+    #[must_use]
+    pub fn unambiguous(&self) -> Self {
+        match self.check() {
+            Ok(()) => self.clone(),
+            Err(_) => Self(self.0.iter().map(Condition::quoted).collect()),
+        }
+    }
+
+    /// Returns whether a condition uses quotes, which older brokers cannot read.
+    #[must_use]
+    pub fn has_quotes(&self) -> bool {
+        self.0.iter().any(Condition::has_quotes)
     }
 
     /// Returns whether it has no conditions.
@@ -122,43 +183,29 @@ impl Condition {
             let mut headers = message.headers().chain(Headers::new(added)).flatten();
             headers.find_map(|(name, value)| (name == self.name).then_some(value))
         };
-        let is_among = |list: &[String]| list.iter().any(|one| Some(one.as_bytes()) == value);
-        match &self.test {
-            Test::OneOf(list) => is_among(list),
-            Test::NoneOf(list) => !is_among(list),
-            Test::Prefix(prefix) => value.is_some_and(|value| value.starts_with(prefix.as_bytes())),
-            Test::Present => value.is_some(),
-            Test::Absent => value.is_none(),
-        }
+        self.test.holds(value)
+    }
+
+    fn has_quotes(&self) -> bool {
+        self.has_quoted_name || self.has_quoted_values
     }
 }
 
-impl FromStr for Condition {
-    type Err = FilterError;
+impl PartialEq for Condition {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && self.test == other.test
+    }
+}
 
-    fn from_str(text: &str) -> Result<Self, FilterError> {
-        let (left, right) = text.split_once('=').unzip();
-        let list = |values: &str| values.split(',').map(str::to_owned).collect();
-        let (name, test) = match left.zip(right) {
-            None => match text.strip_prefix('!') {
-                Some(name) => (name, Test::Absent),
-                None => (text, Test::Present),
-            },
-            Some((left, right)) => match (left.strip_suffix('!'), left.strip_suffix('^')) {
-                (Some(name), _) => (name, Test::NoneOf(list(right))),
-                (_, Some(name)) => (name, Test::Prefix(right.to_owned())),
-                _ => (left, Test::OneOf(list(right))),
-            },
-        };
-        // Taken literally, a slip such as `a != b` or `a!==b` would match every message.
-        let is_slip = name.is_empty()
-            || name.trim() != name
-            || (name.starts_with(['!', '@']) && name != KEY)
-            || right.is_some_and(|right| right.starts_with(['=', ' ']));
-        let (name, text) = (name.to_owned(), text.to_owned());
-        match is_slip {
-            true => Err(FilterError::Syntax(text)),
-            false => Ok(Self { text, name, test }),
+impl Test {
+    fn holds(&self, value: Option<&[u8]>) -> bool {
+        let is_among = |list: &[String]| list.iter().any(|one| Some(one.as_bytes()) == value);
+        match self {
+            Self::OneOf(list) => is_among(list),
+            Self::NoneOf(list) => !is_among(list),
+            Self::Prefix(prefix) => value.is_some_and(|value| value.starts_with(prefix.as_bytes())),
+            Self::Present => value.is_some(),
+            Self::Absent => value.is_none(),
         }
     }
 }
@@ -176,12 +223,14 @@ impl Value for Filter {
     }
 
     fn decode(bytes: &[u8], unknown: UnknownTags) -> Result<Self, DecodeError> {
-        Self::new(Vec::<String>::decode(bytes, unknown)?).map_err(|_| DecodeError::Malformed)
+        Self::literally(Vec::<String>::decode(bytes, unknown)?).map_err(|_| DecodeError::Malformed)
     }
 }
 
 /// The name that stands for the message's key.
 const KEY: &str = "@key";
+/// The maximum length of one condition as it is written. Quoting at most triples a condition, and adds a few bytes.
+const QUOTED_BYTES_MAX: usize = 4 * FILTER_BYTES_MAX;
 
 #[cfg(test)]
 mod tests {
@@ -196,6 +245,7 @@ mod tests {
             ("region", "us"),
             ("sum", "a=b"),
             ("empty", ""),
+            ("a>b", r#"de, "fr" \"#),
         ];
         let message = Message {
             key: key.into(),
@@ -255,5 +305,100 @@ mod tests {
         assert!(Filter::new(["a"; 16]).is_ok());
         assert_eq!(Filter::new(["a"; 17]), Err(FilterError::TooLarge));
         assert_eq!(Filter::new(["a".repeat(4_097)]), Err(FilterError::TooLarge));
+    }
+
+    fn stored(conditions: &[&str]) -> Filter {
+        let texts: Vec<_> = conditions.iter().map(|text| (*text).to_owned()).collect();
+        Filter::decode(&texts.encode(), UnknownTags::Refuse).unwrap()
+    }
+
+    #[test]
+    fn quoted_names_and_values_are_literal() {
+        for (condition, expected) in [
+            (r#"region=="ap", "eu""#, true),
+            (r#"region=="ap,eu""#, false),
+            (r#"region!=="eu""#, false),
+            (r#"@"a>b"=="de, \"fr\" \\""#, true),
+            (r#"@"a>b"^=="de, ""#, true),
+            (r#"@"a>b"^=de"#, true),
+            (r#"@"a>b""#, true),
+            (r#"!@"a>b""#, false),
+            (r#"@key=="k7""#, true),
+        ] {
+            assert_eq!(holds(&[condition], "k7"), expected, "{condition}");
+        }
+        #[rustfmt::skip]
+        let malformed = [r#"a=="b"#, r#"a=="b"c"#, r#"a=="b","#, r#"a=="\n""#, r#"a^=="b","c""#, r#"@"""#, r#"@"a"b"#, r#"!@"a"=b"#];
+        for text in malformed {
+            assert_eq!(Filter::new([text]), Err(FilterError::Syntax(text.into())));
+        }
+    }
+
+    #[test]
+    fn the_syntax_of_other_languages_is_refused_with_a_literal_spelling_and_keeps_its_stored_meaning()
+     {
+        #[rustfmt::skip]
+        let slips = [
+            "region=de, fr", "region!=de ,fr", "region=de ", "region=de\r", "region=de,", "region=de，fr", "amount=1,000",
+            "amount>100", "amount>=100", "amount<>1", "amount=>1", "amount≠1", "amount=1..5", "a=!b", "a=~b", "a~=b", "a*=b",
+            "a=1 AND b=2", "a=1 and b", "a=de or fr", "a=1,b=2", "a=1 b!=2", "a=1&b=2", "a=1 && b", "a=1,!b", "a=de|fr", "a=de;fr",
+            "a AND b", "a,b", "NOT a", "-a", "a in (de,fr)", "region:de", "$.region=de", "\"a\"=b", "'a=b'",
+            "a=\"de\"", "a='de'", "a=“de”", "a=[de,fr]", "a=eu-*", "a=eu%", "@key^=a*", "a^=de,fr",
+        ];
+        for text in slips {
+            let Err(FilterError::Ambiguous { literal, .. }) = Filter::new([text]) else {
+                panic!("{text} is not refused as ambiguous");
+            };
+            let stored = stored(&[text]);
+            assert_eq!(stored.conditions().collect::<Vec<_>>(), [text]);
+            assert!(stored.check().is_err() && !stored.has_quotes(), "{text}");
+            assert_eq!(Filter::new([literal]), Ok(stored), "{text}");
+        }
+        let error = Filter::new(["region=de, fr"]).unwrap_err().to_string();
+        assert!(error.ends_with(r#"write region=="de"," fr""#), "{error}");
+    }
+
+    #[test]
+    fn ordinary_text_needs_no_quotes() {
+        #[rustfmt::skip]
+        let conditions = [
+            "city=New York,São Paulo", "state=OR,WA", "x-amz.id/2=AT&T", "ce:type=a.b", "sig=YQ==,Yg==", "rate=100%", "größe",
+            "at^=2026-01-31T09:", "url=https://a.test/b?c=d", "n=-1,+2", "name=O'Brien",
+        ];
+        for text in conditions {
+            assert!(Filter::new([text]).is_ok(), "{text}");
+        }
+    }
+
+    #[test]
+    fn conditions_that_cannot_hold_together_are_refused() {
+        for pair in [
+            ["a=de", "a=fr"],
+            ["a^=x", "a^=y"],
+            ["a", "!a"],
+            ["a=1", "a!=1"],
+        ] {
+            assert_eq!(
+                Filter::new(pair),
+                Err(FilterError::Contradiction("a".into()))
+            );
+            let stored = stored(&pair);
+            assert_eq!(Filter::new(stored.unambiguous().conditions()), Ok(stored));
+        }
+        for pair in [
+            ["a=1,2", "a=2,3"],
+            ["a^=x", "a!=x"],
+            ["a", "a!="],
+            ["!a", "a!=1"],
+            ["a=1", "b=2"],
+        ] {
+            assert!(Filter::new(pair).is_ok(), "{pair:?}");
+        }
+    }
+
+    #[test]
+    fn quoting_keeps_the_largest_filter_within_the_limit() {
+        let stored = stored(&[&format!("a={}", ",".repeat(FILTER_BYTES_MAX - 2))]);
+        assert_eq!(Filter::new(stored.unambiguous().conditions()), Ok(stored));
     }
 }

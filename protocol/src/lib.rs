@@ -7,6 +7,7 @@
 
 pub mod call;
 pub mod control;
+pub mod cron;
 pub mod error;
 pub mod filter;
 pub mod frame;

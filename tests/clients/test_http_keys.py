@@ -44,6 +44,8 @@ def test_bad_and_contradictory_rules_are_refused(broker):
     api = Api(broker).with_billing()
     for body, cause in [
         ({"filter": ["a = b"]}, "is not valid"),
+        ({"filter": ["amount>100"]}, 'write @"amount>100"'),
+        ({"filter": ["a=1", "a=2"]}, "match no message"),
         ({"filter": ["a"] * 17}, "16 conditions"),
         ({"max_in_flight_per_key": 100_001}, "100000"),
         ({"order_by_key": True}, "fixed at creation"),

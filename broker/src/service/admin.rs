@@ -33,7 +33,7 @@ use super::auth::{Action, Caller, is_forbidden};
 use super::mint::{self, Minted};
 use super::operation::Operation;
 use super::position::resolve_start;
-use super::{Context, ServiceError, backup, browse, rights, steer};
+use super::{Context, ServiceError, backup, browse, filters, rights, steer};
 use crate::memory::{Class, Permit};
 use crate::shard::io::{Input, ResolvedRequest, ShardResponse, StreamId};
 
@@ -271,6 +271,9 @@ impl<'a> AdminSession<'a> {
         &self,
         request: AdminRequest,
     ) -> Result<(ResolvedRequest, Option<Minted>), ServiceError> {
+        if let AdminRequest::Call(call) = &request {
+            filters::check_level(self.context, call).await?;
+        }
         let request = match request {
             AdminRequest::Request(request) => request,
             AdminRequest::UnknownRequest => return Ok((ResolvedRequest::Unknown, None)),

@@ -42,6 +42,7 @@ mod browse;
 pub mod cluster;
 pub mod consume;
 pub mod dead_letter;
+mod filters;
 mod keys;
 pub mod message_id;
 mod mint;

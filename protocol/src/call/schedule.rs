@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::fields::{named, tagged};
+use crate::cron;
 use crate::ids::{Offset, Timestamp};
 
 /// The header that holds the name of the schedule that published a message.
@@ -180,6 +181,14 @@ tagged! {
         19 => message_bytes: u64,
         /// Only the reply to [`ShowSchedule`] has it.
         20 => message: Option<ScheduledMessage>,
+    }
+}
+
+impl ScheduleDetails {
+    /// Returns a sentence for each part of the cron expression or its zone that does not do what it appears to say.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        cron::warnings(self.cron.as_deref(), self.time_zone.as_deref())
     }
 }
 

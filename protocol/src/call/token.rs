@@ -55,6 +55,26 @@ impl TokenLimits {
     pub fn covers(&self, topic: Option<&str>) -> bool {
         self.allow.is_empty() || self.allow.iter().any(|scope| scope.covers(topic))
     }
+
+    /// Returns a sentence for each topic whose dead letters a scope reaches, although the token lacks that action on
+    /// the topic itself.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for scope in &self.allow {
+            let action = scope.action();
+            let foreign = scope
+                .reached_parents()
+                .filter(|topic| !self.allows(action, Some(topic)));
+            warnings.extend(foreign.map(|topic| {
+                format!(
+                    "the scope {scope} does not cover the topic {topic}, but reaches its dead letters, in topics named \
+                     {topic}.SUBSCRIPTION.dead; name each topic instead, or add {action}:{topic} if that is intended"
+                )
+            }));
+        }
+        warnings
+    }
 }
 
 tagged! {

@@ -109,7 +109,7 @@ pub const FILTER: Kind<Filter> = Kind {
         let conditions: Result<Vec<_>, _> = items.iter().map(TEXT.parse).collect();
         Filter::new(conditions?).map_err(|error| error.to_string())
     },
-    format: |filter| filter.conditions().collect(),
+    format: |filter| filter.unambiguous().conditions().collect(),
 };
 
 /// A whole number.

@@ -246,3 +246,17 @@ fn problems_are_listed_in_order_up_to_a_limit() {
     );
     assert_eq!(lines[21..], ["  and 10 more"]);
 }
+
+#[test]
+fn a_doubtful_stored_filter_is_written_in_a_form_that_reads_back_the_same() {
+    use millpond_protocol::call::{UnknownTags, Value as _};
+    let mut stored = SubscriptionSettings::default();
+    let conditions = vec!["region=de, fr".to_owned()].encode();
+    stored.rules.filter = millpond_client::Filter::decode(&conditions, UnknownTags::Refuse).ok();
+    let [(key, value)] = &stored.entries()[..] else {
+        panic!("{stored:?}");
+    };
+    let text = format!("[topics.t.subscriptions.s]\n{key} = {value}");
+    let file = TopicFile::parse("test".to_owned(), &text).unwrap();
+    assert_eq!(file.topics["t"].subscriptions["s"].settings, stored);
+}

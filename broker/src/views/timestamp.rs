@@ -1,10 +1,14 @@
 //! Points in time. They are parsed from a date and time with a zone, `10m ago` or `@UNIX_SECONDS`, and formatted as
-//! RFC 3339 in UTC.
+//! RFC 3339 in UTC. A zone is never guessed: a time whose zone leaves its offset in doubt is refused.
 
 use jiff::fmt::rfc2822;
-use jiff::{Unit, Zoned, civil};
+use jiff::fmt::temporal::{Pieces, PiecesOffset, TimeZoneAnnotationKind};
+use jiff::tz::TimeZone;
+use jiff::{Unit, civil};
 use millpond_parse::duration::{self, DurationError};
-use millpond_protocol::{Offset, StartAt, Timestamp};
+use millpond_protocol::{Offset, StartAt, Timestamp, cron};
+
+use crate::calendar::time_zone;
 
 /// The reason that a text is not a point in time.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,6 +21,14 @@ pub enum TimeError {
         "{text:?} has no time zone: write {time}Z for UTC, or add an offset, as in {time}+01:00"
     )]
     MissingZone { text: String, time: civil::DateTime },
+    #[error(
+        "{text:?} is ambiguous: {cause}; write the offset in place of the zone, as in {time}+01:00, or {time}Z for UTC"
+    )]
+    AmbiguousZone {
+        text: String,
+        cause: String,
+        time: civil::DateTime,
+    },
     #[error("{0:?} has no date and no time zone: write a time like 2026-01-31T09:30:00Z")]
     MissingDate(String),
     #[error("{0:?} is a duration, not a time: write \"{0} ago\"")]
@@ -48,7 +60,7 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, TimeError> {
             i128::from(now.as_microsecond()) - i128::from(ms) * 1_000
         }
         None => {
-            let time = parse_absolute(text).ok_or_else(|| diagnose(text))?;
+            let time = parse_absolute(text)?;
             i128::from(time.as_microsecond())
         }
     };
@@ -58,18 +70,101 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, TimeError> {
 }
 
 /// Parses RFC 3339, RFC 9557 (`...[Europe/Berlin]`), RFC 2822 or `@UNIX_SECONDS`.
-fn parse_absolute(text: &str) -> Option<jiff::Timestamp> {
-    if let Some(seconds) = text.strip_prefix('@') {
-        return jiff::Timestamp::from_second(seconds.parse().ok()?).ok();
-    }
+fn parse_absolute(text: &str) -> Result<jiff::Timestamp, TimeError> {
     // Git, PostgreSQL and many logs put a space before the zone, which RFC 3339 does not allow.
     let joined = match text.rsplit_once(' ') {
         Some((time, "UTC" | "GMT" | "Z" | "utc")) => format!("{time}Z"),
         Some((time, offset)) if offset.starts_with(['+', '-']) => format!("{time}{offset}"),
         _ => text.to_owned(),
     };
-    let zoned = || text.parse::<Zoned>().or_else(|_| rfc2822::parse(text)).ok();
-    joined.parse().ok().or_else(|| Some(zoned()?.timestamp()))
+    let ambiguous = |time, cause| TimeError::AmbiguousZone {
+        text: text.to_owned(),
+        cause,
+        time,
+    };
+    if let Some(seconds) = text.strip_prefix('@') {
+        let time = seconds.parse().ok().map(jiff::Timestamp::from_second);
+        time.and_then(Result::ok).ok_or_else(|| diagnose(text))
+    } else if let Ok(pieces) = Pieces::parse(&joined)
+        && let Some(annotation) = pieces.time_zone_annotation()
+    {
+        let local = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+        in_annotated_zone(local, pieces.offset(), annotation.kind())
+            .map_err(|cause| ambiguous(local, cause))
+    } else if let Ok(zoned) = rfc2822::parse(text) {
+        let before_comment = text.split('(').next().unwrap_or(text);
+        let zone = before_comment
+            .split_whitespace()
+            .next_back()
+            .unwrap_or_default();
+        match is_certain(zone, zoned.timestamp()) {
+            true => Ok(zoned.timestamp()),
+            false => Err(ambiguous(zoned.datetime(), unclear_zone(zone))),
+        }
+    } else if let Ok(time) = joined.parse() {
+        Ok(time)
+    } else if let Some((time, zone)) = text.rsplit_once(' ')
+        && zone.starts_with(char::is_alphabetic)
+        && !["am", "pm"].contains(&&*zone.to_ascii_lowercase())
+        && let Ok(local) = time.parse()
+    {
+        Err(ambiguous(local, unclear_zone(zone)))
+    } else {
+        Err(diagnose(text))
+    }
+}
+
+/// Resolves a time that ends in a zone in brackets. The error says why the zone does not settle it.
+fn in_annotated_zone(
+    local: civil::DateTime,
+    offset: Option<PiecesOffset>,
+    annotation: &TimeZoneAnnotationKind<'_>,
+) -> Result<jiff::Timestamp, String> {
+    let zone = match annotation {
+        TimeZoneAnnotationKind::Named(name) => match cron::zone_warning(name.as_str()) {
+            Some(warning) if offset.is_none() => return Err(warning),
+            _ => time_zone(name.as_str())?,
+        },
+        TimeZoneAnnotationKind::Offset(offset) => TimeZone::fixed(*offset),
+        _ => return Err("its zone has an unknown form".to_owned()),
+    };
+    let Some(offset) = offset else {
+        let time = zone.to_ambiguous_timestamp(local).unambiguous();
+        return time
+            .map_err(|_| "a clock change skips or repeats this time in its zone".to_owned());
+    };
+    let given = offset.to_numeric_offset();
+    let time = given
+        .to_timestamp(local)
+        .map_err(|error| error.to_string())?;
+    match zone.to_offset(time) {
+        // `Z` states the instant, and says nothing about the local offset.
+        actual if actual == given || matches!(offset, PiecesOffset::Zulu) => Ok(time),
+        actual => Err(format!(
+            "its zone has the offset {actual} then, not {given}"
+        )),
+    }
+}
+
+/// Returns whether the zone of an RFC 2822 time can mean only the offset that the RFC gives it.
+///
+/// The RFC reads every name as UTC, except those of four US zones. People use these out of season, as in EST for New
+/// York's summer time, and CST is also China's zone.
+fn is_certain(zone: &str, time: jiff::Timestamp) -> bool {
+    let name = zone.to_ascii_uppercase();
+    let place = match name.as_str() {
+        "UT" | "UTC" | "GMT" | "Z" => return true,
+        "EST" | "EDT" => "America/New_York",
+        "CDT" => "America/Chicago",
+        "MST" | "MDT" => "America/Denver",
+        "PST" | "PDT" => "America/Los_Angeles",
+        _ => return zone.starts_with(['+', '-']),
+    };
+    time_zone(place).is_ok_and(|place| place.to_offset_info(time).abbreviation() == name)
+}
+
+fn unclear_zone(zone: &str) -> String {
+    format!("the name {zone} does not settle its offset from UTC")
 }
 
 /// Returns the error that says which part of a time `text` lacks.
@@ -179,5 +274,49 @@ mod tests {
     fn an_out_of_range_timestamp_is_shown_as_a_number() {
         assert_eq!(rfc3339(Timestamp(u64::MAX)), u64::MAX.to_string());
         assert_eq!(short(Timestamp(1_500_000)), "1970-01-01 00:00:02Z");
+    }
+
+    #[test]
+    fn a_zone_that_settles_the_offset_is_applied() {
+        let expected = parse("2026-01-31T11:50:00Z", noon());
+        for text in [
+            "31 Jan 2026 11:50 GMT",
+            "31 Jan 2026 11:50 utc",
+            "31 Jan 2026 06:50 EST",
+            "31 Jan 2026 12:50 +0100 (CET)",
+            "2026-01-31T12:50[Europe/Berlin]",
+            "2026-01-31T12:50+01:00[Europe/Berlin]",
+            "2026-01-31T11:50Z[Europe/Berlin]",
+            "2026-01-31T12:50[+01:00]",
+        ] {
+            assert_eq!(parse(text, noon()), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_zone_that_leaves_the_offset_in_doubt_is_refused_with_the_right_spelling() {
+        for (text, local) in [
+            ("28 Dec 2026 09:00 CET", "2026-12-28T09:00:00"),
+            (
+                "Mon, 28 Dec 2026 09:00:07 jst (Tokyo)",
+                "2026-12-28T09:00:07",
+            ),
+            ("28 Dec 2026 09:00 A", "2026-12-28T09:00:00"),
+            ("28 Dec 2026 09:00 CST", "2026-12-28T09:00:00"),
+            ("28 Dec 2026 09:00 PDT", "2026-12-28T09:00:00"),
+            ("1 Jul 2026 09:00 EST", "2026-07-01T09:00:00"),
+            ("2026-12-28 09:00 CET", "2026-12-28T09:00:00"),
+            ("2026-07-01T09:00[EST]", "2026-07-01T09:00:00"),
+            ("2026-07-01T09:00[Etc/GMT+2]", "2026-07-01T09:00:00"),
+            (
+                "2026-07-01T09:00+01:00[Europe/Berlin]",
+                "2026-07-01T09:00:00",
+            ),
+            ("2026-03-29T02:30[Europe/Berlin]", "2026-03-29T02:30:00"),
+            ("2026-10-25T02:30[Europe/Berlin]", "2026-10-25T02:30:00"),
+        ] {
+            let error = parse(text, noon()).unwrap_err().to_string();
+            assert!(error.contains(&format!("as in {local}+01:00")), "{error}");
+        }
     }
 }

@@ -64,7 +64,7 @@ fn validate(new: &NewToken) -> Result<(), WireError> {
     let lifetimes = 1..=TOKEN_LIFETIME_MS_MAX;
     let text = if new.allow.len() > TOKEN_SCOPES_MAX {
         format!(
-            "the token has {} scopes, but the limit is {TOKEN_SCOPES_MAX}; cover several topics with a prefix, as in read:orders.*",
+            "the token has {} scopes, but the limit is {TOKEN_SCOPES_MAX}; cover several topics with a prefix, as in read:orders-*",
             new.allow.len()
         )
     } else if new.expires_in_ms.is_some_and(|ms| !lifetimes.contains(&ms)) {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::audit::{self, PendingEntry};
 use super::auth::Caller;
-use super::rights::Need;
+use super::rights::{DefaultLink, Need};
 use crate::views::{self, timestamp::rfc3339};
 
 /// The meaning of a request to authorization and auditing.
@@ -49,7 +49,8 @@ impl<'a> Operation<'a> {
             Request::SubscriptionShow { topic, name } => query("subscription.show", &[topic, name], See(topic)),
             Request::SubscriptionCreate { topic, name, config, .. } => Self::create_subscription(topic, name, config),
             Request::SubscriptionUpdate { topic, name, patch } => {
-                let need = Subscription { action: Admin, topic, name, dead_letter: patch.dead_letter.as_deref() };
+                let dead_letter = patch.dead_letter.as_deref();
+                let need = Subscription { action: Admin, topic, name, dead_letter, link: dead_letter.map(|_| DefaultLink::Always) };
                 action("subscription.update", &[topic, name], need).with(subscription_changes(patch))
             }
             Request::SubscriptionPause { topic, name } => action("subscription.pause", &[topic, name], On(Admin, topic)),
@@ -202,6 +203,8 @@ impl<'a> Operation<'a> {
             topic,
             name,
             dead_letter: config.dead_letter.as_deref(),
+            link: (config.mode == millpond_protocol::SubscriptionMode::Queue)
+                .then_some(DefaultLink::IfNew),
         };
         Self::action("subscription.create", &[topic, name], need).with(config)
     }

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::ask::{Ask, stopped, unexpected};
 use super::auth::{Action, Caller, is_forbidden};
+use super::rights::DefaultLink;
 use super::{Context, audit, rights};
 use crate::shard::operation::{Done, Operation, Target};
 
@@ -73,11 +74,8 @@ pub async fn share_fairly(
         ..QueueChange::default()
     };
     let entry = audit::begin(caller, "queue.update", topic).detail(Some(json!({"fair": true})));
-    let result = operate(
-        context,
-        Operation::ShareFairly(target(topic, subscription), change),
-    )
-    .await;
+    let operation = Operation::ShareFairly(target(topic, subscription), change);
+    let result = link_and_operate(context, caller, operation).await;
     entry.finish(result.as_ref().err());
     result.map(drop)
 }
@@ -278,11 +276,38 @@ async fn administer(
         for topic in [topic].into_iter().chain(other.as_deref()) {
             caller.authorize(Action::Admin, Some(topic))?;
         }
-        operate(context, operation).await
+        link_and_operate(context, caller, operation).await
     };
     let result = result.await;
     entry.finish(result.as_ref().err());
     result
+}
+
+/// Runs an operation, if the caller may link the queue to its default dead-letter topic wherever it does so.
+async fn link_and_operate(
+    context: &Context,
+    caller: &Caller,
+    operation: Operation,
+) -> Result<Done, WireError> {
+    let link = match &operation {
+        // A new queue starts with its default, even if it is given another at once.
+        Operation::CreateQueue(target, _) | Operation::CreateQueueWithRules(target, ..) => {
+            Some((target, DefaultLink::IfNew))
+        }
+        Operation::UpdateQueue(target, change) | Operation::ShareFairly(target, change) => {
+            match change.dead_letter {
+                None => Some((target, DefaultLink::IfUnlinked)),
+                Some(None) => Some((target, DefaultLink::Always)),
+                Some(Some(_)) => None,
+            }
+        }
+        _ => None,
+    };
+    if let Some((target, link)) = link {
+        let names = (&*target.topic, &*target.subscription);
+        rights::authorize_default_link(context, caller, names, link).await?;
+    }
+    operate(context, operation).await
 }
 
 /// Returns an operation's parameters for the audit log. The values of labels are left out: they are the user's text.

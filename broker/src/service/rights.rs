@@ -3,10 +3,13 @@
 //! Some operations do not name every topic that they touch, so the check asks the shard for it. A caller with `admin:*`
 //! or full rights never waits for that.
 
+mod default_topic;
+
 use millpond_protocol::call::{Call, ScheduleName, TokenLimits};
 use millpond_protocol::name::default_dead_letter;
 use millpond_protocol::{SessionId, WireError};
 
+pub(super) use self::default_topic::{DefaultLink, authorize_default_link};
 use super::auth::{Action, Caller};
 use super::{Context, ServiceError};
 use crate::runner::thread::Stopped;
@@ -20,12 +23,14 @@ pub(super) enum Need<'a> {
     On(Action, &'a str),
     /// `read` or `consume` on the topic.
     Messages(&'a str),
-    /// `action` on the topic, and `admin` on the dead-letter topic that the operation chooses.
+    /// `action` on the topic, and `admin` on the dead-letter topic that the operation chooses. `link` says when
+    /// it uses the default one, if it chooses no other.
     Subscription {
         action: Action,
         topic: &'a str,
         name: &'a str,
         dead_letter: Option<&'a str>,
+        link: Option<DefaultLink>,
     },
     /// The action on a topic, and on the topic that holds the dead letters of its subscription.
     DeadLetters(Action, &'a str, &'a str),
@@ -76,14 +81,23 @@ pub(super) async fn check(
             topic,
             name,
             dead_letter,
+            link,
         } => {
             caller.authorize(action, Some(topic))?;
-            authorize_dead_letter(caller, Action::Admin, (topic, name), dead_letter)
+            match (unless_default((topic, name), dead_letter), link) {
+                (Some(chosen), _) => caller.authorize(Action::Admin, Some(chosen)),
+                (None, Some(link)) => {
+                    authorize_default_link(context, caller, (topic, name), link).await
+                }
+                (None, None) => Ok(()),
+            }
         }
         Need::DeadLetters(action, topic, name) => {
             caller.authorize(action, Some(topic))?;
             let dead_letter = dead_letter_topic(context, topic, name).await?;
-            authorize_dead_letter(caller, action, (topic, name), dead_letter.as_deref())
+            // These operations reach only the subscription's own dead letters, so its default topic needs no rights.
+            let chosen = unless_default((topic, name), dead_letter.as_deref());
+            chosen.map_or(Ok(()), |chosen| caller.authorize(action, Some(chosen)))
         }
         Need::Job(action, _) if limits.allows(action, None) => Ok(()),
         // An unknown job is denied too: it might be created before the request reaches the shard.
@@ -174,17 +188,12 @@ pub(super) async fn foreign_source(
     found.await
 }
 
-/// Checks `action` on a subscription's dead-letter topic. The default one counts as part of the source topic.
-fn authorize_dead_letter(
-    caller: &Caller,
-    action: Action,
+/// Returns the name of a subscription's dead-letter topic, unless it is the default one.
+fn unless_default<'a>(
     (topic, subscription): (&str, &str),
-    dead_letter: Option<&str>,
-) -> Result<(), WireError> {
-    match dead_letter.filter(|name| *name != default_dead_letter(topic, subscription)) {
-        Some(name) => caller.authorize(action, Some(name)),
-        None => Ok(()),
-    }
+    dead_letter: Option<&'a str>,
+) -> Option<&'a str> {
+    dead_letter.filter(|name| *name != default_dead_letter(topic, subscription))
 }
 
 fn authorize_unlimited(caller: &Caller, limits: &TokenLimits) -> Result<(), WireError> {

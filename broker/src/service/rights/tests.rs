@@ -316,3 +316,46 @@ async fn a_labelled_queue_is_no_way_around_the_scopes_of_another_topic() {
     }
     embedded.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_labelled_queue_does_not_take_a_foreign_topic_as_its_default() {
+    let embedded = EmbeddedBroker::start().await.unwrap();
+    let (context, client) = (
+        embedded.broker().context(),
+        embedded.client().await.unwrap(),
+    );
+    let options = millpond_client::TokenOptions::new().allow("admin:t".parse().unwrap());
+    let token = client
+        .new_token_with("narrow", options)
+        .await
+        .unwrap()
+        .token;
+    let caller = bearer(context, Some(&token)).unwrap();
+    let operator = Caller::anonymous(context);
+    queues::create(context, &operator, "dead", "s", any(), any())
+        .await
+        .unwrap();
+    client.create_topic("t.s.dead", any()).await.unwrap();
+    let created = queues::create(context, &caller, "t", "s", any(), any()).await;
+    assert!(created.as_ref().is_err_and(is_forbidden), "{created:?}");
+
+    // This removes the unused default.
+    let linking = |link| QueueChange {
+        dead_letter: Some(link),
+        ..any()
+    };
+    let link = DeadLetterLink {
+        topic: "dead".to_owned(),
+        max_deliveries: 1,
+    };
+    queues::create(context, &operator, "t", "s", linking(Some(link)), any())
+        .await
+        .unwrap();
+    client.create_topic("t.s.dead", any()).await.unwrap();
+    queues::update(context, &caller, "t", "s", any())
+        .await
+        .unwrap();
+    let unlinked = queues::update(context, &caller, "t", "s", linking(None)).await;
+    assert!(unlinked.as_ref().is_err_and(is_forbidden), "{unlinked:?}");
+    embedded.shutdown().await.unwrap();
+}

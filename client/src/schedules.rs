@@ -47,7 +47,7 @@ impl Client {
             topic: topic.to_owned(),
             settings,
         };
-        self.store_schedule(&call).await
+        self.store_schedule(&call).await.inspect(log_warnings)
     }
 
     /// Changes the settings that are given, and keeps the others. Only a different timing moves the next slot.
@@ -61,7 +61,7 @@ impl Client {
     ) -> Result<ScheduleDetails, Error> {
         let schedule = named(name);
         let call = UpdateSchedule { schedule, settings };
-        self.store_schedule(&call).await
+        self.store_schedule(&call).await.inspect(log_warnings)
     }
 
     /// Pauses a schedule. Its slots are dropped until it is resumed.
@@ -144,6 +144,12 @@ impl Client {
             }
         }
         self.call(call).await
+    }
+}
+
+fn log_warnings(details: &ScheduleDetails) {
+    for text in details.warnings() {
+        tracing::warn!(schedule = details.name, "{text}");
     }
 }
 

@@ -66,8 +66,15 @@ impl Client {
         name: &str,
         options: TokenOptions,
     ) -> Result<CreatedToken, Error> {
-        let name = name.to_owned();
-        self.call(&NewToken { name, ..options.0 }).await
+        let call = NewToken {
+            name: name.to_owned(),
+            ..options.0
+        };
+        let created = self.call(&call).await?;
+        for text in created.limits.warnings() {
+            tracing::warn!(token = name, "{text}");
+        }
+        Ok(created)
     }
 
     /// Returns the API tokens with their restrictions, in name order.

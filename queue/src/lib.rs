@@ -76,7 +76,7 @@ pub use record::{
 };
 pub use record::{LaneRecord, SortedMessage};
 pub use record::{ScheduleChange, ScheduleRecord};
-pub use schedule::{Calendar, SchedulePlan, ScheduleTotals, check_schedule};
+pub use schedule::{Calendar, CronSchedule, SchedulePlan, ScheduleTotals, check_schedule};
 pub use snapshot::{FORMAT as SNAPSHOT_FORMAT, ROWS_CHUNK_BYTES_MAX, RestoreError};
 pub use sort::SortStep;
 pub use state::dead_letter::DeadLetter;

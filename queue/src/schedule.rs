@@ -29,7 +29,7 @@ use millpond_protocol::{ErrorCode, Message, Offset, Sequence, Timestamp, TopicId
 pub use self::settings::check_schedule;
 pub use self::slots::Calendar;
 use self::slots::Slots;
-pub use self::view::ScheduleTotals;
+pub use self::view::{CronSchedule, ScheduleTotals};
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{PublishRecord, Record, ScheduleChange, ScheduleRecord};

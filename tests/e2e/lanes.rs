@@ -233,3 +233,52 @@ async fn a_manual_clock_waits_for_the_sorter() {
     assert_eq!(view.backlog, 0);
     broker.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_doubtful_filter_from_an_older_client_keeps_its_meaning_and_is_named_in_the_status() {
+    use millpond_protocol::call::{UnknownTags, Value};
+    let (broker, client) = crate::common::broker().await;
+    let stored = Filter::decode(
+        &vec!["@key=de, fr".to_owned()].encode(),
+        UnknownTags::Refuse,
+    );
+    let rules = SubscriptionRules::new().filter(stored.unwrap());
+    let created = client.create_subscription(
+        "orders",
+        "eu",
+        SubscriptionConfig::default(),
+        StartAt::Earliest,
+    );
+    created.await.unwrap();
+    client.update_rules("orders", "eu", rules).await.unwrap();
+    client.close().await;
+
+    let broker = broker.restart().await.unwrap();
+    let client = crate::common::connect(&broker).await;
+    let producer = client.producer("orders").open().await.unwrap();
+    for key in ["fr", " fr"] {
+        producer
+            .send(Message {
+                key: key.into(),
+                ..Message::new(key)
+            })
+            .await
+            .unwrap();
+    }
+    let mut eu = client.subscribe("orders", "eu").open().await.unwrap();
+    assert_eq!(
+        crate::common::text(&crate::common::next(&mut eu).await),
+        " fr"
+    );
+    let remarks = async || client.status().await.unwrap().remarks.concat();
+    assert!(
+        remarks()
+            .await
+            .contains("the filter of orders/eu is doubtful")
+    );
+
+    let quoted = SubscriptionRules::new().filter(Filter::new([r#"@key=="de"," fr""#]).unwrap());
+    client.update_rules("orders", "eu", quoted).await.unwrap();
+    assert!(!remarks().await.contains("doubtful"));
+    broker.shutdown().await.unwrap();
+}

@@ -332,3 +332,112 @@ async fn tokens_are_listed_across_pages() {
     );
     broker.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn the_name_of_a_subscription_gives_no_rights_to_an_existing_topic() {
+    let (broker, admin) = broker().await;
+    for name in ["orders.eu", "orders.plain.dead"] {
+        admin
+            .create_topic(name, TopicConfig::default())
+            .await
+            .unwrap();
+    }
+    let foreign = admin.create_subscription(
+        "orders.eu",
+        "s",
+        into_topic("orders.eu.dead"),
+        StartAt::Earliest,
+    );
+    foreign.await.unwrap();
+    let narrow = client(&broker, allowing("admin:orders")).await;
+    let policy = SubscriptionConfig::default;
+    for name in ["eu", "plain"] {
+        let default = format!("orders.{name}.dead");
+        for config in [policy(), into_topic(&default)] {
+            assert_denied(
+                narrow
+                    .create_subscription("orders", name, config.clone(), StartAt::Earliest)
+                    .await,
+            );
+            assert_denied(
+                narrow
+                    .subscribe("orders", name)
+                    .create(config, StartAt::Earliest)
+                    .open()
+                    .await,
+            );
+        }
+        let elsewhere =
+            admin.create_subscription("orders", name, into_topic("other"), StartAt::Earliest);
+        elsewhere.await.unwrap();
+        let patch = SubscriptionPatch {
+            dead_letter: Some(default),
+            ..SubscriptionPatch::default()
+        };
+        assert_denied(
+            narrow
+                .update_subscription("orders", name, patch.clone())
+                .await,
+        );
+
+        // A link that a token with the rights has made stays usable.
+        admin
+            .update_subscription("orders", name, patch.clone())
+            .await
+            .unwrap();
+        narrow
+            .update_subscription("orders", name, patch)
+            .await
+            .unwrap();
+        let again = narrow.create_subscription("orders", name, policy(), StartAt::Earliest);
+        assert_eq!(
+            again.await.unwrap_err().code(),
+            Some(ErrorCode::AlreadyExists)
+        );
+    }
+    let remarks = admin.status().await.unwrap().remarks.concat();
+    assert!(
+        remarks.contains("orders.eu/s sends its dead letters to orders.eu.dead"),
+        "{remarks}"
+    );
+    assert!(
+        !narrow
+            .status()
+            .await
+            .unwrap()
+            .remarks
+            .concat()
+            .contains("orders.eu")
+    );
+    broker.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_consumer_can_recreate_a_subscription_whose_dead_letters_remain() {
+    let (broker, admin) = broker().await;
+    let worker = client(&broker, allowing("consume:orders")).await;
+    let mut billing = subscribe(&worker, "billing", quick_retries(1, 1)).await;
+    publish(&admin, &["a"]).await;
+    next(&mut billing)
+        .await
+        .nack(Nack::default())
+        .await
+        .unwrap();
+    wait_until(&admin, |view| view.dead == 1).await;
+    admin
+        .delete_subscription("orders", "billing")
+        .await
+        .unwrap();
+    assert_eq!(
+        admin
+            .topic("orders.billing.dead")
+            .await
+            .unwrap()
+            .dead_letters,
+        Some(1)
+    );
+    let again =
+        worker.create_subscription("orders", "billing", quick_retries(1, 1), StartAt::Earliest);
+    again.await.unwrap();
+    broker.shutdown().await.unwrap();
+}

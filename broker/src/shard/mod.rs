@@ -25,6 +25,7 @@
 mod backup;
 mod browse;
 mod call;
+mod doubts;
 mod drops;
 mod found;
 mod input;

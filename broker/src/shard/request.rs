@@ -126,7 +126,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Request::SubscriptionList { topic } => self.list_subscriptions(topic),
             Request::RedriveShow { job } => self.show_redrive(*job),
             Request::TokenList => Ok(Response::Tokens(self.queue.tokens())),
-            Request::Status => Ok(Response::Status(Box::new(self.status()))),
+            Request::Status => Ok(Response::Status(Box::new(
+                self.status_with_doubts(|_| true),
+            ))),
             Request::Peek { topic, from, limit } => {
                 return Some(self.peek(id, topic, *from, *limit));
             }

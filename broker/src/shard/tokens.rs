@@ -47,7 +47,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 Ok(self.list_topics(after.as_deref(), *limit, is_visible)),
             ),
             ResolvedRequest::Plain(Request::Status) => {
-                let status = self.status_where(is_visible);
+                let status = self.status_with_doubts(is_visible);
                 ready(id, Ok(Response::Status(Box::new(status))))
             }
             ResolvedRequest::Call(call, _) => match &**call {

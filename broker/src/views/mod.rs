@@ -229,7 +229,8 @@ pub fn token(token: &TokenDetails) -> Value {
 /// Returns the JSON form of a new token, with its secrets.
 pub fn created_token(name: &str, created: &CreatedToken) -> Value {
     let sqs = created.sqs.as_ref().map(sqs_key_pair);
-    let object = json!({"name": name, "token": created.token, "sqs": sqs});
+    let warnings = created.limits.warnings();
+    let object = json!({"name": name, "token": created.token, "sqs": sqs, "warnings": warnings});
     with_limits(object, &created.limits)
 }
 

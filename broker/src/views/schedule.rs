@@ -31,6 +31,7 @@ pub fn schedule(details: &ScheduleDetails) -> Value {
             "paused": details.dropped_paused,
         },
         "message_bytes": details.message_bytes,
+        "warnings": details.warnings(),
     });
     if let Some(message) = &details.message {
         let headers = message.headers.iter();

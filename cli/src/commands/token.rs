@@ -106,6 +106,9 @@ async fn new(args: NewArgs, client: &Client, format: Format) -> Result<(), Failu
         }
         result => result?,
     };
+    for text in created.limits.warnings() {
+        output::warn(format, text);
+    }
     if format == Format::Json {
         return output::json(&views::created_token(&name, &created));
     }

@@ -10,6 +10,7 @@ mod ledger;
 mod prompts;
 mod settings;
 mod tokens;
+mod values;
 
 use crate::common::Broker;
 use serde_json::Value;

@@ -26,6 +26,16 @@ pub struct ScheduleTotals {
     pub slots: SlotCounts,
 }
 
+/// The timing of a schedule that has a cron expression.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CronSchedule<'a> {
+    pub name: &'a str,
+    pub topic: &'a str,
+    pub expression: String,
+    pub zone: String,
+}
+
 impl Queue {
     /// Returns a schedule with its coming slots, but without its message.
     pub fn schedule<C: Calendar>(
@@ -63,6 +73,23 @@ impl Queue {
         }
         page.more = listed.next().is_some();
         page
+    }
+
+    /// Returns the schedules that have a cron expression, in name order. This reads the row of every schedule.
+    pub fn cron_schedules(&self) -> impl Iterator<Item = CronSchedule<'_>> {
+        self.schedule_names.keys().filter_map(|name| {
+            let (_, row) = self.schedule_row(name)?;
+            let Timing::Cron { expression, zone } = row.into_owned().schedule.timing else {
+                return None;
+            };
+            let topic = self.schedule_topic(name)?;
+            Some(CronSchedule {
+                name,
+                topic,
+                expression,
+                zone,
+            })
+        })
     }
 
     /// Returns the name of the topic to which a schedule publishes.

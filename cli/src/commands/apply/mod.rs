@@ -13,6 +13,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use millpond_client::{Client, ErrorCode};
+use millpond_protocol::cron;
 use serde_json::json;
 
 use self::plan::Plan;
@@ -52,6 +53,7 @@ pub struct ApplyArgs {
 pub async fn run(args: &ApplyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     // Until the handlers are installed, a signal ends a wait for standard input.
     let file = TopicFile::load(&args.file)?;
+    warn_of_schedules(&file, global.output);
     if args.check {
         return report_valid(&file, global.output);
     }
@@ -163,6 +165,20 @@ async fn execute(
         }
     }
     Ok(())
+}
+
+/// Warns of the cron expressions and time zones that do not do what they appear to say.
+fn warn_of_schedules(file: &TopicFile, format: Format) {
+    for schedule in file
+        .topics
+        .values()
+        .flat_map(|topic| topic.schedules.values())
+    {
+        let settings = &schedule.settings;
+        for text in cron::warnings(settings.cron.as_deref(), settings.time_zone.as_deref()) {
+            output::warn(format, format!("{}:{}: {text}", file.name, schedule.line));
+        }
+    }
 }
 
 fn report_valid(file: &TopicFile, format: Format) -> Result<(), Failure> {

@@ -214,7 +214,7 @@ pub const ALL: &[(&str, &[&str])] = &[
         "millpond token new billing-service > billing.token",
         "# Publish to one topic only, 100 messages a second",
         "millpond token new shop --allow publish:orders --publish-rate 100",
-        "millpond token new worker --allow 'consume:orders.*' --expires-in 90d",
+        "millpond token new worker --allow consume:orders --expires-in 90d",
     ]),
     ("token list", &["millpond token list"]),
     ("token sqs", &["millpond token sqs --token-file billing.token"]),

@@ -40,6 +40,7 @@ pub fn list(all: &[ScheduleDetails], format: Format) -> Result<(), Failure> {
 }
 
 pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
+    warn(one, format);
     if format == Format::Json {
         return output::json(&views::schedule(one));
     }
@@ -84,6 +85,7 @@ pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
 
 /// Reports a change, and the slot that follows from it.
 pub fn changed(one: &ScheduleDetails, verb: &str, format: Format) -> Result<(), Failure> {
+    warn(one, format);
     if format == Format::Json {
         let mut object = views::schedule(one);
         if verb == "created" {
@@ -106,6 +108,12 @@ pub fn ran(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
     match format {
         Format::Json => output::json(&views::schedule(one)),
         Format::Human => output::line(format!("published to {} at offset {offset}", one.topic)),
+    }
+}
+
+fn warn(one: &ScheduleDetails, format: Format) {
+    for text in one.warnings() {
+        output::warn(format, text);
     }
 }
 

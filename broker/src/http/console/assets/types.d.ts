@@ -199,6 +199,7 @@ export interface Schedule {
   last_offset: Int | null;
   fired: Int;
   dropped: { missed: Int; overlap: Int; paused: Int };
+  warnings: string[];
   message?: Content & { priority: number | null };
 }
 

@@ -93,6 +93,7 @@ export async function schedulePage({ signal }, name) {
   const content = [
     pageHeader({ trail: [["Schedules", "#/schedules"]], title: name, badges: state(schedule), buttons }),
     schedule.blocked && notice("warn", "Its message cannot be published", h("p", {}, sentence(schedule.blocked))),
+    schedule.warnings.map((text) => notice("warn", sentence(text))),
     stats([
       { label: "Fired", value: count(schedule.fired) },
       { label: "Missed", value: count(dropped.missed) },

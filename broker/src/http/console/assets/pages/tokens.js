@@ -3,7 +3,7 @@
 import { call, getPage, pathOf } from "../lib/api.js";
 import { command } from "../lib/command.js";
 import { h } from "../lib/dom.js";
-import { count, parseCount } from "../lib/format.js";
+import { count, parseCount, sentence } from "../lib/format.js";
 import { hrefWith } from "../lib/location.js";
 import { offers, session } from "../lib/session.js";
 import { openAction, openResult } from "../ui/dialog.js";
@@ -81,11 +81,12 @@ function create() {
         expires_in: expiry || null,
         publish_rate_per_s: rate ? parseCount(rate, "The rate") : null,
       };
-      const { token, sqs } = await call("PUT", pathOf("tokens", name), { body });
+      const { token, sqs, warnings } = await call("PUT", pathOf("tokens", name), { body });
       openResult(
         `Token ${name}`,
         notice("warn", "Copy the token now. The broker stores only its hash, and cannot show it again."),
         copyable(token),
+        warnings.map((/** @type {string} */ text) => notice("warn", sentence(text))),
         sqs && h("p.hint", {}, "The same rights for SQS clients"),
         sqs && copyable(`AWS_ACCESS_KEY_ID=${sqs.access_key_id}\nAWS_SECRET_ACCESS_KEY=${sqs.secret_access_key}`),
       );

@@ -1,0 +1,205 @@
+//! Values that could be misread: filters, cron expressions, scopes and huge files.
+
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::admin::with_backlog;
+use crate::common::{Broker, Run, millpond, run, text};
+
+/// Runs a command with further arguments, which may contain spaces.
+fn run_with(broker: &Broker, line: &str, more: &[&str]) -> Run {
+    let mut command = broker.command(line);
+    command.args(more);
+    run(command)
+}
+
+/// Runs a command within 1 GB of address space.
+fn run_in_little_memory(command: &Command) -> Run {
+    let mut limited = Command::new("sh");
+    limited.args(["-c", "ulimit -c 0; ulimit -v 1000000; exec \"$@\"", "sh"]);
+    limited.arg(command.get_program()).args(command.get_args());
+    for (name, _) in command.get_envs() {
+        limited.env_remove(name);
+    }
+    run(limited)
+}
+
+#[test]
+fn an_ambiguous_filter_is_refused_everywhere_and_its_quoted_form_matches_literally() {
+    let broker = with_backlog();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("topics.toml");
+    std::fs::write(
+        &file,
+        "[topics.orders.subscriptions.eu]\nfilter = 'region=de, fr'\n",
+    )
+    .unwrap();
+    for (line, last) in [
+        ("subscription create orders eu --filter", "region=de, fr"),
+        ("subscription update orders work --filter", "region=de, fr"),
+        ("message cancel orders work --all --filter", "region=de, fr"),
+        ("dead-letters purge orders work --filter", "region=de, fr"),
+        ("apply --file", file.to_str().unwrap()),
+    ] {
+        let (line, flag) = line.rsplit_once(' ').unwrap();
+        let refused = run_with(&broker, line, &[flag, last]);
+        assert_ne!(refused.code, 0, "{line}");
+        assert!(
+            refused.err.contains(r#"write region=="de"," fr""#),
+            "{refused:?}"
+        );
+    }
+
+    let quoted = r#"team=="Sales, EMEA""#;
+    let created = run_with(
+        &broker,
+        "subscription create orders sales",
+        &["--filter", quoted],
+    );
+    assert_eq!(created.code, 0, "{created:?}");
+    for team in ["Sales", "Sales, EMEA"] {
+        run_with(
+            &broker,
+            "send orders",
+            &[team, "--header", &format!("team={team}")],
+        );
+    }
+    assert_eq!(
+        broker.good("receive orders sales --count 1").out,
+        "Sales, EMEA\n"
+    );
+    assert_eq!(broker.json("status")["remarks"], json!([]));
+}
+
+#[test]
+fn a_misleading_schedule_gets_the_same_warning_from_flags_files_and_the_status() {
+    let broker = with_backlog();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("topics.toml");
+    let create = "schedule create weekly orders --output json";
+    let created = run_with(&broker, create, &["--cron", "0 0 */1 * MON"]);
+    let warning = "fires on every day that matches either */1 or MON; write +MON";
+    std::fs::write(&file, broker.good("export").out).unwrap();
+    let checked = run_with(
+        &broker,
+        "apply --check",
+        &["--file", file.to_str().unwrap()],
+    );
+    let remarks = || broker.json("status")["remarks"].to_string();
+    for found in [&created.err, &created.out, &checked.err, &remarks()] {
+        assert!(found.contains(warning), "{found}");
+    }
+
+    let updated = run_with(
+        &broker,
+        "schedule update weekly",
+        &["--cron", "0 0 */1 * +MON"],
+    );
+    assert_eq!((updated.code, &*updated.err, &*remarks()), (0, "", "[]"));
+    for slot in broker.json("schedule show weekly")["upcoming"]
+        .as_array()
+        .unwrap()
+    {
+        let day: jiff::civil::Date = text(slot)[..10].parse().unwrap();
+        assert_eq!(day.weekday(), jiff::civil::Weekday::Monday);
+    }
+    let zoned = broker.good("schedule update weekly --tz Etc/GMT+2");
+    assert!(zoned.err.contains("is UTC-2"), "{zoned:?}");
+}
+
+#[test]
+fn a_scope_that_reaches_the_dead_letters_of_another_topic_gets_a_warning() {
+    let broker = Broker::fresh();
+    let created = broker.good("token new regions --allow consume:orders.* --output json");
+    for found in [&created.err, &created.json()["warnings"].to_string()] {
+        assert!(found.contains("reaches its dead letters"), "{created:?}");
+    }
+    let both = broker.good("token new all --allow consume:orders.* --allow consume:orders");
+    assert!(!both.err.contains("warning"), "{both:?}");
+}
+
+#[test]
+fn the_token_from_the_environment_goes_to_another_broker_only_with_a_warning() {
+    let broker = Broker::fresh();
+    let token = text(&broker.json("token new ops")["token"]);
+    let is_warned = |server: &str| {
+        let mut command = broker.command("status");
+        command
+            .env("MILLPOND_SERVER", server)
+            .env("MILLPOND_TOKEN", &token);
+        run(command)
+            .err
+            .contains("not the broker in MILLPOND_SERVER")
+    };
+    assert!(is_warned("other.invalid"));
+    assert!(!is_warned(&format!("other.invalid,{}", broker.listen)));
+}
+
+#[test]
+fn a_huge_json_object_is_refused_in_little_memory() {
+    let broker = with_backlog();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let list = r#"{"payload":"x"},"#.repeat((40 << 20) / 16);
+    for (contents, cause) in [
+        (
+            format!(r#"{{"messages":[{list}{{}}]}}"#),
+            "more than 100000 values",
+        ),
+        (
+            format!(r#"{{"payload":"{}"}}"#, "x".repeat(25 << 20)),
+            "more than 24 MiB of text",
+        ),
+    ] {
+        std::fs::write(file.path(), contents).unwrap();
+        let mut command = broker.command("send orders --input jsonl");
+        let refused = run_in_little_memory(command.arg("--file").arg(file.path()));
+        assert!(
+            refused.code > 0 && refused.err.contains(cause),
+            "{refused:?}"
+        );
+    }
+}
+
+#[test]
+fn a_huge_toml_file_is_refused_in_little_memory() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let array = |bytes: usize| format!("codes = [{}]\n", "1,".repeat(bytes / 2));
+    let valid: String = (0..40_000)
+        .map(|number| format!("[topics.t{number}]\n"))
+        .collect();
+    let check = "apply --check --file";
+    for (line, contents, cause) in [
+        (
+            check,
+            format!("[topics.a]\n{}", array(30 << 20)),
+            ":1: the table that starts here is too large",
+        ),
+        (
+            check,
+            "[[rows]]\nid = 1\n".repeat(2 << 20),
+            "more than 250000 [headers]",
+        ),
+        (
+            check,
+            format!("{valid}[topics.last]\ncolor = 1\n"),
+            ":40002: unknown key `color`",
+        ),
+        (
+            "serve --check-config --config",
+            array(3 << 20),
+            "more than 200000 words and signs",
+        ),
+    ] {
+        std::fs::write(file.path(), contents).unwrap();
+        let refused = run_in_little_memory(millpond().args(line.split(' ')).arg(file.path()));
+        assert!(
+            refused.code > 0 && refused.err.contains(cause),
+            "{refused:?}"
+        );
+    }
+
+    std::fs::write(file.path(), valid).unwrap();
+    let checked = run_in_little_memory(millpond().args(check.split(' ')).arg(file.path()));
+    assert!(checked.out.contains("is valid: 40"), "{checked:?}");
+}

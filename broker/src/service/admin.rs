@@ -271,7 +271,7 @@ impl<'a> AdminSession<'a> {
         &self,
         request: AdminRequest,
     ) -> Result<(ResolvedRequest, Option<Minted>), ServiceError> {
-        if let AdminRequest::Call(call) = &request {
+        if let AdminRequest::Call(call) | AdminRequest::Preview(call) = &request {
             filters::check_level(self.context, call).await?;
         }
         let request = match request {

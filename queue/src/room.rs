@@ -8,8 +8,11 @@ use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{ErrorCode, Offset, TopicId, WireError};
 
 use crate::admit::check_size;
+use crate::apply::resolve;
 use crate::level::Level;
 use crate::queue::Queue;
+use crate::record::StartPosition;
+use crate::state::mask::Mask;
 use crate::state::topic::Topic;
 use crate::state::usage::{Needed, Usage};
 use crate::usage::chunk;
@@ -41,6 +44,35 @@ impl Queue {
         }
         let text = "the topic has reached its limit, so the dead letter was kept; wait until consumers catch up, or raise the limit";
         Err(WireError::new(ErrorCode::BacklogLimit, text))
+    }
+
+    /// Checks that a new subscription can start at `start`. Finished messages that are still stored count again for it.
+    ///
+    /// # Errors
+    /// Fails if the topic's limit would then evict the oldest messages, which other subscriptions are waiting for.
+    pub fn check_start(&self, id: TopicId, start: StartPosition) -> Result<(), WireError> {
+        let topic = self.topics.get(&id).filter(|topic| {
+            topic.config.on_limit != OnLimit::RefusePublish && topic.stored().exceeds(&topic.config)
+        });
+        let Some(topic) = topic else {
+            return Ok(());
+        };
+        let start = resolve(topic, start);
+        let blocks = topic.sizes.blocks(start..topic.next);
+        let revived = blocks.map(|(key, block)| {
+            let counted_or_gone = self.needed_mask(topic, key) | topic.reclaimed.mask(key);
+            block.sum(&(Mask::starting_at(key, start) & !counted_or_gone))
+        });
+        let revived: Usage = revived.sum();
+        if revived.messages == 0 || self.has_room(topic, revived) {
+            return Ok(());
+        }
+        let text = format!(
+            "a subscription that starts at offset {start} would make {} finished messages count again, and the limit \
+             of topic {} would evict waiting ones for them; start it later, such as at `latest`, or raise the limit",
+            revived.messages, topic.name
+        );
+        Err(WireError::new(ErrorCode::LimitReached, text))
     }
 
     /// Returns how many of these dead letters a redrive would find room for. If all fit, it adds how many more of their

@@ -4,6 +4,7 @@
 //! steps: [`Queue::next_step`] and [`Queue::select`] name the candidates, the owner drops those whose bytes do not
 //! match, and [`Queue::step_record`] turns the rest into a record. `apply/steer.rs` has the rules.
 
+mod expiry;
 mod select;
 
 use std::ops::Range;
@@ -340,8 +341,7 @@ impl Queue {
     /// Like [`Self::resend_destination`], but also checks the edited copy, which is one encoded message.
     ///
     /// # Errors
-    /// Also fails if the copy is meant for one subscription, whose filter would discard it, or if it would evict another
-    /// message.
+    /// Also fails if the filters of all its recipients would discard the copy, or if it would evict another message.
     pub fn check_resend(
         &self,
         (dead, offset): (TopicId, Offset),
@@ -350,15 +350,17 @@ impl Queue {
     ) -> Result<TopicId, WireError> {
         let (topic, id) = self.resend_destination(dead, offset, target)?;
         self.check_evicts_nothing(topic, copy.len() as u64)?;
-        let sub = self
-            .subscriptions
-            .get(&id)
-            .filter(|_| target == RedriveTarget::Subscription);
-        match sub.and_then(|sub| sub.rules.filter.as_ref()) {
-            Some(filter) if !views(copy).all(|message| filter.matches(&message)) => {
-                Err(filtered_copy())
-            }
-            _ => Ok(topic),
+        let subs = self.topics.get(&topic).into_iter();
+        let recipients = subs
+            .flat_map(|topic| self.subscriptions_of(topic))
+            .filter(|sub| target == RedriveTarget::Topic || sub.id == id);
+        let is_discarded = all_of_some(recipients, |sub| {
+            let filter = sub.rules.filter.as_ref();
+            filter.is_some_and(|filter| !views(copy).all(|message| filter.matches(&message)))
+        });
+        match is_discarded {
+            true => Err(filtered_copy()),
+            false => Ok(topic),
         }
     }
 
@@ -582,4 +584,10 @@ fn redrive_status(key: u64, job: &Job) -> JobStatus {
         status.skipped = job.total.saturating_sub(job.done);
     }
     status
+}
+
+/// Like `Iterator::all`, but false if there are no items.
+fn all_of_some<T>(items: impl Iterator<Item = T>, holds: impl FnMut(T) -> bool) -> bool {
+    let mut items = items.peekable();
+    items.peek().is_some() && items.all(holds)
 }

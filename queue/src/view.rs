@@ -574,6 +574,8 @@ impl Queue {
             "its circuit breaker is open, so only probes are delivered"
         } else if ready == 0 {
             return None;
+        } else if sub.has_key_outages() {
+            "its circuit breaker is open for some keys, so those get only probes"
         } else if !sub.is_consumed(now) {
             "it has no consumers"
         } else if sub.leases.count() >= u64::from(sub.config.max_in_flight) {
@@ -585,8 +587,6 @@ impl Queue {
             "it is at its rate limit"
         } else if self.store.holds_deliveries() {
             TABLES_FULL
-        } else if sub.has_key_outages() {
-            "its circuit breaker is open for some keys, so those get only probes"
         } else if sub.is_at_max_retrying() {
             "max_retrying retries are waiting, so no new message is delivered"
         } else {

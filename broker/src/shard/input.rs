@@ -395,6 +395,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 );
             }
             (None, Some(create)) => {
+                if let Err(error) = self.queue.check_start(topic, start) {
+                    return out.replies.push((stream, Output::End(error)));
+                }
                 let record = Record::SubscriptionCreate {
                     topic,
                     name: &open.subscription,

@@ -185,6 +185,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     );
                     return Err(WireError::new(ErrorCode::AlreadyExists, text));
                 }
+                self.queue.check_start(id, start)?;
                 let topic = id;
                 Ok((
                     Record::SubscriptionCreate {

@@ -78,6 +78,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             SteerRequest::Edit { call, operator } => {
                 let collection = messages_of(queue, &call.topic, call.subscription.as_deref())?;
                 let change = queue.resolve_change(&collection, &call.edit, &operator, now)?;
+                queue.check_reschedule(&collection, &change, &call.offsets, now)?;
                 if call.dry_run {
                     let messages = queue.preview_edit(&collection, &change, &call.offsets, now)?;
                     return Ok(Some(Edited { messages }.encode()));
@@ -177,6 +178,7 @@ pub(crate) fn plan_job(
         name => messages_of(queue, &call.topic, name)?,
     };
     let change = queue.resolve_change(&collection, &call.edit, operator, now)?;
+    queue.check_reschedule(&collection, &change, &[], now)?;
     let search = Search {
         collection,
         selection: call.selection,

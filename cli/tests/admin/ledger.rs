@@ -1,8 +1,11 @@
 //! The ledger in `subscription show`, and what the commands say about messages that no consumer gets.
 
+use std::time::Duration;
+
 use serde_json::json;
 
 use crate::admin::{assert_has, dead_letter, with_backlog};
+use crate::common::Broker;
 
 const SHOW: &str = "subscription show orders work";
 
@@ -78,4 +81,111 @@ fn a_redrive_reports_the_dead_letters_that_have_no_room() {
         "{error}"
     );
     assert_has(&broker.json(SHOW), &json!({"backlog": 3, "dead": 2}));
+}
+
+#[test]
+fn a_new_subscription_is_refused_if_its_backlog_would_evict_a_waiting_message() {
+    let broker = Broker::fresh();
+    broker.good("topic create orders --max-messages 3 --on-limit drop");
+    broker.good("subscription create orders work");
+    broker.good("send orders --delay 1h waiting");
+    for _ in 0..3 {
+        broker.good("send orders a b");
+        broker.good("receive orders work --count 2");
+    }
+    for create in [
+        "subscription create orders audit",
+        "subscription create orders audit --filter a=b",
+        "subscription create orders audit --from 4",
+        "receive orders audit --create --timeout 100ms",
+    ] {
+        let error = broker.ends_with(1, create).err;
+        assert!(error.contains("evict"), "{create}: {error}");
+    }
+    broker.good("subscription create orders audit --from 5");
+    broker.good("receive orders audit --count 2");
+    let counts = json!({"unfinished": 1, "dropped": 0});
+    assert_has(&broker.json(SHOW)["ledger"], &counts);
+}
+
+#[test]
+fn dead_letters_that_no_reader_has_seen_are_counted_by_the_command_that_loses_them() {
+    let reader = "orders.work.dead reader";
+    for (commands, lost) in [
+        (vec!["topic purge orders.work.dead".to_owned()], 3),
+        (
+            vec!["topic update orders.work.dead --max-messages 1 --on-limit drop".to_owned()],
+            2,
+        ),
+        (
+            vec![
+                "topic update orders.work.dead --ttl 1s".to_owned(),
+                format!("subscription delete {reader}"),
+            ],
+            3,
+        ),
+    ] {
+        let broker = with_backlog();
+        broker.good(&format!("subscription create {reader} --filter a=b"));
+        dead_letter(&broker, 3);
+        let show = format!("subscription show {reader}");
+        broker.wait_for(&show, |shown| shown["ledger"]["filtered"] == 3);
+        let (last, earlier) = commands.split_last().unwrap();
+        for command in earlier {
+            broker.good(command);
+            // A TTL takes effect up to a second late.
+            std::thread::sleep(Duration::from_millis(2_200));
+        }
+        assert_eq!(broker.json(last)["dropped"], lost, "{last}");
+        broker.wait_for(SHOW, |shown| shown["dead"] == 3 - lost);
+    }
+}
+
+#[test]
+fn a_message_cannot_be_rescheduled_past_its_expiry() {
+    let broker = with_backlog();
+    broker.good("send orders --delay 10m --ttl 20m f");
+    broker.good("subscription update orders work --max-age 1h");
+    for edit in [
+        "orders work --offset 0 --in 2h",
+        "orders work --offset 0 --in 2h --dry-run",
+        "orders work --offset 0,5 --in 30m",
+        "orders work --all --in 2h",
+        "orders --offset 5 --in 30m",
+    ] {
+        let error = broker.ends_with(1, &format!("message reschedule {edit}"));
+        assert!(error.err.contains("would expire before"), "{error:?}");
+    }
+    assert_eq!(broker.json(SHOW)["scheduled"], 1);
+
+    broker.good("message reschedule orders work --offset 0 --in 50m");
+    let explain = || broker.good("message explain orders work 0").out;
+    assert!(!explain().contains("expires"));
+    broker.good("subscription update orders work --max-age 30m");
+    assert!(explain().contains("but it expires before then"));
+}
+
+#[test]
+fn a_resend_to_the_topic_is_refused_if_every_filter_would_discard_the_copy() {
+    let broker = with_backlog();
+    dead_letter(&broker, 1);
+    broker.good("topic update orders --max-messages 100");
+    broker.good("subscription update orders work --filter a=b");
+    let resend = "dead-letters resend orders work 0 --to-topic --payload x";
+    assert!(broker.ends_with(1, resend).err.contains("filter"));
+    assert_eq!(broker.json(SHOW)["dead"], 1);
+    broker.good("subscription create orders audit --from latest");
+    broker.good(resend);
+}
+
+#[test]
+fn a_breaker_that_is_open_for_one_key_is_reported_without_consumers() {
+    let broker = Broker::fresh();
+    broker.good("topic create orders");
+    broker.good("subscription create orders work --fair --breaker-code 1 --breaker-probe 50s");
+    broker.good("send orders --key a 1 2 3");
+    broker.run("receive orders work --count 1 --exec false");
+    broker.wait_for_consumers("orders", "work", 0);
+    let shown = broker.good(SHOW).out;
+    assert!(shown.contains("open for some keys"), "{shown}");
 }

@@ -106,6 +106,19 @@ impl Subscription {
         limits.into_iter().flatten().min()
     }
 
+    /// Returns whether a message, redriven or not, is past its TTL or max age at `at`. No record need have expired it yet.
+    pub(crate) fn has_expired(&self, offset: u64, topic: &Topic, at: Timestamp) -> bool {
+        let retry = self.retries.get(offset);
+        if retry.is_some_and(|retry| retry.redrives() > 0) {
+            return self.redriven_expiry(offset, topic, at).is_some();
+        }
+        let is_older = |ms| offset < topic.index.older_end(at, ms, topic.next);
+        let has_own_ttl = topic.overrides_of(offset).expires_at.is_some();
+        topic.is_expired(offset, at)
+            || self.config.max_age_ms.is_some_and(is_older)
+            || (!has_own_ttl && topic.config.ttl_ms.is_some_and(is_older))
+    }
+
     /// Returns the limit that a redriven message has outlived, if any. Its own TTL ended with the redrive.
     pub(crate) fn redriven_expiry(
         &self,

@@ -91,28 +91,33 @@ impl Queue {
     ) {
         let retry = sub.retries.get(offset);
         let retry = retry.as_deref();
-        if let Some(seconds) = wait_ms.map(|ms| ms.div_ceil(1_000)) {
+        if let Some(ms) = wait_ms {
+            let seconds = ms.div_ceil(1_000);
             let run_now = Some(format!(
                 "millpond message run-now {} {} --offset {offset}",
                 topic.name, sub.name
             ));
+            let expiry = match sub.has_expired(offset, topic, now.plus_ms(ms)) {
+                true => ", but it expires before then",
+                false => "",
+            };
             // An operator's new due time also makes an entry, for a message that may never have been delivered.
             reasons.push(
                 match retry.as_ref().is_some_and(|retry| retry.delivery > 0) {
                     true => reason(
                         "backoff",
-                        format!("its retry is due in {seconds} s"),
+                        format!("its retry is due in {seconds} s{expiry}"),
                         run_now,
                     ),
-                    false => reason("delayed", format!("its delay ends in {seconds} s"), run_now),
+                    false => reason(
+                        "delayed",
+                        format!("its delay ends in {seconds} s{expiry}"),
+                        run_now,
+                    ),
                 },
             );
         }
-        let has_expired = match retry.is_some_and(|retry| retry.redrives() > 0) {
-            true => sub.redriven_expiry(offset, topic, now).is_some(),
-            false => is_expired(sub, topic, offset, now),
-        };
-        if has_expired || is_evicted(sub, topic, offset) {
+        if sub.has_expired(offset, topic, now) || is_evicted(sub, topic, offset) {
             let text = "it has expired or is beyond the topic's limit, and is about to be removed";
             reasons.push(reason("expired", text, None));
         }
@@ -208,15 +213,6 @@ impl Queue {
             reasons.push(reason("no_credit", text, None));
         }
     }
-}
-
-/// Returns whether a message is past its TTL or max age. As for dispatch, no record need have expired it yet.
-fn is_expired(sub: &Subscription, topic: &Topic, offset: u64, now: Timestamp) -> bool {
-    let is_older = |ms| offset < topic.index.older_end(now, ms, topic.next);
-    let has_own_ttl = topic.overrides_of(offset).expires_at.is_some();
-    topic.is_expired(offset, now)
-        || sub.config.max_age_ms.is_some_and(is_older)
-        || (!has_own_ttl && topic.config.ttl_ms.is_some_and(is_older))
 }
 
 /// Returns whether a pending trim for the topic's limit covers a message.

@@ -165,7 +165,7 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     warnings.iter().for_each(|text| output::warn(format, text));
     changed.print(format, views::subscription(view))?;
     if sets_filter && view.backlog > 0 && format == Format::Human {
-        output::line("messages that were already sorted keep the result of the previous filter")?;
+        output::line("the new filter applies to messages that are published from now on")?;
     }
     match format {
         Format::Json => Ok(()),

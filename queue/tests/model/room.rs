@@ -38,7 +38,10 @@ impl Model {
 
     /// Returns whether the limit of its source topic lets a dead letter be redriven.
     pub fn can_arrive(&self, dead: TopicId, at: u64, target: RedriveTarget) -> bool {
-        let message = &self.topics[&dead].messages[at as usize];
+        let Some(dead) = self.topics.get(&dead) else {
+            return true;
+        };
+        let message = &dead.messages[at as usize];
         let letter = message.letter.as_ref();
         let Some(letter) = letter.filter(|letter| self.topics.contains_key(&letter.topic)) else {
             return true;

@@ -4,6 +4,8 @@
 //! linear in the runs of unfinished messages, and for a shorter TTL or max age also in the delayed messages and waiting
 //! retries.
 
+mod seek;
+
 use std::ops::Range;
 
 use millpond_protocol::call::Impact;
@@ -11,12 +13,11 @@ use millpond_protocol::control::DeadFilter;
 use millpond_protocol::message::PLAIN_BYTES;
 use millpond_protocol::policy::{OnLimit, SubscriptionPatch, TopicPatch};
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicConfig, TopicId, WireError};
+use millpond_protocol::{SubscriptionId, Timestamp, TopicConfig, TopicId, WireError};
 
-use crate::apply::resolve;
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::{Record, Rules, StartPosition};
+use crate::record::{Record, Rules};
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offset_set::OffsetSet;
 use crate::state::subscription::Subscription;
@@ -123,59 +124,6 @@ impl Queue {
         Some(impact)
     }
 
-    /// Compares the messages that are unfinished before the seek with those that are unfinished after it.
-    fn seek_impact(&self, id: SubscriptionId, to: StartPosition, now: Timestamp) -> Option<Impact> {
-        let (sub, topic) = self.subscription_and_topic(id)?;
-        let target = resolve(topic, to);
-        // From the target on, everything is unfinished except dead letters, and reclaimed or cancelled messages.
-        let mut closed = OffsetSet::default();
-        closed.insert_all(&topic.reclaimed, target);
-        if let Some(cancelled) = self.steering.cancelled(topic.id).filter(|_| sub.is_queue()) {
-            closed.insert_all(cancelled, target);
-        }
-        let dead = sub.dead.keys(target..);
-        add(&mut closed, dead.map(|at| at..at + 1));
-        let open_after = |run: Range<u64>| {
-            let start = run.start.max(target);
-            run.end.saturating_sub(start) - closed.count_between(start, run.end)
-        };
-        // Returns how many messages below `end` stay unfinished, and how many become unfinished.
-        let kept_and_replayed = |end: u64| {
-            let before = runs(&sub.reopened).chain(open_runs(sub, 0..end));
-            let before = before.map(|run| run.start..run.end.min(end));
-            let kept: u64 = before.map(open_after).sum();
-            (kept, open_after(0..end) - kept)
-        };
-        let (kept, replayed) = kept_and_replayed(topic.next);
-        let mut impact = Impact::default();
-        impact.from = Some(sub.position());
-        impact.to = Some(Offset(target));
-        impact.dropped = sub.backlog(topic.next) - kept;
-        impact.replayed = replayed;
-        impact.depends_on_filter = sub.rules.filter.is_some() && replayed > 0;
-        if sub.is_queue() {
-            // A replayed message that is too old dies at once. Its own TTL replaces the topic's.
-            let older =
-                |ms: Option<u64>| ms.map_or(0, |ms| topic.index.older_end(now, ms, topic.next));
-            let age_end = older(sub.config.max_age_ms);
-            let ttl_end = older(topic.config.ttl_ms).max(age_end);
-            impact.dead_lettered = kept_and_replayed(ttl_end).1;
-            for (offset, overrides) in topic.overrides.range(target.max(age_end)..) {
-                if let Some(expires_at) = overrides.expires_at
-                    && sub.is_finished(offset)
-                    && !closed.contains(offset)
-                {
-                    impact.dead_lettered += u64::from(expires_at <= now);
-                    impact.dead_lettered -= u64::from(offset < ttl_end);
-                }
-            }
-            if sub.drops_expired() {
-                impact.dropped += std::mem::take(&mut impact.dead_lettered);
-            }
-        }
-        Some(impact)
-    }
-
     fn subscription_update_impact(
         &self,
         id: SubscriptionId,
@@ -241,16 +189,7 @@ impl Queue {
         });
         let mut affected = Affected::default();
         for sub in self.subscriptions_of(topic) {
-            let evicted = match config.on_limit {
-                OnLimit::DeadLetter if sub.dead_topic.is_some() => &mut affected.dead_lettered,
-                _ => &mut affected.dropped,
-            };
-            add(evicted, open_runs(sub, 0..evicted_end));
-            let returned = topic.returned.offsets().iter();
-            let returned = returned.take_while(|at| *at < redriven_end);
-            let returned = returned.filter(|at| sub.reopened.contains(*at));
-            add(evicted, returned.map(|at| at..at + 1));
-            affected.depends_on_filter |= is_untested_below(sub, evicted_end);
+            affected.evict(sub, topic, redriven_end);
             if let Some(ttl) = ttl {
                 affected.expire((sub, &sub.rules), topic, evicted_end, ttl, now);
             }
@@ -336,6 +275,20 @@ struct Affected {
 }
 
 impl Affected {
+    /// Adds the unfinished messages of a subscription that the topic's limit evicts, which are those below `end`.
+    fn evict(&mut self, sub: &Subscription, topic: &Topic, end: u64) {
+        let evicted = match topic.config.on_limit {
+            OnLimit::DeadLetter if sub.dead_topic.is_some() => &mut self.dead_lettered,
+            _ => &mut self.dropped,
+        };
+        let trimmed_end = end.max(topic.first);
+        add(evicted, open_runs(sub, 0..trimmed_end));
+        let returned = topic.returned.offsets().iter().take_while(|at| *at < end);
+        let returned = returned.filter(|at| sub.reopened.contains(*at));
+        add(evicted, returned.map(|at| at..at + 1));
+        self.depends_on_filter |= is_untested_below(sub, trimmed_end);
+    }
+
     /// Adds the messages of a subscription, from `first` on, that a shorter lifetime kills now or before they are due.
     /// `rules` are the subscription's after the update.
     fn expire(

@@ -130,6 +130,31 @@ fn a_seek_back_counts_replayed_messages_that_are_too_old() {
 }
 
 #[test]
+fn a_seek_back_counts_the_messages_that_its_replay_pushes_out_of_a_full_topic() {
+    for (on_limit, dropped, dead_lettered) in [
+        (OnLimit::Drop, 1, 0),
+        (OnLimit::DeadLetter, 0, 1),
+        (OnLimit::RefusePublish, 0, 0),
+    ] {
+        let mut rig = Rig::new();
+        let topic = rig.topic("t");
+        let sub = rig.partly_finished(topic);
+        // The six unfinished messages just fit. Replaying message 4 leaves no room for message 2.
+        rig.counted_update(topic, limit(6, on_limit));
+        let seek = rig.counted_seek(sub, 2);
+        assert_eq!(
+            (seek.replayed, seek.dropped, seek.dead_lettered),
+            (1, dropped, dead_lettered)
+        );
+        let view = rig.view(sub);
+        assert_eq!(
+            (view.backlog, view.dead),
+            (7 - dropped - dead_lettered, 1 + dead_lettered)
+        );
+    }
+}
+
+#[test]
 fn a_purge_counts_a_message_once_however_many_subscriptions_need_it() {
     let mut rig = Rig::new();
     let topic = rig.replayable_topic();

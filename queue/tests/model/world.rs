@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use millpond_protocol::hot::AckRun;
-use millpond_protocol::policy::SubscriptionMode;
+use millpond_protocol::policy::{OnLimit, SubscriptionMode};
 use millpond_protocol::{Delivery, LogIndex, Offset, SessionId, SubscriptionId, Timestamp};
 use millpond_queue::{Counters, Effect, Options, Outcome, Queue, Record, RecordId, SnapshotDelta};
 
@@ -106,15 +106,21 @@ impl World {
         if let (Record::SubscriptionSeek { subscription, .. }, Some(before)) =
             (record, backlog_before)
         {
-            let least = before + impact.replayed - impact.dropped;
-            // Replayed messages that are too old also count as dropped, although a later record drops them.
-            let too_old = match self.model.subs[subscription].drops_expired {
-                true => impact.dropped.min(impact.replayed),
-                false => 0,
+            let least = (before + impact.replayed).saturating_sub(impact.dropped);
+            // These also count as dropped, although a later record drops them: replayed messages that are too old, and
+            // the messages of any subscription that the replay pushes out of a full topic.
+            let sub = &self.model.subs[subscription];
+            let config = &self.model.topics[&sub.topic].config;
+            let may_evict = config.on_limit != OnLimit::RefusePublish
+                && config.max_messages.or(config.max_bytes).is_some();
+            let later = match (may_evict && impact.replayed > 0, sub.drops_expired) {
+                (true, _) => impact.dropped,
+                (false, true) => impact.dropped.min(impact.replayed),
+                (false, false) => 0,
             };
             let after = self.backlog_of_seek(record).unwrap();
             assert!(
-                (least..=least + too_old).contains(&after),
+                (least..=least + later).contains(&after),
                 "{impact:?} must explain the backlog of {after} after {record:?}"
             );
         }

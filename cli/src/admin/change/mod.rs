@@ -274,10 +274,12 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
                 true,
                 format!("{skipped} {be}skipped, {} {be}replayed", impact.replayed),
             );
-            let too_old = impact.dead_lettered;
+            let died = impact.dead_lettered;
             add_if(
-                too_old > 0,
-                format!("{too_old} of those {be}dead-lettered at once by the TTL or max age"),
+                died > 0,
+                format!(
+                    "{died} {be}dead-lettered at once by the TTL, the max age or the topic's limit"
+                ),
             );
         }
         _ => {

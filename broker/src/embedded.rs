@@ -4,6 +4,8 @@
 
 mod manual_clock;
 
+use std::net::SocketAddr;
+
 use millpond_client::{Client, ClientBuilder};
 use millpond_protocol::Timestamp;
 use tempfile::TempDir;
@@ -48,11 +50,12 @@ impl EmbeddedBroker {
     /// # Errors
     /// The same as [`Broker::start`].
     pub async fn start_with(change: impl FnOnce(&mut Config)) -> Result<Self, StartError> {
-        Self::launch(change, None).await
+        Self::launch(change, None, None).await
     }
 
     async fn launch(
         change: impl FnOnce(&mut Config),
+        api: Option<SocketAddr>,
         manual_time: Option<Timestamp>,
     ) -> Result<Self, StartError> {
         let directory =
@@ -66,15 +69,17 @@ impl EmbeddedBroker {
         config.log.segment_bytes = 16 << 20;
         config.disk.reserve_bytes = 16 << 20;
         change(&mut config);
-        Self::open(directory, config, manual_time).await
+        Self::open(directory, config, api, manual_time).await
     }
 
     async fn open(
         directory: TempDir,
         config: Config,
+        api: Option<SocketAddr>,
         manual_time: Option<Timestamp>,
     ) -> Result<Self, StartError> {
         let mut builder = Broker::builder(config.clone());
+        builder.api_mut().listen = api;
         builder.manual_time = manual_time;
         Ok(Self {
             directory,
@@ -125,7 +130,7 @@ impl EmbeddedBroker {
         self.broker.ca_pem()
     }
 
-    /// Shuts the broker down gracefully and starts it again with the same data directory, address and manual clock.
+    /// Shuts the broker down gracefully and starts it again with the same data directory, addresses and manual clock.
     ///
     /// # Errors
     /// The same as [`Broker::start`]. A failed shutdown is only logged.
@@ -138,10 +143,11 @@ impl EmbeddedBroker {
         } = self;
         let manual_time = manual_time.map(parking_lot::Mutex::into_inner);
         config.listen = broker.listen_addr();
+        let api = broker.api_addr();
         if let Err(error) = broker.shutdown().await {
             tracing::warn!(%error, "the embedded broker did not stop cleanly");
         }
-        Self::open(directory, config, manual_time).await
+        Self::open(directory, config, api, manual_time).await
     }
 
     /// Shuts the broker down gracefully and deletes its data directory.

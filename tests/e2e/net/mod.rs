@@ -26,7 +26,7 @@ mod idle_connections;
 mod load;
 mod oracle;
 mod proxy;
-mod rng;
+pub mod rng;
 mod world;
 
 use std::time::Duration;

@@ -1,0 +1,34 @@
+//! The random choices of one scenario.
+
+use crate::net::rng::Rng;
+
+pub struct Dice(Rng);
+
+impl Dice {
+    /// Returns dice that depend only on the seed and the combination's name, so that a replay rolls the same.
+    pub fn new(seed: u64, name: &str) -> Self {
+        Self(Rng::new(
+            Rng::new(seed).next() ^ u64::from(crc32fast::hash(name.as_bytes())),
+        ))
+    }
+
+    pub fn coin(&mut self) -> bool {
+        self.0.below(2) == 0
+    }
+
+    pub fn pick<T>(&mut self, choices: impl IntoIterator<Item = T>) -> T {
+        self.pick_any(choices).expect("there is a choice")
+    }
+
+    pub fn pick_any<T>(&mut self, choices: impl IntoIterator<Item = T>) -> Option<T> {
+        let choices: Vec<T> = choices.into_iter().collect();
+        let nth = self.0.below(choices.len() as u64);
+        choices.into_iter().nth(nth as usize)
+    }
+
+    pub fn shuffle<T>(&mut self, items: &mut [T]) {
+        for last in 1..items.len() {
+            items.swap(last, self.0.below(last as u64 + 1) as usize);
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The features that are tried in pairs, and the settings and messages by which a user switches each one on.
+//!
+//! A feature with several spellings picks one by the seed. Durations are chosen so that no deadline falls within two
+//! seconds before a time at which a scenario looks.
+
+use serde_json::{Value, json};
+
+use super::dice::Dice;
+
+/// The limit on a topic's unfinished messages. The first wave of messages fits, and the later ones do not.
+pub const LIMIT: u64 = 8;
+/// The limit on a dead-letter topic's bytes. All small dead letters together fit.
+pub const DEAD_BYTES_MAX: usize = 16 << 10;
+pub const BREAKER_AFTER: usize = 2;
+/// The code of every nack.
+pub const OUTAGE_CODE: u32 = 69;
+/// A schedule's interval. Its first 20 slots avoid whole seconds.
+pub const SLOT_MS: u64 = 7_370;
+
+named_enum! {
+    pub enum Feature {
+        Filter,
+        Order,
+        Blocking,
+        Fairness,
+        Priorities,
+        Delay,
+        Ttl,
+        LimitRefuse,
+        LimitDeadLetter,
+        LimitDrop,
+        DeadLetterLimit,
+        Retention,
+        UniqueKeys,
+        Breaker,
+        Rate,
+        Schedule,
+        SecondSubscription,
+        DeadLetterReader,
+        Sqs,
+    }
+}
+
+/// What a scenario creates. Settings are the bodies of HTTP requests.
+pub struct Plan {
+    features: Vec<Feature>,
+    pub topic: Value,
+    pub subscription: Value,
+    pub dead_letter_topic: Value,
+    pub second_subscription: Option<Value>,
+    /// The subscription of the dead-letter topic.
+    pub reader: Option<Value>,
+    pub schedule: Option<Value>,
+}
+
+impl Feature {
+    /// Returns whether one topic and subscription can have both features.
+    pub fn combines_with(self, other: Self) -> bool {
+        use Feature::*;
+        let excludes = |a, b| match a {
+            Order | Blocking => matches!(b, Fairness | Priorities),
+            LimitRefuse | LimitDeadLetter => matches!(b, LimitDeadLetter | LimitDrop),
+            _ => false,
+        };
+        !excludes(self, other) && !excludes(other, self)
+    }
+
+    fn configure(self, plan: &mut Plan, dice: &mut Dice) {
+        let limit = |on_limit| json!({"max_messages": LIMIT, "on_limit": on_limit});
+        match self {
+            Self::Filter => merge(&mut plan.subscription, json!({"filter": ["region=eu"]})),
+            Self::Order => merge(&mut plan.subscription, json!({"order_by_key": true})),
+            Self::Blocking => merge(
+                &mut plan.subscription,
+                json!({"order_by_key": true, "block_key_on_dead": true}),
+            ),
+            Self::Fairness => merge(
+                &mut plan.subscription,
+                dice.pick([json!({"fair": true}), json!({"max_in_flight_per_key": 2})]),
+            ),
+            Self::Priorities => merge(&mut plan.subscription, json!({"priorities": true})),
+            Self::Ttl => {
+                match dice.coin() {
+                    true => merge(&mut plan.topic, json!({"ttl_ms": 46_000})),
+                    false => merge(&mut plan.subscription, json!({"max_age_ms": 46_000})),
+                }
+                merge(&mut plan.subscription, json!({"drop_expired": dice.coin()}));
+            }
+            Self::LimitRefuse => merge(&mut plan.topic, limit("refuse_publish")),
+            Self::LimitDeadLetter => merge(&mut plan.topic, limit("dead_letter")),
+            Self::LimitDrop => merge(&mut plan.topic, limit("drop")),
+            Self::DeadLetterLimit => {
+                let on_limit = dice.pick(["drop", "dead_letter", "refuse_publish"]);
+                merge(
+                    &mut plan.dead_letter_topic,
+                    json!({"max_bytes": DEAD_BYTES_MAX, "on_limit": on_limit}),
+                );
+            }
+            Self::Retention => {
+                merge(&mut plan.topic, json!({"retention_ms": DAY_MS}));
+                merge(&mut plan.dead_letter_topic, json!({"retention_ms": DAY_MS}));
+            }
+            Self::UniqueKeys => merge(
+                &mut plan.topic,
+                json!({"unique_max_ms": DAY_MS, "idempotency_window_ms": DAY_MS}),
+            ),
+            Self::Breaker => {
+                let opens = [
+                    json!({"breaker_after": BREAKER_AFTER}),
+                    json!({"breaker_codes": [OUTAGE_CODE]}),
+                ];
+                merge(&mut plan.subscription, dice.pick(opens));
+                merge(
+                    &mut plan.subscription,
+                    json!({"breaker_probe_ms": 3_300, "breaker_max_ms": DAY_MS}),
+                );
+            }
+            Self::Rate => {
+                merge(
+                    &mut plan.subscription,
+                    json!({"rate_per_hour": 1_700, "rate_burst": 4}),
+                );
+                let has_lanes = [Self::Order, Self::Blocking, Self::Fairness]
+                    .iter()
+                    .any(|it| plan.has(*it));
+                match dice.coin() || has_lanes {
+                    true => merge(&mut plan.subscription, json!({"max_in_flight": 3})),
+                    false => merge(&mut plan.subscription, json!({"max_retrying": 1})),
+                }
+            }
+            Self::Schedule => {
+                let overlap = dice.pick(["skip", "allow"]);
+                plan.schedule = Some(json!({
+                    "every_ms": SLOT_MS, "overlap": overlap, "payload": "slot", "key": "s", "headers": {"region": "eu"},
+                }));
+            }
+            Self::SecondSubscription => {
+                let same = plan.subscription.clone();
+                plan.second_subscription = Some(dice.pick([json!({}), same]));
+            }
+            Self::DeadLetterReader => {
+                let mut reader = json!({});
+                if plan.has(Self::Filter) {
+                    reader["filter"] = json!([dice.pick(["@key=a,b", "mp-dead-reason=rejected"])]);
+                }
+                if dice.coin() {
+                    merge(&mut plan.dead_letter_topic, json!({"retention_ms": DAY_MS}));
+                }
+                plan.reader = Some(reader);
+            }
+            // These have no settings: see `Plan::decorate`, and `User::set_up` for the queue.
+            Self::Delay | Self::Sqs => {}
+        }
+    }
+}
+
+impl Plan {
+    pub fn new(features: &[Feature], dice: &mut Dice) -> Self {
+        let mut plan = Self {
+            features: features.to_vec(),
+            topic: json!({}),
+            subscription: json!({}),
+            dead_letter_topic: json!({}),
+            second_subscription: None,
+            reader: None,
+            schedule: None,
+        };
+        if !plan.has(Feature::Sqs) {
+            plan.subscription = json!({"backoff": {"fixed": {"wait_ms": 16_000}}, "jitter": "none", "max_attempts": 2});
+        }
+        for feature in features {
+            feature.configure(&mut plan, dice);
+        }
+        plan
+    }
+
+    pub fn has(&self, feature: Feature) -> bool {
+        self.features.contains(&feature)
+    }
+
+    /// Gives a message the options that the features call for. Only some messages get a delay or a time to live.
+    pub fn decorate(&self, message: &mut Value, dice: &mut Dice) {
+        if self.has(Feature::Priorities) {
+            message["priority"] = json!(dice.pick([0, 4, 4, 9]));
+        }
+        if self.has(Feature::UniqueKeys) {
+            message["idempotency_key"] = message["payload"]
+                .as_str()
+                .unwrap()
+                .trim_end_matches('#')
+                .into();
+            message["unique"] = true.into();
+        }
+        if self.has(Feature::Delay) && dice.pick([true, false, false]) {
+            message["delay_ms"] = json!(dice.pick([4_000, 36_000, 36_000]));
+        } else if self.has(Feature::Ttl) && dice.pick([true, false, false]) {
+            message["ttl_ms"] = json!(dice.pick([6_000, 26_000]));
+        }
+    }
+}
+
+/// Sets the fields of `changes` in the object `settings`.
+pub fn merge(settings: &mut Value, changes: Value) {
+    let Value::Object(changes) = changes else {
+        panic!("settings are objects: {changes}");
+    };
+    settings.as_object_mut().unwrap().extend(changes);
+}
+
+const DAY_MS: u64 = 24 * 3_600_000;

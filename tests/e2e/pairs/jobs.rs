@@ -1,0 +1,65 @@
+//! Runs a job of the broker to its end, and compares its result with its preview.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::time::sleep;
+
+use super::PATIENCE;
+use super::world::Api;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Deserialize)]
+pub struct Job {
+    state: String,
+    pub changed: u64,
+    pub skipped: u64,
+}
+
+pub async fn run(api: &Api, path: &str, request: &Value) -> Result<Job> {
+    let (mut matched, mut skipped, mut next) = (0, 0, Some(0));
+    while let Some(from) = next {
+        let page: Value = api
+            .post(&format!("{path}?preview=true&from={from}"), request)
+            .await?;
+        matched += count(&page, "matched")?;
+        skipped += count(&page, "skipped")?;
+        next = page["next"].as_u64();
+    }
+    let job = finish(api, path, request).await?;
+    let (promised, done) = ((matched, skipped), (job.changed, job.skipped));
+    ensure!(
+        promised == done,
+        "a job's preview and result differ: changed and skipped are {promised:?} and {done:?}, for {request}"
+    );
+    Ok(job)
+}
+
+/// Starts a job and waits for it. Its steps take real time, but none on the broker's clock.
+pub async fn finish(api: &Api, path: &str, request: &Value) -> Result<Job> {
+    let _slot = api.job_slots.acquire().await?;
+    let number = count(&api.post(path, request).await?, "job")?;
+    let started = Instant::now();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let job: Job = api.get(&format!("/v1/jobs/{number}")).await?;
+        if job.state == "finished" {
+            return Ok(job);
+        }
+        ensure!(
+            started.elapsed() < PATIENCE,
+            "a job does not finish: it is {}",
+            job.state
+        );
+    }
+}
+
+/// Returns a number in a response.
+pub fn count(response: &Value, field: &str) -> Result<u64> {
+    response[field]
+        .as_u64()
+        .with_context(|| format!("a response has no number `{field}`: {response}"))
+}

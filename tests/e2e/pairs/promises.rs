@@ -1,0 +1,147 @@
+//! The promises of single features, which must still hold beside the other feature and after the operation.
+//!
+//! They are tried on the drained topic, with few enough messages for its limit.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use serde_json::{Value, json};
+
+use super::book::{Announced, Cause};
+use super::features::{BREAKER_AFTER, Feature, LIMIT, SLOT_MS};
+use super::user::{Outcome, User, Write, slot};
+
+/// Long enough for a rate's burst to return and for a short delay to end.
+const REST_S: u64 = 10;
+
+/// Checks the promises of the plan's features, and returns whether that has left messages to drain.
+pub async fn check(user: &mut User) -> Result<bool> {
+    // An update may have shortened lives or lowered the limit too far.
+    if user.has_updated {
+        return Ok(false);
+    }
+    if user.plan.has(Feature::Breaker) {
+        // Too few messages may have been left for the probes to close it.
+        let resume = format!("{}/resume", user.subscription);
+        user.api.change("POST", &resume, &Value::Null).await?;
+    }
+    if user.plan.has(Feature::Fairness) && user.dice.coin() {
+        a_failing_key_does_not_starve_another(user).await?;
+    } else if user.plan.subscription["breaker_after"].is_u64() {
+        the_breaker_opens_in_an_outage(user).await?;
+    } else if user
+        .plan
+        .schedule
+        .as_ref()
+        .is_some_and(|schedule| schedule["overlap"] == "skip")
+    {
+        slots_do_not_overlap(user).await?;
+    } else {
+        return Ok(false);
+    }
+    Ok(true)
+}
+
+/// The newest message succeeds first, if the features let it. Later the service fails every message.
+async fn the_breaker_opens_in_an_outage(user: &mut User) -> Result<()> {
+    let mut batch = ["a", "a", "b", "c", "z"].map(|key| user.new_message(key));
+    batch[4]["priority"] = 9.into();
+    if user.plan.has(Feature::Delay) {
+        batch[..4]
+            .iter_mut()
+            .for_each(|message| message["delay_ms"] = 4_000.into());
+    }
+    user.write(Write::Batch(batch.to_vec())).await?;
+    let first = user.take_natively(0, 1).await?;
+    user.ack(0, first).await?;
+    user.sleep(REST_S).await?;
+    let mut failed = BTreeSet::new();
+    for _ in 0..batch.len() {
+        let Some(lease) = user.take_natively(0, 1).await?.pop() else {
+            break;
+        };
+        failed.insert(
+            user.book.message(lease.offset)["key"]
+                .as_str()
+                .unwrap()
+                .to_owned(),
+        );
+        user.settle(0, &[(lease, Outcome::Nack)]).await?;
+    }
+    let details: Value = user.api.get(&user.subscription).await?;
+    let is_closed = details["breaker"]["state"] == "closed";
+    ensure!(
+        !is_closed || failed.len() < BREAKER_AFTER,
+        "the breaker stays closed in an outage: the keys {failed:?} have failed with no ack"
+    );
+    Ok(())
+}
+
+/// One tenant's messages all fail. Another tenant's are then done without any wait but that for a rate.
+async fn a_failing_key_does_not_starve_another(user: &mut User) -> Result<()> {
+    let mut healthy_left = LIMIT / 2;
+    let backlog = (0..LIMIT / 2).map(|_| user.new_message("down")).collect();
+    user.write(Write::Batch(backlog)).await?;
+    for turn in 0..2 * LIMIT {
+        if turn == BREAKER_AFTER as u64 {
+            let healthy = (0..healthy_left).map(|_| user.new_message("up")).collect();
+            user.write(Write::Batch(healthy)).await?;
+        }
+        if user.plan.has(Feature::Rate) {
+            user.sleep(3).await?;
+        }
+        let Some(lease) = user.take_natively(0, 1).await?.pop() else {
+            continue;
+        };
+        let is_healthy = user.book.message(lease.offset)["key"] == "up";
+        let outcome = if is_healthy {
+            Outcome::Ack
+        } else {
+            Outcome::Nack
+        };
+        user.settle(0, &[(lease, outcome)]).await?;
+        healthy_left -= u64::from(is_healthy);
+        if healthy_left == 0 {
+            return Ok(());
+        }
+    }
+    bail!("a failing key starves a healthy one: {healthy_left} of its messages are left")
+}
+
+/// A slot's message is still being worked on when a manual run comes and goes.
+async fn slots_do_not_overlap(user: &mut User) -> Result<()> {
+    let path = format!("/v1/schedules/{}", user.topic_name);
+    let mut settings = user.plan.schedule.clone().unwrap();
+    settings["topic"] = user.topic_name.as_str().into();
+    user.api.change("PUT", &path, &settings).await?;
+    let slot_s = SLOT_MS.div_ceil(1_000);
+    let created_s = user.api.now_s;
+    user.sleep(slot_s).await?;
+    let running = user.book.accept(slot(), created_s);
+    user.book.messages[running as usize].at_most_later_s = slot_s;
+    let run: Value = user
+        .api
+        .post(&format!("{path}/run-now"), &Value::Null)
+        .await?;
+    let manual = user.book.accept(slot(), user.api.now_s);
+    ensure!(
+        run["last_offset"] == manual,
+        "a schedule has not published one slot and one manual run: {run}"
+    );
+    user.api.settle_down().await;
+    for account in &mut user.book.accounts {
+        let edit = json!({"action": "cancel", "offsets": [manual]});
+        user.api
+            .change("POST", &format!("{}/messages/edit", account.path), &edit)
+            .await?;
+        account.finish(manual, Cause::Cancelled)?;
+    }
+    user.sleep(slot_s).await?;
+    let schedule: Value = user.api.get(&path).await?;
+    ensure!(
+        schedule["fired"] == run["fired"],
+        "a slot fires beside an unfinished one, despite `overlap skip`: {schedule}"
+    );
+    user.api.change("DELETE", &path, &Value::Null).await?;
+    user.audit(Announced::Nothing).await
+}

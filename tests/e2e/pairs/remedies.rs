@@ -1,0 +1,217 @@
+//! Follows the commands that `explain` suggests, and checks that each removes its reason.
+//!
+//! A command is translated to its HTTP route. One that is not known here fails the test, so that it gets added.
+
+use anyhow::{Context, Result, bail, ensure};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::book::Announced;
+use super::features::merge;
+use super::redrive::{self, Target};
+use super::user::User;
+
+/// The reasons whose remedy every full run has to follow at least once.
+pub const EXPECTED: [&str; 7] = [
+    "backoff",
+    "behind_key",
+    "breaker_open",
+    "delayed",
+    "key_dead",
+    "max_retrying",
+    "rate",
+];
+/// More than a message can have reasons and blocking dead letters.
+const STEPS_MAX: usize = 16;
+/// The value for a limit that the remedy leaves to the user.
+const GENEROUS: u64 = 1_000;
+
+#[derive(Deserialize)]
+struct Explanation {
+    state: String,
+    dead_letter: Option<u64>,
+    reasons: Vec<Reason>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Reason {
+    code: String,
+    text: String,
+    command: Option<String>,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub enum Which {
+    All,
+    KeyDead,
+}
+
+/// Frees the first key that a dead letter blocks in each subscription. Call it right after an audit.
+pub async fn unblock_keys(user: &mut User) -> Result<Vec<String>> {
+    let mut followed = Vec::new();
+    for index in 0..user.book.accounts.len() {
+        let account = &user.book.accounts[index];
+        let key = |offset: u64| &user.book.message(offset)["key"];
+        let is_suspect = |offset: &u64| {
+            account
+                .listing
+                .dead
+                .keys()
+                .any(|dead| key(*dead) == key(*offset))
+        };
+        let suspect = account.listing.waiting().find(is_suspect);
+        if let Some(offset) = suspect.filter(|_| account.settings["block_key_on_dead"] == true) {
+            followed.extend(follow(user, index, offset, Which::KeyDead).await?);
+        }
+    }
+    Ok(followed)
+}
+
+/// Follows the remedies for a message that is listed as waiting, and returns their reasons. Call it right after an audit.
+pub async fn follow(
+    user: &mut User,
+    account: usize,
+    offset: u64,
+    which: Which,
+) -> Result<Vec<String>> {
+    let mut followed: Vec<Reason> = Vec::new();
+    for _ in 0..STEPS_MAX {
+        let explanation = explain(user, account, offset).await?;
+        ensure!(
+            !explanation.reasons.is_empty(),
+            "`explain` gives no reason for a waiting message: {offset} is {}",
+            explanation.state
+        );
+        let mut reasons = explanation.reasons;
+        reasons.retain(|reason| {
+            reason.command.is_some() && (which == Which::All || reason.code == "key_dead")
+        });
+        // Starting a consumer is the remedy for this one, and the drain does that.
+        reasons.retain(|reason| reason.code != "no_consumer");
+        let is_tried = |reason: &Reason| {
+            followed
+                .iter()
+                .any(|it| (&it.code, &it.command) == (&reason.code, &reason.command))
+        };
+        // A message stays behind the holder of its key until a consumer has had the holder.
+        reasons.retain(|reason| !(reason.code == "behind_key" && is_tried(reason)));
+        if let Some(reason) = reasons.iter().find(|reason| is_tried(reason)) {
+            bail!(
+                "the remedy for `{}` does not work: after {:?}, {}",
+                reason.code,
+                reason.command,
+                reason.text
+            );
+        }
+        let Some(reason) = reasons.into_iter().next() else {
+            return Ok(followed.into_iter().map(|reason| reason.code).collect());
+        };
+        run(user, account, reason.command.as_ref().unwrap()).await?;
+        followed.push(reason);
+        // While a new rate took effect, a schedule's slot may have pushed the message out of a full topic.
+        if !user.book.accounts[account]
+            .listing
+            .unfinished
+            .contains_key(&offset)
+        {
+            return Ok(followed.into_iter().map(|reason| reason.code).collect());
+        }
+    }
+    bail!("the remedies do not end: {followed:?}")
+}
+
+async fn run(user: &mut User, account: usize, command: &str) -> Result<()> {
+    let path = user.book.accounts[account].path.clone();
+    let words: Vec<&str> = command.split(' ').collect();
+    if let [
+        "millpond",
+        "message" | "subscription" | "dead-letters",
+        _,
+        topic,
+        name,
+        ..,
+    ] = words[..]
+    {
+        ensure!(
+            path == format!("/v1/topics/{topic}/subscriptions/{name}"),
+            "a remedy names another subscription: {command}"
+        );
+    }
+    match words[1..] {
+        ["message", "run-now", _, _, "--offset", offset] => {
+            let offset: u64 = offset.parse()?;
+            user.api
+                .change(
+                    "POST",
+                    &format!("{path}/messages/edit"),
+                    &json!({"action": "run_now", "offsets": [offset]}),
+                )
+                .await?;
+            let debt = user.book.accounts[account].debts.get_mut(&offset);
+            debt.context("a remedy names a finished message")?
+                .not_before_s = 0;
+        }
+        ["message", "explain", _, _, offset] => {
+            let offset = offset.parse()?;
+            let other = explain(user, account, offset).await?;
+            let listing = &user.book.accounts[account].listing;
+            ensure!(
+                listing.has(offset),
+                "`explain` blames a message that is not listed: {offset}, which is {}",
+                other.state
+            );
+            if other.state == "dead" {
+                redrive_one(
+                    user,
+                    account,
+                    other
+                        .dead_letter
+                        .context("`explain` does not name a dead letter")?,
+                )
+                .await?;
+            }
+        }
+        ["dead-letters", "redrive", _, _, "--offset", letter] => {
+            redrive_one(user, account, letter.parse()?).await?
+        }
+        ["subscription", "resume", _, _] => {
+            user.api
+                .change("POST", &format!("{path}/resume"), &Value::Null)
+                .await?
+        }
+        ["subscription", "update", _, _, "--rate", "RATE"] => {
+            user.api
+                .change("PATCH", &path, &json!({"rate_per_hour": 3_600 * GENEROUS}))
+                .await?;
+            user.sleep(1).await?;
+            return user.audit(Announced::Nothing).await;
+        }
+        ["subscription", "update", _, _, flag, "N"] => {
+            user.api.change("PATCH", &path, &raise(flag)).await?
+        }
+        ["topic", "update", _, flag, "N"] => {
+            user.api.change("PATCH", &user.topic, &raise(flag)).await?;
+            merge(&mut user.book.topic, raise(flag));
+        }
+        _ => bail!("`explain` suggests a command that the test cannot follow yet: {command}"),
+    }
+    user.api.settle_down().await;
+    Ok(())
+}
+
+async fn redrive_one(user: &mut User, account: usize, letter: u64) -> Result<()> {
+    let job = redrive::start(user, account, &json!({"offsets": [letter]})).await?;
+    redrive::record(user, account, Target::Subscription, job.changed).await
+}
+
+/// Returns the update that raises the limit of a flag such as `--max-in-flight`.
+fn raise(flag: &str) -> Value {
+    json!({flag.trim_start_matches('-').replace('-', "_"): GENEROUS})
+}
+
+async fn explain(user: &User, account: usize, offset: u64) -> Result<Explanation> {
+    let path = &user.book.accounts[account].path;
+    user.api
+        .get(&format!("{path}/messages/{offset}/explain"))
+        .await
+}

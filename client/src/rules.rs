@@ -36,7 +36,7 @@ pub struct SubscriptionDetails {
     /// The counts of keys, priorities and unsorted messages, if the rules include order by key, fair sharing,
     /// priorities or a filter.
     pub lanes: Option<LaneCounts>,
-    /// What has become of its messages. `None` if the broker is older than 0.2.0, or its cluster is at feature level 1.
+    /// The counts of its messages, by outcome. `None` if the broker is older than 0.2.0, or its cluster is at feature level 1.
     pub ledger: Option<Ledger>,
 }
 

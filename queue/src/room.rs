@@ -1,6 +1,6 @@
 //! Compares a topic's usage with its limit: what has room to arrive, and what must be evicted.
 //!
-//! A dead letter cannot be refused. One that alone exceeds the byte limit of its topic counts as a message of no bytes,
+//! A dead letter cannot be refused. If it alone exceeds the byte limit of its topic, it counts as a message of no bytes,
 //! because no eviction could make room for it.
 
 use millpond_protocol::control::RedriveTarget;

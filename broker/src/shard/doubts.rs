@@ -48,7 +48,7 @@ fn warnings(
     warnings
 }
 
-/// Finds the default dead-letter topics that another topic uses too. Whoever could create the subscription with that
+/// Finds the default dead-letter topics that another topic uses too. A token that could create the subscription with that
 /// default name can evict the other topic's dead letters.
 fn shared_defaults(subscriptions: &[SubscriptionView]) -> impl Iterator<Item = String> {
     let owners = subscriptions

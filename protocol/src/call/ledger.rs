@@ -4,7 +4,7 @@ use super::tagged;
 use crate::ids::Timestamp;
 
 tagged! {
-    /// What has become of a subscription's messages. `entered` is the sum of the other counts.
+    /// The counts of a subscription's messages, by outcome. `entered` is the sum of the other counts.
     ///
     /// The counts survive restarts and failovers, and all but `unfinished` only rise.
     #[non_exhaustive]

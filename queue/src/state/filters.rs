@@ -1,4 +1,4 @@
-//! What a subscription remembers about its filters, apart from the current one in its rules.
+//! The history of a subscription's filters. The current filter is in its rules.
 //!
 //! A message is tested by the filter that was in force when it was published, even if it is sorted only after an update.
 

@@ -98,7 +98,7 @@ impl Outage {
         }
     }
 
-    /// Notes a probe. One that ends without a verdict, such as one that is released, is not followed at once by another.
+    /// Notes a probe. If it ends without a verdict, as when it is released, the next probe still waits.
     pub fn begin_probe(&mut self, lease: LeaseName, now: Timestamp) {
         self.probe = Some(lease);
         self.probe_at = now.plus_ms(self.wait_ms);

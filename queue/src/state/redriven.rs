@@ -1,4 +1,4 @@
-//! What makes a message that was redriven to its subscription count like any other: its age and its size.
+//! The arrival times and sizes of redriven messages, by which they expire and count towards limits.
 //!
 //! Such a message keeps its offset, so the topic's index has only the time of its publish, and may have forgotten its size.
 //! A message that was redriven below `Level::Accounting` has no rows here. It neither expires nor counts towards a limit.

@@ -73,7 +73,7 @@ pub enum Cause {
     Skipped,
 }
 
-/// What a command has announced since the last audit. The operation checks the announced numbers itself.
+/// The losses that a command has announced since the last audit. The operation checks the announced numbers itself.
 #[derive(Copy, Clone, PartialEq, Eq)]
 pub enum Announced {
     Nothing,
@@ -280,7 +280,7 @@ impl Book {
                 if let Announced::Losses(announced) = announced {
                     causes.extend(announced);
                 }
-                // What is replayed may push other messages out of a full topic, in any subscription.
+                // Replayed messages may push other messages out of a full topic, in any subscription.
                 if announced == Announced::Seek && self.topic["on_limit"] == "drop" {
                     causes.push(Cause::Limit);
                 }

@@ -41,7 +41,7 @@ named_enum! {
     }
 }
 
-/// What a scenario creates. Settings are the bodies of HTTP requests.
+/// The objects that a scenario creates. Settings are the bodies of HTTP requests.
 pub struct Plan {
     features: Vec<Feature>,
     pub topic: Value,

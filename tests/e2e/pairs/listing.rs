@@ -1,4 +1,4 @@
-//! What the broker lists of one subscription: its unfinished messages and its dead letters.
+//! The listings of one subscription: its unfinished messages and its dead letters.
 
 use std::collections::{BTreeMap, BTreeSet};
 

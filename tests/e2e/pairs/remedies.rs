@@ -1,6 +1,6 @@
 //! Follows the commands that `explain` suggests, and checks that each removes its reason.
 //!
-//! A command is translated to its HTTP route. One that is not known here fails the test, so that it gets added.
+//! A command is translated to its HTTP route. An unknown command fails the test, so that it gets added.
 
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;

@@ -25,7 +25,7 @@ use super::{Combination, counts, promises, remedies};
 const IDLE_WAITS_MAX: u32 = 12;
 const IDLE_S: u64 = 20;
 
-/// What a scenario has exercised.
+/// The behaviors that a scenario has exercised.
 pub struct Coverage {
     pub operation_had_effect: bool,
     /// The reasons whose remedy was followed.

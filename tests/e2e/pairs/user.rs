@@ -181,7 +181,7 @@ impl User {
         self.book.audit(listings, announced, self.api.now_s)
     }
 
-    /// Sends a write and returns whether it succeeded. One that is told to try later is kept in `postponed`.
+    /// Sends a write and returns whether it succeeded. A write that is told to try later is kept in `postponed`.
     pub async fn write(&mut self, write: Write) -> Result<bool> {
         let (path, body) = match &write {
             Write::Batch(messages) | Write::OversizedBatch(messages) => {

@@ -156,6 +156,14 @@ impl Book {
         self.limit().is_some_and(|limit| self.unfinished() >= limit)
     }
 
+    /// Returns whether a message that the first subscription owes may have expired at this time.
+    pub fn may_expire_by(&self, offset: u64, at_s: u64) -> bool {
+        let (account, sent) = (&self.accounts[0], &self.messages[offset as usize]);
+        account.debts.get(&offset).is_some_and(|debt| {
+            sent.may_be_expired(&self.topic, &account.settings, debt.age_s(sent, at_s))
+        })
+    }
+
     pub fn listings(&self) -> Vec<Listing> {
         self.accounts
             .iter()

@@ -335,12 +335,25 @@ async fn cancel(user: &mut User) -> Result<bool> {
 }
 
 async fn reschedule(user: &mut User) -> Result<bool> {
-    let delay_s = user.dice.pick([0, 33]);
-    let changed = edit_listed(
-        user,
-        json!({"action": "reschedule", "delay_ms": delay_s * 1_000}),
-    )
-    .await?;
+    let request = |delay_s: u64| json!({"action": "reschedule", "delay_ms": delay_s * 1_000});
+    let mut delay_s = user.dice.pick([0, 33]);
+    let mut changed = edit_listed(user, request(delay_s)).await;
+    if let Some(offset) = changed.as_ref().err().and_then(refused_as_expiring) {
+        ensure!(
+            user.book.may_expire_by(offset, user.api.now_s + delay_s),
+            "a reschedule is refused for a message that would not expire: {offset}"
+        );
+        let before = user.book.listings();
+        user.audit(Announced::Nothing).await?;
+        ensure!(
+            user.book.listings() == before,
+            "a refused reschedule changes messages"
+        );
+        // The refusal advises an earlier time.
+        delay_s = 0;
+        changed = edit_listed(user, request(delay_s)).await;
+    }
+    let changed = changed?;
     user.audit(Announced::Nothing).await?;
     for offset in &changed {
         let message = user.listing().unfinished.get(offset);
@@ -358,6 +371,13 @@ async fn reschedule(user: &mut User) -> Result<bool> {
             .not_before_s = user.api.now_s + delay_s;
     }
     Ok(!changed.is_empty())
+}
+
+/// Returns the message that a refusal names because it would expire before its new due time.
+fn refused_as_expiring(error: &anyhow::Error) -> Option<u64> {
+    let text = format!("{error:#}");
+    let (subject, _) = text.split_once(" would expire before the new due time")?;
+    subject.rsplit(' ').next()?.parse().ok()
 }
 
 /// Finishes the held message with a step that publishes its successor, under the same key if it is a unique job.

@@ -125,8 +125,13 @@ impl Admin {
         let Some(result) = result else {
             return;
         };
-        // A full disk refuses changes to labelled queues. The task stays first in line, and is sent again.
-        if matches!(&result, Err(error) if error.code == ErrorCode::DiskLow) {
+        // A full disk refuses changes to labelled queues, and a full topic can refuse a subscription until its backlog
+        // shrinks. The task stays first in line, and is sent again.
+        let is_postponed = |code| match code {
+            ErrorCode::LimitReached => matches!(self.tasks.front(), Some(Task::Subscription(_))),
+            code => code == ErrorCode::DiskLow,
+        };
+        if matches!(&result, Err(error) if is_postponed(error.code)) {
             return;
         }
         let already_exists =

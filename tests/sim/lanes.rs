@@ -5,9 +5,10 @@ use millpond_broker::shard::io::{Input, ResolvedRequest, StreamId};
 use millpond_broker::shard::operation::Operation;
 use millpond_protocol::control::{DeadFilter, MessageState, RedriveTarget, Request};
 use millpond_protocol::filter::Filter;
+use millpond_protocol::policy::{OnLimit, TopicPatch};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{
-    Message, MessageView, Offset, SubscriptionId, SubscriptionMode, Timestamp,
+    Message, MessageView, Offset, SubscriptionId, SubscriptionMode, Timestamp, TopicId,
 };
 use millpond_queue::{LeaseKind, Queue, SortStep};
 
@@ -263,6 +264,9 @@ impl World {
         if self.lanes.unblock_at <= self.now {
             self.lanes.unblock_at = self.now + UNBLOCK_US;
             self.stats.counts.keys_unblocked += 1;
+            if let Some((topic, _)) = id {
+                self.make_room(queue, topic);
+            }
             let target = self.plan.target(SUB);
             let request = ResolvedRequest::Plain(Request::DeadRedrive {
                 topic: target.topic,
@@ -282,6 +286,32 @@ impl World {
             );
         }
         self.machine.round_by(self.lanes.unblock_at);
+    }
+
+    /// Lifts the limit of a full topic, as `explain` advises, because a redrive leaves a dead letter that would evict others.
+    fn make_room(&mut self, queue: &Queue, topic: TopicId) {
+        let held = queue.topic_usage(topic).messages;
+        let is_full = queue.topic_view(topic).is_some_and(|view| {
+            view.config.on_limit != OnLimit::RefusePublish
+                && view.config.max_messages.is_some_and(|max| held >= max)
+        });
+        if !is_full {
+            return;
+        }
+        let request = ResolvedRequest::Plain(Request::TopicUpdate {
+            name: self.plan.target(SUB).topic,
+            patch: TopicPatch {
+                max_messages: Some(None),
+                ..TopicPatch::default()
+            },
+        });
+        let (stream, id) = (OWN_STREAM, 0);
+        let input = Input::Request {
+            stream,
+            id,
+            request,
+        };
+        self.enqueue(input, InputNote::Nothing);
     }
 }
 

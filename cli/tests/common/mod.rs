@@ -287,11 +287,15 @@ fn serve(mut command: Command) -> (Child, Value) {
     (child, ready)
 }
 
+/// Sends a signal. A process that gets STOP has stopped when this returns.
 pub fn signal(pid: u32, name: &str) {
     let status = Command::new("kill")
         .args(["-s", name, &pid.to_string()])
         .status();
     assert!(status.unwrap().success());
+    if name == "STOP" {
+        wait::until_stopped(pid);
+    }
 }
 
 pub fn text(value: &Value) -> String {

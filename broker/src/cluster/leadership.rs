@@ -160,7 +160,7 @@ async fn serve(node: &Node, term: u64) -> End {
 async fn commit(node: &Node, term: u64, payload: Payload) -> bool {
     let (responder, result) = ProgressResponder::complete_only();
     // In any later term the group's timestamps could be older than those of another leader's entries.
-    let write = node.raft.write(Group(payload)).with_leader(term);
+    let write = node.raft.write(Group::Loaded(payload)).with_leader(term);
     write.responder(responder).await.is_ok() && matches!(result.await, Ok(Ok(_)))
 }
 

@@ -147,7 +147,10 @@ pub async fn promote_learners(node: Arc<Node>) {
         let voters = match &membership.get_joint_config()[..] {
             [voters] => promoted(
                 voters,
-                membership.learner_ids().filter(is_current).collect(),
+                membership
+                    .non_write_voter_ids()
+                    .filter(is_current)
+                    .collect(),
             ),
             joint => joint.last().cloned(),
         };

@@ -136,7 +136,7 @@ fn raft_config(election_timeout_ms: u64) -> io::Result<openraft::Config> {
         // The shard takes the snapshots, and `monitor` decides how far to purge.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
-        backoff: "20ms 40ms 80ms 160ms 250ms 250ms 250ms".to_owned(),
+        backoff: Some("20ms 40ms 80ms 160ms 250ms 250ms 250ms".to_owned()),
         ..openraft::Config::default()
     };
     config.validate().map_err(io::Error::other)

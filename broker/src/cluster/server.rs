@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 
 use millpond_wal::LogIndex;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest,
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use openraft::{Snapshot, SnapshotMeta};
 use parking_lot::Mutex;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
@@ -21,7 +19,7 @@ use super::admission::{Slot, Slots};
 use super::node::{Node, VERSION};
 use super::peer::copy::{self, CorruptCopy};
 use super::peer::messages::{Append, AppendResult, Ballot, CopyHeader, Reply, Request};
-use super::peer::transport::{self, GUEST_MESSAGE_BYTES_MAX, MESSAGE_BYTES_MAX};
+use super::peer::transport::{self, MESSAGE_BYTES_MAX};
 use super::raft::{LogCopy, convert};
 use super::{membership, repair, seeds};
 use crate::runner::replica::ReplicaRequest;
@@ -109,7 +107,13 @@ async fn serve_guest(
     connection: &Connection,
     (mut send, mut recv): (SendStream, RecvStream),
 ) -> io::Result<()> {
-    let reply = match transport::read_message(&mut recv, GUEST_MESSAGE_BYTES_MAX).await? {
+    let (request, greeting) = transport::read_visit(connection, &mut recv).await?;
+    // A broker that joined regardless would stop at once, and leave a learner behind.
+    let refusal = greeting.refusal(node.context.status.lock().level);
+    if let Some(reason) = refusal {
+        return transport::write_message(&mut send, &Reply::Refused(reason), &[]).await;
+    }
+    let reply = match request {
         Request::Join { secret, addresses } => {
             match membership::admit(node, &secret, addresses).await {
                 Ok(admission) => Reply::Admitted(admission),
@@ -232,12 +236,9 @@ async fn append_entries(node: &Node, append: Append, recv: &mut RecvStream) -> i
         .await
         .map_err(io::Error::other)?
     {
-        AppendEntriesResponse::Success => AppendResult::Stored,
-        AppendEntriesResponse::PartialSuccess(last) => {
-            AppendResult::StoredUpTo(last.map(convert::entry_id))
-        }
-        AppendEntriesResponse::Conflict => AppendResult::Conflict,
-        AppendEntriesResponse::HigherVote(vote) => AppendResult::HigherVote(convert::vote(vote)),
+        Ok(_) => AppendResult::Stored,
+        Err(AppendError::Conflict { .. }) => AppendResult::Conflict,
+        Err(AppendError::HigherVote(vote)) => AppendResult::HigherVote(convert::vote(vote)),
     };
     if !matches!(result, AppendResult::HigherVote(_)) {
         context.heard_from_leader(&append, received_at);
@@ -288,7 +289,9 @@ async fn vote(node: &Node, ballot: Ballot) -> io::Result<Reply> {
     let request = VoteRequest {
         vote: convert::raft_vote(ballot.vote),
         last_log_id: ballot.last.map(convert::log_id),
-        leadership_transfer: ballot.is_transfer,
+        leadership_transfer_from: ballot
+            .authorized_by(node.context.vote())
+            .map(convert::raft_vote),
     };
     let response = match ballot.is_pre_vote {
         true => node.raft.pre_vote(request).await,

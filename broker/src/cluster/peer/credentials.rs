@@ -24,12 +24,12 @@ use rustls::version::TLS13;
 use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
 
+use super::version;
 use crate::shard::member::MemberId;
 use crate::small_file::{Readers, read_if_exists, replace};
 use crate::sqs_key::SqsKey;
 use crate::tls;
 
-const ALPN: &[u8] = b"millpond-peer/1";
 /// A name in every member's certificate, for a new broker that does not know the member's ID.
 pub const ANY_MEMBER: &str = "member.millpond.invalid";
 
@@ -175,7 +175,7 @@ pub fn server_config(
                 .with_single_cert(chain, key)
         });
     let mut config = config.map_err(io::Error::other)?;
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = version::alpn_protocols();
     config.send_tls13_tickets = 0;
     QuicServerConfig::try_from(config).map_err(io::Error::other)
 }
@@ -195,7 +195,7 @@ pub fn client_config(
             .map_err(io::Error::other)?,
         None => builder.with_no_client_auth(),
     };
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = version::alpn_protocols();
     QuicClientConfig::try_from(config).map_err(io::Error::other)
 }
 
@@ -209,7 +209,7 @@ pub fn unverified_client_config() -> io::Result<QuicClientConfig> {
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = version::alpn_protocols();
     QuicClientConfig::try_from(config).map_err(io::Error::other)
 }
 

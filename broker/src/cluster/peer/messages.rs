@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The group number is reserved for clusters with several Raft groups. The encoding has no field names, so fields
-//! never change and variants are only added at the end.
+//! never change and variants are only added at the end. A new request needs a new [`version`](super::version) of the
+//! protocol, and the transport fails with `ErrorKind::Unsupported` instead of sending it to a member that predates it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -164,6 +165,37 @@ pub struct Admission {
     pub client_authority: Option<AuthorityPem>,
     /// The key from which SQS key pairs are derived.
     pub sqs_key: Option<crate::sqs_key::SqsKey>,
+}
+
+impl Ballot {
+    /// Returns the voter's own vote if it is for the leader that asked the candidate to take over.
+    ///
+    /// That leader's term is the one before the candidate's, and a term has one leader, so the ballot need not name it.
+    pub fn authorized_by(&self, own: Option<Vote>) -> Option<Vote> {
+        own.filter(|own| self.is_transfer && own.is_elected && own.term + 1 == self.vote.term)
+    }
+}
+
+impl Request {
+    /// Returns the version of the protocol that introduced this request.
+    pub fn version(&self) -> u32 {
+        let is_first = matches!(
+            self,
+            Self::Join { .. }
+                | Self::Append(_)
+                | Self::Vote(_)
+                | Self::Transfer { .. }
+                | Self::Copy(..)
+                | Self::Reclaim(_)
+                | Self::Removed
+                | Self::FetchCopy(_)
+                | Self::MayRepair(_)
+                | Self::Scrub
+                | Self::Tunnel
+                | Self::Seed { .. }
+        );
+        if is_first { 1 } else { 2 }
+    }
 }
 
 impl Reply {

@@ -4,3 +4,4 @@ pub mod copy;
 pub mod credentials;
 pub mod messages;
 pub mod transport;
+pub mod version;

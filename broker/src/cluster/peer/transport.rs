@@ -22,6 +22,7 @@ use tokio::time::timeout;
 
 use super::credentials::{self, ANY_MEMBER, Authority};
 use super::messages::{Reply, Request};
+use super::version::{self, Greeting};
 use crate::shard::member::MemberId;
 
 /// The maximum size of a message from a member, without what follows it. The list of a copy's files is the largest.
@@ -104,7 +105,9 @@ impl Transport {
         request: &Request,
         payloads: &[Bytes],
     ) -> io::Result<Reply> {
-        let (mut send, mut recv) = self.open(id, address, lane).await?;
+        let connection = self.connect(id, address, lane).await?;
+        check_version(&connection, request)?;
+        let (mut send, mut recv) = connection.open_bi().await?;
         write_message(&mut send, request, payloads).await?;
         drop(send);
         read_reply(&mut recv).await
@@ -117,6 +120,11 @@ impl Transport {
         address: &str,
         lane: Lane,
     ) -> io::Result<(SendStream, RecvStream)> {
+        Ok(self.connect(id, address, lane).await?.open_bi().await?)
+    }
+
+    /// Returns the open connection to a member, or dials one.
+    pub async fn connect(&self, id: MemberId, address: &str, lane: Lane) -> io::Result<Connection> {
         let slot = self
             .connections
             .lock()
@@ -124,11 +132,8 @@ impl Transport {
             .or_default()
             .clone();
         let mut slot = slot.lock_owned().await;
-        let connection = match slot.clone().filter(|open| open.close_reason().is_none()) {
-            Some(connection) => {
-                drop(slot);
-                connection
-            }
+        match slot.clone().filter(|open| open.close_reason().is_none()) {
+            Some(connection) => Ok(connection),
             None => {
                 // A heartbeat is cancelled sooner than a slow handshake completes, so the handshake has its own task.
                 let (endpoint, address) = (self.endpoint.clone(), address.to_owned());
@@ -140,10 +145,9 @@ impl Transport {
                     }
                     io::Result::Ok(slot.insert(connection).clone())
                 });
-                dialling.await??
+                dialling.await?
             }
-        };
-        Ok(connection.open_bi().await?)
+        }
     }
 
     pub async fn close(&self) {
@@ -178,11 +182,36 @@ pub async fn dial_as_guest(tls: QuicClientConfig, address: &str) -> io::Result<C
 
 /// Sends a guest's one request, and closes the connection.
 pub async fn ask_as_guest(connection: &Connection, request: &Request) -> io::Result<Reply> {
+    check_version(connection, request)?;
     let (mut send, mut recv) = connection.open_bi().await?;
     write_message(&mut send, request, &[]).await?;
+    if version::of(connection) > 1 {
+        write_message(&mut send, &Greeting::own(), &[]).await?;
+    }
     let reply = read_message(&mut recv, GUEST_MESSAGE_BYTES_MAX).await;
     connection.close(VarInt::from_u32(0), b"");
     reply
+}
+
+/// Reads a guest's request and its greeting.
+pub async fn read_visit(
+    connection: &Connection,
+    recv: &mut RecvStream,
+) -> io::Result<(Request, Greeting)> {
+    let request = read_message(recv, GUEST_MESSAGE_BYTES_MAX).await?;
+    let greeting = match version::of(connection) {
+        1 => Greeting::of_first_version(),
+        _ => read_message(recv, GUEST_MESSAGE_BYTES_MAX).await?,
+    };
+    Ok((request, greeting))
+}
+
+fn check_version(connection: &Connection, request: &Request) -> io::Result<()> {
+    if version::of(connection) < request.version() {
+        let text = "the member's version predates this request";
+        return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+    }
+    Ok(())
 }
 
 /// Raises the limits of a connection whose other end has shown a member's certificate.
@@ -225,9 +254,7 @@ pub async fn read_message<T: DeserializeOwned>(
     }
     match postcard::from_bytes(&read_bytes(recv, length).await?) {
         Ok((GROUP, message)) => Ok(message),
-        _ => Err(io::Error::other(
-            "a message cannot be decoded; the peer may run a newer version",
-        )),
+        _ => Err(io::Error::other("a message cannot be decoded")),
     }
 }
 
@@ -281,7 +308,10 @@ async fn dial(endpoint: &Endpoint, address: &str, server_name: &str) -> io::Resu
                 "{address} has no address that the peer socket can reach"
             )));
         }
-        Ok(select_ok(attempts).await?.0)
+        match select_ok(attempts).await {
+            Ok((connection, _)) => Ok(connection),
+            Err(error) => Err(version::handshake_error(address, error)),
+        }
     };
     let silent = || {
         io::Error::new(

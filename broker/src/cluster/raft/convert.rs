@@ -44,7 +44,7 @@ pub fn vote(vote: VoteOf<Types>) -> Vote {
 
 pub fn raft_entry(entry: Entry) -> io::Result<EntryOf<Types>> {
     let payload = match entry.payload.kind() {
-        EntryKind::Normal => EntryPayload::Normal(Group(entry.payload)),
+        EntryKind::Normal => EntryPayload::Normal(Group::Loaded(entry.payload)),
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Membership => {
             let membership = membership_of(&entry.payload).map_err(io::Error::other)?;
@@ -57,7 +57,8 @@ pub fn raft_entry(entry: Entry) -> io::Result<EntryOf<Types>> {
 
 pub fn entry(entry: EntryOf<Types>) -> Entry {
     let payload = match entry.payload {
-        EntryPayload::Normal(Group(payload)) => payload,
+        EntryPayload::Normal(Group::Loaded(payload)) => payload,
+        EntryPayload::Normal(Group::InLog) => unreachable!("Raft stores and sends loaded groups"),
         EntryPayload::Blank => Payload::blank(),
         EntryPayload::Membership(members) => {
             Payload::membership(&member::encode(&membership(&members)))

@@ -12,15 +12,15 @@ use futures_util::{Stream, TryStreamExt, stream};
 use millpond_wal::{LogIndex, ReadError};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
-use openraft::{LogState, RaftLogReader};
+use openraft::{EntryPayload, LogState, RaftLogReader};
 
-use super::{Context, Types, convert};
+use super::{Context, Group, Types, convert};
 use crate::runner::replica::{LogWrite, ReplicaRequest};
 use crate::shard::member::EntryId;
 use crate::shard::replica::Entry;
 
 /// A batch of entries ends after the entry that reaches this size.
-pub const BATCH_BYTES: usize = 1 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 /// The maximum number of entries in a batch. A follower syncs each of them before it replies.
 const BATCH_ENTRIES_MAX: usize = 64;
 
@@ -84,6 +84,11 @@ impl LogStore {
         })
     }
 
+    fn entries(&self, range: Range<u64>) -> impl Stream<Item = io::Result<EntryOf<Types>>> + Send {
+        let entries = |batch: Vec<Entry>| stream::iter(batch.into_iter().map(convert::raft_entry));
+        self.batches(range).map_ok(entries).try_flatten()
+    }
+
     /// Reads the entries after `after` back from the disk. If one is corrupt, this member stops to be repaired.
     pub async fn check_after(&self, after: LogIndex) -> io::Result<()> {
         let (reader, last) = (self.0.reader.clone(), self.0.last_entry());
@@ -118,7 +123,7 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        self.entries_stream(range).await.try_collect().await
+        self.entries(to_range(&range)).try_collect().await
     }
 
     async fn limited_get_log_entries(
@@ -130,6 +135,8 @@ impl RaftLogReader<Types> for LogStore {
         entries.into_iter().map(convert::raft_entry).collect()
     }
 
+    /// Only Raft's apply loop calls this, and it collects the whole range, which after a restart is everything since
+    /// the last snapshot. So the groups stay in the log.
     async fn entries_stream<R>(
         &mut self,
         range: R,
@@ -137,8 +144,12 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        let entries = |batch: Vec<Entry>| stream::iter(batch.into_iter().map(convert::raft_entry));
-        self.batches(to_range(&range)).map_ok(entries).try_flatten()
+        self.entries(to_range(&range)).map_ok(|mut entry| {
+            if let EntryPayload::Normal(group) = &mut entry.payload {
+                *group = Group::InLog;
+            }
+            entry
+        })
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {

@@ -39,7 +39,11 @@ pub type Metrics = openraft::RaftMetrics<Types>;
 
 /// A commit group as the data of a Raft entry.
 #[derive(Clone)]
-pub struct Group(pub Payload);
+pub enum Group {
+    Loaded(Payload),
+    /// On its way to the state machine, which reads it from the log.
+    InLog,
+}
 
 /// Raft's snapshot: a copy of the log up to the shard's newest snapshot.
 pub enum LogCopy {
@@ -52,7 +56,10 @@ pub enum LogCopy {
 // Neither format shows the bytes, which contain the users' messages.
 impl fmt::Display for Group {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "group of {} bytes", self.0.bytes().len())
+        match self {
+            Self::Loaded(payload) => write!(f, "group of {} bytes", payload.bytes().len()),
+            Self::InLog => f.write_str("group in the log"),
+        }
     }
 }
 

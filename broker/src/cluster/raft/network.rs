@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
@@ -73,7 +73,7 @@ impl Peer {
             vote: convert::vote(request.vote),
             last: request.last_log_id.map(convert::entry_id),
             is_pre_vote,
-            is_transfer: request.leadership_transfer,
+            is_transfer: request.leadership_transfer_from.is_some(),
         };
         match self
             .call(Lane::Control, &Request::Vote(ballot), &[])
@@ -101,7 +101,7 @@ impl Peer {
     async fn append(
         &self,
         request: AppendEntriesRequest<Types>,
-    ) -> io::Result<AppendEntriesResponse<Types>> {
+    ) -> io::Result<openraft::raft::AppendResult<Types>> {
         let vote = convert::vote(request.vote);
         let entries: Vec<_> = request.entries.into_iter().map(convert::entry).collect();
         let previous = request.prev_log_id.map(convert::entry_id);
@@ -160,13 +160,16 @@ impl Peer {
             }
         });
         Ok(match result {
-            AppendResult::Stored => AppendEntriesResponse::Success,
-            AppendResult::StoredUpTo(last) => {
-                AppendEntriesResponse::PartialSuccess(last.map(convert::log_id))
-            }
-            AppendResult::Conflict => AppendEntriesResponse::Conflict,
+            AppendResult::Stored => Ok(last.map(convert::log_id)),
+            AppendResult::StoredUpTo(last) => Ok(last.map(convert::log_id)),
+            AppendResult::Conflict => Err(AppendError::Conflict {
+                log_id: request
+                    .prev_log_id
+                    .ok_or_else(|| io::Error::other("the peer reports a conflict with no entry"))?,
+                hint: None,
+            }),
             AppendResult::HigherVote(vote) => {
-                AppendEntriesResponse::HigherVote(convert::raft_vote(vote))
+                Err(AppendError::HigherVote(convert::raft_vote(vote)))
             }
         })
     }
@@ -205,7 +208,7 @@ impl RaftNetworkV2<Types> for Peer {
         &mut self,
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+    ) -> Result<openraft::raft::AppendResult<Types>, RPCError<Types>> {
         Ok(self.append(request).await.map_err(unreachable)?)
     }
 

@@ -12,16 +12,14 @@ use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMe
 use openraft::{RaftSnapshotBuilder, Snapshot, SnapshotMeta, StoredMembership};
 
 use super::context::read_id;
-use super::log_store::BATCH_BYTES;
 use super::{Context, LogCopy, LogStore, Types, convert};
 use crate::runner::replica::{Install, ReplicaRequest};
 use crate::shard::member::{EntryId, MemberError};
-use crate::shard::replica::Entry;
 
 /// See the module.
 pub struct StateMachine {
     context: Arc<Context>,
-    applied: Option<EntryId>,
+    pub(super) applied: Option<EntryId>,
     /// `None` until the membership differs from the one that was recovered.
     membership: Option<StoredMembershipOf<Types>>,
 }
@@ -38,14 +36,23 @@ impl StateMachine {
         }
     }
 
-    async fn apply_batch(&mut self, entries: Vec<Entry>) -> io::Result<()> {
-        let Some(last) = entries.last().map(|entry| entry.id) else {
-            return Ok(());
-        };
-        self.context
-            .ask(|done| ReplicaRequest::Apply(entries, done))
-            .await?;
-        self.applied = Some(last);
+    /// Has the shard apply the log's entries up to `last`, a batch at a time.
+    async fn apply_up_to(&mut self, last: EntryId) -> io::Result<()> {
+        let store = LogStore(self.context.clone());
+        let first = self.applied.map_or(0, |id| id.index.0) + 1;
+        let mut batches = pin!(store.batches(first..last.index.0 + 1));
+        while let Some(batch) = batches.try_next().await? {
+            let end = batch.last().map(|entry| entry.id);
+            self.context
+                .ask(|done| ReplicaRequest::Apply(batch, done))
+                .await?;
+            self.applied = end;
+        }
+        if self.applied != Some(last) {
+            let index = last.index.0;
+            let text = format!("the log does not have the committed entry {index}");
+            return Err(io::Error::other(text));
+        }
         Ok(())
     }
 }
@@ -68,29 +75,19 @@ impl RaftStateMachine<Types> for StateMachine {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let mut is_done = false;
-        while !is_done {
-            let (mut batch, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
-            while bytes < BATCH_BYTES {
-                let Some((entry, responder)) = entries.try_next().await? else {
-                    is_done = true;
-                    break;
-                };
-                if let openraft::EntryPayload::Membership(membership) = &entry.payload {
-                    self.membership = Some(StoredMembership::new(
-                        Some(entry.log_id),
-                        membership.clone(),
-                    ));
-                }
-                let entry = convert::entry(entry);
-                bytes += entry.payload.memory_bytes();
-                batch.push(entry);
-                responders.extend(responder);
+        let (mut last, mut responders) = (None, Vec::new());
+        while let Some((entry, responder)) = entries.try_next().await? {
+            if let openraft::EntryPayload::Membership(membership) = entry.payload {
+                self.membership = Some(StoredMembership::new(Some(entry.log_id), membership));
             }
-            self.apply_batch(batch).await?;
-            responders
-                .into_iter()
-                .for_each(|responder| responder.send(()));
+            last = Some(convert::entry_id(entry.log_id));
+            responders.extend(responder);
+        }
+        if let Some(last) = last {
+            self.apply_up_to(last).await?;
+        }
+        for responder in responders {
+            responder.send(());
         }
         Ok(())
     }
@@ -112,12 +109,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let store = LogStore(self.context.clone());
         let own = store.read_batch(last.index.0..last.index.0 + 1).await?;
         if own.first().is_some_and(|entry| entry.id == last) {
-            let first = self.applied.map_or(0, |id| id.index.0) + 1;
-            let mut batches = pin!(store.batches(first..last.index.0 + 1));
-            while let Some(batch) = batches.try_next().await? {
-                self.apply_batch(batch).await?;
-            }
-            return Ok(());
+            return self.apply_up_to(last).await;
         }
         let LogCopy::Received(mut received) = copy else {
             return Err(io::Error::other("a member cannot install its own snapshot"));

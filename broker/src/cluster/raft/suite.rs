@@ -12,6 +12,7 @@ use std::ops::RangeBounds;
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt};
+use millpond_wal::Payload;
 use millpond_wal::storage::{DirStorage, Mapping};
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -23,14 +24,14 @@ use openraft::{
 use tempfile::TempDir;
 
 use super::log_store::to_range;
-use super::{Context, LogStore, Recovered, StateMachine, Types};
+use super::{Context, Group, LogStore, Recovered, StateMachine, Types};
 use crate::bodies::Bodies;
 use crate::clock::SystemClock;
 use crate::cluster::peer::credentials::{Authority, AuthorityPem};
 use crate::cluster::peer::transport::Transport;
 use crate::metrics::BrokerMetrics;
 use crate::runner::thread::ShardThread;
-use crate::shard::member::{Addresses, ClusterId, MemberId, MemberState};
+use crate::shard::member::{Addresses, ClusterId, EntryId, MemberId, MemberState};
 use crate::shard::{Shard, ShardOptions, create_member_log};
 
 /// The suite sleeps for a second after each purge, which the paused clock skips.
@@ -43,9 +44,58 @@ async fn the_log_store_passes_the_storage_suite_from_memory_and_from_disk() {
     }
 }
 
+#[tokio::test]
+async fn the_entries_that_raft_collects_for_applying_hold_no_groups() {
+    let (_data, Adapter { mut store, .. }, _) =
+        Builder { reads_disk: false }.build().await.unwrap();
+    let other = TempDir::new().unwrap();
+    let storage = DirStorage::open(other.path().join("log"), Mapping::Off).unwrap();
+    let options = ShardOptions {
+        log: log_options(),
+        snapshot_every_bytes: u64::MAX,
+    };
+    let (shard, _) = Shard::open(storage, SystemClock::new(), None, options).unwrap();
+    let mut group = shard.log().new_group();
+    group.push(0, 0, &[b"a record"]);
+    let entry = Entry {
+        log_id: LogId::new(1.into(), 1),
+        payload: EntryPayload::Normal(Group::Loaded(Payload::from_group(group))),
+    };
+    let (done, written) = <Types as openraft::type_config::TypeConfigExt>::oneshot();
+    store
+        .append([entry], IOFlushed::signal(done))
+        .await
+        .unwrap();
+    written.await.unwrap().unwrap();
+    let applied: Vec<_> = store
+        .entries_stream(1..2)
+        .await
+        .try_collect()
+        .await
+        .unwrap();
+    assert!(matches!(
+        applied[0].payload,
+        EntryPayload::Normal(Group::InLog)
+    ));
+    let sent = store.try_get_log_entries(1..2).await.unwrap();
+    assert!(matches!(
+        sent[0].payload,
+        EntryPayload::Normal(Group::Loaded(_))
+    ));
+}
+
 impl From<u64> for MemberId {
     fn from(id: u64) -> Self {
         Self(id)
+    }
+}
+
+fn log_options() -> millpond_wal::Options {
+    millpond_wal::Options {
+        segment_bytes: 64 << 10,
+        spare_segments: 0,
+        manifest_bytes: 64 << 10,
+        ..Default::default()
     }
 }
 
@@ -57,12 +107,7 @@ impl StoreBuilder<Types, Adapter, InMemory, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Adapter, InMemory), StorageError<Types>> {
         let data = TempDir::new().unwrap();
         let storage = DirStorage::open(data.path().join("log"), Mapping::Off).unwrap();
-        let log = millpond_wal::Options {
-            segment_bytes: 64 << 10,
-            spare_segments: 0,
-            manifest_bytes: 64 << 10,
-            ..Default::default()
-        };
+        let log = log_options();
         let state = MemberState::new(ClusterId(1), MemberId(0), Addresses::default());
         create_member_log(storage.clone(), log.clone(), &state).unwrap();
         let options = ShardOptions {
@@ -86,7 +131,7 @@ impl StoreBuilder<Types, Adapter, InMemory, TempDir> for Builder {
         let adapter = Adapter {
             store: LogStore(context),
             reads_disk: self.reads_disk,
-            applied: 0,
+            applied: None,
         };
         Ok((data, adapter, InMemory::default()))
     }
@@ -98,7 +143,7 @@ struct Adapter {
     store: LogStore,
     /// Whether the tail is emptied after every append.
     reads_disk: bool,
-    applied: u64,
+    applied: Option<EntryId>,
 }
 
 fn up(id: LogIdOf<Types>) -> LogIdOf<Types> {
@@ -192,14 +237,14 @@ impl RaftLogStorage<Types> for Adapter {
         self.fill(upto, upto.index).await?;
         let entries = self
             .store
-            .try_get_log_entries(self.applied + 1..=upto.index)
+            .try_get_log_entries(self.applied.map_or(0, |id| id.index.0) + 1..=upto.index)
             .await?;
         let entries =
             futures_util::stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
-        StateMachine::new(self.store.0.clone())
-            .apply(entries)
-            .await?;
-        self.applied = self.applied.max(upto.index);
+        let mut machine = StateMachine::new(self.store.0.clone());
+        machine.applied = self.applied;
+        machine.apply(entries).await?;
+        self.applied = machine.applied;
         self.store.purge(upto).await
     }
 }

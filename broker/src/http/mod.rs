@@ -10,7 +10,7 @@
 //! ```
 //!
 //! These routes are read-only and expose no secrets, so they need no authentication. Each connection carries one
-//! request; see `listener.rs` for the limits.
+//! request; see `listener.rs` for the limits. `server` also serves `/ready`, for load balancers.
 
 mod console;
 mod exposition;
@@ -85,6 +85,10 @@ pub async fn serve<S: HttpSource>(listener: TcpListener, source: Arc<S>) {
 }
 
 async fn ready<S: HttpSource>(State(source): State<Arc<S>>) -> Response {
+    readiness(&*source).await
+}
+
+async fn readiness(source: &impl HttpSource) -> Response {
     match timeout(RESPONSE_TIMEOUT, source.readiness()).await {
         Ok(Ok(())) => "ready\n".into_response(),
         Ok(Err(reasons)) => unavailable(reasons),

@@ -18,7 +18,7 @@ use crate::service::auth::{self, Caller};
 pub(super) enum Api {
     Native,
     Sqs,
-    /// The console, the OpenAPI document, and pages that do not exist. These need neither a token nor a leader.
+    /// The console, the OpenAPI document, `/ready`, and pages that do not exist. These need neither a token nor a leader.
     Public,
 }
 

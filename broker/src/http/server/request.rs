@@ -44,6 +44,11 @@ pub(super) async fn handle(
     let api = Api::of(&parts);
     let response = match admit(connection, api, &parts).await {
         Ok(Some(sender)) => receive(connection, api, sender, parts, incoming).await,
+        // A load balancer's check is no API request, so its 503 is not counted as a failed one.
+        Ok(None) if parts.uri.path() == "/ready" => {
+            let response = crate::http::readiness(&server.context.health).await;
+            return collect(response).await.map(Full::new);
+        }
         Ok(None) => collect(console::serve(&parts).unwrap_or_else(|| native::public(&parts))).await,
         Err(refusal) => refuse_and_close(connection, api, &parts, refusal).await,
     };

@@ -7,7 +7,7 @@ use millpond_protocol::scope::Action;
 
 use super::Store;
 use crate::clock::SystemClock;
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::service::token;
 use crate::shard::Shard;
 use crate::small_file::{Readers, replace};
@@ -28,6 +28,51 @@ pub(super) fn at_startup(
             listen: config.listen,
         }),
         None => Ok(None),
+    }
+}
+
+/// Returns the hash of the token in `cluster.first_token_file`.
+pub(super) fn load(path: &Path) -> Result<[u8; 32], ConfigError> {
+    let unusable = |problem: &dyn std::fmt::Display| {
+        ConfigError::file("cluster.first_token_file", path, problem)
+    };
+    let bytes = millpond_credentials::read_file(path).map_err(|error| unusable(&error))?;
+    let text = millpond_credentials::token::from_file(&bytes).unwrap_or_default();
+    token::hash(&text).ok_or_else(|| {
+        unusable(
+            &"it must hold one API token; create it with \
+              `echo mp_$(openssl rand 32 | basenc --base64url | tr -d =)`",
+        )
+    })
+}
+
+/// Gives full rights to the operator's token, unless it is known already. Restored data may have a token called `name`,
+/// which stays; a number is then added to the name.
+pub(super) fn adopt(
+    name: &str,
+    hash: [u8; 32],
+    shard: &mut Shard<Store, SystemClock>,
+) -> io::Result<()> {
+    if shard.queue().token_by_hash(&hash).is_some() {
+        return Ok(());
+    }
+    let is_taken = |name: &str| {
+        shard
+            .queue()
+            .stored_tokens(None)
+            .any(|(taken, _)| taken == name)
+    };
+    let (mut free, mut number) = (name.to_owned(), 1);
+    while is_taken(&free) {
+        number += 1;
+        free = format!("{name}-{number}");
+    }
+    shard.add_token(&free, hash).map_err(io::Error::other)?;
+    match shard.queue().token_by_hash(&hash) {
+        Some(_) => Ok(()),
+        None => Err(io::Error::other(
+            "the token in `cluster.first_token_file` cannot be added: there are too many tokens, or `first_token` is too long",
+        )),
     }
 }
 

@@ -138,9 +138,17 @@ pub(super) fn found(
     let wants_token =
         config.first_token.is_some() || config.tokens_required() || !is_loopback(&addresses.client);
     let mut first_token = None;
-    if origin == Origin::SingleBroker && wants_token {
-        let name = config.first_token.as_deref().unwrap_or(FIRST_TOKEN);
-        first_token = super::first_token::create(name, &mut shard, token_file).map_err(failed)?;
+    let name = config.first_token.as_deref().unwrap_or(FIRST_TOKEN);
+    match (origin, &cluster.first_token_file) {
+        (Origin::SingleBroker, Some(file)) => {
+            let hash = super::first_token::load(file)?;
+            super::first_token::adopt(name, hash, &mut shard).map_err(failed)?;
+        }
+        (Origin::SingleBroker, None) if wants_token => {
+            first_token =
+                super::first_token::create(name, &mut shard, token_file).map_err(failed)?;
+        }
+        _ => {}
     }
 
     // 3. Take the snapshot and save the identity.

@@ -26,6 +26,8 @@ pub struct ClusterConfig {
     pub seeds: Vec<String>,
     /// A file with a secret of at least 32 characters. A broker that knows it may join without an invitation.
     pub secret_file: Option<PathBuf>,
+    /// A file with the API token that gets full rights when this broker founds a cluster. Default: one is generated.
+    pub first_token_file: Option<PathBuf>,
     /// Followers start an election after 1.5 to 2 times this silence from the leader, in milliseconds. It should be at
     /// least 10 times the round-trip time between members, and equal on all. Range: 100 ms to 1 min. Default: 500 ms.
     #[serde(deserialize_with = "values::ms")]
@@ -48,6 +50,7 @@ impl Default for ClusterConfig {
             peer_advertise: None,
             seeds: Vec::new(),
             secret_file: None,
+            first_token_file: None,
             election_timeout_ms: 500,
             catch_up_bytes: 4 << 30,
             level_max: crate::cluster_state::LEVEL_MAX,

@@ -68,6 +68,9 @@ pub struct ServeArgs {
     /// A file with the secret that lets a broker join through --seeds: at least 32 random characters.
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// A file with the API token that gets full rights if this broker founds the cluster [default: generate one].
+    #[arg(long, value_name = "FILE")]
+    first_token_file: Option<PathBuf>,
     /// Die when the parent process, which has this ID, ends. `cluster dev` passes it to its brokers.
     #[arg(long, value_name = "PID", hide = true)]
     die_with_parent: Option<i32>,
@@ -178,6 +181,9 @@ impl ServeArgs {
         }
         if !self.seeds.is_empty() {
             builder.cluster_mut().seeds.clone_from(&self.seeds);
+        }
+        if let Some(file) = &self.first_token_file {
+            builder.cluster_mut().first_token_file = Some(file.clone());
         }
         if self.secret_file.is_some() {
             builder

@@ -17,6 +17,10 @@ x-member: &member
       --listen $$MEMBER:7400 --api $$MEMBER:7480 --http $$MEMBER:8080
       --advertise $$MEMBER --peer-advertise $$MEMBER
       --seeds millpond-1,millpond-2,millpond-3 --secret-file /var/lib/millpond-secret/secret
+      --first-token-file /var/lib/millpond-secret/admin-token
+  # The AWS_ variables for `backup.to`.
+  env_file:
+    - { path: backup.env, required: false }
   healthcheck:
     test: [CMD-SHELL, "curl -fsS http://$$MEMBER:8080/ready"]
     interval: 5s
@@ -30,9 +34,10 @@ x-member: &member
 
 x-client: &client
   MILLPOND_SERVER: millpond://millpond-1,millpond-2,millpond-3
+  MILLPOND_TOKEN_FILE: /var/lib/millpond-secret/admin-token
 
 services:
-  # Builds the image, and creates the cluster's secret once.
+  # Builds the image, and creates the cluster's secret and its admin token once.
   secret:
     <<: *confined
     image: millpond
@@ -46,6 +51,7 @@ services:
         cd /var/lib/millpond-secret
         umask 077
         test -s secret || { head -c 32 /dev/urandom | base64 >new && mv new secret; }
+        test -s admin-token || { echo "mp_$$(head -c 32 /dev/urandom | basenc --base64url | tr -d =)" >new && mv new admin-token; }
     healthcheck:
       disable: true
     volumes: ["secret:/var/lib/millpond-secret"]
@@ -56,7 +62,6 @@ services:
     environment:
       <<: *client
       MEMBER: millpond-1
-      MILLPOND_TOKEN_FILE: /var/lib/millpond/first-token
     ports: ["127.0.0.1:7480:7480"]
     volumes: ["data-1:/var/lib/millpond", "secret:/var/lib/millpond-secret:ro"]
 

@@ -1,5 +1,5 @@
-# Creates the cluster's secret unless it exists. The members wait for it. If you manage secrets yourself, leave this file
-# out, and create `millpond-cluster` with at least 32 random characters under the key `secret`.
+# Creates the cluster's secret and its admin token unless they exist. The members wait for them. If you manage secrets
+# yourself, leave this file out, and create `millpond-cluster` with the keys `secret` and `admin-token`, made as below.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -44,12 +44,13 @@ spec:
             - |
               cd /var/run/secrets/kubernetes.io/serviceaccount
               secret=$(head -c 32 /dev/urandom | base64)
+              admin=mp_$(head -c 32 /dev/urandom | basenc --base64url | tr -d =)
               status=$(curl -sS --max-time 30 --cacert ca.crt -o /dev/null -w '%{http_code}' \
                   -H @/dev/fd/3 -H 'Content-Type: application/json' -d @- \
                   "https://kubernetes.default.svc/api/v1/namespaces/$(cat namespace)/secrets" 3<<HEADER <<BODY
               Authorization: Bearer $(cat token)
               HEADER
-              {"metadata": {"name": "millpond-cluster"}, "stringData": {"secret": "$secret"}}
+              {"metadata": {"name": "millpond-cluster"}, "stringData": {"secret": "$secret", "admin-token": "$admin"}}
               BODY
               )
               echo "the API server responded with $status"

@@ -18,7 +18,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 45
+      terminationGracePeriodSeconds: 50
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -49,7 +49,11 @@ spec:
             - --peer-advertise=$(POD).$(DOMAIN)
             - --seeds=millpond-0.$(DOMAIN),millpond-1.$(DOMAIN),millpond-2.$(DOMAIN)
             - --secret-file=/var/lib/millpond-secret/secret
+            - --first-token-file=/var/lib/millpond-secret/admin-token
             - --log-format=json
+          envFrom:
+            # The AWS_ variables for `backup.to`.
+            - secretRef: { name: millpond-backup, optional: true }
           env:
             # Use "[::]" on an IPv6 network.
             - { name: BIND, value: 0.0.0.0 }
@@ -60,11 +64,16 @@ spec:
             - { name: DOMAIN, value: members.$(NAMESPACE).svc }
             # For commands that are run with `kubectl exec`.
             - { name: MILLPOND_SERVER, value: "millpond://$(POD).$(DOMAIN)" }
+            - { name: MILLPOND_TOKEN_FILE, value: /var/lib/millpond-secret/admin-token }
           ports:
             - { name: quic, containerPort: 7400, protocol: UDP }
             - { name: peer, containerPort: 7401, protocol: UDP }
             - { name: api, containerPort: 7480 }
             - { name: metrics, containerPort: 8080 }
+          # The services keep routing to a pod for a moment after its deletion begins.
+          lifecycle:
+            preStop:
+              exec: { command: [sleep, "5"] }
           # This path responds during recovery and while a member waits for the others.
           livenessProbe:
             httpGet: { path: /healthz, port: metrics }

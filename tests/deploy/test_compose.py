@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import shutil
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import yaml
 
 from containers import inside
 from harness import wait_until
+from manual import blocks
 from programs import DEPLOY, query, run, status
 
 MEMBERS = ["millpond-1", "millpond-2", "millpond-3"]
@@ -95,7 +97,7 @@ def test_the_cluster_forms_by_itself_is_monitored_and_survives_a_restart(compose
     before = compose.wait_for_three_voters()
     compose.cli("topic", "create", "orders")
     compose.cli("send", "orders", "order 1")
-    token = compose.container("millpond-1").mounts["/var/lib/millpond"] / "first-token"
+    token = compose.image.volume("secret", "") / "admin-token"
     assert token.stat().st_mode & 0o777 == 0o600
     assert token.read_text().strip() not in compose.programs.log("millpond-1")
 
@@ -109,9 +111,9 @@ def test_the_cluster_forms_by_itself_is_monitored_and_survives_a_restart(compose
 
     assert [compose.programs.stop(name) for name in MEMBERS] == [0, 0, 0]
     secret = compose.image.volume("secret", "") / "secret"
-    text = secret.read_text()
+    texts = secret.read_text(), token.read_text()
     run(*compose.command("secret"))
-    assert secret.read_text() == text
+    assert (secret.read_text(), token.read_text()) == texts
     compose.start(*MEMBERS)
     compose.wait_until_healthy(*MEMBERS)
     assert compose.wait_for_three_voters()["id"] == before["id"]
@@ -123,7 +125,6 @@ def test_a_first_seed_that_lost_its_disk_founds_nothing_and_joins_once_it_is_rem
     compose.wait_until_healthy(*MEMBERS)
     before = compose.wait_for_three_voters()
     data = compose.container("millpond-1").mounts["/var/lib/millpond"]
-    token = (data / "first-token").read_text().strip()
     for name in MEMBERS:
         compose.programs.stop(name)
     shutil.rmtree(data)
@@ -134,11 +135,58 @@ def test_a_first_seed_that_lost_its_disk_founds_nothing_and_joins_once_it_is_rem
     compose.start("millpond-2", "millpond-3")
     wait_until(lambda: "to replace it, first run" in compose.programs.log("millpond-1"), 120)
     assert compose.status("millpond-1", "ready") == 503
-    compose.container("millpond-2").run("millpond", "--token", token, "cluster", "remove", "millpond-1:7400")
+    compose.container("millpond-2").run("millpond", "cluster", "remove", "millpond-1:7400")
     compose.wait_until_healthy("millpond-1")
-    (data / "first-token").write_text(token)
     assert compose.wait_for_three_voters()["id"] == before["id"]
     assert compose.programs.log("millpond-1").count("founded the cluster") == 1
+
+
+def follow(compose, heading):
+    """Runs the manual's commands, with the test's containers in place of `docker compose`."""
+    for line in blocks("deploy.md", heading)[0].splitlines():
+        match shlex.split(line, comments=True):
+            case ["docker", "compose", "rm", "--stop", "--force", *names]:
+                for name in names:
+                    compose.programs.stop(name)
+            case ["docker", "volume", "rm", *volumes]:
+                for volume in volumes:
+                    shutil.rmtree(compose.image.volume(volume.removeprefix("millpond_"), ""))
+            case ["docker", "compose", "run", "--rm", "--entrypoint", "millpond", name, *words]:
+                container = compose.container(name)
+                container.mounts["/backups"] = compose.image.volume("backups", "/var/lib/millpond")
+                container.run("millpond", *(word.replace("s3://backups/", "file:///backups/") for word in words))
+            case ["docker", "compose", "up", "-d"]:
+                compose.start(*MEMBERS)
+            case _:
+                raise AssertionError(f"the test cannot run: {line}")
+    compose.wait_until_healthy(*MEMBERS)
+    return compose.wait_for_three_voters()["id"]
+
+
+def test_the_manual_recovers_from_one_survivor_and_from_a_backup(compose):
+    compose.start(*MEMBERS)
+    compose.wait_until_healthy(*MEMBERS)
+    first = compose.wait_for_three_voters()["id"]
+    compose.cli("topic", "create", "orders")
+    compose.cli("send", "orders", "order 1")
+    member = compose.container("millpond-3")
+    member.mounts["/backups"] = compose.image.volume("backups", "/var/lib/millpond")
+    member.writable.add("/backups")
+    member.run("millpond", "backup", "create", "--to", "file:///backups/queue")
+    compose.cli("send", "orders", "order 2")
+    log = member.mounts["/var/lib/millpond"].with_name("volume-data-2") / "log"
+    wait_until(lambda: any(b"order 2" in file.read_bytes() for file in log.rglob("seg-*")), 120)
+
+    recovered = follow(compose, "Compose: the majority is lost")
+    assert "order 2" in compose.cli("peek", "orders")
+
+    # The secret's volume was lost too, so the backup does not know the new admin token.
+    shutil.rmtree(compose.image.volume("secret", ""))
+    run(*compose.command("secret"))
+    restored = follow(compose, "Compose: restore a backup")
+    messages = compose.cli("peek", "orders")
+    assert "order 1" in messages and "order 2" not in messages
+    assert len({first, recovered, restored}) == 3
 
 
 def test_grafana_is_given_the_dashboard_and_prometheus(services):

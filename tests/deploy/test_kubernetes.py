@@ -129,6 +129,12 @@ def test_the_manifests_are_accepted_and_their_pods_form_a_cluster(api, image):
     assert members["selector"] == api.get("service", "millpond")["spec"]["selector"] == labels
     assert api.get("pdb", "millpond")["spec"] == {"maxUnavailable": 1, "selector": {"matchLabels": labels}}
 
+    api.kubectl("create", "serviceaccount", "default")
+    api.kubectl("apply", "--validate=strict", "--warnings-as-errors", "-f", DEPLOY / "kubernetes/maintenance.yaml")
+    [volume] = api.get("pod", "maintenance")["spec"]["volumes"]
+    claim = spec["volumeClaimTemplates"][0]["metadata"]["name"]
+    assert volume["persistentVolumeClaim"]["claimName"] == f"{claim}-millpond-0"
+
     assert "201" in run_secret_job(api, image)
     assert "409" in run_secret_job(api, image)
 
@@ -142,17 +148,21 @@ def test_the_manifests_are_accepted_and_their_pods_form_a_cluster(api, image):
     wait_until(lambda: all(probe(spec, pod, "readinessProbe") == 200 for pod in pods), 120)
 
     def cli(*words):
-        return first.run("millpond", "--token-file=/var/lib/millpond/first-token", "--connect-timeout=60s", *words)
+        return first.run("millpond", "--connect-timeout=60s", *words)
 
     wait_until(lambda: cli("cluster", "status").count("follower") == 2, 120)
     cli("topic", "create", "orders")
-    token = first.run("cat", "/var/lib/millpond/first-token").strip()
+    token = base64.b64decode(api.get("secret", "millpond-cluster")["data"]["admin-token"]).decode()
     # The service's name must be in the certificate of whichever member it leads to.
     resolve = f"millpond.millpond.svc:7480:{pods[2].env['BIND']}"
     curl = ["curl", "-fsS", "--cacert", "/var/lib/millpond/tls/ca.pem", "--resolve", resolve, "--oauth2-bearer", token]
     sent = first.run(*curl, "-d", "order 1", "https://millpond.millpond.svc:7480/v1/topics/orders/messages")
     assert json.loads(sent)["offset"] == 0
 
+    pod = spec["template"]["spec"]
+    delay = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    first.run(*delay[:-1], "0")
+    assert pod["terminationGracePeriodSeconds"] >= int(delay[-1]) + 45
     assert image.programs.stop(names[0]) == 0
     start_pod(api, image, spec, names[0])
     wait_until(lambda: probe(spec, first, "readinessProbe") == 200, 120)

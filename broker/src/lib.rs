@@ -35,6 +35,7 @@ mod mailbox;
 pub mod memory;
 #[doc(hidden)]
 pub mod metrics;
+mod outbound;
 #[doc(hidden)]
 pub mod planted;
 mod quic;

@@ -244,9 +244,20 @@ def test_a_busy_receiver_is_asked_again_and_refused_spans_are_counted(sink, brok
     assert broker.log.read_text().count("spans cannot be exported") == 1
 
 
+def test_spans_go_through_the_proxy_that_the_environment_names(sink, broker, monkeypatch):
+    with monkeypatch.context() as patched:
+        patched.setenv("HTTP_PROXY", sink.url)
+        broker.start()
+    create(broker)
+    post(broker, "messages", data="order", headers=CONTEXT)
+    sink.wait_for(1)
+    # Only a request to a proxy has the whole URL as its target.
+    assert sink.requests[0][0] == f"{sink.url}/v1/traces"
+
+
 def test_spans_go_over_mutual_tls_with_the_configured_headers(broker, tmp_path, monkeypatch):
     cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
-    extensions = ["-addext", "subjectAltName=DNS:localhost", "-addext", "basicConstraints=CA:FALSE"]
+    extensions = ["-addext", "subjectAltName=DNS:localhost", "-addext", "basicConstraints=CA:TRUE"]
     new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout", key]
     run("openssl", "req", "-x509", "-subj", "/CN=test", *extensions, *new_key, "-out", cert)
     tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=cert)

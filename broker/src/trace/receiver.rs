@@ -1,27 +1,19 @@
-//! The connection to an OTLP/HTTP receiver: HTTP/1.1, with or without TLS, kept open between requests.
+//! Sends requests to an OTLP/HTTP receiver, and interprets its responses.
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, RETRY_AFTER, USER_AGENT};
-use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
-use hyper_util::rt::TokioIo;
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::{HeaderMap, StatusCode};
 use millpond_credentials::{pem, read_file};
-use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use rustls::ClientConfig;
+use tokio::time::{Instant, timeout_at};
+use url::Url;
 
 use crate::config::{ConfigError, TracesConfig};
-use crate::tls;
+use crate::outbound::{self, RequestError, Roots, Route};
 
 /// Maximum size of a response that is read.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
@@ -30,26 +22,19 @@ const RETRYABLE: [u16; 4] = [429, 502, 503, 504];
 
 /// An OTLP receiver.
 pub(crate) struct Receiver {
-    url: Uri,
+    client: reqwest::Client,
+    url: Url,
     headers: HeaderMap,
-    tls: Option<TlsConnector>,
     timeout: Duration,
-    connection: Option<Connection>,
-}
-
-struct Connection {
-    requests: SendRequest<Full<Bytes>>,
-    /// Drives the socket, and closes it when dropped.
-    _task: JoinSet<()>,
 }
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ExportError {
-    #[error("cannot connect: {0}")]
-    Io(#[from] io::Error),
+    #[error("{0}")]
+    Io(RequestError),
     #[error("{0}; the endpoint must speak OTLP over HTTP, usually on port 4318, and not gRPC")]
-    Http(#[from] hyper::Error),
+    Http(RequestError),
     #[error("no response within `traces.timeout_ms`")]
     Timeout,
     #[error("the receiver is busy: {status}")]
@@ -67,61 +52,44 @@ impl Receiver {
         let Some(url) = config.url()? else {
             return Ok(None);
         };
+        let url = Url::parse(&url.to_string()).map_err(|error| ConfigError::Value {
+            key: "traces.endpoint",
+            problem: format!("is not a usable URL: {error}"),
+        })?;
         let mut headers = HeaderMap::new();
-        let agent = concat!("millpond/", env!("CARGO_PKG_VERSION"));
-        headers.insert(USER_AGENT, HeaderValue::from_static(agent));
-        let host = url.authority().map(|host| host.as_str().try_into());
-        headers.extend(
-            host.and_then(Result::ok)
-                .map(|host: HeaderValue| (HOST, host)),
-        );
-        let own: Vec<(HeaderName, HeaderValue)> = config.headers()?;
-        for (name, value) in own {
+        for (name, value) in config.headers()? {
             headers.insert(name, value);
         }
         let protobuf = HeaderValue::from_static("application/x-protobuf");
         headers.insert(CONTENT_TYPE, protobuf);
-        let is_tls = url.scheme_str() == Some("https");
+        let tls = match url.scheme() {
+            "https" => tls(config)?,
+            // Only a proxy can need TLS then.
+            _ => Roots::new(None).into_tls().with_no_client_auth(),
+        };
         Ok(Some(Self {
-            tls: is_tls.then(|| connector(config)).transpose()?,
+            client: outbound::client(tls, Route::Environment),
             url,
             headers,
             timeout: Duration::from_millis(config.timeout_ms),
-            connection: None,
         }))
     }
 
     /// Returns the receiver's host and port. The rest of the URL is not logged, because it may hold a key.
     pub fn authority(&self) -> &str {
-        self.url.authority().map_or("", |found| found.as_str())
+        self.url.authority()
     }
 
     /// Sends one request, and returns the body of a successful response.
-    pub(super) async fn post(&mut self, body: Bytes) -> Result<Bytes, ExportError> {
-        let posted = timeout(self.timeout, self.exchange(body)).await;
-        posted.unwrap_or(Err(ExportError::Timeout))
-    }
-
-    /// Runs one request. The connection is kept only if the request completes.
-    async fn exchange(&mut self, body: Bytes) -> Result<Bytes, ExportError> {
-        let mut connection = match self.connection.take() {
-            Some(open) if !open.requests.is_closed() => open,
-            _ => self.connect().await?,
-        };
-        let mut request = Request::new(Full::new(body));
-        *request.method_mut() = Method::POST;
-        *request.uri_mut() =
-            (self.url.path_and_query().cloned()).map_or_else(Uri::default, Uri::from);
-        *request.headers_mut() = self.headers.clone();
-        connection.requests.ready().await?;
-        let (head, body) = connection
-            .requests
-            .send_request(request)
-            .await?
-            .into_parts();
-        let status = head.status;
+    pub(super) async fn post(&self, body: Bytes) -> Result<Bytes, ExportError> {
+        let deadline = Instant::now() + self.timeout;
+        let request = self.client.post(self.url.clone());
+        let sending = request.headers(self.headers.clone()).body(body).send();
+        let sent = timeout_at(deadline, sending).await;
+        let mut response = sent.map_err(|_| ExportError::Timeout)??;
+        let status = response.status();
         if RETRYABLE.contains(&status.as_u16()) {
-            let header = head.headers.get(RETRY_AFTER);
+            let header = response.headers().get(RETRY_AFTER);
             let seconds = header.and_then(|value| value.to_str().ok()?.parse().ok());
             return Err(ExportError::Busy {
                 status,
@@ -132,46 +100,25 @@ impl Receiver {
             return Err(ExportError::Refused(status));
         }
         // The spans were accepted, so a broken body must not make the caller repeat them.
-        let Ok(body) = Limited::new(body, RESPONSE_BYTES_MAX).collect().await else {
-            return Ok(Bytes::new());
-        };
-        self.connection = Some(connection);
-        Ok(body.to_bytes())
-    }
-
-    async fn connect(&self) -> Result<Connection, ExportError> {
-        let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let default_port = if self.tls.is_some() { 443 } else { 80 };
-        let port = self.url.port_u16().unwrap_or(default_port);
-        let socket = TcpStream::connect((host, port)).await?;
-        socket.set_nodelay(true)?;
-        let Some(tls) = &self.tls else {
-            return handshake(socket).await;
-        };
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        handshake(Box::pin(tls.connect(name, socket)).await?).await
+        let reading = outbound::read_body(&mut response, RESPONSE_BYTES_MAX, || ());
+        let body = timeout_at(deadline, reading).await;
+        Ok(body.ok().and_then(Result::ok).unwrap_or_default())
     }
 }
 
-async fn handshake(
-    socket: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<Connection, ExportError> {
-    let (requests, driver) = http1::handshake(TokioIo::new(socket)).await?;
-    let mut task = JoinSet::new();
-    // The request in progress reports any error.
-    task.spawn(async move { drop(driver.await) });
-    Ok(Connection {
-        requests,
-        _task: task,
-    })
+impl From<reqwest::Error> for ExportError {
+    fn from(error: reqwest::Error) -> Self {
+        match RequestError::from(error) {
+            error @ RequestError::Exchange(_) => Self::Http(error),
+            error => Self::Io(error),
+        }
+    }
 }
 
-fn connector(config: &TracesConfig) -> Result<TlsConnector, ConfigError> {
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(match &config.ca {
-        Some(path) => read("traces.ca", path, pem::certificates)?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
+fn tls(config: &TracesConfig) -> Result<ClientConfig, ConfigError> {
+    let ca = config.ca.as_ref();
+    let ca = ca.map(|path| read("traces.ca", path, pem::certificates));
+    let roots = Roots::new(ca.transpose()?);
     if roots.is_empty() {
         return Err(ConfigError::Value {
             key: "traces.ca",
@@ -179,22 +126,16 @@ fn connector(config: &TracesConfig) -> Result<TlsConnector, ConfigError> {
                 .to_owned(),
         });
     }
-    let builder = ClientConfig::builder_with_provider(tls::provider())
-        .with_safe_default_protocol_versions()
-        .expect("the provider supports the default versions")
-        .with_root_certificates(roots);
     let Some((cert, key)) = config.cert.as_ref().zip(config.key.as_ref()) else {
-        return Ok(Arc::new(builder.with_no_client_auth()).into());
+        return Ok(roots.into_tls().with_no_client_auth());
     };
     let chain = read("traces.cert", cert, pem::certificates)?;
     let key = read("traces.key", key, pem::private_key)?;
-    match builder.with_client_auth_cert(chain, key) {
-        Ok(config) => Ok(Arc::new(config).into()),
-        Err(error) => Err(ConfigError::Value {
-            key: "traces.key",
-            problem: format!("cannot be used with `traces.cert`: {error}"),
-        }),
-    }
+    let tls = roots.into_tls().with_client_auth_cert(chain, key);
+    tls.map_err(|error| ConfigError::Value {
+        key: "traces.key",
+        problem: format!("cannot be used with `traces.cert`: {error}"),
+    })
 }
 
 fn read<T>(

@@ -1,0 +1,151 @@
+//! The certificates that an HTTP client trusts.
+//!
+//! The checks are those of rustls, with one addition. A server may present a certificate that is marked as a CA, as
+//! `openssl req -x509` makes it, if exactly that certificate is trusted. Its dates and names are still checked.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{
+    WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
+    SignatureScheme,
+};
+
+/// A set of trusted certificates.
+#[derive(Debug)]
+pub(crate) struct Roots {
+    certificates: Vec<CertificateDer<'static>>,
+    anchors: RootCertStore,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Roots {
+    /// Trusts these certificates, or the system's if there is no list.
+    pub fn new(certificates: Option<Vec<CertificateDer<'static>>>) -> Self {
+        let certificates =
+            certificates.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
+        let mut anchors = RootCertStore::empty();
+        anchors.add_parsable_certificates(certificates.iter().cloned());
+        Self {
+            certificates,
+            anchors,
+            algorithms: ring::default_provider().signature_verification_algorithms,
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.anchors.is_empty()
+    }
+
+    /// Returns the settings for TLS 1.2 and 1.3, which lack only the choice of a client certificate.
+    pub fn into_tls(self) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+        ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()
+            .expect("ring supports the default versions")
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(self))
+    }
+}
+
+impl ServerCertVerifier for Roots {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let (anchors, algorithms) = (&self.anchors, self.algorithms.all);
+        match verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            anchors,
+            intermediates,
+            now,
+            algorithms,
+        ) {
+            // webpki checks the dates first, so a certificate with this error is within them.
+            Err(error) if is_marked_as_ca(&error) => {
+                if !self.certificates.contains(certificate) {
+                    return Err(CertificateError::UnknownIssuer.into());
+                }
+            }
+            result => result?,
+        }
+        verify_server_name(&parsed, name).map(|()| ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+fn is_marked_as_ca(error: &Error) -> bool {
+    let Error::InvalidCertificate(CertificateError::Other(other)) = error else {
+        return false;
+    };
+    matches!(
+        other.0.downcast_ref(),
+        Some(webpki::Error::CaUsedAsEndEntity)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+
+    use super::*;
+
+    fn self_signed() -> CertificateDer<'static> {
+        let mut params = CertificateParams::new(["store.test".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.not_after = date_time_ymd(2030, 1, 1);
+        let key = KeyPair::generate().unwrap();
+        params.self_signed(&key).unwrap().der().clone()
+    }
+
+    #[test]
+    fn a_self_signed_ca_is_accepted_only_if_it_is_trusted_named_and_valid() {
+        let (trusted, other) = (self_signed(), self_signed());
+        let roots = Roots::new(Some(vec![trusted.clone()]));
+        let is_accepted = |certificate: &CertificateDer<'_>, name: &'static str, year: u64| {
+            let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 365 * 86_400));
+            let name = ServerName::try_from(name).unwrap();
+            let verified = roots.verify_server_cert(certificate, &[], &name, &[], now);
+            verified.is_ok()
+        };
+        assert!(is_accepted(&trusted, "store.test", 2029));
+        assert!(!is_accepted(&other, "store.test", 2029));
+        assert!(!is_accepted(&trusted, "other.test", 2029));
+        assert!(!is_accepted(&trusted, "store.test", 2031));
+    }
+}

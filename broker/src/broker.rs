@@ -14,6 +14,7 @@ mod founding;
 mod member;
 mod opening;
 mod restoring;
+mod verifying;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -31,7 +32,11 @@ use self::continuous_backup::ContinuousBackup;
 use self::data_directory::{open_sqs_keys, open_storage, save_first_anchor};
 pub use self::founding::Founded;
 #[doc(hidden)]
-pub use self::restoring::{LostMessages, Restored, restore};
+pub use self::restoring::{Restored, restore};
+#[doc(hidden)]
+pub use self::verifying::verify_backups;
+#[doc(hidden)]
+pub use crate::backup::LostMessages;
 use crate::bodies::Bodies;
 use crate::clock::{self, SystemClock, save_anchor};
 use crate::cluster::{Member, MemberParts};
@@ -277,6 +282,7 @@ impl Broker {
             (pressure, draining),
         );
         context.tracer = exporter.as_ref().map(|exporter| exporter.tracer.clone());
+        context.captures.with_keys = backup.with_keys;
         let context = Arc::new(context);
         if let (Some(name), Some(_)) = (&config.first_token, &first_token) {
             audit::record(&Caller::anonymous(&context), "token.create", name, &Ok(()));

@@ -11,6 +11,7 @@ import subprocess
 import textwrap
 import time
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 import requests
@@ -180,6 +181,94 @@ def test_private_keys_are_included_only_on_request(brokers, tmp_path):
         for name in ("tls/ca.key", "tls/ca.pem", "tls/sqs.key"):
             assert ((restored.data / name).read_bytes() == (original.data / name).read_bytes()) == is_same
         assert (restored.data / "tls/ca.key").stat().st_mode & 0o777 == 0o600
+
+
+def test_the_setting_for_keys_also_applies_to_the_command(tmp_path):
+    create = ["backup", "create", "--to", f"file://{tmp_path}/backups"]
+    broker = Broker(tmp_path / "original", tokens=True, config="backup.with_keys = true\n")
+    try:
+        broker.start()
+        assert not broker.cli(*create, "--without-keys")["has_keys"]
+        assert broker.cli(*create)["has_keys"]
+        # The keys would outlive this token.
+        broker.token = broker.cli("token", "create", "brief", "--expires-in", "1h")["token"]
+        done = broker.run(*create)
+        assert "without private keys" in done.stdout and "unlike the one before" in done.stderr
+    finally:
+        broker.kill()
+
+
+def test_no_backup_is_written_into_a_data_directory(brokers, tmp_path):
+    original = start(brokers("original"))
+    (tmp_path / "link").symlink_to(original.data)
+    for path in (original.data / "backups", tmp_path / "link/backups", original.data.parent):
+        assert "into the data directory" in fails(original, 1, "backup", "create", "--to", f"file://{path}")
+    assert not (original.data / "backups").exists()
+    new = brokers("new", f'backup.to = "file://{tmp_path}/new/data/backups"\n')
+    assert "into the data directory" in fails(new, 1, "serve", "--config", str(new.config), "--check-config")
+
+
+def back_up_with_a_damaged_segment(broker, url, damage):
+    """Damages a segment that a snapshot covers, backs the log up, and returns the segment's path."""
+    publish(broker, "the lost message")
+    fill(broker, 14)
+    broker.stop()
+    segment = broker.data / "log/seg-0000000000000001-0000.log"
+    damage(segment)
+    broker.start()
+    broker.cli("backup", "create", "--to", url)
+    for command in ("verify", "restore"):
+        target = ["--data", str(broker.data.parent / "restored")]
+        assert segment.name in fails(broker, 4, "backup", command, "--from", url, *target)
+        assert segment.name in fails(broker, 0, "backup", command, "--from", url, *target, "--accept-loss")
+    return segment
+
+
+def test_verify_and_restore_agree_on_a_segment_that_the_broker_has_lost(brokers, tmp_path):
+    back_up_with_a_damaged_segment(start(brokers("original")), f"file://{tmp_path}/backups", Path.unlink)
+
+
+def test_verify_names_older_backups_that_restore_refuses(brokers, tmp_path):
+    url = f"file://{tmp_path}/backups"
+    original = start(brokers("original"))
+    segment = back_up_with_a_damaged_segment(
+        original, url, lambda path: path.write_bytes(path.read_bytes().replace(b"the lost", b"THE LOST"))
+    )
+    fill(original, 6)
+    original.cli("backup", "create", "--to", url)
+    original.cli("topic", "purge", "orders")
+    original.cli("topic", "create", "other")
+
+    def is_reclaimed():
+        fill(original, 2, "other")
+        return not segment.exists()
+
+    wait_until(is_reclaimed, 120)
+    original.cli("backup", "create", "--to", url)
+    problems = original.run("--output", "json", "backup", "verify", "--from", url).stdout
+    assert re.findall(r"\(in (backups? .*?)\)", problems) == ["backup 1", "backup 2"]
+    assert original.cli("backup", "verify", "--from", url, "--backup", "3")["restored"] == 1
+    restore(brokers("newest"), url)
+
+
+def test_verify_needs_less_space_than_the_backup_and_leaves_nothing(brokers, tmp_path):
+    url, scratch = f"file://{tmp_path}/backups", tmp_path / "scratch"
+    original = start(brokers("original"))
+    fill(original, 40)
+    for payload in "ab":
+        publish(original, payload)
+        original.cli("backup", "create", "--to", url)
+    verify = ["backup", "verify", "--from", url]
+    assert "choose another with --scratch" in fails(original, 1, *verify, "--scratch", str(scratch))
+    scratch.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=30m", "tmpfs", scratch], check=True)
+    try:
+        verified = original.cli(*verify, "--scratch", str(scratch))
+        assert verified["restored"] > 0 and verified["bytes"] > 40 * MIB
+        assert verified | {"restored": 0} == original.cli(*verify, "--objects-only")
+        assert list(scratch.iterdir()) == []
+    finally:
+        subprocess.run(["umount", scratch], check=True)
 
 
 def test_a_copy_of_the_directory_is_noticed_as_a_second_writer(brokers, tmp_path):

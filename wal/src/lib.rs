@@ -56,7 +56,7 @@ pub use options::Options;
 pub use read::extent::{Extent, ExtentRead};
 pub use read::part::{BodyPosition, Boundary};
 pub use read::reader::LogReader;
-pub use rebuild::{ExtendEnd, LaterSegment, Rebuild, set_store_id};
+pub use rebuild::{ExtendEnd, LaterSegment, Rebuild, captured_segments, set_store_id};
 pub use reclaim::compact::{CompactDone, CompactJob};
 pub use reclaim::unlink::{Pace, UnlinkDone, UnlinkJob};
 pub use recover::{CorruptEntries, FORMAT, LostSegment, RecoveryReport, TornManifest, TornTail};

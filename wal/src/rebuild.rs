@@ -4,6 +4,7 @@
 //! the later one. Cutting the later one short would not do: it lacks the messages that were reclaimed after that moment.
 //! The entries are copied into new segments, so the two captures may come from different replicas.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use crate::format::entry::{EntryHeader, LogIndex};
@@ -117,6 +118,19 @@ impl<S: Storage> Rebuild<S> {
     pub fn finish(self) -> io::Result<()> {
         write_manifest(self.storage, self.state)
     }
+}
+
+/// Returns the names of a capture's segments. The value is true for a sealed one that the snapshot covers, which holds
+/// only the bodies of messages: the log opens without it.
+pub fn captured_segments(description: &[u8]) -> io::Result<BTreeMap<String, bool>> {
+    let state = decode(description)?;
+    let covered = state.snapshots.last();
+    let covered = covered.map_or(LogIndex::NONE, |snapshot| snapshot.index);
+    let segments = state.segments.iter().map(|(&id, entry)| {
+        let is_covered = matches!(entry.end, SegmentEnd::Sealed { last, .. } if last <= covered);
+        (file_name(id, entry.generation), is_covered)
+    });
+    Ok(segments.collect())
 }
 
 /// Gives a cleanly closed log another store ID. An interruption leaves the log unusable.

@@ -25,6 +25,15 @@ pub enum Moment {
     At(Timestamp),
 }
 
+/// The treatment of messages that were corrupt on the broker's disk when they were backed up.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum LostMessages {
+    /// The restore fails.
+    Refuse,
+    /// All other messages are restored.
+    Accept,
+}
+
 /// The backups that hold a [`Moment`].
 pub struct Selected {
     /// The newest backup that is not after the moment.
@@ -33,6 +42,27 @@ pub struct Selected {
     pub time: Timestamp,
     /// The next backup, if the moment is after `base`.
     later: Option<Backup>,
+}
+
+impl LostMessages {
+    /// Fails if there are losses that this does not accept. Otherwise returns them, as warnings.
+    pub(crate) fn judge(self, losses: Vec<String>) -> Result<Vec<String>, BackupError> {
+        match (self, losses.first()) {
+            (Self::Refuse, Some(first)) => Err(BackupError::LostMessages(first.clone())),
+            _ => Ok(losses),
+        }
+    }
+}
+
+impl Selected {
+    /// Selects the state that a backup itself holds.
+    pub(super) fn of(base: Backup) -> Self {
+        Self {
+            time: base.time,
+            base,
+            later: None,
+        }
+    }
 }
 
 impl Repository {
@@ -53,12 +83,7 @@ impl Repository {
                     .fold(latest, u64::max)
             }
         };
-        let base = self.backup(number).await?;
-        Ok(Selected {
-            time: base.time,
-            base,
-            later: None,
-        })
+        self.backup(number).await.map(Selected::of)
     }
 
     /// Writes the log of a moment into an empty directory, and returns its last entry.
@@ -165,11 +190,7 @@ impl Repository {
         };
         let base = self.backup(number).await?;
         match later {
-            _ if base.time == time => Ok(Selected {
-                base,
-                time,
-                later: None,
-            }),
+            _ if base.time == time => Ok(Selected::of(base)),
             None => Err(not_covered(time, Some(&base), None)),
             Some(later) if later.number != number + 1 => {
                 let object = self.url(&backup_name(number + 1));

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 
+use super::transport::Failure;
+use crate::outbound::causes;
 use crate::views::timestamp::rfc3339;
 
 /// The reason why a backup could not be written, read or restored. No variant holds a credential.
@@ -45,7 +47,8 @@ pub enum BackupError {
         reason: &'static str,
     },
     #[error(
-        "{location} is being pruned; try again when that has finished, or 10 minutes after it was interrupted"
+        "{location} is being pruned of data that this backup needs; try again when that has finished, or 10 minutes after \
+         it was killed"
     )]
     Pruning { location: String },
     #[error(
@@ -76,6 +79,16 @@ pub enum BackupError {
     UnusableLog(String),
     #[error("cannot write the restored log: {0}")]
     Disk(#[from] io::Error),
+    #[error(
+        "cannot restore backup {number} in {} to verify it: {source}; if that directory is full or not writable, choose \
+         another with --scratch DIR",
+        scratch.display()
+    )]
+    Trial {
+        number: u64,
+        scratch: PathBuf,
+        source: Box<BackupError>,
+    },
     /// The data directory or the broker's settings cannot be used.
     #[error(transparent)]
     Directory(Box<dyn std::error::Error + Send + Sync>),
@@ -107,17 +120,7 @@ impl BackupError {
 
 /// Returns whether a request to a bucket got no response, or one that asks to try again.
 fn is_transient(error: &object_store::Error) -> bool {
-    // The library shows the status of a failed listing only in its text.
-    let text = error.to_string();
-    let status = text.split_once("status code: ").map(|(_, status)| status);
-    let is_temporary = |status: &str| {
-        ["5", "408", "429"]
-            .iter()
-            .any(|code| status.starts_with(code))
-    };
-    matches!(error, object_store::Error::Generic { store: "S3", .. })
-        && status.is_none_or(is_temporary)
-        && !text.contains("Received redirect")
+    causes(error).any(|cause| cause.downcast_ref().is_some_and(Failure::is_transient))
 }
 
 fn nearest(before: Option<(u64, Timestamp)>, after: Option<(u64, Timestamp)>) -> String {

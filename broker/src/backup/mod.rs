@@ -5,7 +5,7 @@
 //! PREFIX/latest                      the highest number, so that the loss of the newest backup is noticed
 //! PREFIX/data/KEY/START-END-DIGEST   a piece of a part: at most 4 MiB of one file, shared by all backups that need it
 //! PREFIX/pending/WRITER              the keys that an unfinished backup needs
-//! PREFIX/pruning/PRUNER              exists while data is being deleted
+//! PREFIX/pruning/PRUNER              the keys that a running prune may delete
 //! ```
 //!
 //! Invariants:
@@ -15,25 +15,30 @@
 //!
 //! This module knows no shard. A [`Source`] supplies the bytes, from this process or over a connection.
 
+mod bucket;
+mod directory;
 mod download;
 mod error;
-mod http;
 mod location;
 mod piece;
 mod prune;
 mod record;
+mod refusal;
 mod repository;
 #[cfg(test)]
 mod tests;
+mod transport;
+mod trial;
 mod upload;
 mod verify;
 
-pub use self::download::{Moment, Selected};
+pub use self::download::{LostMessages, Moment, Selected};
 pub use self::error::BackupError;
 pub use self::location::Location;
 pub use self::prune::{Keep, Pruned};
 pub use self::record::Backup;
 pub use self::repository::Repository;
+pub(crate) use self::trial::{Loss, Scratch};
 pub use self::upload::{Created, Source, Trust, Uploader};
 pub use self::verify::Verified;
 

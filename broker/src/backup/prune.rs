@@ -1,8 +1,12 @@
 //! Deletes old backups, and the pieces that no other backup needs.
 //!
-//! A writer may be about to commit a backup that reuses such a piece. So the pruner writes a marker and then reads the
-//! writers' claims, while a writer writes its claim and then looks for markers. Either the pruner spares the claimed
-//! keys, or the writer waits. Both objects expire, by the store's clock, and their owners stop well before that.
+//! A writer may be about to commit a backup that reuses such a piece. So the pruner writes a marker with the keys that it
+//! may delete, and then reads the writers' claims. A writer writes its claim, and then reads the markers. Either the
+//! pruner spares the claimed keys, or the writer waits. Both objects expire, by the store's clock, and their owners stop
+//! well before that.
+//!
+//! A writer waits only if it needs a key in a marker. A new backup hardly ever does, so a prune that is slow, fails or is
+//! killed does not hold up backups.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -18,20 +22,24 @@ use super::{BackupError, Progress, Repository, random_id};
 
 /// How long the claim of an unfinished backup protects its pieces.
 pub(super) const PENDING_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// How long a marker keeps writers out. This exceeds [`MARKER_AGE_MAX`] by more than a request with its retries.
+/// How long a marker is in force. This exceeds [`MARKER_AGE_MAX`] by more than a request with its retries.
 const MARKER_LIFETIME: Duration = Duration::from_secs(600);
 /// A pruner deletes nothing once its marker is older than this.
 const MARKER_AGE_MAX: Duration = Duration::from_secs(240);
 const MARKER_RENEWAL: Duration = Duration::from_secs(30);
 /// The most objects that are deleted in one step, which is also S3's limit for one request.
 const DELETE_BATCH_MAX: usize = 1_000;
+/// The most keys in a marker, which then has 35 MB. Further ones are left to the next prune.
+const MARKED_KEYS_MAX: usize = 1_000_000;
+/// The number of steps in which a kept period is measured.
+const PERIOD_STEPS: u32 = 4;
 
 /// The backups that pruning keeps. The newest is always among them.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Keep {
     Newest(usize),
-    /// Those that are needed to restore any moment from this one on.
-    Since(Timestamp),
+    /// Those that are needed to restore any moment of this period, which ends at the newest backup.
+    Period(Duration),
 }
 
 /// The result of pruning.
@@ -43,10 +51,11 @@ pub struct Pruned {
     pub removed_bytes: u64,
 }
 
-/// The object that keeps writers out.
+/// The object that keeps writers from reusing the keys that a pruner may delete.
 struct Marker<'a> {
     repository: &'a Repository,
     name: String,
+    keys: BTreeSet<String>,
     written: SystemTime,
 }
 
@@ -56,7 +65,7 @@ impl Repository {
         let mut numbers = self.some_numbers().await?;
         let old = match keep {
             Keep::Newest(count) => numbers.len().saturating_sub(count.max(1)),
-            Keep::Since(time) => self.count_until(&numbers, time).await?.saturating_sub(1),
+            Keep::Period(period) => self.count_before(&numbers, period).await?,
         };
         let kept = numbers.split_off(old);
         Ok((numbers, kept))
@@ -65,30 +74,70 @@ impl Repository {
     /// Removes the backups before the first of `kept`, and all pieces that the others do not need. It deletes nothing if
     /// one of those cannot be read. `progress` counts the backups that have been read.
     pub async fn prune(&self, kept: &[u64], progress: Progress<'_>) -> Result<Pruned, BackupError> {
-        // Most of the reading happens before writers are kept out.
         let mut needed = BTreeSet::new();
         self.add_keys(kept, &mut needed, progress).await?;
         let mut marker = Marker {
             repository: self,
             name: format!("{PRUNING}/{:016x}", random_id()),
+            keys: BTreeSet::new(),
             written: SystemTime::now(),
         };
-        self.write(&marker.name, &()).await?;
+        marker.write().await?;
         let pruned = self.sweep(kept, needed, &mut marker).await;
-        let unmarked = self.delete(&[marker.name]).await;
+        let unmarked = marker.remove().await;
         pruned.and_then(|pruned| unmarked.map(|()| pruned))
     }
 
-    /// Fails if a pruner is at work. `claim` is the object that the caller has just written.
-    pub(super) async fn check_not_pruning(&self, claim: &str) -> Result<(), BackupError> {
+    /// Fails if a pruner may delete one of `keys`. `claim` is the object that the caller has just written.
+    pub(super) async fn check_not_pruning(
+        &self,
+        claim: &str,
+        keys: &[&String],
+    ) -> Result<(), BackupError> {
         let mut markers = self.list(PRUNING);
-        while let Some((_, marker)) = markers.try_next().await? {
-            if age(&marker, &self.head(claim).await?) < MARKER_LIFETIME {
+        let mut now = None;
+        while let Some((name, marker)) = markers.try_next().await? {
+            let now = match &mut now {
+                Some(now) => now,
+                unknown => unknown.insert(self.head(claim).await?),
+            };
+            if age(&marker, now) >= MARKER_LIFETIME {
+                continue;
+            }
+            let marked = self
+                .read::<Option<BTreeSet<String>>>(&format!("{PRUNING}/{name}"))
+                .await;
+            let is_in_the_way = match marked {
+                Ok(Some(marked)) => keys.iter().any(|key| marked.contains(*key)),
+                Err(BackupError::Missing { .. }) => false,
+                // The markers of older releases have no list, and stand for all keys.
+                Ok(None) | Err(BackupError::Corrupt { .. }) => true,
+                Err(error) => return Err(error),
+            };
+            if is_in_the_way {
                 let location = self.location.clone();
                 return Err(BackupError::Pruning { location });
             }
         }
         Ok(())
+    }
+
+    /// Returns how many of the backups with these numbers are too old to restore any moment of the period.
+    ///
+    /// Only the times in the backups count, and not this machine's clock. The broker's time can still jump, after a reboot
+    /// with a wrong clock. So the period is measured in steps, each from one backup back to the newest that is at least a
+    /// step older. However long a jump is, it uses up only one step.
+    async fn count_before(&self, numbers: &[u64], period: Duration) -> Result<usize, BackupError> {
+        let step_us = period.as_micros().div_ceil(PERIOD_STEPS.into());
+        let step_us = u64::try_from(step_us).unwrap_or(u64::MAX);
+        let mut oldest_kept = numbers.len() - 1;
+        for _ in 0..PERIOD_STEPS {
+            let time = self.backup(numbers[oldest_kept]).await?.time;
+            let until = Timestamp(time.0.saturating_sub(step_us));
+            let older = self.count_until(&numbers[..oldest_kept], until).await?;
+            oldest_kept = older.saturating_sub(1);
+        }
+        Ok(oldest_kept)
     }
 
     async fn sweep(
@@ -97,7 +146,64 @@ impl Repository {
         mut needed: BTreeSet<String>,
         marker: &mut Marker<'_>,
     ) -> Result<Pruned, BackupError> {
-        // 1. Read the claims before the backups, because a writer withdraws its claim after it has committed.
+        // 1. Delete backups before their pieces, so that an interruption leaves no incomplete backup.
+        let expired = self.add_claims(marker, &mut needed).await?;
+        let (old, rest) = self.add_new_backups(kept, &mut needed).await?;
+        marker.delete(&expired).await?;
+        for numbers in old.chunks(DELETE_BATCH_MAX) {
+            let names: Vec<_> = numbers.iter().copied().map(backup_name).collect();
+            marker.delete(&names).await?;
+        }
+        let mut pruned = Pruned {
+            removed_backups: old.len(),
+            kept_backups: rest.len(),
+            ..Pruned::default()
+        };
+
+        // 2. Mark the keys that nothing needs so far.
+        let mut unneeded = BTreeSet::new();
+        let mut objects = self.list(DATA);
+        while let Some((name, object)) = objects.try_next().await? {
+            let key = key_of(&name, &object).filter(|key| !needed.contains(*key));
+            if unneeded.len() < MARKED_KEYS_MAX {
+                unneeded.extend(key.map(str::to_owned));
+            }
+            marker.renew().await?;
+        }
+        if unneeded.is_empty() {
+            return Ok(pruned);
+        }
+        marker.keys = unneeded;
+        marker.write().await?;
+
+        // 3. Spare those that writers have claimed before they could see the marker. The claims are read before the
+        //    backups, because a writer withdraws its claim after it has committed.
+        self.add_claims(marker, &mut needed).await?;
+        self.add_new_backups(&rest, &mut needed).await?;
+        let mut batch = Vec::new();
+        let mut objects = self.list(DATA);
+        while let Some((name, object)) = objects.try_next().await? {
+            let is_unneeded = |key: &str| marker.keys.contains(key) && !needed.contains(key);
+            if key_of(&name, &object).is_some_and(is_unneeded) {
+                batch.push(format!("{DATA}/{name}"));
+                pruned.removed_objects += 1;
+                pruned.removed_bytes += object.size;
+            }
+            if batch.len() == DELETE_BATCH_MAX {
+                marker.delete(&std::mem::take(&mut batch)).await?;
+            }
+            marker.renew().await?;
+        }
+        marker.delete(&batch).await?;
+        Ok(pruned)
+    }
+
+    /// Adds the keys that writers have claimed, and returns the names of the claims and markers that have expired.
+    async fn add_claims(
+        &self,
+        marker: &Marker<'_>,
+        keys: &mut BTreeSet<String>,
+    ) -> Result<Vec<String>, BackupError> {
         let now = self.head(&marker.name).await?;
         let mut expired = Vec::new();
         for (directory, lifetime) in [(PENDING, PENDING_LIFETIME), (PRUNING, MARKER_LIFETIME)] {
@@ -111,53 +217,30 @@ impl Repository {
                     expired.push(name);
                 } else if directory == PENDING {
                     match self.read::<Vec<String>>(&name).await {
-                        Ok(keys) => needed.extend(keys),
+                        Ok(claimed) => keys.extend(claimed),
                         Err(BackupError::Missing { .. }) => {}
                         Err(error) => return Err(error),
                     }
                 }
             }
         }
-        let numbers = self.some_numbers().await?;
-        let first_kept = kept.first().copied().unwrap_or(0);
-        let (old, rest) = numbers.split_at(numbers.partition_point(|&number| number < first_kept));
-        let unread = rest
-            .iter()
-            .copied()
-            .filter(|number| kept.binary_search(number).is_err());
-        self.add_keys(&unread.collect::<Vec<_>>(), &mut needed, &|_, _| ())
-            .await?;
-        marker.delete(&expired).await?;
+        Ok(expired)
+    }
 
-        // 2. Delete backups before their pieces, so that an interruption leaves no incomplete backup.
-        for numbers in old.chunks(DELETE_BATCH_MAX) {
-            let names: Vec<_> = numbers.iter().copied().map(backup_name).collect();
-            marker.delete(&names).await?;
-        }
-        let mut pruned = Pruned {
-            removed_backups: old.len(),
-            kept_backups: rest.len(),
-            ..Pruned::default()
-        };
-        let mut batch = Vec::new();
-        let mut objects = self.list(DATA);
-        while let Some((name, object)) = objects.try_next().await? {
-            // Objects that this program did not write are left alone. So are those of a prefix within this one.
-            let is_unneeded = name.split_once('/').is_some_and(|(key, piece)| {
-                !needed.contains(key) && Piece::parse(piece, object.size).is_some()
-            });
-            if is_unneeded {
-                batch.push(format!("{DATA}/{name}"));
-                pruned.removed_objects += 1;
-                pruned.removed_bytes += object.size;
-            }
-            if batch.len() == DELETE_BATCH_MAX {
-                marker.delete(&std::mem::take(&mut batch)).await?;
-            }
-            marker.renew().await?;
-        }
-        marker.delete(&batch).await?;
-        Ok(pruned)
+    /// Adds the keys of the backups that were written since `kept` was listed. Returns the numbers of the backups before
+    /// `kept`, and of all others.
+    async fn add_new_backups(
+        &self,
+        kept: &[u64],
+        keys: &mut BTreeSet<String>,
+    ) -> Result<(Vec<u64>, Vec<u64>), BackupError> {
+        let mut old = self.some_numbers().await?;
+        let first_kept = kept.first().copied().unwrap_or(0);
+        let rest = old.split_off(old.partition_point(|&number| number < first_kept));
+        let mut unread = rest.clone();
+        unread.retain(|number| kept.binary_search(number).is_err());
+        self.add_keys(&unread, keys, &|_, _| ()).await?;
+        Ok((old, rest))
     }
 
     async fn add_keys(
@@ -178,17 +261,20 @@ impl Repository {
 }
 
 impl Marker<'_> {
-    /// Rewrites the marker if that is due. Fails if writers may have taken it for expired meanwhile.
-    async fn renew(&mut self) -> Result<(), BackupError> {
-        // Unlike `Instant`, the wall clock counts the time for which the machine was suspended.
-        let age = |since: SystemTime| since.elapsed().unwrap_or_else(|stepped| stepped.duration());
-        let previous = self.written;
-        if age(previous) > MARKER_RENEWAL {
-            self.written = SystemTime::now();
-            self.repository.write(&self.name, &()).await?;
-        }
-        match age(previous) > MARKER_AGE_MAX {
+    /// Writes the marker. Fails if it may have been taken for expired meanwhile.
+    async fn write(&mut self) -> Result<(), BackupError> {
+        let previous = std::mem::replace(&mut self.written, SystemTime::now());
+        self.repository.write(&self.name, &self.keys).await?;
+        match elapsed(previous) > MARKER_AGE_MAX {
             true => Err(BackupError::PruneStalled),
+            false => Ok(()),
+        }
+    }
+
+    /// Rewrites the marker if that is due.
+    async fn renew(&mut self) -> Result<(), BackupError> {
+        match elapsed(self.written) > MARKER_RENEWAL {
+            true => self.write().await,
             false => Ok(()),
         }
     }
@@ -197,6 +283,31 @@ impl Marker<'_> {
         self.renew().await?;
         self.repository.delete(names).await
     }
+
+    /// Deletes the marker. If the store refuses that, the marker is emptied, so that it is in no writer's way.
+    async fn remove(mut self) -> Result<(), BackupError> {
+        let deleted = self
+            .repository
+            .delete(std::slice::from_ref(&self.name))
+            .await;
+        if deleted.is_err() && !self.keys.is_empty() {
+            self.keys.clear();
+            let _ = self.write().await;
+        }
+        deleted
+    }
+}
+
+/// Returns the key of a piece, given its name within `data/`. Objects that this program did not write have none, and
+/// neither have those of a prefix within this one.
+fn key_of<'a>(name: &'a str, object: &ObjectMeta) -> Option<&'a str> {
+    let (key, piece) = name.split_once('/')?;
+    Piece::parse(piece, object.size).map(|_| key)
+}
+
+/// Returns the time that has passed. Unlike `Instant`, the wall clock counts the time for which the machine was suspended.
+fn elapsed(since: SystemTime) -> Duration {
+    since.elapsed().unwrap_or_else(|stepped| stepped.duration())
 }
 
 /// Returns how much earlier `object` was written than `now`.

@@ -8,10 +8,11 @@ use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::task::spawn_blocking;
 
 use super::piece::{Piece, Tile, tile};
 use super::record::{self, Backup};
-use super::{BackupError, Location};
+use super::{BackupError, Location, directory};
 
 pub(super) const BACKUPS: &str = "backups";
 pub(super) const DATA: &str = "data";
@@ -25,6 +26,7 @@ pub(super) const DOWNLOADS_MAX: usize = 8;
 pub struct Repository {
     store: Box<dyn ObjectStore>,
     prefix: Path,
+    place: Location,
     pub(super) location: String,
 }
 
@@ -32,11 +34,11 @@ impl Repository {
     /// Opens a location. It sends no request.
     pub fn open(location: &Location) -> Result<Self, BackupError> {
         let (store, prefix) = location.open()?;
-        let location = location.to_string();
         Ok(Self {
             store,
             prefix,
-            location,
+            place: location.clone(),
+            location: location.to_string(),
         })
     }
 
@@ -189,9 +191,19 @@ impl Repository {
             Err(object_store::Error::NotImplemented { .. }) => put(PutMode::Overwrite).await,
             written => written,
         };
-        match written {
-            Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => {}
-            Err(error) => return Err(self.failed("write", &name)(error)),
+        match (written, &self.place) {
+            (Ok(_) | Err(object_store::Error::AlreadyExists { .. }), _) => {}
+            (Err(error), Location::Directory(root)) if directory::lacks_hard_links(&error) => {
+                let (file, bytes) = (root.join(&name), bytes.clone());
+                let written = spawn_blocking(move || directory::write_new(&file, &bytes)).await;
+                written.map_err(std::io::Error::other).flatten().map_err(|error| {
+                    self.place.unusable(format!(
+                        "its file system refuses both a hard link and a rename that does not replace ({error}); choose \
+                         another file system, or an s3:// location"
+                    ))
+                })?;
+            }
+            (Err(error), _) => return Err(self.failed("write", &name)(error)),
         }
         // Reading it back settles both a repeated request that had succeeded and a store that ignores the condition.
         match self.get(&name).await {

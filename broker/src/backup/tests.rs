@@ -103,7 +103,7 @@ async fn pruning_spares_the_pieces_that_a_running_backup_reuses_or_has_uploaded(
 }
 
 #[tokio::test]
-async fn a_writer_waits_for_a_pruner_until_its_marker_has_expired() {
+async fn a_writer_waits_for_a_pruner_of_an_older_release_until_its_marker_has_expired() {
     let (directory, repository) = repository();
     let marker = "pruning/0123456789abcdef";
     repository.write(marker, &()).await.unwrap();
@@ -113,6 +113,34 @@ async fn a_writer_waits_for_a_pruner_until_its_marker_has_expired() {
     file.set_modified(SystemTime::now() - Duration::from_secs(660))
         .unwrap();
     assert_eq!(create(&repository, &fake(1, &["a"])).await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn a_killed_pruner_holds_up_only_a_writer_that_needs_a_marked_key() {
+    let (_directory, repository) = repository();
+    let marker = "pruning/0123456789abcdef";
+    repository.write(marker, &["old"]).await.unwrap();
+    assert_eq!(create(&repository, &fake(1, &["a"])).await.unwrap(), 1);
+    let refused = create(&repository, &fake(2, &["a", "old"])).await;
+    assert!(matches!(refused, Err(BackupError::Pruning { .. })));
+}
+
+#[tokio::test]
+async fn a_jump_of_the_time_costs_at_most_a_quarter_of_the_kept_period() {
+    let (_directory, repository) = repository();
+    let oldest_kept = async |period_us| {
+        let keep = Keep::Period(Duration::from_micros(period_us));
+        repository.plan_prune(keep).await.unwrap().1[0]
+    };
+    // Backup N has the time 100 N.
+    for index in 1..=12 {
+        create(&repository, &fake(index, &["a"])).await.unwrap();
+    }
+    assert_eq!(oldest_kept(800).await, 4);
+    assert_eq!(oldest_kept(750).await, 4);
+    assert_eq!(oldest_kept(5_000).await, 1);
+    create(&repository, &fake(1_000_000, &["a"])).await.unwrap();
+    assert_eq!(oldest_kept(800).await, 6);
 }
 
 #[tokio::test]
@@ -135,19 +163,10 @@ async fn a_writer_that_is_overtaken_by_a_backup_of_the_same_log_returns_that_bac
 }
 
 #[tokio::test]
-async fn pruning_keeps_the_backup_before_the_period_and_stops_at_an_unreadable_one() {
+async fn pruning_stops_at_an_unreadable_backup() {
     let (directory, repository) = repository();
     for (index, key) in (1..).zip(["a", "b", "c", "d"]) {
         create(&repository, &fake(index, &[key])).await.unwrap();
-    }
-    for (time, kept) in [
-        (50, &[1, 2, 3, 4][..]),
-        (299, &[2, 3, 4]),
-        (300, &[3, 4]),
-        (900, &[4]),
-    ] {
-        let plan = repository.plan_prune(Keep::Since(Timestamp(time))).await;
-        assert_eq!(plan.unwrap().1, kept);
     }
     let third = directory.path().join("backups/000000000003");
     std::fs::write(&third, "garbage").unwrap();

@@ -51,6 +51,8 @@ pub enum Trust {
 pub struct Created {
     pub backup: Backup,
     pub uploaded_bytes: u64,
+    /// Whether the backup before it has the private keys.
+    pub follows_keys: bool,
     /// Messages that are corrupt on the broker's disk, and so in the backup.
     pub warnings: Vec<String>,
 }
@@ -60,13 +62,14 @@ pub struct Uploader<'a, S> {
     repository: &'a Repository,
     source: S,
     with_keys: bool,
-    /// The name of this writer's object in `pending/`.
-    pending: String,
+    /// The ID of this writer's claim in `pending/`, and when it was last written.
+    claim: Cell<(u64, SystemTime)>,
     /// The highest number seen, which shortens the next listing.
     newest: Cell<u64>,
     /// The state at the first capture of the current backup, which any result must have.
     wanted: Cell<Option<Wanted>>,
     uploaded_bytes: Cell<u64>,
+    follows_keys: Cell<bool>,
     warnings: RefCell<Vec<String>>,
 }
 
@@ -88,10 +91,11 @@ impl<'a, S: Source> Uploader<'a, S> {
             repository,
             source,
             with_keys: false,
-            pending: format!("{PENDING}/{:016x}", random_id()),
+            claim: Cell::new((random_id(), SystemTime::now())),
             newest: Cell::new(0),
             wanted: Cell::new(None),
             uploaded_bytes: Cell::new(0),
+            follows_keys: Cell::new(false),
             warnings: RefCell::default(),
         }
     }
@@ -117,6 +121,7 @@ impl<'a, S: Source> Uploader<'a, S> {
                     return Ok(Created {
                         backup: *backup,
                         uploaded_bytes: self.uploaded_bytes.get(),
+                        follows_keys: self.follows_keys.get(),
                         warnings: self.warnings.take(),
                     });
                 }
@@ -137,6 +142,8 @@ impl<'a, S: Source> Uploader<'a, S> {
             0 => None,
             number => Some(self.repository.backup(number).await?),
         };
+        self.follows_keys
+            .set(previous.as_ref().is_some_and(Backup::has_keys));
         let begin = BeginBackup {
             previous_index: previous.as_ref().map_or(0, |previous| previous.index),
             with_keys: self.with_keys,
@@ -187,8 +194,10 @@ impl<'a, S: Source> Uploader<'a, S> {
         // 1. Claim the keys, and only then look for a pruner. A pruner does the reverse, so one sees the other.
         let claimed_at = SystemTime::now();
         let keys: Vec<_> = backup.parts.iter().map(|part| &part.key).collect();
-        repository.write(&self.pending, &keys).await?;
-        repository.check_not_pruning(&self.pending).await?;
+        let claim = self.claim_name(claimed_at);
+        repository.write(&claim, &keys).await?;
+        self.claim.set((self.claim.get().0, claimed_at));
+        repository.check_not_pruning(&claim, &keys).await?;
 
         // 2. Upload. The parts go in order, because reading one releases those before it.
         let trusted = previous.filter(|_| trust == Trust::PreviousBackup);
@@ -232,8 +241,17 @@ impl<'a, S: Source> Uploader<'a, S> {
         self.newest.set(backup.number);
         repository.write(LATEST, &backup.number).await?;
         // A writer needs no right to delete. Pruning removes a claim that is left.
-        let _ = repository.delete(std::slice::from_ref(&self.pending)).await;
+        let _ = repository.delete(&[claim]).await;
         Ok(Attempt::Done(Box::new(backup)))
+    }
+
+    /// Returns the name under which to write the claim. A pruner may be deleting an old one, so its name is not used again.
+    fn claim_name(&self, now: SystemTime) -> String {
+        let age = now.duration_since(self.claim.get().1).unwrap_or_default();
+        if age > PENDING_LIFETIME / 2 {
+            self.claim.set((random_id(), now));
+        }
+        format!("{PENDING}/{:016x}", self.claim.get().0)
     }
 
     /// Fails unless `next` continues the log that `previous` holds. `fingerprint` is the source's for `previous`.

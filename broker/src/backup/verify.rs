@@ -1,15 +1,17 @@
-//! Reads back every object that some backups need, and checks it.
+//! Checks every object that some backups need, and that a restore accepts the logs in them.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::pin::pin;
 
 use futures_util::{StreamExt, stream};
 
-use super::record::Part;
+use super::record::{Backup, Part};
 use super::repository::{DOWNLOADS_MAX, LATEST, backup_name};
-use super::{BackupError, Progress, Repository};
+use super::trial::{Scratch, Trials, continues};
+use super::{BackupError, LostMessages, Progress, Repository};
 
-/// The most problems that are described. Further ones are only counted.
+/// The most problems, and the most warnings, that are described. Further problems are only counted.
 const PROBLEMS_MAX: usize = 1_000;
 
 /// The result of verifying.
@@ -18,9 +20,21 @@ pub struct Verified {
     pub backups: u64,
     pub objects: u64,
     pub bytes: u64,
+    /// The backups that were restored. Each of the others is an earlier state of one of them, or has a problem.
+    pub restored: u64,
     pub problem_count: usize,
-    /// Each names an object that is missing, truncated or corrupt.
+    /// Each names an object that is missing, truncated or corrupt, or a backup that a restore refuses.
     pub problems: Vec<String>,
+    /// The losses of messages that were accepted.
+    pub warnings: Vec<String>,
+}
+
+/// The work that some backups need.
+#[derive(Default)]
+struct Survey {
+    needed: BTreeMap<String, Needed>,
+    /// Runs of backups in which each continues the one before it.
+    runs: Vec<RangeInclusive<u64>>,
 }
 
 /// A part with the furthest end that any backup needs, and the first and last backups that have it.
@@ -31,51 +45,150 @@ struct Needed {
 }
 
 impl Repository {
-    /// Verifies one backup, or all of them. An error means that the store could not be read, and says nothing of them.
+    /// Checks only the objects of one backup, or of all. An error means that the store could not be read, and says
+    /// nothing of them.
     pub async fn verify(
         &self,
         only: Option<u64>,
         progress: Progress<'_>,
     ) -> Result<Verified, BackupError> {
         let mut verified = Verified::default();
+        let survey = self.survey(only, &mut verified).await?;
+        self.check_objects(&survey, &Trials::new(self), &mut verified, progress)
+            .await?;
+        Ok(verified)
+    }
+
+    /// Like [`Self::verify`], but also restores the backups in `scratch`.
+    pub(crate) async fn verify_by_restoring(
+        &self,
+        only: Option<u64>,
+        scratch: &impl Scratch,
+        lost: LostMessages,
+        progress: Progress<'_>,
+    ) -> Result<Verified, BackupError> {
+        let mut verified = Verified::default();
+        let survey = self.survey(only, &mut verified).await?;
+        let total = survey.bytes();
+        let advance = |done: u64| progress(done, total);
+        let mut trials = Trials::new(self);
+        let mut bad_object = None;
+        for run in &survey.runs {
+            let number = *run.end();
+            let tried = match self.backup(number).await {
+                Ok(backup) => trials.run(&backup, scratch, &advance).await,
+                Err(error) => Err(error),
+            };
+            let role = format!(" (in {})", name_backups(*run.start(), number));
+            match tried.and_then(|losses| lost.judge(losses)) {
+                Ok(losses) => {
+                    verified.restored += 1;
+                    let room = PROBLEMS_MAX - verified.warnings.len();
+                    let warnings = losses
+                        .into_iter()
+                        .take(room)
+                        .map(|loss| loss + role.as_str());
+                    verified.warnings.extend(warnings);
+                }
+                Err(error @ (BackupError::LostMessages(_) | BackupError::UnusableLog(_))) => {
+                    verified.note::<()>(Err(error), &role)?;
+                }
+                Err(error) if !error.is_corruption() => return Err(error),
+                Err(_) if self.is_pruned(number).await? => {}
+                Err(error) => bad_object = Some((error, role)),
+            }
+        }
+        // A trial stops at its first bad object, and this names all of them. One that fails only at times counts too.
+        let count = verified.problem_count;
+        self.check_objects(&survey, &trials, &mut verified, progress)
+            .await?;
+        if let Some((error, role)) = bad_object.filter(|_| verified.problem_count == count) {
+            verified.note::<()>(Err(error), &role)?;
+        }
+        Ok(verified)
+    }
+
+    /// Reads the backups' own objects.
+    async fn survey(
+        &self,
+        only: Option<u64>,
+        verified: &mut Verified,
+    ) -> Result<Survey, BackupError> {
         let numbers = match only {
             Some(number) => vec![self.check_exists(number).await?],
-            None => self.check_sequence(&mut verified).await?,
+            None => self.check_sequence(verified).await?,
         };
-        let mut needed = BTreeMap::<String, Needed>::new();
+        let mut survey = Survey::default();
+        let mut previous: Option<Backup> = None;
         let mut backups = pin!(self.backups(&numbers));
         while let Some(backup) = backups.next().await {
             verified.backups += 1;
             let Some(backup) = verified.note(backup, "")? else {
                 continue;
             };
-            for part in backup.parts {
-                let (end, first, last) = (part.range.end, backup.number, backup.number);
-                let known = needed.entry(part.key.clone());
-                let known = known.or_insert(Needed { part, first, last });
-                known.part.range.end = known.part.range.end.max(end);
-                known.last = last;
+            let number = backup.number;
+            for part in &backup.parts {
+                let known = survey.needed.entry(part.key.clone());
+                let known = known.or_insert_with(|| Needed {
+                    part: part.clone(),
+                    first: number,
+                    last: number,
+                });
+                known.part.range.end = known.part.range.end.max(part.range.end);
+                known.last = number;
             }
+            let is_continued = previous.is_some_and(|previous| continues(&backup, &previous));
+            let run = survey.runs.pop_if(|_| is_continued);
+            survey
+                .runs
+                .push(run.map_or(number, |run| *run.start())..=number);
+            previous = Some(backup);
         }
-        let total = needed.values().map(|needed| needed.part.bytes()).sum();
-        for Needed { part, first, last } in needed.values() {
-            let role = match first == last {
-                true => format!(" ({} in backup {first})", part.file),
-                false => format!(" ({} in backups {first} to {last})", part.file),
-            };
-            let tiles = stream::iter(self.tiles(&part.key, part.range.clone()).await?);
-            let mut reads = tiles
+        Ok(survey)
+    }
+
+    /// Counts the needed objects, and downloads and checks those that no trial has found intact.
+    async fn check_objects(
+        &self,
+        survey: &Survey,
+        trials: &Trials<'_>,
+        verified: &mut Verified,
+        progress: Progress<'_>,
+    ) -> Result<(), BackupError> {
+        let (mut done, total) = (trials.intact_bytes, survey.bytes());
+        for Needed { part, first, last } in survey.needed.values() {
+            let tiles = self.tiles(&part.key, part.range.clone()).await?;
+            if trials.intact.get(&part.key) >= Some(&part.range.end) {
+                verified.objects += tiles.len() as u64;
+                verified.bytes += part.bytes();
+                continue;
+            }
+            let role = format!(" ({} in {})", part.file, name_backups(*first, *last));
+            let mut reads = stream::iter(tiles)
                 .map(|tile| self.read_tile(&part.key, tile))
                 .buffered(DOWNLOADS_MAX);
             while let Some(read) = reads.next().await {
+                if read.is_err() && self.is_pruned(*last).await? {
+                    break;
+                }
                 if let Some((_, bytes)) = verified.note(read, &role)? {
                     verified.objects += 1;
                     verified.bytes += bytes.len() as u64;
-                    progress(verified.bytes, total);
+                    done += bytes.len() as u64;
+                    progress(done.min(total), total);
                 }
             }
         }
-        Ok(verified)
+        Ok(())
+    }
+
+    /// Returns whether a backup that was read earlier has been deleted since.
+    async fn is_pruned(&self, number: u64) -> Result<bool, BackupError> {
+        match self.backup(number).await {
+            Err(BackupError::Missing { .. }) => Ok(true),
+            Err(error) if !error.is_corruption() => Err(error),
+            _ => Ok(false),
+        }
     }
 
     /// Returns the numbers of all backups, and notes those that are missing after the first.
@@ -103,6 +216,12 @@ impl Repository {
     }
 }
 
+impl Survey {
+    fn bytes(&self) -> u64 {
+        self.needed.values().map(|needed| needed.part.bytes()).sum()
+    }
+}
+
 impl Verified {
     /// Records a corrupt object as a problem, and passes other errors on.
     fn note<T>(
@@ -120,5 +239,12 @@ impl Verified {
             }
             other => other.map(Some),
         }
+    }
+}
+
+fn name_backups(first: u64, last: u64) -> String {
+    match first == last {
+        true => format!("backup {first}"),
+        false => format!("backups {first} to {last}"),
     }
 }

@@ -141,6 +141,7 @@ impl BrokerBuilder {
     pub fn check(&self) -> Result<(), ConfigError> {
         self.config.check()?;
         self.extended.check()?;
+        self.extended.backup.check_outside(&self.config.data)?;
         self.extended.cluster.check_seeds_have_secret()?;
         self.extended.api.check_with(&self.config)
     }

@@ -1,15 +1,16 @@
 //! The continuous backup: a thread of low priority that writes a backup whenever the log has changed and one is due.
 //!
 //! It shares nothing with the path of an acknowledgement but the disk. In a cluster, only the leader's thread writes.
+//! The same thread prunes, and no backup waits for that.
 
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millpond_protocol::WireError;
 use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
-use millpond_protocol::{Timestamp, WireError};
 use millpond_wal::LogIndex;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::backup::{BackupError, Keep, Location, Repository, Source, Trust, Uploader};
 use crate::config::BackupConfig;
@@ -24,6 +25,8 @@ const LISTING_INTERVAL: Duration = Duration::from_secs(3600);
 /// Pruning reads every kept backup, so it runs only this many times in the period that is kept.
 const PRUNES_PER_PERIOD: u32 = 8;
 const PRUNE_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The longest wait after a prune has failed.
+const PRUNE_RETRY_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The nice value of the backup's threads.
 const NICENESS: i32 = 10;
 
@@ -112,7 +115,7 @@ impl Writer {
         }
     }
 
-    /// Writes backups until the shard has stopped.
+    /// Writes and prunes backups until the shard has stopped.
     async fn serve(&mut self) {
         let context = self.context.clone();
         let repository = loop {
@@ -121,9 +124,20 @@ impl Writer {
                 Err(error) => self.back_off(&error).await,
             }
         };
-        let uploader = Uploader::new(&repository, Local(&context)).with_keys(self.config.with_keys);
+        let period = self.config.keep_ms.map(Duration::from_millis);
+        let written = Notify::new();
+        tokio::select! {
+            () = Box::pin(self.write_when_due(&repository, &written)) => {}
+            () = Box::pin(prune_when_due(&context, &repository, period, &written)) => {}
+        }
+    }
+
+    /// Writes backups until the shard has stopped, and notifies `written` of each.
+    async fn write_when_due(&mut self, repository: &Repository, written: &Notify) {
+        let context = self.context.clone();
+        let uploader = Uploader::new(repository, Local(&context)).with_keys(self.config.with_keys);
         let mut last: Option<Written> = None;
-        let (mut next_listing, mut next_prune) = (Instant::now(), Instant::now());
+        let mut next_listing = Instant::now();
         loop {
             let began = Instant::now();
             let Ok((index, snapshot)) = context.shard.inspect(|shard| shard.log_position()).await
@@ -173,15 +187,7 @@ impl Writer {
             if trust == Trust::Listing {
                 next_listing = began + LISTING_INTERVAL;
             }
-            if let Some(keep_ms) = self.config.keep_ms.filter(|_| began >= next_prune) {
-                let since = Timestamp(created.backup.time.0.saturating_sub(keep_ms * 1_000));
-                if let Err(error) = prune(&repository, since).await {
-                    context.metrics.backup.failed();
-                    tracing::warn!(%error, "old backups could not be pruned");
-                }
-                let interval = Duration::from_millis(keep_ms) / PRUNES_PER_PERIOD;
-                next_prune = Instant::now() + interval.min(PRUNE_INTERVAL_MAX);
-            }
+            written.notify_one();
         }
     }
 
@@ -198,17 +204,46 @@ impl Writer {
     }
 }
 
-async fn prune(repository: &Repository, since: Timestamp) -> Result<(), BackupError> {
-    let (old, kept) = repository.plan_prune(Keep::Since(since)).await?;
-    if !old.is_empty() {
-        let pruned = repository.prune(&kept, &|_, _| ()).await?;
-        tracing::info!(
-            backups = pruned.removed_backups,
-            bytes = pruned.removed_bytes,
-            "pruned old backups"
-        );
+/// Prunes the backups that are older than `period`, if there is one, and never returns. Each prune follows a backup,
+/// which has shown that the location is this broker's.
+async fn prune_when_due(
+    context: &Context,
+    repository: &Repository,
+    period: Option<Duration>,
+    written: &Notify,
+) {
+    let Some(period) = period else {
+        return std::future::pending().await;
+    };
+    let interval = PRUNE_INTERVAL_MAX.min(period / PRUNES_PER_PERIOD);
+    let mut has_failed = false;
+    loop {
+        written.notified().await;
+        let pruning = async {
+            let (old, kept) = repository.plan_prune(Keep::Period(period)).await?;
+            // A prune that failed may have deleted the old backups, but not their data.
+            if has_failed || !old.is_empty() {
+                let pruned = repository.prune(&kept, &|_, _| ()).await?;
+                tracing::info!(
+                    backups = pruned.removed_backups,
+                    bytes = pruned.removed_bytes,
+                    "pruned old backups"
+                );
+            }
+            Ok::<(), BackupError>(())
+        };
+        let result = pruning.await;
+        has_failed = result.is_err();
+        let wait = match result {
+            Ok(()) => interval,
+            Err(error) => {
+                context.metrics.backup.failed();
+                tracing::warn!(%error, "old backups could not be pruned; new ones are still written");
+                interval.min(PRUNE_RETRY_WAIT_MAX)
+            }
+        };
+        tokio::time::sleep(wait).await;
     }
-    Ok(())
 }
 
 /// The log of this broker.

@@ -13,22 +13,15 @@ use tokio::task::spawn_blocking;
 
 use super::data_directory::{RESTORE_MARKER, lock_storage, restore_marker};
 use super::{BrokerBuilder, LOG_FOLDER, Store, shard_options};
-use crate::backup::{Backup, BackupError, KEY_FILES, Progress, Repository, Selected};
+use crate::backup::{
+    Backup, BackupError, KEY_FILES, Loss, LostMessages, Progress, Repository, Selected,
+};
 use crate::clock::SystemClock;
 use crate::config::Config;
 use crate::shard::{Outbox, Shard};
 use crate::small_file::{Readers, replace};
 use crate::start_error::StartError;
 use crate::tls;
-
-/// The treatment of messages that were corrupt on the broker's disk when they were backed up.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum LostMessages {
-    /// The restore fails.
-    Refuse,
-    /// All other messages are restored.
-    Accept,
-}
 
 /// A restored data directory.
 #[derive(Clone, Debug)]
@@ -39,6 +32,12 @@ pub struct Restored {
     pub store_id: [u8; 16],
     /// The corruption that was accepted.
     pub warnings: Vec<String>,
+}
+
+/// The result of [`take_over`].
+pub(super) struct TakenOver {
+    store_id: [u8; 16],
+    pub losses: Vec<Loss>,
 }
 
 impl From<StartError> for BackupError {
@@ -82,8 +81,8 @@ pub async fn restore(
     let index = repository.download(selected, &storage, progress).await?;
     let base = selected.base.clone();
     let finish = move || {
-        let warnings = verify(&storage, lost)?;
-        let store_id = adopt(&config, &storage)?;
+        let TakenOver { store_id, losses } = take_over(&config, &storage)?;
+        let warnings = lost.judge(losses.into_iter().map(|loss| loss.description).collect())?;
         save_keys(&config.data, &base)?;
         std::fs::remove_file(restore_marker(&config.data))?;
         sync_directory(&config.data)?;
@@ -116,25 +115,26 @@ fn is_vacant(data: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Checks every checksum of the log itself, and returns the findings that `lost` accepts.
-fn verify(storage: &Store, lost: LostMessages) -> Result<Vec<String>, BackupError> {
+/// Checks every checksum of a downloaded log, and makes it a log of its own.
+///
+/// Verifying a backup calls this too, so any check that can refuse a backup's contents belongs here.
+pub(super) fn take_over(config: &Config, storage: &Store) -> Result<TakenOver, BackupError> {
     let report = millpond_wal::verify(storage)
         .map_err(|error| BackupError::UnusableLog(error.to_string()))?;
-    let describe = |harm: Severity| {
-        let findings = report
-            .findings
-            .iter()
-            .filter(move |finding| finding.harm == harm);
-        findings.map(|finding| format!("{}: {}", finding.file, finding.what))
-    };
-    let worst = describe(report.severity()).next().unwrap_or_default();
-    match (report.severity(), lost) {
-        (Severity::None, _) | (Severity::Bodies, LostMessages::Accept) => {
-            Ok(describe(Severity::Bodies).collect())
+    let mut losses = Vec::new();
+    for finding in report.findings {
+        let description = format!("{}: {}", finding.file, finding.what);
+        match finding.harm {
+            Severity::None => {}
+            Severity::Bodies => losses.push(Loss {
+                file: finding.file,
+                description,
+            }),
+            Severity::State | Severity::Start => return Err(BackupError::UnusableLog(description)),
         }
-        (Severity::Bodies, LostMessages::Refuse) => Err(BackupError::LostMessages(worst)),
-        (Severity::State | Severity::Start, _) => Err(BackupError::UnusableLog(worst)),
     }
+    let store_id = adopt(config, storage)?;
+    Ok(TakenOver { store_id, losses })
 }
 
 /// Replays the log, cuts it off from the original's clients, and returns its new store ID.

@@ -1,5 +1,7 @@
 //! The `[backup]` section of the configuration.
 
+use std::path::Path;
+
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{ConfigError, check_range, values};
@@ -21,7 +23,7 @@ pub struct BackupConfig {
     /// Default: `None`, which prunes nothing.
     #[serde(deserialize_with = "some_ms")]
     pub keep_ms: Option<u64>,
-    /// Whether the continuous backup includes the broker's private keys. Default: false.
+    /// Whether backups include the broker's private keys, also those of `millpond backup create`. Default: false.
     pub with_keys: bool,
     /// The most bytes of deleted log files that running backups keep on the disk. Range: 1 MiB to 1 TiB. Default: 4 GiB.
     #[serde(deserialize_with = "values::bytes")]
@@ -48,6 +50,19 @@ impl BackupConfig {
         }
         check_range("backup.lag_ms", self.lag_ms, 100..=DAY_MS)?;
         check_range("backup.pinned_bytes", self.pinned_bytes, 1 << 20..=1 << 40)
+    }
+
+    /// Checks that the continuous backup would outlive the data directory.
+    pub(crate) fn check_outside(&self, data: &Path) -> Result<(), ConfigError> {
+        let checked = self
+            .location()?
+            .map(|location| location.check_outside(data));
+        checked
+            .unwrap_or(Ok(()))
+            .map_err(|problem| ConfigError::Value {
+                key: "backup.to",
+                problem,
+            })
     }
 
     /// Checks that the environment has what a bucket needs. A directory is created when it is first written.

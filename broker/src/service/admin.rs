@@ -153,6 +153,7 @@ impl<'a> AdminSession<'a> {
         let resolving = async {
             if let AdminRequest::Call(call) = &mut request {
                 rights::pin_schedule(self.context, self.caller, call).await?;
+                Box::pin(backup::add_configured_keys(self.context, self.caller, call)).await;
             }
             self.authorize(&request, &mut audit).await?;
             let limits = self.caller.limits().filter(|_| request.spans_topics());

@@ -21,7 +21,9 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::spawn_blocking;
 
 use super::Context;
+use super::auth::Caller;
 use super::cluster::Cluster;
+use super::rights::{self, Need};
 use crate::backup::{KEY_FILES, random_id};
 use crate::cluster_state::Serving;
 use crate::runner::thread::ControlMessage;
@@ -40,6 +42,8 @@ const YIELDING_BYTES_PER_S: f64 = (32 << 20) as f64;
 
 /// The open captures of a broker.
 pub struct Captures {
+    /// The setting `backup.with_keys`.
+    pub with_keys: bool,
     open: Mutex<Vec<OpenCapture>>,
     opened: Notify,
     /// The time of a client's last read, and the load that publishers had caused by then.
@@ -56,6 +60,7 @@ struct OpenCapture {
 impl Captures {
     pub fn new() -> Self {
         Self {
+            with_keys: false,
             open: Mutex::default(),
             opened: Notify::new(),
             last_read: Mutex::new((Instant::now(), 0)),
@@ -89,6 +94,17 @@ pub(super) fn handles(call: &Call) -> bool {
         call,
         Call::BeginBackup(_) | Call::ReadBackup(_) | Call::EndBackup(_)
     )
+}
+
+/// Makes a client's backup include the private keys, if `backup.with_keys` is set and the caller could ask for them.
+pub(super) async fn add_configured_keys(context: &Context, caller: &Caller, call: &mut Call) {
+    if let Call::BeginBackup(call) = call
+        && context.captures.with_keys
+    {
+        call.with_keys |= rights::check(context, caller, Need::Unlimited)
+            .await
+            .is_ok();
+    }
 }
 
 /// Carries out a client's call, and returns the encoded reply.

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
@@ -12,11 +12,12 @@ use indicatif::ProgressBar;
 use millpond_broker::backup::{
     Backup, BackupError, Keep, Location, Moment, Repository, Source, Trust, Uploader,
 };
-use millpond_broker::broker::{LostMessages, restore};
+use millpond_broker::broker::{LostMessages, restore, verify_backups};
 use millpond_client::{Client, Error};
 use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use parking_lot::Mutex;
+use rustix::fs::{Access, access};
 use serde_json::{Value, json};
 
 use crate::admin::confirm::{self, ConfirmArgs};
@@ -49,6 +50,9 @@ pub enum BackupCommand {
         /// Include the private keys of the broker's CA and of SQS key pairs, so that clients trust a restored broker.
         #[arg(long)]
         with_keys: bool,
+        /// Leave the private keys out, even if the broker has `backup.with_keys` set.
+        #[arg(long, conflicts_with = "with_keys")]
+        without_keys: bool,
     },
     /// List backups, oldest first.
     List {
@@ -58,19 +62,15 @@ pub enum BackupCommand {
         #[arg(short = 'n', long, value_name = "N")]
         count: Option<usize>,
     },
-    /// Download every object that the backups need, and check it.
-    Verify {
-        #[command(flatten)]
-        from: FromArgs,
-        /// Verify only the backup with this number.
-        #[arg(long, value_name = "NUMBER")]
-        backup: Option<u64>,
-    },
+    /// Check that the backups can be restored.
+    ///
+    /// It downloads every object, and runs the checks of a restore in a temporary directory.
+    Verify(VerifyArgs),
     /// Delete old backups, and the data that no other backup needs.
     Prune {
         #[command(flatten)]
         from: FromArgs,
-        /// The number of backups to keep, or how far back every moment must stay restorable, such as 7d.
+        /// The number of backups to keep, or how far back from the newest every moment must stay restorable, such as 7d.
         #[arg(long, value_name = "N|DURATION", value_parser = parse_keep)]
         keep: Keep,
         /// Only count the backups that would be deleted.
@@ -93,6 +93,24 @@ pub struct FromArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct VerifyArgs {
+    #[command(flatten)]
+    from: FromArgs,
+    /// Verify only the backup with this number.
+    #[arg(long, value_name = "NUMBER")]
+    backup: Option<u64>,
+    /// The directory for temporary files [default: $TMPDIR, or the first of /var/tmp, /tmp and --data that is writable].
+    #[arg(long, value_name = "DIR")]
+    scratch: Option<PathBuf>,
+    /// Only warn of messages that were corrupt on the broker's disk when they were backed up.
+    #[arg(long)]
+    accept_loss: bool,
+    /// Check only the objects. This needs no temporary files, but does not show that a restore succeeds.
+    #[arg(long, conflicts_with_all = ["scratch", "accept_loss"])]
+    objects_only: bool,
+}
+
+#[derive(Debug, Args)]
 pub struct RestoreArgs {
     #[command(flatten)]
     from: FromArgs,
@@ -110,6 +128,15 @@ pub struct RestoreArgs {
     accept_loss: bool,
 }
 
+/// The choice of whether a backup has the private keys.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Keys {
+    With,
+    Without,
+    /// The broker's `backup.with_keys` decides.
+    AsConfigured,
+}
+
 /// Runs a backup command. A stop signal cancels it, which leaves nothing that the next run cannot deal with.
 pub async fn run(command: BackupCommand, global: &GlobalArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
@@ -122,11 +149,20 @@ pub async fn run(command: BackupCommand, global: &GlobalArgs) -> Result<(), Fail
 async fn dispatch(command: BackupCommand, global: &GlobalArgs) -> Result<(), Failure> {
     let format = global.output;
     match command {
-        BackupCommand::Create { to, with_keys } => {
-            Box::pin(create(&location("--to", &to)?, with_keys, global)).await
+        BackupCommand::Create {
+            to,
+            with_keys,
+            without_keys,
+        } => {
+            let keys = match (with_keys, without_keys) {
+                (true, _) => Keys::With,
+                (_, true) => Keys::Without,
+                _ => Keys::AsConfigured,
+            };
+            Box::pin(create(&location("--to", &to)?, keys, global)).await
         }
         BackupCommand::List { from, count } => list(&from.open()?, count, format).await,
-        BackupCommand::Verify { from, backup } => verify(&from.open()?, backup, format).await,
+        BackupCommand::Verify(args) => Box::pin(verify(args, global)).await,
         BackupCommand::Prune {
             from,
             keep,
@@ -147,22 +183,23 @@ async fn dispatch(command: BackupCommand, global: &GlobalArgs) -> Result<(), Fai
             if !old.is_empty() && confirm.asks(format) {
                 confirm::ask(&format!("Delete the oldest {counts}?")).await?;
             }
-            prune(&repository, &kept, format).await
+            Box::pin(prune(&repository, &kept, format)).await
         }
         BackupCommand::Restore(args) => Box::pin(run_restore(args, global)).await,
     }
 }
 
-async fn create(location: &Location, with_keys: bool, global: &GlobalArgs) -> Result<(), Failure> {
+async fn create(location: &Location, keys: Keys, global: &GlobalArgs) -> Result<(), Failure> {
     let repository = Repository::create(location)?;
     let client = connect::connect(global).await?;
     let failure = RefCell::new(None);
     let remote = Remote {
         client: &client,
+        keys,
         failure: &failure,
     };
     let meter = Meter::new(global.output, "backing up", size::format);
-    let uploader = Uploader::new(&repository, remote).with_keys(with_keys);
+    let uploader = Uploader::new(&repository, remote).with_keys(keys == Keys::With);
     let created = uploader
         .create(Trust::Listing, &|done, total| meter.set(done, total))
         .await;
@@ -176,14 +213,20 @@ async fn create(location: &Location, with_keys: bool, global: &GlobalArgs) -> Re
         output::warn(global.output, warning);
     }
     let backup = &created.backup;
+    if created.follows_keys && !backup.has_keys() && keys == Keys::AsConfigured {
+        let text = "this backup has no private keys, unlike the one before it; to include them, pass --with-keys with a token \
+                    that has neither an expiry nor a publish rate";
+        output::warn(global.output, text);
+    }
     if global.output == Format::Json {
         let mut json = to_json(backup);
         json["uploaded_bytes"] = created.uploaded_bytes.into();
         return output::json(&json);
     }
     output::line(format!(
-        "created backup {} as of {}: {}, of which {} was uploaded",
+        "created backup {} {} private keys as of {}: {}, of which {} was uploaded",
         backup.number,
+        if backup.has_keys() { "with" } else { "without" },
         timestamp::rfc3339(backup.time),
         size::format(backup.bytes()),
         size::format(created.uploaded_bytes)
@@ -235,17 +278,31 @@ async fn list(
     problems(count)
 }
 
-async fn verify(repository: &Repository, only: Option<u64>, format: Format) -> Result<(), Failure> {
+async fn verify(args: VerifyArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let format = global.output;
+    let repository = args.from.open()?;
     let meter = Meter::new(format, "verifying", size::format);
-    let verified = repository
-        .verify(only, &|done, total| meter.set(done, total))
-        .await?;
+    let progress = |done, total| meter.set(done, total);
+    let verified = match args.objects_only {
+        true => repository.verify(args.backup, &progress).await?,
+        false => {
+            let scratch = args
+                .scratch
+                .unwrap_or_else(|| default_scratch(global.data.as_deref()));
+            let lost = lost_messages(args.accept_loss);
+            verify_backups((&repository, args.backup), &scratch, lost, &progress).await?
+        }
+    };
     drop(meter);
+    for warning in &verified.warnings {
+        output::warn(format, warning);
+    }
     if format == Format::Json {
         output::json(&json!({
             "backups": verified.backups,
             "objects": verified.objects,
             "bytes": verified.bytes,
+            "restored": verified.restored,
             "problem_count": verified.problem_count,
             "problems": verified.problems,
         }))?;
@@ -256,6 +313,7 @@ async fn verify(repository: &Repository, only: Option<u64>, format: Format) -> R
                 "intact objects",
                 format!("{} ({})", verified.objects, size::format(verified.bytes)),
             ),
+            ("test restores", verified.restored.to_string()),
             ("problems", verified.problem_count.to_string()),
         ])?;
         verified.problems.iter().try_for_each(output::line)?;
@@ -297,10 +355,7 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
     let repository = args.from.open()?;
     let moment = args.at.map(Moment::At).or(args.backup.map(Moment::Backup));
     let selected = repository.select(moment.unwrap_or(Moment::Newest)).await?;
-    let lost = match args.accept_loss {
-        true => LostMessages::Accept,
-        false => LostMessages::Refuse,
-    };
+    let lost = lost_messages(args.accept_loss);
     let meter = Meter::new(global.output, "restoring and verifying", size::format);
     let restored = restore(builder, (&repository, &selected), lost, &|done, total| {
         meter.set(done, total)
@@ -338,6 +393,7 @@ async fn run_restore(args: RestoreArgs, global: &GlobalArgs) -> Result<(), Failu
 /// A broker at the other end of a connection.
 struct Remote<'a> {
     client: &'a Client,
+    keys: Keys,
     /// The last error in the client's own terms, which decide the exit code.
     failure: &'a RefCell<Option<Error>>,
 }
@@ -353,7 +409,11 @@ impl Remote<'_> {
 impl Source for Remote<'_> {
     async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {
         let plan = self.client.begin_backup(&call).await;
-        plan.map_err(|error| self.failed(error))
+        let mut plan = plan.map_err(|error| self.failed(error))?;
+        if self.keys == Keys::Without {
+            plan.keys.clear();
+        }
+        Ok(plan)
     }
 
     async fn read(&self, call: ReadBackup) -> Result<BackupBytes, WireError> {
@@ -417,6 +477,25 @@ fn location(flag: &str, url: &str) -> Result<Location, Failure> {
         .map_err(|problem| Failure::Conflict(format!("{flag} {problem}")))
 }
 
+/// Returns the directory for large temporary files. `/tmp` is often in memory, and in a container with a read-only root
+/// only the data directory is writable.
+fn default_scratch(data: Option<&Path>) -> PathBuf {
+    if let Some(path) = std::env::var_os("TMPDIR").filter(|path| !path.is_empty()) {
+        return path.into();
+    }
+    let usual = ["/var/tmp", "/tmp"].map(Path::new);
+    let mut choices = usual.into_iter().chain(data);
+    let writable = choices.find(|path| access(*path, Access::WRITE_OK).is_ok());
+    writable.unwrap_or(usual[0]).to_owned()
+}
+
+fn lost_messages(is_accepted: bool) -> LostMessages {
+    match is_accepted {
+        true => LostMessages::Accept,
+        false => LostMessages::Refuse,
+    }
+}
+
 fn problems(count: usize) -> Result<(), Failure> {
     match count {
         0 => Ok(()),
@@ -457,11 +536,7 @@ fn parse_keep(text: &str) -> Result<Keep, String> {
         Err(_) => duration::parse(text)
             .ok()
             .filter(|period| !period.is_zero())
-            .map(|period| {
-                let since_us = i128::from(jiff::Timestamp::now().as_microsecond())
-                    - period.as_micros().cast_signed();
-                Keep::Since(Timestamp(since_us.try_into().unwrap_or(0)))
-            }),
+            .map(Keep::Period),
     };
     keep.ok_or_else(|| "expected a number of backups from 1, or a duration such as 7d".to_owned())
 }

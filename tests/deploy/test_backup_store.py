@@ -1,0 +1,214 @@
+"""Backs up to stores that refuse, hang, lack a feature or stand behind a proxy."""
+
+import base64
+import hashlib
+import json
+import os
+import ssl
+import subprocess
+import threading
+
+import pytest
+
+from fake_store import HANG, FakeStore, Response, error
+from harness import wait_until
+from programs import run
+
+BINARY = os.environ["MILLPOND_BINARY"]
+URL = "s3://bucket/p"
+
+
+@pytest.fixture
+def store(monkeypatch):
+    with FakeStore() as server:
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
+        monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
+        threading.Thread(target=server.serve_forever, args=[0.05]).start()
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def running(broker):
+    broker.start()
+    broker.cli("topic", "create", "orders")
+    return broker
+
+
+def create(broker):
+    return broker.cli("backup", "create", "--to", URL)["number"]
+
+
+def refusal(broker, *args):
+    """Runs a backup command that must fail for good, and returns its error."""
+    done = broker.run("backup", *(args or ("create", "--to", URL)))
+    assert done.returncode == 1, done.stdout + done.stderr
+    return done.stderr
+
+
+def script(store, part_of_key, responses):
+    """Gives these responses to the next uploads whose key has this part, and returns the list as it shrinks."""
+
+    def intercept(request):
+        is_next = request.method == "PUT" and part_of_key in request.key and responses
+        return responses.pop(0) if is_next else None
+
+    store.intercept = intercept
+    return responses
+
+
+def add_unneeded_piece(store):
+    name = f"p/data/{0:032x}/{0:012x}-{1:012x}-{0:032x}"
+    store.objects[name] = b"x"
+    return name
+
+
+def test_errors_that_ask_for_another_attempt_get_one(store, running):
+    for part_of_key, responses in [
+        ("data/", [error(400, "RequestTimeout"), error(400, "BadDigest")]),
+        ("latest", [error(409, "OperationAborted"), error(503, "SlowDown")]),
+        ("backups/", [error(409, "ConditionalRequestConflict")]),
+    ]:
+        left = script(store, part_of_key, responses)
+        create(running)
+        assert left == []
+    assert running.cli("backup", "verify", "--from", URL)["backups"] == 3
+
+
+def test_an_upload_that_hangs_is_repeated(store, running):
+    # The library would repeat no conditional write after a timeout.
+    left = script(store, "backups/", [HANG])
+    assert (create(running), left) == (1, [])
+
+
+def test_a_missing_feature_is_named_with_its_remedy_and_not_asked_for_again(store, running, monkeypatch):
+    store.intercept = lambda request: error(501, "NotImplemented") if "If-None-Match" in request.headers else None
+    assert "AWS_CONDITIONAL_PUT=disabled" in refusal(running)
+    assert sum("If-None-Match" in request.headers for request in store.requests) == 1
+    monkeypatch.setenv("AWS_CONDITIONAL_PUT", "disabled")
+    assert [create(running), create(running)] == [1, 2]
+
+    store.intercept = lambda request: error(501, "NotImplemented") if request.method == "POST" else None
+    assert "AWS_DISABLE_BULK_DELETE=true" in refusal(running, "prune", "--from", URL, "--keep", "1")
+    monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
+    assert running.cli("backup", "prune", "--from", URL, "--keep", "1")["removed_backups"] == 1
+
+
+def test_a_redirect_is_not_followed(store, running):
+    headers = [("Location", f"{store.url}/elsewhere"), ("x-amz-bucket-region", "eu-west-1")]
+    store.intercept = lambda _: error(307, "TemporaryRedirect", *headers)
+    assert "set AWS_REGION=eu-west-1" in refusal(running)
+    assert len(store.requests) == 1
+
+
+def test_checksums_and_encryption_are_passed_on(store, running, monkeypatch):
+    def require_checksum(request):
+        digest = base64.b64encode(hashlib.sha256(request.body).digest()).decode()
+        is_refused = request.method == "PUT" and request.headers["x-amz-checksum-sha256"] != digest
+        return error(400, "InvalidRequest") if is_refused else None
+
+    store.intercept = require_checksum
+    assert "AWS_CHECKSUM_ALGORITHM=sha256" in refusal(running)
+    monkeypatch.setenv("AWS_CHECKSUM_ALGORITHM", "SHA256")
+    monkeypatch.setenv("AWS_SSE_KMS_KEY_ID", "alias/queue")
+    assert "needs AWS_SERVER_SIDE_ENCRYPTION=aws:kms" in refusal(running)
+    monkeypatch.setenv("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms")
+    store.requests.clear()
+    create(running)
+    names = ["x-amz-server-side-encryption", "x-amz-server-side-encryption-aws-kms-key-id"]
+    uploads = [request.headers for request in store.requests if request.method == "PUT"]
+    assert {tuple(headers[name] for name in names) for headers in uploads} == {("aws:kms", "alias/queue")}
+
+
+def test_a_store_may_present_the_self_signed_certificate_that_is_trusted(store, running, tmp_path, monkeypatch):
+    request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -out cert.pem -subj /CN=s3"
+    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:TRUE"]
+    run("openssl", *request.split(), *extensions, cwd=tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
+    store.socket = tls.wrap_socket(store.socket, server_side=True)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", store.url.replace("http", "https"))
+    assert "set AWS_CA_BUNDLE" in refusal(running)
+    monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "cert.pem"))
+    assert create(running) == 1
+    assert len({request.client_port for request in store.requests}) < len(store.requests) / 2, "connections are reused"
+
+
+def test_a_proxy_carries_requests_to_the_store_but_not_those_for_credentials(store, running, tmp_path, monkeypatch):
+    keys = {"AccessKeyId": "pod", "SecretAccessKey": "test", "Token": "test", "Expiration": "2999-01-01T00:00:00Z"}
+    store.intercept = lambda request: Response(200, json.dumps(keys)) if request.key == "/credentials" else None
+    (tmp_path / "token").write_text("test")
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{store.url}/credentials")
+    monkeypatch.setenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", str(tmp_path / "token"))
+    # The server is its own proxy. Only a request to a proxy has the whole URL as its target.
+    monkeypatch.setenv("http_proxy", store.url)
+    create(running)
+    assert [request.target for request in store.requests if request.target.startswith("/")] == ["/credentials"]
+
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    store.requests.clear()
+    create(running)
+    assert {request.target[0] for request in store.requests} == {"/"}
+
+
+def test_a_prune_that_fails_or_is_killed_holds_up_no_backup(store, running):
+    prune = ["prune", "--from", URL, "--keep", "1"]
+    assert [create(running), create(running)] == [1, 2]
+    piece = add_unneeded_piece(store)
+    store.intercept = lambda request: error(403, "AccessDenied") if request.method == "POST" else None
+    assert "AccessDenied" in refusal(running, *prune)
+    assert create(running) == 3
+
+    store.intercept = lambda request: HANG if piece.encode() in request.body else None
+    with subprocess.Popen([BINARY, "backup", *prune], stdin=subprocess.DEVNULL) as pruner:
+        try:
+            wait_until(lambda: any(piece.encode() in request.body for request in store.requests), 120)
+        finally:
+            pruner.kill()
+    assert create(running) == 4
+    store.intercept = lambda _: None
+    running.cli("backup", *prune)
+    assert piece not in store.objects
+    assert running.cli("backup", "verify", "--from", URL)["backups"] == 1
+
+
+def test_a_continuous_backup_goes_on_while_its_prune_hangs(store, broker):
+    settings = f'backup.to = "{URL}"\nbackup.lag_ms = "100ms"\nbackup.keep_ms = "1s"\n'
+    broker.config.write_text(broker.config.read_text() + settings)
+    hanging, released = threading.Event(), threading.Event()
+
+    def hold_back_deletion(request):
+        if request.method == "POST" and b"p/backups/" in request.body:
+            hanging.set()
+            released.wait()
+
+    def backups_after_a_change():
+        broker.cli("send", "orders", "a")
+        return sum(key.startswith("p/backups/") for key in store.objects.copy())
+
+    store.intercept = hold_back_deletion
+    broker.start()
+    try:
+        broker.cli("topic", "create", "orders")
+        wait_until(lambda: backups_after_a_change() and hanging.is_set(), 120)
+        before = backups_after_a_change()
+        wait_until(lambda: backups_after_a_change() > before + 1, 100)
+    finally:
+        released.set()
+
+
+def test_a_directory_needs_no_hard_links(running, tmp_path):
+    url = f"file://{tmp_path}/backups"
+
+    def create_despite(*faults):
+        command = ["strace", "-f", "-o", os.devnull, *(f"--inject={fault}" for fault in faults)]
+        command += [BINARY, "backup", "create", "--to", url]
+        return subprocess.run(command, env=running.env(), capture_output=True, text=True)
+
+    assert "refuses both a hard link" in create_despite("linkat:error=EPERM", "renameat2:error=EINVAL").stderr
+    assert create_despite("linkat:error=EPERM").returncode == 0
+    assert running.cli("backup", "verify", "--from", url)["backups"] == 1

@@ -131,6 +131,14 @@ impl<S: Storage> Log<S> {
 impl<S: Storage> Import<S> {
     /// Begins to receive the copy that `description` lists, and deletes what is left of an earlier attempt.
     pub fn begin(storage: S, description: &[u8]) -> io::Result<Import<S>> {
+        let import = Import::resume(storage, description)?;
+        import.staging.clear()?;
+        Ok(import)
+    }
+
+    /// Like [`begin`](Self::begin), but keeps the staged files. Before it verifies the copy, the caller must delete
+    /// those that are not part of it, through [`Staging`].
+    pub fn resume(storage: S, description: &[u8]) -> io::Result<Import<S>> {
         let state: State = postcard::from_bytes(description).map_err(io::Error::other)?;
         let staging = Staging(storage);
         staging.recover()?;
@@ -180,7 +188,7 @@ impl<S: Storage> Import<S> {
 
     /// Deletes the received files.
     pub fn discard(self) -> io::Result<()> {
-        self.staging.recover()
+        self.staging.clear()
     }
 }
 

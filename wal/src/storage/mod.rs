@@ -22,6 +22,7 @@ pub(crate) mod staging;
 mod sys;
 
 pub use real::{DataDirError, DirFile, DirStorage, Mapping, try_fallocate};
+pub use staging::Staging;
 pub use sys::Map;
 
 // Names from version 0.1.0.

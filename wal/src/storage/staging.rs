@@ -1,7 +1,8 @@
 //! A second set of files within the log's directory, which can replace the log's own in one crash-safe step.
 //!
-//! Staged files have a name prefix. [`Staging::commit`] creates a marker file and then renames them all. If the
-//! process dies in between, [`Staging::recover`] finishes the renaming; without a marker it deletes the staged files.
+//! Staged files have a name prefix. A commit creates a marker file and then renames them all. If the process dies in
+//! between, the next startup finishes the renaming. Without a marker the staged files stay, so that the transfer that
+//! wrote them can continue. Their owner deletes them with [`Staging::clear`].
 
 use std::io;
 
@@ -12,27 +13,31 @@ const MARKER: &str = "incoming.complete";
 
 /// A view of the staged files of a storage, under their final names.
 #[derive(Clone)]
-pub(crate) struct Staging<S>(pub S);
+pub struct Staging<S>(pub S);
 
 impl<S: Storage> Staging<S> {
     /// Moves the staged files into place. They must have been synced.
-    pub fn commit(&self) -> io::Result<()> {
+    pub(crate) fn commit(&self) -> io::Result<()> {
         self.0.sync_dir()?;
         self.0.create(MARKER)?;
         self.0.sync_dir()?;
         self.move_into_place()
     }
 
-    /// Finishes an interrupted commit, or deletes files that were staged but not committed.
-    pub fn recover(&self) -> io::Result<()> {
-        let names = self.0.list()?;
-        if names.iter().any(|name| name == MARKER) {
-            // The marker may so far exist only in the page cache.
-            self.0.sync_dir()?;
-            return self.move_into_place();
+    /// Finishes an interrupted commit, if there is one.
+    pub(crate) fn recover(&self) -> io::Result<()> {
+        if !self.0.list()?.iter().any(|name| name == MARKER) {
+            return Ok(());
         }
-        let mut staged = names.iter().filter(|name| name.starts_with(PREFIX));
-        staged.try_for_each(|name| self.0.remove(name))
+        // The marker may so far exist only in the page cache.
+        self.0.sync_dir()?;
+        self.move_into_place()
+    }
+
+    /// Deletes the files that were staged but not committed.
+    pub fn clear(&self) -> io::Result<()> {
+        self.recover()?;
+        self.list()?.iter().try_for_each(|name| self.remove(name))
     }
 
     fn move_into_place(&self) -> io::Result<()> {

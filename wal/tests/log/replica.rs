@@ -195,6 +195,25 @@ fn after_a_crash_at_any_point_a_replica_has_its_old_log_or_the_whole_copy() {
 }
 
 #[test]
+fn staged_files_outlast_a_startup_and_can_then_be_installed() {
+    let mut sender = new_replica(&SimStorage::new(5));
+    append(&mut sender, 2, 3);
+    apply(&mut sender, 3);
+    snapshot(&mut sender);
+    let storage = SimStorage::new(6);
+    drop(new_replica(&storage));
+    drop(stage(&sender, &storage).unwrap());
+
+    let mut log = open(&storage);
+    let description = sender.export().unwrap().unwrap().description;
+    let import = Import::resume(storage.clone(), &description).unwrap();
+    assert_eq!(import.verify().unwrap().findings, []);
+    log.install(import, Vec::new(), |_| true, |_, _| ())
+        .unwrap();
+    assert_terms(&log, &[2; 3]);
+}
+
+#[test]
 fn a_copy_of_a_corrupt_log_fails_its_verification() {
     let mut sender = new_replica(&SimStorage::new(5));
     append(&mut sender, 1, 3);

@@ -16,6 +16,7 @@
 //! | `membership` | invites, promotes and removes members |
 //! | `monitor` | publishes routing and health, and purges the log |
 //! | `progress` | remembers how far each member's log reaches, to recognize an old copy of one |
+//! | `install` | receives and installs the leader's copies of its log |
 //! | `repair` | replaces a corrupt log with a copy from another member |
 //! | `scrub` | looks for corruption in the background |
 //! | `upgrade` | raises the feature level after a rolling upgrade |
@@ -29,6 +30,7 @@
 //! Only this module names openraft, and none of its types reaches the disk or the network.
 
 mod admission;
+mod install;
 mod invitation;
 mod leadership;
 mod membership;

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use millpond_wal::LogIndex;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
-use openraft::{Snapshot, SnapshotMeta};
 use parking_lot::Mutex;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::task::JoinSet;
@@ -17,13 +16,12 @@ use tokio::time::timeout;
 
 use super::admission::{Slot, Slots};
 use super::node::{Node, VERSION};
-use super::peer::copy::{self, CorruptCopy};
-use super::peer::messages::{Append, AppendResult, Ballot, CopyHeader, Reply, Request};
+use super::peer::messages::{Append, AppendResult, Ballot, Reply, Request};
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
-use super::raft::{LogCopy, convert};
-use super::{membership, repair, seeds};
+use super::raft::convert;
+use super::{install, membership, repair, seeds};
 use crate::runner::replica::ReplicaRequest;
-use crate::shard::member::{EntryId, MemberError, Vote};
+use crate::shard::member::{EntryId, MemberError};
 use crate::shard::replica::Entry;
 
 /// The time limit for a handshake.
@@ -171,7 +169,7 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
                 .map_err(io::Error::other)?;
             Ok(Reply::Done)
         }
-        Request::Copy(vote, header) => install_copy(node, vote, header, recv).await,
+        Request::Copy(vote, header) => install::install_copy(node, vote, header, recv).await,
         Request::Reclaim(requests) => {
             node.context.send(ReplicaRequest::Reclaim(requests)).await;
             Ok(Reply::Done)
@@ -316,38 +314,4 @@ fn was_removed(node: &Node, ballot: &Ballot) -> bool {
         .clone();
     committed.get_node(&ballot.vote.candidate).is_none()
         && committed.log_id().map(|id| id.index) > ballot.last.map(|id| id.index.0)
-}
-
-async fn install_copy(
-    node: &Node,
-    vote: Vote,
-    header: CopyHeader,
-    recv: &mut RecvStream,
-) -> io::Result<Reply> {
-    let receiving = node.receiving_copy.clone().lock_owned().await;
-    let bytes: u64 = header.file_bytes.iter().sum();
-    tracing::info!(
-        index = header.last.index.0,
-        bytes,
-        "receiving a copy of the leader's log"
-    );
-    let received = match copy::receive(node.storage.clone(), &header, recv, receiving).await {
-        Err(error) if CorruptCopy::is(&error) => return Ok(Reply::CorruptCopy(error.to_string())),
-        received => received
-            .inspect_err(|error| tracing::warn!(%error, "the copy could not be received"))?,
-    };
-    let snapshot = Snapshot {
-        meta: SnapshotMeta {
-            last_log_id: Some(convert::log_id(header.last)),
-            last_membership: convert::stored_membership(Some(header.membership))?,
-        },
-        snapshot: LogCopy::Received(received),
-    };
-    let response = node
-        .raft
-        .install_full_snapshot(convert::raft_vote(vote), snapshot)
-        .await;
-    Ok(Reply::Installed(convert::vote(
-        response.map_err(io::Error::other)?.vote,
-    )))
 }

@@ -5,6 +5,7 @@
 
 mod context;
 pub mod convert;
+mod copy;
 mod log_store;
 mod network;
 mod state_machine;

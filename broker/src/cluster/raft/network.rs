@@ -13,8 +13,7 @@ use openraft::raft::{
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
-use super::{Context, LogCopy, Types, convert};
-use crate::cluster::peer::copy;
+use super::{Context, LogCopy, Types, convert, copy};
 use crate::cluster::peer::messages::{Append, AppendResult, Ballot, Reply, Request};
 use crate::cluster::peer::transport::Lane;
 use crate::runner::replica::ReplicaRequest;
@@ -22,8 +21,6 @@ use crate::shard::member::{Addresses, MemberError, MemberId};
 
 /// The time limit for a request with entries. Raft itself limits heartbeats and votes.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay before a failed copy is sent again. Each attempt may read the whole log.
-const COPY_RETRY: Duration = Duration::from_secs(1);
 
 /// Creates a [`Peer`] for each of Raft's tasks. They share the transport's connections.
 pub struct Network(pub Arc<Context>);
@@ -173,32 +170,6 @@ impl Peer {
             }
         })
     }
-
-    async fn send_copy(
-        &self,
-        vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, LogCopy>,
-    ) -> io::Result<VoteOf<Types>> {
-        let (header, export) = convert::outgoing_copy(snapshot)?;
-        let index = header.last.index.0;
-        self.context
-            .update_peer(self.id, |peer| peer.copy_index = Some(index));
-        let request = Request::Copy(convert::vote(vote), header);
-        let streams = self
-            .context
-            .transport
-            .open(self.id, &self.address, Lane::Copy)
-            .await?;
-        match copy::push(streams, &request, export).await? {
-            Reply::Installed(vote) => Ok(convert::raft_vote(vote)),
-            Reply::CorruptCopy(cause) => {
-                // The fault may be in the receiver's disk, so this member checks its own before it believes that.
-                self.context.scrub_now.notify_one();
-                Err(io::Error::other(cause))
-            }
-            other => Err(other.into_error()),
-        }
-    }
 }
 
 impl RaftNetworkV2<Types> for Peer {
@@ -241,14 +212,7 @@ impl RaftNetworkV2<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sending = async {
-            let sent = self.send_copy(vote, snapshot).await;
-            if let Err(error) = &sent {
-                tracing::warn!(member = %self.id, %error, "a copy of the log could not be sent");
-                tokio::time::sleep(COPY_RETRY).await;
-            }
-            sent
-        };
+        let sending = copy::send(&self.context, (self.id, &self.address), vote, snapshot);
         tokio::select! {
             vote = sending => Ok(SnapshotResponse::new(vote.map_err(unreachable)?)),
             closed = cancel => Err(closed.into()),

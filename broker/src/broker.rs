@@ -39,7 +39,7 @@ pub use self::verifying::verify_backups;
 pub use crate::backup::LostMessages;
 use crate::bodies::Bodies;
 use crate::clock::{self, SystemClock, save_anchor};
-use crate::cluster::{Member, MemberParts};
+use crate::cluster::{CopyReceiver, Member, MemberParts};
 use crate::cluster_state::Serving;
 #[doc(hidden)]
 pub use crate::compat::broker_aliases::*;
@@ -189,8 +189,9 @@ impl Broker {
             }
         };
         member::check_settings(&config, &cluster, &storage)?;
-        let (mut shard, recovered) =
-            Box::pin(opening::open_shard(&config, &cluster, &storage, &clock)).await?;
+        let copies = CopyReceiver::new(storage.clone(), health.copy.clone());
+        let opening = opening::open_shard(&config, &cluster, (&storage, &copies), &clock);
+        let (mut shard, recovered) = Box::pin(opening).await?;
         save_first_anchor(&config.data, &shard.anchor())?;
         metrics.recovered(started_at.elapsed());
         startup_log::recovery(&recovered, started_at.elapsed());
@@ -245,7 +246,7 @@ impl Broker {
         if let Some((recovered, socket)) = prepared {
             let parts = MemberParts {
                 recovered,
-                storage,
+                copies,
                 shard: thread.handle.clone(),
                 status: thread.replica_status.clone(),
                 socket,

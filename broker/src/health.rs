@@ -16,6 +16,7 @@ use crate::bodies::Cache;
 use crate::clock;
 use crate::cluster_state::MemberHealth;
 use crate::config::Config;
+use crate::copy_state::CopyState;
 use crate::disk::{Commits, DiskLevel, DiskMonitor};
 use crate::memory::{MemoryBudget, resident_bytes};
 use crate::metrics::{self, BrokerMetrics, Sample};
@@ -36,6 +37,8 @@ pub struct Health {
     pub metrics: Arc<BrokerMetrics>,
     /// The broker's memory budget.
     pub memory: MemoryBudget,
+    /// The state of the copy of the log that this cluster member needs, if it needs one. It is not ready meanwhile.
+    pub copy: watch::Sender<Option<CopyState>>,
     inner: Arc<HealthState>,
 }
 
@@ -91,6 +94,7 @@ impl Health {
         Ok(Self {
             metrics: Arc::new(BrokerMetrics::new()),
             memory: MemoryBudget::new(&config.memory),
+            copy: watch::Sender::new(None),
             inner: Arc::new(HealthState {
                 started_at,
                 stage: watch::Sender::new(Stage::Recovering),
@@ -116,6 +120,11 @@ impl Health {
             .member
             .get()
             .map(|health| health.borrow().clone())
+    }
+
+    fn copy_warning(&self) -> Option<String> {
+        let state = *self.copy.borrow();
+        state.map(|state| format!("this member {state}"))
     }
 
     /// Returns false for a cluster member that has no leader or is catching up.
@@ -152,6 +161,8 @@ impl Health {
         let stage = *self.inner.stage.borrow();
         status.ready &= stage == Stage::Serving;
         status.remarks.extend(stage.warning());
+        status.ready &= self.copy.borrow().is_none();
+        status.remarks.extend(self.copy_warning());
         if let Some(member) = self.member() {
             status.ready &= member.not_ready.is_none();
             status
@@ -169,7 +180,7 @@ impl Health {
     pub(crate) async fn readiness(&self) -> Result<(), Vec<String>> {
         let stage = *self.inner.stage.borrow();
         if let Some(warning) = stage.warning() {
-            return Err(vec![warning]);
+            return Err(vec![self.copy_warning().unwrap_or(warning)]);
         }
         let mut reasons = match self.inner.shard.get() {
             Some((shard, _)) => shard
@@ -178,6 +189,7 @@ impl Health {
                 .unwrap_or_else(|stopped| vec![stopped.to_string()]),
             None => Vec::new(),
         };
+        reasons.extend(self.copy_warning());
         reasons.extend(self.member().and_then(|member| member.not_ready));
         if self.inner.disk.level() >= DiskLevel::ReserveGone {
             reasons.extend(self.inner.disk.level().warning());

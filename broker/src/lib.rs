@@ -21,6 +21,7 @@ mod cluster_state;
 mod compat;
 #[warn(missing_docs)]
 pub mod config;
+mod copy_state;
 #[doc(hidden)]
 pub mod disk;
 #[warn(missing_docs)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{Store, shard_options};
 use crate::clock::{SystemClock, load_anchor};
 use crate::cluster::repair::{Repair, repair};
-use crate::cluster::{Recovered as MemberLog, setup};
+use crate::cluster::{CopyReceiver, Recovered as MemberLog, setup};
 use crate::config::{ClusterConfig, Config};
 use crate::shard::member::MemberError;
 use crate::shard::{OpenShardError, Recovered, Shard};
@@ -14,6 +14,8 @@ use crate::start_error::StartError;
 
 /// The delay before a member that cannot start without a copy asks its peers again.
 const REPAIR_RETRY: Duration = Duration::from_secs(2);
+/// The further delay while the last copy on offer does not fit.
+const NO_SPACE_RETRY: Duration = Duration::from_secs(30);
 
 type Opened = (Shard<Store, SystemClock>, Recovered);
 
@@ -21,14 +23,14 @@ type Opened = (Shard<Store, SystemClock>, Recovered);
 pub(super) async fn open_shard(
     config: &Config,
     cluster: &ClusterConfig,
-    storage: &Store,
+    (storage, copies): (&Store, &CopyReceiver),
     clock: &SystemClock,
 ) -> Result<Opened, StartError> {
     let mut last_repair = None;
     loop {
-        let opened = open(config, storage, clock).await?;
+        let mut opened = open(config, storage, clock).await?;
         let cannot_start = match &opened {
-            Ok((shard, _)) => MemberLog::of(shard).is_err(),
+            Ok(opened) => MemberLog::of(&opened.0).is_err() || lacks_snapshot(opened),
             Err(OpenShardError::Member(MemberError::Corrupt(_))) => true,
             Err(OpenShardError::Restore { error, .. }) => {
                 !matches!(error, millpond_queue::RestoreError::Format(_))
@@ -46,16 +48,17 @@ pub(super) async fn open_shard(
                     io::Error::other(text),
                 ));
             }
-            (true, Some(_)) => tokio::time::sleep(REPAIR_RETRY).await,
+            (true, Some(_)) => {
+                tokio::time::sleep(REPAIR_RETRY).await;
+                copies.wait_for_room(NO_SPACE_RETRY).await;
+            }
             (true, None) => {}
             (false, None) if opened.as_ref().is_ok_and(should_be_repaired) => {}
             (false, _) => {
                 let (mut shard, recovered) =
                     opened.map_err(|e| StartError::shard(&config.data, e))?;
                 if last_repair.is_some_and(|repair| repair != Repair::Done) {
-                    shard.set_corrupt(true).map_err(|e| {
-                        StartError::io("write to", &config.data, io::Error::other(e))
-                    })?;
+                    save_corruption(config, &mut shard)?;
                 }
                 if last_repair == Some(Repair::SameEverywhere) {
                     shard.accept_corruption();
@@ -63,10 +66,14 @@ pub(super) async fn open_shard(
                 return Ok((shard, recovered));
             }
         }
+        if let Ok((shard, _)) = &mut opened {
+            // Recovery reports some losses only once, and a restart may interrupt the repair.
+            save_corruption(config, shard)?;
+        }
         drop(opened);
         let log = (storage.clone(), shard_options(config).log);
         let local_ip = cluster.peer_socket(config.listen, None).ip();
-        let repaired = Box::pin(repair(&config.data, log, local_ip)).await;
+        let repaired = Box::pin(repair(&config.data, log, local_ip, copies)).await;
         last_repair = Some(
             repaired
                 .map_err(|e| StartError::io("repair the cluster member in", &config.data, e))?,
@@ -86,6 +93,20 @@ async fn open(
         move || Shard::open_within(storage, clock, anchor.as_deref(), options, table_bytes);
     let opened = tokio::task::spawn_blocking(opening).await;
     opened.map_err(|e| StartError::io("recover", &config.data, io::Error::other(e)))
+}
+
+fn save_corruption(
+    config: &Config,
+    shard: &mut Shard<Store, SystemClock>,
+) -> Result<(), StartError> {
+    let saved = shard.set_corrupt(true);
+    saved.map_err(|e| StartError::io("write to", &config.data, io::Error::other(e)))
+}
+
+/// Returns whether this is a member that has no snapshot for its purged entries. Raft does not start without one.
+fn lacks_snapshot((shard, recovered): &Opened) -> bool {
+    let purged = shard.member_state().and_then(|state| state.purged);
+    purged.is_some_and(|purged| Some(purged.index) > recovered.report.snapshot)
 }
 
 /// Returns whether this is a member that can run, but has lost part of its data or has stopped over corruption.

@@ -1,46 +1,146 @@
-//! Receives and installs the copies of its log that the leader sends.
+//! Receives and installs the copies of its log that the leader sends, and deletes an unfinished one that is no longer
+//! needed.
+//!
+//! One task does this for all connections. So a connection that breaks cancels no verification and loses no bytes.
 
 use std::io;
+use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::{Snapshot, SnapshotMeta};
-use quinn::RecvStream;
+use parking_lot::Mutex;
+use quinn::{RecvStream, SendStream};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 use super::node::Node;
-use super::peer::copy::{self, CorruptCopy};
-use super::peer::messages::{CopyHeader, Reply};
+use super::peer::copy::ReceiveError;
+use super::peer::messages::{CopyOffer, CopyStep, Reply};
+use super::peer::transport;
 use super::raft::{LogCopy, convert};
 use crate::shard::member::Vote;
 
-pub(super) async fn install_copy(
-    node: &Node,
+/// How often the task checks whether an unfinished copy is still needed.
+const TIDY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a leader that speaks version 1 of the protocol waits for the refusal of a copy that does not fit. It sends
+/// the first megabytes unasked with every attempt.
+const REFUSAL_DELAY: Duration = Duration::from_secs(20);
+/// How long the disk's monitor takes to notice that the old log is gone.
+const DISK_NOTICE: Duration = Duration::from_secs(1);
+
+/// The offer that waits for the task. A newer one replaces it.
+#[derive(Default)]
+pub struct Offers {
+    waiting: Mutex<Option<Offered>>,
+    arrived: Notify,
+}
+
+struct Offered {
     vote: Vote,
-    header: CopyHeader,
-    recv: &mut RecvStream,
-) -> io::Result<Reply> {
-    let receiving = node.receiving_copy.clone().lock_owned().await;
-    let bytes: u64 = header.file_bytes.iter().sum();
-    tracing::info!(
-        index = header.last.index.0,
-        bytes,
-        "receiving a copy of the leader's log"
-    );
-    let received = match copy::receive(node.storage.clone(), &header, recv, receiving).await {
-        Err(error) if CorruptCopy::is(&error) => return Ok(Reply::CorruptCopy(error.to_string())),
-        received => received
-            .inspect_err(|error| tracing::warn!(%error, "the copy could not be received"))?,
+    offer: CopyOffer,
+    send: SendStream,
+    recv: RecvStream,
+}
+
+impl Offers {
+    /// Passes a leader's offer and its streams to the task.
+    pub fn submit(&self, vote: Vote, offer: CopyOffer, (send, recv): (SendStream, RecvStream)) {
+        *self.waiting.lock() = Some(Offered {
+            vote,
+            offer,
+            send,
+            recv,
+        });
+        self.arrived.notify_one();
+    }
+}
+
+/// Handles the offers, one at a time.
+pub async fn run(node: Arc<Node>) {
+    let is_corrupt = || node.context.corruption.lock().is_some();
+    // The end of the log at startup or at the last offer, while files may be staged.
+    let mut staged_at = Some(node.context.last_entry());
+    let mut was_corrupt = is_corrupt();
+    loop {
+        let _ = timeout(TIDY_INTERVAL, node.offers.arrived.notified()).await;
+        let offered = node.offers.waiting.lock().take();
+        if let Some(mut offered) = offered {
+            let reply = Box::pin(install_copy(&node, &mut offered)).await;
+            let reply = reply.unwrap_or_else(|error| {
+                tracing::warn!(%error, "the copy could not be received");
+                Reply::Refused(error.to_string())
+            });
+            let _ = transport::write_message(&mut offered.send, &reply, &[]).await;
+            staged_at = Some(node.context.last_entry());
+        }
+        let Some(last) = staged_at else {
+            continue;
+        };
+        // A member whose log grows needs no copy, unless it waits for a repair. Then the files yield only to the log.
+        let has_grown = node.context.last_entry() > last;
+        if !is_corrupt() && (has_grown || was_corrupt) {
+            node.copies.clear().await;
+            node.copies.state.send_replace(None);
+            staged_at = None;
+        } else if has_grown && node.context.status.lock().is_disk_low {
+            node.copies.clear().await;
+        }
+        was_corrupt = is_corrupt();
+    }
+}
+
+async fn install_copy(node: &Node, offered: &mut Offered) -> io::Result<Reply> {
+    let (vote, offer, header) = (offered.vote, &offered.offer, &offered.offer.header);
+    let own_vote = node.context.vote();
+    if own_vote.is_some_and(|own| own.term > vote.term) {
+        let text = "the receiver has seen a newer term";
+        return Ok(Reply::Refused(text.to_owned()));
+    }
+    // The reply to an earlier offer was lost.
+    let applied = node.metrics().last_applied.map(convert::entry_id);
+    if own_vote == Some(vote) && applied == Some(header.last) {
+        return Ok(Reply::Installed(vote));
+    }
+    let plan = node.copies.plan(offer, &mut offered.send).await?;
+    let streams = (&mut offered.send, &mut offered.recv);
+    let received = match node.copies.receive(plan, streams, "the leader's log").await {
+        Ok(received) => received,
+        Err(ReceiveError::NoSpace {
+            needed_bytes,
+            free_bytes,
+        }) if offer.is_resumable() => {
+            return Ok(Reply::Copying(CopyStep::NoSpace {
+                needed_bytes,
+                free_bytes,
+            }));
+        }
+        Err(error @ ReceiveError::NoSpace { .. }) => {
+            node.copies.wait_for_room(REFUSAL_DELAY).await;
+            return Ok(Reply::Refused(error.to_string()));
+        }
+        Err(error @ ReceiveError::Corrupt(_)) => return Ok(Reply::CorruptCopy(error.to_string())),
+        Err(ReceiveError::Io(error)) => return Err(error),
     };
     let snapshot = Snapshot {
         meta: SnapshotMeta {
             last_log_id: Some(convert::log_id(header.last)),
-            last_membership: convert::stored_membership(Some(header.membership))?,
+            last_membership: convert::stored_membership(Some(header.membership.clone()))?,
         },
         snapshot: LogCopy::Received(received),
     };
-    let response = node
+    let installing = node
         .raft
-        .install_full_snapshot(convert::raft_vote(vote), snapshot)
-        .await;
-    Ok(Reply::Installed(convert::vote(
-        response.map_err(io::Error::other)?.vote,
-    )))
+        .install_full_snapshot(convert::raft_vote(vote), snapshot);
+    let own_vote = convert::vote(installing.await.map_err(io::Error::other)?.vote);
+    // If the leader has changed meanwhile, the next one may have the same files.
+    if own_vote == vote {
+        // Files are left if the log already had the copy's last entry.
+        node.copies.clear().await;
+        node.copies.state.send_replace(None);
+        // Once it has the reply, the leader keeps no entries for a member whose disk is low.
+        if node.context.status.lock().is_disk_low {
+            sleep(DISK_NOTICE).await;
+        }
+    }
+    Ok(Reply::Installed(own_vote))
 }

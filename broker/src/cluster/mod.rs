@@ -58,6 +58,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::node::Node;
+pub use self::peer::copy::Receiver as CopyReceiver;
 use self::peer::credentials::Authority;
 use self::peer::transport::Transport;
 pub use self::raft::Recovered;
@@ -83,7 +84,7 @@ pub struct Member {
 /// The parts of a broker that a member works with.
 pub struct MemberParts {
     pub recovered: Recovered,
-    pub storage: Store,
+    pub copies: CopyReceiver,
     pub shard: ShardHandle<Store>,
     pub status: SharedStatus,
     pub socket: UdpSocket,
@@ -105,7 +106,7 @@ impl Member {
             data,
             config,
             (authority, parts.secret),
-            parts.storage,
+            parts.copies,
             context,
         )
         .await?;
@@ -116,6 +117,7 @@ impl Member {
         tasks.spawn(monitor::publish_state(node.clone()));
         tasks.spawn(monitor::reclaim_space(node.clone()));
         tasks.spawn(progress::save_regularly(node.clone()));
+        tasks.spawn(install::run(node.clone()));
         tasks.spawn(scrub::run(node.clone()));
         tasks.spawn(repair::stop_when_allowed(node.clone()));
         Ok(Self { node, tasks })

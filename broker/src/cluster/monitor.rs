@@ -17,6 +17,7 @@ use super::progress;
 use super::raft::Metrics;
 use crate::clock::save_anchor;
 use crate::cluster_state::{MemberHealth, Role};
+use crate::copy_state::CopyState;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{MemberError, MemberId};
 use crate::shard::replica::ReclaimRequest;
@@ -120,10 +121,18 @@ fn keep_entries_after_copies(node: &Node, metrics: &Metrics, too_old: u64) -> u6
     let kept = metrics.membership_config.nodes().filter_map(|(&id, _)| {
         let (peer, confirmed) = (node.context.peer(id), confirmed(metrics, id));
         let copy_index = peer.copy_index?;
+        if confirmed >= copy_index {
+            node.context.update_peer(id, |peer| peer.copy = None);
+        }
         if confirmed >= copy_index.max(too_old) {
             node.context.update_peer(id, |peer| peer.copy_index = None);
         }
-        (node.is_alive(id) && !peer.is_disk_low).then_some(copy_index.max(confirmed))
+        let has_space = match peer.copy {
+            // The disk may be low only until the copy replaces the old log.
+            Some(state) => matches!(state, CopyState::Receiving { .. }),
+            None => !peer.is_disk_low,
+        };
+        (node.is_alive(id) && has_space).then_some(copy_index.max(confirmed))
     });
     kept.fold(too_old, u64::min)
 }

@@ -10,11 +10,13 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::install::Offers;
 use super::invitation::Invitations;
+use super::peer::copy::{Rate, Receiver};
 use super::peer::credentials::Authority;
 use super::raft::{Context, LogStore, Metrics, Network, Raft, StateMachine};
 use super::seeds::ClusterSecret;
-use super::{Store, tunnel};
+use super::tunnel;
 use crate::cluster_state::{MemberHealth, Routing};
 use crate::config::ClusterConfig;
 use crate::shard::member::MemberId;
@@ -30,7 +32,6 @@ pub struct Node {
     pub raft: Raft,
     pub context: Arc<Context>,
     pub data: PathBuf,
-    pub storage: Store,
     pub authority: Authority,
     /// The secret with which a broker may join without an invitation.
     pub secret: Option<ClusterSecret>,
@@ -46,8 +47,11 @@ pub struct Node {
     pub changing_members: tokio::sync::Mutex<()>,
     /// When this member, as the leader, last allowed another to stop for a repair.
     pub repair_permitted_at: Mutex<Option<Instant>>,
-    /// Held while a copy of the leader's log is received and installed.
-    pub receiving_copy: Arc<tokio::sync::Mutex<()>>,
+    /// The copies of its log that the leader offers, and their receiver.
+    pub offers: Offers,
+    pub copies: Receiver,
+    /// Limits the copies that this member sends.
+    pub copy_rate: Arc<Rate>,
     pub tunnels: tunnel::Incoming,
 }
 
@@ -56,17 +60,18 @@ impl Node {
         data: &Path,
         config: &ClusterConfig,
         (authority, secret): (Authority, Option<ClusterSecret>),
-        storage: Store,
+        copies: Receiver,
         context: Arc<Context>,
     ) -> io::Result<Arc<Self>> {
         let raft_config = openraft::Config {
             enable_elect: context.forgotten.lock().is_none(),
             ..raft_config(config.election_timeout_ms)?
         };
+        let copy_rate = Arc::new(Rate::new(config.copy_rate_bytes));
         let raft = Raft::new(
             context.id,
             Arc::new(raft_config),
-            Network(context.clone()),
+            Network(context.clone(), copy_rate.clone()),
             LogStore(context.clone()),
             StateMachine::new(context.clone()),
         );
@@ -74,7 +79,6 @@ impl Node {
             raft: Box::pin(raft).await.map_err(io::Error::other)?,
             context,
             data: data.to_owned(),
-            storage,
             authority,
             secret,
             election_timeout: Duration::from_millis(config.election_timeout_ms),
@@ -89,7 +93,9 @@ impl Node {
             invitations: Mutex::default(),
             changing_members: tokio::sync::Mutex::default(),
             repair_permitted_at: Mutex::default(),
-            receiving_copy: Arc::default(),
+            offers: Offers::default(),
+            copies,
+            copy_rate,
             tunnels: tunnel::Incoming::new(),
         }))
     }

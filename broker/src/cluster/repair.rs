@@ -18,26 +18,28 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millpond_wal::{Log, Options};
+use millpond_wal::{Log, LogIndex, Options, ReadError};
 use openraft::ReadPolicy;
-use quinn::SendStream;
+use quinn::{RecvStream, SendStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::Store;
 use super::leadership::best_successor;
 use super::node::Node;
-use super::peer::copy::{self, Received};
+use super::peer::copy::{self, Activity, ReceiveError, Received, Receiver, Source};
 use super::peer::credentials::Authority;
-use super::peer::messages::{CopyHeader, Reply, Request};
+use super::peer::messages::{CopyHeader, CopyOffer, CopyStep, Reply, Request};
 use super::peer::transport::{self, Lane, MESSAGE_BYTES_MAX, Transport};
-use super::raft::{LogStore, convert};
+use super::peer::version;
+use super::raft::convert;
+use crate::copy_state::CopyState;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{self, Corruption, EntryId, MemberError, MemberId, MemberState};
 
-/// The time limit for a peer to check its log and begin sending its copy.
+/// How long a peer that speaks version 1 of the protocol, and so reports no progress, may take to check its log.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How many times all peers are asked at startup, and the pause between. They may be electing a leader.
+/// How many times all peers are asked without progress, and the pause between. They may be electing a leader.
 const FETCH_ROUNDS: u32 = 3;
 const FETCH_PAUSE: Duration = Duration::from_millis(700);
 /// How often a corrupt member asks for permission to stop.
@@ -61,6 +63,15 @@ pub enum Repair {
 enum Fetched {
     Copy(Box<(CopyHeader, Received)>),
     Corrupt(Corruption),
+    NoSpace,
+}
+
+/// Which copies a member accepts while it has part of one.
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Accept {
+    /// Only one that keeps most of that part.
+    Continuation,
+    Any,
 }
 
 /// Replaces a member's log with a peer's copy. `local_ip` is the address from which it reaches its peers.
@@ -68,9 +79,9 @@ pub async fn repair(
     data: &Path,
     (storage, options): (Store, Options),
     local_ip: IpAddr,
+    copies: &Receiver,
 ) -> io::Result<Repair> {
-    let log_storage = storage.clone();
-    let log = spawn_blocking(move || Log::open(log_storage, options)).await?;
+    let log = spawn_blocking(move || Log::open(storage, options)).await?;
     let mut log = log.map_err(io::Error::other)?.log;
     let replica = log
         .replica()
@@ -86,11 +97,18 @@ pub async fn repair(
     let last = state
         .forgotten
         .map_or(last, |forgotten| forgotten.max(last));
-    let fetched = fetch_from_any(&transport, &state, last, &storage).await;
+    let fetched = Box::pin(fetch_from_any(&transport, &state, last, copies)).await;
     transport.close().await;
     let (header, mut received) = match fetched {
         Ok(copy) => copy,
-        Err(result) => return Ok(result),
+        Err(result) => {
+            // The member may go on with its old log. Only a lack of space needs the operator.
+            let is_waiting = |state: &mut CopyState| matches!(state, CopyState::Receiving { .. });
+            copies.state.send_modify(|state| {
+                state.take_if(is_waiting);
+            });
+            return Ok(result);
+        }
     };
     let install = move || {
         state.forgotten = Some(last);
@@ -100,11 +118,13 @@ pub async fn repair(
             .map_err(io::Error::other)
     };
     spawn_blocking(install).await??;
+    copies.state.send_replace(None);
     tracing::warn!("this member's log was replaced with an intact copy");
     Ok(Repair::Done)
 }
 
-/// Stops a running member whose data is corrupt, once the leader allows it. A corrupt leader hands over first.
+/// Stops a running member whose data is corrupt, once it has space for a copy and the leader allows it. A corrupt
+/// leader hands over first.
 pub async fn stop_when_allowed(node: Arc<Node>) {
     loop {
         sleep(ASK_INTERVAL).await;
@@ -113,7 +133,7 @@ pub async fn stop_when_allowed(node: Arc<Node>) {
         }
         if node.leading_term().is_some() {
             hand_over_to_intact_voter(&node);
-        } else if is_allowed_to_stop(&node).await {
+        } else if node.copies.has_room().await && is_allowed_to_stop(&node).await {
             let error = MemberError::Corrupt("it was found earlier".to_owned());
             return node.context.send(ReplicaRequest::Fail(error)).await;
         }
@@ -136,16 +156,18 @@ pub(super) fn permit(node: &Node, member: MemberId) -> Reply {
     Reply::Done
 }
 
-/// Answers a stopped member's request for a copy.
+/// Answers a stopped member's request for a copy. `recv` is `None` if it speaks version 1 of the protocol.
 pub(super) async fn send_copy(
     node: &Node,
     replaced: EntryId,
     mut send: SendStream,
+    recv: Option<RecvStream>,
 ) -> io::Result<()> {
     let corruption = *node.context.corruption.lock();
     if let Some(corruption) = corruption {
         return transport::write_message(&mut send, &Reply::Corrupt(corruption), &[]).await;
     }
+    let activity = Activity::default();
     let checked_copy = async {
         let is_voter = node
             .metrics()
@@ -163,17 +185,47 @@ pub(super) async fn send_copy(
         }
         let snapshot = node.raft.get_snapshot().await.map_err(io::Error::other)?;
         let (header, export) = convert::outgoing_copy(snapshot.ok_or(io::ErrorKind::NotFound)?)?;
-        let store = LogStore(node.context.clone());
-        store.check_after(header.last.index).await?;
-        io::Result::Ok((Reply::Copy(header), export))
+        check_after(node, header.last.index, activity.clone()).await?;
+        let source = Source::new(export, &node.copy_rate);
+        io::Result::Ok((source.offer(header, activity.clone()).await?, source))
     };
-    match checked_copy.await {
-        Ok((reply, export)) => copy::send_files(&mut send, &reply, export).await,
-        Err(error) => {
+    let reports = recv.is_some().then_some(&mut send);
+    match (activity.report(reports, Box::pin(checked_copy)).await, recv) {
+        (Ok((offer, source)), Some(mut recv)) => {
+            copy::write_step(&mut send, CopyStep::Offer(offer)).await?;
+            let sending = source.send_wanted((&mut send, &mut recv), |_| ());
+            sending.await.map(drop)
+        }
+        (Ok((offer, source)), None) => {
+            transport::write_message(&mut send, &Reply::Copy(offer.header), &[]).await?;
+            source.send_whole(&mut send).await
+        }
+        (Err(error), _) => {
             let refusal = Reply::Refused(error.to_string());
             transport::write_message(&mut send, &refusal, &[]).await
         }
     }
+}
+
+/// Reads the entries after `after` back from the disk. If one is corrupt, this member stops to be repaired.
+async fn check_after(node: &Node, after: LogIndex, activity: Activity) -> io::Result<()> {
+    let (reader, last) = (node.context.reader.clone(), node.context.last_entry());
+    let read = spawn_blocking(move || {
+        let indexes = after.0 + 1..=last.map_or(0, |id| id.index.0);
+        indexes
+            .inspect(|_| activity.note())
+            .find_map(|index| match reader.entry(LogIndex(index)) {
+                // It is still being written, or a newer snapshot has let it be reclaimed.
+                Ok(_) | Err(ReadError::NotFound(_)) => None,
+                Err(error) => Some(error),
+            })
+    });
+    let Some(error) = read.await? else {
+        return Ok(());
+    };
+    let found = ReplicaRequest::FoundCorruption(error.to_string());
+    node.context.send(found).await;
+    Err(io::Error::other(error))
 }
 
 fn hand_over_to_intact_voter(node: &Node) {
@@ -207,18 +259,28 @@ async fn fetch_from_any(
     transport: &Transport,
     state: &MemberState,
     last: EntryId,
-    storage: &Store,
+    copies: &Receiver,
 ) -> Result<(CopyHeader, Received), Repair> {
     let (_, membership) = state.memberships.last().ok_or(Repair::TooFewVoters)?;
     let others = membership.members.iter().filter(|(id, _)| **id != state.id);
-    for round in 1..=FETCH_ROUNDS {
+    let (mut round, mut most_bytes) = (1, 0);
+    while round <= FETCH_ROUNDS {
+        // The sender of an interrupted copy gets time to return, because another's files may all differ.
+        let accept = match round {
+            FETCH_ROUNDS => Accept::Any,
+            _ => Accept::Continuation,
+        };
         let mut is_same_everywhere = matches!(state.corruption, Some(Corruption::Bodies(_)));
+        let mut lacks_space = false;
         for (&id, addresses) in others.clone() {
-            let corruption = match fetch(transport, (id, &addresses.peer), last, storage.clone())
-                .await
-            {
+            let fetching = fetch(transport, (id, &addresses.peer), last, copies, accept);
+            let corruption = match fetching.await {
                 Ok(Fetched::Copy(copy)) => return Ok(*copy),
                 Ok(Fetched::Corrupt(corruption)) => Some(corruption),
+                Ok(Fetched::NoSpace) => {
+                    lacks_space = true;
+                    None
+                }
                 Err(error) => {
                     if round == FETCH_ROUNDS {
                         tracing::warn!(from = addresses.peer, %error, "no copy could be fetched");
@@ -232,6 +294,15 @@ async fn fetch_from_any(
         if is_same_everywhere {
             return Err(Repair::SameEverywhere);
         }
+        if lacks_space {
+            break;
+        }
+        round += 1;
+        if let Some(CopyState::Receiving { received_bytes, .. }) = *copies.state.borrow()
+            && received_bytes > most_bytes
+        {
+            (round, most_bytes) = (1, received_bytes);
+        }
         sleep(FETCH_PAUSE).await;
     }
     Err(Repair::Postponed)
@@ -241,26 +312,41 @@ async fn fetch(
     transport: &Transport,
     (id, address): (MemberId, &str),
     last: EntryId,
-    storage: Store,
+    copies: &Receiver,
+    accept: Accept,
 ) -> io::Result<Fetched> {
-    let (mut send, mut recv) = transport.open(id, address, Lane::Copy).await?;
-    transport::write_message(&mut send, &Request::FetchCopy(last), &[]).await?;
-    let reply = transport::read_message(&mut recv, MESSAGE_BYTES_MAX);
-    let header = match timeout(FETCH_TIMEOUT, reply).await?? {
-        Reply::Copy(header) => header,
+    let connection = transport.connect(id, address, Lane::Copy).await?;
+    let (mut send, mut recv) = connection.open_bi().await?;
+    let reply = if version::of(&connection) == 1 {
+        transport::write_message(&mut send, &Request::FetchCopy(last), &[]).await?;
+        let reply = transport::read_message(&mut recv, MESSAGE_BYTES_MAX);
+        timeout(FETCH_TIMEOUT, reply).await??
+    } else {
+        transport::write_message(&mut send, &Request::AskForCopy(last), &[]).await?;
+        copy::next_reply(&mut recv).await?
+    };
+    let offer = match reply {
+        Reply::Copy(header) => CopyOffer::whole(header),
+        Reply::Copying(CopyStep::Offer(offer)) => offer,
         Reply::Corrupt(corruption) => return Ok(Fetched::Corrupt(corruption)),
         other => return Err(other.into_error()),
     };
-    // Nothing else receives a copy before the member has started.
-    let receiving = Arc::new(tokio::sync::Mutex::new(())).lock_owned().await;
-    match copy::receive(storage, &header, &mut recv, receiving).await {
-        Ok(received) => Ok(Fetched::Copy(Box::new((header, received)))),
-        Err(error) => {
-            if copy::CorruptCopy::is(&error) {
-                let _ = transport
-                    .call(id, address, Lane::Control, &Request::Scrub, &[])
-                    .await;
-            }
+    let plan = copies.plan(&offer, &mut send).await?;
+    if accept == Accept::Continuation && plan.is_wasteful() {
+        return Err(io::Error::other("its copy has other files"));
+    }
+    let streams = (&mut send, &mut recv);
+    match copies.receive(plan, streams, "another member's log").await {
+        Ok(received) => Ok(Fetched::Copy(Box::new((offer.header, received)))),
+        Err(ReceiveError::NoSpace { .. }) => Ok(Fetched::NoSpace),
+        Err(error @ ReceiveError::Corrupt(_)) => {
+            let _ = transport
+                .call(id, address, Lane::Control, &Request::Scrub, &[])
+                .await;
+            Err(io::Error::other(error))
+        }
+        Err(ReceiveError::Io(error)) => {
+            tracing::warn!(from = address, %error, "the copy could not be received");
             Err(error)
         }
     }

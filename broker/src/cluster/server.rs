@@ -16,10 +16,10 @@ use tokio::time::timeout;
 
 use super::admission::{Slot, Slots};
 use super::node::{Node, VERSION};
-use super::peer::messages::{Append, AppendResult, Ballot, Reply, Request};
+use super::peer::messages::{Append, AppendResult, Ballot, CopyOffer, Reply, Request};
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
 use super::raft::convert;
-use super::{install, membership, repair, seeds};
+use super::{membership, repair, seeds};
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{EntryId, MemberError};
 use crate::shard::replica::Entry;
@@ -133,13 +133,27 @@ async fn serve_member(
     mut recv: RecvStream,
 ) -> io::Result<()> {
     let request = transport::read_message(&mut recv, MESSAGE_BYTES_MAX).await?;
-    if let Request::Tunnel = request {
-        node.tunnels.offer(connection, send, recv).await;
-        return Ok(());
-    }
-    if let Request::FetchCopy(replaced) = request {
-        return Box::pin(repair::send_copy(node, replaced, send)).await;
-    }
+    let request = match request {
+        Request::Tunnel => {
+            node.tunnels.offer(connection, send, recv).await;
+            return Ok(());
+        }
+        Request::FetchCopy(replaced) | Request::AskForCopy(replaced) => {
+            let is_resumable = matches!(request, Request::AskForCopy(_));
+            let recv = is_resumable.then_some(recv);
+            return Box::pin(repair::send_copy(node, replaced, send, recv)).await;
+        }
+        Request::Copy(vote, header) => {
+            node.offers
+                .submit(vote, CopyOffer::whole(header), (send, recv));
+            return Ok(());
+        }
+        Request::OfferCopy(vote, offer) => {
+            node.offers.submit(vote, offer, (send, recv));
+            return Ok(());
+        }
+        request => request,
+    };
     let reply = tokio::select! {
         reply = Box::pin(handle(node, request, &mut recv)) => reply,
         // The sender has given up. While this member's disk hangs, its requests would otherwise pile up here.
@@ -169,7 +183,6 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
                 .map_err(io::Error::other)?;
             Ok(Reply::Done)
         }
-        Request::Copy(vote, header) => install::install_copy(node, vote, header, recv).await,
         Request::Reclaim(requests) => {
             node.context.send(ReplicaRequest::Reclaim(requests)).await;
             Ok(Reply::Done)
@@ -185,9 +198,13 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
             Ok(Reply::Done)
         }
         Request::MayRepair(id) => Ok(repair::permit(node, id)),
-        Request::Join { .. } | Request::Seed { .. } | Request::FetchCopy(_) | Request::Tunnel => {
-            Ok(Reply::Refused("the request is out of place".to_owned()))
-        }
+        Request::Join { .. }
+        | Request::Seed { .. }
+        | Request::Copy(..)
+        | Request::OfferCopy(..)
+        | Request::FetchCopy(_)
+        | Request::AskForCopy(_)
+        | Request::Tunnel => Ok(Reply::Refused("the request is out of place".to_owned())),
     }
 }
 

@@ -36,6 +36,10 @@ pub struct ClusterConfig {
     /// copy. Default: 4 GiB. On a small disk it is lowered to an eighth of the disk.
     #[serde(deserialize_with = "values::bytes")]
     pub catch_up_bytes: u64,
+    /// How many bytes a second this member sends at most, over all copies of its log. Range: 64 KiB to 1 TiB. Default:
+    /// 64 MiB.
+    #[serde(deserialize_with = "values::bytes")]
+    pub copy_rate_bytes: u64,
     /// Lets a test stand in for another version.
     #[doc(hidden)]
     #[serde(skip)]
@@ -53,6 +57,7 @@ impl Default for ClusterConfig {
             first_token_file: None,
             election_timeout_ms: 500,
             catch_up_bytes: 4 << 30,
+            copy_rate_bytes: 64 << 20,
             level_max: crate::cluster_state::LEVEL_MAX,
         }
     }
@@ -70,6 +75,11 @@ impl ClusterConfig {
         self.client_address()?;
         self.peer_address()?;
         self.seed_addresses()?;
+        check_range(
+            "cluster.copy_rate_bytes",
+            self.copy_rate_bytes,
+            64 << 10..=1 << 40,
+        )?;
         check_range(
             "cluster.election_timeout_ms",
             self.election_timeout_ms,

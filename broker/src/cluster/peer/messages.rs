@@ -55,6 +55,10 @@ pub enum Request {
         /// The broker's addresses, if it can join.
         joining: Option<Addresses>,
     },
+    /// Like `Copy`, but the receiver first says which bytes it wants. See [`copy`](super::copy).
+    OfferCopy(Vote, CopyOffer),
+    /// Like `FetchCopy`, but the reply is `CopyStep::Offer`, and the exchange goes on as after `OfferCopy`.
+    AskForCopy(EntryId),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -101,6 +105,30 @@ pub struct CopyHeader {
     pub file_bytes: Vec<u64>,
 }
 
+/// Announces a copy whose files the receiver may partly have.
+#[derive(Serialize, Deserialize)]
+pub struct CopyOffer {
+    pub header: CopyHeader,
+    /// Identifies the contents of each file.
+    pub fingerprints: Vec<u128>,
+}
+
+/// A message, in either direction, within the exchange of a copy.
+#[derive(Serialize, Deserialize)]
+pub enum CopyStep {
+    /// The work for the next step is advancing.
+    Working,
+    Offer(CopyOffer),
+    /// The position in each file from which to send it.
+    Wanted(Vec<u64>),
+    NoSpace {
+        needed_bytes: u64,
+        free_bytes: u64,
+    },
+    /// This many of the wanted bytes have arrived.
+    Received(u64),
+}
+
 #[derive(Serialize, Deserialize)]
 pub enum Reply {
     Done,
@@ -134,6 +162,7 @@ pub enum Reply {
         proof: Vec<u8>,
         reply: SeedReply,
     },
+    Copying(CopyStep),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -173,6 +202,20 @@ impl Ballot {
     /// That leader's term is the one before the candidate's, and a term has one leader, so the ballot need not name it.
     pub fn authorized_by(&self, own: Option<Vote>) -> Option<Vote> {
         own.filter(|own| self.is_transfer && own.is_elected && own.term + 1 == self.vote.term)
+    }
+}
+
+impl CopyOffer {
+    /// Stands for the header of a member that speaks version 1 of the protocol, and sends all files unasked.
+    pub fn whole(header: CopyHeader) -> Self {
+        Self {
+            header,
+            fingerprints: Vec::new(),
+        }
+    }
+
+    pub fn is_resumable(&self) -> bool {
+        !self.fingerprints.is_empty()
     }
 }
 

@@ -14,6 +14,7 @@ use crate::clock::Clock;
 use crate::cluster::Store;
 use crate::cluster::peer::messages::{Append, Progress};
 use crate::cluster::peer::transport::Transport;
+use crate::copy_state::CopyState;
 use crate::runner::replica::{ReplicaRequest, SharedStatus};
 use crate::runner::thread::{ControlMessage, ShardHandle, Stopped};
 use crate::shard::Shard;
@@ -63,6 +64,8 @@ pub struct PeerStatus {
     pub needs_repair: bool,
     /// The last entry of the copy that the member was sent, until it has caught up from there.
     pub copy_index: Option<u64>,
+    /// How far the member is with that copy, until it has installed it.
+    pub copy: Option<CopyState>,
     /// Why the last request to the member failed.
     pub error: Option<String>,
     pub version: String,

@@ -89,27 +89,6 @@ impl LogStore {
         self.batches(range).map_ok(entries).try_flatten()
     }
 
-    /// Reads the entries after `after` back from the disk. If one is corrupt, this member stops to be repaired.
-    pub async fn check_after(&self, after: LogIndex) -> io::Result<()> {
-        let (reader, last) = (self.0.reader.clone(), self.0.last_entry());
-        let read = tokio::task::spawn_blocking(move || {
-            let indexes = after.0 + 1..=last.map_or(0, |id| id.index.0);
-            indexes
-                .map(LogIndex)
-                .find_map(|index| match reader.entry(index) {
-                    // It is still being written, or a newer snapshot has let it be reclaimed.
-                    Ok(_) | Err(ReadError::NotFound(_)) => None,
-                    Err(error) => Some(error),
-                })
-        });
-        let Some(error) = read.await? else {
-            return Ok(());
-        };
-        let found = ReplicaRequest::FoundCorruption(error.to_string());
-        self.0.send(found).await;
-        Err(io::Error::other(error))
-    }
-
     async fn write(&self, write: LogWrite) -> io::Result<()> {
         let request = |done: tokio::sync::oneshot::Sender<()>| {
             ReplicaRequest::Write(write, Box::new(move || done.send(()).unwrap_or(())))

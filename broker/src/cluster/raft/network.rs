@@ -13,7 +13,9 @@ use openraft::raft::{
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
-use super::{Context, LogCopy, Types, convert, copy};
+use super::copy::Push;
+use super::{Context, LogCopy, Types, convert};
+use crate::cluster::peer::copy::Rate;
 use crate::cluster::peer::messages::{Append, AppendResult, Ballot, Reply, Request};
 use crate::cluster::peer::transport::Lane;
 use crate::runner::replica::ReplicaRequest;
@@ -23,11 +25,12 @@ use crate::shard::member::{Addresses, MemberError, MemberId};
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a [`Peer`] for each of Raft's tasks. They share the transport's connections.
-pub struct Network(pub Arc<Context>);
+pub struct Network(pub Arc<Context>, pub Arc<Rate>);
 
 /// The connection to one other member.
 pub struct Peer {
     context: Arc<Context>,
+    copy_rate: Arc<Rate>,
     id: MemberId,
     address: String,
 }
@@ -38,6 +41,7 @@ impl RaftNetworkFactory<Types> for Network {
     async fn new_client(&mut self, id: MemberId, addresses: &Addresses) -> Peer {
         Peer {
             context: self.0.clone(),
+            copy_rate: self.1.clone(),
             id,
             address: addresses.peer.clone(),
         }
@@ -212,9 +216,14 @@ impl RaftNetworkV2<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let sending = copy::send(&self.context, (self.id, &self.address), vote, snapshot);
+        let push = Push {
+            context: &self.context,
+            rate: &self.copy_rate,
+            id: self.id,
+            address: &self.address,
+        };
         tokio::select! {
-            vote = sending => Ok(SnapshotResponse::new(vote.map_err(unreachable)?)),
+            vote = Box::pin(push.run(vote, snapshot)) => Ok(SnapshotResponse::new(vote.map_err(unreachable)?)),
             closed = cancel => Err(closed.into()),
         }
     }

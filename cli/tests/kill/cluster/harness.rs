@@ -73,13 +73,18 @@ impl Member {
         command
     }
 
-    /// Runs `command` as this member's broker. Returns its ready line, or its last words if it exits instead.
-    pub fn launch(&mut self, mut command: Command) -> Result<String, String> {
+    /// Runs `command` as this member's broker, and does not wait for it.
+    pub fn spawn(&mut self, mut command: Command) -> &mut Child {
         assert!(self.child.is_none(), "{} is running", self.address);
         let mut log = std::fs::File::options();
         let log = log.create(true).append(true).open(self.log_path()).unwrap();
         command.env("RUST_LOG", "info").stderr(log);
-        let child = self.child.insert(command.spawn().unwrap());
+        self.child.insert(command.spawn().unwrap())
+    }
+
+    /// Runs `command` as this member's broker. Returns its ready line, or its last words if it exits instead.
+    pub fn launch(&mut self, command: Command) -> Result<String, String> {
+        let child = self.spawn(command);
         let mut line = String::new();
         let mut out = BufReader::new(child.stdout.take().unwrap());
         if out.read_line(&mut line).unwrap() == 0 {

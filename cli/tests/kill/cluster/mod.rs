@@ -3,6 +3,7 @@
 //! A loaded machine can cause an election at any moment, so the tests assert on outcomes and repeat what an election
 //! may interrupt.
 
+mod copies;
 mod dev;
 mod drills;
 mod failover;

@@ -37,6 +37,8 @@ pub struct Launch {
     pub stderr: PathBuf,
     /// The further arguments of a cluster member, including `--http`. A member logs more, and appends to `stderr`.
     pub member_arguments: Vec<String>,
+    /// The command line that precedes every start, before any wrapper.
+    pub host: Vec<String>,
 }
 
 /// The exit status and standard error of a broker process.
@@ -76,7 +78,7 @@ impl Launch {
             .open(&self.stderr);
         let stderr = stderr.expect("a file for standard error");
         let stderr_from = stderr.metadata().expect("its length").len() as usize;
-        let mut words = wrapper.to_vec();
+        let mut words = [&self.host, wrapper].concat();
         words.push(binary().display().to_string());
         let mut command = Command::new(&words[0]);
         command
@@ -128,15 +130,7 @@ impl Process {
 
     /// Sends an HTTP GET, and returns the status and the body.
     pub fn get(&self, path: &str) -> io::Result<(u16, String)> {
-        let mut stream = TcpStream::connect(self.http)?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {}\r\n\r\n", self.http);
-        stream.write_all(request.as_bytes())?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let parsed = answer.split_once("\r\n\r\n").and_then(|(head, body)| {
-            Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned()))
-        });
-        parsed.ok_or_else(|| io::Error::other(format!("not an HTTP response: {answer:?}")))
+        get(self.http, path)
     }
 
     /// Sends SIGKILL and waits for the process to exit.
@@ -187,6 +181,19 @@ impl Drop for Process {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
+}
+
+/// Sends an HTTP GET, and returns the status and the body.
+pub fn get(address: SocketAddr, path: &str) -> io::Result<(u16, String)> {
+    let mut stream = TcpStream::connect(address)?;
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    let parsed = answer
+        .split_once("\r\n\r\n")
+        .and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));
+    parsed.ok_or_else(|| io::Error::other(format!("not an HTTP response: {answer:?}")))
 }
 
 /// Returns the broker's ready line, or an empty string if it exited without one.

@@ -30,6 +30,14 @@ fn image_dir() -> TempDir {
     .expect("a temporary directory")
 }
 
+/// Makes the unmounting of a disk reach the mount namespaces that are created later as slaves. Otherwise they would keep
+/// a file system alive after its power is cut.
+pub fn propagate_unmounts() {
+    let dir = image_dir();
+    let script = "mount --make-shared \"$(stat --format=%m \"$0\")\"";
+    run(Command::new("sh").args(["-ec", script]).arg(dir.path()));
+}
+
 /// An ext4 file system in an image file.
 pub struct LoopDisk {
     dir: TempDir,
@@ -225,7 +233,7 @@ pub fn needs_root() {
     );
 }
 
-fn run(command: &mut Command) {
+pub fn run(command: &mut Command) {
     let output = output(command);
     assert!(output.status.success(), "{command:?}: {output:?}");
 }

@@ -82,6 +82,7 @@ fn a_broker_that_cannot_write_prints_one_error_and_loses_nothing() {
         listen: SocketAddr::from(([127, 0, 0, 1], 0)),
         stderr: scratch.path().join("stderr"),
         member_arguments: Vec::new(),
+        host: Vec::new(),
     };
     let ended = fresh.start(&[]).err().expect("there is no space");
     assert_single_error(&ended, "is full; free some space");

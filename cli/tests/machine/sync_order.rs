@@ -96,6 +96,7 @@ fn prepared(data: std::path::PathBuf, scratch: &Path) -> Launch {
         listen: SocketAddr::from(([127, 0, 0, 1], 0)),
         stderr: scratch.join("stderr"),
         member_arguments: Vec::new(),
+        host: Vec::new(),
     };
     let process = launch
         .start(&[])

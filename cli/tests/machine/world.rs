@@ -40,6 +40,7 @@ impl World {
             listen: crate::machine::port::stable_address(),
             stderr: scratch.path().join("stderr"),
             member_arguments: Vec::new(),
+            host: Vec::new(),
         };
         let process = launch.start(&[]);
         let process =

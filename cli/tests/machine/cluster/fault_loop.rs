@@ -1,7 +1,8 @@
 //! Subjects a cluster under load to every fault, in a seeded order.
 //!
-//! Each fault function injects its fault, checks that the cluster goes on acknowledging if a majority is left, and
-//! removes the fault again. The loop then waits for all members to recover, and records the leader's state.
+//! Each fault function injects its fault, checks that the cluster goes on acknowledging if a majority is left and
+//! otherwise says why it does not, and removes the fault again. The loop then waits for all members to recover, and
+//! records the leader's state.
 
 use std::collections::BTreeMap;
 use std::thread::sleep;
@@ -10,8 +11,10 @@ use std::time::Duration;
 use rustix::process::Signal;
 
 use super::corruption::{Damage, corrupt_segment, corrupt_snapshot, corrupt_two_members};
-use super::members::{Cluster, MEMBERS, log};
+use super::host_faults;
+use super::members::{Cluster, Hosting, MEMBERS, log};
 use super::membership::{found_after_a_kill, replace_with_kills};
+use super::progress::{expect_explanation, expect_service, mark_logs};
 use super::world::ClusterWorld;
 use crate::machine::load::Rng;
 use crate::machine::{repeat, soak_seconds};
@@ -19,7 +22,7 @@ use crate::machine::{repeat, soak_seconds};
 /// A fault's name in the printed counts, and its function, which gets the current leader.
 type Fault = (&'static str, fn(&mut ClusterWorld, usize));
 
-const FAULTS: &[Fault] = &[
+const QUICK_FAULTS: &[Fault] = &[
     ("leader_kills", kill_leader),
     ("leader_pauses", pause_leader),
     ("power_cuts_of_one", cut_power_of_one),
@@ -28,6 +31,7 @@ const FAULTS: &[Fault] = &[
     ("full_partitions", isolate_leader),
     ("one_way_partitions", cut_one_way),
     ("bridge_partitions", cut_to_a_bridge),
+    ("lost_majorities", lose_majority),
     ("full_leader_disks", fill_disk),
     ("full_follower_disks", |world, leader| {
         on_follower(world, leader, fill_disk)
@@ -52,6 +56,20 @@ const FAULTS: &[Fault] = &[
     ("interrupted_replacements", replace_with_kills),
 ];
 
+/// These take longer, and need [`Hosting::Separate`].
+const HOST_FAULTS: &[Fault] = &[
+    ("slow_links", host_faults::slow_links),
+    ("slow_disks", host_faults::slow_disks),
+    (
+        "dead_first_name_servers",
+        host_faults::dead_first_name_server,
+    ),
+    ("dead_name_servers", host_faults::dead_name_servers),
+    ("wrong_clocks", host_faults::wrong_clock),
+    ("wiped_members", host_faults::wipe_member),
+    ("wiped_first_seeds", host_faults::wipe_first_seed),
+];
+
 /// Worlds alternate between these values of `cluster.catch_up_bytes`. With the first, most outages end with single
 /// entries. With the second, many end with a copy of the log.
 const CATCH_UP_BYTES: [u64; 2] = [16 << 20, 2 << 20];
@@ -62,19 +80,20 @@ const ELECTION: Duration = Duration::from_millis(1_100);
 #[ignore = "needs root and a dedicated machine; .ci/machine runs it"]
 fn a_cluster_loses_and_duplicates_nothing_acknowledged_under_any_fault() {
     let mut counts = BTreeMap::<&str, u64>::new();
-    // A comma-separated list of names narrows the loop down to those faults.
-    let only = std::env::var("MILLPOND_MACHINE_FAULTS").ok();
-    let is_chosen = |(name, _): &&Fault| {
-        only.as_ref()
-            .is_none_or(|only| only.split(',').any(|one| one == *name))
+    let chosen = chosen_faults();
+    let is_of_hosts = |(name, _): &Fault| HOST_FAULTS.iter().any(|(other, _)| other == name);
+    let hosting = match chosen.iter().any(is_of_hosts) {
+        true => Hosting::Separate,
+        false => Hosting::Shared,
     };
     repeat(1, |seed| {
         log(&format!("cluster with seed {seed}"));
-        let (mut cluster, mut rng) = (Cluster::empty(CATCH_UP_BYTES[seed as usize % 2]), Rng(seed));
+        let mut cluster = Cluster::empty(CATCH_UP_BYTES[seed as usize % 2], hosting);
+        let mut rng = Rng(seed);
         found_after_a_kill(&mut cluster, &mut rng);
         *counts.entry("interrupted_inits").or_default() += 1;
         let mut world = ClusterWorld::new(cluster, rng);
-        let mut faults: Vec<_> = FAULTS.iter().filter(is_chosen).collect();
+        let mut faults = chosen.clone();
         while !faults.is_empty() {
             let (name, inject) = faults.swap_remove(world.rng.below(faults.len() as u64) as usize);
             world.wait_for_progress();
@@ -98,6 +117,27 @@ fn a_cluster_loses_and_duplicates_nothing_acknowledged_under_any_fault() {
     for (name, count) in counts {
         println!("durability: cluster_{name} {count}");
     }
+}
+
+/// Returns the faults and the groups of them that `MILLPOND_MACHINE_FAULTS` lists. Without it, a single pass has the
+/// quick ones, and a run for a given time has all.
+fn chosen_faults() -> Vec<Fault> {
+    let default = soak_seconds().map_or("quick", |_| "all");
+    let list = std::env::var("MILLPOND_MACHINE_FAULTS").unwrap_or_else(|_| default.to_owned());
+    let all = [QUICK_FAULTS, HOST_FAULTS].concat();
+    let named = |word: &str| match (word, all.iter().find(|(name, _)| *name == word)) {
+        ("all", _) => all.clone(),
+        ("quick", _) => QUICK_FAULTS.to_vec(),
+        ("hosts", _) => HOST_FAULTS.to_vec(),
+        (_, Some(fault)) => vec![*fault],
+        (_, None) => {
+            let names: Vec<_> = all.iter().map(|(name, _)| name).collect();
+            panic!(
+                "MILLPOND_MACHINE_FAULTS has {word:?}; use all, quick, hosts or any of {names:?}"
+            )
+        }
+    };
+    list.split(',').flat_map(named).collect()
 }
 
 fn on_follower(world: &mut ClusterWorld, leader: usize, fault: fn(&mut ClusterWorld, usize)) {
@@ -186,6 +226,19 @@ fn cut_to_a_bridge(world: &mut ClusterWorld, leader: usize) {
     partition(world, &[(leader, follower), (follower, leader)]);
 }
 
+/// No member reaches another.
+fn lose_majority(world: &mut ClusterWorld, _: usize) {
+    let marks = mark_logs(&world.cluster);
+    for from in 0..MEMBERS {
+        for to in world.others(from) {
+            world.cluster.cut_link(from, to);
+        }
+    }
+    expect_explanation(world, &[0, 1, 2], &marks);
+    world.cluster.network.heal();
+    expect_service(world);
+}
+
 fn partition(world: &mut ClusterWorld, links: &[(usize, usize)]) {
     for &(from, to) in links {
         world.cluster.cut_link(from, to);
@@ -218,10 +271,4 @@ fn pause(world: &mut ClusterWorld, number: usize, meanwhile: impl FnOnce(&mut Cl
     world.cluster.signal(number, Signal::STOP);
     meanwhile(world);
     world.cluster.signal(number, Signal::CONT);
-}
-
-/// Checks that the cluster acknowledges while a fault lasts. The first progress may be responses from before it.
-fn expect_service(world: &mut ClusterWorld) {
-    world.wait_for_progress();
-    world.wait_for_progress();
 }

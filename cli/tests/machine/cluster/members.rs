@@ -11,8 +11,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::hosts::Hosts;
 use crate::common::wait;
-use crate::machine::broker::{Launch, Process, ProcessExit, binary, write_config};
+use crate::machine::broker::{Launch, Process, ProcessExit, binary, get, write_config};
 use crate::machine::disk::LoopDisk;
 use crate::machine::port::stable_address;
 use crate::machine::report;
@@ -26,10 +27,13 @@ const DISK_MIB: u64 = 1024;
 const RETRY: Duration = Duration::from_millis(50);
 /// A member has caught up if it lacks at most this many entries. Under load, the lag is seldom 0.
 const LAG_MAX: u64 = 8;
+/// The secret with which a member joins through its seeds.
+const SECRET: &str = "6f1d0c9b7e5a48328c4b2a91d3e7f605";
 
 pub struct Cluster {
     pub members: Vec<Member>,
     pub network: Network,
+    hosts: Option<Hosts>,
     /// Holds the configuration, the CA and the members' logs.
     pub scratch: TempDir,
 }
@@ -39,12 +43,21 @@ pub struct Member {
     pub peer_listen: SocketAddr,
     pub process: Option<Process>,
     pub disk: LoopDisk,
-    relay: SocketAddr,
+    /// The address of its relay.
+    pub peer_advertise: String,
+    http: SocketAddr,
+}
+
+/// Whether the members get [`Hosts`], and know each other by name.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub enum Hosting {
+    Shared,
+    Separate,
 }
 
 impl Cluster {
     /// Prepares empty disks, and starts nothing. `catch_up_bytes` is how much log is kept for a member that is behind.
-    pub fn empty(catch_up_bytes: u64) -> Self {
+    pub fn empty(catch_up_bytes: u64, hosting: Hosting) -> Self {
         let scratch = tempfile::Builder::new()
             .prefix("millpond-cluster-")
             .tempdir();
@@ -56,10 +69,16 @@ impl Cluster {
             .open(&config)
             .expect("the configuration");
         writeln!(file, "[cluster]\ncatch_up_bytes = {catch_up_bytes}").expect("the configuration");
+        let hosts = (hosting == Hosting::Separate).then(|| Hosts::new(scratch.path()));
+        if hosts.is_some() {
+            let secret = scratch.path().join("secret");
+            std::fs::write(&secret, SECRET).expect("the secret");
+            writeln!(file, "secret_file = '{}'", secret.display()).expect("the configuration");
+        }
         let network = Network::default();
         let member = |number| {
             let (disk, peer_listen) = (LoopDisk::new(DISK_MIB), stable_address());
-            let relay = stable_address();
+            let (relay, http) = (stable_address(), stable_address());
             network.relay(relay, peer_listen).expect("a relay");
             let launch = Launch {
                 data: disk.path().join("data"),
@@ -68,27 +87,33 @@ impl Cluster {
                 stderr: scratch.path().join(format!("member-{number}.log")),
                 member_arguments: vec![
                     format!("--peer-listen={peer_listen}"),
-                    format!("--http={}", stable_address()),
+                    format!("--http={http}"),
                 ],
+                host: hosts.iter().flat_map(Hosts::command_line).collect(),
             };
             Member {
                 launch,
                 peer_listen,
                 process: None,
                 disk,
-                relay,
+                peer_advertise: match hosting {
+                    Hosting::Shared => relay.to_string(),
+                    Hosting::Separate => format!("member-{number}.test:{}", relay.port()),
+                },
+                http,
             }
         };
         Self {
             members: (0..MEMBERS).map(member).collect(),
             network,
+            hosts,
             scratch,
         }
     }
 
     /// Starts a cluster of three voters.
     pub fn new(catch_up_bytes: u64) -> Self {
-        let mut cluster = Self::empty(catch_up_bytes);
+        let mut cluster = Self::empty(catch_up_bytes, Hosting::Shared);
         json_of(&mut cluster.init_command()).expect("a new cluster");
         cluster.start_founder();
         for number in 1..MEMBERS {
@@ -100,7 +125,11 @@ impl Cluster {
 
     /// Returns the command that founds the cluster on the first member's directory.
     pub fn init_command(&self) -> Command {
-        let Member { launch, relay, .. } = &self.members[0];
+        let Member {
+            launch,
+            peer_advertise,
+            ..
+        } = &self.members[0];
         let mut command = millpond(&["cluster", "init"]);
         command
             .arg("--data")
@@ -109,7 +138,7 @@ impl Cluster {
             .arg(&launch.config);
         command.args([
             format!("--advertise={}", launch.listen),
-            format!("--peer-advertise={relay}"),
+            format!("--peer-advertise={peer_advertise}"),
         ]);
         command
     }
@@ -127,10 +156,14 @@ impl Cluster {
     pub fn invite(&self, number: usize) -> Launch {
         let invitation = self.run_until_done(&["cluster", "invite"]);
         let token = invitation["token"].as_str().expect("a token");
-        let Member { launch, relay, .. } = &self.members[number];
+        let Member {
+            launch,
+            peer_advertise,
+            ..
+        } = &self.members[number];
         let mut launch = launch.clone();
         launch.member_arguments.extend([
-            format!("--peer-advertise={relay}"),
+            format!("--peer-advertise={peer_advertise}"),
             format!("--join={token}"),
         ]);
         launch
@@ -310,15 +343,50 @@ impl Cluster {
 
     /// Returns what all members have logged.
     pub fn logs(&self) -> String {
-        let read = |member: &Member| std::fs::read_to_string(&member.launch.stderr);
-        self.members.iter().flat_map(read).collect()
+        (0..MEMBERS).map(|number| self.log_of(number)).collect()
+    }
+
+    pub fn log_of(&self, number: usize) -> String {
+        std::fs::read_to_string(&self.members[number].launch.stderr).unwrap_or_default()
+    }
+
+    /// Sends an HTTP GET to a member, which need not have finished its startup.
+    pub fn get(&self, number: usize, path: &str) -> std::io::Result<(u16, String)> {
+        get(self.members[number].http, path)
+    }
+
+    /// Returns a `status` command that names only one member, and soon gives up.
+    pub fn status_command(&self, number: usize) -> Command {
+        let mut command = millpond(&["status", "--connect-timeout=2s"]);
+        command
+            .arg(format!("--server=millpond://{}", self.address(number)))
+            .arg("--ca")
+            .arg(self.scratch.path().join("ca.pem"));
+        command
+    }
+
+    pub fn id_of(&self, number: usize) -> String {
+        let status = self.run_until_done(&["cluster", "status"]);
+        let mut members = status["members"].as_array().expect("members").iter();
+        let member = members.find(|member| member["address"] == self.address(number));
+        let id = member.and_then(|member| member["id"].as_str());
+        id.expect("a member's ID").to_owned()
+    }
+
+    pub fn hosts(&self) -> &Hosts {
+        self.hosts.as_ref().expect("separate hosts")
+    }
+
+    /// Deletes a stopped member's data directory.
+    pub fn wipe(&self, number: usize) {
+        std::fs::remove_dir_all(&self.members[number].launch.data).expect("the data directory");
     }
 
     fn run(&self, words: &[&str]) -> Result<Value, String> {
         json_of(&mut self.command(words)).inspect_err(|_| std::thread::sleep(RETRY))
     }
 
-    fn run_until_done(&self, words: &[&str]) -> Value {
+    pub fn run_until_done(&self, words: &[&str]) -> Value {
         wait::until(WAIT_MAX, || self.run(words))
     }
 

@@ -37,7 +37,7 @@ pub fn found_after_a_kill(cluster: &mut Cluster, rng: &mut Rng) {
             return Ok(());
         }
         assert!(output.status.success(), "{output:?}");
-        wipe(cluster, 0);
+        cluster.wipe(0);
         Err("`cluster init` always ends before it is killed".to_owned())
     });
     if let Err(error) = json_of(&mut cluster.init_command()) {
@@ -55,7 +55,7 @@ pub fn found_after_a_kill(cluster: &mut Cluster, rng: &mut Rng) {
 pub fn replace_with_kills(world: &mut ClusterWorld, leader: usize) {
     let [number, _] = world.others(leader);
     remove_with_a_kill(world, number, leader);
-    wipe(&world.cluster, number);
+    world.cluster.wipe(number);
     // Neither step can complete while the link is cut, so that there is a copy left to interrupt.
     for other in 0..MEMBERS {
         world.cluster.cut_link(other, number);
@@ -127,8 +127,4 @@ fn killer(cluster: &Cluster, rng: &mut Rng) -> Vec<String> {
     Strace::new(cluster.scratch.path().join("trace"))
         .inject(fault)
         .command_line()
-}
-
-fn wipe(cluster: &Cluster, number: usize) {
-    std::fs::remove_dir_all(&cluster.members[number].launch.data).expect("the data directory");
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::members::{Cluster, MEMBERS, WAIT_MAX};
+use super::progress::readiness;
 use crate::common::wait;
 use crate::machine::load::{Load, Rng};
 use crate::machine::verdict;
@@ -33,12 +34,14 @@ impl ClusterWorld {
 
     /// Waits until the cluster has acknowledged more publishes and settlements.
     pub fn wait_for_progress(&mut self) {
-        self.load
-            .wait_for_progress(|| {
-                self.cluster.assert_running();
-                false
-            })
-            .expect("progress");
+        let progress = self.load.wait_for_progress(|| {
+            self.cluster.assert_running();
+            false
+        });
+        if let Err(stalled) = progress {
+            let said = readiness(&self.cluster);
+            panic!("a majority can communicate, but nothing commits: {stalled}\n{said}");
+        }
     }
 
     /// Lets the load run for a random time of at most `ms_max`.

@@ -1,0 +1,94 @@
+//! A member whose copy of the log does not fit is not ready, says why, does not fetch it, and catches up once it fits.
+
+use std::fs;
+use std::time::Duration;
+
+use millpond_client::{Message, TopicConfig};
+
+use super::members::{Cluster, WAIT_MAX};
+use crate::common::wait;
+use crate::machine::clients::connect;
+use crate::machine::load::runtime;
+
+const MESSAGE_BYTES: usize = 256 << 10;
+const LOG_BYTES: usize = 48 << 20;
+/// Enough for the member to run, and too little for the copy.
+const FREE_BYTES: usize = 32 << 20;
+/// Several offers of the copy fall into this time.
+const WATCH: Duration = Duration::from_secs(4);
+/// Heartbeats and offers need far less.
+const IDLE_BYTES_MAX: u64 = 2 << 20;
+const MEMBER: usize = 2;
+
+#[test]
+#[ignore = "needs root and a dedicated machine; .ci/machine runs it"]
+fn a_member_that_is_behind_waits_for_space_for_its_copy() {
+    let mut cluster = Cluster::new(1 << 20);
+    cluster.terminate(MEMBER);
+    publish(&cluster);
+    start_without_space(&mut cluster);
+}
+
+#[test]
+#[ignore = "needs root and a dedicated machine; .ci/machine runs it"]
+fn a_corrupt_member_waits_for_space_for_its_copy() {
+    let mut cluster = Cluster::new(1 << 20);
+    publish(&cluster);
+    cluster.wait_until_healthy();
+    cluster.terminate(MEMBER);
+    // Without one of its old segments, the member can run until it is repaired.
+    let files = fs::read_dir(cluster.members[MEMBER].launch.data.join("log"));
+    let paths = files
+        .expect("the log")
+        .map(|file| file.expect("a file").path());
+    let mut segments: Vec<_> = paths
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+        .collect();
+    segments.sort();
+    fs::write(&segments[segments.len() / 2], "").expect("an empty segment");
+    start_without_space(&mut cluster);
+    assert!(
+        cluster
+            .log_of(MEMBER)
+            .contains("replaced with an intact copy")
+    );
+}
+
+fn start_without_space(cluster: &mut Cluster) {
+    let disk = &cluster.members[MEMBER].disk;
+    let placeholder = disk.path().join("placeholder");
+    fs::write(&placeholder, vec![1; FREE_BYTES]).expect("a placeholder");
+    disk.fill();
+    fs::remove_file(placeholder).expect("the placeholder");
+
+    let before = cluster.network.forwarded_bytes();
+    cluster.start(MEMBER);
+    let says_why = || match cluster.get(MEMBER, "/ready") {
+        Ok((503, reason)) if reason.contains("no space for a copy of the log") => Ok(()),
+        other => Err(format!("/ready says {other:?}")),
+    };
+    wait::until(WAIT_MAX / 4, says_why);
+    std::thread::sleep(WATCH);
+    says_why().expect("the same reason");
+    let sent = cluster.network.forwarded_bytes() - before;
+    assert!(sent < IDLE_BYTES_MAX, "{sent} bytes were sent meanwhile");
+    let warnings = cluster.log_of(MEMBER);
+    assert!(warnings.contains("no space for a copy"), "{warnings}");
+
+    cluster.members[MEMBER].disk.free();
+    cluster.wait_until_healthy();
+}
+
+fn publish(cluster: &Cluster) {
+    runtime(1).block_on(async {
+        let client = connect(&cluster.url(), cluster.ca(), "bulk").await;
+        let client = client.expect("a connection");
+        let created = client.ensure_topic("bulk", TopicConfig::default()).await;
+        created.expect("a topic");
+        let producer = client.producer("bulk").open().await.expect("a producer");
+        for _ in 0..LOG_BYTES / MESSAGE_BYTES {
+            let message = Message::new(vec![1u8; MESSAGE_BYTES]);
+            producer.send(message).await.expect("an acknowledgement");
+        }
+    });
+}

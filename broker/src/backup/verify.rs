@@ -98,7 +98,7 @@ impl Repository {
                 Err(error) => bad_object = Some((error, role)),
             }
         }
-        // A trial stops at its first bad object, and this names all of them. One that fails only at times counts too.
+        // A trial stops at its first bad object, and this names all of them. An object that fails only at times counts too.
         let count = verified.problem_count;
         self.check_objects(&survey, &trials, &mut verified, progress)
             .await?;

@@ -22,7 +22,7 @@ use millpond_protocol::{ErrorCode, WireError};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
@@ -77,8 +77,12 @@ pub(super) async fn serve(
             None => Box::new(stream),
             Some(tls) => {
                 let server = &connection.server;
-                let handshake = timeout(server.stall_timeout(), Box::pin(accept_tls(stream, tls)));
-                match handshake.await {
+                let (deadline, mut first) = (Instant::now() + server.stall_timeout(), [0]);
+                // A load balancer's TCP health check sends nothing, and so has not failed a handshake.
+                let Ok(Ok(1)) = timeout_at(deadline, stream.peek(&mut first)).await else {
+                    return;
+                };
+                match timeout_at(deadline, Box::pin(accept_tls(stream, first[0], tls))).await {
                     Ok(Ok(stream)) => stream,
                     _ => return server.context.metrics.handshake_failed(),
                 }
@@ -102,10 +106,10 @@ pub(super) async fn serve(
 
 async fn accept_tls(
     mut stream: TcpStream,
+    first_byte: u8,
     tls: Arc<rustls::ServerConfig>,
 ) -> io::Result<Box<dyn Duplex>> {
-    let mut first = [0];
-    if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE {
+    if first_byte != TLS_HANDSHAKE {
         let text = "this listener uses TLS: connect with https://";
         let error = WireError::new(ErrorCode::Malformed, text);
         let refusal = raw_refusal(StatusCode::BAD_REQUEST, &error);

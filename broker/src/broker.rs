@@ -158,6 +158,7 @@ impl Broker {
         let traces = builder.traces_mut().clone();
         let backup = builder.backup_mut().clone();
         let clock = SystemClock::with_manual_time(builder.manual_time);
+        let settings = builder.shared_settings();
         let (mut config, mut cluster, api) = builder.into_parts();
         let started_at = Instant::now();
         allocator::keep_freed_memory();
@@ -171,6 +172,7 @@ impl Broker {
             .map_err(|e| StartError::listen(Listener::Quic, config.listen, e))?;
         // HTTP starts before recovery, so that health checks are served while the log is replayed.
         let health = Health::open(&config, started_at)?;
+        health.set_settings(settings);
         let http = start_http(&config, &health, tasks).await?;
         let api = StartingApi::bind(api)?;
         let metrics = health.metrics.clone();
@@ -251,6 +253,7 @@ impl Broker {
                 status: thread.replica_status.clone(),
                 socket,
                 secret,
+                health: health.clone(),
             };
             let started = Box::pin(Member::start(&config.data, &cluster, parts)).await;
             health.attach_member(member.insert(started.map_err(member_error)?).health());
@@ -289,6 +292,8 @@ impl Broker {
             audit::record(&Caller::anonymous(&context), "token.create", name, &Ok(()));
         }
         tasks.spawn(health.clone().monitor(thread.handle.clone(), pressure_tx));
+        health.certificate_loaded(&config, wall_us);
+        tasks.spawn(health.clone().watch_findings());
         health.set_stage(Stage::Serving);
         tasks.spawn(accept(context.clone(), endpoint.clone()));
         tasks.spawn(crate::service::steer::drive_jobs(context.clone()));
@@ -302,7 +307,12 @@ impl Broker {
         let api_runtime = api
             .start(context.clone(), api_tls.as_ref(), tasks)
             .map_err(|e| StartError::io("start threads for", &config.data, e))?;
-        tasks.spawn(renew_certificate(config.clone(), endpoint.clone(), api_tls));
+        tasks.spawn(renew_certificate(
+            config.clone(),
+            endpoint.clone(),
+            api_tls,
+            health,
+        ));
         Ok(Self {
             listen,
             http,
@@ -542,19 +552,15 @@ fn as_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Renews the certificate when necessary. Established connections keep the old one. If the operator must renew it, this
-/// logs a warning each day.
-async fn renew_certificate(config: Config, endpoint: quinn::Endpoint, api: Option<TlsUpdates>) {
+/// Renews the certificate when necessary. Established connections keep the old one.
+async fn renew_certificate(
+    config: Config,
+    endpoint: quinn::Endpoint,
+    api: Option<TlsUpdates>,
+    health: Health,
+) {
     let wall_us = || crate::clock::Clock::wall_us(&SystemClock::new());
-    let mut logged = None;
     loop {
-        let warning = tls::warning(&config, wall_us());
-        if warning != logged
-            && let Some(warning) = &warning
-        {
-            tracing::warn!("{warning}");
-        }
-        logged = warning;
         tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
         let renewed = transport::server_config(&config, wall_us()).and_then(|server| {
             endpoint.set_server_config(Some(server));
@@ -563,8 +569,9 @@ async fn renew_certificate(config: Config, endpoint: quinn::Endpoint, api: Optio
             }
             Ok(())
         });
-        if let Err(error) = renewed {
-            tracing::error!(%error, "the certificate could not be renewed");
+        match renewed {
+            Ok(()) => health.certificate_loaded(&config, wall_us()),
+            Err(error) => health.certificate_failed(error.to_string()),
         }
     }
 }

@@ -1,8 +1,21 @@
 //! The state of a cluster member, as the layers below `cluster` see it.
 
-use std::time::Instant;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
+use millpond_protocol::Timestamp;
 use millpond_protocol::call::Members;
+use serde::{Deserialize, Serialize};
+
+use crate::finding::{Finding, is_critical};
+
+/// Work that has made no progress for this long is stalled.
+pub const STALL_MIN: Duration = Duration::from_secs(5);
+/// How long an election counts as recent.
+pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(15 * 60);
+/// This many exchanges of reports with the same outcome are no accident.
+const STREAK_MIN: u32 = 3;
 
 /// The highest feature level that this version supports. See `cluster/upgrade.rs`.
 pub const LEVEL_MAX: u32 = millpond_queue::Level::NEWEST.number();
@@ -46,19 +59,141 @@ impl Role {
     }
 }
 
-/// The figures behind a member's readiness and metrics.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The facts behind a member's findings and metrics.
+#[derive(Clone, Debug, Default)]
 pub struct MemberHealth {
+    /// The member's client address. Empty until the first observation.
+    pub address: String,
+    /// The client address of the leader that it is in contact with, which may be itself.
+    pub leader: Option<String>,
     pub role: Role,
+    pub is_serving: bool,
+    /// It is new or has been repaired, and has yet to catch up.
+    pub is_rejoining: bool,
+    pub is_corrupt: bool,
+    pub voters: usize,
     pub term: u64,
     /// The number of leaders that this process has seen elected.
     pub elections: u64,
+    /// The number of elections that any member has seen within [`ELECTIONS_WINDOW`].
+    pub recent_elections: usize,
+    pub election_timeout: Duration,
     /// The number of committed entries that this member has not applied.
     pub lag: u64,
-    /// On the leader, the client address of every other member and the number of entries that it has not confirmed.
-    pub peer_lags: Vec<(String, u64)>,
-    /// Why the member is not ready, if it is not.
-    pub not_ready: Option<String>,
-    /// Problems of other members, which only the leader knows.
-    pub warnings: Vec<String>,
+    /// How long it has had a leader and entries to apply, and has applied none.
+    pub waited: Duration,
+    pub peers: Vec<PeerHealth>,
+}
+
+/// One member's view of another.
+#[derive(Clone, Debug, Default)]
+pub struct PeerHealth {
+    pub address: String,
+    pub peer_address: String,
+    pub is_voter: bool,
+    /// Known only to the leader.
+    pub replication: Option<Replication>,
+    pub contact: Contact,
+}
+
+/// The state of a member according to its replies to the leader's appends.
+#[derive(Clone, Debug, Default)]
+pub struct Replication {
+    pub is_alive: bool,
+    /// The number of entries that it has not confirmed.
+    pub lag: u64,
+    /// How long it has responded without confirming any of them.
+    pub waited: Duration,
+    pub needs_repair: bool,
+    pub is_disk_low: bool,
+    pub version: String,
+}
+
+/// The outcome of asking another member for its reports.
+#[derive(Clone, Debug, Default)]
+pub struct Contact {
+    /// Its last report, however old.
+    pub report: Option<Arc<Report>>,
+    /// Its version has no reports.
+    pub is_old: bool,
+    /// Why the last request failed.
+    pub error: Option<String>,
+    /// The number of requests in a row that have failed or succeeded like the last one.
+    pub streak: u32,
+    /// The durations of the last few requests.
+    pub round_trips: VecDeque<Duration>,
+    /// How far its system clock is ahead of this machine's; negative if it is behind.
+    pub clock_ahead_ms: i64,
+}
+
+impl Contact {
+    /// Returns the last report, unless a later request has failed.
+    pub fn current(&self) -> Option<&Report> {
+        self.report.as_deref().filter(|_| self.error.is_none())
+    }
+
+    /// Returns whether the last several requests have succeeded.
+    pub fn is_steady(&self) -> bool {
+        self.error.is_none() && self.streak >= STREAK_MIN
+    }
+
+    /// Returns the error if the last several requests have failed.
+    pub fn lasting_error(&self) -> Option<&str> {
+        self.error.as_deref().filter(|_| self.streak >= STREAK_MIN)
+    }
+
+    /// Returns the shortest recent round trip. The longer ones may have waited for a busy machine.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.round_trips.iter().min().copied()
+    }
+
+    /// Like [`Self::round_trip`], but only once there are several measurements.
+    pub fn steady_round_trip(&self) -> Option<Duration> {
+        let is_steady = self.round_trips.len() >= STREAK_MIN as usize;
+        self.round_trip().filter(|_| is_steady)
+    }
+}
+
+/// The settings that all members should share, by their keys in the configuration file. `None` is an unset one.
+pub type Settings = BTreeMap<String, Option<String>>;
+
+/// A member's account of itself. It is sent as JSON, so a later version may add fields, but must rename none.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Report {
+    /// The findings about its own process, disk, certificate and backup.
+    pub findings: Vec<ReportedFinding>,
+    pub settings: Settings,
+    /// The problem, if it leads and its commits are stalled.
+    pub stall: Option<String>,
+    /// The last entry that it has applied.
+    pub applied: u64,
+    /// The error for each member that it keeps failing to reach, by client address.
+    pub unreachable: BTreeMap<String, String>,
+    /// The term of each recent election, and its age in milliseconds.
+    pub elections: Vec<(u64, u64)>,
+    pub wall_us: u64,
+    pub sync_us: Option<u64>,
+    pub certificate_expires_at: Option<Timestamp>,
+}
+
+/// A finding in a [`Report`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ReportedFinding {
+    pub code: String,
+    pub is_critical: bool,
+    pub problem: String,
+    pub remedy: String,
+}
+
+impl ReportedFinding {
+    pub fn of(finding: &Finding) -> Self {
+        Self {
+            code: finding.code.clone(),
+            is_critical: is_critical(finding),
+            problem: finding.problem.clone(),
+            remedy: finding.remedy.clone(),
+        }
+    }
 }

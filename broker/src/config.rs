@@ -10,6 +10,7 @@ mod cgroup;
 mod cluster;
 mod extended;
 mod file;
+mod shared;
 mod traces;
 mod values;
 
@@ -30,6 +31,7 @@ pub use self::cluster::ClusterConfig;
 use self::extended::NoExtension;
 pub(crate) use self::extended::{ExtendedConfig, Extension};
 pub(crate) use self::file::load as load_file;
+pub(crate) use self::shared::shared_settings;
 pub use self::traces::TracesConfig;
 #[doc(hidden)]
 pub use self::values::with_unit;

@@ -1,20 +1,29 @@
-//! Tracks the broker's health outside the shard: startup stage, disk space and memory.
+//! Tracks the broker's health, and reports each problem as a finding with a remedy (see `findings`).
 //!
 //! [`Health`] exists before the shard does, so readiness and metrics are available during recovery. Its monitor task
 //! turns low disk space into admission flags for the shard, and low disk space or memory into [`Pressure`] on
 //! producers.
 
+mod cluster;
+mod findings;
+mod log;
+mod own;
+
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use millpond_protocol::ErrorCode;
 use millpond_protocol::control::StatusView;
 use millpond_wal::storage::DirStorage;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::findings::Observed;
+pub(crate) use self::findings::PROBE_WAIT;
 use crate::bodies::Cache;
 use crate::clock;
-use crate::cluster_state::MemberHealth;
+use crate::cluster_state::{MemberHealth, Settings};
 use crate::config::Config;
 use crate::copy_state::CopyState;
 use crate::disk::{Commits, DiskLevel, DiskMonitor};
@@ -44,7 +53,10 @@ pub struct Health {
 
 struct HealthState {
     started_at: Instant,
+    data: PathBuf,
     stage: watch::Sender<Stage>,
+    observed: Mutex<Observed>,
+    settings: OnceLock<Settings>,
     disk: DiskMonitor,
     /// Set once recovery has finished.
     shard: OnceLock<(ShardHandle<DirStorage>, Arc<Cache>)>,
@@ -61,21 +73,6 @@ pub(crate) enum Stage {
     Serving,
     /// The QUIC endpoint closed unexpectedly.
     EndpointClosed,
-}
-
-impl Stage {
-    /// Explains why clients cannot connect, if they cannot.
-    fn warning(self) -> Option<String> {
-        let text = match self {
-            Self::Forming => {
-                "the broker is waiting for its seeds to form a cluster; its log says why"
-            }
-            Self::Recovering => "the broker is recovering its log",
-            Self::Serving => return None,
-            Self::EndpointClosed => "no client can connect: the broker's QUIC endpoint has closed",
-        };
-        Some(text.to_owned())
-    }
 }
 
 /// Backpressure on producers.
@@ -97,7 +94,10 @@ impl Health {
             copy: watch::Sender::new(None),
             inner: Arc::new(HealthState {
                 started_at,
+                data: config.data.clone(),
                 stage: watch::Sender::new(Stage::Recovering),
+                observed: Mutex::default(),
+                settings: OnceLock::new(),
                 disk,
                 shard: OnceLock::new(),
                 member: OnceLock::new(),
@@ -120,17 +120,6 @@ impl Health {
             .member
             .get()
             .map(|health| health.borrow().clone())
-    }
-
-    fn copy_warning(&self) -> Option<String> {
-        let state = *self.copy.borrow();
-        state.map(|state| format!("this member {state}"))
-    }
-
-    /// Returns false for a cluster member that has no leader or is catching up.
-    pub(crate) fn is_member_ready(&self) -> bool {
-        self.member()
-            .is_none_or(|member| member.not_ready.is_none())
     }
 
     pub(crate) fn set_stage(&self, stage: Stage) {
@@ -158,47 +147,7 @@ impl Health {
         status.memory_budget = self.memory.limit();
         status.disk_free = space.free_bytes;
         status.disk_total = space.total_bytes;
-        let stage = *self.inner.stage.borrow();
-        status.ready &= stage == Stage::Serving;
-        status.remarks.extend(stage.warning());
-        status.ready &= self.copy.borrow().is_none();
-        status.remarks.extend(self.copy_warning());
-        if let Some(member) = self.member() {
-            status.ready &= member.not_ready.is_none();
-            status
-                .remarks
-                .extend(member.not_ready.into_iter().chain(member.warnings));
-        }
-        status.remarks.extend(self.inner.disk.level().warning());
-        status.remarks.extend_from_slice(self.inner.disk.warnings());
-        status.remarks.extend(self.memory.warning());
-        status.remarks.extend(self.memory.window_warnings());
-        status.remarks.extend(clock::warning(status.now));
-    }
-
-    /// Checks whether the broker can accept and deliver messages. If it cannot, returns the reasons.
-    pub(crate) async fn readiness(&self) -> Result<(), Vec<String>> {
-        let stage = *self.inner.stage.borrow();
-        if let Some(warning) = stage.warning() {
-            return Err(vec![self.copy_warning().unwrap_or(warning)]);
-        }
-        let mut reasons = match self.inner.shard.get() {
-            Some((shard, _)) => shard
-                .inspect(|shard| shard.warnings())
-                .await
-                .unwrap_or_else(|stopped| vec![stopped.to_string()]),
-            None => Vec::new(),
-        };
-        reasons.extend(self.copy_warning());
-        reasons.extend(self.member().and_then(|member| member.not_ready));
-        if self.inner.disk.level() >= DiskLevel::ReserveGone {
-            reasons.extend(self.inner.disk.level().warning());
-        }
-        if reasons.is_empty() {
-            Ok(())
-        } else {
-            Err(reasons)
-        }
+        self.add_findings(status);
     }
 
     /// Returns all metrics as OpenMetrics text.
@@ -206,6 +155,8 @@ impl Health {
         let mut samples = metrics::of_memory(&self.memory, &self.other_memory());
         samples.extend(metrics::of_disk(&self.inner.disk));
         samples.extend(self.member().iter().flat_map(metrics::of_member));
+        samples.extend(metrics::of_findings(&self.findings()));
+        samples.extend(self.certificate_expiry().map(metrics::of_certificate));
         match self.shard_samples().await {
             Some(shard_samples) => samples.extend(shard_samples),
             None => samples.push(metrics::of_readiness(false)),

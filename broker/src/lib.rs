@@ -26,6 +26,7 @@ mod copy_state;
 pub mod disk;
 #[warn(missing_docs)]
 pub mod embedded;
+mod finding;
 mod health;
 #[doc(hidden)]
 pub mod http;
@@ -53,6 +54,7 @@ mod sqs_key;
 #[warn(missing_docs)]
 mod start_error;
 mod startup_log;
+mod sync_times;
 #[doc(hidden)]
 pub mod tls;
 mod trace;

@@ -7,6 +7,7 @@
 mod api;
 mod backup;
 mod cluster;
+mod health;
 mod process;
 mod sample;
 mod schedule;
@@ -25,7 +26,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+pub(crate) use self::backup::BackupStep;
 pub(crate) use self::cluster::of_member;
+pub(crate) use self::health::{of_certificate, of_findings};
 pub(crate) use self::sample::of_tables;
 pub(crate) use self::schedule::of_schedules;
 pub(crate) use self::traces::SpanLoss;
@@ -37,6 +40,7 @@ pub(crate) use subscription::{of_lanes, of_ledger, of_subscription_counters};
 
 #[doc(hidden)]
 pub use crate::compat::metrics_aliases::*;
+use crate::sync_times::SyncTimes;
 
 /// The event counters of one broker. Updating a counter is one atomic addition.
 #[derive(Debug)]
@@ -44,6 +48,7 @@ pub struct BrokerMetrics {
     pub(crate) api: api::ApiMetrics,
     pub(crate) backup: backup::BackupMetrics,
     pub(crate) traces: traces::TraceMetrics,
+    pub(crate) syncs: SyncTimes,
     registry: Registry,
     sync_seconds: Histogram,
     group_records: Histogram,
@@ -70,6 +75,7 @@ impl BrokerMetrics {
             api: api::ApiMetrics::default(),
             backup: backup::BackupMetrics::default(),
             traces: traces::TraceMetrics::default(),
+            syncs: SyncTimes::default(),
             registry: Registry::default(),
             sync_seconds: Histogram::new(SYNC_SECONDS),
             group_records: Histogram::new(GROUP_RECORDS),

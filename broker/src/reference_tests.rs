@@ -13,7 +13,7 @@ use millpond_queue::{Counters, SubscriptionCounters};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::cluster_state::MemberHealth;
+use crate::cluster_state::{MemberHealth, PeerHealth, Replication};
 use crate::metrics::{self, BrokerMetrics};
 use crate::{BrokerBuilder, ConfigError, EmbeddedBroker};
 
@@ -179,8 +179,14 @@ fn metrics_of_a_busy_broker() -> String {
     (lanes.keys, lanes.priorities) = (Some(1), vec![1]);
     samples.extend(metrics::of_lanes(subscription, &lanes));
     samples.extend(metrics::of_ledger(subscription, &Default::default()));
+    let mut peer = PeerHealth {
+        replication: Some(Replication::default()),
+        ..PeerHealth::default()
+    };
+    peer.contact.round_trips.push_back(Duration::ZERO);
     samples.extend(metrics::of_member(&MemberHealth {
-        peer_lags: vec![("127.0.0.1:7410".to_owned(), 1)],
+        is_serving: true,
+        peers: vec![peer],
         ..MemberHealth::default()
     }));
 

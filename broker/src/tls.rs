@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use millpond_protocol::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -107,18 +108,23 @@ pub(crate) fn api_config(
 pub fn warning(config: &Config, wall_us: u64) -> Option<String> {
     let (cert, key) = (config.tls.cert.as_ref()?, config.tls.key.as_ref()?);
     let certified = supplied::load(cert, key, &provider()).ok()?;
-    let cert = certified.cert.first()?;
-    let now = Duration::from_micros(wall_us);
-    let Some(days) = (0..=EXPIRY_WARNING_DAYS).find(|&days| has_expired(cert, now + days * DAY))
-    else {
-        return supplied::name_warning(cert, &config.tls.names);
-    };
-    Some(match days {
-        0 => "the certificate of `tls.cert` has expired and clients refuse it: renew it".to_owned(),
-        _ => format!(
-            "the certificate of `tls.cert` expires within {days} d: renew it, or clients refuse it"
+    let left_us = chain_expiry(&certified.cert)?.0.checked_sub(wall_us);
+    match left_us.map(|us| us.div_ceil(DAY.as_micros() as u64)) {
+        None => Some(
+            "the certificate of `tls.cert` has expired, and clients refuse it; renew it".to_owned(),
         ),
-    })
+        Some(days @ ..=EXPIRY_WARNING_DAYS) => Some(format!(
+            "the certificate of `tls.cert` expires within {days} d; renew it, or clients will refuse it"
+        )),
+        Some(_) => supplied::name_warning(certified.cert.first()?, &config.tls.names),
+    }
+}
+
+/// Returns when the certificate that [`server_config`] has loaded expires.
+pub(crate) fn expiry(config: &Config) -> Option<Timestamp> {
+    let generated = directory(&config.data).join("server.pem");
+    let pem = millpond_credentials::read_file(config.tls.cert.as_ref().unwrap_or(&generated));
+    chain_expiry(&millpond_credentials::pem::certificates(&pem.ok()?).ok()?)
 }
 
 /// Returns the crypto provider. The server's cipher order decides, and AES-128-GCM comes first because it is the
@@ -288,17 +294,26 @@ fn is_valid_for(
     })
 }
 
-/// Returns whether `cert` has expired at time `at`. The verifier checks expiry first, so no trust anchor is needed.
-fn has_expired(cert: &CertificateDer<'_>, at: Duration) -> bool {
-    let Ok(cert) = ParsedCertificate::try_from(cert) else {
-        return false;
-    };
-    let (no_roots, at) = (RootCertStore::empty(), UnixTime::since_unix_epoch(at));
-    let verified = verify_server_cert_signed_by_trust_anchor(&cert, &no_roots, &[], at, &[]);
-    let Err(rustls::Error::InvalidCertificate(cause)) = verified else {
-        return false;
-    };
-    matches!(cause, CertificateError::ExpiredContext { .. })
+/// Returns when the first certificate of a chain expires, which may be an intermediate one.
+fn chain_expiry(chain: &[CertificateDer<'_>]) -> Option<Timestamp> {
+    chain.iter().filter_map(not_after).min()
+}
+
+/// Reads the end of a certificate's validity from the error that verifying it at the end of time gives. The verifier
+/// checks expiry first, so no trust anchor is needed.
+fn not_after(cert: &CertificateDer<'_>) -> Option<Timestamp> {
+    let cert = ParsedCertificate::try_from(cert).ok()?;
+    let (no_roots, at) = (
+        RootCertStore::empty(),
+        UnixTime::since_unix_epoch(Duration::MAX),
+    );
+    match verify_server_cert_signed_by_trust_anchor(&cert, &no_roots, &[], at, &[]) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
+            not_after,
+            ..
+        })) => Some(Timestamp(not_after.as_secs() * 1_000_000)),
+        _ => None,
+    }
 }
 
 /// Sets the validity period. It starts a day early, for clients whose clocks are behind.
@@ -346,7 +361,7 @@ const SERVER_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// A generated server certificate is renewed when it has less than this time left.
 pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// Operators are warned this many days before their own certificate expires.
-const EXPIRY_WARNING_DAYS: u32 = 7;
+const EXPIRY_WARNING_DAYS: u64 = 7;
 
 #[cfg(test)]
 mod tests {
@@ -496,6 +511,7 @@ mod tests {
         server_config(&config, NOW_US).unwrap();
         // The broker renews a generated certificate itself, so there is no warning.
         assert_eq!(warning(&config, NOW_US + 400 * DAY_US), None);
+        assert_eq!(expiry(&config), Some(Timestamp(NOW_US + 365 * DAY_US)));
         config.tls.cert = Some(directory(data.path()).join("server.pem"));
         config.tls.key = Some(directory(data.path()).join("server.key"));
         // The certificate is valid for 365 days.

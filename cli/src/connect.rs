@@ -50,18 +50,30 @@ pub async fn connect(global: &GlobalArgs) -> Result<Client, Failure> {
     }
 }
 
-async fn connect_within(global: &GlobalArgs, timeout: Duration) -> Result<Client, Failure> {
-    let mut builder = Client::builder()
+/// Returns a builder with the CA, the token and the timeout that the common options select.
+pub fn builder(global: &GlobalArgs) -> Result<ClientBuilder, Failure> {
+    let timeout = global.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
+    Ok(builder_with(global, &trust(global)?, timeout))
+}
+
+fn builder_with(global: &GlobalArgs, trust: &Trust, timeout: Duration) -> ClientBuilder {
+    let builder = Client::builder()
         .name(format!("millpond-cli/{}", std::process::id()))
         .connect_timeout(timeout)
         // Disable the circuit breaker: the user needs the real connection error, not "circuit open".
         .circuit_breaker(u32::MAX, Duration::ZERO);
-    let trust = trust(global)?;
-    builder = match &trust {
+    let builder = match trust {
         Trust::File(path) => builder.ca_file(path),
         Trust::System | Trust::SystemInsteadOf(_) => builder.system_roots(),
     };
-    let connected = with_token(builder, global).connect(&global.server).await;
+    with_token(builder, global)
+}
+
+async fn connect_within(global: &GlobalArgs, timeout: Duration) -> Result<Client, Failure> {
+    let trust = trust(global)?;
+    let connected = builder_with(global, &trust, timeout)
+        .connect(&global.server)
+        .await;
     connected.map_err(|error| match (trust, error) {
         (Trust::SystemInsteadOf(path), error @ Error::Tls(_)) => {
             Failure::SystemRoots { path, error }

@@ -30,8 +30,8 @@ use tokio::runtime::Runtime;
 
 use crate::commands::{
     Cli, Command, RequestCommand, apply, backup, bench, chaos, cluster, completions, dead_letters,
-    demo, export, help, job, log, man, message, peek, receive, schedule, send, serve, status,
-    subscription, token, topic,
+    demo, doctor, export, help, job, log, man, message, peek, receive, schedule, send, serve,
+    status, subscription, token, topic,
 };
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
@@ -105,6 +105,7 @@ fn run(command: Command, global: &GlobalArgs) -> Result<(), Failure> {
         Command::Bench(args) => block_on(runtime()?, bench::run(&args, global)),
         Command::Chaos(args) => block_on(runtime()?, chaos::run(&args, global)),
         Command::Demo(args) => block_on(runtime()?, demo::run(&args, global)),
+        Command::Doctor(_) => block_on(runtime()?, doctor::run(global)),
         Command::Request(command) => block_on(runtime()?, run_request(command, global)),
     }
 }

@@ -159,15 +159,8 @@ impl ClientBuilder {
     /// Fails if the first connection cannot be made: `InvalidUrl`, `Connect`, `Tls`, `TokenFile`, `Version`, or
     /// `Rejected` if the broker refuses the token or has no capacity.
     pub async fn connect(self, url: &str) -> Result<Client, Error> {
-        let connect_timeout = self.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
-        let roster = Roster::new(Address::parse_list(url)?, connect_timeout);
-        let settings = DialSettings {
-            trust: self.trust,
-            token: self.token,
-            name: self.name.clone(),
-            max_mtu: self.max_mtu,
-            connect_timeout,
-        };
+        let settings = self.dial_settings();
+        let roster = Roster::new(Address::parse_list(url)?, settings.connect_timeout);
         let dialer = Dialer::new(settings).await?;
         let breaker = Breaker::new(self.failures_max, self.cooldown);
         let shared = Shared::new(
@@ -198,6 +191,16 @@ impl ClientBuilder {
             self.connect_timeout = env.connect_timeout()?.map(|limit| limit.min(SETTING_MAX));
         }
         self.connect(&env.server()?).await
+    }
+
+    pub(crate) fn dial_settings(&self) -> DialSettings {
+        DialSettings {
+            trust: self.trust.clone(),
+            token: self.token.clone(),
+            name: self.name.clone(),
+            max_mtu: self.max_mtu,
+            connect_timeout: self.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
+        }
     }
 }
 

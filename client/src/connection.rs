@@ -87,6 +87,7 @@ struct Progress {
     /// The number of those connections on which `Hello` has failed.
     failures: usize,
     members: Option<Members>,
+    round_trip: Option<Duration>,
 }
 
 impl Contact {
@@ -99,6 +100,11 @@ impl Contact {
     pub fn is_awaiting_response(&self) -> bool {
         let progress = self.0.lock();
         progress.handshakes > progress.failures
+    }
+
+    /// Returns the round-trip time that the last handshake measured.
+    pub fn round_trip(&self) -> Option<Duration> {
+        self.0.lock().round_trip
     }
 
     /// Returns the members that a broker has named since the last call.
@@ -239,6 +245,7 @@ impl Dialer {
     ) -> Result<(Link, ControlStream), Error> {
         let connection = connecting.await.map_err(|error| target.explain(&error))?;
         contact.0.lock().handshakes += 1;
+        contact.0.lock().round_trip = Some(connection.rtt());
         let (named, members) = watch::channel(Members::default());
         let greeted = self.greet(&connection, |members| {
             named.send_replace(members.clone());

@@ -86,6 +86,7 @@ mod ensure;
 mod env;
 mod error;
 mod failover;
+mod health;
 mod io;
 mod json;
 mod keys;
@@ -110,6 +111,7 @@ pub use millpond_protocol::call::{
     MemberView, MessagePage, MessageStatus, PendingState, ReadyList, ReadyMessage, RedriveJob,
     Replacement, Selection, SqsKeyPair, TokenDetails, TokenLimits, WaitReason,
 };
+pub use millpond_protocol::call::{BrokerFigures, Finding, HealthReport, Severity};
 pub use millpond_protocol::call::{
     MissedSlots, Overlap, ScheduleDetails, ScheduleSettings, ScheduledMessage,
 };
@@ -143,6 +145,8 @@ pub use crate::consumer::{SubscribeBuilder, Subscription};
 pub use crate::dead_letter::DeadLetter;
 pub use crate::ensure::SettingDifference;
 pub use crate::error::Error;
+#[doc(hidden)]
+pub use crate::health::Probe;
 pub use crate::json::DecodeError;
 pub use crate::producer::{Pressure, Producer, ProducerBuilder, Receipt, SendReceipt};
 pub use crate::received::Received;

@@ -135,6 +135,38 @@ groups:
           summary: "The backup of {{ $labels.job }} is {{ $value | humanizeDuration }} behind."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/backups.md#the-backup-is-behind'
 
+      - alert: MillpondCommitsStalled
+        expr: max by (job, instance, code) (millpond_findings{code=~"commits_stalled|disk_hung"}) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} commits nothing: {{ $labels.code }}."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/monitoring.md#commits-are-stalled'
+
+      - alert: MillpondDiskSlow
+        expr: max by (job, instance) (millpond_findings{code="disk_slow"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is slow to sync."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/monitoring.md#findings'
+
+      - alert: MillpondCertificateExpiring
+        expr: max by (job, instance) (millpond_findings{code="certificate"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} expires within a week, or cannot be used."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/monitoring.md#a-certificate-expires'
+
+      - alert: MillpondBackupFailing
+        expr: max by (job) (millpond_findings{code="backup_failing"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }} cannot write or prune its backups."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/backups.md#runbooks'
+
       - alert: MillpondSpansDropped
         expr: rate(millpond_spans_dropped_total[5m]) > 0
         for: 15m
@@ -237,6 +269,54 @@ groups:
         annotations:
           summary: "Fewer than three voters of {{ $labels.job }} are running, so it cannot survive the loss of one."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/cluster.md#a-member-is-lost'
+
+      - alert: MillpondNoLeader
+        expr: max by (job, instance) (millpond_findings{code="no_leader"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is not in contact with a majority that has a leader."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/cluster.md#the-majority-is-lost'
+
+      - alert: MillpondBackupMissing
+        expr: max by (job) (millpond_findings{code="backup_missing"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Backups of {{ $labels.job }} have stopped, because its leader has no backup.to."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/monitoring.md#members-differ'
+
+      - alert: MillpondMemberStuck
+        expr: max by (job) (millpond_findings{code="member_behind"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A member of {{ $labels.job }} responds, but does not catch up."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/cluster.md#a-member-lags'
+
+      - alert: MillpondCopyDoesNotFit
+        expr: max by (job, instance) (millpond_findings{code="copy_no_space"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot catch up, because a copy of the log does not fit on its disk."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/cluster.md#a-member-lags'
+
+      - alert: MillpondLinkBad
+        expr: max by (job, code) (millpond_findings{code=~"link_broken|link_slow"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A link between members of {{ $labels.job }} is bad: {{ $labels.code }}."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/monitoring.md#findings'
+
+      - alert: MillpondMembersDiffer
+        expr: max by (job, code) (millpond_findings{code=~"settings_differ|clocks_differ|versions_differ"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "The members of {{ $labels.job }} do not match: {{ $labels.code }}."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/monitoring.md#members-differ'
 
       - alert: MillpondFrequentElections
         expr: max by (job) (increase(millpond_cluster_elections_total[15m])) > 5

@@ -190,6 +190,44 @@ tests:
         exp_samples:
           - { labels: '{alertname="MillpondBackupBehind"}', value: 1 }
 
+  - name: findings alert once they have lasted, and brief ones never do
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'millpond_findings{job="millpond", instance="a", code="commits_stalled"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="no_leader"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="disk_slow"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="certificate"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="backup_failing"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="backup_missing"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="member_behind"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="copy_no_space"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="link_broken"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="settings_differ"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="b", code="no_leader"}', values: 0x3 1 0x70 }
+      - { series: 'millpond_findings{job="millpond", instance="b", code="file_system"}', values: 1x80 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 5m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - { labels: '{alertname="MillpondCommitsStalled"}', value: 1 }
+          - { labels: '{alertname="MillpondNoLeader"}', value: 1 }
+      - expr: *firing
+        eval_time: 75m
+        exp_samples:
+          - { labels: '{alertname="MillpondBackupFailing"}', value: 1 }
+          - { labels: '{alertname="MillpondBackupMissing"}', value: 1 }
+          - { labels: '{alertname="MillpondCertificateExpiring"}', value: 1 }
+          - { labels: '{alertname="MillpondCommitsStalled"}', value: 1 }
+          - { labels: '{alertname="MillpondCopyDoesNotFit"}', value: 1 }
+          - { labels: '{alertname="MillpondDiskSlow"}', value: 1 }
+          - { labels: '{alertname="MillpondLinkBad"}', value: 1 }
+          - { labels: '{alertname="MillpondMemberStuck"}', value: 1 }
+          - { labels: '{alertname="MillpondMembersDiffer"}', value: 1 }
+          - { labels: '{alertname="MillpondNoLeader"}', value: 1 }
+
   - name: a schedule that stays blocked is reported
     interval: 1m
     input_series:

@@ -15,6 +15,7 @@ mod configure;
 mod dead_letters;
 mod explain;
 pub(crate) mod fields;
+mod health;
 mod lanes;
 mod ledger;
 mod schedule;
@@ -46,6 +47,10 @@ pub use self::dead_letters::{
 pub use self::explain::{BreakerStatus, Explain, Explanation, FailedAttempt, WaitReason};
 pub(crate) use self::fields::tagged;
 pub use self::fields::{DecodeError, UnknownTags, Value};
+pub use self::health::{
+    BrokerFigures, CheckHealth, Finding, HealthReport, STALLED_PREFIX, Severity,
+    TOKEN_REFUSED_PREFIX,
+};
 pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
 pub use self::ledger::Ledger;
 pub use self::schedule::{
@@ -170,6 +175,7 @@ methods! {
     60 => BeginBackup -> BackupPlan, idempotent: true;
     61 => ReadBackup -> BackupBytes, idempotent: true;
     62 => EndBackup -> BackupEnded, idempotent: true;
+    70 => CheckHealth -> HealthReport, idempotent: true;
 }
 
 tagged! {

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::Broker;
 use crate::cluster::seeds::ClusterSecret;
+use crate::cluster_state::Settings;
 use crate::config::{
     self, ApiConfig, BackupConfig, ClusterConfig, Config, ConfigError, ExtendedConfig, Extension,
     TracesConfig,
@@ -129,6 +130,15 @@ impl BrokerBuilder {
         self.join_token.take().map(|token| token.0)
     }
 
+    /// Returns the settings that the members of a cluster compare, before any is fitted to the disk.
+    pub(super) fn shared_settings(&self) -> Settings {
+        let mut effective = self.clone();
+        let config = &mut effective.config;
+        self.extended.api.apply_to(config);
+        config.require_tokens = Some(config.tokens_required());
+        config::shared_settings(&effective)
+    }
+
     pub(super) fn into_parts(mut self) -> (Config, ClusterConfig, ApiConfig) {
         self.extended.api.apply_to(&mut self.config);
         (self.config, self.extended.cluster, self.extended.api)
@@ -215,6 +225,20 @@ mod tests {
         let error = Broker::builder(config).start().await.err().unwrap();
         assert!(error.to_string().contains("`read_threads`"), "{error}");
         assert!(!data.exists());
+    }
+
+    #[test]
+    fn members_compare_effective_settings_but_no_addresses_or_secrets() {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = |text| load(directory.path(), text).unwrap().shared_settings();
+        let own =
+            "data = 'd'\nlisten = '127.0.0.1:1'\nrequire_tokens = false\ncluster.advertise = 'a:1'";
+        assert_eq!(settings(own), settings(""));
+        let other =
+            settings("listen = ':1'\nbackup.lag_ms = 2000\ntraces.endpoint = 'http://h/key'");
+        let keys = ["require_tokens", "backup.lag_ms", "traces.endpoint"];
+        let values = keys.map(|key| other[key].as_deref().unwrap());
+        assert_eq!(values, ["true", "2s", "set"]);
     }
 
     #[test]

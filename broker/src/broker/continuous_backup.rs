@@ -14,6 +14,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::backup::{BackupError, Keep, Location, Repository, Source, Trust, Uploader};
 use crate::config::BackupConfig;
+use crate::metrics::BackupStep;
 use crate::service::{Context, backup};
 
 /// The longest time between two looks at the log.
@@ -192,7 +193,7 @@ impl Writer {
     }
 
     async fn back_off(&mut self, error: &BackupError) {
-        self.context.metrics.backup.failed();
+        self.context.metrics.backup.failed(BackupStep::Write, error);
         let kind = std::mem::discriminant(error);
         let is_logged =
             |(logged, at): (_, Instant)| logged == kind && at.elapsed() < LISTING_INTERVAL;
@@ -235,9 +236,12 @@ async fn prune_when_due(
         let result = pruning.await;
         has_failed = result.is_err();
         let wait = match result {
-            Ok(()) => interval,
+            Ok(()) => {
+                context.metrics.backup.pruned();
+                interval
+            }
             Err(error) => {
-                context.metrics.backup.failed();
+                context.metrics.backup.failed(BackupStep::Prune, &error);
                 tracing::warn!(%error, "old backups could not be pruned; new ones are still written");
                 interval.min(PRUNE_RETRY_WAIT_MAX)
             }

@@ -57,6 +57,10 @@ impl ClusterAdmin for Node {
         })
     }
 
+    fn refresh_reports(&self) -> BoxFuture<'_, ()> {
+        Box::pin(super::reports::refresh(self))
+    }
+
     fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, std::io::Result<Tunnel>> {
         Box::pin(super::tunnel::open(self, address))
     }

@@ -15,6 +15,8 @@
 //! | `leadership` | begins and ends leader epochs, and passes the shard's proposals to Raft |
 //! | `membership` | invites, promotes and removes members |
 //! | `monitor` | publishes routing and health, and purges the log |
+//! | `observer` | collects the facts about this member's health |
+//! | `reports` | exchanges health reports with the other members |
 //! | `progress` | remembers how far each member's log reaches, to recognize an old copy of one |
 //! | `install` | receives and installs the leader's copies of its log |
 //! | `repair` | replaces a corrupt log with a copy from another member |
@@ -36,10 +38,12 @@ mod leadership;
 mod membership;
 mod monitor;
 mod node;
+mod observer;
 mod peer;
 mod progress;
 mod raft;
 pub mod repair;
+mod reports;
 mod scrub;
 pub mod seeds;
 mod server;
@@ -64,6 +68,7 @@ use self::peer::transport::Transport;
 pub use self::raft::Recovered;
 use crate::cluster_state::MemberHealth;
 use crate::config::ClusterConfig;
+use crate::health::Health;
 use crate::runner::replica::SharedStatus;
 use crate::runner::thread::ShardHandle;
 use crate::service::cluster::Cluster;
@@ -89,6 +94,7 @@ pub struct MemberParts {
     pub status: SharedStatus,
     pub socket: UdpSocket,
     pub secret: Option<seeds::ClusterSecret>,
+    pub health: Health,
 }
 
 impl Member {
@@ -108,6 +114,7 @@ impl Member {
             (authority, parts.secret),
             parts.copies,
             context,
+            parts.health,
         )
         .await?;
         let mut tasks = JoinSet::new();
@@ -115,6 +122,7 @@ impl Member {
         tasks.spawn(leadership::run(node.clone()));
         tasks.spawn(membership::promote_learners(node.clone()));
         tasks.spawn(monitor::publish_state(node.clone()));
+        tasks.spawn(reports::exchange_regularly(node.clone()));
         tasks.spawn(monitor::reclaim_space(node.clone()));
         tasks.spawn(progress::save_regularly(node.clone()));
         tasks.spawn(install::run(node.clone()));

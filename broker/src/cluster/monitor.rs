@@ -1,6 +1,5 @@
 //! The periodic work of every member: publishing its routing and health, and purging its log.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,14 +8,14 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::membership::{self, confirmed};
+use super::membership::confirmed;
 use super::node::Node;
+use super::observer::Observer;
 use super::peer::messages::Request;
 use super::peer::transport::Lane;
 use super::progress;
 use super::raft::Metrics;
 use crate::clock::save_anchor;
-use crate::cluster_state::{MemberHealth, Role};
 use crate::copy_state::CopyState;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{MemberError, MemberId};
@@ -26,14 +25,11 @@ use crate::shard::replica::ReclaimRequest;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// How often the log is purged.
 const PURGE_INTERVAL: Duration = Duration::from_millis(500);
-/// A follower is ready while it has at most this many committed entries left to apply.
-const READY_LAG_MAX: u64 = 1_000;
 
 /// Keeps the routing and the health current, and stops the broker if Raft has stopped.
 pub async fn publish_state(node: Arc<Node>) {
     let mut changes = node.raft.server_metrics();
-    let (mut elections, mut elected_term) = (0, 0);
-    let mut silent = BTreeSet::new();
+    let mut observer = Observer::new();
     loop {
         let metrics = node.metrics();
         if let Err(error) = &metrics.running_state {
@@ -41,12 +37,7 @@ pub async fn publish_state(node: Arc<Node>) {
             return node.context.send(ReplicaRequest::Fail(error)).await;
         }
         let leader = living_leader(&node, &metrics);
-        if let Some(leader) = leader.filter(|_| metrics.current_term > elected_term) {
-            (elections, elected_term) = (elections + 1, metrics.current_term);
-            tracing::info!(%leader, term = elected_term, "the cluster has a leader");
-        }
         if leader == Some(node.context.id) {
-            log_silent_members(&node, &metrics, &mut silent);
             progress::advance(&node, &metrics);
         }
         let members = &metrics.membership_config;
@@ -62,7 +53,7 @@ pub async fn publish_state(node: Arc<Node>) {
             std::mem::replace(&mut routing.members, members.clone()) != members
         });
         node.health
-            .send_replace(health(&node, &metrics, leader, elections));
+            .send_replace(observer.observe(&node, &metrics, leader));
         tokio::select! {
             Ok(()) = changes.changed() => {}
             () = sleep(PUBLISH_INTERVAL) => {}
@@ -137,21 +128,6 @@ fn keep_entries_after_copies(node: &Node, metrics: &Metrics, too_old: u64) -> u6
     kept.fold(too_old, u64::min)
 }
 
-/// Logs once when a member stops responding to this leader, and once when it is back.
-fn log_silent_members(node: &Node, metrics: &Metrics, silent: &mut BTreeSet<MemberId>) {
-    for (&member, at) in metrics.membership_config.nodes() {
-        if node.is_alive(member) {
-            if silent.remove(&member) {
-                tracing::info!(%member, address = at.peer, "a member is responding again");
-            }
-        } else if let Some(error) = node.context.peer(member).error
-            && silent.insert(member)
-        {
-            tracing::warn!(%member, address = at.peer, error, "a member is not responding");
-        }
-    }
-}
-
 /// Does the leader's part: finds the slowest member, and refuses publishes if too few voters have space.
 async fn lead_reclaiming(node: &Node, metrics: &Metrics) {
     let members = metrics.membership_config.nodes();
@@ -188,79 +164,4 @@ fn living_leader(node: &Node, metrics: &Metrics) -> Option<MemberId> {
     metrics
         .current_leader
         .filter(|&id| id == node.context.id || is_heard)
-}
-
-fn health(
-    node: &Node,
-    metrics: &Metrics,
-    leader: Option<MemberId>,
-    elections: u64,
-) -> MemberHealth {
-    let id = node.context.id;
-    let role = membership::role(metrics, id);
-    let applied = metrics.last_applied.map_or(0, |id| id.index);
-    let committed = node
-        .context
-        .leader_committed()
-        .max(metrics.local_committed.map_or(0, |id| id.index));
-    let lag = committed.saturating_sub(applied);
-    let is_serving = node.routing.borrow().serving.is_some();
-    let not_ready = if leader.is_none() || role == Role::Leader && !is_serving {
-        Some("this member is not in contact with a majority that has a leader".to_owned())
-    } else if metrics.membership_config.get_node(&id).is_none()
-        || lag > READY_LAG_MAX
-        || node.context.forgotten.lock().is_some()
-    {
-        Some(format!(
-            "this member is catching up, and is {lag} entries behind"
-        ))
-    } else {
-        None
-    };
-    let mut health = MemberHealth {
-        role,
-        term: metrics.current_term,
-        elections,
-        lag,
-        not_ready,
-        ..MemberHealth::default()
-    };
-    if is_serving {
-        for (&other, at) in metrics
-            .membership_config
-            .nodes()
-            .filter(|(other, _)| **other != id)
-        {
-            let lag = metrics
-                .last_log_index
-                .unwrap_or(0)
-                .saturating_sub(confirmed(metrics, other));
-            health.peer_lags.push((at.client.clone(), lag));
-            if !node.is_alive(other) {
-                health
-                    .warnings
-                    .push(format!("member {} is not responding", at.client));
-            } else if node.context.peer(other).needs_repair {
-                health.warnings.push(format!(
-                    "member {} has corrupt data, or is being repaired",
-                    at.client
-                ));
-            } else if node.context.peer(other).is_disk_low {
-                health
-                    .warnings
-                    .push(format!("the disk of member {} is nearly full", at.client));
-            }
-        }
-        if node.context.corruption.lock().is_some() {
-            health
-                .warnings
-                .push("the leader has corrupt data".to_owned());
-        }
-        if metrics.membership_config.voter_ids().count() < 3 {
-            let text =
-                "the cluster has fewer than three voters, so it cannot survive the loss of one";
-            health.warnings.push(text.to_owned());
-        }
-    }
-    health
 }

@@ -15,10 +15,12 @@ use super::invitation::Invitations;
 use super::peer::copy::{Rate, Receiver};
 use super::peer::credentials::Authority;
 use super::raft::{Context, LogStore, Metrics, Network, Raft, StateMachine};
+use super::reports::Reports;
 use super::seeds::ClusterSecret;
 use super::tunnel;
 use crate::cluster_state::{MemberHealth, Routing};
 use crate::config::ClusterConfig;
+use crate::health::Health;
 use crate::shard::member::MemberId;
 
 /// A member that has not responded for this many election timeouts counts as down.
@@ -40,6 +42,7 @@ pub struct Node {
     pub level_max: u32,
     pub routing: watch::Sender<Routing>,
     pub health: watch::Sender<MemberHealth>,
+    pub reports: Reports,
     /// The member to which leadership is to be handed over. The leadership task takes it.
     pub successor: watch::Sender<Option<MemberId>>,
     pub invitations: Mutex<Invitations>,
@@ -62,6 +65,7 @@ impl Node {
         (authority, secret): (Authority, Option<ClusterSecret>),
         copies: Receiver,
         context: Arc<Context>,
+        health: Health,
     ) -> io::Result<Arc<Self>> {
         let raft_config = openraft::Config {
             enable_elect: context.forgotten.lock().is_none(),
@@ -85,10 +89,8 @@ impl Node {
             catch_up_bytes: config.catch_up_bytes,
             level_max: config.level_max,
             routing: watch::Sender::default(),
-            health: watch::Sender::new(MemberHealth {
-                not_ready: Some("this member is starting".to_owned()),
-                ..MemberHealth::default()
-            }),
+            health: watch::Sender::default(),
+            reports: Reports::new(health),
             successor: watch::Sender::new(None),
             invitations: Mutex::default(),
             changing_members: tokio::sync::Mutex::default(),

@@ -19,7 +19,7 @@ use super::node::{Node, VERSION};
 use super::peer::messages::{Append, AppendResult, Ballot, CopyOffer, Reply, Request};
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
 use super::raft::convert;
-use super::{membership, repair, seeds};
+use super::{membership, repair, reports, seeds};
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{EntryId, MemberError};
 use crate::shard::replica::Entry;
@@ -197,6 +197,8 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
             node.context.scrub_now.notify_one();
             Ok(Reply::Done)
         }
+        Request::Report => reports::respond(node),
+        Request::ProbeDisk => Ok(reports::probe_disk(node).await),
         Request::MayRepair(id) => Ok(repair::permit(node, id)),
         Request::Join { .. }
         | Request::Seed { .. }

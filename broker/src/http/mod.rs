@@ -45,6 +45,10 @@ use crate::start_error::{Listener, StartError};
 pub trait HttpSource: Send + Sync + 'static {
     /// Checks whether the broker can accept and deliver messages. If it cannot, returns the reasons as sentences.
     fn readiness(&self) -> impl Future<Output = Result<(), Vec<String>>> + Send;
+    /// Returns why a broker that is ready refuses publishes, if it does.
+    fn publish_refusals(&self) -> Vec<String> {
+        Vec::new()
+    }
     /// Returns the body of `/metrics` as OpenMetrics text.
     fn metrics(&self) -> impl Future<Output = String> + Send;
 }
@@ -52,6 +56,10 @@ pub trait HttpSource: Send + Sync + 'static {
 impl HttpSource for Health {
     async fn readiness(&self) -> Result<(), Vec<String>> {
         Health::readiness(self).await
+    }
+
+    fn publish_refusals(&self) -> Vec<String> {
+        Health::publish_refusals(self)
     }
 
     async fn metrics(&self) -> String {
@@ -85,13 +93,23 @@ pub async fn serve<S: HttpSource>(listener: TcpListener, source: Arc<S>) {
 }
 
 async fn ready<S: HttpSource>(State(source): State<Arc<S>>) -> Response {
-    readiness(&*source).await
+    readiness(&*source, |reason| reason).await
 }
 
-async fn readiness(source: &impl HttpSource) -> Response {
+/// Responds to `/ready` on the API listener, which anyone may reach. A reason's details follow its first colon or
+/// semicolon, and are left out because they may name other members.
+async fn public_readiness(source: &impl HttpSource) -> Response {
+    readiness(source, |reason| {
+        reason.split([':', ';']).next().unwrap_or_default()
+    })
+    .await
+}
+
+async fn readiness(source: &impl HttpSource, shown: fn(&str) -> &str) -> Response {
+    let shown = |reasons: Vec<String>| lines(reasons.iter().map(|reason| shown(reason)));
     match timeout(RESPONSE_TIMEOUT, source.readiness()).await {
-        Ok(Ok(())) => "ready\n".into_response(),
-        Ok(Err(reasons)) => unavailable(reasons),
+        Ok(Ok(())) => format!("ready\n{}", shown(source.publish_refusals())).into_response(),
+        Ok(Err(reasons)) => (StatusCode::SERVICE_UNAVAILABLE, shown(reasons)).into_response(),
         Err(_) => unavailable(["the broker did not respond in time"]),
     }
 }
@@ -108,11 +126,11 @@ async fn metrics<S: HttpSource>(State(source): State<Arc<S>>, request: HeaderMap
 }
 
 fn unavailable<T: Display>(reasons: impl IntoIterator<Item = T>) -> Response {
-    let body: String = reasons
-        .into_iter()
-        .map(|reason| format!("{reason}\n"))
-        .collect();
-    (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+    (StatusCode::SERVICE_UNAVAILABLE, lines(reasons)).into_response()
+}
+
+fn lines<T: Display>(texts: impl IntoIterator<Item = T>) -> String {
+    texts.into_iter().map(|text| format!("{text}\n")).collect()
 }
 
 async fn close_after(mut response: Response) -> Response {
@@ -197,6 +215,17 @@ mod tests {
         let health = fetch(address, "/healthz").await;
         assert!(health.starts_with("HTTP/1.1 200 "), "{health}");
         server.abort();
+    }
+
+    #[tokio::test]
+    async fn the_public_reasons_name_no_other_member() {
+        let source = Fixed(vec![
+            "no leader: it cannot reach b:7400; start it".to_owned(),
+        ]);
+        let response = public_readiness(&source).await;
+        assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+        let body = axum::body::to_bytes(response.into_body(), 100).await;
+        assert_eq!(body.unwrap(), "no leader\n");
     }
 
     #[tokio::test]

@@ -12,12 +12,21 @@ use tokio::sync::watch;
 
 use crate::cluster_state::Routing;
 
+/// The two jobs of the continuous backup, which fail independently.
+#[derive(Copy, Clone, Debug)]
+pub(crate) enum BackupStep {
+    Write,
+    Prune,
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct BackupMetrics {
     /// Tells whether and since when this broker serves. Set only if a continuous backup is configured.
     routing: OnceLock<watch::Receiver<Routing>>,
     /// The moment up to which everything is in the store, or `None` before this process's first backup.
     stored_until: Mutex<Option<Instant>>,
+    /// The error of each step, if its last attempt failed.
+    errors: Mutex<[Option<String>; 2]>,
     lag: Gauge<f64, AtomicU64>,
     lag_target: Gauge<f64, AtomicU64>,
     read_bytes: Counter,
@@ -74,10 +83,26 @@ impl BackupMetrics {
 
     pub(crate) fn completed(&self) {
         self.completed.inc();
+        self.errors.lock()[BackupStep::Write as usize] = None;
     }
 
-    pub(crate) fn failed(&self) {
+    pub(crate) fn pruned(&self) {
+        self.errors.lock()[BackupStep::Prune as usize] = None;
+    }
+
+    pub(crate) fn failed(&self, step: BackupStep, error: &impl ToString) {
         self.failures.inc();
+        self.errors.lock()[step as usize] = Some(error.to_string());
+    }
+
+    pub(crate) fn failure(&self, step: BackupStep) -> Option<String> {
+        self.errors.lock()[step as usize].clone()
+    }
+
+    /// Returns the lag and `backup.lag_ms`, or `None` if this broker writes no backups at present.
+    pub(crate) fn lag_and_target(&self) -> Option<(Duration, Duration)> {
+        let target = Duration::from_secs_f64(self.lag_target.get());
+        Some((self.lag_start()?.elapsed(), target))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The metrics of a cluster member.
 
 use super::Sample;
-use crate::cluster_state::{MemberHealth, Role};
+use crate::cluster_state::{MemberHealth, PeerHealth, Role};
 
 pub(crate) fn of_member(health: &MemberHealth) -> Vec<Sample> {
     let role = |role: Role| {
@@ -13,9 +13,21 @@ pub(crate) fn of_member(health: &MemberHealth) -> Vec<Sample> {
         )
         .with("role", role.as_str())
     };
-    let peer_lag = |(address, lag): &(String, u64)| {
+    let peer_lag = |peer: &PeerHealth| {
         let help = "Entries of the leader's log that another member has not confirmed";
-        Sample::gauge("cluster_member_lag_entries", help, *lag as f64).with("member", address)
+        let lag = peer.replication.as_ref().filter(|_| health.is_serving)?.lag;
+        Some(
+            Sample::gauge("cluster_member_lag_entries", help, lag as f64)
+                .with("member", &peer.address),
+        )
+    };
+    let round_trip = |peer: &PeerHealth| {
+        let help = "The shortest recent round trip to another member";
+        let seconds = peer.contact.round_trip()?.as_secs_f64();
+        Some(
+            Sample::gauge("cluster_member_round_trip_seconds", help, seconds)
+                .with("member", &peer.address),
+        )
     };
     let mut samples = vec![
         Sample::gauge("cluster_term", "The current Raft term", health.term as f64),
@@ -31,6 +43,7 @@ pub(crate) fn of_member(health: &MemberHealth) -> Vec<Sample> {
         ),
     ];
     samples.extend(Role::ALL.map(role));
-    samples.extend(health.peer_lags.iter().map(peer_lag));
+    samples.extend(health.peers.iter().filter_map(peer_lag));
+    samples.extend(health.peers.iter().filter_map(round_trip));
     samples
 }

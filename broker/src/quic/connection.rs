@@ -13,12 +13,12 @@ use millpond_protocol::control::{Hello, Welcome};
 use millpond_protocol::frame::FrameType;
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
 use millpond_protocol::{ErrorCode, VERSION_MAX, VERSION_MIN, WireError};
-use quinn::{Connection, Incoming, RecvStream, SendStream};
+use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, TransportErrorCode};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::frames::{FrameReader, FrameWriter, StreamError, code};
 use super::transport::{self, Windows};
-use super::{consumer, control, producer, settlement, step};
+use super::{consumer, control, producer, refusal, settlement, step};
 use crate::cluster_state::Serving;
 use crate::memory::{CONNECTION_BYTES, Reservation, STREAM_BYTES, SessionReservation};
 use crate::service::Context;
@@ -111,7 +111,9 @@ async fn establish(
     let connection = match timeout_at(deadline, incoming).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            context.metrics.handshake_failed();
+            if !is_abandoned(&error) {
+                context.metrics.handshake_failed();
+            }
             tracing::debug!(%remote, %error, "connection refused");
             return None;
         }
@@ -129,6 +131,17 @@ async fn establish(
     // Close explicitly: the task that watches the token also holds a handle, so dropping this one is not enough.
     connection.close(quinn::VarInt::from_u32(0), b"");
     None
+}
+
+/// Returns whether the client ended the handshake without a complaint, as it does once another member has welcomed it.
+fn is_abandoned(error: &ConnectionError) -> bool {
+    match error {
+        ConnectionError::ApplicationClosed(_) => true,
+        ConnectionError::ConnectionClosed(close) => {
+            close.error_code == TransportErrorCode::APPLICATION_ERROR
+        }
+        _ => false,
+    }
 }
 
 /// Accepts the streams of a connection until it is closed.
@@ -242,7 +255,9 @@ async fn welcome(
             Ok((peer, control))
         }
         Err(StreamError::Refused(error)) => {
-            context.metrics.refused(error.code);
+            if let Some(reason) = refusal::counted_as(context, &error) {
+                context.metrics.refused(reason);
+            }
             writer.end(&error).await;
             let _ = timeout(LINGER, connection.closed()).await;
             connection.close(code(error.code), error.message.as_bytes());
@@ -303,16 +318,25 @@ async fn authenticate(
 ) -> Result<(Serving, Caller), StreamError> {
     let cluster = &context.cluster;
     let serving = cluster.admit().await;
-    let checking = auth::authenticate(context, hello.token.as_deref(), connection.clone());
-    let mut caller = match serving {
+    let token = hello.token.as_deref();
+    let checking = auth::authenticate(context, token, connection.clone());
+    let admitted = match serving {
         Some(serving) => tokio::select! {
-            caller = checking => caller?,
+            biased;
+            // Every request would wait behind the stalled commit, and the client would never learn why.
+            stall = context.health.stalled() => {
+                auth::bearer(context, token).map_err(|_| refusal::stalled_without_details())?;
+                Err(Some(stall))
+            }
+            caller = checking => Ok((serving, caller?)),
             error = cluster.ended(serving) => return Err(error.into()),
         },
-        // A follower may not have applied a new token yet, so it never calls one invalid.
-        None => checking.await.map_err(|_| Cluster::not_leader(None))?,
+        None => {
+            let checked = checking.await;
+            checked.map_err(|error| refusal::unauthenticated(context, error))?;
+            Err(None)
+        }
     };
-    caller.address = Some(connection.remote_address());
     let members = cluster.members();
     if let Some(members) = members
         .as_ref()
@@ -321,10 +345,10 @@ async fn authenticate(
         write_members(writer, members).await?;
     }
     let leader = members.and_then(|members| members.leader);
-    Ok((
-        serving.ok_or_else(|| Cluster::not_leader(leader.as_deref()))?,
-        caller,
-    ))
+    let redirect = || refusal::not_serving(context, leader.as_deref());
+    let (serving, mut caller) = admitted.map_err(|stall| stall.unwrap_or_else(redirect))?;
+    caller.address = Some(connection.remote_address());
+    Ok((serving, caller))
 }
 
 pub async fn write_members(writer: &mut FrameWriter, members: &Members) -> Result<(), StreamError> {

@@ -16,6 +16,7 @@ mod frames;
 pub mod identity;
 mod inbound;
 mod producer;
+mod refusal;
 mod settlement;
 mod step;
 pub mod transport;

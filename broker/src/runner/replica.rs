@@ -348,10 +348,13 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             match write {
                 LogWrite::Append(entries) => {
                     while let Some(entry) = entries.front() {
+                        let began = Instant::now();
                         if !self.shard.append_entry(entry)? {
                             // Raft may be waiting for a vote that is queued behind this entry, and then cannot purge.
                             return self.shard.purge_for_space();
                         }
+                        let bytes = entry.payload.bytes().len();
+                        self.router.observe_sync(bytes, began.elapsed());
                         entries.pop_front();
                         self.replica.status.lock().last_round = Instant::now();
                     }

@@ -68,6 +68,11 @@ impl<S: Storage> Router<S> {
         }
     }
 
+    /// Records a write and sync on the local disk. In a cluster, a commit takes longer than that.
+    pub fn observe_sync(&self, bytes: usize, took: Duration) {
+        self.metrics.syncs.record(bytes, took);
+    }
+
     pub fn add(&mut self, stream: StreamId, sender: mailbox::Sender<Output>) {
         self.streams.insert(stream, sender);
     }

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use crate::bodies::Cache;
 use crate::clock::{ANCHOR_BYTES, Clock};
+use crate::finding::Finding;
 use crate::mailbox;
 use crate::memory::Permit;
 use crate::metrics::BrokerMetrics;
@@ -109,7 +110,7 @@ type Query = Box<dyn FnOnce(&mut dyn ShardView) + Send>;
 pub trait ShardView {
     fn queue(&self) -> &millpond_queue::Queue;
     fn status(&self) -> millpond_protocol::control::StatusView;
-    fn warnings(&self) -> Vec<String>;
+    fn findings(&self) -> Vec<Finding>;
     fn is_blocked_on_disk(&self) -> bool;
     /// Returns the last applied entry, and the last one in the newest snapshot.
     fn log_position(&self) -> (LogIndex, Option<LogIndex>);
@@ -133,8 +134,8 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
         Shard::preview_configure(self, update)
     }
 
-    fn warnings(&self) -> Vec<String> {
-        Shard::warnings(self)
+    fn findings(&self) -> Vec<Finding> {
+        Shard::findings(self)
     }
 
     fn is_blocked_on_disk(&self) -> bool {
@@ -441,6 +442,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             self.flush();
             // 4. Write and sync the group, apply it, and send its acknowledgements.
             self.shard.commit_if_due(&mut self.out)?;
+            for commit in &self.out.commits {
+                let took = Duration::from_micros(commit.sync_us);
+                self.router.observe_sync(commit.bytes, took);
+            }
             self.shard.detect_stall();
             self.flush();
             // 5. Deliver the messages that the commit made available, and plan maintenance. The records that this adds
@@ -642,9 +647,9 @@ mod tests {
     }
 
     async fn warnings(thread: &ShardThread<SimStorage>) -> String {
-        let query = timeout(TIMEOUT, thread.handle.inspect(|shard| shard.warnings()));
-        let remarks = query.await.expect("the shard responds");
-        remarks.unwrap().join("; ")
+        let query = timeout(TIMEOUT, thread.handle.inspect(|shard| shard.findings()));
+        let findings = query.await.expect("the shard responds").unwrap();
+        findings.iter().map(Finding::to_string).collect()
     }
 
     #[tokio::test]

@@ -293,6 +293,11 @@ impl<'a> AdminSession<'a> {
             AdminRequest::Call(call) => {
                 return match *call {
                     Call::NewToken(new) => self.resolve_token(new).await,
+                    Call::CheckHealth(_) => {
+                        let checking = self.context.cluster.check_health(&self.context.health);
+                        let report = Box::pin(checking).await;
+                        Ok((ResolvedRequest::Replied(report.encode().into()), None))
+                    }
                     Call::ShowSqsKey(_) => {
                         let pair = mint::own_sqs_key(self.context, self.caller)?;
                         Ok((ResolvedRequest::Replied(pair.encode().into()), None))

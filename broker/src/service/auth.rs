@@ -23,6 +23,9 @@ use crate::shard::io::{Input, Output};
 /// what distinguishes it from other `Unauthorized` errors.
 const FORBIDDEN: &str = "permission denied: ";
 
+/// The message for a well-formed token that the broker does not have.
+pub const UNKNOWN_TOKEN: &str = "the token is not known here; it may have been revoked";
+
 /// An authenticated client.
 #[derive(Clone)]
 pub struct Caller {
@@ -199,7 +202,7 @@ pub fn bearer(context: &Context, presented: Option<&str>) -> Result<Caller, Wire
     let hash = token::hash(text).ok_or_else(|| unauthorized(&token::explain_malformed(text)))?;
     let Some(live) = context.shard.tokens().get(&hash) else {
         return Err(match context.cluster.is_serving_here() {
-            true => unauthorized("the token is not known here; it may have been revoked"),
+            true => unauthorized(UNKNOWN_TOKEN),
             false => Cluster::not_leader(None),
         });
     };

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use millpond_protocol::call::{Call, Members};
+use futures_util::future::{BoxFuture, OptionFuture};
+use millpond_protocol::call::{Call, HealthReport, Members};
 use millpond_protocol::{ErrorCode, WireError};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use crate::cluster_state::{Routing, Serving};
+use crate::health::Health;
 
 /// How long a new client waits while no other member is known to lead. This member may be about to.
 const ELECTION_WAIT: Duration = Duration::from_millis(200);
@@ -38,6 +39,8 @@ pub enum Leader {
 pub trait ClusterAdmin: Send + Sync {
     /// Carries out a call for which [`Call::is_for_cluster`] holds.
     fn call(&self, call: Call) -> CallFuture<'_>;
+    /// Has the other members measure their disks and report anew.
+    fn refresh_reports(&self) -> BoxFuture<'_, ()>;
     /// Opens a tunnel to the member that clients know as `address`.
     fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Tunnel>>;
     /// Waits for a tunnel from another member.
@@ -171,6 +174,13 @@ impl Cluster {
             return Err(WireError::new(ErrorCode::WrongMode, text));
         };
         admin.call(call).await
+    }
+
+    /// Measures the disks of all members, and returns the findings of `health` after that.
+    pub(super) async fn check_health(&self, health: &Health) -> HealthReport {
+        let others = self.admin.as_ref().map(|admin| admin.refresh_reports());
+        tokio::join!(health.probe_disk(), OptionFuture::from(others));
+        health.health_report().await
     }
 
     async fn wait_for(&self, condition: impl FnMut(&Routing) -> bool) {

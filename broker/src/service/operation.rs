@@ -150,6 +150,7 @@ impl<'a> Operation<'a> {
             // Without a topic, it shows only the schedules of topics that the caller may read.
             Call::ListSchedules(call) => query("schedule.list", call.topic.as_deref().as_slice(), call.topic.as_deref().map_or(Nothing, |topic| On(Read, topic))),
 
+            Call::CheckHealth(_) => query("health.check", &[], Broker(Read)),
             Call::ShowCluster(_) => query("cluster.status", &[], Broker(Read)),
             // A member holds all keys and data for good.
             Call::InviteMember(_) => action("cluster.invite", &[], Unlimited),

@@ -32,11 +32,17 @@ pub async fn request(
     caller: &Caller,
     request: Request,
 ) -> Result<Reply<Response>, WireError> {
+    let is_status = matches!(request, Request::Status);
     let Completed {
         response,
         resources,
         ..
-    } = run(context, caller, AdminRequest::Request(request)).await?;
+    } = tokio::select! {
+        biased;
+        // A status would wait behind the stalled commit that it should report.
+        stall = context.health.stalled(), if is_status => return Err(stall),
+        completed = run(context, caller, AdminRequest::Request(request)) => completed?,
+    };
     match response {
         AdminResponse::Response(result) => result.map(|value| Reply {
             value,

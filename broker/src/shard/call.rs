@@ -81,6 +81,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             | Call::BeginBackup(_)
             | Call::ReadBackup(_)
             | Call::EndBackup(_)
+            | Call::CheckHealth(_)
             | Call::ResendDeadLetter(_) => Err(WireError::new(
                 ErrorCode::Malformed,
                 "the service layer resolves this call",

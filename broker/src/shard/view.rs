@@ -11,6 +11,7 @@ use super::io::{BodyRef, Output, PeekPage, ShardResponse};
 use super::respond::ready;
 use crate::clock::Clock;
 use crate::cluster_state::LEVEL_MAX;
+use crate::finding::{Finding, Kind, is_critical};
 
 /// Maximum number of topics, and of subscriptions, in a status. A truncated status carries a warning.
 const STATUS_ROWS_MAX: usize = 5_000;
@@ -169,17 +170,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut subscriptions = self.queue.subscriptions(ids, now, STATUS_ROWS_MAX + 1);
         let truncated = truncated || subscriptions.len() > STATUS_ROWS_MAX;
         subscriptions.truncate(STATUS_ROWS_MAX);
-        let mut warnings = self.warnings();
-        let ready = warnings.is_empty();
+        let findings = self.findings();
+        let ready = !findings.iter().any(is_critical);
+        let mut warnings: Vec<_> = findings.iter().map(Finding::to_string).collect();
         warnings.extend(self.unenforced_warning(is_visible));
         warnings.extend(self.unmatched_warning(&subscriptions));
-        if self.replica.is_some() && self.queue.level() < LEVEL_MAX {
-            warnings.push(format!(
-                "the cluster keeps the older rules of feature level {}; once every member runs this version, run \
-                 `millpond cluster upgrade`",
-                self.queue.level()
-            ));
-        }
         if truncated {
             warnings.push(format!(
                 "only the first {STATUS_ROWS_MAX} topics and subscriptions are shown"
@@ -215,27 +210,39 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns the reasons why the shard is not ready, if any.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let admission = self.admission;
-        let mut warnings = Vec::new();
-        let mut warn_if = |condition: bool, text: &str| {
-            if condition {
-                warnings.push(text.to_owned());
-            }
-        };
-        warn_if(
-            admission.read_only,
-            "the log is corrupt after its last snapshot: nothing can be written until it is salvaged",
-        );
-        warn_if(
-            admission.no_leases,
-            "the disk reserve is used up: deliveries are paused",
-        );
-        warn_if(
-            self.is_blocked_on_disk(),
-            "the disk is full: nothing is committed until space is freed",
-        );
-        warn_if(admission.draining, "the broker is shutting down");
-        warnings
+        let critical = self.findings().into_iter().filter(is_critical);
+        critical.map(|finding| finding.to_string()).collect()
+    }
+
+    /// Returns the findings that follow from the shard's state.
+    pub(crate) fn findings(&self) -> Vec<Finding> {
+        let (admission, mut found) = (self.admission, Vec::new());
+        if admission.read_only {
+            found.push(Kind::LogCorrupt.finding(
+                "the log is corrupt after its last snapshot: nothing can be written until it is salvaged",
+                "stop the broker, and run `millpond log verify` on its data directory",
+            ));
+        }
+        if admission.no_leases {
+            let problem = "the disk reserve is used up: deliveries are paused";
+            found.push(Kind::DiskFull.finding(problem, "free some space"));
+        }
+        if self.is_blocked_on_disk() {
+            let problem = "the disk is full: nothing is committed until space is freed";
+            found.push(Kind::DiskFull.finding(problem, "delete other files, or enlarge the disk"));
+        }
+        if admission.draining {
+            let remedy = "start it again once it has exited";
+            found.push(Kind::Stopping.finding("the broker is shutting down", remedy));
+        }
+        let level = self.queue.level();
+        if self.replica.is_some() && level < LEVEL_MAX {
+            found.push(Kind::UpgradePending.finding(
+                &format!("the cluster keeps the older rules of feature level {level}"),
+                "once every member runs this version, run `millpond cluster upgrade`",
+            ));
+        }
+        found
     }
 
     /// Names the settings that clients have stored but that have no effect, if there are any.

@@ -62,7 +62,7 @@ pub fn name_warning(cert: &CertificateDer<'_>, names: &[String]) -> Option<Strin
     }
     let missing = names.iter().find(|name| check(name).is_some())?;
     Some(format!(
-        "the certificate of `tls.cert` is not valid for {missing:?}, and `tls.names` cannot change that: \
+        "the certificate of `tls.cert` is not valid for {missing:?}, and `tls.names` cannot change that; \
          issue a certificate with this name"
     ))
 }
@@ -82,5 +82,5 @@ const SWAPPED: &str =
     "it holds the private key, and `tls.key` holds the certificate; swap `tls.cert` and `tls.key`";
 const UNSUPPORTED_KEY: &str = "the key is corrupt or of an unsupported type; \
      use ECDSA with P-256 or P-384, Ed25519, or RSA with 2,048 to 4,096 bits";
-const NO_NAMES: &str = "the certificate of `tls.cert` has no subject alternative name, so clients refuse it: \
+const NO_NAMES: &str = "the certificate of `tls.cert` has no subject alternative name, so clients refuse it; \
      issue it again, with openssl by adding `-addext subjectAltName=DNS:NAME`";

@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod completions;
 pub mod dead_letters;
 pub mod demo;
+pub mod doctor;
 pub mod export;
 pub mod help;
 pub mod job;
@@ -47,6 +48,7 @@ pub enum Command {
     Receive(receive::ReceiveArgs),
     #[command(flatten)]
     Request(RequestCommand),
+    Doctor(doctor::DoctorArgs),
     Apply(apply::ApplyArgs),
     /// Found, inspect and change a replicated cluster.
     #[command(subcommand)]

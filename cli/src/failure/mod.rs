@@ -105,6 +105,8 @@ pub enum Failure {
     RateTooHigh(u32),
     #[error("the cluster broke a guarantee; see the output above")]
     Violated,
+    #[error("found {count} {}; see the output above", if *.count == 1 { "problem" } else { "problems" })]
+    Unhealthy { count: usize },
     #[error("the run could not be completed: {0}")]
     Incomplete(String),
     #[error(transparent)]

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use millpond_protocol::ErrorCode;
-use millpond_protocol::call::Members;
+use millpond_protocol::call::{Members, STALLED_PREFIX, TOKEN_REFUSED_PREFIX};
 use millpond_protocol::control::Welcome;
+use millpond_protocol::{ErrorCode, WireError};
 use tokio::time::{Instant, sleep_until};
 
 use super::roster::{Roster, leader_of};
@@ -290,6 +290,16 @@ impl<'a> Search<'a> {
         errors.find(|error| error.code() == Some(ErrorCode::Unauthorized))
     }
 
+    /// Returns a `Recovering` refusal whose message has this prefix, with the address that it came from.
+    fn refusal_starting(&self, prefix: &str) -> Option<String> {
+        self.candidates.iter().find_map(|it| match &it.miss {
+            Some(Miss::NotLeader(Error::Rejected(wire))) if wire.message.starts_with(prefix) => {
+                Some(format!("{} (from {})", wire.message, it.target.address))
+            }
+            _ => None,
+        })
+    }
+
     fn explain(&self) -> Error {
         if let Some(error) = self.unauthorized() {
             return error.clone();
@@ -298,6 +308,9 @@ impl<'a> Search<'a> {
             && let Some(error) = only.error()
         {
             return error.clone();
+        }
+        if let Some(stall) = self.refusal_starting(STALLED_PREFIX) {
+            return Error::Connect(stall);
         }
         // A rejected certificate or version keeps its type if no member contradicts it. On a reconnect, such an error
         // may end producers and consumers, so there all addresses must agree.
@@ -318,6 +331,12 @@ impl<'a> Search<'a> {
             |it: &Candidate| matches!(it.miss, Some(Miss::NotLeader(_))) && it.hint.is_some();
         let summary = if self.candidates.iter().any(names_leader) {
             "cannot connect to the cluster's leader"
+        } else if let Some(text) = self.refusal_starting(TOKEN_REFUSED_PREFIX) {
+            // A follower has had the whole connect timeout to apply a new token. On a reconnect it has not.
+            return match is_first {
+                true => Error::Rejected(WireError::new(ErrorCode::Unauthorized, text)),
+                false => Error::Connect(text),
+            };
         } else if is_responding {
             "the cluster has no leader, or no majority of its members is running"
         } else {

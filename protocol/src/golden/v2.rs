@@ -74,6 +74,7 @@ fn protocol_2_has_these_bytes() {
         ListSchedules(ListSchedules { topic: Some("t".into()), after: Some("n".into()) }),
         RunSchedule(RunSchedule { schedule: schedule() }),
         DeleteSchedule(DeleteSchedule { schedule: schedule() }),
+        CheckHealth(CheckHealth {}),
     );
     let member = || MemberView {
         id: "i".into(), address: "a".into(), peer_address: "p".into(), role: "r".into(), lag: 11, silent_ms: Some(12),
@@ -202,6 +203,14 @@ fn protocol_2_has_these_bytes() {
             Call::DeleteSchedule(arguments) => exchange(&mut listing, name, arguments, &ScheduleDeleted {}),
             Call::ListSchedules(arguments) => {
                 exchange(&mut listing, name, arguments, &SchedulePage { schedules: vec![ScheduleDetails::default()], more: true })
+            }
+            Call::CheckHealth(arguments) => {
+                let figures = BrokerFigures {
+                    address: Some("a".into()), version: "v".into(), sync_us: Some(11), round_trip_us: Some(12),
+                    clock_difference_ms: Some(13), certificate_expires_at: Some(Timestamp(14)),
+                };
+                let findings = vec![Finding::new("c", Severity::Warning, "p", "r").about("a")];
+                exchange(&mut listing, name, arguments, &HealthReport { findings, brokers: vec![figures] })
             }
             Call::ShowSqsKey(arguments) => exchange(&mut listing, name, arguments, &pair()),
             Call::Configure(arguments) => exchange(&mut listing, name, arguments, &Executed::default()),

@@ -59,6 +59,10 @@ pub enum Request {
     OfferCopy(Vote, CopyOffer),
     /// Like `FetchCopy`, but the reply is `CopyStep::Offer`, and the exchange goes on as after `OfferCopy`.
     AskForCopy(EntryId),
+    /// Asks for the receiver's health report.
+    Report,
+    /// Asks the receiver to measure its sync time for its next report.
+    ProbeDisk,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -163,6 +167,8 @@ pub enum Reply {
         reply: SeedReply,
     },
     Copying(CopyStep),
+    /// A `cluster_state::Report` in JSON.
+    Report(String),
 }
 
 #[derive(Serialize, Deserialize)]

@@ -46,7 +46,7 @@ pub(super) async fn handle(
         Ok(Some(sender)) => receive(connection, api, sender, parts, incoming).await,
         // A load balancer's check is no API request, so its 503 is not counted as a failed one.
         Ok(None) if parts.uri.path() == "/ready" => {
-            let response = crate::http::readiness(&server.context.health).await;
+            let response = crate::http::public_readiness(&server.context.health).await;
             return collect(response).await.map(Full::new);
         }
         Ok(None) => collect(console::serve(&parts).unwrap_or_else(|| native::public(&parts))).await,

@@ -131,6 +131,7 @@ fn calls() -> Vec<(Call, Allowed)> {
         ListSchedules(ListSchedules { topic: Some(t()), after: None }) => READ,
         RunSchedule(RunSchedule { schedule: schedule() }) => ADMIN,
         DeleteSchedule(DeleteSchedule { schedule: schedule() }) => ADMIN,
+        CheckHealth(any()) => READ_ALL,
         ShowCluster(any()) => READ_ALL,
         InviteMember(any()) => ADMIN_ALL,
         TransferLeader(any()) => ADMIN_ALL,

@@ -226,6 +226,11 @@ pub const ALL: &[(&str, &[&str])] = &[
         "# Query a broker on another machine",
         "millpond status -s millpond://queue.example:7400 --ca ca.pem",
     ]),
+    ("doctor", &[
+        "millpond doctor -s millpond://a.example,b.example --ca ca.pem",
+        "# List the codes of the findings",
+        "millpond doctor -o json | jq -r '.findings[].code'",
+    ]),
     ("cluster", &[
         "# Try three brokers on this machine",
         "millpond cluster dev",

@@ -6,7 +6,7 @@ import { h } from "../lib/dom.js";
 import { capitalized, count, duration, plural, sentence, size } from "../lib/format.js";
 import { allows, offers, session } from "../lib/session.js";
 import { openAction } from "../ui/dialog.js";
-import { memberFinding } from "../ui/problems.js";
+import { isNamed, memberFinding } from "../ui/problems.js";
 import { table, tableFooter } from "../ui/table.js";
 import {
   actions,
@@ -47,17 +47,21 @@ export async function clusterPage({ signal }) {
   const content = [
     pageHeader({ title: "Cluster", badges: broker.ready ? badge("Ready", "good") : badge("Not ready", "bad") }),
     broker.remarks.map((text) => notice(broker.ready ? "warn" : "bad", sentence(text))),
-    card("Members", { isFlush: true }, cluster ? members(cluster) : absent),
+    card("Members", { isFlush: true }, cluster ? members(cluster, broker.remarks) : absent),
     card(isCluster ? "Leader" : "Broker", {}, resources(broker)),
   ];
   return { title: "Cluster", content };
 }
 
-/** @param {Cluster} cluster */
-function members(cluster) {
+/**
+ * @param {Cluster} cluster
+ * @param {string[]} remarks
+ */
+function members(cluster, remarks) {
   const health = (/** @type {Member} */ member) => {
     const problem = memberFinding(member);
-    return problem ? badge(problem.label, problem.tone) : badge("Healthy", "good");
+    if (problem) return badge(problem.label, problem.tone);
+    return isNamed(member, remarks) ? badge("Warning", "warn") : badge("Healthy", "good");
   };
   const heard = (/** @type {Member} */ { role, silent_ms: ms }) =>
     role === "leader" || ms === null ? muted("–") : `${duration(ms)} ago`;

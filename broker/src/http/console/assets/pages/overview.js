@@ -9,7 +9,7 @@ import { record } from "../lib/series.js";
 import { allows, offers, session } from "../lib/session.js";
 import { activityCharts } from "../ui/chart.js";
 import { icon } from "../ui/icons.js";
-import { finding, memberFinding } from "../ui/problems.js";
+import { finding, isNamed, memberFinding } from "../ui/problems.js";
 import { subscriptionKey, subscriptionTable } from "../ui/subscription-table.js";
 import { PAGE_ROWS, pager, searchBox, skipped, tableFooter } from "../ui/table.js";
 import { button, card, empty, link, muted, notice, pageHeader, stats } from "../ui/widgets.js";
@@ -108,9 +108,8 @@ function findings({ ready, remarks, disk, attention }, cluster) {
   }
   for (const member of cluster?.members ?? []) {
     const problem = memberFinding(member);
-    // The broker's own warnings already name a member that has been silent for long.
-    const isKnown = remarks.includes(`member ${member.address} is not responding`);
-    if (problem && !isKnown) found.push({ ...problem, subject: member.address });
+    // The broker's own warnings already name a member that has been silent or behind for long.
+    if (problem && !isNamed(member, remarks)) found.push({ ...problem, subject: member.address });
   }
   return found.concat(
     attention.flatMap((sub) =>

@@ -70,6 +70,13 @@ export function statusBadge(sub) {
 }
 
 /**
+ * Returns whether one of the broker's warnings is about a member.
+ * @type {(member: Member, remarks: string[]) => boolean}
+ */
+export const isNamed = ({ address }, remarks) =>
+  remarks.some((text) => text.startsWith(`member ${address} `) || text.startsWith(`member ${address}:`));
+
+/**
  * Returns what is wrong with a member of the cluster, if anything is.
  * @param {Member} member
  * @returns {Finding | null}

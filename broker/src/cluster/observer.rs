@@ -1,0 +1,148 @@
+//! Turns Raft's state and the members' reports into the facts from which `health` draws its findings.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::membership::{self, confirmed};
+use super::node::Node;
+use super::raft::Metrics;
+use crate::cluster_state::{MemberHealth, PeerHealth, Replication};
+use crate::shard::member::MemberId;
+
+/// The most time that one observation adds to a wait, so that a pause of this process is not blamed on the cluster.
+const STEP_MAX: Duration = Duration::from_millis(500);
+
+/// Remembers what one observation cannot show: elections, and how long progress has been missing.
+pub struct Observer {
+    observed_at: Instant,
+    elections: u64,
+    elected_term: u64,
+    applying: Wait,
+    confirming: BTreeMap<MemberId, Wait>,
+}
+
+/// Measures for how long an index has been below its goal without moving.
+#[derive(Copy, Clone, Default)]
+struct Wait {
+    index: u64,
+    length: Duration,
+}
+
+impl Observer {
+    pub fn new() -> Self {
+        Self {
+            observed_at: Instant::now(),
+            elections: 0,
+            elected_term: 0,
+            applying: Wait::default(),
+            confirming: BTreeMap::new(),
+        }
+    }
+
+    /// Describes this member and its view of the others. `leader` is the one that it is in contact with.
+    pub fn observe(
+        &mut self,
+        node: &Node,
+        metrics: &Metrics,
+        leader: Option<MemberId>,
+    ) -> MemberHealth {
+        let step = self.observed_at.elapsed().min(STEP_MAX);
+        self.observed_at = Instant::now();
+        if let Some(leader) = leader.filter(|_| metrics.current_term > self.elected_term) {
+            // The first leader that a process sees may have been elected long ago.
+            if self.elections > 0 {
+                node.reports.note_election(metrics.current_term);
+            }
+            (self.elections, self.elected_term) = (self.elections + 1, metrics.current_term);
+            tracing::info!(%leader, term = self.elected_term, "the cluster has a leader");
+        }
+        let (context, members) = (&node.context, &metrics.membership_config);
+        let peers = self.observe_peers(node, metrics, step);
+        let applied = metrics.last_applied.map_or(0, |id| id.index);
+        // A leader tells a follower only of the committed entries that the follower has, so the reports say more.
+        let reports = peers.iter().filter_map(|peer| peer.contact.current());
+        let committed = reports
+            .map(|report| report.applied)
+            .chain(metrics.local_committed.map(|id| id.index))
+            .fold(context.leader_committed(), u64::max);
+        // Without a leader, waiting is no news.
+        let goal = leader.map_or(0, |_| committed.max(metrics.last_log_index.unwrap_or(0)));
+        let is_serving = node.routing.borrow().serving.is_some();
+        let is_forgetful = context.forgotten.lock().is_some();
+        let is_corrupt = context.corruption.lock().is_some();
+        MemberHealth {
+            address: context.addresses.client.clone(),
+            leader: leader.and_then(|id| Some(members.get_node(&id)?.client.clone())),
+            role: membership::role(metrics, context.id),
+            is_serving,
+            is_rejoining: is_forgetful || members.get_node(&context.id).is_none(),
+            is_corrupt,
+            voters: members.voter_ids().count(),
+            term: metrics.current_term,
+            elections: self.elections,
+            recent_elections: node.reports.recent_elections(),
+            election_timeout: node.election_timeout,
+            lag: committed.saturating_sub(applied),
+            waited: self.applying.advance(applied, goal, step),
+            peers,
+        }
+    }
+
+    fn observe_peers(&mut self, node: &Node, metrics: &Metrics, step: Duration) -> Vec<PeerHealth> {
+        let members = &metrics.membership_config;
+        let last = metrics.last_log_index.unwrap_or(0);
+        let is_leader = metrics.current_leader == Some(node.context.id);
+        let before = std::mem::take(&mut self.confirming);
+        let mut peers = Vec::new();
+        for (&id, at) in members.nodes().filter(|(id, _)| **id != node.context.id) {
+            let replication = is_leader.then(|| {
+                let (status, confirmed) = (node.context.peer(id), confirmed(metrics, id));
+                let wait = before.get(&id).copied().unwrap_or_default();
+                let wait = self.confirming.entry(id).or_insert(wait);
+                let is_alive = node.is_alive(id);
+                Replication {
+                    is_alive,
+                    lag: last.saturating_sub(confirmed),
+                    waited: wait.advance(confirmed, if is_alive { last } else { 0 }, step),
+                    needs_repair: status.needs_repair,
+                    is_disk_low: status.is_disk_low,
+                    version: status.version,
+                }
+            });
+            peers.push(PeerHealth {
+                address: at.client.clone(),
+                peer_address: at.peer.clone(),
+                is_voter: members.voter_ids().any(|voter| voter == id),
+                replication,
+                contact: node.reports.contact(id),
+            });
+        }
+        peers
+    }
+}
+
+impl Wait {
+    /// Takes an observation that was made `step` after the last one, and returns the length of the wait.
+    fn advance(&mut self, index: u64, goal: u64, step: Duration) -> Duration {
+        let has_moved = std::mem::replace(&mut self.index, index) != index;
+        self.length = match has_moved || index >= goal {
+            true => Duration::ZERO,
+            false => self.length + step,
+        };
+        self.length
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_time_behind_the_goal_and_without_progress_counts() {
+        let mut wait = Wait::default();
+        let observations = [(5, 5), (5, 5), (5, 7), (5, 9), (6, 9), (6, 9), (9, 9)];
+        let second = Duration::from_secs(1);
+        let lengths = observations.map(|(index, goal)| wait.advance(index, goal, second).as_secs());
+        assert_eq!(lengths, [0, 0, 1, 2, 0, 1, 0]);
+    }
+}

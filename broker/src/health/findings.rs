@@ -1,0 +1,250 @@
+//! Gathers the findings, and presents the same ones to `/ready`, the status, the log, the other members and `doctor`.
+//!
+//! The shard, `own` and `cluster` decide them. Only [`Health::readiness`] waits for the shard's thread, so everything
+//! else also works while the disk hangs.
+
+use std::time::{Duration, Instant};
+
+use millpond_protocol::call::{BrokerFigures, HealthReport};
+use millpond_protocol::control::StatusView;
+use millpond_protocol::{ErrorCode, Timestamp, WireError};
+use tokio::time::{sleep, timeout};
+
+use super::log::FindingLog;
+use super::own::{self, Certificate};
+use super::{Health, MONITOR_INTERVAL, SHARD_TIMEOUT, cluster};
+use crate::clock::{Clock, SystemClock};
+use crate::cluster_state::{PeerHealth, Report, ReportedFinding, Settings};
+use crate::config::Config;
+use crate::finding::{Finding, Kind, Severity, is_critical};
+use crate::runner::thread::Stopped;
+use crate::tls;
+
+/// How long a health check waits for a probe of the disk. The probe goes on without it.
+pub(crate) const PROBE_WAIT: Duration = Duration::from_secs(4);
+
+/// The latest results of the checks that run in the background.
+#[derive(Default)]
+pub(super) struct Observed {
+    /// The findings that need the shard's state.
+    shard: Vec<Finding>,
+    /// How long the shard's thread has left a query unanswered.
+    pub shard_silence: Duration,
+    pub certificate: Certificate,
+}
+
+impl Health {
+    /// Sets the settings that all members should share. Only the first call has an effect.
+    pub(crate) fn set_settings(&self, settings: Settings) {
+        let _ = self.inner.settings.set(settings);
+    }
+
+    /// Examines the certificate for clients, after it has been loaded.
+    pub(crate) fn certificate_loaded(&self, config: &Config, wall_us: u64) {
+        let certificate = Certificate {
+            expires_at: tls::expiry(config),
+            warning: tls::warning(config, wall_us),
+            error: None,
+        };
+        self.inner.observed.lock().certificate = certificate;
+    }
+
+    /// Notes that the certificate could not be loaded again, so that the previous one stays in use.
+    pub(crate) fn certificate_failed(&self, error: String) {
+        self.inner.observed.lock().certificate.error = Some(error);
+    }
+
+    pub(super) fn certificate_expiry(&self) -> Option<Timestamp> {
+        self.inner.observed.lock().certificate.expires_at
+    }
+
+    /// Keeps the shard's findings current, and logs all findings.
+    pub(crate) async fn watch_findings(self) {
+        let logging = async {
+            let mut log = FindingLog::default();
+            loop {
+                sleep(MONITOR_INTERVAL).await;
+                log.write(self.findings());
+            }
+        };
+        tokio::select! {
+            () = self.watch_shard() => {}
+            () = logging => {}
+        }
+    }
+
+    /// Checks whether the broker can accept and deliver messages. If it cannot, returns the reasons.
+    pub(crate) async fn readiness(&self) -> Result<(), Vec<String>> {
+        let stage = own::of_stage(*self.inner.stage.borrow());
+        if stage.is_none() && self.hung_disk().is_none() {
+            let asked = self.ask_shard().await;
+            asked.map_err(|stopped| vec![stopped.to_string()])?;
+        }
+        let reasons = self.texts_where(is_critical);
+        match reasons.is_empty() {
+            true => Ok(()),
+            false => Err(reasons),
+        }
+    }
+
+    /// Returns why a broker that is ready, because it still delivers, refuses publishes.
+    pub(crate) fn publish_refusals(&self) -> Vec<String> {
+        self.texts_where(|finding| Kind::PublishesRefused.is(finding))
+    }
+
+    /// Explains why this cluster member has no leader or is catching up, if so.
+    pub(crate) fn member_unreadiness(&self) -> Option<Finding> {
+        cluster::unreadiness(&self.inner.member.get()?.borrow())
+    }
+
+    /// Returns false for a cluster member that has no leader or is catching up.
+    pub(crate) fn is_member_ready(&self) -> bool {
+        self.member_unreadiness().is_none() && self.copy.borrow().is_none()
+    }
+
+    /// Waits until this broker's commits are stalled, and returns the error for a request that would wait for them.
+    pub(crate) async fn stalled(&self) -> WireError {
+        loop {
+            let of_leader = || cluster::stall(&self.inner.member.get()?.borrow());
+            if let Some(finding) = self.hung_disk().or_else(of_leader) {
+                return WireError::new(ErrorCode::Recovering, finding.to_string());
+            }
+            sleep(MONITOR_INTERVAL).await;
+        }
+    }
+
+    /// Measures the sync time now.
+    pub(crate) async fn probe_disk(&self) {
+        let (metrics, data) = (self.metrics.clone(), self.inner.data.clone());
+        // A disk that is full or failing has findings of its own.
+        let probing = tokio::task::spawn_blocking(move || metrics.syncs.probe(&data));
+        let _ = timeout(PROBE_WAIT, probing).await;
+    }
+
+    /// Returns the reply to `CheckHealth`.
+    pub(crate) async fn health_report(&self) -> HealthReport {
+        let _ = timeout(SHARD_TIMEOUT, self.ask_shard()).await;
+        let (member, own) = (self.member(), self.own_report());
+        let mut figures = figures(Some(&own));
+        figures.address = member.as_ref().map(|member| member.address.clone());
+        env!("CARGO_PKG_VERSION").clone_into(&mut figures.version);
+        let mut report = HealthReport::default();
+        report.findings = self.findings();
+        report.brokers.push(figures);
+        if let Some(member) = member {
+            report.findings.extend(cluster::relayed(&member));
+            report.brokers.extend(member.peers.iter().map(peer_figures));
+        }
+        report
+    }
+
+    /// Returns what this broker knows of itself, for the other members.
+    pub(crate) fn own_report(&self) -> Report {
+        // The leader finds a pending upgrade itself.
+        let is_relayed =
+            |one: &&Finding| one.severity != Severity::Notice && !Kind::UpgradePending.is(one);
+        let findings = self.local_findings();
+        let findings = findings.iter().filter(is_relayed);
+        let member = self.inner.member.get();
+        let stall = member.and_then(|member| cluster::stall(&member.borrow()));
+        Report {
+            findings: findings.map(ReportedFinding::of).collect(),
+            settings: self.inner.settings.get().cloned().unwrap_or_default(),
+            stall: stall.map(|finding| finding.problem),
+            wall_us: SystemClock::new().wall_us(),
+            sync_us: self.metrics.syncs.last().map(micros),
+            certificate_expires_at: self.certificate_expiry(),
+            ..Report::default()
+        }
+    }
+
+    /// Returns the findings that this broker makes itself.
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        [self.local_findings(), self.member_findings()].concat()
+    }
+
+    /// Adds the findings to a status. It has those of the shard already.
+    pub(super) fn add_findings(&self, status: &mut StatusView) {
+        let mut found = [self.process_findings(), self.member_findings()].concat();
+        found.extend(own::of_clock(status.now));
+        found.extend(self.member().iter().flat_map(cluster::relayed));
+        status.ready &= !found.iter().any(is_critical);
+        status.remarks.extend(found.iter().map(Finding::to_string));
+    }
+
+    fn local_findings(&self) -> Vec<Finding> {
+        let of_shard = self.inner.observed.lock().shard.clone();
+        [of_shard, self.process_findings()].concat()
+    }
+
+    fn member_findings(&self) -> Vec<Finding> {
+        match (self.inner.member.get(), self.inner.settings.get()) {
+            (Some(member), Some(settings)) => cluster::findings(&member.borrow(), settings),
+            _ => Vec::new(),
+        }
+    }
+
+    fn texts_where(&self, is_wanted: impl Fn(&Finding) -> bool) -> Vec<String> {
+        let wanted = self.findings().into_iter().filter(is_wanted);
+        wanted.map(|finding| finding.to_string()).collect()
+    }
+
+    /// Queries the shard regularly, and measures how long it takes to respond. Returns when it has stopped.
+    async fn watch_shard(&self) {
+        loop {
+            let (mut asking, started) = (Box::pin(self.ask_shard()), Instant::now());
+            // The silence is counted in intervals, so that a pause of the whole process is not blamed on the disk.
+            let mut counted = Duration::ZERO;
+            let asked = loop {
+                if let Ok(asked) = timeout(MONITOR_INTERVAL, &mut asking).await {
+                    break asked;
+                }
+                counted += MONITOR_INTERVAL;
+                self.inner.observed.lock().shard_silence = counted.min(started.elapsed());
+            };
+            if asked.is_err() {
+                return;
+            }
+            sleep(MONITOR_INTERVAL).await;
+        }
+    }
+
+    /// Reads the shard's findings anew.
+    async fn ask_shard(&self) -> Result<(), Stopped> {
+        let Some((shard, _)) = self.inner.shard.get() else {
+            return Ok(());
+        };
+        let query = shard.inspect(|shard| {
+            let mut findings = shard.findings();
+            findings.extend(own::of_clock(shard.now()));
+            findings
+        });
+        let findings = query.await?;
+        let mut observed = self.inner.observed.lock();
+        (observed.shard, observed.shard_silence) = (findings, Duration::ZERO);
+        Ok(())
+    }
+}
+
+fn figures(report: Option<&Report>) -> BrokerFigures {
+    let mut figures = BrokerFigures::default();
+    figures.sync_us = report.and_then(|report| report.sync_us);
+    figures.certificate_expires_at = report.and_then(|report| report.certificate_expires_at);
+    figures
+}
+
+fn peer_figures(peer: &PeerHealth) -> BrokerFigures {
+    let (contact, report) = (&peer.contact, peer.contact.current());
+    let mut figures = figures(report);
+    figures.address = Some(peer.address.clone());
+    if let Some(state) = &peer.replication {
+        figures.version.clone_from(&state.version);
+    }
+    figures.round_trip_us = contact.round_trip().map(micros);
+    figures.clock_difference_ms = report.map(|_| contact.clock_ahead_ms.unsigned_abs());
+    figures
+}
+
+fn micros(duration: Duration) -> u64 {
+    duration.as_micros() as u64
+}

@@ -1,0 +1,103 @@
+//! Writes findings to the log: when one has lasted, every hour while it lasts, and when it has ended.
+
+use std::collections::BTreeMap;
+
+use crate::finding::{Finding, Kind, Severity};
+
+/// A finding is logged once this many checks have made it, so that an ordinary election is not.
+const CHECKS_BEFORE_LOGGING: u32 = 4;
+/// It is logged again after this many, which take an hour.
+const CHECKS_PER_REPEAT: u32 = 7_200;
+/// It has ended once this many checks in a row have not made it, so that a flapping one does not fill the log.
+const CHECKS_BEFORE_ENDING: u32 = 20;
+
+/// The code, the member and the remedy. A problem's text may change with every check.
+type Key = (String, Option<String>, String);
+
+/// The findings of the recent checks.
+#[derive(Default)]
+pub(super) struct FindingLog(BTreeMap<Key, Sightings>);
+
+struct Sightings {
+    last: Finding,
+    made: u32,
+    missed: u32,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Line {
+    Found(Finding),
+    Ended(Finding),
+}
+
+impl FindingLog {
+    /// Takes the findings of one check.
+    pub fn write(&mut self, findings: Vec<Finding>) {
+        for line in self.lines(findings) {
+            match line {
+                Line::Found(finding) => tracing::warn!(code = finding.code, "{finding}"),
+                Line::Ended(Finding { code, member, .. }) => {
+                    tracing::info!(code, member, "a finding no longer applies");
+                }
+            }
+        }
+    }
+
+    fn lines(&mut self, findings: Vec<Finding>) -> Vec<Line> {
+        let mut lines = Vec::new();
+        self.0.values_mut().for_each(|seen| seen.missed += 1);
+        for finding in findings.into_iter().filter(is_logged) {
+            let key = (
+                finding.code.clone(),
+                finding.member.clone(),
+                finding.remedy.clone(),
+            );
+            let made = self.0.get(&key).map_or(0, |seen| seen.made) + 1;
+            if made % CHECKS_PER_REPEAT == CHECKS_BEFORE_LOGGING {
+                lines.push(Line::Found(finding.clone()));
+            }
+            let (last, missed) = (finding, 0);
+            self.0.insert(key, Sightings { last, made, missed });
+        }
+        self.0.retain(|_, seen| {
+            let has_ended = seen.missed >= CHECKS_BEFORE_ENDING;
+            if has_ended && seen.made >= CHECKS_BEFORE_LOGGING {
+                lines.push(Line::Ended(seen.last.clone()));
+            }
+            !has_ended
+        });
+        lines
+    }
+}
+
+/// Notices are logged once at startup, and starting and stopping have their own lines.
+fn is_logged(finding: &Finding) -> bool {
+    finding.severity != Severity::Notice
+        && !Kind::Starting.is(finding)
+        && !Kind::Stopping.is(finding)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the lines of checks that make a finding wherever `pattern` has an `x`, and then of many that do not.
+    fn lines_of(pattern: &str) -> Vec<Line> {
+        let mut log = FindingLog::default();
+        let checks = pattern.chars().chain(std::iter::repeat_n('.', 30));
+        let findings = checks.map(|check| Vec::from_iter((check == 'x').then(finding)));
+        findings.flat_map(|found| log.lines(found)).collect()
+    }
+
+    fn finding() -> Finding {
+        Kind::NoLeader.finding("problem", "remedy")
+    }
+
+    #[test]
+    fn a_brief_finding_is_not_logged_and_a_lasting_or_flapping_one_is_logged_once() {
+        assert_eq!(lines_of("xxx"), []);
+        let once = [Line::Found(finding()), Line::Ended(finding())];
+        assert_eq!(lines_of(&"x".repeat(100)), once);
+        assert_eq!(lines_of(&"x....".repeat(100)), once);
+    }
+}

@@ -1,0 +1,144 @@
+//! Decides the findings that a broker makes about its own process, disk, certificate and backup.
+
+use std::time::Duration;
+
+use millpond_protocol::Timestamp;
+use millpond_protocol::call::STALLED_PREFIX;
+
+use super::{Health, Stage};
+use crate::clock;
+use crate::cluster_state::STALL_MIN;
+use crate::copy_state::CopyState;
+use crate::disk::DiskLevel;
+use crate::finding::{Finding, Kind};
+use crate::metrics::BackupStep;
+
+/// A backup with a very short target is behind only after this time.
+const BACKUP_LAG_MIN: Duration = Duration::from_secs(10);
+
+/// The state of the certificate for clients.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Certificate {
+    pub expires_at: Option<Timestamp>,
+    /// See `tls::warning`.
+    pub warning: Option<String>,
+    /// Why the last attempt to reload or renew it failed.
+    pub error: Option<String>,
+}
+
+impl Health {
+    /// Returns the findings that need neither the shard's thread nor other members.
+    pub(super) fn process_findings(&self) -> Vec<Finding> {
+        let mut found = Vec::from_iter(of_stage(*self.inner.stage.borrow()));
+        found.extend(self.hung_disk());
+        found.extend(self.copy.borrow().map(of_copy));
+        self.check_disk(&mut found);
+        let memory = self.memory.warning().into_iter();
+        let memory = memory.chain(self.memory.window_warnings());
+        found.extend(memory.map(|text| Kind::MemoryLow.worded(&text)));
+        self.check_certificate(&mut found);
+        self.check_backup(&mut found);
+        found
+    }
+
+    /// Reports a shard thread that has stopped responding. It waits for nothing but its disk.
+    pub(super) fn hung_disk(&self) -> Option<Finding> {
+        let silence = self.inner.observed.lock().shard_silence;
+        (silence >= STALL_MIN).then(|| {
+            let seconds = silence.as_secs();
+            Kind::DiskHung.finding(
+                &format!(
+                    "{STALLED_PREFIX} on this broker: its disk has not responded for {seconds} s"
+                ),
+                "check the disk and the kernel log (`dmesg`)",
+            )
+        })
+    }
+
+    fn check_disk(&self, found: &mut Vec<Finding>) {
+        let level = self.inner.disk.level();
+        let kind = match level {
+            DiskLevel::Normal | DiskLevel::Soft => Kind::DiskLow,
+            DiskLevel::Hard => Kind::PublishesRefused,
+            DiskLevel::ReserveGone => Kind::DiskFull,
+        };
+        found.extend(level.warning().map(|text| kind.worded(&text)));
+        let limits = self.inner.disk.warnings().iter();
+        found.extend(limits.map(|text| Kind::FileSystem.worded(text)));
+        if let Some(average) = self.metrics.syncs.slow_average() {
+            let ms = average.as_millis();
+            found.push(Kind::DiskSlow.finding(
+                &format!("the disk is slow: it takes {ms} ms to sync a small write"),
+                "move other load off the disk, or use a faster one",
+            ));
+        }
+    }
+
+    fn check_certificate(&self, found: &mut Vec<Finding>) {
+        let Certificate { warning, error, .. } = self.inner.observed.lock().certificate.clone();
+        found.extend(warning.map(|text| Kind::Certificate.worded(&text)));
+        found.extend(error.map(|error| {
+            Kind::Certificate.finding(
+                &format!("the certificate could not be renewed, so the previous one stays in use ({error})"),
+                "correct the file, which the broker reads again every minute",
+            )
+        }));
+    }
+
+    fn check_backup(&self, found: &mut Vec<Finding>) {
+        let backup = &self.metrics.backup;
+        let Some((lag, target)) = backup.lag_and_target() else {
+            return;
+        };
+        let seconds = lag.as_secs();
+        if let Some(error) = backup.failure(BackupStep::Write) {
+            found.push(Kind::BackupFailing.finding(
+                &format!("the continuous backup is failing, and is {seconds} s behind ({error})"),
+                "fix the cause, and the backup catches up by itself",
+            ));
+        } else if lag > BACKUP_LAG_MIN.max(2 * target) {
+            found.push(Kind::BackupBehind.finding(
+                &format!("the continuous backup is {seconds} s behind, which is more than twice `backup.lag_ms`"),
+                "unless this is its first upload, check the store and the bandwidth to it",
+            ));
+        }
+        found.extend(backup.failure(BackupStep::Prune).map(|error| {
+            Kind::BackupFailing.finding(
+                &format!("old backups could not be pruned ({error})"),
+                "fix the cause, or the store keeps growing",
+            )
+        }));
+    }
+}
+
+fn of_copy(state: CopyState) -> Finding {
+    let text = format!("this member {state}");
+    match state {
+        CopyState::Receiving { .. } => Kind::CatchingUp.finding(
+            &text,
+            "if that amount does not rise, check its log and its link to the sender",
+        ),
+        CopyState::NoSpace { .. } => Kind::CopyNoSpace.worded(&text),
+    }
+}
+
+/// Compares the broker's time with the machine's.
+pub(super) fn of_clock(now: Timestamp) -> Option<Finding> {
+    clock::warning(now).map(|text| Kind::ClockWrong.worded(&text))
+}
+
+/// Explains why clients cannot connect, if they cannot.
+pub(super) fn of_stage(stage: Stage) -> Option<Finding> {
+    Some(match stage {
+        Stage::Forming => Kind::Starting.finding(
+            "the broker is waiting for its seeds to form a cluster",
+            "its log says why",
+        ),
+        Stage::Recovering => Kind::Starting.finding("the broker is recovering its log", "wait"),
+        Stage::Serving => return None,
+        Stage::EndpointClosed => Kind::EndpointClosed.finding(
+            "no client can connect: the broker's QUIC endpoint has closed",
+            "restart the broker",
+        ),
+    })
+}

@@ -1,0 +1,62 @@
+//! Checks the health of a broker or cluster, and probes single addresses for `millpond doctor`.
+
+use std::time::Duration;
+
+use millpond_protocol::call::{CheckHealth, HealthReport, Members};
+
+use crate::address::Address;
+use crate::client::{Client, ClientBuilder};
+use crate::connection::{Contact, Dialer, Target};
+use crate::error::Error;
+
+/// The outcome of one connection attempt to one address.
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Probe {
+    /// The address in its normal form.
+    pub address: String,
+    /// The round-trip time, if the handshake was completed.
+    pub round_trip: Option<Duration>,
+    /// The members that the broker named. Empty for a single broker, and if the token was not accepted.
+    pub members: Members,
+    /// Why the broker did not welcome the client. A follower refuses with `Recovering`.
+    pub error: Option<Error>,
+}
+
+impl Client {
+    /// Returns the problems of the broker, or of all members of its cluster, each with its remedy.
+    ///
+    /// # Errors
+    /// `Version` if the broker is too old; `Rejected` if the token lacks the scope `read:*`.
+    pub async fn check_health(&self) -> Result<HealthReport, Error> {
+        self.call(&CheckHealth {}).await
+    }
+}
+
+impl ClientBuilder {
+    /// Dials each address in `url` once and concurrently, without following redirects.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid, or the certificates or the token cannot be read.
+    #[doc(hidden)]
+    pub async fn probe(&self, url: &str) -> Result<Vec<Probe>, Error> {
+        let addresses = Address::parse_list(url)?;
+        let dialer = Dialer::new(self.dial_settings()).await?;
+        let probes = addresses.into_iter().map(|address| probe(&dialer, address));
+        Ok(futures_util::future::join_all(probes).await)
+    }
+}
+
+async fn probe(dialer: &Dialer, address: Address) -> Probe {
+    let limit = dialer.connect_timeout();
+    let (target, contact) = (Target::new(address, limit), Contact::default());
+    let dialled = Box::pin(dialer.dial(&target, limit, &contact)).await;
+    let closed = dialled.map(|(link, _)| link.connection.close(0u32.into(), b""));
+    Probe {
+        address: target.address.to_string(),
+        round_trip: contact.round_trip(),
+        members: contact.take_members().unwrap_or_default(),
+        error: closed.err(),
+    }
+}

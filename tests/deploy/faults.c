@@ -1,0 +1,53 @@
+// Preloaded into a broker. The files in the directory $FAULTS turn its faults on:
+//   slow   every durable write takes 400 ms
+//   hung   durable writes wait until the file is removed
+//   clock  the system clock is 30 s ahead, if the file exists at startup; only on x86-64
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+static int is_on(const char *fault) {
+    char path[4096];
+    snprintf(path, sizeof path, "%s/%s", getenv("FAULTS"), fault);
+    return access(path, F_OK) == 0;
+}
+
+static void delay(void) {
+    if (is_on("slow")) usleep(400000);
+    while (is_on("hung")) usleep(20000);
+}
+
+int fdatasync(int file) {
+    delay();
+    return syscall(SYS_fdatasync, file);
+}
+
+ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
+    if (fcntl(file, F_GETFL) & O_DSYNC) delay();
+    return syscall(SYS_pwrite64, file, bytes, count, offset);
+}
+
+static int clock_ahead(clockid_t clock, struct timespec *time) {
+    int result = syscall(SYS_clock_gettime, clock, time);
+    if (clock == CLOCK_REALTIME) time->tv_sec += 30;
+    return result;
+}
+
+// The broker calls the vDSO and not libc for the time, so this overwrites the process's own copy of that function.
+__attribute__((constructor)) static void shift_clock(void) {
+    if (!is_on("clock")) return;
+    // mov rax, clock_ahead; jmp rax
+    unsigned char jump[12] = {0x48, 0xb8, [10] = 0xff, 0xe0};
+    void *target = clock_ahead;
+    memcpy(jump + 2, &target, sizeof target);
+    void *original = dlsym(dlopen("linux-vdso.so.1", RTLD_LAZY), "__vdso_clock_gettime");
+    int memory = open("/proc/self/mem", O_WRONLY);
+    if (syscall(SYS_pwrite64, memory, jump, sizeof jump, original) != sizeof jump) abort();
+    close(memory);
+}

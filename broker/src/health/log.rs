@@ -11,6 +11,9 @@ const CHECKS_PER_REPEAT: u32 = 7_200;
 /// It has ended once this many checks in a row have not made it, so that a flapping one does not fill the log.
 const CHECKS_BEFORE_ENDING: u32 = 20;
 
+/// One that returns before it has ended is logged again once it has lasted this many checks without a break.
+const CHECKS_BEFORE_RETURN: u32 = 10;
+
 /// The code, the member and the remedy. A problem's text may change with every check.
 type Key = (String, Option<String>, String);
 
@@ -22,6 +25,8 @@ struct Sightings {
     last: Finding,
     made: u32,
     missed: u32,
+    /// The number of checks that have made it since the last one that did not.
+    unbroken: u32,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -52,12 +57,25 @@ impl FindingLog {
                 finding.member.clone(),
                 finding.remedy.clone(),
             );
-            let made = self.0.get(&key).map_or(0, |seen| seen.made) + 1;
-            if made % CHECKS_PER_REPEAT == CHECKS_BEFORE_LOGGING {
+            let before = self.0.get(&key);
+            let made = before.map_or(0, |seen| seen.made) + 1;
+            let continued = before.filter(|seen| seen.missed <= 1);
+            let unbroken = continued.map_or(0, |seen| seen.unbroken) + 1;
+            let has_returned =
+                unbroken == CHECKS_BEFORE_RETURN && made >= unbroken + CHECKS_BEFORE_LOGGING;
+            if made % CHECKS_PER_REPEAT == CHECKS_BEFORE_LOGGING || has_returned {
                 lines.push(Line::Found(finding.clone()));
             }
             let (last, missed) = (finding, 0);
-            self.0.insert(key, Sightings { last, made, missed });
+            self.0.insert(
+                key,
+                Sightings {
+                    last,
+                    made,
+                    missed,
+                    unbroken,
+                },
+            );
         }
         self.0.retain(|_, seen| {
             let has_ended = seen.missed >= CHECKS_BEFORE_ENDING;
@@ -99,5 +117,12 @@ mod tests {
         let once = [Line::Found(finding()), Line::Ended(finding())];
         assert_eq!(lines_of(&"x".repeat(100)), once);
         assert_eq!(lines_of(&"x....".repeat(100)), once);
+    }
+
+    #[test]
+    fn a_second_outage_soon_after_the_first_is_logged_too() {
+        let lines = lines_of("xxxxx...xxxxxxxxxxxx");
+        let (found, ended) = (|| Line::Found(finding()), Line::Ended(finding()));
+        assert_eq!(lines, [found(), found(), ended]);
     }
 }

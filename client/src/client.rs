@@ -22,7 +22,7 @@ use crate::env::Environment;
 use crate::error::Error;
 use crate::failover::Roster;
 use crate::limits::{
-    BREAKER_COOLDOWN, BREAKER_FAILURES, CONNECT_TIMEOUT, REQUEST_TIMEOUT, SEND_TIMEOUT, SETTING_MAX,
+    BREAKER_COOLDOWN, BREAKER_FAILURES, CONNECT_TIMEOUT, REQUEST_TIMEOUT, SETTING_MAX,
 };
 use crate::producer::ProducerBuilder;
 use crate::supervisor::Shared;
@@ -38,7 +38,7 @@ pub struct ClientBuilder {
     request_timeout: Duration,
     /// `None` until it is set, so that `connect_from_env` can tell.
     connect_timeout: Option<Duration>,
-    send_timeout: Duration,
+    send_timeout: Option<Duration>,
     max_mtu: u16,
     failures_max: u32,
     cooldown: Duration,
@@ -52,7 +52,7 @@ impl ClientBuilder {
             name: format!("pid-{}", std::process::id()),
             request_timeout: REQUEST_TIMEOUT,
             connect_timeout: None,
-            send_timeout: SEND_TIMEOUT,
+            send_timeout: None,
             max_mtu: MTU_DEFAULT,
             failures_max: BREAKER_FAILURES,
             cooldown: BREAKER_COOLDOWN,
@@ -120,10 +120,12 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets how long a message may wait for credit, and then for its ack. Default: 30 s. At most a year.
+    /// Sets how long a message may wait for credit, and then for its ack. At most a year.
+    ///
+    /// By default the limit is 30 s, and it starts again with each ack for an earlier message of the same producer.
     #[must_use]
     pub fn send_timeout(mut self, limit: Duration) -> Self {
-        self.send_timeout = limit.min(SETTING_MAX);
+        self.send_timeout = Some(limit.min(SETTING_MAX));
         self
     }
 

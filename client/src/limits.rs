@@ -60,7 +60,7 @@ pub const DNS_SECOND_FAMILY: Duration = Duration::from_millis(100);
 pub const DNS_REFRESH_WAIT: Duration = Duration::from_millis(500);
 /// The default timeout of a control request, and of opening a producer or consumer.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The default time that a message may wait for credit, and then for its ack.
+/// The default time that a message may wait for credit, and then for its ack, while no earlier message gets one.
 pub const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout of each step of closing a client: consumers, producers, and the final packets.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -26,7 +26,8 @@ use crate::limits::{CLOSE_TIMEOUT, STEPS_IN_FLIGHT_MAX};
 /// The state shared by all tasks of one client.
 pub struct Shared {
     pub request_timeout: Duration,
-    pub send_timeout: Duration,
+    /// `None` unless the application has set it.
+    pub send_timeout: Option<Duration>,
     pub name: String,
     dialer: Dialer,
     link: watch::Sender<Option<Arc<Link>>>,
@@ -54,7 +55,7 @@ impl Shared {
         dialer: Dialer,
         name: String,
         request_timeout: Duration,
-        send_timeout: Duration,
+        send_timeout: Option<Duration>,
         breaker: Breaker,
     ) -> Arc<Self> {
         Arc::new(Self {

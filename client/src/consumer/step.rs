@@ -21,6 +21,7 @@ use crate::backoff::{RetryBackoff, random, retry_after};
 use crate::connection::Link;
 use crate::error::Error;
 use crate::io::{self, StreamEnd};
+use crate::limits::SEND_TIMEOUT;
 use crate::supervisor::Shared;
 
 /// The confirmation that one message of [`Delivery::ack_and_send`] is durable.
@@ -98,7 +99,7 @@ pub(super) async fn run(
     let mut step = Step {
         first_frame: io::encode(FrameType::AckAndPublish, &request)?,
         messages: outputs.messages.clone(),
-        deadline: Instant::now() + shared.send_timeout,
+        deadline: Instant::now() + shared.send_timeout.unwrap_or(SEND_TIMEOUT),
         shared,
         is_in_doubt: false,
     };

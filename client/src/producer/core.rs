@@ -113,7 +113,9 @@ impl Core {
             Err(error) if is_full(&error) => {}
             taken => return taken,
         }
-        let deadline = tokio::time::Instant::now() + self.send_timeout;
+        let mut deadline = tokio::time::Instant::now() + self.send_timeout;
+        // Only these messages renew the wait. Otherwise smaller ones could overtake this one for ever.
+        let ahead = self.state.lock().pipeline.last_assigned();
         let _waiting = BlockedSender::new(self);
         // Do not let the open batch linger. It may have capacity for small messages while this large one is blocked.
         self.send_now();
@@ -124,7 +126,10 @@ impl Core {
                 taken => return taken,
             };
             if tokio::time::timeout_at(deadline, capacity).await.is_err() {
-                return Err(full);
+                let renewed_at = self.state.lock().pipeline.renewed_at(ahead);
+                let renewed =
+                    renewed_at.map(|at| tokio::time::Instant::from_std(at + self.send_timeout));
+                deadline = renewed.filter(|&later| later > deadline).ok_or(full)?;
             }
         }
     }

@@ -27,7 +27,7 @@ pub use self::receipt::{Receipt, SendReceipt};
 pub(crate) use self::stream::PublishStreams;
 use crate::client::ClientInner;
 use crate::error::Error;
-use crate::limits::{PRODUCER_WINDOW_MESSAGES, SETTING_MAX};
+use crate::limits::{PRODUCER_WINDOW_MESSAGES, SEND_TIMEOUT, SETTING_MAX};
 
 /// Settings for a [`Producer`]. Created by [`Client::producer`](crate::Client::producer).
 #[must_use = "call `open` to start the producer"]
@@ -125,11 +125,13 @@ impl ProducerBuilder {
         };
         let deadline = Instant::now() + shared.request_timeout;
         let stream = driver::open(shared, &params, None, deadline).await?;
-        let send_timeout = self.send_timeout.unwrap_or(shared.send_timeout);
+        let chosen = self.send_timeout.or(shared.send_timeout);
+        let send_timeout = chosen.unwrap_or(SEND_TIMEOUT);
         let config = PipelineConfig {
             window_messages: self.window_messages,
             linger: self.linger,
             send_timeout,
+            is_renewed_by_acks: chosen.is_none(),
         };
         let pipeline = Pipeline::new(config, &stream.opened, self.first_sequence);
         let core = Arc::new(Core::new(pipeline, send_timeout));

@@ -46,6 +46,8 @@ pub struct PipelineConfig {
     pub window_messages: usize,
     pub linger: Duration,
     pub send_timeout: Duration,
+    /// Whether the send timeout starts again when an earlier message is accepted. One that the application sets does not.
+    pub is_renewed_by_acks: bool,
 }
 
 pub struct PublishFrame {
@@ -90,6 +92,8 @@ pub struct Pipeline {
     tip: Sequence,
     /// The highest sequence known to be accepted.
     accepted: Sequence,
+    /// The value of `accepted` that last renewed the send timeout, and when.
+    renewal: (Sequence, Option<Instant>),
     /// The highest sequence ever written to a stream.
     highest_sent: Sequence,
     /// The highest sequence assigned to a message.
@@ -190,6 +194,7 @@ impl Pipeline {
             producer: opened.producer,
             tip: last,
             accepted: last,
+            renewal: (last, None),
             highest_sent: last,
             last_assigned: first.map_or(last, |first| Sequence(first.0.saturating_sub(1))),
             inherited: last,
@@ -401,12 +406,16 @@ impl Pipeline {
         if self.filling.as_ref().is_some_and(is_overdue) {
             self.close_filling(now);
         }
+        if self.config.is_renewed_by_acks && self.accepted > self.renewal.0 {
+            self.renewal = (self.accepted, Some(now));
+        }
         let Some(limit) = now.checked_sub(send_timeout) else {
             return Ok(());
         };
         // Go from the oldest queue to the newest. A batch in flight cannot be removed, because responses are matched by
         // position. Only its receipts are resolved.
-        let old = |batch: &Batch| batch.since <= limit;
+        let is_renewed = self.renewal.1.is_some_and(|at| at > limit);
+        let old = |batch: &Batch| batch.since <= limit && !is_renewed;
         while self.to_resend.front().is_some_and(old) {
             let batch = self
                 .to_resend
@@ -508,6 +517,11 @@ impl Pipeline {
 
     pub fn accepted(&self) -> Sequence {
         self.accepted
+    }
+
+    /// Returns when the send timeout was last renewed, unless every message up to `ahead` has been accepted.
+    pub fn renewed_at(&self, ahead: Sequence) -> Option<Instant> {
+        self.renewal.1.filter(|_| self.accepted < ahead)
     }
 
     /// Returns the lowest sequence that has no result yet.

@@ -38,6 +38,7 @@ fn pipeline(last: u64, credit: Credit) -> Pipeline {
         window_messages: 1_000,
         linger: Duration::ZERO,
         send_timeout: TIMEOUT,
+        is_renewed_by_acks: false,
     };
     Pipeline::new(config, &opened(last, credit), None)
 }
@@ -171,6 +172,29 @@ fn recent_messages_do_not_time_out_with_old_ones() {
     pipeline.expire(now + TIMEOUT, wakeups).unwrap();
     assert!(outcome(&old).unwrap().is_err());
     assert_eq!(outcome(&young), None);
+}
+
+#[test]
+fn an_ack_renews_the_default_send_timeout_but_not_a_chosen_one() {
+    for is_renewed in [true, false] {
+        let now = Instant::now();
+        let wakeups = &mut Wakeups::default();
+        let mut pipeline = pipeline(0, WIDE);
+        pipeline.config.is_renewed_by_acks = is_renewed;
+        let [_, second] = ["first", "second"].map(|payload| {
+            let slot = push(&mut pipeline, payload, now);
+            frame(&mut pipeline, now).unwrap();
+            slot
+        });
+        pipeline.acked(&appended(1, 0, 1), wakeups).unwrap();
+        pipeline.expire(now + TIMEOUT / 2, wakeups).unwrap();
+        pipeline.expire(now + TIMEOUT, wakeups).unwrap();
+        assert_eq!(outcome(&second).is_none(), is_renewed);
+        assert_eq!(pipeline.renewed_at(Sequence(2)).is_some(), is_renewed);
+        assert_eq!(pipeline.renewed_at(Sequence(1)), None);
+        pipeline.expire(now + TIMEOUT * 3 / 2, wakeups).unwrap();
+        assert_eq!(outcome(&second), Some(Err(Error::Ambiguous)));
+    }
 }
 
 #[test]
@@ -381,6 +405,7 @@ fn an_outbox_row_that_the_broker_has_is_a_duplicate() {
         window_messages: 10,
         linger: Duration::ZERO,
         send_timeout: TIMEOUT,
+        is_renewed_by_acks: false,
     };
     let mut pipeline = Pipeline::new(config, &opened(5, WIDE), Some(Sequence(5)));
     let slot = push(&mut pipeline, "row 5", now);

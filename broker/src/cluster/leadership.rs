@@ -7,30 +7,38 @@
 //! and accept the next in the same term, which would leave the shard with a gap that it knows nothing about. A term
 //! can therefore have several epochs. One task does all of this in sequence, so no proposal of an ended epoch can
 //! reach Raft after the next epoch's blank entry.
+//!
+//! A slow commit ends nothing. No response leaves without a commit or a confirmation, so the limit on a majority's
+//! silence only decides how soon the clients are sent elsewhere.
 
+use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{self, FutureExt};
 use millpond_wal::Payload;
+use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::impls::ProgressResponder;
-use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::mpsc;
-use tokio::time::{interval, sleep};
+use tokio::time::sleep;
 
-use super::node::Node;
+use super::node::{Node, STEPS_MAX, is_majority};
 use super::raft::Group;
+use super::silence::{OBSERVE_INTERVAL, Silence};
 use crate::runner::replica::{LeaderEvent, ReplicaRequest};
 use crate::shard::member::MemberId;
 use crate::shard::replica::Proposal;
 
-/// How often a leader checks its majority and its disk.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// An epoch ends once no majority has been heard for this many election timeouts. That is twice the time after which
+/// followers replace a silent leader, so a stall that starts no election costs no client its connection.
+const MAJORITY_TIMEOUTS: u32 = 4;
 /// The delay before a failed step is tried again.
 const RETRY: Duration = Duration::from_millis(10);
-/// A shard thread that has not begun a round for this long is blocked by its disk. An idle one begins one each second.
+/// A shard thread that has not begun a round for this long, plus the time of several of its writes, is blocked by its
+/// disk. An idle one begins one each second.
 const SHARD_STALL: Duration = Duration::from_secs(3);
 
 /// Why a leader epoch ended.
@@ -40,6 +48,16 @@ enum End {
     WriteRefused,
     MajoritySilent,
     HandOver(MemberId, &'static str),
+}
+
+/// The time of a member's last reply, and the count of its acknowledgements unless its requests fail.
+type SignOfLife = (Option<Instant>, Option<u64>);
+
+/// The silences that a leader watches.
+#[derive(Default)]
+struct Silences {
+    voters: HashMap<MemberId, Silence<SignOfLife>>,
+    shard: Silence<Instant>,
 }
 
 /// The completion of the proposal in flight. It is true unless Raft refused the proposal.
@@ -69,6 +87,9 @@ pub async fn run(node: Arc<Node>) {
             }
             was_serving
         });
+        if matches!(end, End::HandOver(..) | End::MajoritySilent) {
+            node.elections.set_abandoned_term(Some(term));
+        }
         if let End::HandOver(successor, reason) = end {
             tracing::info!(%successor, reason, "handing leadership over");
             let _ = node.raft.trigger().transfer_leader(successor).await;
@@ -76,15 +97,24 @@ pub async fn run(node: Arc<Node>) {
             tracing::warn!(term, reason = ?end, "this member has stopped serving as the leader");
         }
         node.context.send(ReplicaRequest::StepDown).await;
-        if matches!(end, End::HandOver(..)) {
-            // If this member's disk hangs, Raft cannot save the next vote and goes on calling it the leader.
-            let wait = node.raft.wait(Some(node.silence_max()));
-            let _ = wait
-                .metrics(|now| now.current_term != term, "handover")
-                .await;
+        if matches!(end, End::HandOver(..) | End::MajoritySilent) {
+            make_way(&node, term).await;
         }
         sleep(RETRY).await;
     }
+}
+
+/// Pauses the heartbeats, so that the members which still get them accept another candidate.
+///
+/// The pause is limited, because this member may be the only one that can lead. And if its disk hangs, Raft cannot save
+/// the next vote and goes on calling it the leader.
+async fn make_way(node: &Node, term: u64) {
+    node.raft.runtime_config().heartbeat(false);
+    let wait = node.raft.wait(Some(node.silence_max()));
+    let _ = wait
+        .metrics(|now| now.current_term != term, "a new term")
+        .await;
+    node.raft.runtime_config().heartbeat(true);
 }
 
 /// Stops campaigning, and hands leadership over if there is a successor. Waits for that at most `limit`.
@@ -124,6 +154,9 @@ pub fn best_successor(node: &Node) -> Option<MemberId> {
 
 /// Runs one leader epoch, until Raft refuses a write or the shard learns of a later term.
 async fn serve(node: &Node, term: u64) -> End {
+    // Without a majority, each attempt would add another blank entry.
+    wait_for_confirmation(node).await;
+    node.elections.set_abandoned_term(None);
     match node.raft.write_blank().await {
         Ok(written) if written.log_id.leader_id.term == term => {}
         _ => return End::WriteRefused,
@@ -158,14 +191,32 @@ async fn serve(node: &Node, term: u64) -> End {
 
 /// Submits a group. The shard learns of its success by applying it.
 async fn commit(node: &Node, term: u64, payload: Payload) -> bool {
-    let (responder, result) = ProgressResponder::complete_only();
-    // In any later term the group's timestamps could be older than those of another leader's entries.
-    let write = node.raft.write(Group::Loaded(payload)).with_leader(term);
-    write.responder(responder).await.is_ok() && matches!(result.await, Ok(Ok(_)))
+    loop {
+        let (responder, result) = ProgressResponder::complete_only();
+        // In any later term the group's timestamps could be older than those of another leader's entries.
+        let write = node.raft.write(Group::Loaded(payload.clone()));
+        if write.with_leader(term).responder(responder).await.is_err() {
+            return false;
+        }
+        match result.await {
+            // Raft has appended nothing, because no majority has replied for long. `watch_leadership` judges that.
+            Ok(Err(ClientWriteError::ForwardToLeader(refusal)))
+                if refusal.reason == ForwardReason::LeaseExpired => {}
+            result => return matches!(result, Ok(Ok(_))),
+        }
+        sleep(RETRY).await;
+    }
+}
+
+/// Lets the shard send the responses that needed no commit.
+async fn confirm(node: &Node) -> bool {
+    wait_for_confirmation(node).await;
+    node.context.send(ReplicaRequest::LeadershipConfirmed).await;
+    true
 }
 
 /// Confirms leadership with a round of heartbeats. It does not rely on the leader's lease, and so on no clock.
-async fn confirm(node: &Node) -> bool {
+async fn wait_for_confirmation(node: &Node) {
     while node
         .raft
         .ensure_linearizable(ReadPolicy::ReadIndex)
@@ -174,15 +225,13 @@ async fn confirm(node: &Node) -> bool {
     {
         sleep(RETRY).await;
     }
-    node.context.send(ReplicaRequest::LeadershipConfirmed).await;
-    true
 }
 
 /// Waits for a reason to stop leading in `term`.
 async fn watch_leadership(node: &Node, term: u64) -> End {
     let mut changes = node.raft.server_metrics();
     let mut successor = node.successor.subscribe();
-    let mut checks = interval(CHECK_INTERVAL);
+    let mut silences = Silences::default();
     loop {
         if node.leading_term() != Some(term) {
             return End::Replaced;
@@ -190,43 +239,58 @@ async fn watch_leadership(node: &Node, term: u64) -> End {
         if let Some(successor) = *successor.borrow_and_update() {
             return End::HandOver(successor, "it was requested");
         }
+        if !silences.hears_majority(node) {
+            return End::MajoritySilent;
+        }
+        if let Some(end) = silences.check_disk(node) {
+            return end;
+        }
         tokio::select! {
             Ok(()) = changes.changed() => {}
             _ = successor.changed() => {}
-            _ = checks.tick() => {
-                if let Some(end) = check(node) {
-                    return end;
-                }
-            }
+            () = sleep(OBSERVE_INTERVAL) => {}
         }
     }
 }
 
-/// Checks the majority and the local disk. Heartbeats do not pass through the shard, so without this a leader whose
-/// disk hangs would lead for ever.
-fn check(node: &Node) -> Option<End> {
-    let is_silent = {
-        let metrics = node.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let silence = metrics.last_quorum_acked.as_ref().map(|at| at.elapsed());
-        metrics.membership_config.voter_ids().count() > 1
-            && silence.is_some_and(|silence| silence > node.silence_max())
-    };
-    if is_silent {
-        return Some(End::MajoritySilent);
+impl Silences {
+    /// Returns whether a majority is running and reachable. A voter that waits for its disk or a slow link still is.
+    fn hears_majority(&mut self, node: &Node) -> bool {
+        let changes = node.raft.server_metrics();
+        let members = changes.borrow_watched().membership_config.clone();
+        let mut heard = vec![node.context.id];
+        for id in members.voter_ids().filter(|&id| id != node.context.id) {
+            let peer = node.context.peer(id);
+            let acknowledgements = node.context.transport.acknowledgements(id);
+            let sign = (
+                peer.replied_at,
+                peer.error.is_none().then_some(acknowledgements),
+            );
+            let silence = self.voters.entry(id).or_default();
+            if silence.observe(sign, Instant::now()) < node.silence_limit(id, MAJORITY_TIMEOUTS) {
+                heard.push(id);
+            }
+        }
+        is_majority(&members, |id| heard.contains(&id))
     }
-    let (is_stalled, is_short_of_space) = {
-        let status = node.context.status.lock();
-        let is_stalled = status.last_round.elapsed() > SHARD_STALL;
-        (is_stalled, status.is_disk_low || status.is_disk_full)
-    };
-    if !is_stalled && !is_short_of_space {
-        return None;
-    }
-    let successor = best_successor(node)?;
-    match (is_stalled, node.context.peer(successor).is_disk_low) {
-        (true, _) => Some(End::HandOver(successor, "the disk does not respond")),
-        (false, false) => Some(End::HandOver(successor, "the disk is nearly full")),
-        (false, true) => None,
+
+    /// Checks the local disk. Heartbeats do not pass through the shard, so without this a leader whose disk hangs would
+    /// lead for ever.
+    fn check_disk(&mut self, node: &Node) -> Option<End> {
+        let (last_round, is_short_of_space) = {
+            let status = node.context.status.lock();
+            (status.last_round, status.is_disk_low || status.is_disk_full)
+        };
+        let stall = self.shard.observe(last_round, Instant::now());
+        let is_stalled = stall > SHARD_STALL + STEPS_MAX * node.write_time();
+        if !is_stalled && !is_short_of_space {
+            return None;
+        }
+        let successor = best_successor(node)?;
+        match (is_stalled, node.context.peer(successor).is_disk_low) {
+            (true, _) => Some(End::HandOver(successor, "the disk does not respond")),
+            (false, false) => Some(End::HandOver(successor, "the disk is nearly full")),
+            (false, true) => None,
+        }
     }
 }

@@ -11,8 +11,9 @@ use futures_util::future::BoxFuture;
 use millpond_protocol::call::{Call, ClusterView, Invitation, MemberView, Value};
 use millpond_protocol::{ErrorCode, WireError};
 use openraft::ChangeMembers;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use super::election::is_leading;
 use super::invitation::{JoinToken, Secret, VALID_FOR};
 use super::leadership::best_successor;
 use super::node::{Node, VERSION};
@@ -20,6 +21,7 @@ use super::peer::credentials::{client_authority, random};
 use super::peer::messages::{Admission, Request};
 use super::peer::transport::Lane;
 use super::raft::Metrics;
+use super::silence::OBSERVE_INTERVAL;
 use super::upgrade::upgrade;
 use crate::cluster_state::Role;
 use crate::service::cluster::{CallFuture, ClusterAdmin, Tunnel};
@@ -32,8 +34,6 @@ const MEMBERS_MAX: usize = 9;
 const VOTER_COUNTS: [usize; 2] = [5, 3];
 /// How often the leader looks for learners to promote.
 const PROMOTION_INTERVAL: Duration = Duration::from_millis(250);
-/// The time limit for committing one change of the membership.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a requested handover waits, so that the reply reaches the client before its connection is closed.
 const REPLY_WAIT: Duration = Duration::from_millis(100);
 
@@ -252,12 +252,12 @@ async fn remove(node: &Node, name: &str) -> Result<MemberView, WireError> {
     tracing::info!(%id, address = view.address, "a member was removed");
     // A voter that misses this is told when it next asks for a vote.
     let (context, address) = (node.context.clone(), view.peer_address.clone());
-    tokio::spawn(timeout(CHANGE_TIMEOUT, async move {
+    tokio::spawn(async move {
         context
             .transport
             .call(id, &address, Lane::Control, &Request::Removed, &[])
             .await
-    }));
+    });
     Ok(view)
 }
 
@@ -269,10 +269,14 @@ async fn change(node: &Node, change: ChangeMembers<MemberId, Addresses>) -> Resu
         );
         WireError::new(ErrorCode::Ambiguous, text)
     };
-    match timeout(CHANGE_TIMEOUT, node.raft.change_membership(change, false)).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(unknown(&error)),
-        Err(_) => Err(unknown(&"a majority did not confirm it in time")),
+    let deposed = async {
+        while is_leading(node) {
+            sleep(OBSERVE_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        changed = node.raft.change_membership(change, false) => changed.map(drop).map_err(|error| unknown(&error)),
+        () = deposed => Err(unknown(&"this member stopped leading first")),
     }
 }
 

@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `setup` | founds, joins and recovers a cluster, before the broker starts |
 //! | `seeds` | finds the brokers with which to form a cluster, and admits those that know its secret |
+//! | `election` | decides when this member campaigns, and when it lets another member do so |
 //! | `leadership` | begins and ends leader epochs, and passes the shard's proposals to Raft |
 //! | `membership` | invites, promotes and removes members |
 //! | `monitor` | publishes routing and health, and purges the log |
@@ -25,13 +26,17 @@
 //! | `server` | handles the requests of other members |
 //! | `tunnel` | carries API requests from a follower to the leader |
 //! | `admission` | limits the connections that have shown no certificate |
+//! | `addresses` | keeps the other members' addresses known, whatever the name servers do |
+//! | `silence` | measures a lack of progress |
 //! | `node` | the state that these tasks share |
 //! | `raft` | adapts the shard and the peer transport to openraft's traits |
 //! | `peer` | the QUIC transport between members, and its messages |
 //!
 //! Only this module names openraft, and none of its types reaches the disk or the network.
 
+mod addresses;
 mod admission;
+mod election;
 mod install;
 mod invitation;
 mod leadership;
@@ -48,6 +53,7 @@ mod scrub;
 pub mod seeds;
 mod server;
 pub mod setup;
+mod silence;
 mod tunnel;
 mod upgrade;
 
@@ -106,6 +112,7 @@ impl Member {
     ) -> io::Result<Self> {
         let authority = Authority::load(data)?;
         let transport = Transport::new(parts.socket, &authority, parts.recovered.state.id)?;
+        transport.names.restore(addresses::load(data));
         let context = raft::Context::new(parts.recovered, parts.shard, parts.status, transport);
         context.merge_progress(&progress::load(data));
         let node = Node::start(
@@ -119,6 +126,8 @@ impl Member {
         .await?;
         let mut tasks = JoinSet::new();
         tasks.spawn(server::run(node.clone()));
+        tasks.spawn(addresses::keep_known(node.clone()));
+        tasks.spawn(election::run(node.clone()));
         tasks.spawn(leadership::run(node.clone()));
         tasks.spawn(membership::promote_learners(node.clone()));
         tasks.spawn(monitor::publish_state(node.clone()));
@@ -148,7 +157,7 @@ impl Member {
     /// Stops campaigning and, if this member leads and another can, hands over to it.
     pub async fn hand_over(&self) {
         let limit = self.node.election_timeout * HAND_OVER_TIMEOUTS;
-        leadership::resign(&self.node, limit).await;
+        leadership::resign(&self.node, self.node.extend(limit)).await;
     }
 
     /// Stops replicating and closes the peer endpoint.

@@ -8,6 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use super::election::hears_leader;
 use super::membership::confirmed;
 use super::node::Node;
 use super::observer::Observer;
@@ -157,11 +158,9 @@ async fn forward_reclaim_requests(node: &Node, metrics: &Metrics, requests: Vec<
     }
 }
 
-/// Returns the leader, unless it is another member and has been silent for longer than an election timeout.
+/// Returns the leader, unless it is another member and has fallen silent.
 fn living_leader(node: &Node, metrics: &Metrics) -> Option<MemberId> {
-    let silence = node.context.leader_silence();
-    let is_heard = silence.is_some_and(|silence| silence < node.election_timeout);
     metrics
         .current_leader
-        .filter(|&id| id == node.context.id || is_heard)
+        .filter(|&id| id == node.context.id || hears_leader(node))
 }

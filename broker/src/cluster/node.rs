@@ -6,15 +6,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::type_config::alias::StoredMembershipOf;
 use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::election::Elections;
 use super::install::Offers;
 use super::invitation::Invitations;
 use super::peer::copy::{Rate, Receiver};
 use super::peer::credentials::Authority;
-use super::raft::{Context, LogStore, Metrics, Network, Raft, StateMachine};
+use super::raft::{Context, LogStore, Metrics, Network, Raft, StateMachine, Types};
 use super::reports::Reports;
 use super::seeds::ClusterSecret;
 use super::tunnel;
@@ -25,6 +27,14 @@ use crate::shard::member::MemberId;
 
 /// A member that has not responded for this many election timeouts counts as down.
 const SILENT_TIMEOUTS: u32 = 2;
+/// The number of round trips that are added to that. It allows for a lost packet.
+const SILENT_ROUND_TRIPS: u32 = 3;
+/// The number of writes and of round trips that an election or a round of the shard may need.
+pub const STEPS_MAX: u32 = 8;
+/// A write that took longer than this met a hung disk, and says nothing about the next one.
+const WRITE_TIME_MAX: Duration = Duration::from_secs(10);
+/// The lower limit of Raft's own election timeout, in milliseconds.
+const RAFT_TIMEOUT_MIN_MS: u64 = 5_000;
 
 /// The version that this member reports to the leader.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -38,6 +48,7 @@ pub struct Node {
     /// The secret with which a broker may join without an invitation.
     pub secret: Option<ClusterSecret>,
     pub election_timeout: Duration,
+    pub elections: Elections,
     pub catch_up_bytes: u64,
     pub level_max: u32,
     pub routing: watch::Sender<Routing>,
@@ -81,6 +92,7 @@ impl Node {
         );
         Ok(Arc::new(Self {
             raft: Box::pin(raft).await.map_err(io::Error::other)?,
+            elections: Elections::new(context.vote()),
             context,
             data: data.to_owned(),
             authority,
@@ -114,28 +126,61 @@ impl Node {
         (metrics.state == ServerState::Leader).then(|| metrics.vote.leader_id().term)
     }
 
-    /// Returns how long a member may be silent before it counts as down.
+    /// Returns how long the most distant member may be silent before it counts as down.
     pub fn silence_max(&self) -> Duration {
-        self.election_timeout * SILENT_TIMEOUTS
+        self.election_timeout * SILENT_TIMEOUTS + SILENT_ROUND_TRIPS * self.round_trip_max()
     }
 
     /// Returns whether `member` is this one, or has recently responded to it. Only a leader contacts all members.
     pub fn is_alive(&self, member: MemberId) -> bool {
         let silence = self.context.peer(member).silence();
-        member == self.context.id || silence.is_some_and(|silence| silence < self.silence_max())
+        let limit = self.silence_limit(member, SILENT_TIMEOUTS);
+        member == self.context.id || silence.is_some_and(|silence| silence < limit)
+    }
+
+    /// Returns this many election timeouts, plus the time that a reply from `member` may need.
+    pub fn silence_limit(&self, member: MemberId, timeouts: u32) -> Duration {
+        let round_trip = self.context.transport.round_trip(member);
+        self.election_timeout * timeouts + SILENT_ROUND_TRIPS * round_trip.unwrap_or_default()
+    }
+
+    /// Extends a time limit that suits a fast cluster by the time that this one's writes and round trips need.
+    pub fn extend(&self, limit: Duration) -> Duration {
+        limit + STEPS_MAX * (self.write_time() + self.round_trip_max())
+    }
+
+    /// Returns how long this member's disk is expected to need for a write.
+    pub fn write_time(&self) -> Duration {
+        self.context.status.lock().write_time.min(WRITE_TIME_MAX)
+    }
+
+    fn round_trip_max(&self) -> Duration {
+        let members = self.metrics().membership_config;
+        let round_trips = members
+            .nodes()
+            .filter_map(|(&id, _)| self.context.transport.round_trip(id));
+        round_trips.max().unwrap_or_default()
     }
 }
 
+/// Returns whether `is_counted` holds for a majority of the voters: during a change, of both the old and the new ones.
+pub fn is_majority(
+    members: &StoredMembershipOf<Types>,
+    is_counted: impl Fn(MemberId) -> bool,
+) -> bool {
+    let mut sets = members.get_joint_config().iter();
+    sets.all(|voters| voters.iter().filter(|&&id| is_counted(id)).count() > voters.len() / 2)
+}
+
 fn raft_config(election_timeout_ms: u64) -> io::Result<openraft::Config> {
+    // `election` starts the elections, and `leadership` watches the majority. Raft's timeouts are long so that they do
+    // not interfere: a leader refuses writes once a round trip exceeds them. They still end a failed handover.
+    let raft_timeout_ms = RAFT_TIMEOUT_MIN_MS.max(10 * election_timeout_ms);
     let config = openraft::Config {
         heartbeat_interval: election_timeout_ms / 5,
-        // A follower waits for the leader's lease, which lasts the maximum, and then for a random time in this range.
-        election_timeout_min: election_timeout_ms / 2,
-        election_timeout_max: election_timeout_ms,
-        // A member that returns from a partition must not depose a working leader.
+        election_timeout_min: raft_timeout_ms,
+        election_timeout_max: 2 * raft_timeout_ms,
         enable_pre_vote: Some(true),
-        // A leader that can send but not receive pauses its heartbeats, so that the others elect a new one.
-        quorum_loss_probe_interval: Some(2 * election_timeout_ms),
         enable_leader_restore: Some(false),
         // The leader syncs at the same time as its followers.
         broadcast_submitted_on_append: Some(true),

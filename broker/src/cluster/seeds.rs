@@ -33,8 +33,10 @@ const SECRET_CHARS_MIN: usize = 32;
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// How often a waiting broker logs what it waits for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The time limit for one question, which may include a change of the membership.
-const ASK_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time limit for answering another newcomer's question.
+const VISIT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a seed that is running may take to reply. An admission waits for a commit.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of questions that a waiting broker handles at once.
 const VISITS_MAX: usize = 32;
 /// The labels of the keying material for each end's proof.
@@ -184,9 +186,9 @@ impl Newcomer {
     }
 
     async fn ask(&self, address: &str) -> io::Result<SeedReply> {
+        let tls = credentials::unverified_client_config()?;
+        let connection = transport::dial_as_guest(tls, address).await?;
         let asking = async {
-            let tls = credentials::unverified_client_config()?;
-            let connection = transport::dial_as_guest(tls, address).await?;
             let request = Request::Seed {
                 proof: self.secret.prove(&connection, ASKER)?,
                 joining: (!self.has_data).then(|| self.addresses.clone()),
@@ -199,7 +201,7 @@ impl Newcomer {
                 other => Err(other.into_error()),
             }
         };
-        timeout(ASK_TIMEOUT, asking).await?
+        timeout(REPLY_TIMEOUT, asking).await?
     }
 
     /// Tells other newcomers that this one is waiting too. Returns only if the endpoint closes.
@@ -212,7 +214,7 @@ impl Newcomer {
             } else if visits.len() >= VISITS_MAX {
                 incoming.refuse();
             } else {
-                visits.spawn(timeout(ASK_TIMEOUT, self.clone().visit(incoming)));
+                visits.spawn(timeout(VISIT_TIMEOUT, self.clone().visit(incoming)));
             }
         }
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use millpond_wal::LogIndex;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest};
 use parking_lot::Mutex;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
 use tokio::task::JoinSet;
@@ -18,15 +18,16 @@ use super::admission::{Slot, Slots};
 use super::node::{Node, VERSION};
 use super::peer::messages::{Append, AppendResult, Ballot, CopyOffer, Reply, Request};
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
+use super::peer::version::Greeting;
 use super::raft::convert;
-use super::{membership, repair, reports, seeds};
+use super::{election, membership, repair, reports, seeds};
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{EntryId, MemberError};
 use crate::shard::replica::Entry;
 
 /// The time limit for a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a connection without a member's certificate may last.
+/// How long a guest, which has no member's certificate, may take to send its request, and to take the reply.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of a connection's requests that may be started before they get to run.
 const REQUESTS_PER_YIELD: usize = 32;
@@ -74,12 +75,7 @@ async fn serve_connection(
         let Some(_slot) = guests.lock().take(remote.ip()) else {
             return connection.close(0u32.into(), b"too many brokers are joining");
         };
-        let visit = async {
-            serve_guest(&node, &connection, connection.accept_bi().await?).await?;
-            // Closing first could discard the reply.
-            io::Result::Ok(connection.closed().await)
-        };
-        let _ = timeout(GUEST_TIMEOUT, visit).await;
+        let _ = serve_guest(&node, &connection).await;
         return;
     }
     transport::admit(&connection);
@@ -100,18 +96,35 @@ async fn serve_connection(
     }
 }
 
-async fn serve_guest(
+/// Serves a guest's one request. An admission takes as long as its commit does.
+async fn serve_guest(node: &Node, connection: &Connection) -> io::Result<()> {
+    let arriving = async {
+        let (send, mut recv) = connection.accept_bi().await?;
+        io::Result::Ok((send, transport::read_visit(connection, &mut recv).await?))
+    };
+    let (mut send, (request, greeting)) = timeout(GUEST_TIMEOUT, arriving).await??;
+    let reply = reply_to_guest(node, connection, request, &greeting).await?;
+    let leaving = async {
+        transport::write_message(&mut send, &reply, &[]).await?;
+        // Closing first could discard the reply.
+        connection.closed().await;
+        Ok(())
+    };
+    timeout(GUEST_TIMEOUT, leaving).await?
+}
+
+async fn reply_to_guest(
     node: &Node,
     connection: &Connection,
-    (mut send, mut recv): (SendStream, RecvStream),
-) -> io::Result<()> {
-    let (request, greeting) = transport::read_visit(connection, &mut recv).await?;
+    request: Request,
+    greeting: &Greeting,
+) -> io::Result<Reply> {
     // A broker that joined regardless would stop at once, and leave a learner behind.
     let refusal = greeting.refusal(node.context.status.lock().level);
     if let Some(reason) = refusal {
-        return transport::write_message(&mut send, &Reply::Refused(reason), &[]).await;
+        return Ok(Reply::Refused(reason));
     }
-    let reply = match request {
+    Ok(match request {
         Request::Join { secret, addresses } => {
             match membership::admit(node, &secret, addresses).await {
                 Ok(admission) => Reply::Admitted(admission),
@@ -122,8 +135,7 @@ async fn serve_guest(
             seeds::respond_as_member(node, connection, &proof, joining).await?
         }
         _ => Reply::Refused("this request needs a member's certificate".to_owned()),
-    };
-    transport::write_message(&mut send, &reply, &[]).await
+    })
 }
 
 async fn serve_member(
@@ -133,6 +145,9 @@ async fn serve_member(
     mut recv: RecvStream,
 ) -> io::Result<()> {
     let request = transport::read_message(&mut recv, MESSAGE_BYTES_MAX).await?;
+    if matches!(&request, Request::Append(append) if append.entries.is_empty()) {
+        node.elections.set_round_trip(connection.rtt());
+    }
     let request = match request {
         Request::Tunnel => {
             node.tunnels.offer(connection, send, recv).await;
@@ -230,7 +245,8 @@ async fn append_entries(node: &Node, append: Append, recv: &mut RecvStream) -> i
         return Err(io::Error::other(error));
     }
     let lengths: Vec<_> = append.entries.iter().map(|&(_, bytes)| bytes).collect();
-    let payloads = transport::read_payloads(recv, &lengths).await?;
+    let on_progress = || context.hearing_from(append.vote);
+    let payloads = transport::read_payloads(recv, &lengths, on_progress).await?;
     let first = append.previous.map_or(0, |id| id.index.0) + 1;
     let entries = (first..).zip(&append.entries).zip(payloads);
     let entries = entries.map(|((index, &(term, _)), payload)| {
@@ -303,18 +319,7 @@ async fn vote(node: &Node, ballot: Ballot) -> io::Result<Reply> {
             "this member's log was newer before it was repaired".to_owned(),
         ));
     }
-    let request = VoteRequest {
-        vote: convert::raft_vote(ballot.vote),
-        last_log_id: ballot.last.map(convert::log_id),
-        leadership_transfer_from: ballot
-            .authorized_by(node.context.vote())
-            .map(convert::raft_vote),
-    };
-    let response = match ballot.is_pre_vote {
-        true => node.raft.pre_vote(request).await,
-        false => node.raft.vote(request).await,
-    };
-    let response = response.map_err(io::Error::other)?;
+    let response = election::respond(node, &ballot).await?;
     Ok(Reply::Voted {
         vote: convert::vote(response.vote),
         is_granted: response.vote_granted,

@@ -3,7 +3,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use millpond_wal::storage::Storage;
 use millpond_wal::{Log, LogIndex, Options};
@@ -18,9 +17,6 @@ use crate::clock::Clock;
 use crate::shard::member::{self, Addresses, ClusterId, MemberId, MemberState};
 use crate::shard::{Shard, create_member_log};
 use crate::sqs_key::SqsKey;
-
-/// The time limit for the leader's reply to a request to join.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Founds a cluster with a new ID and a new authority, whose only member is this shard.
 pub fn found(
@@ -60,14 +56,8 @@ pub async fn join(
         addresses: addresses.clone(),
     };
     let authority = token.authority.into();
-    let reply = tokio::time::timeout(
-        JOIN_TIMEOUT,
-        transport::call_as_guest(&authority, &token.issuer, &request),
-    );
-    let reply = reply
+    let reply = transport::call_as_guest(&authority, &token.issuer, &request)
         .await
-        .map_err(io::Error::from)
-        .flatten()
         .map_err(|error| {
             io::Error::other(format!(
                 "the member at {} that issued the token cannot be reached: {error}",

@@ -14,7 +14,7 @@ use super::membership::view;
 use super::node::Node;
 use crate::runner::replica::ReplicaRequest;
 
-/// The time limit for committing the new level.
+/// The time limit for committing the new level in a fast cluster.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -54,7 +54,7 @@ pub async fn upgrade(node: &Node) -> Result<ClusterView, WireError> {
             sleep(POLL_INTERVAL).await;
         }
     };
-    match timeout(COMMIT_TIMEOUT, committed).await {
+    match timeout(node.extend(COMMIT_TIMEOUT), committed).await {
         Ok(()) => Ok(view(node, &node.metrics())),
         Err(_) => Err(WireError::new(
             ErrorCode::Busy,

@@ -28,8 +28,8 @@ pub struct ClusterConfig {
     pub secret_file: Option<PathBuf>,
     /// A file with the API token that gets full rights when this broker founds a cluster. Default: one is generated.
     pub first_token_file: Option<PathBuf>,
-    /// Followers start an election after 1.5 to 2 times this silence from the leader, in milliseconds. It should be at
-    /// least 10 times the round-trip time between members, and equal on all. Range: 100 ms to 1 min. Default: 500 ms.
+    /// Followers start an election after 1.5 to 2 times this silence from the leader, in milliseconds, or later if the
+    /// round trip is long. It should be equal on all members. Range: 100 ms to 1 min. Default: 500 ms.
     #[serde(deserialize_with = "values::ms")]
     pub election_timeout_ms: u64,
     /// How much log is kept for a member that is down or slow, in bytes. A member that is further behind gets a full

@@ -34,7 +34,7 @@ pub enum ReplicaRequest<S: Storage> {
     Write(LogWrite, Box<dyn FnOnce() + Send>),
     /// Applies committed entries, each as soon as it is durable here.
     Apply(Vec<Entry>, oneshot::Sender<()>),
-    Purge(EntryId, oneshot::Sender<()>),
+    Purge(EntryId),
     /// Replaces the log with a verified copy that ends at the given entry, once all earlier requests are done.
     Install(Install<S>),
     Export(oneshot::Sender<std::io::Result<Option<ExportedLog<S>>>>),
@@ -107,6 +107,8 @@ pub struct ReplicaStatus {
     pub unsaved_anchor: Option<[u8; ANCHOR_BYTES]>,
     /// When the shard thread last began a round. It begins one at least every second unless the disk hangs.
     pub last_round: Instant,
+    /// How long the last durable write of an entry or a vote took.
+    pub write_time: Duration,
     pub is_disk_low: bool,
     pub is_disk_full: bool,
     /// The feature level that is applied here.
@@ -117,6 +119,11 @@ pub struct ReplicaStatus {
 pub type SharedStatus = Arc<Mutex<ReplicaStatus>>;
 
 impl ReplicaStatus {
+    fn finish_write(&mut self, began: Instant) {
+        self.last_round = Instant::now();
+        self.write_time = self.last_round - began;
+    }
+
     /// Returns the cluster's time. It may be behind the leader's by a network delay, but is never ahead.
     pub fn cluster_time(&self) -> Option<Timestamp> {
         let (time, read_at) = self.clock?;
@@ -141,6 +148,7 @@ impl<S: Storage> Default for ReplicaWork<S> {
                 clock: None,
                 unsaved_anchor: None,
                 last_round: Instant::now(),
+                write_time: Duration::ZERO,
                 is_disk_low: false,
                 is_disk_full: false,
                 level: 1,
@@ -201,11 +209,10 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             ReplicaRequest::Apply(entries, done) => {
                 self.replica.applies.push_back((entries.into(), done))
             }
-            ReplicaRequest::Purge(upto, done) => {
+            ReplicaRequest::Purge(upto) => {
                 if self.shard.may_purge(upto.index) {
                     self.shard.purge_entries(upto)?;
                 }
-                let _ = done.send(());
             }
             ReplicaRequest::Install(install) => self.replica.install = Some(install),
             ReplicaRequest::Export(reply) => drop(reply.send(self.export())),
@@ -356,11 +363,15 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                         let bytes = entry.payload.bytes().len();
                         self.router.observe_sync(bytes, began.elapsed());
                         entries.pop_front();
-                        self.replica.status.lock().last_round = Instant::now();
+                        self.replica.status.lock().finish_write(began);
                     }
                 }
                 LogWrite::Truncate(from) => self.shard.truncate_entries(*from)?,
-                LogWrite::Vote(vote) => self.shard.save_vote(*vote)?,
+                LogWrite::Vote(vote) => {
+                    let began = Instant::now();
+                    self.shard.save_vote(*vote)?;
+                    self.replica.status.lock().finish_write(began);
+                }
             }
             if let Some((_, done)) = self.replica.writes.pop_front() {
                 done();

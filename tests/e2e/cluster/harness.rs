@@ -1,4 +1,4 @@
-//! Runs the members of a cluster in this process, with a network between them that a test can cut.
+//! Runs the members of a cluster in this process, with a network between them that a test can cut or slow down.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -14,6 +14,7 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use super::link::{Link, Speed};
 use crate::port::stable_address;
 
 /// The timeout for anything that must happen eventually. A debug build on a busy machine needs several elections.
@@ -26,6 +27,7 @@ pub struct Cluster {
     directory: TempDir,
     members: Vec<Member>,
     cuts: Cuts,
+    speed: Arc<Mutex<Speed>>,
     relays: JoinSet<()>,
     /// How much log the members keep for one that is behind.
     pub catch_up_bytes: u64,
@@ -48,6 +50,7 @@ impl Cluster {
             directory: TempDir::new().unwrap(),
             members: Vec::new(),
             cuts: Cuts::default(),
+            speed: Arc::default(),
             relays: JoinSet::new(),
             catch_up_bytes: 1 << 30,
             level_max: millpond_queue::Level::NEWEST.number(),
@@ -231,6 +234,11 @@ impl Cluster {
         }
     }
 
+    /// Sets the speed of every link between two members.
+    pub fn set_speed(&self, speed: Speed) {
+        *self.speed.lock().unwrap() = speed;
+    }
+
     pub fn heal(&self) {
         self.cuts.lock().unwrap().clear();
     }
@@ -243,8 +251,12 @@ impl Cluster {
             relay: socket.local_addr().unwrap(),
             broker: None,
         };
-        self.relays
-            .spawn(relay(socket, member.peer_listen, self.cuts.clone()));
+        self.relays.spawn(relay(
+            socket,
+            member.peer_listen,
+            self.cuts.clone(),
+            self.speed.clone(),
+        ));
         self.members.push(member);
         self.members.len() - 1
     }
@@ -270,26 +282,28 @@ pub fn text(error: impl ToString) -> String {
 }
 
 /// Forwards packets to `target` and back, with a socket for each sender, unless their link is cut.
-async fn relay(socket: UdpSocket, target: SocketAddr, cuts: Cuts) {
+async fn relay(socket: UdpSocket, target: SocketAddr, cuts: Cuts, speed: Arc<Mutex<Speed>>) {
     let socket = Arc::new(socket);
     let (mut upstreams, mut returns) = (HashMap::new(), JoinSet::new());
     let mut packet = vec![0; 1 << 16];
     while let Ok((length, sender)) = socket.recv_from(&mut packet).await {
         if let Entry::Vacant(vacant) = upstreams.entry(sender) {
             let upstream = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
-            vacant.insert(upstream.clone());
-            let (socket, cuts) = (socket.clone(), cuts.clone());
+            vacant.insert(Link::new(upstream.clone(), target));
+            let mut back = Link::new(socket.clone(), sender);
+            let (cuts, speed) = (cuts.clone(), speed.clone());
             returns.spawn(async move {
                 let mut packet = vec![0; 1 << 16];
                 while let Ok(length) = upstream.recv(&mut packet).await {
                     if !cuts.lock().unwrap().contains(&(target, sender)) {
-                        let _ = socket.send_to(&packet[..length], sender).await;
+                        back.send(&packet[..length], *speed.lock().unwrap());
                     }
                 }
             });
         }
         if !cuts.lock().unwrap().contains(&(sender, target)) {
-            let _ = upstreams[&sender].send_to(&packet[..length], target).await;
+            let link = upstreams.get_mut(&sender).unwrap();
+            link.send(&packet[..length], *speed.lock().unwrap());
         }
     }
 }

@@ -3,5 +3,6 @@
 pub mod copy;
 pub mod credentials;
 pub mod messages;
+pub mod names;
 pub mod transport;
 pub mod version;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use millpond_wal::Payload;
 use parking_lot::Mutex;
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{
-    ClientConfig, Connection, Endpoint, EndpointConfig, RecvStream, SendStream, TransportConfig,
-    VarInt,
+    ClientConfig, Connection, ConnectionError, Endpoint, EndpointConfig, RecvStream, SendStream,
+    TransportConfig, VarInt,
 };
 use rustls::pki_types::CertificateDer;
 use serde::Serialize;
@@ -22,6 +23,7 @@ use tokio::time::timeout;
 
 use super::credentials::{self, ANY_MEMBER, Authority};
 use super::messages::{Reply, Request};
+use super::names::{Lookup, Names};
 use super::version::{self, Greeting};
 use crate::shard::member::MemberId;
 
@@ -40,14 +42,14 @@ const WINDOW_BYTES: u32 = 4 << 20;
 const STREAMS_MAX: u32 = 32;
 /// The same for forwarded API requests. Each waiting long poll is one.
 const TUNNELS_MAX: u32 = 16_384;
+/// A connection or a handshake ends after this long without a packet. QUIC extends it on a path with a long round trip.
 const IDLE_TIMEOUT_MS: u32 = 3_000;
-const KEEP_ALIVE: Duration = Duration::from_millis(500);
+/// The idle time after which the end that dialled sends a ping. The other end sends none, so it always acknowledges.
+const KEEP_ALIVE: Duration = Duration::from_millis(250);
+/// How long a member that is running may take to reply, once a request has been sent completely.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The assumed round-trip time before the first measurement. It sets how soon a handshake packet is repeated.
 const INITIAL_RTT: Duration = Duration::from_millis(20);
-/// The time limit for resolving a member's name and completing the handshake.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of a name's addresses that are tried.
-const ADDRESSES_MAX: usize = 8;
 /// How long a stopping member waits for its peers to be told.
 const CLOSE_WAIT: Duration = Duration::from_millis(200);
 
@@ -61,20 +63,26 @@ pub enum Lane {
     Api,
 }
 
-/// The connection for one member and lane. It is locked while it is being dialled.
-type Slot = Arc<tokio::sync::Mutex<Option<Connection>>>;
+/// The connection for one member and lane.
+#[derive(Default)]
+struct Slot {
+    connection: Mutex<Option<Connection>>,
+    /// Held while the connection is being dialled.
+    dialling: Arc<tokio::sync::Mutex<()>>,
+}
 
 /// A member's peer endpoint.
 pub struct Transport {
+    pub names: Names,
     endpoint: Endpoint,
-    connections: Mutex<HashMap<(MemberId, Lane), Slot>>,
+    connections: Mutex<HashMap<(MemberId, Lane), Arc<Slot>>>,
 }
 
 impl Transport {
     pub fn new(socket: UdpSocket, authority: &Authority, id: MemberId) -> io::Result<Self> {
         let tls = credentials::server_config(&authority.certificate, authority.identity(id)?)?;
         let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls));
-        server.transport_config(transport_config());
+        server.transport_config(transport_config(None));
         let mut config = EndpointConfig::new(Arc::new(authority.reset_key(id)));
         config.cid_generator(|| Box::new(millpond_udp::ConnectionIds::default()));
         let runtime = Arc::new(millpond_udp::BatchingRuntime);
@@ -83,6 +91,7 @@ impl Transport {
         let tls = credentials::client_config(&authority.certificate, Some(identity))?;
         endpoint.set_default_client_config(client_config(tls));
         Ok(Self {
+            names: Names::default(),
             endpoint,
             connections: Mutex::default(),
         })
@@ -96,7 +105,7 @@ impl Transport {
         self.endpoint.accept().await
     }
 
-    /// Sends a request, followed by `payloads`, and waits for the reply. The caller sets the time limit.
+    /// Sends a request, followed by `payloads`, and waits for the reply. Fails only on a lack of progress.
     pub async fn call(
         &self,
         id: MemberId,
@@ -107,10 +116,25 @@ impl Transport {
     ) -> io::Result<Reply> {
         let connection = self.connect(id, address, lane).await?;
         check_version(&connection, request)?;
-        let (mut send, mut recv) = connection.open_bi().await?;
-        write_message(&mut send, request, payloads).await?;
-        drop(send);
-        read_reply(&mut recv).await
+        let mut exchange = pin!(async {
+            let (mut send, mut recv) = connection.open_bi().await?;
+            write_message(&mut send, request, payloads).await?;
+            drop(send);
+            read_reply(&mut recv).await
+        });
+        let mut frames_sent = None;
+        loop {
+            if let Ok(reply) = timeout(REPLY_TIMEOUT, &mut exchange).await {
+                return reply;
+            }
+            // The write returns when the last window is buffered, so only the connection knows what is still leaving.
+            let frames = (!payloads.is_empty()).then(|| connection.stats().frame_tx.stream);
+            if std::mem::replace(&mut frames_sent, frames) == frames {
+                let text =
+                    format!("{address} has not replied for {REPLY_TIMEOUT:?}; check its disk");
+                return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+            }
+        }
     }
 
     /// Opens a stream to a member, connecting first if necessary.
@@ -131,29 +155,56 @@ impl Transport {
             .entry((id, lane))
             .or_default()
             .clone();
-        let mut slot = slot.lock_owned().await;
-        match slot.clone().filter(|open| open.close_reason().is_none()) {
-            Some(connection) => Ok(connection),
-            None => {
-                // A heartbeat is cancelled sooner than a slow handshake completes, so the handshake has its own task.
-                let (endpoint, address) = (self.endpoint.clone(), address.to_owned());
-                let dialling = tokio::spawn(async move {
-                    let connection =
-                        dial(&endpoint, &address, &credentials::server_name(id)).await?;
-                    if lane == Lane::Api {
-                        connection.set_receive_window(VarInt::from_u32(WINDOW_BYTES));
-                    }
-                    io::Result::Ok(slot.insert(connection).clone())
-                });
-                dialling.await?
-            }
+        if let Some(connection) = slot.open() {
+            return Ok(connection);
         }
+        let dialling = slot.dialling.clone().lock_owned().await;
+        if let Some(connection) = slot.open() {
+            return Ok(connection);
+        }
+        // A request may be cancelled sooner than a slow handshake completes, so the handshake has its own task.
+        let lookup = self.names.look_up(address);
+        let (endpoint, address) = (self.endpoint.clone(), address.to_owned());
+        let dialled = tokio::spawn(async move {
+            let server_name = credentials::server_name(id);
+            let connection = dial(&endpoint, &address, lookup, &server_name).await?;
+            if matches!(lane, Lane::Api | Lane::Copy) {
+                connection.set_receive_window(VarInt::from_u32(WINDOW_BYTES));
+            }
+            *slot.connection.lock() = Some(connection.clone());
+            drop(dialling);
+            io::Result::Ok(connection)
+        });
+        dialled.await?
+    }
+
+    /// Returns the smoothed round-trip time to a member, if this one has a connection to it.
+    pub fn round_trip(&self, id: MemberId) -> Option<Duration> {
+        Some(self.existing(id, Lane::Control)?.rtt())
+    }
+
+    /// Returns a count that changes while a member acknowledges packets, even if it has no reply to send yet.
+    pub fn acknowledgements(&self, id: MemberId) -> u64 {
+        let lanes = [Lane::Control, Lane::Entries].into_iter();
+        let connections = lanes.filter_map(|lane| self.existing(id, lane));
+        connections.map(|open| open.stats().frame_rx.acks).sum()
     }
 
     pub async fn close(&self) {
         self.endpoint
             .close(VarInt::from_u32(0), b"the member is stopping");
         let _ = timeout(CLOSE_WAIT, self.endpoint.wait_idle()).await;
+    }
+
+    fn existing(&self, id: MemberId, lane: Lane) -> Option<Connection> {
+        self.connections.lock().get(&(id, lane))?.open()
+    }
+}
+
+impl Slot {
+    fn open(&self) -> Option<Connection> {
+        let connection = self.connection.lock().clone();
+        connection.filter(|open| open.close_reason().is_none())
     }
 }
 
@@ -169,15 +220,13 @@ pub async fn call_as_guest(
 
 /// Connects from a new socket, which closes with the connection.
 pub async fn dial_as_guest(tls: QuicClientConfig, address: &str) -> io::Result<Connection> {
-    let has_ipv4 = tokio::net::lookup_host(address)
-        .await?
-        .any(|at| at.is_ipv4());
-    let mut endpoint = Endpoint::client(match has_ipv4 {
+    let found = Names::default().look_up(address).addresses().await?;
+    let mut endpoint = Endpoint::client(match found.iter().any(SocketAddr::is_ipv4) {
         true => (Ipv4Addr::UNSPECIFIED, 0).into(),
         false => (Ipv6Addr::UNSPECIFIED, 0).into(),
     })?;
     endpoint.set_default_client_config(client_config(tls));
-    dial(&endpoint, address, ANY_MEMBER).await
+    handshake(&endpoint, address, &found, ANY_MEMBER).await
 }
 
 /// Sends a guest's one request, and closes the connection.
@@ -265,8 +314,12 @@ pub async fn read_reply(recv: &mut RecvStream) -> io::Result<Reply> {
     Ok(reply)
 }
 
-/// Reads payloads of the given lengths and verifies their checksums.
-pub async fn read_payloads(recv: &mut RecvStream, lengths: &[u32]) -> io::Result<Vec<Payload>> {
+/// Reads payloads of the given lengths and verifies their checksums. Calls `on_progress` as their bytes arrive.
+pub async fn read_payloads(
+    recv: &mut RecvStream,
+    lengths: &[u32],
+    on_progress: impl Fn(),
+) -> io::Result<Vec<Payload>> {
     let total: u64 = lengths.iter().copied().map(u64::from).sum();
     if total > PAYLOAD_BYTES_MAX {
         return Err(io::Error::other(format!(
@@ -275,7 +328,7 @@ pub async fn read_payloads(recv: &mut RecvStream, lengths: &[u32]) -> io::Result
     }
     let mut payloads = Vec::with_capacity(lengths.len());
     for &length in lengths {
-        let bytes = read_bytes(recv, length as usize).await?;
+        let bytes = read_with_progress(recv, length as usize, &on_progress).await?;
         payloads.push(Payload::parse(bytes).map_err(io::Error::other)?);
     }
     Ok(payloads)
@@ -283,57 +336,77 @@ pub async fn read_payloads(recv: &mut RecvStream, lengths: &[u32]) -> io::Result
 
 /// Reads exactly `length` bytes into a buffer of that size.
 pub async fn read_bytes(recv: &mut RecvStream, length: usize) -> io::Result<Bytes> {
+    read_with_progress(recv, length, || ()).await
+}
+
+async fn read_with_progress(
+    recv: &mut RecvStream,
+    length: usize,
+    on_progress: impl Fn(),
+) -> io::Result<Bytes> {
     let mut bytes = BytesMut::with_capacity(length);
     while bytes.len() < length {
         let chunk = recv.read_chunk(length - bytes.len(), true).await?;
         bytes.extend_from_slice(&chunk.ok_or(io::ErrorKind::UnexpectedEof)?.bytes);
+        on_progress();
     }
     Ok(bytes.freeze())
 }
 
-/// Connects to the first of a name's addresses that responds. The name is resolved anew each time, because a member
-/// may come back at another address.
-async fn dial(endpoint: &Endpoint, address: &str, server_name: &str) -> io::Result<Connection> {
-    let connect = async {
-        let found: Vec<SocketAddr> = tokio::net::lookup_host(address)
-            .await?
-            .take(ADDRESSES_MAX)
-            .collect();
-        let attempts: Vec<_> = found
-            .iter()
-            .filter_map(|&at| endpoint.connect(at, server_name).ok())
-            .collect();
-        if attempts.is_empty() {
-            return Err(io::Error::other(format!(
-                "{address} has no address that the peer socket can reach"
-            )));
+/// Connects to a name's known addresses, and starts over if the lookup finds that the member has moved.
+async fn dial(
+    endpoint: &Endpoint,
+    address: &str,
+    mut lookup: Lookup,
+    server_name: &str,
+) -> io::Result<Connection> {
+    loop {
+        let found = lookup.addresses().await?;
+        tokio::select! {
+            connected = handshake(endpoint, address, &found, server_name) => return connected,
+            () = lookup.moved(&found) => {}
         }
-        match select_ok(attempts).await {
-            Ok((connection, _)) => Ok(connection),
-            Err(error) => Err(version::handshake_error(address, error)),
-        }
-    };
-    let silent = || {
-        io::Error::new(
+    }
+}
+
+/// Connects to the first of the addresses `found` for `address` that responds.
+async fn handshake(
+    endpoint: &Endpoint,
+    address: &str,
+    found: &[SocketAddr],
+    server_name: &str,
+) -> io::Result<Connection> {
+    let attempts: Vec<_> = found
+        .iter()
+        .filter_map(|&at| endpoint.connect(at, server_name).ok())
+        .collect();
+    if attempts.is_empty() {
+        return Err(io::Error::other(format!(
+            "{address} has no address that the peer socket can reach"
+        )));
+    }
+    match select_ok(attempts).await {
+        Ok((connection, _)) => Ok(connection),
+        Err(ConnectionError::TimedOut) => Err(io::Error::new(
             io::ErrorKind::TimedOut,
             format!("no response from {address} (UDP)"),
-        )
-    };
-    timeout(DIAL_TIMEOUT, connect).await.map_err(|_| silent())?
+        )),
+        Err(error) => Err(version::handshake_error(address, error)),
+    }
 }
 
 fn client_config(tls: QuicClientConfig) -> ClientConfig {
     let mut config = ClientConfig::new(Arc::new(tls));
-    config.transport_config(transport_config());
+    config.transport_config(transport_config(Some(KEEP_ALIVE)));
     config
 }
 
 /// Returns the limits of a new connection. They are small until [`admit`] raises them. Replies are small anyway.
-fn transport_config() -> Arc<TransportConfig> {
+fn transport_config(keep_alive: Option<Duration>) -> Arc<TransportConfig> {
     let mut config = TransportConfig::default();
     config
         .max_idle_timeout(Some(VarInt::from_u32(IDLE_TIMEOUT_MS).into()))
-        .keep_alive_interval(Some(KEEP_ALIVE))
+        .keep_alive_interval(keep_alive)
         .initial_rtt(INITIAL_RTT)
         .receive_window(VarInt::from_u32(2 * GUEST_MESSAGE_BYTES_MAX as u32))
         .stream_receive_window(VarInt::from_u32(WINDOW_BYTES))

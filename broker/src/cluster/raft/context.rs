@@ -204,8 +204,15 @@ impl Context {
         }
     }
 
-    pub fn leader_silence(&self) -> Option<Duration> {
-        self.leader.lock().heard_at.map(|at| at.elapsed())
+    /// Takes note that a part of an append has arrived. A large one may take longer than an election timeout.
+    pub fn hearing_from(&self, leader: Vote) {
+        if self.vote() == Some(leader) {
+            self.leader.lock().heard_at = Some(Instant::now());
+        }
+    }
+
+    pub fn leader_heard_at(&self) -> Option<Instant> {
+        self.leader.lock().heard_at
     }
 
     /// Returns the last entry that another member, as the leader, has reported to be committed.

@@ -196,7 +196,9 @@ impl RaftLogStorage<Types> for LogStore {
     async fn purge(&mut self, upto: LogIdOf<Types>) -> io::Result<()> {
         let upto = convert::entry_id(upto);
         self.0.tail.lock().purge(upto);
-        self.0.ask(|done| ReplicaRequest::Purge(upto, done)).await
+        // Raft sends no heartbeat until this returns, so it must not wait for the disk. A purge that is lost is harmless.
+        self.0.send(ReplicaRequest::Purge(upto)).await;
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
@@ -20,9 +20,6 @@ use crate::cluster::peer::messages::{Append, AppendResult, Ballot, Reply, Reques
 use crate::cluster::peer::transport::Lane;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{Addresses, MemberError, MemberId};
-
-/// The time limit for a request with entries. Raft itself limits heartbeats and votes.
-const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a [`Peer`] for each of Raft's tasks. They share the transport's connections.
 pub struct Network(pub Arc<Context>, pub Arc<Rate>);
@@ -59,8 +56,12 @@ impl Peer {
             .context
             .transport
             .call(self.id, &self.address, lane, request, payloads);
-        let reply = tokio::time::timeout(APPEND_TIMEOUT, call).await?;
-        let error = reply.as_ref().err().map(ToString::to_string);
+        let reply = call.await;
+        let error = match &reply {
+            Ok(Reply::Refused(reason)) => Some(reason.clone()),
+            Ok(_) => None,
+            Err(error) => Some(error.to_string()),
+        };
         self.context.update_peer(self.id, |peer| peer.error = error);
         reply
     }

@@ -47,8 +47,8 @@ const LEADER_WAIT: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(50);
 /// How long a response may still arrive after the leader has been replaced, or this member has begun to shut down.
 const LAST_RESPONSE_WAIT: Duration = Duration::from_millis(250);
-/// The time limit for passing one message or body between members.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the passing of a message or a body between members may make no progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum size of a body that is sent without being asked for.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 /// The maximum size of a message. It is well above the limit on a request's headers.
@@ -238,7 +238,7 @@ pub(super) async fn serve(server: Arc<ApiServer>, mut tunnel: Tunnel) {
 /// Reads and handles a forwarded request. Returns `None` if this member does not serve.
 async fn respond(server: &ApiServer, tunnel: &mut Tunnel) -> io::Result<Option<Response<Bytes>>> {
     let context = &server.context;
-    let forwarded: ForwardedRequest = timeout(TRANSFER_TIMEOUT, read_message(tunnel)).await??;
+    let forwarded: ForwardedRequest = timeout(STALL_TIMEOUT, read_message(tunnel)).await??;
     let (parts, body_bytes) = (forwarded.parts()?, forwarded.body_bytes);
     if body_bytes > PAYLOAD_BYTES_MAX {
         return Err(io::Error::other("the body is too large"));
@@ -330,11 +330,22 @@ async fn read_message<T: DeserializeOwned>(tunnel: &mut Tunnel) -> io::Result<T>
 }
 
 async fn read(tunnel: &mut Tunnel, length: usize) -> io::Result<Bytes> {
-    let mut bytes = vec![0; length];
-    timeout(TRANSFER_TIMEOUT, tunnel.read_exact(&mut bytes)).await??;
+    let (mut bytes, mut filled) = (vec![0; length], 0);
+    while filled < length {
+        match timeout(STALL_TIMEOUT, tunnel.read(&mut bytes[filled..])).await?? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            count => filled += count,
+        }
+    }
     Ok(bytes.into())
 }
 
-async fn write(tunnel: &mut Tunnel, bytes: &[u8]) -> io::Result<()> {
-    timeout(TRANSFER_TIMEOUT, tunnel.write_all(bytes)).await?
+async fn write(tunnel: &mut Tunnel, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match timeout(STALL_TIMEOUT, tunnel.write(bytes)).await?? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            count => bytes = &bytes[count..],
+        }
+    }
+    Ok(())
 }

@@ -10,3 +10,4 @@ mod failover;
 mod harness;
 mod membership;
 mod setup;
+mod slow;

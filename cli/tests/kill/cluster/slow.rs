@@ -1,0 +1,126 @@
+//! Members that are slow but not dead: stalled processes, slow disks and slow name servers.
+
+use std::process::Command;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use super::harness::{Cluster, Member, invite, note, notes, server, wait_for_three_voters};
+use crate::common::{Running, Server, WAIT_MAX, run, text, wait};
+
+/// Three members that know each other by name, and run with `slow.c`.
+struct SlowCluster {
+    members: [Member; 3],
+    server: Server,
+    faults: TempDir,
+}
+
+impl SlowCluster {
+    /// Founds the cluster while these faults are in force.
+    fn start(faults: &[&str]) -> Self {
+        let members = [(); 3].map(|()| Member::new());
+        let addresses = members.each_ref().map(|member| member.address.clone());
+        let mut cluster = Self {
+            server: server(addresses.join(","), &members[0].data),
+            members,
+            faults: tempfile::tempdir().unwrap(),
+        };
+        let directory = cluster.faults.path();
+        std::fs::write(directory.join("slow.c"), include_str!("slow.c")).unwrap();
+        let mut compile = Command::new("cc");
+        compile.args(["-shared", "-fPIC", "-o", "slow.so", "slow.c", "-ldl"]);
+        assert!(compile.current_dir(directory).status().unwrap().success());
+        faults.iter().for_each(|fault| cluster.inject(fault));
+
+        let (address, name) = (&addresses[0], cluster.name(0));
+        let init = format!("cluster init --advertise {address} --peer-advertise {name}");
+        assert_eq!(run(cluster.members[0].offline(&init)).code, 0);
+        cluster.launch(0, &[]).unwrap();
+        for index in [1, 2] {
+            let token = invite(&cluster.server);
+            cluster.launch(index, &["--join", &token]).unwrap();
+        }
+        wait_for_three_voters(&cluster.server);
+        cluster
+    }
+
+    fn inject(&self, fault: &str) {
+        std::fs::write(self.faults.path().join(fault), "").unwrap();
+    }
+
+    fn name(&self, index: usize) -> String {
+        self.members[index].peer.replace("127.0.0.1", "member.test")
+    }
+
+    fn launch(&mut self, index: usize, flags: &[&str]) -> Result<String, String> {
+        let mut command = self.members[index].serve();
+        command.args(["--peer-advertise", &self.name(index)]);
+        command.args(flags).env("FAULTS", self.faults.path());
+        command.env("LD_PRELOAD", self.faults.path().join("slow.so"));
+        self.members[index].launch(command)
+    }
+}
+
+#[test]
+fn a_leader_is_elected_although_each_sync_outlasts_the_election_timeout() {
+    let mut cluster = SlowCluster::start(&[]);
+    note(&cluster.server, 1, "before");
+    let leader = text(&cluster.server.json("cluster status")["leader"]);
+    cluster.inject("slow-disk");
+    let mut members = cluster.members.iter_mut();
+    members.find(|it| it.address == leader).unwrap().kill();
+
+    assert_ne!(
+        text(&cluster.server.json("cluster status")["leader"]),
+        leader
+    );
+    std::fs::remove_file(cluster.faults.path().join("slow-disk")).unwrap();
+    note(&cluster.server, 2, "after");
+    assert_eq!(notes(&cluster.server), ["before", "after"]);
+}
+
+#[test]
+fn members_join_with_a_slow_name_server_and_restart_without_any() {
+    let mut cluster = SlowCluster::start(&["slow-names"]);
+    note(&cluster.server, 1, "before");
+    for member in &cluster.members {
+        wait::until(WAIT_MAX, || {
+            let path = member.data.join("cluster/addresses");
+            match std::fs::read_to_string(path).unwrap_or_default() {
+                saved if saved.matches("member.test").count() == 2 => Ok(()),
+                saved => Err(format!("{} has saved {saved:?}", member.address)),
+            }
+        });
+    }
+    cluster.inject("no-names");
+    cluster.members.iter_mut().for_each(Member::kill);
+    for index in 0..3 {
+        cluster.launch(index, &[]).unwrap();
+    }
+
+    note(&cluster.server, 2, "after");
+    assert_eq!(notes(&cluster.server), ["before", "after"]);
+}
+
+#[test]
+fn a_short_stall_of_both_followers_ends_no_leader_epoch() {
+    let cluster = Cluster::start();
+    cluster.good("topic create notes --if-not-exists");
+    // A loaded machine may prolong a stall, so one round that keeps the epoch is enough.
+    wait::until(WAIT_MAX, || {
+        cluster.wait_until_whole();
+        let [leader, first, second] = cluster.leader_first().map(|at| &cluster.members[at]);
+        let signal_followers = |name| [first, second].iter().for_each(|it| it.signal(name));
+        let ends = || leader.log().matches("stopped serving").count();
+        let before = ends();
+        signal_followers("STOP");
+        std::thread::sleep(Duration::from_millis(700));
+        let sending = Running::start(leader.server().command("send notes during"));
+        std::thread::sleep(Duration::from_millis(500));
+        signal_followers("CONT");
+        match (sending.end(), ends() - before) {
+            ((0, _), 0) => Ok(()),
+            other => Err(format!("the send, and the epochs that ended: {other:?}")),
+        }
+    });
+}

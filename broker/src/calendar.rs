@@ -20,7 +20,7 @@ use croner::{CivilDateTime, Cron, CronDateTime, CronError, Resolution, Weekday};
 use jiff::civil::DateTime;
 use jiff::tz::{AmbiguousOffset, TimeZone};
 use jiff::{SignedDuration, Timestamp as Instant};
-use millpond_protocol::Timestamp;
+use millpond_protocol::{Timestamp, cron};
 use millpond_queue::Calendar;
 use parking_lot::Mutex;
 
@@ -182,16 +182,16 @@ fn parse(expression: &str) -> Result<Cron, String> {
         .seconds(Seconds::Disallowed)
         .year(Year::Disallowed)
         .sloppy_ranges(true);
-    parser
-        .build()
-        .parse(expression)
-        .map_err(|error| match error {
-            _ if fields == 1 => invalid("use @hourly, @daily, @weekly, @monthly or @yearly"),
+    parser.build().parse(expression).map_err(|error| {
+        let reason = match error {
+            _ if fields == 1 => "use @hourly, @daily, @weekly, @monthly or @yearly".to_owned(),
             CronError::InvalidPattern(text)
             | CronError::IllegalCharacters(text)
-            | CronError::ComponentError(text) => invalid(&text),
-            other => invalid(&other.to_string()),
-        })
+            | CronError::ComponentError(text) => text,
+            other => other.to_string(),
+        };
+        invalid(&cron::range_error(expression).unwrap_or(reason))
+    })
 }
 
 /// Returns the IANA time zone with this name, in any letter case.

@@ -32,15 +32,27 @@ fn expression_warnings(expression: &str) -> Vec<String> {
     let steps =
         fields.filter_map(|(field, text)| text.split(',').find_map(|one| field.uneven_step(one)));
     let others = [
-        every_minute(minute, hour),
+        every_minute(minute, hour, [day, month, weekdays]),
         either_day(day, weekday),
         short_months(day, month),
         quartz_weekday(day, weekdays),
         nth_of_range(weekdays),
+        fifth_weekday(weekdays),
     ];
     let all = steps.chain(others.into_iter().flatten());
     all.map(|text| format!("the cron expression {expression:?} {text}"))
         .collect()
+}
+
+/// Explains a number that is outside its field, or a range that runs backwards, in an expression that is invalid.
+#[must_use]
+pub fn range_error(expression: &str) -> Option<String> {
+    let upper = expression.to_ascii_uppercase();
+    let mut fields = FIELDS.iter().zip(upper.split_whitespace());
+    fields.find_map(|(field, text)| {
+        let mut entries = text.trim_start_matches('+').split(',');
+        entries.find_map(|entry| field.outside(entry).or_else(|| field.backwards(entry)))
+    })
 }
 
 /// Returns a sentence if the IANA zone of this name is not the one that the name suggests.
@@ -102,6 +114,51 @@ impl Field {
         })
     }
 
+    fn outside(&self, entry: &str) -> Option<String> {
+        // Sunday is both 0 and 7.
+        let (first, last) = (self.first, self.last + u32::from(self.period == "week"));
+        let ends = entry.split(['/', '#']).next()?.split('-');
+        let mut numbers = ends.filter_map(|end| end.parse::<u32>().ok());
+        let number = numbers.find(|number| !(first..=last).contains(number))?;
+        let Self { unit, period, .. } = self;
+        Some(format!(
+            "there is no {unit} {number} of the {period}; write {first} to {last}"
+        ))
+    }
+
+    /// Splits a range such as `22-2` at the end of its period.
+    fn backwards(&self, entry: &str) -> Option<String> {
+        let (range, step) = entry.split_once('/').unwrap_or((entry, "1"));
+        let (from, to) = range.split_once('-').filter(|(_, to)| *to != "SUN")?;
+        let (start, end) = (self.value(from)?, self.value(to)?);
+        let step = step.parse().ok().filter(|step| *step > 0 && start > end)?;
+        let is_named = from.parse::<u8>().is_err();
+        let spell = |value: u32| match self.names.get((value - self.first) as usize) {
+            Some(name) if is_named => (*name).to_owned(),
+            _ => value.to_string(),
+        };
+        let sides = [start..=self.last, self.first..=end];
+        let parts: Vec<_> = match step {
+            1 => (sides.into_iter().filter(|side| !side.is_empty()))
+                .map(|side| match side.into_inner() {
+                    (low, high) if low == high => spell(low),
+                    (low, high) => format!("{}-{}", spell(low), spell(high)),
+                })
+                .collect(),
+            _ => sides
+                .into_iter()
+                .flatten()
+                .step_by(step)
+                .map(spell)
+                .collect(),
+        };
+        Some(format!(
+            "the range {entry} cannot continue into the next {}; write {}",
+            self.period,
+            parts.join(",")
+        ))
+    }
+
     fn value(&self, text: &str) -> Option<u32> {
         let named = || {
             (self.first..)
@@ -113,14 +170,24 @@ impl Field {
     }
 }
 
-fn every_minute(minute: &str, hour: &str) -> Option<String> {
+/// Finds a `*` that was left in the minute of an expression that names single hours or days.
+fn every_minute(minute: &str, hour: &str, dates: [&str; 3]) -> Option<String> {
     let is_span = |entry: &str| match entry.split_once('/') {
         Some((_, step)) => step == "1",
-        None => entry == "*" || entry.contains('-'),
+        None => matches!(entry, "*" | "?") || entry.contains('-'),
     };
-    (minute == "*" && !hour.split(',').any(is_span)).then(|| {
-        "fires 60 times in each of its hours; write the minute as 0 for once, or as 0-59 for every minute".to_owned()
-    })
+    let is_single = |field: &str| !field.split(',').any(is_span);
+    let text = match (minute, hour) {
+        ("*", _) if is_single(hour) => {
+            "fires 60 times in each of its hours; write the minute as 0 for once, or as 0-59 for every minute"
+        }
+        ("*", "*") if dates.into_iter().any(is_single) => {
+            "fires 1,440 times on each of its days; write the minute and the hour as 0 for once, or the minute as 0-59 for \
+             every minute"
+        }
+        _ => return None,
+    };
+    Some(text.to_owned())
 }
 
 fn either_day(day: &str, weekday: &str) -> Option<String> {
@@ -190,6 +257,22 @@ fn nth_of_range(weekday: &str) -> Option<String> {
     })
 }
 
+fn fifth_weekday(weekday: &str) -> Option<String> {
+    let entries: Vec<_> = weekday.split(',').collect();
+    let mut fifths = entries.iter().filter_map(|entry| entry.strip_suffix("#5"));
+    // A list such as `FRI#1,FRI#3,FRI#5` counts the weeks on purpose.
+    let is_alone = |day: &&str| {
+        let nth = format!("{day}#");
+        entries.iter().filter(|one| one.starts_with(&nth)).count() == 1
+    };
+    fifths.find(is_alone).map(|day| {
+        format!(
+            "fires only in the four or five months of a year that have the day {day} five times; write {day}#L for the last \
+             one of each month, or the days 29-31 with +{day} for these slots"
+        )
+    })
+}
+
 #[rustfmt::skip]
 const FIELDS: [Field; 5] = [
     Field { unit: "minute", period: "hour", first: 0, last: 59, names: &[] },
@@ -231,6 +314,12 @@ mod tests {
             ("0 0 31 */3 *", "skips day 31"),
             ("0 9 ? * 2-6", "as names"),
             ("0 9 * * MON-FRI#1", "1W or LW"),
+            ("0 9 * * 5#5", "write 5#L"),
+            ("0 9 * * MON#1,fri#5", "with +FRI"),
+            ("* * 1 * *", "1,440 times"),
+            ("* * * * MON", "1,440 times"),
+            ("* * L JAN-JUN *", "1,440 times"),
+            ("* * * 12 *", "1,440 times"),
         ] {
             let found = expression_warnings(expression);
             let is_expected = matches!(&found[..], [only] if only.contains(remedy));
@@ -246,6 +335,7 @@ mod tests {
             "0,30 9-17/2 * * *", "0 0 * * MON", "0 9 1-7 * +MON", "0-56/7 * * * *", "0 0 1-31/2 * *", "0 0 * * 1-7/2",
             "0-59 9 * * *", "0 0 L * *", "0 0 15W * *", "0 0 29 2 *", "0 0 31 1,3,12 *", "0 0 30 3-12 *",
             "0 9 ? * MON-FRI", "0 0 1 * ?", "0 0 * * TUE#2", "0 0 * * FRI-SUN/2",
+            "* * * * 1-5", "0-59 * 1 * *", "0 9 * * 5#L", "0 9 29-31 * +FRI", "0 9 * * 5#1,5#3,5#5", "* * ? * *",
             // These are invalid, which is for the broker to say.
             "", "*/0 * * * *", "9-1/2 * * * *", "0-4294967295/2 99/7 * */0 *",
         ];

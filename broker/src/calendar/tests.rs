@@ -103,7 +103,13 @@ fn invalid_expressions_and_zones_are_refused_with_the_cause() {
     for (expression, zone, cause) in [
         ("", "UTC", "not 0"),
         ("0 0 9 * * *", "UTC", "not 6"),
-        ("61 * * * *", "UTC", "is invalid"),
+        (
+            "61 * * * *",
+            "UTC",
+            "no minute 61 of the hour; write 0 to 59",
+        ),
+        ("0 9-24 * * *", "UTC", "write 0 to 23"),
+        ("0 0 0 * *", "UTC", "write 1 to 31"),
         ("*/0 * * * *", "UTC", "is invalid"),
         ("0 0 * * FUN", "UTC", "is invalid"),
         ("@reboot", "UTC", "@hourly"),
@@ -116,6 +122,34 @@ fn invalid_expressions_and_zones_are_refused_with_the_cause() {
     }
     let never = CronCalendar::new("0 0 30 2 *", "UTC").unwrap();
     assert_eq!(never.next_after(at("2026-01-01T00:00Z")), None);
+}
+
+#[test]
+fn a_range_that_runs_backwards_is_refused_with_a_valid_spelling() {
+    for (expression, range, spelling) in [
+        ("0 22-2 * * *", "22-2", "22-23,0-2"),
+        ("0 21-4/2 * * *", "21-4/2", "21,23,1,3"),
+        ("0 0 * * fri-mon", "fri-mon", "FRI-SAT,SUN-MON"),
+        ("0 0 * * 6-1", "6-1", "6,0-1"),
+        ("0 0 1 NOV-FEB FRI-SUN", "NOV-FEB", "NOV-DEC,JAN-FEB"),
+        ("0 0 15,28-3 * *", "28-3", "28-31,1-3"),
+    ] {
+        let error = CronCalendar::new(expression, "UTC").unwrap_err();
+        assert!(error.ends_with(&format!("write {spelling}")), "{error}");
+        CronCalendar::new(&expression.replace(range, spelling), "UTC").unwrap();
+    }
+}
+
+#[test]
+fn the_remedies_for_a_fifth_weekday_do_what_the_warning_says() {
+    let first = |expression| {
+        let calendar = CronCalendar::new(expression, "UTC").unwrap();
+        calendar.next_after(at("2026-02-01T00:00Z")).unwrap()
+    };
+    assert_eq!(first("0 0 * * 5#5"), at("2026-05-29T00:00Z"));
+    assert_eq!(first("0 0 29-31 * +5"), at("2026-05-29T00:00Z"));
+    assert_eq!(first("0 0 * * 5#L"), at("2026-02-27T00:00Z"));
+    assert_eq!(first("0 0 * * FRI#L"), at("2026-02-27T00:00Z"));
 }
 
 /// Finds the slots in a range of minutes by watching the local clock, with no search.

@@ -244,6 +244,8 @@ impl Queue {
     /// unless the subscription was recreated and has dead letters of its own.
     #[must_use]
     pub fn dead_topic(&self, topic: &str, subscription: &str) -> Option<TopicId> {
+        // With a dot in the name, the default topic would be that of another topic's subscription.
+        millpond_protocol::name::check_subscription(subscription).ok()?;
         let name = millpond_protocol::name::default_dead_letter(topic, subscription);
         let default = self.topic_id(&name);
         let id = self.topic_id(topic);

@@ -441,3 +441,27 @@ async fn a_consumer_can_recreate_a_subscription_whose_dead_letters_remain() {
     again.await.unwrap();
     broker.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_name_with_a_dot_reveals_nothing_about_the_dead_letter_topics_of_others() {
+    let (broker, admin) = broker().await;
+    admin
+        .create_topic("orders.secret", TopicConfig::default())
+        .await
+        .unwrap();
+    let config = SubscriptionConfig::default;
+    let created = admin.create_subscription("orders.secret", "s", config(), StartAt::Earliest);
+    created.await.unwrap();
+    let narrow = client(&broker, allowing("admin:orders")).await;
+    let responses = async |name: &str| {
+        let created = narrow.create_subscription("orders", name, config(), StartAt::Earliest);
+        let listed = narrow.dead_letters("orders", name, Offset(0), 1);
+        let purged = narrow.purge_dead_letters("orders", name, DeadFilter::default());
+        let errors = [created.await.err(), listed.await.err(), purged.await.err()];
+        errors.map(|error| error.map(|error| error.to_string().replace(name, "NAME")))
+    };
+    let existing = responses("secret.s").await;
+    assert!(existing.iter().all(Option::is_some), "{existing:?}");
+    assert_eq!(existing, responses("secret.x").await);
+    broker.shutdown().await.unwrap();
+}

@@ -4,8 +4,8 @@
 //! owner's, and a caller could write into it by the choice of a subscription's name. It then needs `admin`, like any
 //! dead-letter topic that a caller chooses.
 
-use millpond_protocol::name::default_dead_letter;
-use millpond_protocol::{Timestamp, WireError};
+use millpond_protocol::name::{check_subscription, default_dead_letter};
+use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use millpond_queue::Queue;
 
 use crate::service::Context;
@@ -37,6 +37,9 @@ pub async fn authorize_default_link(
     {
         return Ok(());
     }
+    // With a dot in the name, the response would tell whether another topic's subscription has a dead-letter topic.
+    check_subscription(subscription)
+        .map_err(|error| WireError::new(ErrorCode::InvalidName, error.to_string()))?;
     let (topic, subscription) = (topic.to_owned(), subscription.to_owned());
     let found = context.shard.inspect(move |shard| {
         let now = shard.now();

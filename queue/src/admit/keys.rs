@@ -41,7 +41,9 @@ impl Queue {
             let last = producer.map_or(Sequence(0), |producer| producer.last);
             let unseen = (0..).zip(views(publish.messages));
             let unseen = unseen.filter(move |(_, message)| message.sequence() > last);
-            check = self.find_claims(topic, unseen.clone(), now, |_, _| false);
+            check = find_claims(topic, unseen.clone(), |claim, _| {
+                self.holds(topic, claim, now, |_, _| false)
+            });
             // `apply` has a more specific error for a producer that is fenced or unknown.
             if producer.is_some() || !publish.has_producer() {
                 let batching = producer.map_or(Batching::ATOMIC, |_| Batching::Divisible);
@@ -66,26 +68,6 @@ impl Queue {
     pub fn claim_count(&self) -> u64 {
         let topics = self.topics.values();
         topics.map(|topic| topic.claims.rows.len()).sum()
-    }
-
-    /// Looks up the keys of these messages. `is_finishing` tells whether to treat a message as finished.
-    pub(super) fn find_claims<'a>(
-        &self,
-        topic: &Topic,
-        messages: impl Iterator<Item = (u32, MessageView<'a>)>,
-        now: Timestamp,
-        is_finishing: impl Fn(&Subscription, u64) -> bool,
-    ) -> KeyCheck {
-        let repeats = messages.filter_map(|(index, message)| {
-            let digest = topic.claims.digest(message.idempotency_key()?.bytes);
-            let claim = topic.claims.get(digest)?;
-            let holds = self.holds(topic, claim, now, &is_finishing);
-            holds.then_some((index, Offset(claim.offset)))
-        });
-        KeyCheck {
-            next: Offset(topic.next),
-            repeats: repeats.collect(),
-        }
     }
 
     /// Checks the messages that are not repeats against the topic's settings.
@@ -117,7 +99,8 @@ impl Queue {
             })
     }
 
-    fn holds(
+    /// Returns whether a claim holds at `now`. `is_finishing` tells whether to treat a message as finished.
+    pub(super) fn holds(
         &self,
         topic: &Topic,
         claim: Claim,
@@ -144,5 +127,22 @@ impl Queue {
                         .is_some_and(|set| set.contains(offset))
             }
         }
+    }
+}
+
+/// Looks up the keys of these messages. `holds` tells whether a claim makes a message a repeat.
+pub(super) fn find_claims<'a>(
+    topic: &Topic,
+    messages: impl Iterator<Item = (u32, MessageView<'a>)>,
+    holds: impl Fn(Claim, &MessageView<'a>) -> bool,
+) -> KeyCheck {
+    let repeats = messages.filter_map(|(index, message)| {
+        let digest = topic.claims.digest(message.idempotency_key()?.bytes);
+        let claim = topic.claims.get(digest)?;
+        holds(claim, &message).then_some((index, Offset(claim.offset)))
+    });
+    KeyCheck {
+        next: Offset(topic.next),
+        repeats: repeats.collect(),
     }
 }

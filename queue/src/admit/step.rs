@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use millpond_protocol::{
-    ErrorCode, Offset, SessionId, SubscriptionId, Timestamp, TopicId, WireError,
+    ErrorCode, MessageView, Offset, SessionId, SubscriptionId, Timestamp, TopicId, WireError,
 };
 
 use super::Batching;
+use super::keys::find_claims;
 use crate::queue::Queue;
 use crate::record::{Record, StepAck, StepOutput, StepRecord, views};
 use crate::state::subscription::Subscription;
@@ -53,7 +54,11 @@ impl Queue {
             };
             let topic = self.topics.get(&id).ok_or_else(missing)?;
             let own = (0..count).zip(views(rest));
-            let check = self.find_claims(topic, own.clone(), now, is_finishing);
+            let check = find_claims(topic, own.clone(), |claim, message| {
+                self.holds(topic, claim, now, is_finishing)
+                    && !(claim.is_unique
+                        && self.may_be_predecessor(topic, claim.offset, ack, message))
+            });
             let freed = self.freed_by(ack, topic);
             self.check_unclaimed(topic, own.clone(), &check, Batching::Atomic { freed })
                 .map_err(|mut error| {
@@ -80,6 +85,43 @@ impl Queue {
             self.admit(publish);
         }
         Ok(Record::Step(Box::new(step)))
+    }
+
+    /// Returns whether the message that claims a unique key may be an earlier job of the chain that this step continues. The
+    /// job has run then, so it is no substitute for `successor`, however far other subscriptions lag.
+    ///
+    /// Chains are not recorded. In doubt this holds, because one job too many is better than a chain that ends.
+    fn may_be_predecessor(
+        &self,
+        topic: &Topic,
+        claimant: u64,
+        ack: StepAck,
+        successor: &MessageView<'_>,
+    ) -> bool {
+        let own = self.subscriptions.get(&ack.subscription);
+        if let Some(own) = own.filter(|sub| sub.topic == topic.id) {
+            // A subscription that has yet to run the claimant is behind in the chain, which goes on without this step.
+            if claimant > ack.lease.offset.0 || !own.is_finished(claimant) {
+                return false;
+            }
+            // However it finished the claimant: after a resend, the chain continues from a copy.
+            if own
+                .rules
+                .filter
+                .as_ref()
+                .is_none_or(|filter| filter.matches(successor))
+            {
+                return true;
+            }
+        }
+        // The chain may pass through several subscriptions and topics.
+        self.subscriptions_of(topic).any(|sub| {
+            sub.is_finished(claimant)
+                && sub
+                    .steps
+                    .get(claimant)
+                    .is_some_and(|step| !step.runs.is_empty())
+        })
     }
 
     /// Returns the room that a step's ack makes in a topic. Without it, jobs that queue their successors would wait for

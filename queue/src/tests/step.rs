@@ -280,6 +280,66 @@ fn a_unique_job_hands_its_key_to_one_successor_although_another_subscription_lag
 }
 
 #[test]
+fn a_chain_of_unique_jobs_may_alternate_its_keys_although_another_subscription_lags() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let (worker, lagging) = ((rig.sub(topic, "a"), 1), (rig.sub(topic, "b"), 2));
+    let job = |key| Message::new("x").with_unique_key(key);
+    rig.append_keyed(topic, &[job("a")]);
+    rig.consumer(worker.0, 1, 0);
+    rig.consumer(lagging.0, 2, 0);
+    let chain = ["b", "c", "a", "b", "a"];
+    for key in chain {
+        assert_eq!(rig.run_job(worker, topic, &job(key)), Ok(true), "{key}");
+    }
+    // Neither a plain publish nor the same chain in the other subscription starts a second one.
+    rig.append_keyed(topic, &[job("c")]);
+    for key in chain {
+        assert_eq!(rig.run_job(lagging, topic, &job(key)), Ok(false), "{key}");
+    }
+    assert_eq!(rig.queue.topics[&topic].next, 6);
+}
+
+#[test]
+fn a_chain_of_unique_jobs_may_pass_through_another_topic() {
+    let mut rig = Rig::new();
+    let (here, there) = (rig.topic("here"), rig.topic("there"));
+    let (first, second) = ((rig.sub(here, "s"), 1), (rig.sub(there, "s"), 2));
+    rig.sub(here, "lagging");
+    let job = Message::new("x").with_unique_key("k");
+    rig.append_keyed(here, std::slice::from_ref(&job));
+    rig.publish(there, 1);
+    rig.consumer(first.0, 1, 0);
+    rig.consumer(second.0, 2, 0);
+    assert_eq!(rig.run_job(second, here, &job), Ok(false), "it has not run");
+    for _ in 0..2 {
+        assert_eq!(rig.run_job(first, there, &job), Ok(true));
+        assert_eq!(rig.run_job(second, here, &job), Ok(true));
+    }
+}
+
+#[test]
+fn the_resent_copy_of_a_unique_job_hands_its_key_on_too() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.sub(topic, "lagging");
+    let job = Message::new("x").with_unique_key("k");
+    rig.append_keyed(topic, std::slice::from_ref(&job));
+    rig.consumer(sub, 1, 1);
+    rig.run();
+    rig.settle(sub, 1, 0, 1, reject());
+    rig.publish(topic, 1);
+    let resent = crate::SteerRecord::Resent {
+        topic,
+        letter: (rig.queue.dead_topic("t", "s").unwrap(), Offset(0)),
+        target: millpond_protocol::control::RedriveTarget::Subscription,
+    };
+    assert_eq!(rig.apply(&resent.into()), Outcome::Resent(Offset(1)));
+    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
+}
+
+#[test]
 fn a_unique_job_that_was_redriven_to_its_topic_hands_its_key_on_too() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");

@@ -445,8 +445,11 @@ impl World {
             .unwrap();
         self.subs[sub].unfinished.remove(&offset);
         let mut holding = self.holding();
-        // A job hands its unique key on, whether or not the other subscription has finished it.
-        holding.retain(|key, claimant| *claimant != offset || !self.claims[key].is_unique);
+        // A job hands on its own unique key, and those of the earlier jobs that its subscription has finished, whether or
+        // not the other subscription has finished them.
+        let is_handed_on =
+            |claimant| claimant <= offset && !self.subs[sub].unfinished.contains(&claimant);
+        holding.retain(|key, claimant| !(self.claims[key].is_unique && is_handed_on(*claimant)));
         let outcome = self.apply(&record);
         let expected = self.store(choices, &mut holding);
         let Outcome::Step { result, .. } = &outcome else {

@@ -77,7 +77,8 @@ impl Queue {
             add(&mut unfinished, open_runs(sub, 0..topic.next));
         }
         add(&mut unfinished, runs(topic.returned.offsets()));
-        add(&mut unfinished, self.unread_letters(topic, topic.next));
+        let unclaimed = self.unclaimed_letters(topic, 0..topic.next);
+        add(&mut unfinished, unclaimed.map(|at| at..at + 1));
         // The topic's usage leaves out messages that were redriven at the first level, unless its retention keeps them.
         let uncounted_end = topic.replay_end(self.last).max(topic.first);
         let without_redriven = unfinished.count_between(0, uncounted_end);
@@ -105,7 +106,7 @@ impl Queue {
             .filter(|_| topic.subscriptions.len() == 1)
         {
             let expired_end = topic.index.older_end(now, ms, topic.next);
-            impact.dropped += self.unread_letters(topic, expired_end).count() as u64;
+            impact.dropped += self.unclaimed_letters(topic, 0..expired_end).count() as u64;
         }
         impact.dead_letters_left = sub.dead.len();
         Some(impact)
@@ -213,10 +214,8 @@ impl Queue {
             impact.blocks_publishes = self.blocks_publishes(topic);
             return Some(impact);
         };
-        add(
-            &mut affected.dropped,
-            self.unread_letters(topic, evicted_end),
-        );
+        let unclaimed = self.unclaimed_letters(topic, 0..evicted_end);
+        add(&mut affected.dropped, unclaimed.map(|at| at..at + 1));
         // Finished messages are removed once the retention or the limit no longer keeps them for replay.
         let removed_end = evicted_end.max(kept.min(topic.replay_end(now)));
         let mut impact = affected.impact();
@@ -231,19 +230,6 @@ impl Queue {
             OnLimit::RefusePublish => 0,
             OnLimit::DeadLetter | OnLimit::Drop => self.eviction_end(topic, u64::MAX),
         }
-    }
-
-    /// Returns the dead letters below `end` that no subscription of their topic has read or waits for: each started after
-    /// them, or excluded them by its filter.
-    fn unread_letters(&self, topic: &Topic, end: u64) -> impl Iterator<Item = Range<u64>> {
-        let start = self.subscriptions_of(topic).map(|sub| sub.start).min();
-        let start = start.unwrap_or(0).min(end);
-        let letters = &topic.dead_letters;
-        let unread = letters.keys(..start).chain(letters.unseen.keys(start..end));
-        let is_awaited = |at| self.subscriptions_of(topic).any(|sub| !sub.is_finished(at));
-        unread
-            .filter(move |at| !is_awaited(*at))
-            .map(|at| at..at + 1)
     }
 
     fn blocks_publishes(&self, topic: &Topic) -> bool {

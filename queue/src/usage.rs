@@ -162,18 +162,27 @@ impl Queue {
         (any, several)
     }
 
-    /// Returns the dead letters of a chunk that precede the start of every subscription, or that only filters have finished.
     fn unclaimed_mask(&self, topic: &Topic, key: u64) -> Mask {
-        if topic.dead_letters.is_empty() {
-            return Mask::NONE;
+        match topic.dead_letters.is_empty() {
+            true => Mask::NONE,
+            false => self.unclaimed_letters(topic, chunk(key)).collect(),
         }
-        let Range { start, end } = chunk(key);
+    }
+
+    /// Returns the dead letters in a range that no subscription of their topic has read or waits for: each started after
+    /// them, or excluded them by its filter.
+    pub(crate) fn unclaimed_letters(
+        &self,
+        topic: &Topic,
+        Range { start, end }: Range<u64>,
+    ) -> impl Iterator<Item = u64> {
         let claimed = self.subscriptions_of(topic).map(|sub| sub.start).min();
-        let letters = topic
-            .dead_letters
-            .keys(start..claimed.unwrap_or(0).clamp(start, end));
-        let unseen = topic.dead_letters.unseen.keys(start..end);
-        letters.chain(unseen).collect()
+        let claimed = claimed.unwrap_or(0).clamp(start, end);
+        let letters = &topic.dead_letters;
+        let unread = letters
+            .keys(start..claimed)
+            .chain(letters.unseen.keys(claimed..end));
+        unread.filter(move |at| self.subscriptions_of(topic).all(|sub| sub.is_finished(*at)))
     }
 }
 

@@ -395,14 +395,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 );
             }
             (None, Some(create)) => {
-                if let Err(error) = self.queue.check_start(topic, start) {
-                    return out.replies.push((stream, Output::End(error)));
-                }
-                let record = Record::SubscriptionCreate {
+                let record = match self.plan_subscription(
                     topic,
-                    name: &open.subscription,
-                    config: create.config.clone().with_room_for_attempts(),
+                    &open.subscription,
+                    &create.config,
                     start,
+                ) {
+                    Ok(record) => record,
+                    Err(error) => return out.replies.push((stream, Output::End(error))),
                 };
                 let origin = Origin::CreateForConsumer {
                     stream,

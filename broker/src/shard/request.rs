@@ -4,7 +4,7 @@
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::control::{DeadFilter, RedriveTarget, Request, Response};
 use millpond_protocol::limits::DEAD_OFFSETS_MAX;
-use millpond_protocol::{ErrorCode, SubscriptionId, TopicId, WireError, name};
+use millpond_protocol::{ErrorCode, SubscriptionConfig, SubscriptionId, TopicId, WireError, name};
 use millpond_queue::{Queue, Record, Rules, StartPosition};
 use millpond_wal::storage::Storage;
 
@@ -185,17 +185,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     );
                     return Err(WireError::new(ErrorCode::AlreadyExists, text));
                 }
-                self.queue.check_start(id, start)?;
-                let topic = id;
-                Ok((
-                    Record::SubscriptionCreate {
-                        topic,
-                        name,
-                        config: config.clone().with_room_for_attempts(),
-                        start,
-                    },
-                    on_success,
-                ))
+                Ok((self.plan_subscription(id, name, config, start)?, on_success))
             }
             Request::SubscriptionSeek { topic, name, .. } => {
                 let subscription = self.subscription(topic, name)?;
@@ -216,6 +206,23 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             }
             _ => Err(unknown_request()),
         }
+    }
+
+    /// Returns the record that creates a subscription, for a request or for the consumer that opens it.
+    pub(super) fn plan_subscription<'a>(
+        &self,
+        topic: TopicId,
+        name: &'a str,
+        config: &SubscriptionConfig,
+        start: StartPosition,
+    ) -> Result<Record<'a>, WireError> {
+        self.queue.check_start(topic, start)?;
+        Ok(Record::SubscriptionCreate {
+            topic,
+            name,
+            config: config.clone().with_room_for_attempts(),
+            start,
+        })
     }
 
     fn plan_plain<'a>(&self, request: &'a Request) -> Result<Planned<'a>, WireError> {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, Instant};
 
+use millpond_client::limits::{CA_IN_DATA_DIRECTORY, CONNECT_TIMEOUT};
 use millpond_client::{Client, ClientBuilder, Error};
 
 use crate::failure::Failure;
@@ -26,7 +27,7 @@ pub async fn connect(global: &GlobalArgs) -> Result<Client, Failure> {
     static TOKEN_CHECKED: Once = Once::new();
     TOKEN_CHECKED.call_once(|| warn_of_foreign_token(global));
     let ca = ca_path(global.ca.as_deref(), global.data.as_deref());
-    let is_awaited = || ca.ends_with(CA_IN_DATA) && matches!(ca.try_exists(), Ok(false));
+    let is_awaited = || ca.ends_with(CA_IN_DATA_DIRECTORY) && matches!(ca.try_exists(), Ok(false));
     let mut timeout = global.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
     let deadline = Instant::now().checked_add(timeout);
     loop {
@@ -140,16 +141,14 @@ fn trust(global: &GlobalArgs) -> Result<Trust, Failure> {
 
 /// The value of `--ca` that selects the system's roots, unless a file of this name exists.
 const SYSTEM: &str = "system";
-/// Where a broker writes its CA, within its data directory.
-const CA_IN_DATA: &str = "tls/ca.pem";
-/// The default of `--connect-timeout`.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn ca_path(ca: Option<&Path>, data: Option<&Path>) -> PathBuf {
     match ca {
         Some(file) => file.to_owned(),
-        None => data.unwrap_or(Path::new(DEFAULT_DATA)).join(CA_IN_DATA),
+        None => data
+            .unwrap_or(Path::new(DEFAULT_DATA))
+            .join(CA_IN_DATA_DIRECTORY),
     }
 }
 

@@ -4,14 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+pub use millpond_client::limits::{DEFAULT_DATA_DIRECTORY as DEFAULT_DATA, DEFAULT_SERVER};
 
 use crate::output::Format;
 use crate::values::duration;
-
-/// The address of a local broker with the default configuration.
-pub const DEFAULT_SERVER: &str = "millpond://127.0.0.1:7400";
-/// The default data directory.
-pub const DEFAULT_DATA: &str = "./millpond-data";
 
 /// Options that every command accepts, before or after its name.
 #[derive(Clone, Debug, Args)]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::error::Error;
+use crate::limits::{CA_IN_DATA_DIRECTORY, DEFAULT_DATA_DIRECTORY, DEFAULT_SERVER};
 use crate::tls::{Ca, Trust};
 use crate::token::Token;
 
@@ -79,10 +80,6 @@ impl<F: Fn(&'static str) -> Option<OsString>> Environment<F> {
         (self.0)(variable).filter(|value| !value.is_empty())
     }
 }
-
-const DEFAULT_SERVER: &str = "millpond://127.0.0.1:7400";
-const DEFAULT_DATA_DIRECTORY: &str = "./millpond-data";
-const CA_IN_DATA_DIRECTORY: &str = "tls/ca.pem";
 
 #[cfg(test)]
 mod tests {

@@ -13,6 +13,13 @@ pub use crate::compat::limit_aliases::*;
 /// overflow.
 pub const SETTING_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
+/// The address of a local broker with the default configuration.
+pub const DEFAULT_SERVER: &str = "millpond://127.0.0.1:7400";
+/// The data directory of such a broker.
+pub const DEFAULT_DATA_DIRECTORY: &str = "./millpond-data";
+/// Where a broker writes its CA, within its data directory.
+pub const CA_IN_DATA_DIRECTORY: &str = "tls/ca.pem";
+
 /// The default timeout of the first connection, including name resolution and the handshake.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of the first reconnect attempt. It doubles with each attempt. It starts short because an attempt that

@@ -187,15 +187,18 @@ pub(super) fn lane_reasons(
                 "message {dead} is a dead letter, and blocks its key until it is redriven or purged"
             );
             let letter = sub.dead.get(dead).map(|letter| *letter);
-            let can_arrive = |(topic, at): (_, Offset)| {
-                queue.can_arrive(topic, at.0, RedriveTarget::Subscription)
-            };
-            reasons.push(match letter.is_none_or(can_arrive) {
-                true => reason("key_dead", text, explain(dead)),
-                false => {
+            reasons.push(match letter {
+                Some((dead_topic, at))
+                    if queue.can_arrive(dead_topic, at.0, RedriveTarget::Subscription) =>
+                {
+                    let command = format!("millpond dead-letters redrive {names} --offset {at}");
+                    reason("key_dead", text, Some(command))
+                }
+                Some(_) => {
                     let text = format!("{text}; the topic's limit leaves no room to redrive it");
                     reason("key_dead", text, Some(raise_limit_command(topic)))
                 }
+                None => reason("key_dead", text, explain(dead)),
             });
         }
     } else if row.leases >= sub.key_leases_max() {

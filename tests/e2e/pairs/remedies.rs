@@ -29,7 +29,6 @@ const GENEROUS: u64 = 1_000;
 #[derive(Deserialize)]
 struct Explanation {
     state: String,
-    dead_letter: Option<u64>,
     reasons: Vec<Reason>,
 }
 
@@ -160,16 +159,10 @@ async fn run(user: &mut User, account: usize, command: &str) -> Result<()> {
                 "`explain` blames a message that is not listed: {offset}, which is {}",
                 other.state
             );
-            if other.state == "dead" {
-                redrive_one(
-                    user,
-                    account,
-                    other
-                        .dead_letter
-                        .context("`explain` does not name a dead letter")?,
-                )
-                .await?;
-            }
+            ensure!(
+                other.state != "dead",
+                "`explain` blames a dead letter, but gives no command that redrives it: {offset}"
+            );
         }
         ["dead-letters", "redrive", _, _, "--offset", letter] => {
             redrive_one(user, account, letter.parse()?).await?

@@ -18,6 +18,7 @@ use millpond_protocol::limits::{DELAY_MS_MAX, EDIT_OFFSETS_MAX};
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
 
 pub use self::select::{Candidate, CandidateRow, Search, Selected};
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::views;
 use crate::record::{Change, Collection, EditItem, FailureKind, JobPlan, Record, SteerRecord};
@@ -129,7 +130,23 @@ impl Queue {
             edited
         };
         let offsets = self.checked_offsets(collection, offsets)?;
-        Ok(offsets.into_iter().map(preview).collect())
+        let mut results: Vec<_> = offsets.into_iter().map(preview).collect();
+        // Each of these dead letters fits into its topic by itself, but together they may not.
+        if let (Collection::DeadLetters { topic, .. }, Change::Redrive(target)) =
+            (collection, change)
+        {
+            let is_changed = |one: &&mut EditedMessage| one.result == EditResult::Changed;
+            let changed: Vec<_> = results.iter_mut().filter(is_changed).collect();
+            let offsets: Vec<_> = changed.iter().map(|one| one.offset).collect();
+            let room = self.redrive_room(*topic, &offsets, *target);
+            for (_, one) in (0..)
+                .zip(changed)
+                .filter(|(nth, _)| room.is_some_and(|room| *nth >= room))
+            {
+                one.result = EditResult::NoRoom;
+            }
+        }
+        Ok(results)
     }
 
     /// Returns the distinct offsets of an edit in order, unless they are too much work for one record.
@@ -219,7 +236,8 @@ impl Queue {
         })
     }
 
-    /// Returns the record of a job's step, which changes `offsets` and continues at `next`.
+    /// Returns the record of a job's step, which changes `offsets` and continues at `next`. It leaves out the messages that
+    /// would expire before their new due time.
     ///
     /// # Errors
     /// Fails if there is no such job, and while the tables are full. Purges and cancels go on after a failed snapshot.
@@ -245,8 +263,22 @@ impl Queue {
             let text = "jobs wait until a snapshot is written";
             return Err(WireError::new(ErrorCode::Memory, text));
         }
-        let items = self.edit_items(&plan.collection, &plan.change, offsets, now);
-        Ok(SteerRecord::JobStep { job, items, next }.into())
+        let (collection, change) = (&plan.collection, &plan.change);
+        let (expiring, offsets): (Vec<_>, Vec<_>) = offsets
+            .iter()
+            .copied()
+            .partition(|offset| self.would_expire_first(collection, change, offset.0, now));
+        let items = self.edit_items(collection, change, &offsets, now);
+        let record = match expiring.is_empty() || !self.has_level(Level::Accounting) {
+            true => SteerRecord::JobStep { job, items, next },
+            false => SteerRecord::JobStepSkipping {
+                job,
+                items,
+                expiring,
+                next,
+            },
+        };
+        Ok(record.into())
     }
 
     /// Returns the progress of a job of any kind.
@@ -465,7 +497,10 @@ impl Queue {
         };
         let has_destination = match change {
             Change::Redrive(_) if !self.is_redrivable(self.topics.get(&id)?, offset) => {
-                return Some(EditResult::Finished);
+                return Some(match self.has_level(Level::Accounting) {
+                    true => EditResult::Handled,
+                    false => EditResult::Finished,
+                });
             }
             Change::Redrive(target) if !self.can_arrive(id, offset, *target) => {
                 return Some(EditResult::NoRoom);

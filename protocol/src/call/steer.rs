@@ -45,6 +45,8 @@ named! {
         Unsorted = "unsorted",
         /// The dead letter would take its topic beyond its limit.
         NoRoom = "no_room",
+        /// The subscriptions of its dead-letter topic have finished the dead letter, so it is not redriven.
+        Handled = "handled",
     }
 }
 
@@ -122,7 +124,7 @@ tagged! {
         2 => subscription: Option<String>,
         3 => edit: Edit,
         4 => offsets: Vec<Offset>,
-        /// Only reports the results, and changes nothing.
+        /// Only reports the results, and changes nothing. The action may then be one for dead letters.
         5 => dry_run: bool,
     }
 }
@@ -173,7 +175,8 @@ tagged! {
     pub struct MatchCount {
         /// The number that the job would change.
         1 => matched: u64,
-        /// Matches that it could not change: leased messages, and dead letters whose destination is deleted or full.
+        /// Matches that it could not change: messages that are leased or would expire before their new due time, and dead
+        /// letters that have been handled, or whose destination is deleted or full.
         2 => skipped: u64,
         /// Where to continue counting, unless the end is reached.
         3 => next: Option<Offset>,

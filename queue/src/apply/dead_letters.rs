@@ -317,13 +317,19 @@ impl Queue {
         }
         let matcher = DeadLetterMatcher::new(source_topic, subscription, filter);
         // Only a subscription of the dead-letter topic can handle a dead letter.
-        let total = if dead.subscriptions.is_empty() {
-            matcher.count(&dead.dead_letters)
+        let (matching, redrivable) = if dead.subscriptions.is_empty() {
+            let count = matcher.count(&dead.dead_letters);
+            (count, count)
         } else {
-            let matching = matcher.select(&dead.dead_letters);
-            matching
-                .filter(|(offset, _)| self.is_redrivable(dead, *offset))
-                .count() as u64
+            let letters = matcher.select(&dead.dead_letters);
+            letters.fold((0, 0), |(all, open), (offset, _)| {
+                (all + 1, open + u64::from(self.is_redrivable(dead, offset)))
+            })
+        };
+        // The part of its total that a job does not redrive is reported as skipped.
+        let total = match self.has_level(Level::Accounting) {
+            true => matching,
+            false => redrivable,
         };
         let mut job = Job {
             topic,
@@ -340,7 +346,7 @@ impl Queue {
             cancelled: false,
             pace: JobPace::default(),
         };
-        job.finished = job.total == 0;
+        job.finished = job.total == 0 || redrivable == 0;
         self.jobs.next += 1;
         let key = self.jobs.next;
         let view = job.view(key);

@@ -113,10 +113,7 @@ impl Subscription {
             return self.redriven_expiry(offset, topic, at).is_some();
         }
         let is_older = |ms| offset < topic.index.older_end(at, ms, topic.next);
-        let has_own_ttl = topic.overrides_of(offset).expires_at.is_some();
-        topic.is_expired(offset, at)
-            || self.config.max_age_ms.is_some_and(is_older)
-            || (!has_own_ttl && topic.config.ttl_ms.is_some_and(is_older))
+        topic.has_outlived_ttl(offset, at) || self.config.max_age_ms.is_some_and(is_older)
     }
 
     /// Returns the limit that a redriven message has outlived, if any. Its own TTL ended with the redrive.

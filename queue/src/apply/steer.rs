@@ -48,8 +48,14 @@ impl Queue {
             }
             SteerRecord::StartJob(plan) => self.start_job(plan),
             SteerRecord::JobStep { job, items, next } => {
-                self.job_step(at, *job, items, next.0, out)
+                self.job_step(at, *job, items, &[], next.0, out)
             }
+            SteerRecord::JobStepSkipping {
+                job,
+                items,
+                expiring,
+                next,
+            } => self.job_step(at, *job, items, expiring, next.0, out),
             SteerRecord::CancelJob { job } => self.cancel_job(*job),
             SteerRecord::Resent {
                 topic,
@@ -90,6 +96,7 @@ impl Queue {
         at: RecordMeta,
         key: u64,
         items: &[EditItem],
+        expiring: &[Offset],
         next: u64,
         out: &mut Vec<Effect>,
     ) -> Outcome {
@@ -101,6 +108,10 @@ impl Queue {
         }
         // Offsets before `next` belong to a step that was proposed twice.
         let remaining = job.next..job.end;
+        job.skipped += expiring
+            .iter()
+            .filter(|offset| remaining.contains(&offset.0))
+            .count() as u64;
         let offsets = items.iter().map(|item| item.offset.0);
         for offset in offsets.filter(|offset| remaining.contains(offset)) {
             let plan = &job.plan;
@@ -113,7 +124,8 @@ impl Queue {
                 EditResult::Leased
                 | EditResult::NotFound
                 | EditResult::Unsorted
-                | EditResult::NoRoom => job.skipped += 1,
+                | EditResult::NoRoom
+                | EditResult::Handled => job.skipped += 1,
                 _ => {}
             }
         }

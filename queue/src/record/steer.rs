@@ -33,6 +33,14 @@ pub enum SteerRecord {
         letter: (TopicId, Offset),
         target: RedriveTarget,
     },
+    /// A `JobStep` that also counts the matches in `expiring` as skipped, because they would expire before their new due
+    /// time. It needs `Level::Accounting`.
+    JobStepSkipping {
+        job: u64,
+        items: Vec<EditItem>,
+        expiring: Vec<Offset>,
+        next: Offset,
+    },
 }
 
 /// The messages that an edit or a search concerns.
@@ -88,7 +96,9 @@ impl SteerRecord {
     #[must_use]
     pub fn items(&self) -> &[EditItem] {
         match self {
-            Self::Edit { items, .. } | Self::JobStep { items, .. } => items,
+            Self::Edit { items, .. }
+            | Self::JobStep { items, .. }
+            | Self::JobStepSkipping { items, .. } => items,
             _ => &[],
         }
     }

@@ -380,6 +380,13 @@ impl Topic {
             None => offset < self.ttl_floor,
         }
     }
+
+    /// Like [`Self::is_expired`], but no record need have applied the topic's TTL to the message yet.
+    pub fn has_outlived_ttl(&self, offset: u64, at: Timestamp) -> bool {
+        let is_older = |ms| offset < self.index.older_end(at, ms, self.next);
+        let has_own_ttl = self.overrides_of(offset).expires_at.is_some();
+        self.is_expired(offset, at) || (!has_own_ttl && self.config.ttl_ms.is_some_and(is_older))
+    }
 }
 
 /// A sparse index from offsets to publish times and cumulative byte counts.

@@ -1,4 +1,6 @@
-//! Refuses a new due time that its messages would not live to see, as admission refuses such a delay.
+//! Keeps a message from getting a due time that it would not live to see, as admission refuses such a delay.
+//!
+//! An edit by offset is refused as a whole. A job skips such messages.
 
 use millpond_protocol::call::EditResult;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, WireError};
@@ -13,8 +15,7 @@ impl Queue {
     /// Checks a reschedule of these messages. With no offsets it is a job's, which selects its messages later.
     ///
     /// # Errors
-    /// Fails if one of the messages would expire first in every subscription that waits for it, or for a job, if any
-    /// message would.
+    /// Fails if one of the messages would expire first, or for a job, if every possible message would.
     pub fn check_reschedule(
         &self,
         collection: &Collection,
@@ -26,11 +27,8 @@ impl Queue {
         else {
             return Ok(());
         };
-        let expires_first = |offset: &&Offset| {
-            let waiting = subs.iter().filter(|sub| !sub.is_finished(offset.0));
-            self.edit_result(collection, change, offset.0, now) == EditResult::Changed
-                && all_of_some(waiting, |sub| sub.has_expired(offset.0, topic, *due))
-        };
+        let expires_first =
+            |offset: &&Offset| self.would_expire_first(collection, change, offset.0, now);
         let outlasts_any_message = |sub: &&Subscription| {
             // A message's own TTL replaces the topic's, and may be longer.
             let ttl_ms = topic.config.ttl_ms.filter(|_| topic.expirations.is_empty());
@@ -49,6 +47,33 @@ impl Queue {
              or raise the TTL or the max age"
         );
         Err(WireError::new(ErrorCode::InvalidPolicy, text))
+    }
+
+    /// Returns whether a change is a reschedule that would succeed, but after which the message would expire undelivered.
+    pub(super) fn would_expire_first(
+        &self,
+        collection: &Collection,
+        change: &Change,
+        offset: u64,
+        now: Timestamp,
+    ) -> bool {
+        let Change::Reschedule(due) = *change else {
+            return false;
+        };
+        let is_changed =
+            |_: &_| self.edit_result(collection, change, offset, now) == EditResult::Changed;
+        let Some((topic, subs)) = self.recipients(collection).filter(is_changed) else {
+            return false;
+        };
+        if topic.subscriptions.is_empty() {
+            return topic.has_outlived_ttl(offset, due);
+        }
+        let waiting = || subs.iter().filter(|sub| !sub.is_finished(offset));
+        // A subscription in which the present delay is too long already does not hold the others back.
+        let present = topic.delays.get(offset).unwrap_or(now);
+        let expires = |sub: &&Subscription| sub.has_expired(offset, topic, due);
+        all_of_some(waiting(), expires)
+            || waiting().any(|sub| expires(sub) && !sub.has_expired(offset, topic, present))
     }
 
     /// Returns the topic of a collection of waiting messages, and the queue subscriptions that an edit of it reaches.

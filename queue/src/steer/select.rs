@@ -239,10 +239,17 @@ impl Queue {
         let change = search.change.as_ref();
         let result = change.map(|change| self.edit_result(&search.collection, change, offset, now));
         let is_blocked = match result {
-            None | Some(EditResult::Changed) => false,
+            None | Some(EditResult::Changed) => change.is_some_and(|change| {
+                self.would_expire_first(&search.collection, change, offset, now)
+            }),
             // A message that a consumer holds is running already.
             Some(EditResult::Leased) if change == Some(&Change::RunNow) => return None,
-            Some(EditResult::Leased | EditResult::NotFound | EditResult::NoRoom) => true,
+            Some(
+                EditResult::Leased
+                | EditResult::NotFound
+                | EditResult::NoRoom
+                | EditResult::Handled,
+            ) => true,
             Some(_) => return None,
         };
         let offset = Offset(offset);

@@ -477,6 +477,55 @@ fn an_edited_copy_reaches_only_the_failed_subscription_and_only_once() {
 }
 
 #[test]
+fn a_job_leaves_the_messages_that_would_expire_before_their_new_time() {
+    // The first level has no record that could count them.
+    for (level, skipped) in [(Level::First, 0), (Level::Accounting, 1)] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        let short_lived = Message {
+            ttl_ms: 60_000,
+            ..Message::new("x")
+        };
+        rig.publish_messages(topic, &[Message::new("x"), short_lived]);
+        let later = Change::Reschedule(rig.now.plus_ms(HOUR_MS));
+        let plan = plan(&Collection::Subscription(sub), later, Selection::all());
+        let job = rig.job_record(SteerRecord::StartJob(plan)).job;
+        let step = rig.next_step_record(job).unwrap();
+        rig.job_record(step.clone());
+        let status = rig.job_record(step);
+        assert_eq!((status.changed, status.skipped), (1, skipped));
+        rig.consumer(sub, 1, 10);
+        assert_eq!(rig.offsets(), [1]);
+    }
+}
+
+#[test]
+fn handled_dead_letters_count_as_skipped_from_the_second_level_on() {
+    for (level, skipped) in [(Level::First, 0), (Level::Accounting, 1)] {
+        let mut rig = Rig::at(level);
+        let (_, _, letters) = rig.with_dead_letters(2);
+        let dead = rig.queue.dead_topic("t", "s").unwrap();
+        let reader = Collection::Subscription(rig.sub(dead, "reader"));
+        rig.edit(&reader, Change::Cancel, &[1]);
+        let target = RedriveTarget::Subscription;
+        let plain = rig.apply(&Record::Redrive {
+            topic: dead,
+            source_topic: "t",
+            subscription: "s",
+            filter: DeadFilter::default(),
+            rate_per_s: None,
+            target,
+        });
+        assert!(matches!(plain, Outcome::Redrive(view) if view.total == 1 + skipped));
+        let plan = plan(&letters, Change::Redrive(target), Selection::all());
+        let job = rig.job_record(SteerRecord::StartJob(plan)).job;
+        let status = rig.finish_job(job);
+        assert_eq!((status.changed, status.skipped), (1, skipped));
+    }
+}
+
+#[test]
 fn a_handled_dead_letter_is_not_resent() {
     let mut rig = Rig::new();
     rig.with_dead_letters(2);
@@ -598,7 +647,7 @@ fn steering_records_have_these_bytes() {
         change,
         items: items(),
     };
-    let golden: [(SteerRecord, &[u8]); 6] = [
+    let golden: [(SteerRecord, &[u8]); 7] = [
         (
             edit(
                 Collection::Delayed(TopicId(2)),
@@ -623,6 +672,15 @@ fn steering_records_have_these_bytes() {
             &[2, 4, 1, 7, 0, 8],
         ),
         (SteerRecord::CancelJob { job: 4 }, &[3, 4]),
+        (
+            SteerRecord::JobStepSkipping {
+                job: 4,
+                items: items(),
+                expiring: vec![Offset(6)],
+                next: Offset(8),
+            },
+            &[5, 4, 1, 7, 0, 1, 6, 8],
+        ),
         (
             SteerRecord::Resent {
                 topic: TopicId(1),

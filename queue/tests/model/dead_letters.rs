@@ -27,9 +27,8 @@ impl Model {
                     ..filter.clone()
                 };
                 let letters = self.matching(*topic, source_topic, subscription, &all);
-                let open = letters.iter().filter(|at| !self.is_handled(*topic, **at));
-                let total = open.count() as u64;
-                let total = total.min(filter.limit.unwrap_or(u64::MAX));
+                let are_handled = letters.iter().all(|at| self.is_handled(*topic, *at));
+                let total = (letters.len() as u64).min(filter.limit.unwrap_or(u64::MAX));
                 let source = self.topic_named(source_topic);
                 let sub = source.and_then(|source| self.sub_named(source, subscription));
                 let to_sub = *target == RedriveTarget::Subscription;
@@ -70,7 +69,10 @@ impl Model {
                     );
                     self.jobs.insert(view.job, job);
                 } else {
-                    assert_eq!(view.total, 0, "only an empty redrive finishes at once");
+                    assert!(
+                        total == 0 || are_handled,
+                        "only a redrive with nothing to do finishes at once"
+                    );
                 }
             }
             Record::RedriveStep { job, letters, next } => {

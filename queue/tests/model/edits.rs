@@ -78,6 +78,22 @@ impl Model {
             (SteerRecord::JobStep { job, items, next }, Outcome::Job(_)) => {
                 self.job_step(*job, items, *next, applied)
             }
+            (
+                SteerRecord::JobStepSkipping {
+                    job: key,
+                    items,
+                    expiring,
+                    next,
+                },
+                Outcome::Job(_),
+            ) => {
+                let job = self.edit_jobs.get_mut(key).unwrap();
+                assert!(matches!(job.plan.change, Change::Reschedule(_)), "{job:?}");
+                if job.state() == JobState::Running {
+                    job.skipped += expiring.iter().filter(|at| at.0 >= job.next).count() as u64;
+                }
+                self.job_step(*key, items, *next, applied)
+            }
             (SteerRecord::CancelJob { job }, Outcome::Job(_)) => {
                 let job = self.edit_jobs.get_mut(job).unwrap();
                 if job.state() == JobState::Running {
@@ -126,7 +142,10 @@ impl Model {
             }
             match self.edit(&plan.collection, &plan.change, at, applied) {
                 EditResult::Changed => job.changed += 1,
-                EditResult::Leased | EditResult::NotFound | EditResult::NoRoom => job.skipped += 1,
+                EditResult::Leased
+                | EditResult::NotFound
+                | EditResult::NoRoom
+                | EditResult::Handled => job.skipped += 1,
                 _ => {}
             }
         }
@@ -144,7 +163,10 @@ impl Model {
     pub fn is_candidate(&self, plan: &JobPlan, at: u64, now: Timestamp) -> bool {
         self.is_selected(plan, at, now)
             && match self.edit_result(&plan.collection, &plan.change, at, now) {
-                EditResult::Changed | EditResult::NotFound | EditResult::NoRoom => true,
+                EditResult::Changed
+                | EditResult::NotFound
+                | EditResult::NoRoom
+                | EditResult::Handled => true,
                 EditResult::Leased => plan.change != Change::RunNow,
                 _ => false,
             }
@@ -208,7 +230,7 @@ impl Model {
             {
                 (None, _) => Some(EditResult::Finished),
                 (Some(_), Change::Redrive(_)) if self.is_handled(*topic, at) => {
-                    Some(EditResult::Finished)
+                    Some(EditResult::Handled)
                 }
                 (Some(letter), Change::Redrive(RedriveTarget::Subscription))
                     if !self.subs.contains_key(&letter.sub) =>

@@ -61,7 +61,7 @@ impl World {
                 };
                 // A step that waits among the proposals can be overtaken, proposed again, or lost in a restart.
                 let step = self.next_step(job, 1 + usize::from(b % 4));
-                if b >= 192 {
+                if b >= 64 {
                     self.overtake(job, b);
                 }
                 if !c.is_multiple_of(3) {

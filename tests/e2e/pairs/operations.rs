@@ -337,12 +337,16 @@ async fn cancel(user: &mut User) -> Result<bool> {
 async fn reschedule(user: &mut User) -> Result<bool> {
     let request = |delay_s: u64| json!({"action": "reschedule", "delay_ms": delay_s * 1_000});
     let mut delay_s = user.dice.pick([0, 33]);
-    let mut changed = edit_listed(user, request(delay_s)).await;
-    if let Some(offset) = changed.as_ref().err().and_then(refused_as_expiring) {
-        ensure!(
-            user.book.may_expire_by(offset, user.api.now_s + delay_s),
-            "a reschedule is refused for a message that would not expire: {offset}"
-        );
+    let mut changed = match delay_s > 0 && user.dice.coin() {
+        true => reschedule_all(user, &request(delay_s), delay_s).await,
+        false => edit_listed(user, request(delay_s)).await,
+    };
+    if let Some(subject) = changed.as_ref().err().and_then(refused_as_expiring) {
+        let offsets = match subject.parse() {
+            Ok(offset) => vec![offset],
+            Err(_) => Vec::from_iter(user.listing().waiting()),
+        };
+        check_expiring(user, &offsets, delay_s)?;
         let before = user.book.listings();
         user.audit(Announced::Nothing).await?;
         ensure!(
@@ -364,6 +368,12 @@ async fn reschedule(user: &mut User) -> Result<bool> {
             (state == "ready") == (delay_s == 0),
             "a message that is due in {delay_s} s is listed as {state}: {offset}"
         );
+        let path = format!("{}/messages/{offset}/explain", user.subscription);
+        let explanation = user.api.get::<Value>(&path).await?.to_string();
+        ensure!(
+            !explanation.contains("expires before then"),
+            "a rescheduled message will expire before it is due: {explanation}"
+        );
         user.book.accounts[0]
             .debts
             .get_mut(offset)
@@ -373,11 +383,46 @@ async fn reschedule(user: &mut User) -> Result<bool> {
     Ok(!changed.is_empty())
 }
 
-/// Returns the message that a refusal names because it would expire before its new due time.
-fn refused_as_expiring(error: &anyhow::Error) -> Option<u64> {
+/// Reschedules all messages by a job, checks its counts against the listing, and returns the changed ones.
+async fn reschedule_all(user: &mut User, request: &Value, delay_s: u64) -> Result<Vec<u64>> {
+    let before = user.listing().clone();
+    let path = format!("{}/messages/jobs", user.subscription);
+    let job = jobs::run(&user.api, &path, request).await?;
+    user.audit(Announced::Nothing).await?;
+    let (changed, left): (Vec<u64>, Vec<u64>) = before.waiting().partition(|offset| {
+        user.listing()
+            .unfinished
+            .get(offset)
+            .is_none_or(|after| after.due != before.unfinished[offset].due)
+    });
+    let found = (
+        changed.len() as u64,
+        (before.unfinished.len() - changed.len()) as u64,
+    );
+    let reported = (job.changed, job.skipped);
+    ensure!(
+        reported == found,
+        "a job reports wrong numbers of rescheduled and skipped messages: {reported:?}, not {found:?}"
+    );
+    check_expiring(user, &left, delay_s).map(|()| changed)
+}
+
+fn check_expiring(user: &User, offsets: &[u64], delay_s: u64) -> Result<()> {
+    for offset in offsets {
+        ensure!(
+            user.book.may_expire_by(*offset, user.api.now_s + delay_s),
+            "a reschedule leaves a message that would not expire: {offset}"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the last word of the subject of a refusal because of an expiry before the new due time. Unless it concerns every
+/// message, that is an offset.
+fn refused_as_expiring(error: &anyhow::Error) -> Option<String> {
     let text = format!("{error:#}");
     let (subject, _) = text.split_once(" would expire before the new due time")?;
-    subject.rsplit(' ').next()?.parse().ok()
+    subject.rsplit(' ').next().map(str::to_owned)
 }
 
 /// Finishes the held message with a step that publishes its successor, under the same key if it is a unique job.

@@ -21,7 +21,7 @@ pub async fn all(user: &mut User, target: Target) -> Result<bool> {
         Target::Topic => ("topic", "redrive_to_topic"),
     };
     let listed = user.listing().dead.len() as u64;
-    // The manual says that a redrive leaves the dead letters that a reader has handled and only a retention keeps.
+    // The manual says that a redrive skips the dead letters that a reader has handled and only a retention keeps.
     let debts = user.book.accounts[0].debts.values();
     let handled = debts.filter(|debt| debt.is_dead && debt.is_read).count() as u64;
     if let Some(queue) = user
@@ -55,13 +55,13 @@ pub async fn all(user: &mut User, target: Target) -> Result<bool> {
     };
     let (moved, stayed) = (job.changed, job.skipped);
     ensure!(
-        (listed - handled..=listed).contains(&(moved + stayed)),
+        moved + stayed == listed,
         "a redrive passes over listed dead letters in silence: {moved} moved and {stayed} skipped of {listed}"
     );
     record(user, 0, target, moved).await?;
     ensure!(
-        stayed == 0 || user.book.is_full(),
-        "a redrive skips dead letters although the topic has room: {stayed}"
+        stayed <= handled || user.book.is_full(),
+        "a redrive skips unhandled dead letters although the topic has room: {stayed}"
     );
     Ok(moved > 0)
 }

@@ -70,7 +70,8 @@ fn a_handled_dead_letter_is_not_redriven_while_an_earlier_one_waits() {
     }
     assert_eq!(rig.offsets(), [0, 4], "the first and the last letter");
     let view = rig.queue.redrive_view(job).unwrap();
-    assert_eq!((view.total, view.done, view.finished), (3, 2, true));
+    assert_eq!((view.total, view.done, view.finished), (4, 2, true));
+    assert_eq!(rig.queue.job_status(job).unwrap().skipped, 2);
 }
 
 #[test]

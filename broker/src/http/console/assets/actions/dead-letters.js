@@ -37,7 +37,9 @@ export function redrive(target, after) {
       limit = matched;
       const letters = plural(limit, "dead letter");
       const rest =
-        skipped > 0 ? ` ${plural(skipped, "other")} will stay dead: the destination is full or deleted.` : "";
+        skipped > 0
+          ? ` ${plural(skipped, "other")} will stay dead: handled, or the destination is full or deleted.`
+          : "";
       const time = perSecond ? ` That takes about ${duration((limit / Number(perSecond)) * 1_000)}.` : "";
       return {
         text: `${letters} will be delivered again, with attempts reset.${time}${rest}`,

@@ -4,13 +4,15 @@
 
 mod slips;
 mod syntax;
+mod wrapper;
 
 use crate::call::{DecodeError, UnknownTags, Value};
 use crate::message::{Headers, MessageView};
 
 /// Maximum number of conditions in a filter.
 pub const FILTER_CONDITIONS_MAX: usize = 16;
-/// Maximum size of a filter's conditions together, in bytes. Quotes and escapes do not count.
+/// Maximum size of a filter's conditions together, in bytes. Quotes that the syntax does not need do not count, and a
+/// condition that does need them counts 11 bytes more than its text.
 pub const FILTER_BYTES_MAX: usize = 4 << 10;
 
 /// Conditions that must all hold for a message. The default has none, and matches every message.
@@ -25,9 +27,10 @@ pub const FILTER_BYTES_MAX: usize = 4 << 10;
 ///
 /// The name `@key` stands for the message's key. Bytes are compared exactly, with the first header of that name.
 ///
-/// Text that could be taken for another operator, a pattern or a second condition must be in quotes, after a second
-/// `=`: `NAME=="A, B","C"`, `NAME!=="A"` or `NAME^=="PREFIX"`. Such a name is written `@"NAME"`. Within quotes, `\"` is a
-/// quote and `\\` a backslash. Filters that differ only in their quoting are equal.
+/// Text that looks like another operator, a pattern or a second condition is refused, or if it may well be meant, gets a
+/// [warning](Self::warnings). Literal text goes in quotes, after a second `=`: `NAME=="A, B","C"`, `NAME!=="A"` or
+/// `NAME^=="PREFIX"`. A literal name is written `@"NAME"`. Within quotes, `\"` is a quote and `\\` a backslash. Filters
+/// that differ only in their quoting are equal.
 ///
 /// ```
 /// # use millpond_protocol::filter::Filter;
@@ -95,7 +98,7 @@ impl Filter {
     /// Fails if one is malformed or ambiguous, if they contradict each other, or if there are more than 16 or they
     /// exceed 4 KiB.
     pub fn new(conditions: impl IntoIterator<Item: AsRef<str>>) -> Result<Self, FilterError> {
-        let filter = Self::literally(conditions)?;
+        let filter = Self::literally(conditions)?.unwrapped();
         filter.check().map(|()| filter)
     }
 
@@ -109,7 +112,7 @@ impl Filter {
             }
             let condition =
                 Condition::parse(text).ok_or_else(|| FilterError::Syntax(text.to_owned()))?;
-            bytes += condition.plain_bytes();
+            bytes += condition.without_quotes().text.len();
             parsed.push(condition);
         }
         match bytes {
@@ -123,7 +126,13 @@ impl Filter {
     /// # Errors
     /// Fails if a condition is ambiguous, or if the conditions contradict each other.
     pub fn check(&self) -> Result<(), FilterError> {
-        slips::find(&self.0).map_or(Ok(()), Err)
+        slips::refusal(&self.0).map_or(Ok(()), Err)
+    }
+
+    /// Returns a sentence for each condition that may be a slip, such as `region=de|fr`, `region=` or `key=a`.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<String> {
+        self.0.iter().filter_map(slips::warning).collect()
     }
 
     /// Returns an equal filter whose conditions [`new`](Self::new) accepts, with quotes if it needs them.
@@ -223,7 +232,12 @@ impl Value for Filter {
     }
 
     fn decode(bytes: &[u8], unknown: UnknownTags) -> Result<Self, DecodeError> {
-        Self::literally(Vec::<String>::decode(bytes, unknown)?).map_err(|_| DecodeError::Malformed)
+        let texts = Vec::<String>::decode(bytes, unknown)?;
+        let filter = Self::literally(texts).map_err(|_| DecodeError::Malformed)?;
+        Ok(match unknown {
+            UnknownTags::Skip => filter.unwrapped(),
+            UnknownTags::Refuse => filter,
+        })
     }
 }
 
@@ -339,11 +353,11 @@ mod tests {
      {
         #[rustfmt::skip]
         let slips = [
-            "region=de, fr", "region!=de ,fr", "region=de ", "region=de\r", "region=de,", "region=de，fr", "amount=1,000",
-            "amount>100", "amount>=100", "amount<>1", "amount=>1", "amount≠1", "amount=1..5", "a=!b", "a=~b", "a~=b", "a*=b",
-            "a=1 AND b=2", "a=1 and b", "a=de or fr", "a=1,b=2", "a=1 b!=2", "a=1&b=2", "a=1 && b", "a=1,!b", "a=de|fr", "a=de;fr",
-            "a AND b", "a,b", "NOT a", "-a", "a in (de,fr)", "region:de", "$.region=de", "\"a\"=b", "'a=b'",
-            "a=\"de\"", "a='de'", "a=“de”", "a=[de,fr]", "a=eu-*", "a=eu%", "@key^=a*", "a^=de,fr",
+            "region=de, fr", "region!=de ,fr", "region=de ", "region=de\r", "region^=de\r", "amount=1,000",
+            "amount>100", "amount>=100", "amount<>1", "amount=>1", "amount≠1", "amount=1..5", "a~=b", "a*=b",
+            "a=1 AND b=2", "a=1 and b>2", "a=de OR fr", "a=1,b=2", "a=1 b!=2", "a=1 && b", "a=1||b=2",
+            "a AND b", "a,b", "NOT a", "a in (de,fr)", "$.region=de", "\"a\"=b", "'a=b'", "@key=", "@key!=",
+            "a=\"de\"", "a='de'", "a=“de”", "a=[de,fr]", "a=eu-*", "a=eu%", "@key^=a*", "a=/^eu/", "a=/eu.*/i",
         ];
         for text in slips {
             let Err(FilterError::Ambiguous { literal, .. }) = Filter::new([text]) else {
@@ -359,14 +373,56 @@ mod tests {
     }
 
     #[test]
+    fn text_that_may_well_be_meant_is_accepted_with_a_warning_that_quotes_end() {
+        #[rustfmt::skip]
+        let doubtful = [
+            "r=", "r!=", "r^=", "r=de,", "r=/eu/", "r=/eu/i", "key=a", "Key^=a", "!key", "payload.id=1", "headers.r=eu",
+            "user=auth0|123", "r=de;fr", "name^=Smith, J", "dn^=cn=a,ou=b", "type=text/html; charset=utf-8", "q=1&b=2",
+            "team=Research and Development", "city=Portland OR", "from=Bob <b@a.test>", "id=<1@a.test>", "id={7}",
+            "accept=*/*", "accept=text/*", "origin=*", "version=^1.2", "path=~/a", "a=!b", "a=1,!b", "r=de，fr",
+            "city='s-Hertogenbosch", "region:de", "-a", "$type=a", "Order ID=5", "R&D=yes",
+        ];
+        for text in doubtful {
+            let filter = Filter::new([text]).unwrap();
+            let warnings = filter.warnings();
+            assert_eq!(warnings.len(), 1, "{text}");
+            let (_, literal) = warnings[0].split_once("you mean, write ").unwrap();
+            let quoted = Filter::new(literal.strip_suffix(" to end this warning")).unwrap();
+            assert_eq!((quoted.warnings(), quoted), (vec![], filter));
+        }
+        assert!(Filter::new(["key=a"]).unwrap().warnings()[0].contains("@key"));
+    }
+
+    #[test]
+    fn a_reply_has_no_quoted_condition_and_decodes_to_the_same_filter() {
+        let long = format!(r#"a=="{}""#, "b".repeat(FILTER_BYTES_MAX - 30));
+        for conditions in [
+            [r#"team=="Sales, EMEA""#, "a=b"],
+            [r#"!@"a=b""#, r#"@" "^=="=""#],
+            [&long, r#"c==",""#],
+        ] {
+            let filter = Filter::new(conditions).unwrap();
+            let wrapped = filter.wrapped();
+            let texts: Vec<_> = wrapped.conditions().collect();
+            assert!(!stored(&texts).has_quotes() && texts.concat().len() <= FILTER_BYTES_MAX);
+            let decoded = Filter::decode(&wrapped.encode(), UnknownTags::Skip);
+            assert_eq!(decoded.as_ref(), Ok(&filter));
+            assert_eq!(Filter::new(texts), Ok(filter));
+        }
+        let too_long = format!(r#"a==",{}""#, "b".repeat(FILTER_BYTES_MAX - 10));
+        assert_eq!(Filter::new([too_long]), Err(FilterError::TooLarge));
+    }
+
+    #[test]
     fn ordinary_text_needs_no_quotes() {
         #[rustfmt::skip]
         let conditions = [
             "city=New York,São Paulo", "state=OR,WA", "x-amz.id/2=AT&T", "ce:type=a.b", "sig=YQ==,Yg==", "rate=100%", "größe",
             "at^=2026-01-31T09:", "url=https://a.test/b?c=d", "n=-1,+2", "name=O'Brien",
+            "subject^=Re: ", "subject^=[ALERT]", "path^=/api/", "path=/", "key-id=a", "@key=a",
         ];
         for text in conditions {
-            assert!(Filter::new([text]).is_ok(), "{text}");
+            assert_eq!(Filter::new([text]).unwrap().warnings(), [""; 0], "{text}");
         }
     }
 

@@ -40,6 +40,23 @@ def test_keys_are_paged_by_a_position_that_is_text(broker):
     assert sorted(keys) == ["a", "b", "c"]
 
 
+def test_a_filter_that_may_be_a_slip_gets_a_warning(broker):
+    api = Api(broker).with_billing()
+    body = {"filter": ["key=a"]}
+    job = body | {"action": "cancel"}
+    for response in [
+        api.ok("PUT", f"{BILLING}2", body),
+        api.ok("PATCH", f"{BILLING}?preview=true", body),
+        api.ok("PATCH", BILLING, body),
+        api.ok("GET", BILLING),
+        api.ok("POST", f"{BILLING}/messages/jobs?preview=true", job),
+        api.ok("POST", f"{BILLING}/messages/jobs", job),
+    ]:
+        (warning,) = response["warnings"]
+        assert "key is @key" in warning
+    assert "warnings" not in api.ok("PATCH", BILLING, {"filter": ["@key=a"]})
+
+
 def test_bad_and_contradictory_rules_are_refused(broker):
     api = Api(broker).with_billing()
     for body, cause in [

@@ -270,10 +270,10 @@ impl<'a> AdminSession<'a> {
     /// Resolves start times to offsets and generates tokens.
     async fn resolve(
         &self,
-        request: AdminRequest,
+        mut request: AdminRequest,
     ) -> Result<(ResolvedRequest, Option<Minted>), ServiceError> {
-        if let AdminRequest::Call(call) | AdminRequest::Preview(call) = &request {
-            filters::check_level(self.context, call).await?;
+        if let AdminRequest::Call(call) | AdminRequest::Preview(call) = &mut request {
+            filters::admit(self.context, call).await?;
         }
         let request = match request {
             AdminRequest::Request(request) => request,

@@ -1,21 +1,29 @@
-//! Keeps filters with quotes out of the log of a cluster whose older members could not read them.
+//! Admits the filter of a call: restores the quotes that an older client could not read, and keeps quotes out of the log of a
+//! cluster whose older members could not read them.
 
 use millpond_protocol::call::Call;
-use millpond_protocol::filter::Filter;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_queue::Level;
 
 use super::{Context, ServiceError};
 
-/// Refuses a call that would log a filter which the feature level does not have. Cancel-safe.
-pub(super) async fn check_level(context: &Context, call: &Call) -> Result<(), ServiceError> {
-    let filter = match call {
-        Call::Configure(call) => call.subscription_rules.filter.as_ref(),
-        Call::BulkEdit(call) => Some(&call.selection.filter),
-        Call::CountMatches(call) => Some(&call.job.selection.filter),
-        _ => None,
+/// Unwraps the call's filter, and refuses it if it would be logged with quotes that the feature level does not have. Cancel-safe.
+pub(super) async fn admit(context: &Context, call: &mut Call) -> Result<(), ServiceError> {
+    let (filter, is_logged) = match call {
+        Call::Configure(call) => (call.subscription_rules.filter.as_mut(), true),
+        Call::BulkEdit(call) => (Some(&mut call.selection.filter), true),
+        // A preview fails if its job would.
+        Call::CountMatches(call) => (Some(&mut call.job.selection.filter), true),
+        Call::ListMessages(call) => (Some(&mut call.selection.filter), false),
+        Call::FindDeadLetters(call) => (Some(&mut call.selection.filter), false),
+        Call::GroupDeadLetters(call) => (Some(&mut call.selection.filter), false),
+        _ => return Ok(()),
     };
-    if !filter.is_some_and(Filter::has_quotes) {
+    let Some(filter) = filter else {
+        return Ok(());
+    };
+    *filter = filter.unwrapped();
+    if !(is_logged && filter.has_quotes()) {
         return Ok(());
     }
     let is_raised = context

@@ -112,7 +112,8 @@ impl<'a> Operation<'a> {
 
             Call::ListMessages(call) => query("message.list", &names(&call.topic, &call.subscription), Messages(&call.topic)),
             Call::EditMessages(call) => {
-                let edit = action(edit_name(&call.edit), &names(&call.topic, &call.subscription), On(Admin, &call.topic));
+                let need = edit_need(&call.edit, &call.topic, call.subscription.as_deref());
+                let edit = action(edit_name(&call.edit), &names(&call.topic, &call.subscription), need);
                 let detail = json!({"offsets": call.offsets, "at": call.edit.at.map(rfc3339), "delay_ms": call.edit.delay_ms});
                 Self { is_action: !call.dry_run, ..edit.with(detail) }
             }
@@ -172,12 +173,7 @@ impl<'a> Operation<'a> {
     }
 
     fn bulk_edit(call: &'a BulkEdit) -> Self {
-        let need = match &call.subscription {
-            Some(name) if call.edit.action.is_for_dead_letters() => {
-                Need::DeadLetters(Admin, &call.topic, name)
-            }
-            _ => Need::On(Admin, &call.topic),
-        };
+        let need = edit_need(&call.edit, &call.topic, call.subscription.as_deref());
         Self::action(
             edit_name(&call.edit),
             &names(&call.topic, &call.subscription),
@@ -252,6 +248,13 @@ impl<'a> Operation<'a> {
 
 fn names<'a>(topic: &'a str, subscription: &'a Option<String>) -> Vec<&'a str> {
     [topic].into_iter().chain(subscription.as_deref()).collect()
+}
+
+fn edit_need<'a>(edit: &Edit, topic: &'a str, subscription: Option<&'a str>) -> Need<'a> {
+    match subscription {
+        Some(name) if edit.action.is_for_dead_letters() => Need::DeadLetters(Admin, topic, name),
+        _ => Need::On(Admin, topic),
+    }
 }
 
 const fn edit_name(edit: &Edit) -> &'static str {

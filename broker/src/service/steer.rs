@@ -25,7 +25,7 @@ use super::auth::{Action, Caller};
 use super::browse::PAGE_BYTES;
 use super::{Context, dead_letter, keys, publish};
 use crate::shard::io::ResolvedRequest;
-use crate::shard::steer::{SteerRequest, dead_letters_of, messages_of, plan_job};
+use crate::shard::steer::{SteerRequest, dead_letters_of, for_reply, messages_of, plan_job};
 
 /// An upper bound on the fields of a listed message, apart from its bytes and its error text.
 const ROW_BYTES: usize = 128;
@@ -76,9 +76,11 @@ pub(super) async fn resolve(
         Call::GroupDeadLetters(call) => group_dead_letters(context, call).await?.encode(),
         Call::ListKeys(call) => keys::list(context, call).await?.encode(),
         Call::ListJobs(call) => list_jobs(context, caller, call).await?.encode(),
-        Call::ShowJob(call) => query(context, move |queue, _| queue.job_status(call.job))
-            .await?
-            .encode(),
+        Call::ShowJob(call) => query(context, move |queue, _| {
+            queue.job_status(call.job).map(for_reply)
+        })
+        .await?
+        .encode(),
         Call::Explain(call) => explain(context, call).await?,
         other => return Ok(ResolvedRequest::Call(Box::new(other), None)),
     };
@@ -233,6 +235,7 @@ async fn list_jobs(
     if let Some(limits) = caller.limits() {
         jobs.retain(|job| limits.allows(Action::Read, Some(&job.topic)));
     }
+    let jobs = jobs.into_iter().map(for_reply).collect();
     Ok(JobList { jobs })
 }
 

@@ -31,7 +31,9 @@ fn warnings(
     is_visible: impl Fn(&str) -> bool,
 ) -> Vec<String> {
     let filters = subscriptions.iter().filter_map(|view| {
-        let slip = queue.subscription_rules(view.id)?.filter.as_ref()?.check().err()?;
+        let filter = queue.subscription_rules(view.id)?.filter.as_ref()?;
+        let refusal = filter.check().err().map(|error| error.to_string());
+        let slip = refusal.or_else(|| filter.warnings().into_iter().next())?;
         let (topic, name) = (&view.topic, &view.name);
         Some(format!("the filter of {topic}/{name} is doubtful, so set it again with `millpond subscription update`: {slip}"))
     });

@@ -53,6 +53,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         described.response = Some(response);
         described.topic_rules = topic_rules.cloned().unwrap_or_default();
         described.subscription_rules = subscription_rules.cloned().unwrap_or_default();
+        if let Some(filter) = &mut described.subscription_rules.filter {
+            *filter = filter.wrapped();
+        }
         described.breaker = id.and_then(|id| self.queue.breaker_status(id));
         described.lanes = id.and_then(|id| self.lane_counts(id));
         described.ledger = id.and_then(|id| self.queue.ledger(id));

@@ -76,7 +76,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let (queue, now) = (&self.queue, self.timestamper.now());
         let record = match request {
             SteerRequest::Edit { call, operator } => {
-                let collection = messages_of(queue, &call.topic, call.subscription.as_deref())?;
+                let collection = match call.subscription.as_deref() {
+                    // Only a job changes dead letters.
+                    Some(name) if call.dry_run && call.edit.action.is_for_dead_letters() => {
+                        dead_letters_of(queue, &call.topic, name)?
+                    }
+                    name => messages_of(queue, &call.topic, name)?,
+                };
                 let change = queue.resolve_change(&collection, &call.edit, &operator, now)?;
                 queue.check_reschedule(&collection, &change, &call.offsets, now)?;
                 if call.dry_run {
@@ -153,11 +159,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 pub(super) fn encode_outcome(outcome: Outcome) -> Result<Vec<u8>, WireError> {
     match outcome {
         Outcome::Edited(messages) => Ok(Edited { messages }.encode()),
-        Outcome::Job(status) => Ok(status.encode()),
+        Outcome::Job(status) => Ok(for_reply(*status).encode()),
         Outcome::Resent(offset) => Ok(Resent { offset }.encode()),
         Outcome::Error(error) => Err(error),
         other => unreachable!("a steering record has no outcome {other:?}"),
     }
+}
+
+/// Gives a job's filter the form that every client can decode.
+pub(crate) fn for_reply(mut status: JobStatus) -> JobStatus {
+    status.selection.filter = status.selection.filter.wrapped();
+    status
 }
 
 /// Resolves and checks a job.

@@ -59,12 +59,14 @@ impl Condition {
         }
     }
 
-    /// Returns the length of the plain spelling, so that quoting cannot push a filter over its limit.
-    pub(super) fn plain_bytes(&self) -> usize {
-        let values = self.test.values();
-        let commas = values.len().saturating_sub(1);
-        let value_bytes: usize = values.iter().map(String::len).sum();
-        self.name.len() + self.test.operator().len() + value_bytes + commas
+    /// Returns the same condition without quotes, if it can be written that way.
+    pub(super) fn plain(&self) -> Option<Self> {
+        let (name, operator) = (&self.name, self.test.operator());
+        let text = match self.test.values() {
+            [] => format!("{operator}{name}"),
+            values => format!("{name}{operator}{}", values.join(",")),
+        };
+        Self::parse(&text).filter(|plain| plain == self && !plain.has_quotes())
     }
 }
 

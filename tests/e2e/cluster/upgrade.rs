@@ -1,6 +1,11 @@
 //! A rolling upgrade. The members stand in for two versions by claiming different feature levels.
 
-use millpond_client::{Client, SubscriptionConfig};
+use std::path::Path;
+
+use millpond_client::{
+    BulkEdit, Client, EditAction, ErrorCode, Filter, Selection, SubscriptionConfig,
+    SubscriptionRules,
+};
 
 use super::harness::{Cluster, eventually, text};
 use super::{consume, create_orders, publish};
@@ -72,5 +77,50 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
     cluster.make_leader(1).await;
     assert_eq!(level(&client).await, NEW);
     consume(&client, 0..65, 50_000).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_filter_with_quotes_is_refused_until_the_level_is_raised() {
+    let mut cluster = Cluster::empty().await;
+    // A new cluster has the newest level, so this one continues from the log of an older member.
+    let old = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/damage/format-5-member");
+    let log = cluster.data(0).join("log");
+    std::fs::create_dir_all(&log).unwrap();
+    for file in std::fs::read_dir(old).unwrap().flatten() {
+        std::fs::copy(file.path(), log.join(file.file_name())).unwrap();
+    }
+    let mut builder = cluster.builder(0);
+    builder.cluster_mut().advertise = Some(cluster.address(0));
+    builder.recover_cluster().unwrap();
+    cluster.start(0).await;
+    let client = cluster.client().await;
+    create_orders(&client, SubscriptionConfig::default()).await;
+    let name = client.subscriptions("orders").await.unwrap().remove(0).name;
+    let filter = |text| Filter::new([text]).unwrap();
+    let set = async |client: &Client, text| {
+        let rules = SubscriptionRules::new().filter(filter(text));
+        client.update_rules("orders", &name, rules).await.map(drop)
+    };
+    let quoted = r#"team=="Sales, EMEA""#;
+    let selection = Selection::all().filter(filter(quoted));
+    let job = BulkEdit::new("orders", Some(&name), EditAction::Cancel, selection);
+    assert_eq!(level(&client).await, 1);
+    for error in [
+        set(&client, quoted).await.unwrap_err(),
+        client.start_job(&job).await.unwrap_err(),
+        client.count_matches(&job, |_| ()).await.unwrap_err(),
+    ] {
+        assert_eq!(error.code(), Some(ErrorCode::InvalidPolicy));
+        assert!(error.to_string().contains("cluster upgrade"), "{error}");
+    }
+    set(&client, "user=auth0|123").await.unwrap();
+
+    eventually("the level is raised", async || {
+        client.upgrade_cluster().await.map_err(text)
+    })
+    .await;
+    set(&client, quoted).await.unwrap();
+    client.start_job(&job).await.unwrap();
     cluster.shutdown().await;
 }

@@ -7,6 +7,7 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use millpond_protocol::filter::Filter;
 use millpond_protocol::policy::PolicyError;
 use millpond_protocol::{ErrorCode, WireError};
 use serde_json::{Value, json};
@@ -51,6 +52,15 @@ pub(super) fn existing(view: Value, requested: &Value) -> Handled {
         details.join("; ")
     );
     Err(WireError::new(ErrorCode::AlreadyExists, text).into())
+}
+
+/// Adds the field `warnings` to a response if the filter has any.
+pub(super) fn with_warnings(mut body: Value, filter: Option<&Filter>) -> Value {
+    let warnings = filter.map(Filter::warnings).unwrap_or_default();
+    if !warnings.is_empty() {
+        body["warnings"] = json!(warnings);
+    }
+    body
 }
 
 /// Returns the error for a setting that is out of range.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::fields::Fields;
 use super::offload;
 use super::request::ApiRequest;
-use super::response::{Handled, bounded, ok};
+use super::response::{Handled, bounded, ok, with_warnings};
 use crate::http::refusal::Refusal;
 use crate::views::{self, timestamp};
 
@@ -115,15 +115,16 @@ async fn start_job(mut request: ApiRequest, actions: &[EditAction]) -> Handled {
     job.limit = fields.number("limit", 1..=u64::MAX)?;
     job.rate_per_s = fields.count("rate_per_s", 1, u32::MAX)?;
     fields.finish()?;
-    match (request.url.flag("preview")?, from(&mut request.url)?) {
-        (true, from) => ok(&views::match_count(
-            &request.call(CountMatches { job, from }).await?.value,
-        )),
-        (false, Offset(0)) => ok(&views::job(&request.call(job).await?.value)),
-        (false, _) => Err(request
-            .url
-            .invalid("from", "only continues a preview; a job covers all offsets")),
-    }
+    let filter = job.selection.filter.clone();
+    let body = match (request.url.flag("preview")?, from(&mut request.url)?) {
+        (true, from) => views::match_count(&request.call(CountMatches { job, from }).await?.value),
+        (false, Offset(0)) => views::job(&request.call(job).await?.value),
+        (false, _) => {
+            let problem = "only continues a preview; a job covers all offsets";
+            return Err(request.url.invalid("from", problem));
+        }
+    };
+    ok(&with_warnings(body, Some(&filter)))
 }
 
 /// Reads the action, which must be among `actions`, and its due time.

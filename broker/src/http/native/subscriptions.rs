@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 
 use super::fields::{Fields, whole_number};
 use super::request::ApiRequest;
-use super::response::{Handled, created, existing, mismatched, ok, out_of_range, page};
+use super::response::{
+    Handled, created, existing, mismatched, ok, out_of_range, page, with_warnings,
+};
 use super::steering::page_limit;
 use crate::http::refusal::Refusal;
 use crate::views::{self, timestamp};
@@ -42,7 +44,7 @@ pub(super) async fn create(mut request: ApiRequest) -> Handled {
     let config = defaults.patched(&patch).with_room_for_attempts();
     let requested = json!({"config": config, "rules": SubscriptionRules::new().updated(&rules)});
     check_position(&request, start).await?;
-    let (topic, name) = request.names();
+    let ((topic, name), filter) = (request.names(), rules.filter.clone());
     let create = Configure {
         request: Some(Request::SubscriptionCreate {
             topic,
@@ -62,21 +64,21 @@ pub(super) async fn create(mut request: ApiRequest) -> Handled {
     let Some(Response::Subscription(view)) = &executed.response else {
         return Err(mismatched());
     };
-    created(
-        views::with_rules(views::subscription(view), &requested["rules"]),
-        true,
-    )
+    let details = views::with_rules(views::subscription(view), &requested["rules"]);
+    created(with_warnings(details, filter.as_ref()), true)
 }
 
 pub(super) async fn update(mut request: ApiRequest) -> Handled {
     let (patch, subscription_rules) = settings(request.object()?)?;
+    let filter = subscription_rules.filter.clone();
     let rules = Configure {
         subscription_rules,
         ..Configure::default()
     };
     let (topic, name) = request.names();
     let update = Request::SubscriptionUpdate { topic, name, patch };
-    ok(&request.update(update, rules).await?)
+    let counts = request.update(update, rules).await?;
+    ok(&with_warnings(counts, filter.as_ref()))
 }
 
 pub(super) async fn delete(mut request: ApiRequest) -> Handled {
@@ -198,7 +200,8 @@ async fn describe(request: &ApiRequest) -> Result<Value, Refusal> {
         details["lanes"] = views::lanes(lanes);
     }
     details["ledger"] = described.ledger.as_ref().map(views::ledger).into();
-    Ok(details)
+    let filter = described.subscription_rules.filter.as_ref();
+    Ok(with_warnings(details, filter))
 }
 
 /// Reads the settings that can be changed later, and checks their ranges.

@@ -5,7 +5,7 @@ import { rateText } from "../actions/subscription-settings.js";
 import { get, subscriptionPath } from "../lib/api.js";
 import { command } from "../lib/command.js";
 import { h } from "../lib/dom.js";
-import { count, exactDuration, plural } from "../lib/format.js";
+import { count, exactDuration, plural, sentence } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
 import { record } from "../lib/series.js";
 import { allows, offers } from "../lib/session.js";
@@ -23,8 +23,8 @@ const UNMATCHED_MIN = 20;
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function subscriptionPage(visit, topic, name) {
-  /** @type {[Activity, {rules: Rules}]} */
-  const [sub, { rules }] = await Promise.all([
+  /** @type {[Activity, {rules: Rules, warnings?: string[]}]} */
+  const [sub, { rules, warnings = [] }] = await Promise.all([
     loadActivity(visit, topic, name),
     get(subscriptionPath({ topic, name }), {}, visit.signal),
   ]);
@@ -38,6 +38,7 @@ export async function subscriptionPage(visit, topic, name) {
     subscriptionHeader(sub, ""),
     rules.description && h("p.muted", {}, rules.description),
     stalls(sub).map((problem) => stall(sub, problem)),
+    warnings.map((text) => notice("warn", sentence(text))),
     unmatched(sub),
     counts(sub),
     activityCharts(samples),

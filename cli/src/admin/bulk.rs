@@ -44,15 +44,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let action = job.edit.action;
     if extent == Extent::DryRun {
-        let count = count(client, job, format).await?;
-        return match format {
-            Format::Json => output::json(&views::match_count(&count)),
-            Format::Human => output::line(format!(
-                "would {}{}",
-                describe(action, count.matched).0,
-                skipped(action, count.skipped)
-            )),
-        };
+        return print_count(&count(client, job, format).await?, action, format);
     }
     let loses = matches!(
         action,
@@ -73,7 +65,7 @@ pub async fn run(
         .await?;
     }
     if extent == Extent::Start {
-        warn_if_topic_is_full(client, job, format).await;
+        warn_of_skipping(client, job, format).await;
     }
     let status = client.start_job(job).await?;
     match extent {
@@ -82,27 +74,59 @@ pub async fn run(
     }
 }
 
-/// Warns of the dead letters for which a redrive will find no room. It is for a command that does not wait for the result.
-pub async fn warn_if_topic_is_full(client: &Client, job: &BulkEdit, format: Format) {
-    if !matches!(
-        job.edit.action,
-        EditAction::Redrive | EditAction::RedriveToTopic
-    ) {
-        return;
+/// Prints the result of a dry run.
+pub fn print_count(count: &MatchCount, action: EditAction, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json => output::json(&views::match_count(count)),
+        Format::Human => output::line(format!(
+            "would {}{}",
+            describe(action, count.matched).0,
+            skipped(action, count.skipped)
+        )),
     }
-    // The redrive itself reports any error.
+}
+
+/// Warns of the dead letters that a redrive will skip. It is for a command that does not wait for the result.
+pub async fn warn_of_skipping(client: &Client, job: &BulkEdit, format: Format) {
+    let (EditAction::Redrive | EditAction::RedriveToTopic, Some(name)) =
+        (job.edit.action, &job.subscription)
+    else {
+        return;
+    };
+    // The redrive itself reports any error. Counting takes time, so it is left out unless a setting can make the job skip.
     let topic = client.topic(&job.topic).await;
-    if topic.is_ok_and(|view| view.config.max_messages.or(view.config.max_bytes).is_some())
+    let is_limited =
+        topic.is_ok_and(|view| view.config.max_messages.or(view.config.max_bytes).is_some());
+    let keeps_handled = match client.subscription(&job.topic, name).await {
+        Ok(view) => client
+            .topic(&view.dead_letter)
+            .await
+            .is_ok_and(|dead| dead.config.retention_ms > 0),
+        Err(_) => false,
+    };
+    if (is_limited || keeps_handled)
         && let Ok(count @ MatchCount { skipped: 1.., .. }) = count(client, job, format).await
     {
-        let text = format!(
-            "topic {} has room for only {}, so {} may stay dead; redrive them once consumers have caught up, or raise the limit",
-            job.topic,
-            counted(count.matched, "dead letter"),
-            count.skipped
-        );
+        let text = match keeps_handled {
+            true => format!(
+                "this will {}{}",
+                describe(job.edit.action, count.matched).0,
+                skipped(job.edit.action, count.skipped)
+            ),
+            false => no_room(&job.topic, &count),
+        };
         output::warn(format, text);
     }
+}
+
+/// Returns the warning that a redrive will skip dead letters because of the topic's limit.
+#[must_use]
+pub fn no_room(topic: &str, count: &MatchCount) -> String {
+    format!(
+        "topic {topic} has room for only {}, so {} may stay dead; redrive them once consumers have caught up, or raise the limit",
+        counted(count.matched, "dead letter"),
+        count.skipped
+    )
 }
 
 /// Follows a job until it ends, and prints its result. Fails if it did not change every match.
@@ -211,7 +235,10 @@ fn skipped(action: EditAction, count: u64) -> String {
     match (count, action.is_for_dead_letters()) {
         (0, _) => String::new(),
         (_, true) => format!(
-            " (skipping {count} whose topic is at its limit, or whose subscription or topic was deleted)"
+            " (skipping {count} that a reader has handled, whose topic is at its limit, or whose subscription or topic was deleted)"
+        ),
+        (_, false) if action == EditAction::Reschedule => format!(
+            " (skipping {count} leased, just changed, or due to expire before the new time)"
         ),
         (_, false) => format!(" (skipping {count} leased or just changed)"),
     }

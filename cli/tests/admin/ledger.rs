@@ -69,6 +69,9 @@ fn a_redrive_reports_the_dead_letters_that_have_no_room() {
     let within_room = broker.json("dead-letters redrive orders work --dry-run --limit 1");
     assert_has(&within_room, &json!({"matched": 1, "skipped": 0}));
 
+    let named = "dead-letters redrive orders work --dry-run --offset 0 --offset 1 --offset 3";
+    assert_has(&broker.json(named), &json!({"matched": 2, "skipped": 1}));
+
     let warning = broker.good(redrive).err;
     assert!(
         warning.contains("room for only 2 dead letters"),
@@ -163,6 +166,86 @@ fn a_message_cannot_be_rescheduled_past_its_expiry() {
     assert!(!explain().contains("expires"));
     broker.good("subscription update orders work --max-age 30m");
     assert!(explain().contains("but it expires before then"));
+}
+
+#[test]
+fn a_job_reports_the_messages_that_it_leaves_because_they_would_expire() {
+    let broker = with_backlog();
+    broker.good("send orders --ttl 20m f");
+    let reschedule = "message reschedule orders work --all --in 30m";
+    let preview = broker.json(&format!("{reschedule} --dry-run"));
+    assert_has(&preview, &json!({"matched": 5, "skipped": 1}));
+    let text = broker.ends_with(5, reschedule).out;
+    assert!(
+        text.contains("skipping 1") && text.contains("expire"),
+        "{text}"
+    );
+    assert_eq!(broker.good("receive orders work --count 1").out, "f\n");
+}
+
+#[test]
+fn a_delay_is_not_moved_past_the_expiry_in_one_subscription_or_in_a_topic_without_any() {
+    let broker = with_backlog();
+    broker.good("subscription create orders quick --max-age 20m");
+    broker.good("topic create idle --ttl 20m");
+    for (topic, offset) in [("orders", 5), ("idle", 0)] {
+        broker.good(&format!("send {topic} --delay 10m x"));
+        let reschedule = format!("message reschedule {topic} --in 30m");
+        let error = broker
+            .ends_with(1, &format!("{reschedule} --offset {offset}"))
+            .err;
+        assert!(error.contains("would expire before"), "{error}");
+        broker.ends_with(5, &format!("{reschedule} --all"));
+    }
+}
+
+#[test]
+fn a_redrive_reports_the_handled_dead_letters_that_a_retention_keeps() {
+    let broker = with_backlog();
+    broker.good("topic update orders.work.dead --retention 1d");
+    broker.good("subscription create orders.work.dead reader");
+    broker.good("message dead-letter orders work --offset 0,1,2,3");
+    broker.good("message cancel orders.work.dead reader --offset 0");
+    let redrive = |rest| format!("dead-letters redrive orders work {rest}");
+    for (rest, matched, skipped) in [
+        ("--all --dry-run", 3, 1),
+        ("--offset 0 --offset 1 --dry-run", 1, 1),
+        ("--offset 1 --offset 2 --limit 1 --dry-run", 1, 0),
+        ("--offset 1 --reason expired --dry-run", 0, 0),
+    ] {
+        assert_has(
+            &broker.json(&redrive(rest)),
+            &json!({"matched": matched, "skipped": skipped}),
+        );
+    }
+    let purge = broker.good("dead-letters purge orders work --offset 0 --offset 9 --dry-run");
+    assert_eq!(purge.out, "would purge 1 dead letter\n");
+    assert_eq!(broker.json(SHOW)["dead"], 4);
+
+    broker.ends_with(1, &redrive("--offset 0"));
+    broker.ends_with(5, &redrive("--offset 0 --offset 1"));
+    broker.wait_for(SHOW, |shown| shown["dead"] == 3);
+    let error = broker.ends_with(5, &redrive("--all --wait")).err;
+    assert!(error.contains("1 of 3 dead letters were not"), "{error}");
+    let warning = broker.good(&redrive("--all")).err;
+    assert!(warning.contains("skipping 1"), "{warning}");
+}
+
+#[test]
+fn explain_gives_the_command_that_frees_a_blocked_key() {
+    let broker = Broker::fresh();
+    broker.good("topic create orders");
+    broker.good("subscription create orders work --order key --on-key-dead block");
+    broker.good("send orders --key b other");
+    broker.good("send orders --key a first second");
+    broker.wait_for(SHOW, |shown| shown["lanes"]["unsorted"] == 0);
+    broker.good("message dead-letter orders work --offset 1");
+    let command = "dead-letters redrive orders work --offset 0";
+    let explained = broker.good("message explain orders work 2").out;
+    assert!(explained.contains(command), "{explained}");
+    broker.good(&format!("{command} --wait"));
+    let received = broker.good("receive orders work --count 3").out;
+    assert!(received.ends_with("second\n"), "{received}");
 }
 
 #[test]

@@ -73,6 +73,56 @@ fn an_ambiguous_filter_is_refused_everywhere_and_its_quoted_form_matches_literal
 }
 
 #[test]
+fn a_filter_that_may_well_be_meant_works_with_a_warning_everywhere() {
+    let broker = with_backlog();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("topics.toml");
+    std::fs::write(&file, "[topics.orders.subscriptions.eu]\nfilter = 'r='\n").unwrap();
+    let apply = format!("apply --check --file {}", file.display());
+    for (line, cause) in [
+        (
+            "subscription create orders one --filter user=auth0|123",
+            "alternatives as NAME=A,B",
+        ),
+        (
+            "subscription update orders work --filter key=a",
+            "key is @key",
+        ),
+        ("message list orders work --filter r^=a,b", "one prefix"),
+        ("message cancel orders work --all --filter r=", "is empty"),
+        (
+            "dead-letters list orders work --filter r=/eu/",
+            "no regular expressions",
+        ),
+        ("dead-letters purge orders work --filter r=", "is empty"),
+        (&apply, "topics.toml:2: the condition"),
+    ] {
+        let warnings = broker.good(line).err;
+        assert_eq!(warnings.matches(cause).count(), 1, "{line}: {warnings}");
+    }
+    broker.good("send orders --header user=auth0|123 f");
+    assert_eq!(broker.good("receive orders one --count 1").out, "f\n");
+    assert!(
+        broker
+            .good("status")
+            .out
+            .contains("orders/work is doubtful")
+    );
+    let quoted = run_with(
+        &broker,
+        "subscription update orders work",
+        &["--filter", r#"@"key"=a"#],
+    );
+    assert_eq!((quoted.code, &*quoted.err), (0, ""));
+    assert!(
+        !broker
+            .good("status")
+            .out
+            .contains("orders/work is doubtful")
+    );
+}
+
+#[test]
 fn a_misleading_schedule_gets_the_same_warning_from_flags_files_and_the_status() {
     let broker = with_backlog();
     let directory = tempfile::tempdir().unwrap();

@@ -54,6 +54,7 @@ pub async fn run(args: &ApplyArgs, global: &GlobalArgs) -> Result<(), Failure> {
     // Until the handlers are installed, a signal ends a wait for standard input.
     let file = TopicFile::load(&args.file)?;
     warn_of_schedules(&file, global.output);
+    warn_of_filters(&file, global.output);
     if args.check {
         return report_valid(&file, global.output);
     }
@@ -177,6 +178,17 @@ fn warn_of_schedules(file: &TopicFile, format: Format) {
         let settings = &schedule.settings;
         for text in cron::warnings(settings.cron.as_deref(), settings.time_zone.as_deref()) {
             output::warn(format, format!("{}:{}: {text}", file.name, schedule.line));
+        }
+    }
+}
+
+/// Warns of the conditions of filters that may not mean what they appear to say.
+fn warn_of_filters(file: &TopicFile, format: Format) {
+    let topics = file.topics.values();
+    for declared in topics.flat_map(|topic| topic.subscriptions.values()) {
+        let (filter, line) = (&declared.settings.rules.filter, declared.line_of("filter"));
+        for text in filter.iter().flat_map(millpond_client::Filter::warnings) {
+            output::warn(format, format!("{}:{line}: {text}", file.name));
         }
     }
 }

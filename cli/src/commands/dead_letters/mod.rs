@@ -1,6 +1,7 @@
 //! `millpond dead-letters`: inspects, exports, redrives and purges the dead letters of a subscription.
 
 mod jobs;
+mod named;
 mod resend;
 mod search;
 
@@ -9,7 +10,9 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use millpond_broker::views;
-use millpond_client::{BulkEdit, Client, DeadLetterDetails, EditAction, Error, Request, Selection};
+use millpond_client::{
+    BulkEdit, Client, DeadLetterDetails, EditAction, EditResult, Error, Request, Selection,
+};
 use millpond_protocol::control::{
     DeadFilter, DeadLetterView, DeadReason, HistoryView, RedriveTarget, RedriveView,
 };
@@ -94,7 +97,7 @@ pub struct FilterArgs {
     #[arg(short, long, conflicts_with_all = ["offset", "reason", "limit"])]
     all: bool,
     /// Select the dead letter at this offset. Can be repeated up to 1,000 times.
-    #[arg(long, value_name = "N", conflicts_with_all = CONDITIONS, conflicts_with = "dry_run")]
+    #[arg(long, value_name = "N", conflicts_with_all = CONDITIONS)]
     offset: Vec<u64>,
     /// Select dead letters with this reason: max_attempts, rejected, max_deliveries, max_age, expired, undecodable or
     /// damaged.
@@ -117,9 +120,10 @@ impl FilterArgs {
         topic: &str,
         subscription: &str,
         action: EditAction,
+        format: Format,
     ) -> Result<(BulkEdit, bool), Failure> {
-        let mut selection = self.conditions.clone().selection()?;
-        let is_needed = self.dry_run || selection != Selection::all();
+        let mut selection = self.conditions.clone().selection(format)?;
+        let is_needed = self.offset.is_empty() && (self.dry_run || selection != Selection::all());
         selection.reason = self.reason;
         let mut job = BulkEdit::new(topic, Some(subscription), action, selection);
         job.limit = self.limit;
@@ -197,7 +201,7 @@ pub async fn run(
             } else {
                 EditAction::Redrive
             };
-            let (mut job, is_needed) = selection.job(&topic, &subscription, action)?;
+            let (mut job, is_needed) = selection.job(&topic, &subscription, action, format)?;
             if is_needed {
                 job.rate_per_s = rate;
                 let extent = Extent::of(selection.dry_run, wait);
@@ -208,30 +212,45 @@ pub async fn run(
             for offset in &named {
                 find(client, &topic, &subscription, Offset(*offset)).await?;
             }
+            if selection.dry_run {
+                return dry_run(client, &job, &selection.offset, format).await;
+            }
             let target = if to_topic {
                 RedriveTarget::Topic
             } else {
                 RedriveTarget::Subscription
             };
-            if !wait {
-                if !named.is_empty() {
-                    job.limit = Some(job.limit.unwrap_or(u64::MAX).min(named.len() as u64));
+            let mut unhandled = u64::MAX;
+            if !wait && named.is_empty() {
+                bulk::warn_of_skipping(client, &job, format).await;
+            } else if !wait
+                // An older broker has no such preview, and the redrive itself reports any other error.
+                && let Ok(mut results) = named::preview(client, &job, &selection.offset).await
+            {
+                results.retain(|result| *result != EditResult::Handled);
+                unhandled = results.len() as u64;
+                let count = named::count(&results, job.limit);
+                if count.skipped > 0 && results.contains(&EditResult::NoRoom) {
+                    output::warn(format, bulk::no_room(&topic, &count));
                 }
-                bulk::warn_if_topic_is_full(client, &job, format).await;
             }
             let mut job = client
                 .redrive(&topic, &subscription, selection.filter(), rate, target)
                 .await?;
-            if job.total == 0 && !named.is_empty() {
+            if job.finished && job.done == 0 && !named.is_empty() {
                 return Err(Failure::NothingToRedrive);
             }
             if wait {
                 job = wait_until_finished(client, job).await?;
             }
             print_redrive(&job, format)?;
-            // While the job is running, assume that it will redrive everything that it counted.
-            let done = if job.finished { job.done } else { job.total };
-            // The job's total omits named offsets that cannot be redriven, but the user asked for those too.
+            // Without waiting, assume that the job redrives everything that it counted, apart from named ones that are handled.
+            let done = if wait {
+                job.done
+            } else {
+                job.total.min(unhandled)
+            };
+            // The job's total omits named offsets that have another reason, but the user asked for those too.
             let total = match selection.limit {
                 None => job.total.max(named.len() as u64),
                 Some(_) => job.total,
@@ -255,7 +274,11 @@ pub async fn run(
             selection,
             confirm,
         } => {
-            let (job, is_needed) = selection.job(&topic, &subscription, EditAction::Purge)?;
+            let (job, is_needed) =
+                selection.job(&topic, &subscription, EditAction::Purge, format)?;
+            if selection.dry_run && !is_needed {
+                return dry_run(client, &job, &selection.offset, format).await;
+            }
             if is_needed
                 || (selection.offset.is_empty() && has_many(client, &topic, &subscription).await)
             {
@@ -283,6 +306,17 @@ pub async fn run(
                 .print(format, json!({}))
         }
     }
+}
+
+/// Prints how many of the dead letters at these offsets a redrive or a purge would change.
+async fn dry_run(
+    client: &Client,
+    job: &BulkEdit,
+    offsets: &[u64],
+    format: Format,
+) -> Result<(), Failure> {
+    let results = named::preview(client, job, offsets).await?;
+    bulk::print_count(&named::count(&results, job.limit), job.edit.action, format)
 }
 
 /// Returns whether a purge may take so long that it should show its progress.

@@ -41,26 +41,28 @@ pub struct ListArgs {
 }
 
 impl SearchArgs {
-    fn selection(&self) -> Result<Selection, Failure> {
-        let mut selection = self.conditions.clone().selection()?;
+    fn selection(&self, format: Format) -> Result<Selection, Failure> {
+        let mut selection = self.conditions.clone().selection(format)?;
         selection.reason = self.reason;
         Ok(selection)
     }
 }
 
 pub async fn list(client: &Client, args: &ListArgs, format: Format) -> Result<(), Failure> {
+    let selection = args.search_args.selection(format)?;
     let mut pages = Pages::new(format, &COLUMNS);
     let print = |page: &[_]| {
         pages.print(page, views::dead_letter_details, |details| {
             row(&details.letter)
         })
     };
-    for_each_page(client, args, print).await?;
-    pages.finish(no_matches(&args.search_args.selection()?))
+    for_each_page(client, args, &selection, print).await?;
+    pages.finish(no_matches(&selection))
 }
 
 /// Prints one JSON object per line, in either format.
 pub async fn export(client: &Client, args: &ListArgs, format: Format) -> Result<(), Failure> {
+    let selection = args.search_args.selection(format)?;
     // On a terminal, the spinner would be mixed with the output.
     let progress = (!io::stdout().is_terminal()).then(|| progress::spinner(format, "exporting"));
     let mut count = 0;
@@ -74,11 +76,14 @@ pub async fn export(client: &Client, args: &ListArgs, format: Format) -> Result<
         }
         output::bytes(lines.collect::<String>().as_bytes())
     };
-    for_each_page(client, args, print).await
+    for_each_page(client, args, &selection, print).await
 }
 
 pub async fn groups(client: &Client, args: &SearchArgs, format: Format) -> Result<(), Failure> {
-    let (selection, progress) = (args.selection()?, progress::spinner(format, "counting"));
+    let (selection, progress) = (
+        args.selection(format)?,
+        progress::spinner(format, "counting"),
+    );
     let show = move |count| progress.set_message(format!("counting: {count} so far"));
     let groups = client
         .group_dead_letters(&args.topic, &args.subscription, &selection, show)
@@ -118,17 +123,18 @@ pub async fn find(
 async fn for_each_page(
     client: &Client,
     args: &ListArgs,
+    selection: &Selection,
     mut print: impl FnMut(&[DeadLetterDetails]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let search = &args.search_args;
-    let (selection, names) = (search.selection()?, (&*search.topic, &*search.subscription));
+    let names = (&*search.topic, &*search.subscription);
     let (mut next, mut left) = (Some(Offset(args.from)), args.limit.unwrap_or(u64::MAX));
     while let Some(from) = next.filter(|_| left > 0) {
         let letters;
         (letters, next) = page(
             client,
             names,
-            &selection,
+            selection,
             from,
             left.min(PAGE_ROWS_MAX.into()) as u32,
         )

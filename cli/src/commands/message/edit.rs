@@ -48,7 +48,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let (topic, subscription) = (&args.matching.topic, args.matching.subscription.as_deref());
     if args.all {
-        let mut job = BulkEdit::new(topic, subscription, edit, args.matching.selection()?);
+        let mut job = BulkEdit::new(topic, subscription, edit, args.matching.selection(format)?);
         (job.limit, job.rate_per_s) = (args.limit, args.rate);
         return bulk::run(
             client,

@@ -83,8 +83,8 @@ enum State {
 }
 
 impl Matching {
-    fn selection(&self) -> Result<Selection, Failure> {
-        let mut selection = self.conditions.clone().selection()?;
+    fn selection(&self, format: Format) -> Result<Selection, Failure> {
+        let mut selection = self.conditions.clone().selection(format)?;
         selection.state = self.state.map(|state| match state {
             State::Delayed => PendingState::Delayed,
             State::Retrying => PendingState::Retrying,
@@ -140,7 +140,7 @@ async fn list(
     format: Format,
 ) -> Result<(), Failure> {
     let (topic, subscription) = (&matching.topic, matching.subscription.as_deref());
-    let (selection, mut next) = (matching.selection()?, Some(from));
+    let (selection, mut next) = (matching.selection(format)?, Some(from));
     let mut pages = Pages::new(format, &COLUMNS);
     while let Some(from) = next.filter(|_| left > 0) {
         let rows = left.min(PAGE_ROWS_MAX.into()) as u32;

@@ -11,7 +11,7 @@ use super::details_json;
 use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::policy_args::{ModeArg, PolicyArgs};
-use crate::admin::{conflicts, existence, position, rules};
+use crate::admin::{conditions, conflicts, existence, position, rules};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -56,6 +56,7 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
     policy.check(&config).map_err(Failure::Conflict)?;
     config.check()?;
     let rules = policy.rules()?;
+    conditions::warn_of(rules.filter.as_ref(), format);
     if let Some(conflict) = millpond_queue::rule_conflict(None, &rules) {
         return Err(Failure::Conflict(conflict.to_owned()));
     }
@@ -133,6 +134,7 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
         patch: patch.clone(),
     };
     let mut rules = policy.rules()?;
+    conditions::warn_of(rules.filter.as_ref(), format);
     let (sets_filter, ends_fair) = (rules.filter.is_some(), rules.fair == Some(false));
     if args.no_filter {
         rules.filter = Some(Filter::default());

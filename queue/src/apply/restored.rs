@@ -1,6 +1,7 @@
 //! Separates a restored queue from the clients of the original, which know of things that it has never seen.
 
 use crate::effect::{Effect, Outcome};
+use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::dirty;
 
@@ -11,6 +12,10 @@ impl Queue {
         // unrelated producer, and have its messages dropped as duplicates. No log opens a producer every microsecond, so
         // the timestamp is beyond all of them, including those of earlier restores.
         self.next_producer = self.next_producer.max(at.timestamp.0);
+        // A client that waits for one of the original's later jobs, or cancels it, must not find another.
+        if self.has_level(Level::Accounting) {
+            self.jobs.next = self.jobs.next.max(at.timestamp.0 / 1_000);
+        }
         self.dirty.mark(dirty::META);
         // Offsets are reused too, so a resumed session could settle a message that it has never seen.
         let sessions: Vec<_> = self.sessions.keys().copied().collect();

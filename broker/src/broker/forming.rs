@@ -40,6 +40,7 @@ pub(super) async fn form(
         secret,
         addresses: addresses.clone(),
         has_data,
+        dialled: Default::default(),
     };
     health.set_stage(Stage::Forming);
     let forming = newcomer.form(socket.try_clone().map_err(failed)?);

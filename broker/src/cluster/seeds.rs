@@ -2,18 +2,20 @@
 //!
 //! A broker that belongs to no cluster asks every seed in turn. A leader admits it, and another member names the
 //! leader. The first seed founds a cluster only if every other seed says that it is waiting too, with the same list. So
-//! a first seed that has lost its disk can never start a second cluster, even while the others are down.
+//! a first seed that has lost its disk starts no second cluster, even while the others are down. Members that are not
+//! seeds cannot be asked, but they keep dialling the lost member's address, and that prevents the founding too.
 //!
 //! The asking broker knows no authority yet, so it accepts any certificate. Instead, both ends prove that they know the
 //! secret, with a MAC of keying material from their own TLS session. A party in the middle has two different sessions,
 //! and so cannot pass a proof on.
 
 use std::io;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quinn::Connection;
 use ring::hmac;
 use tokio::task::JoinSet;
@@ -37,6 +39,10 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const VISIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a seed that is running may take to reply. An admission waits for a commit.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
+/// With fewer seeds than this, a cluster can outlive all of them. The first then listens for members before it founds one.
+const SAFE_SEED_COUNT: usize = 3;
+/// The longest time that a running member takes to dial an address again.
+const REDIAL_TIME: Duration = Duration::from_secs(6);
 /// The maximum number of questions that a waiting broker handles at once.
 const VISITS_MAX: usize = 32;
 /// The labels of the keying material for each end's proof.
@@ -113,6 +119,8 @@ pub struct Newcomer {
     pub addresses: Addresses,
     /// Whether it has a single broker's data, which joining would discard. It can then only found the cluster.
     pub has_data: bool,
+    /// The last member that has dialled this broker as one of its own cluster, and when.
+    pub dialled: Mutex<Option<(SocketAddr, Instant)>>,
 }
 
 impl Newcomer {
@@ -141,7 +149,7 @@ impl Newcomer {
     }
 
     async fn ask_until_formed(&self) -> Formed {
-        let mut reported_at: Option<Instant> = None;
+        let (began, mut reported_at) = (Instant::now(), None::<Instant>);
         loop {
             let mut obstacles = Vec::new();
             for seed in self
@@ -150,8 +158,12 @@ impl Newcomer {
                 .filter(|seed| **seed != self.addresses.peer)
             {
                 let reply = match self.ask(seed).await {
+                    // The seed is a member, whatever has become of the leader that it names.
                     Ok(SeedReply::Member(Some(leader))) if !self.has_data => {
-                        self.ask(&leader).await
+                        match self.ask(&leader).await {
+                            Ok(SeedReply::Waiting(_)) => Ok(SeedReply::Member(None)),
+                            reply => reply,
+                        }
                     }
                     reply => reply,
                 };
@@ -168,7 +180,16 @@ impl Newcomer {
                 };
                 obstacles.push(format!("{seed}: {obstacle}"));
             }
-            if obstacles.is_empty() && self.is_first_seed() {
+            if let Some((member, at)) = *self.dialled.lock()
+                && at.elapsed() < REDIAL_TIME
+            {
+                obstacles.push(format!(
+                    "{member}: its cluster has a member at this broker's address"
+                ));
+            }
+            let has_listened =
+                self.seeds.len() >= SAFE_SEED_COUNT || began.elapsed() >= REDIAL_TIME;
+            if obstacles.is_empty() && self.is_first_seed() && has_listened {
                 return Formed::Found;
             }
             if reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
@@ -220,7 +241,12 @@ impl Newcomer {
     }
 
     async fn visit(self: Arc<Self>, incoming: quinn::Incoming) -> io::Result<()> {
-        let connection = incoming.await?;
+        let (remote, mut connecting) = (incoming.remote_address(), incoming.accept()?);
+        let name = credentials::dialled_name(&mut connecting).await;
+        if name.is_some_and(|name| name.ends_with(&format!(".{}", credentials::ANY_MEMBER))) {
+            *self.dialled.lock() = Some((remote, Instant::now()));
+        }
+        let connection = connecting.await?;
         let (mut send, mut recv) = connection.accept_bi().await?;
         let reply = match transport::read_message(&mut recv, GUEST_MESSAGE_BYTES_MAX).await? {
             Request::Seed { proof, .. } => {
@@ -279,6 +305,7 @@ mod tests {
                 peer,
             },
             has_data: false,
+            dialled: Mutex::default(),
         }
     }
 
@@ -328,6 +355,56 @@ mod tests {
         let (reply, ()) = tokio::join!(asker.ask(&address), mock);
         let error = reply.err().unwrap();
         assert!(error.to_string().contains("does not match"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn the_first_seed_founds_no_cluster_while_a_member_names_it_as_the_leader() {
+        let ((own_socket, own), (socket, address)) = (bind(), bind());
+        let (mut first, member) = (newcomer("a", &own_socket), listen(socket));
+        let alias = address.replace("127.0.0.1", "localhost");
+        first.seeds = vec![own.clone(), address, alias];
+        let secret = first.secret.clone();
+        let respond_for_three_rounds = async {
+            for _ in 0..6 {
+                let connection = member.accept().await.unwrap().await.unwrap();
+                let (mut send, mut recv) = connection.accept_bi().await.unwrap();
+                let visit = transport::read_visit(&connection, &mut recv).await;
+                let Ok((Request::Seed { proof, .. }, _)) = visit else {
+                    panic!("the request is not for a seed");
+                };
+                let reply = async { SeedReply::Member(Some(own.clone())) };
+                let reply = secret.respond(&connection, &proof, reply).await.unwrap();
+                let _ = transport::write_message(&mut send, &reply, &[]).await;
+                connection.closed().await;
+            }
+        };
+        tokio::select! {
+            _ = first.form(own_socket) => panic!("the first seed has stopped waiting"),
+            () = respond_for_three_rounds => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_seed_founds_no_cluster_while_a_member_dials_its_address() {
+        let ((own_socket, own), (socket, address)) = (bind(), bind());
+        let [mut first, mut other] = [&own_socket, &socket].map(|socket| newcomer("a", socket));
+        let alias = address.replace("127.0.0.1", "localhost");
+        first.seeds = vec![own.clone(), address, alias];
+        other.seeds.clone_from(&first.seeds);
+        let first = Arc::new(first);
+        for (seed, socket) in [(first.clone(), own_socket), (Arc::new(other), socket)] {
+            let transport = listen(socket);
+            tokio::spawn(async move { seed.answer(&transport).await });
+        }
+        assert!(matches!(first.ask_until_formed().await, Formed::Found));
+
+        let member = listen(bind().0);
+        while first.dialled.lock().is_none() {
+            let dialled = member.connect(MemberId(2), &own, transport::Lane::Control);
+            assert!(dialled.await.is_err());
+        }
+        let formed = timeout(2 * ROUND_PAUSE, first.ask_until_formed()).await;
+        assert!(formed.is_err(), "it has founded a cluster");
     }
 
     #[test]

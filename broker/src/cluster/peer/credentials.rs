@@ -12,14 +12,16 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
+use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
 use serde::{Deserialize, Serialize};
@@ -50,7 +52,7 @@ pub struct Authority {
 pub type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 impl AuthorityPem {
-    /// Generates the authority of a new cluster. It is valid from 1975 to 4096, so a wrong clock cannot split it.
+    /// Generates the authority of a new cluster. It is valid from 1975 to 4096.
     pub fn generate() -> io::Result<Self> {
         let key = KeyPair::generate().map_err(io::Error::other)?;
         let certificate = authority_params()
@@ -102,10 +104,14 @@ impl Authority {
             ))
         };
         let pem = AuthorityPem::load(&directory)?.ok_or_else(unusable)?;
-        KeyPair::from_pem(&String::from_utf8_lossy(&pem.key)).map_err(|_| unusable())?;
-        let certificate =
-            CertificateDer::from_pem_slice(&pem.certificate).map_err(|_| unusable())?;
-        Ok(Self { pem, certificate })
+        Self::from_pem(pem).ok_or_else(unusable)
+    }
+
+    /// Returns `None` if the certificate or the key cannot be parsed.
+    pub fn from_pem(pem: AuthorityPem) -> Option<Self> {
+        KeyPair::from_pem(&String::from_utf8_lossy(&pem.key)).ok()?;
+        let certificate = CertificateDer::from_pem_slice(&pem.certificate).ok()?;
+        Some(Self { pem, certificate })
     }
 
     /// Generates an authority that is never saved, for a broker that belongs to no cluster yet.
@@ -157,6 +163,12 @@ pub fn server_name(id: MemberId) -> String {
     format!("m{id}.{ANY_MEMBER}")
 }
 
+/// Returns the name that the other end of a handshake has asked for. Nothing has authenticated that end yet.
+pub async fn dialled_name(connecting: &mut quinn::Connecting) -> Option<String> {
+    let data = connecting.handshake_data().await.ok()?;
+    data.downcast::<HandshakeData>().ok()?.server_name
+}
+
 /// Builds the TLS settings for accepting peers. A certificate is optional, because a joining broker has none yet.
 pub fn server_config(
     authority: &CertificateDer<'static>,
@@ -177,6 +189,7 @@ pub fn server_config(
     let mut config = config.map_err(io::Error::other)?;
     config.alpn_protocols = version::alpn_protocols();
     config.send_tls13_tickets = 0;
+    config.time_provider = Arc::new(FixedTime);
     QuicServerConfig::try_from(config).map_err(io::Error::other)
 }
 
@@ -195,6 +208,7 @@ pub fn client_config(
             .map_err(io::Error::other)?,
         None => builder.with_no_client_auth(),
     };
+    config.time_provider = Arc::new(FixedTime);
     config.alpn_protocols = version::alpn_protocols();
     QuicClientConfig::try_from(config).map_err(io::Error::other)
 }
@@ -211,6 +225,17 @@ pub fn unverified_client_config() -> io::Result<QuicClientConfig> {
         .with_no_client_auth();
     config.alpn_protocols = version::alpn_protocols();
     QuicClientConfig::try_from(config).map_err(io::Error::other)
+}
+
+/// A moment at which the members' certificates are valid. They never expire, and a machine that boots into 1970 must
+/// not be cut off.
+#[derive(Debug)]
+struct FixedTime;
+
+impl TimeProvider for FixedTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(Duration::from_secs(1 << 30)))
+    }
 }
 
 /// Accepts any certificate whose key has signed the handshake.

@@ -13,6 +13,7 @@ mod forming;
 mod founding;
 mod member;
 mod opening;
+mod recovering;
 mod restoring;
 mod verifying;
 
@@ -307,11 +308,13 @@ impl Broker {
         let api_runtime = api
             .start(context.clone(), api_tls.as_ref(), tasks)
             .map_err(|e| StartError::io("start threads for", &config.data, e))?;
+        let wall_offset_us = member.as_ref().map(Member::wall_offset_us);
         tasks.spawn(renew_certificate(
             config.clone(),
             endpoint.clone(),
             api_tls,
             health,
+            wall_offset_us,
         ));
         Ok(Self {
             listen,
@@ -553,15 +556,26 @@ fn as_usize(bytes: u64) -> usize {
 }
 
 /// Renews the certificate when necessary. Established connections keep the old one.
+///
+/// A cluster member goes by the members' median clock. A certificate signed by a wrong clock would lock clients out
+/// whenever this member leads.
 async fn renew_certificate(
     config: Config,
     endpoint: quinn::Endpoint,
     api: Option<TlsUpdates>,
     health: Health,
+    wall_offset_us: Option<watch::Receiver<i64>>,
 ) {
-    let wall_us = || crate::clock::Clock::wall_us(&SystemClock::new());
+    let offset_us = wall_offset_us.unwrap_or_else(|| watch::channel(0).1);
+    let mut changes = offset_us.clone();
+    let wall_us = || {
+        crate::clock::Clock::wall_us(&SystemClock::new()).saturating_add_signed(*offset_us.borrow())
+    };
     loop {
-        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
+        tokio::select! {
+            () = tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL) => {}
+            Ok(()) = changes.changed() => {}
+        }
         let renewed = transport::server_config(&config, wall_us()).and_then(|server| {
             endpoint.set_server_config(Some(server));
             if let Some(api) = &api {

@@ -18,6 +18,7 @@
 //! All of the shard's deadlines and timers use this clock.
 
 mod anchor;
+mod kept;
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,6 +31,7 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 
 pub use self::anchor::ANCHOR_BYTES;
 use self::anchor::Anchor;
+pub(crate) use self::kept::KeptTime;
 use crate::small_file::{Readers, read_if_exists, replace};
 
 #[doc(hidden)]
@@ -192,6 +194,8 @@ pub struct Timestamper<C> {
     anchor: Anchor,
     /// How far the wall clock was ahead when the anchor was set. The difference is corrected at up to [`SLEW_PPM`].
     ahead_us: i64,
+    /// The correction of the wall clock, which a cluster member learns from the others.
+    wall_offset_us: i64,
     last: Timestamp,
     /// The latest time returned so far. A later check against the wall clock must not go below it.
     read_us: AtomicU64,
@@ -227,6 +231,7 @@ impl<C: Clock> Timestamper<C> {
             clock,
             anchor,
             ahead_us: ahead_us(wall_us, stamp_us),
+            wall_offset_us: 0,
             last,
             read_us: AtomicU64::new(stamp_us),
         }
@@ -247,8 +252,7 @@ impl<C: Clock> Timestamper<C> {
         let (now_us, next_anchor) = self.read();
         if let Some(anchor) = next_anchor {
             self.anchor.log_jump(anchor.boottime_us, anchor.wall_us);
-            self.ahead_us = ahead_us(anchor.wall_us, anchor.stamp_us);
-            self.anchor = anchor;
+            self.set_anchor(anchor);
         }
         Timestamp(now_us).max(self.last)
     }
@@ -262,16 +266,19 @@ impl<C: Clock> Timestamper<C> {
     /// Continues from `now`, which may be earlier than the timestamps issued so far. A cluster member adopts its
     /// leader's time this way, and must not issue a timestamp before it has passed all committed ones.
     pub fn set(&mut self, now: Timestamp) {
-        let wall_us = self.clock.wall_us();
-        self.anchor = Anchor {
+        self.set_anchor(Anchor {
             stamp_us: now.0,
             boottime_us: self.clock.boottime_us(),
-            wall_us,
+            wall_us: self.clock.wall_us(),
             ..self.anchor
-        };
-        self.ahead_us = ahead_us(wall_us, now.0);
+        });
         self.last = now;
         *self.read_us.get_mut() = now.0;
+    }
+
+    /// Slews toward the wall clock plus `offset_us`, from the next anchor on.
+    pub(crate) fn correct_wall_clock(&mut self, offset_us: i64) {
+        self.wall_offset_us = offset_us;
     }
 
     /// Returns whether the time stands still unless it is advanced.
@@ -295,6 +302,11 @@ impl<C: Clock> Timestamper<C> {
     #[must_use]
     pub fn anchor(&self) -> [u8; ANCHOR_BYTES] {
         self.anchor.encode()
+    }
+
+    fn set_anchor(&mut self, anchor: Anchor) {
+        let target_us = anchor.wall_us.saturating_add_signed(self.wall_offset_us);
+        (self.anchor, self.ahead_us) = (anchor, ahead_us(target_us, anchor.stamp_us));
     }
 
     /// Returns the current time, and a new anchor if the current one is old enough to be checked against the wall
@@ -376,7 +388,10 @@ pub fn warning(now: Timestamp) -> Option<String> {
             "if the machine's clock is right, stop the broker, delete `clock` in its data directory, \
              and start it",
         ),
-        false => ("ahead of", "it runs slower until they agree"),
+        false => (
+            "ahead of",
+            "if the machine's clock is right, it runs slower until they agree",
+        ),
     };
     let minutes = behind_us.unsigned_abs() / MINUTE_US;
     let text = format!("the broker's clock is {minutes} min {side} the machine's; {advice}");
@@ -387,6 +402,8 @@ fn ahead_us(wall_us: u64, stamp_us: u64) -> i64 {
     i64::try_from(i128::from(wall_us) - i128::from(stamp_us)).unwrap_or(0)
 }
 
+/// The clocks of two cluster members agree if they differ by at most this much, in microseconds.
+pub(crate) const AGREEMENT_US: u64 = 5_000_000;
 const BOOT_ID_UNKNOWN: [u8; 16] = [0; 16];
 /// The maximum rate at which broker time converges on the wall clock, in parts per million. It is in the range of
 /// ordinary clock drift, so it goes unnoticed.
@@ -426,6 +443,17 @@ mod tests {
             Timestamp(WALL + 1),
             "reading the time issues no timestamp"
         );
+    }
+
+    #[test]
+    fn a_wall_clock_whose_error_is_known_does_not_change_the_pace() {
+        let (clock, mut timestamper) = fresh();
+        clock.set_wall_us(WALL + DAY);
+        timestamper.correct_wall_clock(-(DAY as i64));
+        for seconds in 1..=10 {
+            clock.advance_us(SECOND);
+            assert_eq!(timestamper.now(), Timestamp(WALL + seconds * SECOND));
+        }
     }
 
     #[test]

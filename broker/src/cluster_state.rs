@@ -71,6 +71,8 @@ pub struct MemberHealth {
     /// It is new or has been repaired, and has yet to catch up.
     pub is_rejoining: bool,
     pub is_corrupt: bool,
+    /// Set if, as the leader, it runs on a time that too few clocks support.
+    pub time_warning: Option<String>,
     pub voters: usize,
     pub term: u64,
     /// The number of leaders that this process has seen elected.

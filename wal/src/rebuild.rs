@@ -133,7 +133,7 @@ pub fn captured_segments(description: &[u8]) -> io::Result<BTreeMap<String, bool
     Ok(segments.collect())
 }
 
-/// Gives a cleanly closed log another store ID. An interruption leaves the log unusable.
+/// Gives a cleanly closed log another store ID. After an interruption, the log must not be opened until a call succeeds.
 pub fn set_store_id<S: Storage>(storage: &S, store: [u8; 16]) -> io::Result<()> {
     let mut state = read_state(storage).map_err(io::Error::other)?.state;
     // Recovery compares the store ID in a segment's header only while the segment is not sealed. `close` leaves one

@@ -7,7 +7,7 @@ use millpond_wal::storage::{DirStorage, Mapping};
 
 use super::{LOG_FOLDER, Store};
 use crate::clock::{ANCHOR_BYTES, save_anchor};
-use crate::cluster::setup;
+use crate::cluster::{setup, time};
 use crate::config::{ClusterConfig, Config};
 use crate::disk::space_of;
 use crate::service::sqs_keys::SqsKeys;
@@ -16,13 +16,13 @@ use crate::start_error::StartError;
 /// The file that marks a data directory whose restore has not finished.
 pub(super) const RESTORE_MARKER: &str = "restoring";
 
-/// Like [`lock_storage`], but refuses a directory that is only partly restored.
+/// Like [`lock_storage`], but refuses a directory that is only partly restored or recovered.
 pub(super) fn open_storage(
     config: &mut Config,
     cluster: &mut ClusterConfig,
 ) -> Result<Store, StartError> {
     let storage = lock_storage(config, cluster)?;
-    check_restore_finished(&config.data).map(|()| storage)
+    check_finished(&config.data).map(|()| storage)
 }
 
 /// Creates and locks the data directory, and fits the settings to the size of its disk.
@@ -44,17 +44,25 @@ pub(super) fn lock_storage(
     DirStorage::open(&path, mapping).map_err(|e| StartError::data_directory(&config.data, e))
 }
 
-/// Fails if a restore into the data directory has begun and not finished.
-fn check_restore_finished(data: &Path) -> Result<(), StartError> {
-    if !restore_marker(data).exists() {
+/// Fails if a restore or a recovery of the data directory has begun and not finished.
+pub(super) fn check_finished(data: &Path) -> Result<(), StartError> {
+    let text = if restore_marker(data).exists() {
+        "a restore into it has not finished; run `millpond backup restore` again, or delete the directory"
+    } else if recovery_marker(data).exists() {
+        "its recovery has not finished; run `millpond cluster recover` again"
+    } else {
         return Ok(());
-    }
-    let text = "a restore into it has not finished; run `millpond backup restore` again, or delete the directory";
+    };
     Err(StartError::io("use", data, io::Error::other(text)))
 }
 
 pub(super) fn restore_marker(data: &Path) -> PathBuf {
     data.join(RESTORE_MARKER)
+}
+
+/// Returns the file that marks a survivor's directory while its store ID is being changed.
+pub(super) fn recovery_marker(data: &Path) -> PathBuf {
+    data.join("recovering")
 }
 
 fn create_data_directory(path: &Path) -> Result<(), StartError> {
@@ -70,7 +78,7 @@ pub(super) fn save_first_anchor(
     data: &Path,
     anchor: &[u8; ANCHOR_BYTES],
 ) -> Result<(), StartError> {
-    match save_anchor(data, anchor) {
+    match time::forget_without_anchor(data).and_then(|()| save_anchor(data, anchor)) {
         Err(error) if millpond_wal::storage::is_full(error.kind()) => {
             tracing::warn!(%error, "the clock's anchor was not saved");
             Ok(())

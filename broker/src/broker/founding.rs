@@ -5,8 +5,8 @@ use std::path::Path;
 
 use millpond_wal::Log;
 
-use super::data_directory::open_storage;
-use super::{BrokerBuilder, Store, shard_options};
+use super::data_directory::{check_finished, lock_storage};
+use super::{BrokerBuilder, Store, recovering, shard_options};
 use crate::clock::{Clock, SystemClock, load_anchor};
 use crate::cluster::setup;
 use crate::config::{ClusterConfig, Config};
@@ -55,7 +55,8 @@ impl BrokerBuilder {
     }
 
     /// Founds a new cluster on the data directory of a member whose cluster has lost its majority for good. The other
-    /// members cannot rejoin with their data.
+    /// members cannot rejoin with their data. The log gets a new store ID, so old receipts are refused, consumers get
+    /// new sessions, and backups need a new prefix.
     ///
     /// Acknowledged writes that this member had not received are lost, and writes that were never acknowledged may
     /// take effect.
@@ -69,7 +70,12 @@ impl BrokerBuilder {
     fn found(self, origin: Origin) -> Result<Founded, StartError> {
         self.check()?;
         let (mut config, mut cluster, _) = self.into_parts();
-        let storage = open_storage(&mut config, &mut cluster)?;
+        let storage = lock_storage(&mut config, &mut cluster)?;
+        if origin == Origin::Survivor {
+            recovering::finish_changing_store_id(&config.data, &storage)
+                .map_err(|e| StartError::io("recover", &config.data, e))?;
+        }
+        check_finished(&config.data)?;
         found(&config, &cluster, storage, origin, None)
     }
 }
@@ -115,7 +121,8 @@ pub(super) fn found(
         }
         _ => {}
     }
-    let addresses = addresses(config, cluster, old.map(|old| old.addresses)).map_err(failed)?;
+    let saved = old.as_ref().map(|old| old.addresses.clone());
+    let addresses = addresses(config, cluster, saved).map_err(failed)?;
     // Every member that joins copies this log and refuses a corrupt one.
     let report = millpond_wal::verify(&storage).map_err(|e| StartError::shard(&data, e.into()))?;
     // A survivor may have the last copy, so lost bodies are accepted. Others can join once those are reclaimed.
@@ -127,6 +134,10 @@ pub(super) fn found(
         return Err(refused(
             "its log is corrupt; `millpond log verify` shows where",
         ));
+    }
+
+    if let Some(old) = &old {
+        recovering::leave_history(config, &storage, old)?;
     }
 
     // 2. Create the authority for clients now, so that they can be given it before the first start.

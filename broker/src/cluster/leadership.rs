@@ -3,7 +3,7 @@
 //! An epoch begins when a blank entry of this leader has been applied. Every earlier entry that will ever commit has
 //! then been applied too, so the shard's state is current and its timestamps can continue from the last one.
 //!
-//! An epoch ends on any doubt: a new term, a refused write, a silent majority or a handover. Raft may refuse one write
+//! An epoch ends on any doubt: a new term, a refused write, a silent majority, a corrected time or a handover. Raft may refuse one write
 //! and accept the next in the same term, which would leave the shard with a gap that it knows nothing about. A term
 //! can therefore have several epochs. One task does all of this in sequence, so no proposal of an ended epoch can
 //! reach Raft after the next epoch's blank entry.
@@ -28,6 +28,7 @@ use tokio::time::sleep;
 use super::node::{Node, STEPS_MAX, is_majority};
 use super::raft::Group;
 use super::silence::{OBSERVE_INTERVAL, Silence};
+use super::time;
 use crate::runner::replica::{LeaderEvent, ReplicaRequest};
 use crate::shard::member::MemberId;
 use crate::shard::replica::Proposal;
@@ -47,6 +48,7 @@ enum End {
     Replaced,
     WriteRefused,
     MajoritySilent,
+    TimeCorrected,
     HandOver(MemberId, &'static str),
 }
 
@@ -77,6 +79,7 @@ pub async fn run(node: Arc<Node>) {
         let end = tokio::select! {
             end = serve(&node, term) => end,
             end = watch_leadership(&node, term) => end,
+            () = time::wait_for_correction(&node) => End::TimeCorrected,
         };
         // Close the clients' connections first. That must not depend on the shard, whose disk may hang.
         let mut was_serving = false;
@@ -162,7 +165,8 @@ async fn serve(node: &Node, term: u64) -> End {
         _ => return End::WriteRefused,
     }
     let (sender, mut events) = mpsc::unbounded_channel();
-    node.context.send(ReplicaRequest::Lead(term, sender)).await;
+    let lead = ReplicaRequest::Lead(term, time::at_start_of_epoch(node).await, sender);
+    node.context.send(lead).await;
     let mut in_flight: InFlight<'_> = future::pending().boxed();
     loop {
         tokio::select! {

@@ -20,6 +20,11 @@
 //! | `reports` | exchanges health reports with the other members |
 //! | `progress` | remembers how far each member's log reaches, to recognize an old copy of one |
 //! | `install` | receives and installs the leader's copies of its log |
+//! | `lineage` | remembers the terms of committed entries, to recognize another history |
+//! | `guard` | refuses the votes of an old copy, and stops a member whose history differs from its leader's |
+//! | `survey` | exchanges progress, lineages and clocks between all members |
+//! | `time` | derives the cluster's time from the clocks of a majority |
+//! | `former` | stops the members of the cluster from before a recovery |
 //! | `repair` | replaces a corrupt log with a copy from another member |
 //! | `scrub` | looks for corruption in the background |
 //! | `upgrade` | raises the feature level after a rolling upgrade |
@@ -37,9 +42,12 @@
 mod addresses;
 mod admission;
 mod election;
+pub mod former;
+mod guard;
 mod install;
 mod invitation;
 mod leadership;
+mod lineage;
 mod membership;
 mod monitor;
 mod node;
@@ -54,6 +62,8 @@ pub mod seeds;
 mod server;
 pub mod setup;
 mod silence;
+mod survey;
+pub mod time;
 mod tunnel;
 mod upgrade;
 
@@ -110,11 +120,12 @@ impl Member {
         config: &ClusterConfig,
         parts: MemberParts,
     ) -> io::Result<Self> {
+        guard::check_startup(data)?;
         let authority = Authority::load(data)?;
         let transport = Transport::new(parts.socket, &authority, parts.recovered.state.id)?;
         transport.names.restore(addresses::load(data));
         let context = raft::Context::new(parts.recovered, parts.shard, parts.status, transport);
-        context.merge_progress(&progress::load(data));
+        progress::load(data, &context);
         let node = Node::start(
             data,
             config,
@@ -135,6 +146,9 @@ impl Member {
         tasks.spawn(monitor::reclaim_space(node.clone()));
         tasks.spawn(progress::save_regularly(node.clone()));
         tasks.spawn(install::run(node.clone()));
+        tasks.spawn(survey::run(node.clone()));
+        tasks.spawn(time::maintain(node.clone()));
+        tasks.spawn(former::stop_returning_members(node.clone()));
         tasks.spawn(scrub::run(node.clone()));
         tasks.spawn(repair::stop_when_allowed(node.clone()));
         Ok(Self { node, tasks })
@@ -147,6 +161,11 @@ impl Member {
 
     pub fn health(&self) -> watch::Receiver<MemberHealth> {
         self.node.health.subscribe()
+    }
+
+    /// Returns the amount by which the members' median wall clock is ahead of this machine's.
+    pub fn wall_offset_us(&self) -> watch::Receiver<i64> {
+        self.node.time.wall_offset_us.subscribe()
     }
 
     /// Returns the address of the peer socket.

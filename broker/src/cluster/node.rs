@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::election::Elections;
+use super::former::Former;
+use super::guard::Guard;
 use super::install::Offers;
 use super::invitation::Invitations;
 use super::peer::copy::{Rate, Receiver};
@@ -19,6 +21,8 @@ use super::peer::credentials::Authority;
 use super::raft::{Context, LogStore, Metrics, Network, Raft, StateMachine, Types};
 use super::reports::Reports;
 use super::seeds::ClusterSecret;
+use super::survey::Survey;
+use super::time::Time;
 use super::tunnel;
 use crate::cluster_state::{MemberHealth, Routing};
 use crate::config::ClusterConfig;
@@ -57,6 +61,10 @@ pub struct Node {
     /// The member to which leadership is to be handed over. The leadership task takes it.
     pub successor: watch::Sender<Option<MemberId>>,
     pub invitations: Mutex<Invitations>,
+    pub guard: Guard,
+    pub survey: Survey,
+    pub time: Time,
+    pub former: Former,
     /// Held while the membership is being changed. Raft allows one change at a time.
     pub changing_members: tokio::sync::Mutex<()>,
     /// When this member, as the leader, last allowed another to stop for a repair.
@@ -105,6 +113,10 @@ impl Node {
             reports: Reports::new(health),
             successor: watch::Sender::new(None),
             invitations: Mutex::default(),
+            guard: Guard::default(),
+            survey: Survey::default(),
+            time: Time::load(data),
+            former: Former::load(data),
             changing_members: tokio::sync::Mutex::default(),
             repair_permitted_at: Mutex::default(),
             offers: Offers::default(),
@@ -184,7 +196,7 @@ fn raft_config(election_timeout_ms: u64) -> io::Result<openraft::Config> {
         enable_leader_restore: Some(false),
         // The leader syncs at the same time as its followers.
         broadcast_submitted_on_append: Some(true),
-        // A follower with an old copy of its log stops itself (see `server`). The leader must not panic over it.
+        // A follower with an old copy of its log stops itself (see `guard`). The leader must not panic over it.
         allow_log_reversion: Some(true),
         // The shard takes the snapshots, and `monitor` decides how far to purge.
         snapshot_policy: SnapshotPolicy::Never,

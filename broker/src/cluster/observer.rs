@@ -77,6 +77,7 @@ impl Observer {
             is_serving,
             is_rejoining: is_forgetful || members.get_node(&context.id).is_none(),
             is_corrupt,
+            time_warning: node.time.warning(),
             voters: members.voter_ids().count(),
             term: metrics.current_term,
             elections: self.elections,

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millpond_wal::LogIndex;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest};
 use parking_lot::Mutex;
 use quinn::{Connection, Incoming, RecvStream, SendStream};
@@ -16,11 +15,12 @@ use tokio::time::timeout;
 
 use super::admission::{Slot, Slots};
 use super::node::{Node, VERSION};
+use super::peer::credentials;
 use super::peer::messages::{Append, AppendResult, Ballot, CopyOffer, Reply, Request};
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
 use super::peer::version::Greeting;
 use super::raft::convert;
-use super::{election, membership, repair, reports, seeds};
+use super::{election, guard, membership, repair, reports, seeds, survey};
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{EntryId, MemberError};
 use crate::shard::replica::Entry;
@@ -65,7 +65,14 @@ async fn serve_connection(
     guests: Arc<Mutex<Slots>>,
 ) {
     let remote = incoming.remote_address();
-    let connection = match timeout(HANDSHAKE_TIMEOUT, incoming).await {
+    let connecting = async {
+        let mut connecting = incoming.accept()?;
+        if let Some(name) = credentials::dialled_name(&mut connecting).await {
+            node.former.note_dialled(&name);
+        }
+        connecting.await
+    };
+    let connection = match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => return tracing::debug!(%remote, %error, "peer connection refused"),
         Err(_) => return,
@@ -148,6 +155,14 @@ async fn serve_member(
     if matches!(&request, Request::Append(append) if append.entries.is_empty()) {
         node.elections.set_round_trip(connection.rtt());
     }
+    let refusal = tokio::select! {
+        biased;
+        refusal = Box::pin(guard::check(node, connection, &request)) => refusal,
+        _ = send.stopped() => return Ok(()),
+    };
+    if let Some(refusal) = refusal {
+        return transport::write_message(&mut send, &refusal, &[]).await;
+    }
     let request = match request {
         Request::Tunnel => {
             node.tunnels.offer(connection, send, recv).await;
@@ -214,6 +229,7 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
         }
         Request::Report => reports::respond(node),
         Request::ProbeDisk => Ok(reports::probe_disk(node).await),
+        Request::Compare(standing) => Ok(survey::respond(node, &standing).await),
         Request::MayRepair(id) => Ok(repair::permit(node, id)),
         Request::Join { .. }
         | Request::Seed { .. }
@@ -227,23 +243,7 @@ async fn handle(node: &Node, request: Request, recv: &mut RecvStream) -> io::Res
 
 async fn append_entries(node: &Node, append: Append, recv: &mut RecvStream) -> io::Result<Reply> {
     let (context, received_at) = (&node.context, Instant::now());
-    // A leader never asks a member to remove what that member has confirmed to it, nor what is committed. So if the
-    // log is shorter than that, an old copy of the data directory was put back, and with it an old vote.
-    // Other requests may change these meanwhile, so the order matters: the log grows before a repair ends, and the
-    // vote is saved before the log is truncated.
     let is_being_repaired = context.forgotten.lock().is_some();
-    let found = context.last_entry().map_or(0, |id| id.index.0);
-    if !is_being_repaired
-        && found < append.confirmed
-        && context
-            .vote()
-            .is_none_or(|own| own.term <= append.vote.term)
-    {
-        let confirmed = append.confirmed;
-        let error = MemberError::Reverted { found, confirmed };
-        context.send(ReplicaRequest::Fail(error.clone())).await;
-        return Err(io::Error::other(error));
-    }
     let lengths: Vec<_> = append.entries.iter().map(|&(_, bytes)| bytes).collect();
     let on_progress = || context.hearing_from(append.vote);
     let payloads = transport::read_payloads(recv, &lengths, on_progress).await?;
@@ -311,31 +311,12 @@ async fn finish_repair_if_caught_up(node: &Node, append: &Append) {
 }
 
 async fn vote(node: &Node, ballot: Ballot) -> io::Result<Reply> {
-    if was_removed(node, &ballot) {
-        return Ok(Reply::Removed);
-    }
-    if ballot.last < *node.context.forgotten.lock() {
-        return Ok(Reply::Refused(
-            "this member's log was newer before it was repaired".to_owned(),
-        ));
-    }
+    // A member that is being repaired votes as if it still had its old log, so the candidate may count it as such.
+    let forgotten = *node.context.forgotten.lock();
     let response = election::respond(node, &ballot).await?;
     Ok(Reply::Voted {
         vote: convert::vote(response.vote),
         is_granted: response.vote_granted,
-        last: response.last_log_id.map(convert::entry_id),
+        last: response.last_log_id.map(convert::entry_id).max(forgotten),
     })
-}
-
-/// Returns whether a candidate is missing from a committed membership that is newer than its whole log. A member that
-/// was added after that membership has a longer log, because the entry that added it is in it.
-fn was_removed(node: &Node, ballot: &Ballot) -> bool {
-    let committed = node
-        .raft
-        .server_metrics()
-        .borrow_watched()
-        .committed_membership_config
-        .clone();
-    committed.get_node(&ballot.vote.candidate).is_none()
-        && committed.log_id().map(|id| id.index) > ballot.last.map(|id| id.index.0)
 }

@@ -8,11 +8,12 @@ use millpond_wal::storage::Storage;
 use millpond_wal::{Log, LogIndex, Options};
 use tokio::task::spawn_blocking;
 
-use super::Store;
+use super::former::Former;
 use super::invitation::JoinToken;
 use super::peer::credentials::{self, Authority, AuthorityPem, random};
 use super::peer::messages::{Admission, Reply, Request};
 use super::peer::transport;
+use super::{Store, guard};
 use crate::clock::Clock;
 use crate::shard::member::{self, Addresses, ClusterId, MemberId, MemberState};
 use crate::shard::{Shard, create_member_log};
@@ -29,14 +30,15 @@ pub fn found(
     // The key is saved before the authority from which it might be derived is replaced.
     sqs_key(data)?;
     AuthorityPem::generate()?.save_for_peers(data)?;
+    guard::reset(data)?;
     shard
         .found_cluster(state.clone())
         .map_err(io::Error::other)?;
     Ok(state)
 }
 
-/// Joins the cluster that issued `token`, unless the log already belongs to it. `addresses` is called only if it
-/// does not.
+/// Joins the cluster that issued `token`, unless the log belongs to it or was recovered from it. `addresses` is called
+/// only to join.
 pub async fn join(
     data: &Path,
     (storage, options): (Store, Options),
@@ -46,8 +48,8 @@ pub async fn join(
     let token = JoinToken::decode(token).ok_or_else(|| {
         io::Error::other("the token is incomplete or is not a join token; copy all that `millpond cluster invite` prints")
     })?;
-    let probe = (storage.clone(), options.clone());
-    if spawn_blocking(move || is_member_of(token.cluster, probe)).await?? {
+    let (probe, former) = ((storage.clone(), options.clone()), Former::load(data));
+    if spawn_blocking(move || has_joined(token.cluster, &former, probe)).await?? {
         return Ok(());
     }
     let addresses = addresses()?;
@@ -90,6 +92,7 @@ pub async fn save_admission(
     tracing::info!(cluster = %state.cluster, id = %state.id, "joined the cluster");
     let save = move || {
         admission.peer_authority.save_for_peers(&data)?;
+        guard::reset(&data)?;
         if let Some(authority) = admission.client_authority {
             authority.save_for_clients(&data)?;
         }
@@ -153,22 +156,29 @@ pub fn advertised(configured: Option<&str>, listen: SocketAddr, flag: &str) -> i
     }
 }
 
-/// Returns whether the log is that of a member of `cluster`, or false if it is empty. Any other log is an error.
-fn is_member_of(cluster: ClusterId, (storage, options): (Store, Options)) -> io::Result<bool> {
+/// Returns whether the log is that of a member of `cluster` or of a cluster that was recovered from it, or false if it
+/// is empty. Any other log is an error.
+fn has_joined(
+    cluster: ClusterId,
+    former: &Former,
+    (storage, options): (Store, Options),
+) -> io::Result<bool> {
     let log = Log::open(storage, options).map_err(io::Error::other)?.log;
     let Some(replica) = log.replica() else {
         return match log.durable() {
             LogIndex::NONE => Ok(false),
             _ => Err(io::Error::other(
-                "the directory holds a single broker's data, which joining would discard; use an empty directory, or \
-                 found a cluster on this one with `millpond cluster init`",
+                "the directory holds a single broker's data, which joining would discard; to keep it, start without \
+                 `--join` and MILLPOND_JOIN, after `millpond cluster init` if it is to found a cluster; to join, use \
+                 another directory",
             )),
         };
     };
     let state: MemberState = member::decode(&replica.data).map_err(io::Error::other)?;
-    if state.cluster != cluster {
+    if state.cluster != cluster && !former.contains(cluster) {
         return Err(io::Error::other(format!(
-            "the directory belongs to cluster {}, but the token is for cluster {cluster}; use an empty directory",
+            "the directory belongs to cluster {}, but the token is for cluster {cluster}; to stay in its cluster, start \
+             without `--join` and MILLPOND_JOIN; to join the other, use another directory",
             state.cluster
         )));
     }

@@ -163,6 +163,9 @@ fn of_leader(member: &MemberHealth, settings: &Settings) -> Vec<Finding> {
     if member.is_corrupt {
         found.push(Kind::MemberCorrupt.finding("the leader has corrupt data", REPAIR_REMEDY));
     }
+    if let Some(warning) = &member.time_warning {
+        found.push(Kind::ClocksDiffer.worded(warning));
+    }
     if member.voters < 3 {
         found.push(Kind::TooFewVoters.finding(
             "the cluster has fewer than three voters, so it cannot survive the loss of one",

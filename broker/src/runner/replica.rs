@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use super::thread::{EventLoop, StopReply};
-use crate::clock::{ANCHOR_BYTES, Clock};
+use crate::clock::{AGREEMENT_US, ANCHOR_BYTES, Clock};
 use crate::cluster_state::Serving;
 use crate::shard::Fatal;
 use crate::shard::member::{Corruption, EntryId, MemberError, Membership, Vote};
@@ -43,8 +43,9 @@ pub enum ReplicaRequest<S: Storage> {
     Reclaim(Vec<ReclaimRequest>),
     SetMajorityDiskLow(bool),
     RaiseLevel(u32),
-    /// Begins a leader epoch in this term. The channel closes when the epoch ends.
-    Lead(u64, mpsc::UnboundedSender<LeaderEvent>),
+    /// Begins a leader epoch in this term, at the time that the members' clocks indicate. The channel closes when the
+    /// epoch ends.
+    Lead(u64, Option<Timestamp>, mpsc::UnboundedSender<LeaderEvent>),
     LeadershipConfirmed,
     StepDown,
     /// Stops the broker so that it is repaired, if another member may have an intact copy.
@@ -105,6 +106,8 @@ pub struct ReplicaStatus {
     pub clock: Option<(Timestamp, Instant)>,
     /// The clock's anchor, if it should be saved because the leader's time was far from this member's own.
     pub unsaved_anchor: Option<[u8; ANCHOR_BYTES]>,
+    /// The amount by which the members' median wall clock is ahead of this machine's.
+    pub wall_offset_us: i64,
     /// When the shard thread last began a round. It begins one at least every second unless the disk hangs.
     pub last_round: Instant,
     /// How long the last durable write of an entry or a vote took.
@@ -147,6 +150,7 @@ impl<S: Storage> Default for ReplicaWork<S> {
             status: Arc::new(Mutex::new(ReplicaStatus {
                 clock: None,
                 unsaved_anchor: None,
+                wall_offset_us: 0,
                 last_round: Instant::now(),
                 write_time: Duration::ZERO,
                 is_disk_low: false,
@@ -227,8 +231,11 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             }
             ReplicaRequest::Reclaim(requests) => self.shard.reclaim_for_followers(requests),
             ReplicaRequest::SetMajorityDiskLow(is_low) => self.shard.set_majority_disk_low(is_low),
-            ReplicaRequest::Lead(term, events) => {
+            ReplicaRequest::Lead(term, time, events) => {
                 self.exchange_status();
+                if let Some(time) = time {
+                    self.begin_at(time);
+                }
                 self.shard.lead(term);
                 (self.replica.events, self.replica.is_serving) = (Some(events), false);
             }
@@ -332,9 +339,24 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         }
     }
 
+    /// Moves the clock to `time` for a new leader epoch, unless its own time is more exact.
+    fn begin_at(&mut self, time: Timestamp) {
+        let (mut status, own) = (self.replica.status.lock(), self.shard.now());
+        let is_wrong = match status.clock {
+            // A time that has run on from a leader's may be late, but is never early.
+            Some(_) => time.0.saturating_sub(own.0) > AGREEMENT_US,
+            None => time.0.abs_diff(own.0) > ANCHOR_STEP_US,
+        };
+        if is_wrong {
+            self.shard.follow_clock(time);
+            status.unsaved_anchor = Some(self.shard.anchor());
+        }
+    }
+
     /// Publishes the leader's time or adopts it, and shows that this thread is alive.
     fn exchange_status(&mut self) {
         let mut status = self.replica.status.lock();
+        self.shard.correct_wall_clock(status.wall_offset_us);
         if self.shard.is_leading() {
             status.clock = Some((self.shard.now(), Instant::now()));
         } else if let Some(now) = status.cluster_time() {

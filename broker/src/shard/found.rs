@@ -1,10 +1,12 @@
 //! Turns a shard into a cluster member, while no broker is running on it.
 
+use millpond_queue::Record;
 use millpond_wal::storage::Storage;
-use millpond_wal::{Log, LogError, LogIndex, Options, ReplayError};
+use millpond_wal::{Log, LogError, LogIndex, Options, Payload, ReplayError};
 
 use super::member::{self, EntryId, MemberState, Membership, Vote};
 use super::replica::{Entry, Replica};
+use super::respond::Origin;
 use super::{Fatal, OpenShardError, Outbox, Shard};
 use crate::clock::Clock;
 
@@ -17,13 +19,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ///
     /// The new identity is saved last, so an interrupted call can be repeated.
     pub fn found_cluster(&mut self, mut state: MemberState) -> Result<(), Fatal> {
-        let mut term = 0;
-        if let Some(old) = self.member_state() {
-            term = old.purged.map_or(0, |purged| purged.term);
-            // Once it has applied uncommitted entries, it must not return to its old cluster.
-            self.retire()?;
-            term = self.apply_remaining_entries()?.unwrap_or(term);
-        }
+        let term = self.leave_cluster()?;
         let index = self.log.durable();
         self.snapshot_now(index)?;
         let last = EntryId { term, index };
@@ -41,6 +37,44 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // Drop any record that maintenance has added meanwhile. A member logs nothing on its own.
         self.step_down();
         self.update_member_state(|_| ())
+    }
+
+    /// Logs on a survivor what [`Self::mark_restored`] logs on a restored copy. Both snapshots then cover every entry
+    /// of the old cluster, to which the shard can no longer return.
+    pub(crate) fn mark_recovered(&mut self) -> Result<(), Fatal> {
+        let term = self.leave_cluster()?;
+        self.snapshot_now(self.log.durable())?;
+        // Drop any record that maintenance has added meanwhile.
+        self.step_down();
+        let now = self.timestamper.now().max(self.queue.last_timestamp());
+        self.timestamper.set(now);
+        self.push(&Record::Restored, Origin::Own);
+        let group = std::mem::replace(&mut self.group, self.log.new_group());
+        self.step_down();
+        let index = self.log.durable().next();
+        let entry = Entry {
+            id: EntryId { term, index },
+            payload: Payload::from_group(group),
+        };
+        if !self.append_entry(&entry)? {
+            return Err(LogError::DiskFull.into());
+        }
+        self.apply_entry(&entry, &mut Outbox::default())?;
+        self.snapshot_now(index)?;
+        self.step_down();
+        // This records that the entry is committed.
+        self.update_member_state(|_| ())
+    }
+
+    /// Retires a member and applies its whole log. Returns the term of the last entry, which is 0 on a single broker.
+    fn leave_cluster(&mut self) -> Result<u64, Fatal> {
+        let Some(old) = self.member_state() else {
+            return Ok(0);
+        };
+        let purged_term = old.purged.map_or(0, |purged| purged.term);
+        // Once it has applied uncommitted entries, it must not return to its old cluster.
+        self.retire()?;
+        Ok(self.apply_remaining_entries()?.unwrap_or(purged_term))
     }
 
     /// Applies the entries after the last committed one. Returns the term of the last entry, unless it is purged.

@@ -145,9 +145,10 @@ pub enum MemberError {
     #[error("the cluster's data was written by a newer Millpond; run that version")]
     NewerFormat,
     #[error(
-        "this broker was removed from its cluster, or its data directory is an old copy; to add it again, run \
-         `millpond cluster remove` if the cluster still lists it, empty the directory, and start it with `--join` \
-         and a new invitation"
+        "this broker was removed from its cluster, its data directory is an old copy, or `millpond cluster recover` has \
+         replaced its cluster; if that command was interrupted on this directory, repeat it; otherwise, to add this \
+         broker again, run `millpond cluster remove` if the cluster still lists it, empty the directory, and start it \
+         with `--join` and a new invitation"
     )]
     Retired,
     #[error(

@@ -480,6 +480,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
     }
 
+    /// Sets the amount by which the members' median wall clock is ahead of this machine's.
+    pub(crate) fn correct_wall_clock(&mut self, offset_us: i64) {
+        self.timestamper.correct_wall_clock(offset_us);
+    }
+
     /// Returns the requests that a follower's scans for reclaimable space have produced. A leader logs its own.
     pub fn take_reclaim_requests(&mut self) -> Vec<ReclaimRequest> {
         match self.is_leading() {

@@ -81,6 +81,8 @@ pub(crate) fn set_store(storage: &impl Storage, name: &str, store: [u8; 16]) -> 
     let block = header.encode(&BufferPool::new(0));
     let second = header.table_offset + 2 * table_bytes(header.files, header.chunks);
     file.write_at(0, &block)?;
+    // One of the two must stay readable, so that an interrupted call can be repeated.
+    file.sync_data()?;
     file.write_at(second, &block)?;
     file.sync_data()
 }

@@ -16,6 +16,7 @@ use millpond_protocol::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::credentials::AuthorityPem;
+use crate::cluster::lineage::Lineage;
 use crate::shard::member::{Addresses, ClusterId, Corruption, EntryId, MemberId, Membership, Vote};
 use crate::shard::replica::ReclaimRequest;
 
@@ -63,6 +64,8 @@ pub enum Request {
     Report,
     /// Asks the receiver to measure its sync time for its next report.
     ProbeDisk,
+    /// From any member to any other. The reply is `Standing`.
+    Compare(Standing),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -87,6 +90,29 @@ pub struct Append {
 
 /// For each member, the last entry that is committed and that the member has confirmed in any term.
 pub type Progress = BTreeMap<MemberId, u64>;
+
+/// A member's knowledge of the cluster's history and time.
+#[derive(Serialize, Deserialize)]
+pub struct Standing {
+    pub id: MemberId,
+    pub term: u64,
+    pub is_leader: bool,
+    /// The last entry of its log.
+    pub last: Option<EntryId>,
+    pub lineage: Lineage,
+    pub progress: Progress,
+    pub clock: ClockReading,
+}
+
+/// A member's clocks at one moment.
+#[derive(Copy, Clone, Debug, Serialize, Deserialize)]
+pub struct ClockReading {
+    pub wall: Timestamp,
+    /// The cluster's time, if a leader has confirmed it to this member since its machine booted.
+    pub kept: Option<Timestamp>,
+    /// Whether the member is the leader, and serves at a confirmed time.
+    pub is_confirmed: bool,
+}
 
 /// A request for a vote.
 #[derive(Serialize, Deserialize)]
@@ -149,6 +175,7 @@ pub enum Reply {
     Voted {
         vote: Vote,
         is_granted: bool,
+        /// The last entry of the voter's log, or of its old log while it is being repaired.
         last: Option<EntryId>,
     },
     /// The copy was installed or was not needed. This is the receiver's vote.
@@ -169,6 +196,7 @@ pub enum Reply {
     Copying(CopyStep),
     /// A `cluster_state::Report` in JSON.
     Report(String),
+    Standing(Standing),
 }
 
 #[derive(Serialize, Deserialize)]

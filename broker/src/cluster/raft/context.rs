@@ -12,6 +12,7 @@ use tokio::sync::{Notify, oneshot};
 use super::tail::Tail;
 use crate::clock::Clock;
 use crate::cluster::Store;
+use crate::cluster::lineage::Lineage;
 use crate::cluster::peer::messages::{Append, Progress};
 use crate::cluster::peer::transport::Transport;
 use crate::copy_state::CopyState;
@@ -42,6 +43,7 @@ pub struct Context {
     /// See `MemberState::corruption`.
     pub corruption: Mutex<Option<Corruption>>,
     pub progress: Mutex<Progress>,
+    pub lineage: Mutex<Lineage>,
     pub reader: LogReader<Store>,
     /// Asks the scrub for a pass at once, because a peer has reported that a copy of this log was corrupt.
     pub scrub_now: Notify,
@@ -122,6 +124,7 @@ impl Context {
             corruption: Mutex::new(state.corruption),
             scrub_now: Notify::new(),
             progress: Mutex::default(),
+            lineage: Mutex::default(),
             recovered: (applied, state.memberships.pop()),
             shard,
             peers: Mutex::default(),
@@ -168,6 +171,10 @@ impl Context {
         self.tail.lock().last
     }
 
+    pub fn applied_at_startup(&self) -> Option<EntryId> {
+        self.recovered.0
+    }
+
     pub fn vote(&self) -> Option<Vote> {
         *self.vote.lock()
     }
@@ -202,6 +209,25 @@ impl Context {
             };
             *known = members.iter().map(higher).collect();
         }
+    }
+
+    /// Fails if a candidate's log, which ends at `last`, lacks an entry that is known to be committed. Only the vote of
+    /// a member that has forgotten the entry could elect it.
+    pub fn check_has_committed(&self, last: Option<EntryId>) -> io::Result<()> {
+        let committed = self.progress.lock().values().copied().max();
+        match committed.filter(|&index| index > last.map_or(0, |id| id.index.0)) {
+            Some(index) => Err(io::Error::other(format!(
+                "the candidate lacks entry {index}, which is committed"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether this member, as a candidate, may count the vote of `voter`, whose log ends at `last`.
+    pub fn may_count_vote(&self, voter: MemberId, last: Option<EntryId>) -> bool {
+        let confirmed = self.progress.lock().get(&voter).copied().unwrap_or(0);
+        last.map_or(0, |id| id.index.0) >= confirmed
+            && self.check_has_committed(self.last_entry()).is_ok()
     }
 
     /// Takes note that a part of an append has arrived. A large one may take longer than an election timeout.

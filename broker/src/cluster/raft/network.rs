@@ -88,7 +88,7 @@ impl Peer {
             } => Ok(VoteResponse::new(
                 convert::raft_vote(vote),
                 last.map(convert::log_id),
-                is_granted,
+                is_granted && self.context.may_count_vote(self.id, last),
             )),
             Reply::Removed => {
                 self.context

@@ -43,6 +43,10 @@ impl StateMachine {
         let mut batches = pin!(store.batches(first..last.index.0 + 1));
         while let Some(batch) = batches.try_next().await? {
             let end = batch.last().map(|entry| entry.id);
+            for entry in &batch {
+                let timestamp = entry.payload.records().next().map(|record| record.stamp);
+                self.context.lineage.lock().add(entry.id, timestamp);
+            }
             self.context
                 .ask(|done| ReplicaRequest::Apply(batch, done))
                 .await?;

@@ -72,7 +72,8 @@ pub async fn recover(args: RecoverArgs, global: &GlobalArgs) -> Result<(), Failu
     let path = config.data.join(LOG_FOLDER);
     std::fs::read_dir(&path).map_err(|error| Failure::Read { path, error })?;
     let founded = with_progress(builder, BrokerBuilder::recover_cluster, global.output).await?;
-    let then = "Never start the other members of the old cluster again. Replace them, each with an empty data\n\
+    let then = "Receipts from before the recovery are refused, and backups need a new prefix in `backup.to`.\n\
+                Never start the other members of the old cluster again. Replace them, each with an empty data\n\
                 directory and a token of its own:";
     args.member.report(&founded, &config, then, global.output)
 }

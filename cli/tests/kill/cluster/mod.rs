@@ -8,6 +8,7 @@ mod dev;
 mod drills;
 mod failover;
 mod harness;
+mod history;
 mod membership;
 mod setup;
 mod slow;

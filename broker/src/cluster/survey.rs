@@ -1,0 +1,120 @@
+//! Every member regularly exchanges its [`Standing`] with every other, with or without a leader.
+//!
+//! Raft's own messages flow only from a leader or a candidate. That is too late for `guard`, which must know of an old
+//! copy before an election, and for `time`, which needs the other members' clocks before a leader serves.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::node::Node;
+use super::peer::messages::{Reply, Request, Standing};
+use super::peer::transport::Lane;
+use super::{guard, time};
+use crate::shard::member::MemberId;
+
+/// The pause between two rounds, with a leader and without one. A change of term or membership ends it early.
+const PAUSE: Duration = Duration::from_secs(1);
+const LEADERLESS_PAUSE: Duration = Duration::from_millis(250);
+/// The time limit for one exchange. It only frees the member for the next round.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// For each member that was compared with this one: its term at that time, or `None` if it has another history.
+#[derive(Default)]
+pub struct Survey(watch::Sender<BTreeMap<MemberId, Option<u64>>>);
+
+impl Survey {
+    /// Returns whether `member` had another history when it was last compared.
+    pub fn has_conflict(&self, member: MemberId) -> bool {
+        self.0.borrow().get(&member) == Some(&None)
+    }
+
+    /// Waits until `member` has shown, in `term` or a later one, that it shares this member's history.
+    pub async fn agreement(&self, member: MemberId, term: u64) {
+        let has_agreed = |compared: &BTreeMap<MemberId, Option<u64>>| {
+            compared.get(&member).copied().flatten() >= Some(term)
+        };
+        // This fails only if the sender is dropped, and `self` holds it.
+        let _ = self.0.subscribe().wait_for(has_agreed).await;
+    }
+}
+
+/// Runs the rounds. A member that is slow to reply delays no other.
+pub async fn run(node: Arc<Node>) {
+    let mut changes = node.raft.server_metrics();
+    let (mut exchanges, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
+    loop {
+        for (&id, at) in node.metrics().membership_config.nodes() {
+            if id != node.context.id && asked.insert(id) {
+                exchanges.push(exchange(&node, id, at.peer.clone()));
+            }
+        }
+        let has_leader = node.routing.borrow().members.leader.is_some();
+        let next = Instant::now() + if has_leader { PAUSE } else { LEADERLESS_PAUSE };
+        loop {
+            tokio::select! {
+                Some(id) = exchanges.next() => drop(asked.remove(&id)),
+                Ok(()) = changes.changed() => break,
+                () = sleep_until(next) => break,
+            }
+        }
+    }
+}
+
+/// Takes in another member's standing, and returns this one's.
+pub async fn respond(node: &Node, other: &Standing) -> Reply {
+    take_in(node, other).await;
+    Reply::Standing(standing(node))
+}
+
+/// Exchanges standings with one member, and returns its ID.
+async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
+    let (request, sent_at) = (Request::Compare(standing(node)), Instant::now());
+    let transport = &node.context.transport;
+    let call = transport.call(id, &address, Lane::Control, &request, &[]);
+    match timeout(EXCHANGE_TIMEOUT, call).await {
+        Ok(Ok(Reply::Standing(other))) => {
+            node.time.note(id, Some(other.clock), sent_at.elapsed());
+            take_in(node, &other).await;
+        }
+        Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => {
+            node.time.note(id, None, Duration::ZERO);
+        }
+        _ => {}
+    }
+    id
+}
+
+async fn take_in(node: &Node, other: &Standing) {
+    let agreed = guard::compare(node, other).await.then_some(other.term);
+    let mut before = None;
+    node.survey
+        .0
+        .send_modify(|compared| before = compared.insert(other.id, agreed));
+    if agreed.is_none() && before != Some(None) {
+        tracing::error!(member = %other.id, "a member has committed entries that contradict this one's");
+    }
+}
+
+fn standing(node: &Node) -> Standing {
+    let (context, leading_term) = (&node.context, node.leading_term());
+    let term = leading_term.or_else(|| context.vote().map(|vote| vote.term));
+    let lineage = context.lineage.lock().clone();
+    let progress = context.progress.lock().clone();
+    Standing {
+        id: context.id,
+        term: term.unwrap_or(0),
+        is_leader: leading_term.is_some(),
+        last: context.last_entry(),
+        lineage,
+        progress,
+        clock: time::reading(node),
+    }
+}

@@ -1,0 +1,255 @@
+//! The cluster's time. One member's clock must not move it, because expiry cannot be undone.
+//!
+//! 1. Before a leader serves, it hears the clocks of a majority, and begins at the time that `choice` derives from them.
+//! 2. If too few clocks support that time, it is *provisional*. Once more clocks show that it is later, the leader
+//!    begins a new epoch at that time.
+//! 3. Otherwise it is *confirmed*, and never steps again. Every member then *keeps* it by elapsed time, in
+//!    `DATA/cluster/clock`, until its machine reboots. A provisional time is not kept, so it cannot vouch for itself.
+//! 4. It is slewed toward the median of the members' wall clocks, and not toward the leader's.
+
+mod choice;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use millpond_protocol::Timestamp;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use self::choice::{agree, choose, common_wall};
+use super::node::Node;
+use super::peer::credentials;
+use super::peer::messages::ClockReading;
+use crate::clock::{AGREEMENT_US, Clock, KeptTime, SystemClock, anchor_path};
+use crate::shard::member::MemberId;
+use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
+
+/// How long another member's reading is used.
+const READING_AGE_MAX_US: u64 = 15_000_000;
+/// A reading is out of date by up to its round trip, so one that took longer is ignored.
+const ROUND_TRIP_MAX: Duration = Duration::from_micros(AGREEMENT_US * 4 / 5);
+/// How often the readings are evaluated.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The kept time is saved again when the saved one is off by more than this.
+const SAVED_ERROR_MAX_US: u64 = 1_000_000;
+
+/// A member's knowledge of the time.
+pub struct Time {
+    clock: SystemClock,
+    state: Mutex<State>,
+    /// The amount by which the members' median wall clock is ahead of this machine's, or 0 if they agree.
+    pub wall_offset_us: watch::Sender<i64>,
+}
+
+struct State {
+    kept: Option<KeptTime>,
+    /// The other members' readings, each with the boot time at which it arrived. A member of version 1 has none to give.
+    heard: BTreeMap<MemberId, (Option<ClockReading>, u64)>,
+    /// The status of the time in this member's latest leader epoch.
+    support: Support,
+}
+
+#[derive(Copy, Clone, PartialEq, Eq)]
+enum Support {
+    Unchecked,
+    Provisional,
+    Confirmed,
+}
+
+impl Time {
+    /// Resumes the kept time, unless the machine has rebooted.
+    pub fn load(data: &Path) -> Self {
+        let clock = SystemClock::new();
+        let saved = read_if_exists(&path(data)).ok().flatten();
+        let state = State {
+            kept: saved.and_then(|saved| KeptTime::resume(&saved, &clock)),
+            heard: BTreeMap::new(),
+            support: Support::Unchecked,
+        };
+        Self {
+            clock,
+            state: Mutex::new(state),
+            wall_offset_us: watch::Sender::new(0),
+        }
+    }
+
+    /// Takes note of another member's reading, which arrived `round_trip` after it was asked for.
+    pub fn note(&self, member: MemberId, reading: Option<ClockReading>, round_trip: Duration) {
+        if round_trip > ROUND_TRIP_MAX {
+            return;
+        }
+        let mut state = self.state.lock();
+        let heard = (reading, self.clock.boottime_us());
+        state.heard.insert(member, heard);
+        if let Some(now) = reading.and_then(|it| it.kept.filter(|_| it.is_confirmed)) {
+            state.kept = Some(KeptTime::new(now, &self.clock));
+        }
+    }
+
+    /// Returns a warning if this member, as the leader, runs on a provisional time.
+    pub fn warning(&self) -> Option<String> {
+        let text = "the members' clocks disagree, so the cluster's time may be behind; start all members, and correct \
+                    their system clocks";
+        (self.state.lock().support == Support::Provisional).then(|| text.to_owned())
+    }
+
+    fn keep(&self, now: Option<Timestamp>) {
+        if let Some(now) = now {
+            self.state.lock().kept = Some(KeptTime::new(now, &self.clock));
+        }
+    }
+}
+
+/// Forgets the kept time if the clock's anchor is missing. An operator deletes that to have the wall clock trusted.
+pub fn forget_without_anchor(data: &Path) -> io::Result<()> {
+    match anchor_path(data).exists() {
+        true => Ok(()),
+        false => remove_if_exists(&path(data)),
+    }
+}
+
+/// Reads this member's clocks.
+pub fn reading(node: &Node) -> ClockReading {
+    let time = &node.time;
+    let is_confirmed = is_serving(node) && time.state.lock().support == Support::Confirmed;
+    if is_confirmed {
+        time.keep(cluster_time(node));
+    }
+    let kept = time.state.lock().kept;
+    ClockReading {
+        wall: Timestamp(time.clock.wall_us()),
+        kept: kept.map(|kept| kept.now(&time.clock)),
+        is_confirmed,
+    }
+}
+
+/// Waits for the clocks of a majority, and returns the time at which a leader epoch should begin. Returns `None` if
+/// there is no other clock to go by.
+pub async fn at_start_of_epoch(node: &Node) -> Option<Timestamp> {
+    node.time.state.lock().support = Support::Unchecked;
+    loop {
+        if let (readings, true) = readings(node) {
+            return choose(&readings).map(|choice| choice.time);
+        }
+        sleep(CHECK_INTERVAL / 10).await;
+    }
+}
+
+/// Runs beside a leader epoch, and confirms its time. Returns if the clocks show instead that it is later.
+pub async fn wait_for_correction(node: &Node) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let (readings, has_majority) = readings(node);
+        let Some(now) = cluster_time(node).filter(|_| has_majority && is_serving(node)) else {
+            continue;
+        };
+        let is_confirmed = match choose(&readings) {
+            None => true,
+            Some(choice) if agree(choice.time, now) => choice.is_certain,
+            Some(choice) if choice.time > now => {
+                let seconds = (choice.time.0 - now.0) / 1_000_000;
+                return tracing::warn!(
+                    seconds,
+                    "the members' clocks move the cluster's time forward"
+                );
+            }
+            // The log is ahead of the clocks. If those are all wall clocks, they may not have been set yet.
+            Some(choice) => choice.is_certain && choice.is_kept,
+        };
+        let support = match is_confirmed {
+            true => Support::Confirmed,
+            false => Support::Provisional,
+        };
+        let before = std::mem::replace(&mut node.time.state.lock().support, support);
+        if let Some(warning) = node.time.warning().filter(|_| before != support) {
+            tracing::warn!("{warning}");
+        }
+        if is_confirmed {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Keeps the offset of the wall clock current, and saves the kept time.
+pub async fn maintain(node: Arc<Node>) {
+    let (time, mut saved) = (&node.time, node.time.state.lock().kept);
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        keep_time_of_old_leader(&node);
+        let (readings, _) = readings(&node);
+        let own = readings[0].wall;
+        let common = common_wall(&readings, cluster_time(&node)).filter(|&it| !agree(it, own));
+        let offset_us = common.map_or(0, |common| common.0.wrapping_sub(own.0) as i64);
+        node.context.status.lock().wall_offset_us = offset_us;
+        time.wall_offset_us.send_if_modified(|published| {
+            let is_changed = published.abs_diff(offset_us) > AGREEMENT_US;
+            if is_changed {
+                *published = offset_us;
+            }
+            is_changed
+        });
+        let kept = time.state.lock().kept;
+        let is_unsaved = |kept: &KeptTime| {
+            let error_us =
+                |saved: KeptTime| saved.now(&time.clock).0.abs_diff(kept.now(&time.clock).0);
+            saved.is_none_or(|saved| error_us(saved) > SAVED_ERROR_MAX_US)
+        };
+        if let Some(kept) = kept.filter(is_unsaved) {
+            saved = Some(kept);
+            let path = path(&node.data);
+            let save = spawn_blocking(move || replace(&path, &kept.encode(), Readers::Everyone));
+            if let Ok(Err(error)) = save.await {
+                tracing::warn!(%error, "the cluster's time was not saved");
+            }
+        }
+    }
+}
+
+/// Keeps the time of a leader that speaks version 1, and so confirms none.
+fn keep_time_of_old_leader(node: &Node) {
+    let Some(leader) = node.context.vote().filter(|vote| vote.is_elected) else {
+        return;
+    };
+    let heard = node.time.state.lock().heard.get(&leader.candidate).copied();
+    if let Some((None, _)) = heard {
+        node.time.keep(cluster_time(node));
+    }
+}
+
+/// Returns the members' current readings, with this one's first, and whether a majority of the voters has been heard.
+fn readings(node: &Node) -> (Vec<ClockReading>, bool) {
+    let (members, mut readings) = (node.metrics().membership_config, vec![reading(node)]);
+    let mut state = node.time.state.lock();
+    let now_us = node.time.clock.boottime_us();
+    state.heard.retain(|id, (_, at_us)| {
+        members.get_node(id).is_some() && now_us.saturating_sub(*at_us) <= READING_AGE_MAX_US
+    });
+    readings.extend(state.heard.values().filter_map(|&(reading, at_us)| {
+        let aged = |time: Timestamp| Timestamp(time.0.saturating_add(now_us.saturating_sub(at_us)));
+        reading.map(|reading| ClockReading {
+            wall: aged(reading.wall),
+            kept: reading.kept.map(aged),
+            ..reading
+        })
+    }));
+    let is_heard = |id: &MemberId| *id == node.context.id || state.heard.contains_key(id);
+    let heard = members.voter_ids().filter(is_heard).count();
+    (readings, heard > members.voter_ids().count() / 2)
+}
+
+fn cluster_time(node: &Node) -> Option<Timestamp> {
+    node.context.status.lock().cluster_time()
+}
+
+fn is_serving(node: &Node) -> bool {
+    node.routing.borrow().serving.is_some()
+}
+
+fn path(data: &Path) -> PathBuf {
+    credentials::directory(data).join("clock")
+}

@@ -3,10 +3,10 @@
 //! An epoch begins when a blank entry of this leader has been applied. Every earlier entry that will ever commit has
 //! then been applied too, so the shard's state is current and its timestamps can continue from the last one.
 //!
-//! An epoch ends on any doubt: a new term, a refused write, a silent majority, a corrected time or a handover. Raft may refuse one write
-//! and accept the next in the same term, which would leave the shard with a gap that it knows nothing about. A term
-//! can therefore have several epochs. One task does all of this in sequence, so no proposal of an ended epoch can
-//! reach Raft after the next epoch's blank entry.
+//! An epoch ends on any doubt: a new term, a refused write, a silent majority, a corrected time or a handover. Raft may
+//! refuse one write and accept the next in the same term, which would leave the shard with a gap that it knows nothing
+//! about. A term can therefore have several epochs. One task does all of this in sequence, so no proposal of an ended
+//! epoch can reach Raft after the next epoch's blank entry.
 //!
 //! A slow commit ends nothing. No response leaves without a commit or a confirmation, so the limit on a majority's
 //! silence only decides how soon the clients are sent elsewhere.

@@ -11,7 +11,7 @@ const CHECKS_PER_REPEAT: u32 = 7_200;
 /// It has ended once this many checks in a row have not made it, so that a flapping one does not fill the log.
 const CHECKS_BEFORE_ENDING: u32 = 20;
 
-/// One that returns before it has ended is logged again once it has lasted this many checks without a break.
+/// A finding that returns before it has ended is logged again once it has lasted this many checks without a break.
 const CHECKS_BEFORE_RETURN: u32 = 10;
 
 /// The code, the member and the remedy. A problem's text may change with every check.

@@ -46,7 +46,7 @@ pub struct PipelineConfig {
     pub window_messages: usize,
     pub linger: Duration,
     pub send_timeout: Duration,
-    /// Whether the send timeout starts again when an earlier message is accepted. One that the application sets does not.
+    /// Whether the send timeout starts again when an earlier message is accepted. Only the default timeout does.
     pub is_renewed_by_acks: bool,
 }
 

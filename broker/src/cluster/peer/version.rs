@@ -48,7 +48,7 @@ pub fn handshake_error(address: &str, error: ConnectionError) -> io::Error {
     }
 }
 
-/// What a guest says about itself, after its request.
+/// A guest's release and highest feature level, sent after its request.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub struct Greeting {
     release: String,

@@ -15,7 +15,7 @@ use super::world::ClusterWorld;
 use crate::common::wait;
 use crate::machine::broker::Process;
 
-/// What each member can send to the others together: 16 Mbit/s.
+/// The rate at which each member can send to the others together: 16 Mbit/s.
 const SLOW_BYTES_PER_SECOND: u64 = 2_000_000;
 const LARGE_BYTES: usize = 15 << 20;
 const MONTH_SECONDS: i64 = 30 * 86_400;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::name_server::NameServer;
 use crate::machine::disk::{propagate_unmounts, run};
 
-/// What a slow disk adds to each sync. It is more than half the election timeout.
+/// The time that a slow disk adds to each sync. It is more than half the election timeout.
 pub const SYNC_DELAY: Duration = Duration::from_millis(300);
 
 pub struct Hosts {

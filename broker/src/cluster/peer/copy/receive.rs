@@ -37,7 +37,7 @@ pub struct Receiver {
     in_use: Arc<Mutex<()>>,
 }
 
-/// What is left to do for the copy on offer.
+/// The remaining work for the copy on offer.
 pub struct Plan {
     files: Vec<File>,
     /// The staged files that are not part of it, and their lengths.

@@ -12,8 +12,10 @@ impl Queue {
         // unrelated producer, and have its messages dropped as duplicates. No log opens a producer every microsecond, so
         // the timestamp is beyond all of them, including those of earlier restores.
         self.next_producer = self.next_producer.max(at.timestamp.0);
-        // A client that waits for one of the original's later jobs, or cancels it, must not find another.
         if self.has_level(Level::Accounting) {
+            // The original's receipts are refused, so its takes could only time out and count as failed attempts.
+            self.recall_timed_leases(at);
+            // A client that waits for one of the original's later jobs, or cancels it, must not find another.
             self.jobs.next = self.jobs.next.max(at.timestamp.0 / 1_000);
         }
         self.dirty.mark(dirty::META);

@@ -313,6 +313,23 @@ impl Queue {
         Outcome::Done
     }
 
+    /// Ends every timed lease as if its message had not been taken.
+    pub(super) fn recall_timed_leases(&mut self, at: RecordMeta) {
+        let ids: Vec<_> = self.subscriptions.keys().copied().collect();
+        for id in ids {
+            let kinds = [LeaseKind::Native, LeaseKind::Visibility];
+            let leases = &self.subscriptions[&id].leases;
+            let runs = kinds.map(|kind| leases.of(kind.holder())).concat();
+            for offset in runs.iter().flat_map(|run| run.first..run.end) {
+                self.cut_and_end(at, id, offset, LeaseEnd::Recall, false);
+            }
+            if !runs.is_empty() {
+                self.timed_leases_changed(id);
+                self.wake(id);
+            }
+        }
+    }
+
     /// Returns this one lease and its term, if it is a current timed lease.
     pub(crate) fn timed_lease(
         &self,

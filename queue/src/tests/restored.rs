@@ -50,3 +50,20 @@ fn sessions_end_and_their_messages_return_without_a_failed_attempt() {
     let attempts: Vec<_> = rig.run().iter().map(|got| got.attempt).collect();
     assert_eq!(attempts, [1, 1]);
 }
+
+#[test]
+fn taken_messages_return_without_a_failed_attempt() {
+    for kind in [crate::LeaseKind::Native, crate::LeaseKind::Visibility] {
+        for (level, expected) in [(Level::First, &[][..]), (Level::Accounting, &[(1, 1); 2])] {
+            let mut rig = Rig::at(level);
+            let topic = rig.topic("t");
+            let sub = rig.sub(topic, "s");
+            rig.publish(topic, 2);
+            assert_eq!(rig.take(sub, kind, 600_000).len(), 2);
+            rig.apply(&Record::Restored);
+            let again = rig.take(sub, kind, 600_000);
+            let counts: Vec<_> = again.iter().map(|it| (it.attempt, it.receives)).collect();
+            assert_eq!(counts, expected);
+        }
+    }
+}

@@ -2,8 +2,8 @@
 //!
 //! Lost members sometimes come back, and a majority of them would serve the old history beside the new one. They dial
 //! the survivor as soon as they start, under its old name. It then tells all of them that they were removed, with its
-//! old credentials. It waits to be dialled, because a cluster that does not reach this broker may be alive on purpose:
-//! the directory may be a copy that was recovered elsewhere.
+//! old credentials. It does so only when it is dialled, and only if it has kept its peer address. Otherwise the directory
+//! may be a copy that was recovered for reading, and its old cluster may be alive on purpose.
 
 use std::io;
 use std::net::UdpSocket;
@@ -42,6 +42,7 @@ struct FormerCluster {
     id: ClusterId,
     /// The ID that this directory had in it.
     own: MemberId,
+    own_peer_address: String,
     authority: Option<AuthorityPem>,
     /// The other members, with their peer addresses.
     members: Vec<(MemberId, String)>,
@@ -85,6 +86,7 @@ pub fn remember(data: &Path, state: &MemberState) -> io::Result<()> {
     clusters.push(FormerCluster {
         id: state.cluster,
         own: state.id,
+        own_peer_address: state.addresses.peer.clone(),
         authority: Authority::load(data).ok().map(|authority| authority.pem),
         members: others.map(|(&id, at)| (id, at.peer.clone())).collect(),
     });
@@ -98,7 +100,11 @@ pub async fn stop_returning_members(node: Arc<Node>) {
     let mut dialled = node.former.dialled.subscribe();
     while dialled.changed().await.is_ok() {
         let position = *dialled.borrow_and_update();
-        if let Err(error) = stop_members(&node, &node.former.clusters[position]).await {
+        let former = &node.former.clusters[position];
+        if former.own_peer_address != node.context.addresses.peer {
+            continue;
+        }
+        if let Err(error) = stop_members(&node, former).await {
             tracing::warn!(%error, "a member of the cluster from before the recovery is running; stop it");
             sleep(TELL_TIMEOUT).await;
         }

@@ -147,8 +147,8 @@ pub enum MemberError {
     #[error(
         "this broker was removed from its cluster, its data directory is an old copy, or `millpond cluster recover` has \
          replaced its cluster; if that command was interrupted on this directory, repeat it; otherwise, to add this \
-         broker again, run `millpond cluster remove` if the cluster still lists it, empty the directory, and start it \
-         with `--join` and a new invitation"
+         broker again, run `millpond cluster remove` if the cluster still lists it, move the directory aside, and start \
+         it with `--join` and a new invitation"
     )]
     Retired,
     #[error(

@@ -9,7 +9,7 @@ use millpond_broker::clock::{SystemClock, Timestamper};
 use serde_json::{Value, json};
 
 use super::harness::{Cluster, Member, assert_says, invite, note, notes};
-use crate::common::{Server, WAIT_MAX, run, text, wait};
+use crate::common::{Server, WAIT_MAX, port, run, text, wait};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -141,6 +141,28 @@ fn a_survivor_ignores_its_old_join_token_and_stops_the_members_that_come_back() 
         assert_says(&start_and_fail(old), &["has replaced its cluster"]);
     }
     assert_eq!(notes(&cluster), ["before"]);
+}
+
+#[test]
+fn a_copy_that_is_recovered_under_other_addresses_leaves_its_cluster_running() {
+    let mut cluster = Cluster::start();
+    note(&cluster, 1, "before");
+    cluster.wait_until_whole();
+    cluster.members.iter_mut().for_each(Member::kill);
+    // The copy listens on the old peer port, so the old cluster's requests reach it.
+    let [first, second, copy] = &mut cluster.members;
+    copy.address = port::stable_address().to_string();
+    let (address, peer) = (&copy.address, copy.peer.replace("127.0.0.1", "localhost"));
+    let line =
+        format!("cluster recover --accept-loss --advertise {address} --peer-advertise {peer}");
+    let recovered = run(copy.offline(&line));
+    assert_eq!(recovered.code, 0, "{recovered:?}");
+    copy.start();
+    first.start();
+    second.start();
+    note(&cluster, 2, "after");
+    assert_eq!(notes(&cluster), ["before", "after"]);
+    assert_eq!(notes(&cluster.members[2].server()), ["before"]);
 }
 
 fn take_snapshot(member: &Member) {

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millpond_protocol::Timestamp;
 use parking_lot::Mutex;
 use quinn::Connection;
 use ring::hmac;
@@ -26,6 +27,8 @@ use super::node::Node;
 use super::peer::credentials::{self, Authority, random};
 use super::peer::messages::{Admission, Reply, Request, SeedReply};
 use super::peer::transport::{self, GUEST_MESSAGE_BYTES_MAX, Transport};
+use super::peer::version;
+use crate::clock::{Clock, SystemClock};
 use crate::config::ConfigError;
 use crate::shard::member::{Addresses, ClusterId, MemberId};
 
@@ -43,6 +46,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 const SAFE_SEED_COUNT: usize = 3;
 /// The longest time that a running member takes to dial an address again.
 const REDIAL_TIME: Duration = Duration::from_secs(6);
+/// Two seeds' clocks agree if they are this close. That is more than `VISIT_TIMEOUT`, by which a reply can be late.
+const CLOCK_DIFFERENCE_MAX_US: u64 = 30_000_000;
 /// The maximum number of questions that a waiting broker handles at once.
 const VISITS_MAX: usize = 32;
 /// The labels of the keying material for each end's proof.
@@ -151,7 +156,7 @@ impl Newcomer {
     async fn ask_until_formed(&self) -> Formed {
         let (began, mut reported_at) = (Instant::now(), None::<Instant>);
         loop {
-            let mut obstacles = Vec::new();
+            let (mut obstacles, mut clocks) = (Vec::new(), Vec::new());
             for seed in self
                 .seeds
                 .iter()
@@ -161,7 +166,9 @@ impl Newcomer {
                     // The seed is a member, whatever has become of the leader that it names.
                     Ok(SeedReply::Member(Some(leader))) if !self.has_data => {
                         match self.ask(&leader).await {
-                            Ok(SeedReply::Waiting(_)) => Ok(SeedReply::Member(None)),
+                            Ok(SeedReply::Waiting(_) | SeedReply::WaitingAt(..)) => {
+                                Ok(SeedReply::Member(None))
+                            }
                             reply => reply,
                         }
                     }
@@ -170,7 +177,11 @@ impl Newcomer {
                 let obstacle = match reply {
                     Ok(SeedReply::Admitted(cluster, admission)) => return Formed::Join(cluster, admission),
                     Ok(SeedReply::Waiting(seeds)) if seeds == self.seeds => continue,
-                    Ok(SeedReply::Waiting(_)) => "its `cluster.seeds` differ".to_owned(),
+                    Ok(SeedReply::WaitingAt(seeds, wall)) if seeds == self.seeds => {
+                        clocks.push(wall.0.abs_diff(wall_clock().0));
+                        continue;
+                    }
+                    Ok(SeedReply::Waiting(_) | SeedReply::WaitingAt(..)) => "its `cluster.seeds` differ".to_owned(),
                     Ok(SeedReply::Member(_)) if self.has_data => {
                         "it belongs to a cluster, which this broker can join only with an empty directory".to_owned()
                     }
@@ -186,6 +197,9 @@ impl Newcomer {
                 obstacles.push(format!(
                     "{member}: its cluster has a member at this broker's address"
                 ));
+            }
+            if self.is_first_seed() {
+                obstacles.extend(clock_obstacle(&clocks));
             }
             let has_listened =
                 self.seeds.len() >= SAFE_SEED_COUNT || began.elapsed() >= REDIAL_TIME;
@@ -250,7 +264,12 @@ impl Newcomer {
         let (mut send, mut recv) = connection.accept_bi().await?;
         let reply = match transport::read_message(&mut recv, GUEST_MESSAGE_BYTES_MAX).await? {
             Request::Seed { proof, .. } => {
-                let waiting = async { SeedReply::Waiting(self.seeds.clone()) };
+                let waiting = async {
+                    match version::of(&connection) {
+                        1 => SeedReply::Waiting(self.seeds.clone()),
+                        _ => SeedReply::WaitingAt(self.seeds.clone(), wall_clock()),
+                    }
+                };
                 self.secret.respond(&connection, &proof, waiting).await?
             }
             _ => Reply::Refused("this broker belongs to no cluster yet".to_owned()),
@@ -260,6 +279,21 @@ impl Newcomer {
         connection.closed().await;
         Ok(())
     }
+}
+
+/// Explains why the first seed must wait, given how far each other seed's clock is from its own. The founder's clock
+/// becomes the cluster's time, which never moves back, so a majority must support it.
+fn clock_obstacle(differences_us: &[u64]) -> Option<String> {
+    let differs = |us: &&u64| **us > CLOCK_DIFFERENCE_MAX_US;
+    let against = differences_us.iter().filter(differs);
+    let seconds = against.clone().min()? / 1_000_000;
+    (2 * against.count() > differences_us.len()).then(|| {
+        format!("this machine's clock is {seconds} s or more from those of the other seeds; correct the wrong ones")
+    })
+}
+
+fn wall_clock() -> Timestamp {
+    Timestamp(SystemClock::new().wall_us())
 }
 
 /// Responds to a newcomer as a member. The leader admits one that is `joining` with these addresses.
@@ -326,7 +360,7 @@ mod tests {
         let (seed, transport) = (Arc::new(seed), listen(socket));
         tokio::spawn(async move { seed.answer(&transport).await });
         let reply = friend.ask(&address).await.unwrap();
-        assert!(matches!(reply, SeedReply::Waiting(seeds) if seeds == [address.clone()]));
+        assert!(matches!(reply, SeedReply::WaitingAt(seeds, _) if seeds == [address.clone()]));
         let error = stranger.ask(&address).await.err().unwrap();
         assert!(
             error.to_string().contains("secret_file` differs"),
@@ -359,11 +393,25 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_seed_founds_no_cluster_while_a_member_names_it_as_the_leader() {
+        assert_first_seed_waits(|seeds| SeedReply::Member(Some(seeds[0].clone()))).await;
+    }
+
+    #[tokio::test]
+    async fn the_first_seed_founds_no_cluster_while_its_clock_is_outvoted() {
+        const DAY_US: u64 = 86_400_000_000;
+        let yesterday = Timestamp(wall_clock().0 - DAY_US);
+        assert_first_seed_waits(|seeds| SeedReply::WaitingAt(seeds.to_vec(), yesterday)).await;
+        assert_eq!(clock_obstacle(&[DAY_US, 0]), None);
+        assert!(clock_obstacle(&[DAY_US]).is_some());
+    }
+
+    /// Has both other seeds give this reply for three rounds. It is made from the list of seeds.
+    async fn assert_first_seed_waits(reply: impl Fn(&[String]) -> SeedReply) {
         let ((own_socket, own), (socket, address)) = (bind(), bind());
         let (mut first, member) = (newcomer("a", &own_socket), listen(socket));
         let alias = address.replace("127.0.0.1", "localhost");
-        first.seeds = vec![own.clone(), address, alias];
-        let secret = first.secret.clone();
+        first.seeds = vec![own, address, alias];
+        let (secret, seeds) = (first.secret.clone(), first.seeds.clone());
         let respond_for_three_rounds = async {
             for _ in 0..6 {
                 let connection = member.accept().await.unwrap().await.unwrap();
@@ -372,7 +420,7 @@ mod tests {
                 let Ok((Request::Seed { proof, .. }, _)) = visit else {
                     panic!("the request is not for a seed");
                 };
-                let reply = async { SeedReply::Member(Some(own.clone())) };
+                let reply = async { reply(&seeds) };
                 let reply = secret.respond(&connection, &proof, reply).await.unwrap();
                 let _ = transport::write_message(&mut send, &reply, &[]).await;
                 connection.closed().await;

@@ -180,7 +180,7 @@ pub enum Reply {
     },
     /// The copy was installed or was not needed. This is the receiver's vote.
     Installed(Vote),
-    /// The candidate's removal has been committed.
+    /// The sender's removal has been committed.
     Removed,
     /// The copy arrived, but its files fail verification in this way.
     CorruptCopy(String),
@@ -208,6 +208,8 @@ pub enum SeedReply {
     Admitted(ClusterId, Admission),
     /// The leader cannot add the broker, for this reason.
     Declined(String),
+    /// `Waiting`, with the receiver's wall clock. It is sent from version 2 on.
+    WaitingAt(Vec<String>, Timestamp),
 }
 
 #[derive(Serialize, Deserialize)]

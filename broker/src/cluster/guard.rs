@@ -64,7 +64,12 @@ pub async fn check(node: &Node, connection: &Connection, request: &Request) -> O
         Request::Copy(vote, header) | Request::OfferCopy(vote, CopyOffer { header, .. }) => {
             check_copy(node, connection, *vote, header.last).await
         }
-        Request::Vote(ballot) if was_removed(node, ballot) => return Some(Reply::Removed),
+        Request::Vote(ballot) if was_removed(node, ballot.vote.candidate, ballot.last) => {
+            return Some(Reply::Removed);
+        }
+        Request::Compare(other) if was_removed(node, other.id, other.last) => {
+            return Some(Reply::Removed);
+        }
         Request::Vote(ballot) => check_candidate(node, ballot),
         _ => Ok(()),
     };
@@ -195,17 +200,17 @@ fn check_candidate(node: &Node, ballot: &Ballot) -> io::Result<()> {
     node.context.check_has_committed(ballot.last)
 }
 
-/// Returns whether a candidate is missing from a committed membership that is newer than its whole log. A member that
-/// was added after that membership has a longer log, because the entry that added it is in it.
-fn was_removed(node: &Node, ballot: &Ballot) -> bool {
+/// Returns whether `member` is missing from a committed membership that is newer than its whole log, which ends at
+/// `last`. A member that was added after that membership has a longer log, once it has the entry that added it.
+fn was_removed(node: &Node, member: MemberId, last: Option<EntryId>) -> bool {
     let committed = node
         .raft
         .server_metrics()
         .borrow_watched()
         .committed_membership_config
         .clone();
-    committed.get_node(&ballot.vote.candidate).is_none()
-        && committed.log_id().map(|id| id.index) > ballot.last.map(|id| id.index.0)
+    committed.get_node(&member).is_none()
+        && committed.log_id().map(|id| id.index) > last.map(|id| id.index.0)
 }
 
 /// Returns the error to stop with, if the log lacks an entry that this member has `confirmed`. No leader asks a member

@@ -18,7 +18,8 @@ use super::node::Node;
 use super::peer::messages::{Reply, Request, Standing};
 use super::peer::transport::Lane;
 use super::{guard, time};
-use crate::shard::member::MemberId;
+use crate::runner::replica::ReplicaRequest;
+use crate::shard::member::{MemberError, MemberId};
 
 /// The pause between two rounds, with a leader and without one. A change of term or membership ends it early.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -76,13 +77,22 @@ pub async fn respond(node: &Node, other: &Standing) -> Reply {
 
 /// Exchanges standings with one member, and returns its ID.
 async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
-    let (request, sent_at) = (Request::Compare(standing(node)), Instant::now());
+    let (own, members) = (standing(node), node.metrics().membership_config);
+    // Until a new member's log has the entry that added it, others cannot tell it from a removed one.
+    let is_in_own_log = members.get_node(&own.id).is_some()
+        && members.log_id().map(|id| id.index) <= own.last.map(|id| id.index.0);
+    let (request, sent_at) = (Request::Compare(own), Instant::now());
     let transport = &node.context.transport;
     let call = transport.call(id, &address, Lane::Control, &request, &[]);
     match timeout(EXCHANGE_TIMEOUT, call).await {
         Ok(Ok(Reply::Standing(other))) => {
             node.time.note(id, Some(other.clock), sent_at.elapsed());
             take_in(node, &other).await;
+        }
+        // A learner never campaigns, so this is how one that was down learns of its removal.
+        Ok(Ok(Reply::Removed)) if is_in_own_log => {
+            let retired = ReplicaRequest::Fail(MemberError::Retired);
+            node.context.send(retired).await;
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::Unsupported => {
             node.time.note(id, None, Duration::ZERO);

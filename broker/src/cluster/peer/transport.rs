@@ -391,6 +391,14 @@ async fn handshake(
             io::ErrorKind::TimedOut,
             format!("no response from {address} (UDP)"),
         )),
+        // This end has refused the certificate: codes from 0x100 on are TLS alerts.
+        Err(ConnectionError::TransportError(error))
+            if server_name != ANY_MEMBER && u64::from(error.code) >= 0x100 =>
+        {
+            Err(io::Error::other(format!(
+                "the broker at {address} is not that member; if the member's data is lost, run `millpond cluster remove` for it"
+            )))
+        }
         Err(error) => Err(version::handshake_error(address, error)),
     }
 }

@@ -8,6 +8,38 @@ use crate::common::{WAIT_MAX, run, text, wait};
 use crate::kill::load::Load;
 
 #[test]
+fn a_learner_that_was_removed_while_it_was_down_stops_when_it_returns() {
+    let (mut leader, mut learner) = (Member::new(), Member::new());
+    assert_eq!(leader.init("").code, 0);
+    leader.start();
+    let server = leader.server();
+    learner.join(&invite(&server)).unwrap();
+    learner.wait_until_ready();
+    server.wait_for("cluster status", |status| {
+        member(status, &learner.address).unwrap()["lag"] == 0
+    });
+    learner.kill();
+
+    // A broker of another cluster at that address is not mistaken for a member that is down.
+    let mut stranger = Member::new();
+    stranger.peer.clone_from(&learner.peer);
+    assert_eq!(stranger.init("").code, 0);
+    stranger.start();
+    server.wait_for("status", |status| {
+        status.to_string().contains("is not that member")
+    });
+    stranger.kill();
+
+    server.good(&format!("cluster remove {}", learner.address));
+    // The leader's own notice of the removal ends with it.
+    leader.kill();
+    leader.start();
+    let error = learner.launch(learner.serve()).err();
+    let error = error.unwrap_or_else(|| learner.wait_for_failure());
+    assert_says(&error, &["was removed"]);
+}
+
+#[test]
 fn a_dead_member_and_then_the_leader_are_replaced_under_load() {
     let mut cluster = Cluster::start();
     let mut load = Load::start(&cluster);

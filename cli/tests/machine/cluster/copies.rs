@@ -1,6 +1,7 @@
 //! A member whose copy of the log does not fit is not ready, says why, does not fetch it, and catches up once it fits.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use millpond_client::{Message, TopicConfig};
@@ -25,7 +26,20 @@ const MEMBER: usize = 2;
 fn a_member_that_is_behind_waits_for_space_for_its_copy() {
     let mut cluster = Cluster::new(1 << 20);
     cluster.terminate(MEMBER);
-    publish(&cluster);
+    // The member needs a copy only once the others have purged entries that it lacks. That shows when they reclaim a
+    // segment which they began after it had stopped.
+    let before = [0, 1].map(|number| segments(&cluster, number));
+    publish(&cluster, "deleted", LOG_BYTES / 8);
+    let mut later = [0, 1].map(|number| segments(&cluster, number));
+    cluster.run_until_done(&["topic", "delete", "deleted", "--yes"]);
+    publish(&cluster, "bulk", LOG_BYTES);
+    for (later, before) in later.iter_mut().zip(before) {
+        later.retain(|path| !before.contains(path));
+        wait::until(WAIT_MAX, || match later.iter().all(|path| path.exists()) {
+            true => Err(format!("none of {later:?} is reclaimed")),
+            false => Ok(()),
+        });
+    }
     start_without_space(&mut cluster);
 }
 
@@ -33,18 +47,11 @@ fn a_member_that_is_behind_waits_for_space_for_its_copy() {
 #[ignore = "needs root and a dedicated machine; .ci/machine runs it"]
 fn a_corrupt_member_waits_for_space_for_its_copy() {
     let mut cluster = Cluster::new(1 << 20);
-    publish(&cluster);
+    publish(&cluster, "bulk", LOG_BYTES);
     cluster.wait_until_healthy();
     cluster.terminate(MEMBER);
     // Without one of its old segments, the member can run until it is repaired.
-    let files = fs::read_dir(cluster.members[MEMBER].launch.data.join("log"));
-    let paths = files
-        .expect("the log")
-        .map(|file| file.expect("a file").path());
-    let mut segments: Vec<_> = paths
-        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
-        .collect();
-    segments.sort();
+    let segments = segments(&cluster, MEMBER);
     fs::write(&segments[segments.len() / 2], "").expect("an empty segment");
     start_without_space(&mut cluster);
     assert!(
@@ -79,14 +86,27 @@ fn start_without_space(cluster: &mut Cluster) {
     cluster.wait_until_healthy();
 }
 
-fn publish(cluster: &Cluster) {
+/// Returns the paths of a member's segments, oldest first.
+fn segments(cluster: &Cluster, number: usize) -> Vec<PathBuf> {
+    let files = fs::read_dir(cluster.members[number].launch.data.join("log"));
+    let paths = files
+        .expect("the log")
+        .map(|file| file.expect("a file").path());
+    let mut segments: Vec<_> = paths
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
+        .collect();
+    segments.sort();
+    segments
+}
+
+fn publish(cluster: &Cluster, topic: &str, bytes: usize) {
     runtime(1).block_on(async {
         let client = connect(&cluster.url(), cluster.ca(), "bulk").await;
         let client = client.expect("a connection");
-        let created = client.ensure_topic("bulk", TopicConfig::default()).await;
+        let created = client.ensure_topic(topic, TopicConfig::default()).await;
         created.expect("a topic");
-        let producer = client.producer("bulk").open().await.expect("a producer");
-        for _ in 0..LOG_BYTES / MESSAGE_BYTES {
+        let producer = client.producer(topic).open().await.expect("a producer");
+        for _ in 0..bytes / MESSAGE_BYTES {
             let message = Message::new(vec![1u8; MESSAGE_BYTES]);
             producer.send(message).await.expect("an acknowledgement");
         }

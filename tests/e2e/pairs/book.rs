@@ -210,7 +210,7 @@ impl Book {
         Ok(())
     }
 
-    /// Checks that the listings hold exactly the messages that are owed, apart from those whose loss the user was told of.
+    /// Checks that the listings hold exactly the unfinished messages, apart from those whose loss the user was told of.
     pub fn audit(
         &mut self,
         listings: Vec<Listing>,

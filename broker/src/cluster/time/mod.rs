@@ -4,7 +4,7 @@
 //! 2. If too few clocks support that time, it is *provisional*. Once more clocks show that it is later, the leader
 //!    begins a new epoch at that time.
 //! 3. Otherwise it is *confirmed*, and never steps again. Every member then *keeps* it by elapsed time, in
-//!    `DATA/cluster/clock`, until its machine reboots. A provisional time is not kept, so it cannot vouch for itself.
+//!    `DATA/cluster/clock`, until its machine reboots. A provisional time is not kept, so it cannot confirm itself.
 //! 4. It is slewed toward the median of the members' wall clocks, and not toward the leader's.
 
 mod choice;

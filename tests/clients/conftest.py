@@ -10,10 +10,12 @@ import pytest
 from harness import Broker, Cluster
 from sdk_support import LIBRARIES, Library, Programs, Proxy
 
-# No profile, proxy, real credential or instance metadata may take part, in this process or its children. The default
-# endpoint is a closed loopback port, so that a client without an endpoint of its own reaches nothing.
+pytest_plugins = ["postgres_support"]
+
+# No profile, proxy, database, real credential or instance metadata may take part, in this process or its children. The
+# default endpoint is a closed loopback port, so that a client without an endpoint of its own reaches nothing.
 for name in list(os.environ):
-    if name != "MILLPOND_BINARY" and (name.startswith(("AWS_", "MILLPOND_")) or name.lower().endswith("_proxy")):
+    if name != "MILLPOND_BINARY" and (name.startswith(("AWS_", "MILLPOND_", "PG")) or name.lower().endswith("_proxy")):
         del os.environ[name]
 os.environ.update(
     AWS_ACCESS_KEY_ID="test",

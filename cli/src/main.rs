@@ -28,12 +28,12 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use millpond_client::{ErrorCode, WireError};
-use tokio::runtime::Runtime;
+use tokio::runtime::{Builder, Runtime};
 
 use crate::commands::{
     Command, RequestCommand, apply, backup, bench, chaos, cluster, completions, dead_letters, demo,
-    doctor, export, job, log, man, message, peek, receive, schedule, send, serve, stats, status,
-    subscription, token, topic,
+    doctor, export, job, log, man, message, outbox, peek, receive, schedule, send, serve, stats,
+    status, subscription, token, topic,
 };
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
@@ -111,6 +111,11 @@ fn run(command: Command, global: &GlobalArgs) -> Result<(), Failure> {
         Command::Cluster(command) => block_on(runtime()?, cluster::run(command, global)),
         Command::Apply(args) => block_on(runtime()?, apply::run(&args, global)),
         Command::Backup(command) => block_on(runtime()?, backup::run(command, global)),
+        Command::Outbox(command) => {
+            // A round does one thing at a time, so more threads would only add wake-ups.
+            let runtime = Builder::new_current_thread().enable_all().build();
+            block_on(started(runtime)?, outbox::run(command, global))
+        }
         Command::Bench(args) => block_on(runtime()?, bench::run(&args, global)),
         Command::Chaos(args) => block_on(runtime()?, chaos::run(&args, global)),
         Command::Demo(args) => block_on(runtime()?, demo::run(&args, global)),

@@ -13,7 +13,7 @@ use crate::args::{is_switch, verbs};
 const HARMLESS: &[&str] = &[
     // These only read.
     "list", "show", "keys", "groups", "export", "jobs", "explain", "wait", "peek", "sqs", "status", "doctor", "verify",
-    "dump", "completions", "find", "finished", "stats",
+    "dump", "completions", "find", "finished", "stats", "schema",
     // These only add, or are undone by another command.
     "serve", "send", "create", "new", "invite", "restore", "man", "pause", "resume", "transfer", "schedule update",
     "schedule run-now",
@@ -21,6 +21,8 @@ const HARMLESS: &[&str] = &[
     "dev", "demo", "bench", "chaos",
     // It consumes messages, and has `--release` to leave them.
     "receive",
+    // It deletes only the rows that it has published.
+    "relay",
 ];
 
 /// An option's name, its letter, the name of its value, and values that it must take.
@@ -159,8 +161,9 @@ fn a_shared_idea_has_one_name_one_letter_and_one_grammar() {
             );
         }
         assert_eq!(has(&command, "wait"), has(&command, "no-wait"), "{path}");
+        // The outbox's commands are single statements in a database.
         assert!(
-            !has(&command, "all") || has(&command, "wait"),
+            !has(&command, "all") || has(&command, "wait") || path.starts_with("outbox"),
             "{path} starts a job"
         );
         assert!(

@@ -17,6 +17,7 @@ pub mod job;
 pub mod log;
 pub mod man;
 pub mod message;
+pub mod outbox;
 pub mod peek;
 mod polling;
 pub mod receive;
@@ -65,6 +66,9 @@ pub enum Command {
     /// Back up a running broker to a directory or to object storage, and restore it.
     #[command(subcommand)]
     Backup(backup::BackupCommand),
+    /// Publish the rows that applications insert into a PostgreSQL table.
+    #[command(subcommand)]
+    Outbox(outbox::OutboxCommand),
     Demo(demo::DemoArgs),
     Bench(bench::BenchArgs),
     Chaos(chaos::ChaosArgs),
@@ -227,6 +231,10 @@ mod tests {
             "cluster remove",
             "backup prune --from file:///b --keep 0",
             "backup restore --from file:///b --at @1 --backup 1",
+            "outbox retry",
+            "outbox discard --id 1 --all",
+            "outbox schema --table a.b.c",
+            "outbox relay --poll-interval 0",
             "cluster dev --port 0",
             "cluster dev --port 65514",
         ] {

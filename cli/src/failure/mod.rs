@@ -128,6 +128,16 @@ pub enum Failure {
     #[error(transparent)]
     Backup(#[from] millpond_broker::backup::BackupError),
     #[error(transparent)]
+    Outbox(#[from] millpond_outbox::Error),
+    #[error(
+        "nothing was changed: none of these IDs is a failed row; `millpond outbox status` lists those"
+    )]
+    NoFailedRow,
+    #[error(
+        "not all rows were published: {failed} failed, and {waiting} topics are waiting; see `millpond outbox status`"
+    )]
+    RowsLeft { failed: u64, waiting: usize },
+    #[error(transparent)]
     Directory(#[from] millpond_wal::storage::DataDirError),
     #[error(transparent)]
     Log(#[from] millpond_wal::OpenError),
@@ -165,6 +175,9 @@ impl Failure {
             | Self::Client(Error::InvalidUrl { .. }) => USAGE,
             Self::Stdout(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             Self::Partial { .. } | Self::NotRedriven { .. } | Self::PartlyChanged(_) => PARTIAL,
+            Self::RowsLeft { .. } => PARTIAL,
+            Self::Outbox(millpond_outbox::Error::Url(_)) => USAGE,
+            Self::Outbox(error) if error.is_retriable() => RETRY,
             Self::JobUnwatched { .. } => OUTCOME_UNKNOWN,
             Self::Unapplied { done: 0, cause, .. } => cause.exit_code(),
             Self::Unapplied { .. } => PARTIAL,
@@ -183,6 +196,7 @@ impl Failure {
         match self {
             Self::Client(error) => error.is_retriable(),
             Self::Backup(error) => error.is_retriable(),
+            Self::Outbox(error) => error.is_retriable(),
             Self::NoCa(_)
             | Self::SystemRoots { .. }
             | Self::Cluster(ClusterError::NotTransferred { .. }) => true,
@@ -217,12 +231,15 @@ impl Failure {
             Self::Backup(error) if error.is_corruption() => json!("corrupt"),
             Self::Backup(error) if error.is_retriable() => json!(ErrorClass::Retriable),
             Self::Log(error) if error.is_corruption() => json!("corrupt"),
+            Self::Outbox(millpond_outbox::Error::Url(_)) => json!("usage"),
+            Self::Outbox(error) if error.is_retriable() => json!(ErrorClass::Retriable),
             Self::Stopped(_) => json!("interrupted"),
             Self::Message(_)
             | Self::LineTooLong { .. }
             | Self::Input(_)
             | Self::TopicFile(_)
             | Self::NoSuchDeadLetter(_)
+            | Self::NoFailedRow
             | Self::NothingChanged
             | Self::NothingToRedrive => json!(ErrorClass::RequestFatal),
             _ => json!("local"),

@@ -1,7 +1,8 @@
-//! This process and its children: stop signals, resource limits, and the commands of `receive --exec`.
+//! This process and its children: stop signals, resource limits, the log, and the commands of `receive --exec`.
 
 pub mod descriptors;
 pub mod exec;
+pub mod logging;
 pub mod parent;
 pub mod platform;
 pub mod signal;

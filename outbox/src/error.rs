@@ -1,0 +1,39 @@
+//! The errors of the relay and of an operator's commands. None of them contains the password.
+
+use std::path::PathBuf;
+
+/// The reason that the outbox cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The URL or connection string is invalid. The text quotes none of it.
+    #[error("the database URL is invalid: {0}")]
+    Url(String),
+    #[error("cannot use {} as {parameter}: {cause}", path.display())]
+    TlsFile {
+        parameter: &'static str,
+        path: PathBuf,
+        cause: String,
+    },
+    /// The database is unreachable, busy or read-only.
+    #[error("the database at {address} is unavailable: {cause}")]
+    Unavailable { address: String, cause: String },
+    /// The database or its certificate must be set up differently.
+    #[error("cannot use the database at {address}: {cause}")]
+    Unusable { address: String, cause: String },
+    #[error(
+        "the database changed only {changed} of {expected} rows, so they would be published again and again; \
+         check the table's triggers, rules and row security policies"
+    )]
+    Unchanged { changed: u64, expected: usize },
+    #[error("the connection to the broker is lost")]
+    BrokerLost,
+}
+
+impl Error {
+    /// Returns true if the same command may succeed later.
+    #[must_use]
+    pub const fn is_retriable(&self) -> bool {
+        matches!(self, Self::Unavailable { .. } | Self::BrokerLost)
+    }
+}

@@ -1,0 +1,195 @@
+//! A row of the outbox, its message, and what becomes of it.
+
+use std::fmt::Display;
+
+use millpond_protocol::Message;
+use millpond_protocol::limits::{HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX, PRIORITY_MAX};
+use millpond_protocol::name::check_topic;
+use serde_json::{Map, Value};
+
+use crate::limits::{ERROR_CHARS_MAX, HEADERS_CHARS_MAX};
+
+/// The columns of a row. A table that was made by other means may lack the checks, so nothing here is trusted.
+#[derive(Debug, Default)]
+pub struct Columns<'a> {
+    pub topic: &'a str,
+    /// `None` if it is missing or too large.
+    pub payload: Option<&'a [u8]>,
+    pub key: Option<&'a str>,
+    /// JSON text, cut after [`HEADERS_CHARS_MAX`].
+    pub headers: Option<&'a str>,
+    pub priority: Option<i64>,
+    /// The time until `deliver_at` on the database's clock. It may be negative or infinite.
+    pub delay_seconds: Option<f64>,
+    pub idempotency_key: &'a str,
+}
+
+/// Identifies a row beyond its transaction. The ID alone does not, because IDs are reused after a restore.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RowId {
+    pub id: i64,
+    pub idempotency_key: String,
+}
+
+/// A row that is locked for this round.
+#[derive(Debug)]
+pub struct Row {
+    pub id: RowId,
+    pub topic: String,
+    /// The message, or the reason that the row can never be sent.
+    pub message: Result<Message, String>,
+}
+
+/// The final result of sending a row.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Stored,
+    /// The broker already had a message with its idempotency key.
+    Duplicate,
+    /// The row can never be sent, for this reason.
+    Failed(String),
+}
+
+impl Outcome {
+    pub fn failed(reason: impl Display) -> Self {
+        Self::Failed(reason.to_string().chars().take(ERROR_CHARS_MAX).collect())
+    }
+}
+
+impl Columns<'_> {
+    pub fn into_row(self, id: i64) -> Row {
+        let idempotency_key = self.idempotency_key.to_owned();
+        Row {
+            id: RowId {
+                id,
+                idempotency_key,
+            },
+            topic: self.topic.to_owned(),
+            message: self.message(),
+        }
+    }
+
+    fn message(&self) -> Result<Message, String> {
+        check_topic(self.topic).map_err(|error| format!("the topic is invalid: {error}"))?;
+        let payload = self.payload.ok_or_else(|| {
+            format!("the payload is NULL, or longer than the limit of {PAYLOAD_BYTES_MAX} bytes")
+        })?;
+        let mut message = Message::new(payload.to_vec()).key(self.key.unwrap_or_default());
+        for (name, value) in self.headers.map(headers).transpose()?.unwrap_or_default() {
+            let Value::String(value) = value else {
+                return Err(format!(
+                    "the value of the header {name:?} must be a JSON string"
+                ));
+            };
+            message.headers.push((name, value.into()));
+        }
+        if message.idempotency_key().is_some() {
+            return Err(
+                "the headers must not hold an idempotency key or a unique key; use the column idempotency_key".to_owned(),
+            );
+        }
+        if let Some(priority) = self.priority {
+            let valid = u8::try_from(priority)
+                .ok()
+                .filter(|value| *value <= PRIORITY_MAX);
+            let refusal = || format!("the priority must be 0 to {PRIORITY_MAX}, not {priority}");
+            message = message.with_priority(valid.ok_or_else(refusal)?);
+        }
+        // The cast saturates, so a time in the past means no delay.
+        message.delay_ms = (self.delay_seconds.unwrap_or(0.0) * 1_000.0).ceil() as u64;
+        let message = message.with_idempotency_key(self.idempotency_key);
+        message.check().map_err(|error| error.to_string())?;
+        Ok(message)
+    }
+}
+
+fn headers(json: &str) -> Result<Map<String, Value>, String> {
+    if json.len() >= HEADERS_CHARS_MAX {
+        return Err(format!(
+            "the headers are longer than the limit of {HEADERS_BYTES_MAX} bytes"
+        ));
+    }
+    serde_json::from_str(json)
+        .map_err(|_| "the headers must be a JSON object of strings".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn message(change: impl FnOnce(&mut Columns<'static>)) -> Result<Message, String> {
+        let mut columns = Columns {
+            topic: "orders",
+            payload: Some(b"order"),
+            idempotency_key: "once",
+            ..Columns::default()
+        };
+        change(&mut columns);
+        columns.message()
+    }
+
+    #[test]
+    fn every_column_reaches_the_message() {
+        let message = message(|row| {
+            (row.key, row.headers) = (Some("k"), Some(r#"{"a": "\u00e9"}"#));
+            (row.priority, row.delay_seconds) = (Some(7), Some(1.0005));
+        });
+        let message = message.unwrap();
+        assert_eq!(
+            (&message.key[..], &message.payload[..]),
+            (&b"k"[..], &b"order"[..])
+        );
+        assert_eq!(message.delay_ms, 1_001);
+        let expected = [
+            ("a", "é"),
+            ("mp-priority", "7"),
+            ("mp-idempotency-key", "once"),
+        ];
+        assert_eq!(
+            message.headers,
+            expected.map(|(name, value)| (name.to_owned(), value.into()))
+        );
+    }
+
+    #[test]
+    fn a_time_in_the_past_means_no_delay() {
+        for seconds in [-0.5, f64::NEG_INFINITY] {
+            assert_eq!(
+                message(|row| row.delay_seconds = Some(seconds))
+                    .unwrap()
+                    .delay_ms,
+                0
+            );
+        }
+    }
+
+    #[test]
+    fn a_row_that_cannot_be_sent_has_a_reason() {
+        for (result, expected) in [
+            (message(|row| row.topic = "a b"), "topic"),
+            (message(|row| row.payload = None), "payload"),
+            (message(|row| row.headers = Some("[]")), "object"),
+            (
+                message(|row| row.headers = Some(r#"{"n": 1}"#)),
+                "JSON string",
+            ),
+            (message(|row| row.headers = Some(r#"{"mp-x": ""}"#)), "mp-x"),
+            (
+                message(|row| row.headers = Some(r#"{"mp-unique-key": "u"}"#)),
+                "unique key",
+            ),
+            (message(|row| row.priority = Some(256)), "priority"),
+            (
+                message(|row| row.delay_seconds = Some(f64::INFINITY)),
+                "delay",
+            ),
+            (
+                message(|row| row.idempotency_key = ""),
+                "mp-idempotency-key",
+            ),
+        ] {
+            let reason = result.unwrap_err();
+            assert!(reason.contains(expected), "{reason}");
+        }
+    }
+}

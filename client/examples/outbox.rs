@@ -1,4 +1,5 @@
-//! Relays a transactional outbox to a topic, with no loss and no duplicates across crashes.
+//! Relays a transactional outbox to a topic, with no loss and no duplicates across crashes. For PostgreSQL,
+//! `millpond outbox relay` does this, and also keeps the order of each key. This example is for other databases.
 //!
 //! The application writes each event to an outbox table, in the same transaction as the change that the event
 //! describes, and gives the row a random key. A relay publishes the rows with those idempotency keys, and then deletes

@@ -1,4 +1,4 @@
-//! What a relay reports about itself: readiness, metrics, and the summary at its end.
+//! The readiness and metrics of a relay, and the summary at its end.
 
 use std::fmt::Display;
 

@@ -5,7 +5,7 @@ import shlex
 import shutil
 
 from containers import PATH, Container, inside
-from harness import wait_until
+from harness import free_address, wait_until
 from programs import DEPLOY, run, status
 
 WORKER = """
@@ -42,7 +42,8 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     contents = as_root("dpkg-deb", "--contents", "/millpond.deb")
     assert "man1/millpond-serve.1.gz" in contents and "doc/millpond/docs/operate/troubleshooting.md" in contents
     # The tool reports an unknown setting only on standard error.
-    verify = "systemd-analyze verify --man=no millpond.service millpond-worker@billing.service 2>&1"
+    units = "millpond.service millpond-worker@billing.service millpond-outbox@shop.service"
+    verify = f"systemd-analyze verify --man=no {units} 2>&1"
     assert "millpond" not in as_root("sh", "-c", verify)
     as_root("systemctl", "enable", "millpond")
 
@@ -71,7 +72,13 @@ def test_the_package_installs_runs_upgrades_and_keeps_the_data_when_purged(root,
     env = dict(word.split("=", 1) for word in [worker["Environment"], *shlex.split(WORKER)])
     programs.start("worker", Container(root, "nobody", env).command(command_of(worker, env)))
     wait_until(lambda: "billed order 1 on attempt 1" in programs.log("worker"), 120)
-    assert (programs.stop("worker"), programs.stop("broker")) == (0, 0)
+
+    # Without its database, the relay keeps running and says that it is not ready.
+    relay, http = read_unit(root, "millpond-outbox@.service"), free_address()
+    env = {"MILLPOND_DATABASE_URL": f"postgres://relay@{free_address()}/shop", "OPTIONS": f"--http {http}"}
+    programs.start("relay", Container(root, "nobody", env).command(command_of(relay, env)))
+    wait_until(lambda: "is unavailable" in programs.log("relay") and status(f"http://{http}/ready") == 503, 120)
+    assert [programs.stop(name) for name in ("relay", "worker", "broker")] == [0, 0, 0]
 
     as_root("dpkg", "--purge", "millpond")
     link = inside(root, "/etc/systemd/system/multi-user.target.wants/millpond.service")

@@ -6,6 +6,7 @@ import re
 import time
 from functools import partial
 
+import pytest
 import requests
 import yaml
 
@@ -13,27 +14,29 @@ from harness import REPOSITORY, free_address, wait_until
 from programs import DEPLOY, query, run, status
 
 DASHBOARD = json.loads((DEPLOY / "grafana/millpond.json").read_text())
-ALERTS = [
-    rule
-    for group in yaml.safe_load((DEPLOY / "prometheus/alerts.yml").read_text())["groups"]
-    for rule in group["rules"]
-]
 
 
-def test_the_rules_pass_their_tests_and_every_alert_fires_in_one():
-    run("promtool", "check", "rules", "--lint-fatal", "recording.yml", "alerts.yml", cwd=DEPLOY / "prometheus")
-    run("promtool", "test", "rules", DEPLOY / "prometheus/tests.yml")
-    tested = re.findall(r'alertname="(\w+)"', (DEPLOY / "prometheus/tests.yml").read_text())
-    assert set(tested) == {alert["alert"] for alert in ALERTS}
+def alerts_in(name):
+    groups = yaml.safe_load((DEPLOY / "prometheus" / name).read_text())["groups"]
+    return [rule for group in groups for rule in group["rules"]]
 
 
-def test_every_alert_links_to_a_runbook_and_is_in_the_manual():
-    manual = (REPOSITORY / "docs/operate/monitoring.md").read_text()
-    for alert in ALERTS:
+@pytest.mark.parametrize(("rules", "tests"), [("alerts.yml", "tests.yml"), ("outbox.yml", "outbox-tests.yml")])
+def test_the_rules_pass_their_tests_and_every_alert_fires_in_one(rules, tests):
+    run("promtool", "check", "rules", "--lint-fatal", "recording.yml", rules, cwd=DEPLOY / "prometheus")
+    run("promtool", "test", "rules", DEPLOY / "prometheus" / tests)
+    tested = re.findall(r'alertname="(\w+)"', (DEPLOY / "prometheus" / tests).read_text())
+    assert set(tested) == {alert["alert"] for alert in alerts_in(rules)}
+
+
+@pytest.mark.parametrize(("rules", "listing"), [("alerts.yml", "operate/monitoring.md"), ("outbox.yml", "use/outbox.md")])
+def test_every_alert_links_to_a_runbook_and_is_in_the_manual(rules, listing):
+    manual = (REPOSITORY / "docs" / listing).read_text()
+    for alert in alerts_in(rules):
         page, anchor = alert["annotations"]["runbook_url"].split("}}/")[1].split("#")
         headings = re.findall(r"^#+ (.*)", (REPOSITORY / "docs" / page).read_text(), re.MULTILINE)
         assert anchor in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings], alert
-        link = os.path.relpath(page, "operate")
+        link = os.path.relpath(page, os.path.dirname(listing))
         assert f"| [`{alert['alert']}`]({link}#{anchor}) | {alert['labels']['severity']} |" in manual
 
 

@@ -361,8 +361,9 @@ def test_the_package_has_the_workspaces_version_and_no_command():
 MISTYPED = """
 import millpond
 orders = millpond.App().topic("orders", int)
-orders.send("text")  # type: ignore[arg-type]
-orders.send(1, dealy=5)  # type: ignore[call-arg]
+orders.send("text")  # type: ignore[call-overload]
+orders.send(1, dealy=5)  # type: ignore[call-overload]
+orders.send(1, outbox=None)  # type: ignore[call-overload]
 orders.handler("billing", order="random")  # type: ignore[arg-type]
 
 @orders.handler("billing")  # type: ignore[arg-type]
@@ -383,7 +384,7 @@ def test_a_type_checker_catches_mistakes(tmp_path):
 
 
 def test_the_pages_show_the_example_files():
-    names = ["shop", "checkout", "embedded", "test_shop", "tracing"]
+    names = ["shop", "checkout", "place_order", "django_orders", "embedded", "test_shop", "tracing"]
     assert blocks("docs/use/python.md", "python") == [(GUIDE_EXAMPLES / f"{name}.py").read_text() for name in names]
     assert blocks("README.md", "python") == [(GUIDE_EXAMPLES / "readme.py").read_text()]
 

@@ -4,6 +4,7 @@ import type { Connection } from "./connection.js";
 import type { TraceContext } from "./content.js";
 import type { Declaration } from "./declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "./duration.js";
+import { Outbox } from "./outbox.js";
 import { Publisher } from "./publisher.js";
 
 export interface Logger {
@@ -20,6 +21,8 @@ export interface ClientOptions {
   traceContext?: (() => TraceContext | undefined) | undefined;
   /** Receives failed jobs, outages and differing settings. Default: `console`. */
   logger?: Logger | undefined;
+  /** The table into which a send with `outbox` inserts, as `TABLE` or `SCHEMA.TABLE`. Default: `millpond_outbox`. */
+  outboxTable?: string | undefined;
 }
 
 const METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE"];
@@ -29,7 +32,7 @@ const REQUEST_TIMEOUT_MS = 90_000;
 
 /** Refuses an unknown option, because a misspelled `api` would send messages to the default broker. */
 export function checkOptionNames<T extends ClientOptions>(options: T, further: (keyof T & string)[]): void {
-  const known = ["api", "token", "sendTimeout", "traceContext", "logger", ...further];
+  const known = ["api", "token", "sendTimeout", "traceContext", "logger", "outboxTable", ...further];
   const unknown = Object.keys(options).find((name) => !known.includes(name));
   if (unknown !== undefined) throw new TypeError(`${unknown} is not an option of a client; it has ${known.join(", ")}`);
 }
@@ -41,12 +44,15 @@ export function sendTimeoutMs(options: ClientOptions): number {
 export class Client {
   /** @internal */
   readonly connection: Connection;
+  /** @internal */
+  readonly outbox: Outbox;
   readonly #options: ClientOptions;
   readonly #publishers = new Map<string, Publisher>();
 
   /** @internal */
   constructor(connection: Connection, options: ClientOptions) {
     this.connection = connection;
+    this.outbox = new Outbox(options.outboxTable);
     this.#options = options;
   }
 

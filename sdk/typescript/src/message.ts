@@ -29,6 +29,17 @@ export const REQUEST_BYTES_MAX = (16 << 20) - 4096;
 /** The number of messages or settlements in one request. */
 export const BATCH_MAX = 1000;
 
+const OPTION_NAMES: readonly string[] = [
+  "key",
+  "headers",
+  "delay",
+  "ttl",
+  "priority",
+  "idempotencyKey",
+  "unique",
+  "maxAttempts",
+  "backoffInitial",
+] satisfies (keyof SendOptions)[];
 /** The broker's limit on a payload. */
 const PAYLOAD_BYTES_MAX = 16 << 20;
 /** An object with up to 11 fields, and an object with two. */
@@ -56,11 +67,8 @@ export function encodeMessage(
   trace: TraceContext | undefined,
   fields: { topic: string } | { idempotency_key: string },
 ): EncodedMessage {
-  const { key, headers, delay, ttl, priority, idempotencyKey, unique, maxAttempts, backoffInitial, ...rest } = options;
-  const [unknown] = Object.keys(rest);
-  if (unknown !== undefined) throw new TypeError(`${unknown} is not an option of a message`);
-  if (unique && idempotencyKey === undefined) throw new TypeError("a unique message needs an idempotencyKey");
-
+  checkOptions(options);
+  const { key, headers, delay, ttl, priority, idempotencyKey, unique, maxAttempts, backoffInitial } = options;
   const item: Record<string, unknown> = {
     delay_ms: delay === undefined ? undefined : toMs("delay", delay),
     ttl_ms: ttl === undefined ? undefined : toMs("ttl", ttl),
@@ -73,7 +81,9 @@ export function encodeMessage(
   };
   setData(item, "payload", payload);
   if (key !== undefined) setData(item, "key", key);
-  const list = headerList(headers, trace);
+  const list: HeaderJson[] = headerEntries(headers, trace).map(([name, value]) =>
+    setData({ name }, "value", value, `the header ${name}`),
+  );
   if (list.length > 0) item.header_list = list;
 
   const json = JSON.stringify(item);
@@ -83,11 +93,21 @@ export function encodeMessage(
 
   // The copy keeps the caller from changing a payload that waits.
   const body = new Uint8Array(toBytes(payload));
-  if (body.length > PAYLOAD_BYTES_MAX) {
-    const problem = `the payload has ${body.length} bytes, but the limit is ${PAYLOAD_BYTES_MAX}`;
-    throw new RangeError(`${problem}; store large data elsewhere, and send a reference`);
-  }
+  checkPayloadSize(body);
   return { json: "", bytes, values, raw: { query: queryOf(item, list), body } };
+}
+
+export function checkOptions(options: SendOptions): void {
+  const unknown = Object.keys(options).find((name) => !OPTION_NAMES.includes(name));
+  if (unknown !== undefined) throw new TypeError(`${unknown} is not an option of a message`);
+  if (options.unique && options.idempotencyKey === undefined)
+    throw new TypeError("a unique message needs an idempotencyKey");
+}
+
+export function checkPayloadSize(payload: Uint8Array): void {
+  if (payload.length <= PAYLOAD_BYTES_MAX) return;
+  const problem = `the payload has ${payload.length} bytes, but the limit is ${PAYLOAD_BYTES_MAX}`;
+  throw new RangeError(`${problem}; store large data elsewhere, and send a reference`);
 }
 
 function queryOf(item: Record<string, unknown>, headers: HeaderJson[]): string {
@@ -106,7 +126,8 @@ function queryOf(item: Record<string, unknown>, headers: HeaderJson[]): string {
   return query.toString();
 }
 
-function headerList(headers: SendOptions["headers"] = {}, trace: TraceContext | undefined): HeaderJson[] {
+/** Returns the headers, followed by those of `trace` unless they have a trace context. */
+export function headerEntries(headers: SendOptions["headers"] = {}, trace: TraceContext | undefined): [string, Data][] {
   if (Symbol.iterator in Object(headers)) {
     throw new TypeError("headers must be a plain object; convert them with Object.fromEntries");
   }
@@ -115,14 +136,20 @@ function headerList(headers: SendOptions["headers"] = {}, trace: TraceContext | 
     entries.push(["traceparent", trace.traceparent]);
     if (trace.tracestate) entries.push(["tracestate", trace.tracestate]);
   }
-  return entries.map(([name, value]) => setData({ name }, "value", value, `the header ${name}`));
+  return entries;
+}
+
+/** Returns `data` if it stands for bytes. `name` names it in an error. */
+export function checkedData(data: Data, name: string): Data {
+  if (typeof data === "string") {
+    if (!data.isWellFormed()) throw new TypeError(`${name} has half a surrogate pair, so it has no UTF-8 encoding`);
+    return data;
+  }
+  if (ArrayBuffer.isView(data)) return data;
+  throw new TypeError(`${name} must be a string or a Uint8Array, not of type ${typeof data}`);
 }
 
 function setData<T extends object>(item: T, field: string, data: Data, name = `the ${field}`): T {
-  if (typeof data === "string") {
-    if (!data.isWellFormed()) throw new TypeError(`${name} has half a surrogate pair, so it has no UTF-8 encoding`);
-    return Object.assign(item, { [field]: data });
-  }
-  if (ArrayBuffer.isView(data)) return Object.assign(item, { [`${field}_base64`]: toBase64(data) });
-  throw new TypeError(`${name} must be a string or a Uint8Array, not of type ${typeof data}`);
+  checkedData(data, name);
+  return Object.assign(item, typeof data === "string" ? { [field]: data } : { [`${field}_base64`]: toBase64(data) });
 }

@@ -14,6 +14,7 @@ export type {
 export type { Duration } from "./duration.js";
 export { type ErrorClass, MillpondError } from "./errors.js";
 export type { SendOptions } from "./message.js";
+export type { OutboxClient, OutboxOptions, OutboxTarget } from "./outbox.js";
 export type { SendResult } from "./publisher.js";
 export type { TopicSettings } from "./settings.js";
 export { type SendingTopic, SendManyError } from "./topic.js";

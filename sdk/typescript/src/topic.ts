@@ -13,6 +13,7 @@ import {
 import { type Declaration, declare, subscriptionPath, topicPath } from "./declare.js";
 import { MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { BATCH_MAX, type EncodedMessage, encodeMessage, type SendOptions } from "./message.js";
+import { encodeRow, type OutboxOptions, type OutboxTarget } from "./outbox.js";
 import { BATCH_BYTES_MAX, type KeyedMessage, type SendResult } from "./publisher.js";
 import { settingsJson, type TopicSettings } from "./settings.js";
 
@@ -20,6 +21,9 @@ import { settingsJson, type TopicSettings } from "./settings.js";
 export interface Output extends EncodedMessage {
   topic: Declaration;
 }
+
+/** The options of all messages of `sendMany`, or a function that returns those of each. */
+type ManyOptions<T, Options> = Omit<Options, "idempotencyKey" | "unique"> | ((value: T, index: number) => Options);
 
 /** Some messages of `sendMany` have failed. */
 export class SendManyError extends Error {
@@ -52,45 +56,43 @@ export class SendingTopic<T> {
     this.#client = client;
   }
 
+  /**
+   * Inserts a message into the outbox, in the transaction of the client `outbox`, and does not contact the broker. The
+   * relay publishes it after the commit.
+   */
+  send(value: T, options: OutboxOptions & OutboxTarget): Promise<undefined>;
   /** Publishes a message, and resolves once it is durable. It creates the topic if that is missing. */
-  async send(value: T, options: SendOptions = {}): Promise<SendResult> {
-    return this.#client.publisher(this.declaration).send(this.#encode(value, options));
+  send(value: T, options?: SendOptions & { outbox?: never }): Promise<SendResult>;
+  async send(value: T, options: SendOptions & Partial<OutboxTarget> = {}): Promise<SendResult | undefined> {
+    // A client that is undefined by mistake must not make a send leave its transaction.
+    if (!("outbox" in options)) return this.#client.publisher(this.declaration).send(this.#encode(value, options));
+    const { outbox, ...rest } = options;
+    return this.#insert(outbox, [value], () => rest);
   }
 
+  /** Inserts the values into the outbox in order, as `send` does. One statement inserts all of them or none. */
+  sendMany(values: Iterable<T>, options: Omit<OutboxOptions, "idempotencyKey"> & OutboxTarget): Promise<undefined>;
+  sendMany(values: Iterable<T>, options: ManyOptions<T, OutboxOptions>, target: OutboxTarget): Promise<undefined>;
   /**
    * Publishes the values in order, in batches. A message that is refused fails alone. It stops reading the values after
    * a batch in which the broker was unavailable, and throws `SendManyError` if any message has failed.
    */
+  sendMany(values: Iterable<T>, options?: ManyOptions<T, SendOptions & { outbox?: never }>): Promise<SendResult[]>;
   async sendMany(
     values: Iterable<T>,
-    options: Omit<SendOptions, "idempotencyKey" | "unique"> | ((value: T, index: number) => SendOptions) = {},
-  ): Promise<SendResult[]> {
+    options: (SendOptions & Partial<OutboxTarget>) | ((value: T, index: number) => SendOptions) = {},
+    target?: OutboxTarget,
+  ): Promise<SendResult[] | undefined> {
     if (typeof values === "string") throw new TypeError("sendMany takes a list of values, not one string; use send");
-    if (typeof options !== "function" && (options as SendOptions).idempotencyKey !== undefined) {
+    if (typeof options === "function") {
+      return target ? this.#insert(target.outbox, values, options) : this.#publishAll(values, options);
+    }
+    if (options.idempotencyKey !== undefined) {
       throw new TypeError("messages cannot share an idempotencyKey; pass a function that returns the options of each");
     }
-    const publisher = this.#client.publisher(this.declaration);
-    const results: (SendResult | MillpondError)[] = [];
-    let batch: Promise<SendResult | MillpondError>[] = [];
-    let bytes = 0;
-    for (const value of values) {
-      try {
-        const index = results.length + batch.length;
-        const message = this.#encode(value, typeof options === "function" ? options(value, index) : options);
-        bytes += message.bytes;
-        batch.push(publisher.send(message).catch(toMillpondError));
-      } catch (error) {
-        batch.push(Promise.resolve(toMillpondError(error)));
-      }
-      if (batch.length < BATCH_MAX && bytes < BATCH_BYTES_MAX) continue;
-      const sent = await Promise.all(batch);
-      results.push(...sent);
-      [batch, bytes] = [[], 0];
-      if (sent.some(affectsEveryMessage)) break;
-    }
-    results.push(...(await Promise.all(batch)));
-    if (results.some((result) => result instanceof Error)) throw new SendManyError(results);
-    return results as SendResult[];
+    if (!target && !("outbox" in options)) return this.#publishAll(values, () => options);
+    const { outbox, ...rest } = options;
+    return this.#insert(target ? target.outbox : outbox, values, () => rest);
   }
 
   /** Creates the topic if it is missing, and warns if its settings differ. Sends and workers do not need this call. */
@@ -115,6 +117,42 @@ export class SendingTopic<T> {
       ...encodeMessage(this.codec.encode(value), options, trace, { topic: this.name }),
       topic: this.declaration,
     };
+  }
+
+  async #publishAll(values: Iterable<T>, optionsOf: (value: T, index: number) => SendOptions): Promise<SendResult[]> {
+    const publisher = this.#client.publisher(this.declaration);
+    const results: (SendResult | MillpondError)[] = [];
+    let batch: Promise<SendResult | MillpondError>[] = [];
+    let bytes = 0;
+    for (const value of values) {
+      try {
+        const index = results.length + batch.length;
+        const message = this.#encode(value, optionsOf(value, index));
+        bytes += message.bytes;
+        batch.push(publisher.send(message).catch(toMillpondError));
+      } catch (error) {
+        batch.push(Promise.resolve(toMillpondError(error)));
+      }
+      if (batch.length < BATCH_MAX && bytes < BATCH_BYTES_MAX) continue;
+      const sent = await Promise.all(batch);
+      results.push(...sent);
+      [batch, bytes] = [[], 0];
+      if (sent.some(affectsEveryMessage)) break;
+    }
+    results.push(...(await Promise.all(batch)));
+    if (results.some((result) => result instanceof Error)) throw new SendManyError(results);
+    return results as SendResult[];
+  }
+
+  async #insert(
+    client: unknown,
+    values: Iterable<T>,
+    optionsOf: (value: T, index: number) => SendOptions,
+  ): Promise<undefined> {
+    const trace = this.#client.traceContext();
+    await this.#client.outbox.insert(client, values, (value, index) =>
+      encodeRow(this.name, this.codec.encode(value), optionsOf(value, index), trace),
+    );
   }
 
   #encode(value: T, options: SendOptions): KeyedMessage {

@@ -13,6 +13,7 @@ from ._config import Config
 from ._declare import TopicSpec
 from ._durations import Duration, seconds
 from ._handler import Handler, Hook
+from ._outbox import DEFAULT_TABLE, Outbox
 from ._settings import TopicSettings, to_body
 from ._topic import Topic
 from ._worker import DRAIN_TIMEOUT_S, work_in_process
@@ -32,6 +33,7 @@ class App:
     - `send_timeout`: how long a publish or another request is retried.
     - `consumer`: the worker's name in histories. Default: the host name and the process ID.
     - `trace_context`: returns the headers `traceparent` and `tracestate` for a message that is being sent.
+    - `outbox_table`: the table into which a send with `outbox` inserts, as `TABLE` or `SCHEMA.TABLE`.
     """
 
     def __init__(
@@ -44,9 +46,10 @@ class App:
         send_timeout: Duration = 30,
         consumer: str | None = None,
         trace_context: TraceSource | None = None,
+        outbox_table: str = DEFAULT_TABLE,
     ) -> None:
         config = Config(seconds(send_timeout, "send_timeout"), api, token, token_file, ca, consumer)
-        self._client = Client(config, trace_context)
+        self._client = Client(config, trace_context, Outbox(outbox_table))
         self._handlers: list[Handler] = []
         self._hooks: list[Hook] = []
 

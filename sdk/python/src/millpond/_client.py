@@ -8,6 +8,7 @@ from typing import ClassVar, NamedTuple, TypeAlias
 from ._config import Config
 from ._http import Transport, log
 from ._job import current_job
+from ._outbox import Outbox
 from ._publisher import Publisher
 
 TraceSource: TypeAlias = Callable[[], Mapping[str, str] | None]
@@ -29,7 +30,8 @@ class _Session(NamedTuple):
 class Client:
     redirect: ClassVar[Redirect | None] = None
 
-    def __init__(self, config: Config, trace_source: TraceSource | None) -> None:
+    def __init__(self, config: Config, trace_source: TraceSource | None, outbox: Outbox) -> None:
+        self.outbox = outbox
         self._config = config
         self._trace_source = trace_source
         self._session: _Session | None = None

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import wait
-from typing import Any, Generic, TypeVar, Unpack
+from typing import Any, Generic, TypeVar, Unpack, overload
 
 from ._client import Client
 from ._codec import Codec, to_json
@@ -14,6 +14,7 @@ from ._handler import Handler, Hook
 from ._http import subscription_path
 from ._job import Job
 from ._messages import Fields, Message, SendOptions, Sent, to_fields
+from ._outbox import AsyncConnection, Connection
 from ._publisher import Outgoing, batches
 from ._settings import SubscriptionSettings, to_body
 
@@ -21,6 +22,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _CONCURRENCY_MAX = 10_000
+# Not None, because a connection that is None by mistake must not make a send leave its transaction.
+_DIRECT = object()
 
 
 class Topic(Generic[T]):
@@ -61,27 +64,68 @@ class Topic(Generic[T]):
 
         return register
 
-    def send(self, data: T, **options: Unpack[SendOptions]) -> Sent:
-        """Publishes a message, and returns when it is durable. Raises `SendError` otherwise."""
+    @overload
+    def send(self, data: T, **options: Unpack[SendOptions]) -> Sent: ...
+
+    @overload
+    def send(self, data: T, *, outbox: Connection, **options: Unpack[SendOptions]) -> None: ...
+
+    def send(self, data: T, *, outbox: Any = _DIRECT, **options: Unpack[SendOptions]) -> Sent | None:
+        """Publishes a message, and returns when it is durable. Raises `SendError` otherwise.
+
+        With `outbox`, it instead inserts the message in that PostgreSQL connection's transaction, and does not contact
+        the broker. The relay publishes it after the commit.
+        """
+        if outbox is not _DIRECT:
+            self.send_many([Message(data, **options)], outbox=outbox)
+            return None
         return self._submit(data, options).result.result()
 
-    async def asend(self, data: T, **options: Unpack[SendOptions]) -> Sent:
+    @overload
+    async def asend(self, data: T, **options: Unpack[SendOptions]) -> Sent: ...
+
+    @overload
+    async def asend(self, data: T, *, outbox: AsyncConnection, **options: Unpack[SendOptions]) -> None: ...
+
+    async def asend(self, data: T, *, outbox: Any = _DIRECT, **options: Unpack[SendOptions]) -> Sent | None:
         """Is `send` for async code. If it is cancelled, the message may still be stored."""
+        if outbox is not _DIRECT:
+            await self.asend_many([Message(data, **options)], outbox=outbox)
+            return None
         return await asyncio.wrap_future(self._submit(data, options).result)
 
-    def send_many(self, messages: Iterable[T | Message[T]]) -> list[Sent]:
+    @overload
+    def send_many(self, messages: Iterable[T | Message[T]]) -> list[Sent]: ...
+
+    @overload
+    def send_many(self, messages: Iterable[T | Message[T]], *, outbox: Connection) -> None: ...
+
+    def send_many(self, messages: Iterable[T | Message[T]], *, outbox: Any = _DIRECT) -> list[Sent] | None:
         """Publishes messages in order, in as few requests as possible. Wrap data in `Message` to give it options.
 
-        It is not atomic. If some messages fail, it raises `SendManyError`, which has the result of each.
+        It is not atomic. If some messages fail, it raises `SendManyError`, which has the result of each. With `outbox`,
+        as in `send`, one statement inserts all of them or none.
         """
-        outgoing = self._encode_all(messages)
+        if outbox is not _DIRECT:
+            self._client.outbox.insert(outbox, self.name, self._prepare_all(messages))
+            return None
+        outgoing = [Outgoing(fields) for fields in self._prepare_all(messages)]
         for batch in self._submit_in_batches(outgoing):
             wait([message.result for message in batch])
         return _results(outgoing)
 
-    async def asend_many(self, messages: Iterable[T | Message[T]]) -> list[Sent]:
+    @overload
+    async def asend_many(self, messages: Iterable[T | Message[T]]) -> list[Sent]: ...
+
+    @overload
+    async def asend_many(self, messages: Iterable[T | Message[T]], *, outbox: AsyncConnection) -> None: ...
+
+    async def asend_many(self, messages: Iterable[T | Message[T]], *, outbox: Any = _DIRECT) -> list[Sent] | None:
         """Is `send_many` for async code. If it is cancelled, some of the messages may still be stored."""
-        outgoing = self._encode_all(messages)
+        if outbox is not _DIRECT:
+            await self._client.outbox.ainsert(outbox, self.name, self._prepare_all(messages))
+            return None
+        outgoing = [Outgoing(fields) for fields in self._prepare_all(messages)]
         for batch in self._submit_in_batches(outgoing):
             await asyncio.gather(*(asyncio.wrap_future(message.result) for message in batch), return_exceptions=True)
         return _results(outgoing)
@@ -120,11 +164,11 @@ class Topic(Generic[T]):
         self._client.publisher.submit(self._spec, [message])
         return message
 
-    def _encode_all(self, messages: Iterable[T | Message[T]]) -> list[Outgoing]:
+    def _prepare_all(self, messages: Iterable[T | Message[T]]) -> Iterator[Fields]:
         if isinstance(messages, str | bytes | Mapping):
             raise TypeError(f"send_many takes a list of messages, not one {type(messages).__name__}; use send")
         wrapped: Iterable[Message[Any]] = (one if isinstance(one, Message) else Message(one) for one in messages)
-        return [Outgoing(self._prepare(message.data, message.options)[1]) for message in wrapped]
+        return (self._prepare(message.data, message.options)[1] for message in wrapped)
 
     def _submit_in_batches(self, messages: list[Outgoing]) -> Iterator[list[Outgoing]]:
         """Yields each batch for the caller to wait for. After one has timed out, the rest fail without an attempt."""

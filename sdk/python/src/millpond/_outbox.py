@@ -1,0 +1,167 @@
+"""Inserts messages into a PostgreSQL outbox through the caller's connection, for the relay to publish.
+
+It imports no driver, and never begins, commits or rolls back. Every message is checked before the one statement runs,
+so a bad message neither aborts the transaction nor becomes a row that the relay cannot send.
+"""
+
+import base64
+import inspect
+import json
+import re
+import uuid
+from collections.abc import Awaitable, Iterable
+from typing import Any, Protocol
+
+from ._messages import Fields, read_bytes
+
+DEFAULT_TABLE = "millpond_outbox"
+
+_NAME_BYTES_MAX = 63  # PostgreSQL cuts a longer name short.
+_ROWS_BYTES_MAX = 256 << 20
+# The broker's limits. Each header counts with 6 bytes more.
+_KEY_BYTES_MAX, _IDEMPOTENCY_KEY_BYTES_MAX = 1_024, 200
+_HEADERS_MAX, _HEADERS_BYTES_MAX, _HEADER_OVERHEAD_BYTES = 256, 64 << 10, 6
+_DELAY_MS_MAX = 30 * 24 * 3_600_000
+_PRIORITY_HEADER = "mp-priority"
+
+# One parameter in JSON means the same to every driver. A delay counts from the statement, not from the transaction's
+# start, and the table limits it relative to `created_at`.
+_INSERT = """INSERT INTO {table} (topic, payload, key, headers, priority, idempotency_key, created_at, deliver_at)
+SELECT topic, decode(payload, 'base64'), key, headers, priority, idempotency_key,
+  statement_timestamp(), statement_timestamp() + delay_ms * interval '1 millisecond'
+FROM ROWS FROM (json_to_recordset(%s::json) AS (
+  topic text, payload text, key text, headers jsonb, priority smallint, idempotency_key text, delay_ms bigint
+)) WITH ORDINALITY
+ORDER BY ordinality"""
+
+
+class Connection(Protocol):
+    """A connection of psycopg, psycopg2 or Django."""
+
+    def cursor(self) -> Any: ...
+
+    def commit(self) -> None: ...
+
+
+class AsyncConnection(Protocol):
+    """An `AsyncConnection` of psycopg."""
+
+    def cursor(self) -> Any: ...
+
+    def commit(self) -> Awaitable[None]: ...
+
+
+class Outbox:
+    def __init__(self, table: str) -> None:
+        # The drivers read a percent sign as a placeholder, even within quotes.
+        self._statement = _INSERT.format(table=_quoted(table).replace("%", "%%"))
+
+    def insert(self, connection: Connection, topic: str, messages: Iterable[Fields]) -> None:
+        if _is_async(connection):
+            raise TypeError("outbox is an async connection; await asend or asend_many instead")
+        rows = _rows(topic, messages)
+        with connection.cursor() as cursor:
+            cursor.execute(self._statement, [rows])
+
+    async def ainsert(self, connection: AsyncConnection, topic: str, messages: Iterable[Fields]) -> None:
+        if not _is_async(connection):
+            raise TypeError("outbox is a sync connection; call send or send_many where its transaction runs")
+        rows = _rows(topic, messages)
+        async with connection.cursor() as cursor:
+            await cursor.execute(self._statement, [rows])
+
+
+def _is_async(connection: Connection | AsyncConnection) -> bool:
+    if not (hasattr(connection, "cursor") and hasattr(connection, "commit")):
+        raise TypeError(
+            "outbox must be the connection of your transaction, from psycopg, psycopg2 or Django, "
+            f"not {type(connection).__name__}"
+        )
+    return inspect.iscoroutinefunction(connection.commit)
+
+
+def _quoted(table: str) -> str:
+    parts = table.split(".")
+    has_control = re.search("[\0-\x1f\x7f-\x9f]", table)
+    if len(parts) > 2 or has_control or not all(1 <= len(part.encode()) <= _NAME_BYTES_MAX for part in parts):
+        raise ValueError(
+            f"outbox_table is {table!r}, but must be TABLE or SCHEMA.TABLE, "
+            f"each of 1 to {_NAME_BYTES_MAX} bytes without control characters"
+        )
+    return ".".join('"' + part.replace('"', '""') + '"' for part in parts)
+
+
+def _rows(topic: str, messages: Iterable[Fields]) -> str:
+    rows, size = [], 0
+    for fields in messages:
+        rows.append(json.dumps({"topic": topic, **_row(fields)}))
+        if (size := size + len(rows[-1])) > _ROWS_BYTES_MAX:
+            raise ValueError(f"the messages exceed {_ROWS_BYTES_MAX >> 20} MiB as JSON; send them in several calls")
+    return f"[{','.join(rows)}]"
+
+
+def _row(fields: Fields) -> Fields:
+    """Converts a message from its form in the HTTP API."""
+    for name in ("ttl", "unique", "max_attempts", "backoff_initial"):
+        if fields.get(name, False) is not False:
+            raise ValueError(f"the outbox has no column for {name}; leave it out, or send the message directly")
+    key = _text(read_bytes(fields, "key"), "key")
+    if len(key.encode()) > _KEY_BYTES_MAX:
+        raise ValueError(f"key has {len(key.encode())} bytes, but the limit is {_KEY_BYTES_MAX}")
+    idempotency_key = _text(fields.get("idempotency_key", str(uuid.uuid4())), "idempotency_key")
+    if not 1 <= len(idempotency_key.encode()) <= _IDEMPOTENCY_KEY_BYTES_MAX:
+        raise ValueError(f"idempotency_key must have 1 to {_IDEMPOTENCY_KEY_BYTES_MAX} bytes")
+    delay_ms = int(fields.get("delay", "0ms").removesuffix("ms"))
+    if delay_ms > _DELAY_MS_MAX:
+        raise ValueError(f"delay is {delay_ms} ms, but the limit is 30 days")
+
+    headers = {
+        _text(header["name"], "a header's name"): _text(read_bytes(header, "value"), f"the header {header['name']!r}")
+        for header in fields.get("header_list", ())
+    }
+    priority = _take_priority(headers, fields.get("priority"))
+    _check_headers(headers, priority, idempotency_key)
+    return {
+        "payload": base64.b64encode(read_bytes(fields, "payload")).decode(),
+        "key": key or None,
+        "headers": headers or None,
+        "priority": priority,
+        "idempotency_key": idempotency_key,
+        "delay_ms": delay_ms or None,
+    }
+
+
+def _take_priority(headers: dict[str, str], option: object) -> int | None:
+    """Returns the option, or else removes and returns the priority that a job's headers have brought along."""
+    if option is None and _PRIORITY_HEADER not in headers:
+        return None
+    priority = headers.pop(_PRIORITY_HEADER) if option is None else repr(option)
+    if not re.fullmatch("[0-9]", priority):
+        raise ValueError(f"priority must be a whole number from 0 to 9, not {priority}")
+    return int(priority)
+
+
+def _check_headers(headers: dict[str, str], priority: int | None, idempotency_key: str) -> None:
+    for name in headers:
+        if name.lower().startswith("mp-"):
+            raise ValueError(f'the header {name!r} is reserved: names beginning with "mp-" belong to the broker')
+    # The relay adds these, and they count towards the limits.
+    added = {"mp-idempotency-key": idempotency_key} | ({} if priority is None else {_PRIORITY_HEADER: str(priority)})
+    sizes = [_HEADER_OVERHEAD_BYTES + len((name + value).encode()) for name, value in (headers | added).items()]
+    if len(sizes) > _HEADERS_MAX or sum(sizes) > _HEADERS_BYTES_MAX:
+        raise ValueError(
+            f"the message has {len(sizes)} headers of {sum(sizes)} bytes in total, "
+            f"but the limits are {_HEADERS_MAX} headers and {_HEADERS_BYTES_MAX} bytes"
+        )
+
+
+def _text(value: object, name: str) -> str:
+    if not isinstance(value, str | bytes):
+        raise TypeError(f"{name} must be str, not {type(value).__name__}")
+    try:
+        text = (value.encode() if isinstance(value, str) else value).decode()
+        if "\0" not in text:
+            return text
+    except UnicodeError:
+        pass
+    raise ValueError(f"{name} must be UTF-8 text without NUL, because the outbox stores it as text")

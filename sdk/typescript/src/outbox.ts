@@ -1,0 +1,164 @@
+// Inserts messages into a PostgreSQL outbox through the caller's client, for the relay to publish.
+//
+// It imports no driver, and never begins, commits or rolls back. Every message is checked before the one statement runs,
+// so a bad message neither aborts the transaction nor becomes a row that the relay cannot send.
+
+import { type Data, toBase64, toBytes, toText } from "./bytes.js";
+import type { TraceContext } from "./content.js";
+import { toMs } from "./duration.js";
+import { checkedData, checkOptions, checkPayloadSize, headerEntries, type SendOptions } from "./message.js";
+
+/** A `Client` of `pg`, or the result of `pool.connect()`. */
+export interface OutboxClient {
+  query(text: string, values: string[]): Promise<unknown>;
+  /** Excludes a `Pool`, whose queries run outside the transaction. */
+  totalCount?: never;
+}
+
+export interface OutboxTarget {
+  /** The client of your transaction. The relay publishes the message once that has committed. */
+  outbox: OutboxClient;
+}
+
+const NO_COLUMN = ["ttl", "unique", "maxAttempts", "backoffInitial"] as const;
+
+/** The options of a message that the outbox can carry. */
+export type OutboxOptions = Omit<SendOptions, (typeof NO_COLUMN)[number]> & {
+  [Name in (typeof NO_COLUMN)[number]]?: never;
+};
+
+/** PostgreSQL cuts a longer name short. */
+const NAME_BYTES_MAX = 63;
+const ROWS_BYTES_MAX = 256 << 20;
+/** The broker's limits. Each header counts with 6 bytes more. */
+const [KEY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX] = [1024, 200];
+const [HEADERS_MAX, HEADERS_BYTES_MAX, HEADER_OVERHEAD_BYTES] = [256, 64 << 10, 6];
+const DELAY_MS_MAX = 30 * 86_400_000;
+const PRIORITY_HEADER = "mp-priority";
+
+export class Outbox {
+  readonly #statement: string;
+
+  constructor(table = "millpond_outbox") {
+    // A delay counts from the statement, not from the transaction's start, and the table limits it relative to
+    // `created_at`.
+    this.#statement = `INSERT INTO ${quoted(table)} (topic, payload, key, headers, priority, idempotency_key, created_at, deliver_at)
+SELECT topic, decode(payload, 'base64'), key, headers, priority, idempotency_key,
+  statement_timestamp(), statement_timestamp() + delay_ms * interval '1 millisecond'
+FROM ROWS FROM (json_to_recordset($1::json) AS (
+  topic text, payload text, key text, headers jsonb, priority smallint, idempotency_key text, delay_ms bigint
+)) WITH ORDINALITY
+ORDER BY ordinality`;
+  }
+
+  /** Issues its statement before it first awaits, so the rows precede a `COMMIT` that does not wait for them. */
+  async insert<T>(client: unknown, values: Iterable<T>, toRow: (value: T, index: number) => string): Promise<void> {
+    checkClient(client);
+    const rows: string[] = [];
+    let bytes = 0;
+    for (const value of values) {
+      const row = toRow(value, rows.length);
+      bytes += byteLength(row);
+      if (bytes > ROWS_BYTES_MAX) {
+        throw new RangeError(`the messages exceed ${ROWS_BYTES_MAX >> 20} MiB as JSON; send them in several calls`);
+      }
+      rows.push(row);
+    }
+    await client.query(this.#statement, [`[${rows.join()}]`]);
+  }
+}
+
+/** Returns a message as a row in JSON. */
+export function encodeRow(topic: string, payload: Data, options: SendOptions, trace: TraceContext | undefined): string {
+  for (const name of NO_COLUMN) {
+    if (options[name] !== undefined && options[name] !== false) {
+      throw new TypeError(`the outbox has no column for ${name}; leave it out, or send the message directly`);
+    }
+  }
+  checkOptions(options);
+  const body = toBytes(checkedData(payload, "the payload"));
+  checkPayloadSize(body);
+  const key = textOf(options.key ?? "", "the key");
+  if (byteLength(key) > KEY_BYTES_MAX) {
+    throw new RangeError(`the key has ${byteLength(key)} bytes, but the limit is ${KEY_BYTES_MAX}`);
+  }
+  const idempotencyKey = textOf(options.idempotencyKey ?? crypto.randomUUID(), "idempotencyKey");
+  if (idempotencyKey === "" || byteLength(idempotencyKey) > IDEMPOTENCY_KEY_BYTES_MAX) {
+    throw new RangeError(`idempotencyKey must have 1 to ${IDEMPOTENCY_KEY_BYTES_MAX} bytes`);
+  }
+
+  const headers = new Map<string, string>();
+  for (const [name, value] of headerEntries(options.headers, trace)) {
+    headers.set(textOf(name, "a header's name"), textOf(value, `the header ${name}`));
+  }
+  const priority = takePriority(headers, options.priority);
+  checkHeaders(headers, priority, idempotencyKey);
+  return JSON.stringify({
+    topic,
+    payload: toBase64(body),
+    key: key || null,
+    headers: headers.size > 0 ? Object.fromEntries(headers) : null,
+    priority,
+    idempotency_key: idempotencyKey,
+    delay_ms: toMs("delay", options.delay ?? 0, DELAY_MS_MAX) || null,
+  });
+}
+
+function checkClient(client: unknown): asserts client is OutboxClient {
+  const fields = Object(client) as Record<string, unknown>;
+  if (typeof fields.query !== "function") throw new TypeError("outbox must be the pg client of your transaction");
+  if ("totalCount" in fields) {
+    throw new TypeError(
+      "outbox is a pool, which would insert outside your transaction; pass the client that ran BEGIN",
+    );
+  }
+}
+
+function quoted(table: string): string {
+  const parts = table.split(".");
+  if (parts.length > 2 || /\p{Cc}/u.test(table) || parts.some((part) => !part || byteLength(part) > NAME_BYTES_MAX)) {
+    const rule = `TABLE or SCHEMA.TABLE, each of 1 to ${NAME_BYTES_MAX} bytes without control characters`;
+    throw new TypeError(`outboxTable is ${JSON.stringify(table)}, but must be ${rule}`);
+  }
+  return parts.map((part) => `"${part.replaceAll('"', '""')}"`).join(".");
+}
+
+/** Returns the option, or else removes and returns the priority that a job's headers have brought along. */
+function takePriority(headers: Map<string, string>, option: number | undefined): number | undefined {
+  const priority = option === undefined ? headers.get(PRIORITY_HEADER) : JSON.stringify(option);
+  if (priority === undefined) return undefined;
+  if (!/^\d$/.test(priority)) throw new RangeError(`priority must be a whole number from 0 to 9, not ${priority}`);
+  if (option === undefined) headers.delete(PRIORITY_HEADER);
+  return Number(priority);
+}
+
+function checkHeaders(headers: Map<string, string>, priority: number | undefined, idempotencyKey: string): void {
+  for (const name of headers.keys()) {
+    if (/^mp-/i.test(name)) {
+      throw new TypeError(`the header ${name} is reserved: names beginning with "mp-" belong to the broker`);
+    }
+  }
+  // The relay adds these two, and they count towards the limits.
+  const all = new Map(headers).set("mp-idempotency-key", idempotencyKey);
+  if (priority !== undefined) all.set(PRIORITY_HEADER, String(priority));
+  const bytes = [...all].reduce((sum, [name, value]) => sum + HEADER_OVERHEAD_BYTES + byteLength(name + value), 0);
+  if (all.size > HEADERS_MAX || bytes > HEADERS_BYTES_MAX) {
+    const limits = `the limits are ${HEADERS_MAX} headers and ${HEADERS_BYTES_MAX} bytes`;
+    throw new RangeError(`the message has ${all.size} headers of ${bytes} bytes in total, but ${limits}`);
+  }
+}
+
+function textOf(data: Data, name: string): string {
+  const checked = checkedData(data, name);
+  try {
+    const text = toText(checked);
+    if (!text.includes("\0")) return text;
+  } catch {
+    // The bytes are not UTF-8.
+  }
+  throw new TypeError(`${name} must be UTF-8 text without NUL, because the outbox stores it as text`);
+}
+
+function byteLength(text: string): number {
+  return toBytes(text).length;
+}

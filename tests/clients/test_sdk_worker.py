@@ -326,6 +326,17 @@ def test_a_worker_exits_with_the_cause_if_it_cannot_work(library, secured, proxy
         assert cause in worker.output + worker.log
 
 
+def test_a_worker_exits_if_tls_fails_at_its_start_unless_another_url_works(library, broker, start_broker):
+    untrusted = start_broker(args=["--api-tls", "always"]).url.replace("http:", "https:")
+    causes = {"MILLPOND_CA": untrusted, "version": broker.url.replace("http:", "https:")}
+    workers = {cause: library.start("work", {"MILLPOND_API": url}) for cause, url in causes.items()}
+    publish(Api(broker).with_billing(), {"id": 1})
+    library.start("work", {"MILLPOND_API": f"{untrusted},{broker.url}"}).wait_for("end", id=1)
+    for cause, worker in workers.items():
+        assert worker.wait() == 1
+        assert cause in worker.output + worker.log
+
+
 def test_dead_letters_are_listed_across_pages_and_redriven(library, broker):
     api, env = Api(broker).with_billing(), environment(broker)
     for first in (0, 600):

@@ -30,6 +30,7 @@ _PAUSE_S_MIN, _PAUSE_S_MAX, _RETRY_AFTER_S_MAX = 0.02, 1.0, 30.0
 _FIRST_WARNING_S, _WARNING_INTERVAL_S = 1.0, 30.0
 _NOT_DONE = (408, 429, 503)
 _MAYBE_DONE = (502, 504)
+_TLS_BROKEN = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)  # The connection ended in the handshake.
 
 # Unlike epoll, these need no file descriptor of their own.
 _Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
@@ -73,23 +74,28 @@ class Transport:
         repeatable: bool = True,
         timeout_s: float = RESPONSE_TIMEOUT_S,
         stop: threading.Event | None = None,
+        retry_tls: bool = True,
     ) -> Response:
         """Returns a successful response, or raises `Refused` or `Unavailable`.
 
         Retries end at `deadline`, which is the send timeout from now by default, or when `stop` is set. A request that
-        is not `repeatable` is retried only while it cannot have taken effect. `timeout_s` limits each attempt.
+        is not `repeatable` is retried only while it cannot have taken effect. `timeout_s` limits each attempt. Without
+        `retry_tls`, a refused TLS handshake raises `Error` once every broker has been tried.
         """
         now = time.monotonic()
         deadline = now + self.config.send_timeout_s if deadline is None else deadline
         warn_at, pause_s, ambiguous = now + _FIRST_WARNING_S, _PAUSE_S_MIN, False
+        attempts = 0
         while True:
-            index = self._current
+            index, attempts = self._current, attempts + 1
             try:
                 return self._attempt(index, method, path, body, min(timeout_s, max(deadline - now, 1.0)))
             except Refused as error:
                 error.ambiguous = ambiguous
                 raise
             except _Retriable as failure:
+                if isinstance(failure, _TlsRefused) and not retry_tls and attempts >= len(self._pools):
+                    raise Error(str(failure.error)) from failure.__cause__
                 problem, retry_after_s = failure.error, failure.retry_after_s
             problem.ambiguous = ambiguous = ambiguous or problem.ambiguous
             if problem.status != 429:
@@ -141,6 +147,10 @@ class _Retriable(Exception):
     def __init__(self, error: Unavailable, retry_after_s: float = 0.0) -> None:
         self.error = error
         self.retry_after_s = retry_after_s
+
+
+class _TlsRefused(_Retriable):
+    """The certificate is not trusted, or the other side does not speak TLS."""
 
 
 class _Pool:
@@ -219,7 +229,8 @@ class _Pool:
                 # The file may have gained a new CA since it was read.
                 with suppress(Error):
                     self._tls = self._load_tls()
-            raise _Retriable(Unavailable(problem)) from cause
+            is_refused = isinstance(cause, ssl.SSLError) and not isinstance(cause, _TLS_BROKEN)
+            raise (_TlsRefused if is_refused else _Retriable)(Unavailable(problem)) from cause
         return connection
 
     def _load_tls(self) -> ssl.SSLContext:

@@ -29,8 +29,9 @@ def prepare(
 
     Call it before the first take. A message that one subscription has finished may be gone before the next is created.
     """
-    level = transport.request("GET", "/v1/whoami", deadline=deadline, stop=stop).json().get("api_level", 1)
-    if level < API_LEVEL:
+    # At startup, a refused handshake means wrong settings. Later it may be a change of certificates, which passes.
+    caller = transport.request("GET", "/v1/whoami", deadline=deadline, stop=stop, retry_tls=False).json()
+    if (level := caller.get("api_level", 1)) < API_LEVEL:
         raise Error(
             f"the broker's HTTP API is at level {level}, but workers need level {API_LEVEL}; "
             "upgrade the broker to Millpond 0.2.0 or later"

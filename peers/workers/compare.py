@@ -2,14 +2,12 @@
 
 import argparse
 import json
-import signal
-import sys
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import median
 
+from command import positive, progress, run_main
 from measure import drain, rate
-from processes import MeasurementError
 from systems import System, python_pair, typescript_pair
 
 JOBS, MEMORY_JOBS = 20_000, 1_000_000
@@ -47,8 +45,6 @@ class Memory:
 
 def main() -> int:
     options = parse_options()
-    # Servers and workers are in groups of their own, so only unwinding ends them.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     binary, appendfsync = options.millpond.resolve(), "always" if options.strict else "everysec"
     cases = [(python_pair(binary, appendfsync), number) for number in options.python_concurrency]
     cases += [(typescript_pair(binary, appendfsync), number) for number in options.typescript_concurrency]
@@ -81,12 +77,6 @@ def parse_options() -> argparse.Namespace:
     options.directory = options.directory.resolve()
     options.jobs = options.jobs or (MEMORY_JOBS if options.memory else JOBS)
     return options
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError(f"must be at least 1, not {text}")
-    return int(text)
 
 
 def compare(pair: tuple[System, System], concurrency: int, options: argparse.Namespace) -> Comparison:
@@ -135,14 +125,5 @@ def memory_table(results: list[Memory]) -> str:
     return "\n".join(lines)
 
 
-def progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
 if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except (MeasurementError, OSError) as error:
-        sys.exit(f"error: {error}")
-    except KeyboardInterrupt:
-        sys.exit(130)
+    run_main(main)

@@ -2,12 +2,15 @@
 
 import os
 import signal
+import socket
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 APPS = Path(__file__).parent / "apps"
+START_TIMEOUT_S = 60
 
 
 class MeasurementError(Exception):
@@ -17,14 +20,18 @@ class MeasurementError(Exception):
 class Process:
     """A process that leads a group of its own, and writes its output to a log."""
 
-    def __init__(self, command: Sequence[str], log: Path, variables: Mapping[str, str]) -> None:
+    def __init__(
+        self, command: Sequence[str], log: Path, variables: Mapping[str, str], cwd: Path = APPS, user: str | None = None
+    ) -> None:
         self.name, self.log = log.stem, log
-        env = {name: value for name, value in os.environ.items() if not name.startswith(("MILLPOND_", "CELERY_"))}
         with log.open("wb") as output:
             self._child = subprocess.Popen(
                 command,
-                env={**env, **variables},
-                cwd=APPS,
+                env={**clean_environment(), **variables},
+                cwd=cwd,
+                user=user,
+                group=user,
+                extra_groups=[] if user else None,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -53,9 +60,15 @@ class Process:
                 pending += [int(pid) for file in directory.glob("task/*/children") for pid in file.read_text().split()]
         return total_kib / 1024
 
-    def kill(self) -> None:
+    def peak_memory_mib(self) -> float:
+        """Returns the highest resident set size that the process has had."""
+        self.check_running()
+        lines = Path(f"/proc/{self._child.pid}/status").read_text().splitlines()
+        return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) / 1024
+
+    def kill(self, how: signal.Signals = signal.SIGKILL) -> None:
         with suppress(ProcessLookupError):
-            os.killpg(self._child.pid, signal.SIGKILL)
+            os.killpg(self._child.pid, how)
         self._child.wait()
 
 
@@ -67,3 +80,26 @@ def running(command: Sequence[str], log: Path, **variables: str) -> Iterator[Pro
         yield process
     finally:
         process.kill()
+
+
+def clean_environment() -> dict[str, str]:
+    """Returns the environment without the variables that would configure a server or its clients."""
+    return {name: value for name, value in os.environ.items() if not name.startswith(("MILLPOND_", "CELERY_", "PG"))}
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def wait_for_start(server: Process, connect: Callable[[], object], refusal: type[Exception] = ConnectionError) -> None:
+    """Waits until `connect` no longer raises `refusal`."""
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while time.monotonic() < deadline:
+        server.check_running()
+        try:
+            connect()
+            return
+        except refusal:
+            time.sleep(0.02)
+    raise server.error(f"did not start within {START_TIMEOUT_S} s")

@@ -1,23 +1,20 @@
 """The four systems: how each starts its server, publishes and works, and how many jobs its server still holds."""
 
 import json
-import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
-from http.client import HTTPConnection
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
 import redis
 
-from processes import APPS, MeasurementError, Process, running
+from broker import broker
+from processes import APPS, free_port, running, wait_for_start
 
-START_TIMEOUT_S = 60
 REDIS_DURABILITY = {
     "everysec": "Redis syncs its append-only file once a second, so a power cut loses the latest jobs and acks",
     "always": "Redis syncs its append-only file before it responds",
@@ -96,58 +93,29 @@ def _millpond_system(name: str, binary: Path, publish: list[str], work: list[str
 
 @contextmanager
 def _millpond(binary: Path, directory: Path) -> Iterator[Server]:
-    address = f"127.0.0.1:{_free_port()}"
-    command = [str(binary), "serve", "--data", str(directory / "data")]
-    command += ["--listen", "127.0.0.1:0", "--api", address, "--http", "off"]
-    with running(command, directory / "broker.log") as broker, closing(HTTPConnection(address, timeout=60)) as http:
-
-        def call(method: str, path: str) -> Any:
-            http.request(method, path)
-            response = http.getresponse()
-            body = response.read().decode()
-            if response.status >= 300:
-                raise MeasurementError(f"{method} {path} failed with {response.status}: {body}")
-            return json.loads(body)
+    with broker(binary, directory) as server:
 
         def has_failures(_: str) -> bool:
-            return bool(call("GET", f"{SUBSCRIPTION}/activity")["counters"]["failed"])
+            return bool(server.call("GET", f"{SUBSCRIPTION}/activity")["counters"]["failed"])
 
-        _wait_for_start(broker, http.connect)
-        call("PUT", "/v1/topics/jobs")
-        call("PUT", SUBSCRIPTION)
+        server.call("PUT", "/v1/topics/jobs")
+        server.call("PUT", SUBSCRIPTION)
         # The broker closes idle connections, and publishing may take long.
-        http.close()
-        yield Server(f"http://{address}", lambda: int(call("GET", SUBSCRIPTION)["backlog"]), has_failures)
+        server.http.close()
+        yield Server(server.api_url, lambda: int(server.call("GET", SUBSCRIPTION)["backlog"]), has_failures)
 
 
 @contextmanager
 def _redis(directory: Path, appendfsync: str) -> Iterator[tuple[str, Any]]:
-    port = _free_port()
+    port = free_port()
     url = f"redis://127.0.0.1:{port}"
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", str(directory)]
     command += ["--save", "", "--appendonly", "yes", "--appendfsync", appendfsync]
     with running(command, directory / "redis-server.log") as server, closing(redis.Redis.from_url(url)) as client:
-        _wait_for_start(server, client.ping)
+        wait_for_start(server, client.ping, redis.ConnectionError)
         yield url, client
 
 
 def _redis_name() -> str:
     words = subprocess.check_output(["redis-server", "--version"], text=True).split()
     return "Redis " + next(word.removeprefix("v=") for word in words if word.startswith("v="))
-
-
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
-def _wait_for_start(server: Process, connect: Callable[[], object]) -> None:
-    deadline = time.monotonic() + START_TIMEOUT_S
-    while time.monotonic() < deadline:
-        server.check_running()
-        try:
-            connect()
-            return
-        except (ConnectionError, redis.ConnectionError):
-            time.sleep(0.02)
-    raise server.error(f"did not start within {START_TIMEOUT_S} s")

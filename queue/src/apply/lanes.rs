@@ -147,7 +147,6 @@ impl Queue {
         let unexpired = frontier.filter(|_| sub.lanes.is_none());
         let (topic, unexpired) = (sub.topic, unexpired.map(|at| at.min(sub.ack_floor)));
         if let Some(from) = unexpired {
-            sub.arrivals.requeue_all();
             sub.age_floor = sub.age_floor.min(from);
             sub.dispatch.age_proposed = sub.age_floor;
             self.dirty.mark(dirty::topic(sub.topic, 0));

@@ -15,8 +15,8 @@ use crate::state::topic::usage::Usage;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Expires up to `EXPIRE_MAX` redriven messages that are too old. A leased or unsorted one is only taken out of the
-    /// queue for expiry, until `requeue_redriven`.
+    /// Expires up to `EXPIRE_MAX` redriven messages that are too old. A leased one is only taken out of the queue for
+    /// expiry, until `requeue_redriven`. An unsorted one stays, and the later ones wait with it for the sorter.
     pub(super) fn expire_redriven(&mut self, at: RecordMeta, id: SubscriptionId) {
         for _ in 0..EXPIRE_MAX {
             let Some(sub) = self.subscriptions.get_mut(&id) else {
@@ -28,18 +28,19 @@ impl Queue {
             else {
                 return;
             };
-            let Some(reason) = sub.redriven_expiry(offset, topic, at.timestamp) else {
+            let reason = sub.redriven_expiry(offset, topic, at.timestamp);
+            let Some(reason) = reason.filter(|_| !sub.awaits_sorter(offset)) else {
                 return;
             };
             sub.arrivals.dequeue((arrived, offset));
-            let is_waiting = sub.leases.get(offset).is_none() && !sub.is_unsorted(offset);
+            let is_waiting = sub.leases.get(offset).is_none();
             if is_waiting && !self.drop_if_expired(id, offset, reason) {
                 self.dead_letter_waiting(at, id, offset, reason);
             }
         }
     }
 
-    /// Lets a redriven message expire again, now that it is sorted or its lease has ended.
+    /// Lets a redriven message expire again, now that its lease has ended.
     pub(super) fn requeue_redriven(&mut self, id: SubscriptionId, offset: u64) {
         let sub = self.subscriptions.get_mut(&id);
         if sub.is_some_and(|sub| sub.arrivals.requeue(offset)) {
@@ -100,6 +101,11 @@ impl Queue {
 }
 
 impl Subscription {
+    /// Returns whether a message must be sorted before it can expire. A leased one need not, as its lease ends it.
+    pub(crate) fn awaits_sorter(&self, offset: u64) -> bool {
+        self.is_unsorted(offset) && self.leases.get(offset).is_none()
+    }
+
     /// Returns how long a redriven message may wait. `topic` must be this subscription's, here and below.
     pub(crate) fn redriven_lifetime_ms(&self, topic: &Topic) -> Option<u64> {
         let limits = [topic.config.ttl_ms, self.config.max_age_ms];

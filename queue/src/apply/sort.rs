@@ -93,9 +93,12 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id) else {
             return;
         };
-        // The topic's limit may be waiting for these messages.
+        // The topic's limit and the expiry of redriven messages may be waiting for these messages.
         let timers = &mut self.scheduler.timers;
         timers.arm(Timer::Topic(sub.topic), at.timestamp);
+        if !sub.arrivals.is_empty() {
+            timers.arm(Timer::Subscription(id), at.timestamp);
+        }
         if sub.sorting.map(|sorting| sorting.generation) != Some(generation) {
             return;
         }
@@ -215,9 +218,8 @@ impl Queue {
             else {
                 return;
             };
-            let may_expire = offset < sub.age_floor.max(topic.ttl_floor)
-                || !topic.overrides.is_empty()
-                || !sub.arrivals.is_empty();
+            let may_expire =
+                offset < sub.age_floor.max(topic.ttl_floor) || !topic.overrides.is_empty();
             if !may_expire {
                 return;
             }
@@ -226,7 +228,6 @@ impl Queue {
             } else if offset < sub.age_floor {
                 self.expire_one(at, id, offset, DeadReason::MaxAge);
             }
-            self.requeue_redriven(id, offset);
         }
     }
 }

@@ -21,14 +21,15 @@ impl Queue {
         };
         let topic = self.topics.get(&sub.topic);
         let lifetime_ms = topic.and_then(|topic| sub.redriven_lifetime_ms(topic));
-        let Some(due) = lifetime_ms.and_then(|ms| Some(sub.arrivals.oldest()?.0.plus_ms(ms)))
-        else {
+        let oldest = lifetime_ms.and_then(|ms| Some((sub.arrivals.oldest()?, ms)));
+        let Some(((arrived, offset), ms)) = oldest else {
             return;
         };
-        let timer = Timer::Subscription(id);
+        let (timer, due) = (Timer::Subscription(id), arrived.plus_ms(ms));
         if due > now {
             self.scheduler.timers.arm(timer, due);
-        } else if self.store.is_full() {
+        } else if self.store.is_full() || sub.awaits_sorter(offset) {
+            // Sorting sets the timer too, but a cancel or a limit may finish the message first.
             self.scheduler.timers.arm(timer, after_snapshot(now));
         } else {
             sub.dispatch.is_redriven_expiry_proposed = true;

@@ -15,7 +15,7 @@ use crate::table::{Owner, Store, Table, TableId, owns_tables};
 #[derive(Debug)]
 pub struct Arrivals {
     by_offset: Table<u64, Timestamp>,
-    /// The queue for expiry. It lacks the messages that were leased or unsorted when their turn came.
+    /// The queue for expiry. It lacks the messages that were leased when their turn came.
     by_time: Table<(Timestamp, u64), ()>,
 }
 
@@ -66,15 +66,6 @@ impl Arrivals {
         missing
             .map(|key| self.by_time.insert_new(key, ()))
             .is_some()
-    }
-
-    /// Puts every message back into the queue for expiry. Usually none has left it.
-    pub fn requeue_all(&mut self) {
-        if self.by_time.len() < self.by_offset.len() {
-            for (offset, at) in self.by_offset.range(..) {
-                self.by_time.get_or_insert((*at, offset), ());
-            }
-        }
     }
 
     /// Returns the time and offset of the first message in the queue for expiry.

@@ -1,6 +1,7 @@
 //! Lanes that start among many redriven messages, and many dead letters that a filter has excluded.
 
 use millpond_protocol::filter::Filter;
+use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{MessageView, SubscriptionMode};
 
@@ -76,6 +77,47 @@ fn new_lanes_list_few_of_very_many_redriven_messages_and_deliver_all() {
     while rig.sort_once() {}
     rig.consumer(sub, 2, LETTERS);
     assert!(rig.offsets().into_iter().eq(0..LETTERS));
+}
+
+/// Returns a subscription with priorities, whose `LETTERS - 9` redriven messages are unsorted and past their TTL.
+fn with_overdue_unsorted() -> (Rig, SubscriptionId) {
+    let (mut rig, sub, _) = with_new_lanes(Level::NEWEST);
+    let patch = TopicPatch {
+        ttl_ms: Some(Some(1_000)),
+        ..TopicPatch::default()
+    };
+    let topic = TopicId(1);
+    rig.apply(&Record::TopicUpdate { topic, patch });
+    rig.wait(1_000);
+    rig.rounds();
+    assert_eq!(rig.view(sub).backlog, LETTERS - 9);
+    (rig, sub)
+}
+
+#[test]
+fn removing_the_lanes_visits_no_redriven_message_and_the_overdue_ones_expire_in_steps() {
+    let (mut rig, sub) = with_overdue_unsorted();
+    let rules = SubscriptionRules::new().priorities(false);
+    let work = rig.work_of(|rig| assert_eq!(rig.set_rules(sub, rules), Outcome::Done));
+    assert!(work < 100, "{work}");
+    let (rounds, _) = rig.rounds();
+    assert!(rounds.len() > 8, "{rounds:?}");
+    let view = rig.view(sub);
+    assert_eq!((view.backlog, view.dead), (0, LETTERS));
+    rig.queue.check_invariants();
+}
+
+#[test]
+fn overdue_redriven_messages_expire_as_they_are_sorted() {
+    let (mut rig, sub) = with_overdue_unsorted();
+    let mut backlog = LETTERS - 9;
+    while rig.sort_once() {
+        rig.rounds();
+        let before = std::mem::replace(&mut backlog, rig.view(sub).backlog);
+        assert!(backlog < before);
+    }
+    assert_eq!((backlog, rig.view(sub).dead), (0, LETTERS));
+    rig.queue.check_invariants();
 }
 
 #[test]

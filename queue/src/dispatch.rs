@@ -13,6 +13,7 @@ mod moves;
 mod ready;
 mod recall;
 mod redriven;
+mod resume;
 mod settlements;
 mod takes;
 mod timer_handlers;

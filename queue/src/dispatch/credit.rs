@@ -1,21 +1,17 @@
-//! Handles consumer events that are not logged: credit, handler starts, renewals, extensions, disconnects and resumes.
+//! Handles consumer events that are not logged: credit, handler starts, renewals, extensions, disconnects and stalls.
 //!
 //! All of this state is volatile, and none of it affects a decision of `apply`.
-
-use std::collections::VecDeque;
 
 use millpond_protocol::control::{LeaseName, MessageState};
 use millpond_protocol::hot::ConsumerCredit;
 use millpond_protocol::{ErrorCode, SessionId, Timestamp};
 
-use super::timer_handlers::{leased, runs};
-use crate::effect::Attached;
+use super::timer_handlers::runs;
 use crate::limits::{LONG_BROKER_STALL_MS, SESSION_GRACE_MS};
 use crate::queue::Queue;
 use crate::record::{LeaseRange, Record};
 use crate::state::session::{ProcessingClock, Session};
-use crate::state::subscription::Subscription;
-use crate::state::subscription::lease::{LeaseRun, Leases};
+use crate::state::subscription::lease::Leases;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
@@ -136,86 +132,6 @@ impl Queue {
         Ok(())
     }
 
-    /// Resumes a session. Returns `None` if the session has ended or is ending, or if the token is wrong.
-    ///
-    /// The counts of credit and of started deliveries restart at 0, and started leases stay started. Unstarted leases
-    /// can no longer be started by count, so they are released, without charging an attempt, once the processing
-    /// timeout passes.
-    pub fn attach(&mut self, id: SessionId, token: u64, now: Timestamp) -> Option<Attached> {
-        let isolated = self.isolated_lease(id);
-        let session = self.sessions.get_mut(&id)?;
-        let sub = self.subscriptions.get_mut(&session.subscription)?;
-        if session.token != token || session.live.ending.is_some() {
-            return None;
-        }
-        session.attach(now, sub.config.lease_ms, sub.ack_floor);
-        session.live.isolated = session.live.isolated.or(isolated);
-        let runs = sub.leases.of(id);
-        let proposed = sub
-            .dispatch
-            .overlay
-            .iter()
-            .filter(|(_, proposed)| proposed.session == id);
-        let proposed = proposed.map(|((first, delivery), proposed)| LeaseRun {
-            first: *first,
-            end: proposed.end,
-            session: id,
-            delivery: *delivery,
-            term: None,
-            started_at: None,
-        });
-        let proposed: Vec<_> = proposed.collect();
-        // Treat leases that are still only proposed as if they were dispatched now. Their clocks are backdated so that
-        // they run out after `hold_max`.
-        let config = &sub.config;
-        let in_transit = config
-            .processing_timeout_ms
-            .saturating_sub(config.hold_max_ms);
-        let in_transit = Timestamp(now.0.saturating_sub(in_transit * 1_000));
-        let unclocked = keep_first_clocks(&mut session.live.clocks, sub, id);
-        let unclocked = unclocked.iter().map(|run| (run, now));
-        let proposed_at = proposed.iter().map(|run| (run, in_transit));
-        let clocks = unclocked
-            .chain(proposed_at)
-            .map(|(run, at)| ProcessingClock {
-                at,
-                first: run.first,
-                end: run.end,
-                delivery: run.delivery,
-            });
-        session.live.clocks.extend(clocks);
-        let clocks = session.live.clocks.make_contiguous();
-        clocks.sort_by_key(|clock| clock.at);
-        let next = session.next_deadline(config.processing_timeout_ms, config.hold_max_ms);
-        self.scheduler.timers.arm(Timer::Session(id), next);
-        self.scheduler.runnable.insert(sub.id);
-        Some(Attached {
-            topic: sub.topic,
-            subscription: sub.id,
-            mode: sub.config.mode,
-            lease_ms: sub.config.lease_ms,
-            processing_timeout_ms: sub.config.processing_timeout_ms,
-            leases: runs.iter().chain(&proposed).flat_map(names).collect(),
-            position: sub.position(),
-            active: sub.is_queue() || sub.active == Some(id),
-        })
-    }
-
-    /// Returns the message, if any, that this session holds in isolation. A restart loses `Live::isolated`, so it is
-    /// derived from the retry entries.
-    fn isolated_lease(&self, id: SessionId) -> Option<u64> {
-        let sub = self
-            .subscriptions
-            .get(&self.sessions.get(&id)?.subscription)?;
-        let runs = sub.leases.of(id);
-        let mut offsets = runs.iter().flat_map(|run| run.first..run.end);
-        offsets.find(|offset| {
-            let retry = sub.retries.get(*offset);
-            let retry = retry.as_deref();
-            retry.is_some_and(|retry| retry.needs_isolation(self.max_attempts(sub, *offset, retry)))
-        })
-    }
-
     /// Records that the connection broke without a close. The session has [`SESSION_GRACE_MS`] to resume.
     pub fn detach(&mut self, id: SessionId, now: Timestamp) {
         let Some(session) = self.sessions.get_mut(&id) else {
@@ -231,9 +147,18 @@ impl Queue {
         }
     }
 
-    /// Records that the broker was stalled for `ms` and could not receive anything. The time does not count against any
-    /// session's deadline and, if the stall was long, not against any handler's either. Call it before processing the
+    /// Records that the broker was stalled for `ms` and could not receive anything. This does what [`Self::on_stall`]
+    /// does for sessions, and gives the holders of native leases time to extend them. Call it before processing the
     /// input that arrived during the stall.
+    pub fn grant_stall_grace(&mut self, ms: u64, now: Timestamp) {
+        self.on_stall(ms);
+        let until = now.plus_ms(ms.min(SESSION_GRACE_MS));
+        for sub in self.subscriptions.values_mut() {
+            sub.leases.grant_grace(now, until);
+        }
+    }
+
+    /// Keeps a stall of `ms` from counting against any session's deadline and, if it was long, against any handler's.
     pub fn on_stall(&mut self, ms: u64) {
         for session in self.sessions.values_mut() {
             session.live.deadline = session.live.deadline.plus_ms(ms);
@@ -348,40 +273,6 @@ fn drop_old_clocks(session: &mut Session, leases: &Leases) {
     session.live.clocks.retain(counts);
 }
 
-/// Drops the clocks that no longer matter, and returns the session's unstarted leases that have no clock.
-///
-/// An unstarted lease needs only its earliest clock, because that one releases it. Later clocks for the same lease, and
-/// the clocks of ended leases, are dropped.
-fn keep_first_clocks(
-    clocks: &mut VecDeque<ProcessingClock>,
-    sub: &Subscription,
-    id: SessionId,
-) -> Vec<LeaseRun> {
-    let mut unclocked = Leases::default();
-    let unstarted = |run: &LeaseRun| run.started_at.is_none();
-    for run in sub.leases.of(id).into_iter().filter(unstarted) {
-        unclocked.insert(run);
-    }
-    clocks.retain(|clock| {
-        let mut counts = false;
-        for held in leased(sub, id, *clock) {
-            if let Some(started_at) = held.started_at {
-                counts |= started_at == clock.at;
-                continue;
-            }
-            while let Some(run) = unclocked.next(held.first)
-                && run.first < held.end
-            {
-                let (first, end) = (run.first.max(held.first), run.end.min(held.end));
-                unclocked.cut(first, end);
-                counts = true;
-            }
-        }
-        counts
-    });
-    unclocked.of(id)
-}
-
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum StartMode {
     /// Sets the start time only of leases that have not been started.
@@ -414,12 +305,4 @@ fn set_started(
         }
     }
     found
-}
-
-fn names(run: &LeaseRun) -> impl Iterator<Item = LeaseName> + use<> {
-    let delivery = millpond_protocol::Delivery(run.delivery);
-    (run.first..run.end).map(move |offset| LeaseName {
-        offset: millpond_protocol::Offset(offset),
-        delivery,
-    })
 }

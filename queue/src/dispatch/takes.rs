@@ -159,14 +159,6 @@ impl Queue {
         })
     }
 
-    /// Gives the holders of native leases time to extend them, after the broker was stalled for `ms`.
-    pub fn grant_stall_grace(&mut self, ms: u64, now: Timestamp) {
-        let until = now.plus_ms(ms.min(SESSION_GRACE_MS));
-        for sub in self.subscriptions.values_mut() {
-            sub.leases.grant_grace(now, until);
-        }
-    }
-
     /// Proposes to end the timed leases that are overdue. A subscription has at most one such proposal pending.
     pub(super) fn on_timed_leases_timer(
         &mut self,

@@ -328,7 +328,9 @@ impl Queue {
 
     /// Proposes the end of a lost session, or else the end of its leases that have timed out.
     fn on_session_timer(&mut self, id: SessionId, now: Timestamp, out: &mut Vec<Proposal>) {
-        let Some(session) = self.sessions.get_mut(&id) else {
+        // The last step of a resume sets the timer again.
+        let session = self.sessions.get_mut(&id);
+        let Some(session) = session.filter(|session| !session.live.is_resuming()) else {
             return;
         };
         let Some(sub) = self.subscriptions.get(&session.subscription) else {

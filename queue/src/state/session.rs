@@ -8,11 +8,13 @@ pub mod pace;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use millpond_protocol::control::LeaseName;
 use millpond_protocol::hot::Credit;
-use millpond_protocol::{SessionId, SubscriptionId, Timestamp};
+use millpond_protocol::{Delivery, Offset, SessionId, SubscriptionId, Timestamp};
 
 use self::pace::Pace;
 use crate::record::LeaseRange;
+use crate::state::subscription::lease::Leases;
 
 #[derive(Debug)]
 pub struct Session {
@@ -32,6 +34,8 @@ pub struct Live {
     pub attached: bool,
     /// Set once the session has been lost, or is being closed in steps.
     pub ending: Option<Ending>,
+    /// Set from the start of an attachment until its leases are listed.
+    pub listing: Option<Box<Listing>>,
     /// The time at which the session is lost unless it renews.
     pub deadline: Timestamp,
     /// The lease duration that the client was given when it attached, which sets its renewal interval.
@@ -73,6 +77,19 @@ pub struct Ending {
     pub started_kept: u64,
 }
 
+/// The progress of resuming a session. See `dispatch/resume.rs`.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The offset at which the next step looks for leases.
+    pub from: u64,
+    /// The leases that were only proposed when the attachment began, in offset order.
+    pub proposed: Vec<ProcessingClock>,
+    /// The clocks of earlier attachments that have yet to be kept or dropped, oldest first.
+    pub earlier_clocks: VecDeque<ProcessingClock>,
+    /// The listed, unstarted leases for which no clock has been found yet.
+    pub unclocked: Leases,
+}
+
 /// Consecutive messages that were dispatched together and have not been started.
 #[derive(Copy, Clone, Debug)]
 pub struct SentRange {
@@ -95,7 +112,22 @@ pub struct ProcessingClock {
     pub delivery: u32,
 }
 
+impl ProcessingClock {
+    pub fn names(&self) -> impl Iterator<Item = LeaseName> + use<> {
+        let delivery = Delivery(self.delivery);
+        (self.first..self.end).map(move |offset| LeaseName {
+            offset: Offset(offset),
+            delivery,
+        })
+    }
+}
+
 impl Live {
+    /// Returns whether the consumer is waiting for the list of its leases, and so can neither renew nor settle.
+    pub fn is_resuming(&self) -> bool {
+        self.attached && self.ending.is_none() && self.listing.is_some()
+    }
+
     /// Returns whether the session is attached, is not ending and is not stuck.
     pub fn accepts_messages(&self) -> bool {
         // Its messages exceeded `hold_max` while it was processing none.
@@ -111,6 +143,9 @@ impl Live {
     /// Moves the processing and hold clocks `ms` later. The caller must shift the leases' start times equally.
     pub fn shift_clocks(&mut self, ms: u64) {
         let clocks = self.clocks.iter_mut().chain(&mut self.early_starts);
+        let listing = self.listing.iter_mut();
+        let earlier = listing.flat_map(|it| it.earlier_clocks.iter_mut().chain(&mut it.proposed));
+        let clocks = clocks.chain(earlier);
         clocks.for_each(|clock| clock.at = clock.at.plus_ms(ms));
         let sent = self.sent.iter_mut();
         sent.for_each(|sent| sent.at = sent.at.plus_ms(ms));
@@ -217,8 +252,12 @@ impl Session {
         lease_ms.max(self.live.lease_ms)
     }
 
-    /// Starts a new attachment.
-    pub fn attach(&mut self, now: Timestamp, lease_ms: u64, read: u64) {
+    /// Starts a new attachment, and the listing of its leases.
+    pub fn attach(&mut self, now: Timestamp, lease_ms: u64, read: u64) -> &mut Listing {
+        let mut earlier_clocks = std::mem::take(&mut self.live.clocks);
+        if let Some(unfinished) = &mut self.live.listing {
+            earlier_clocks.append(&mut unfinished.earlier_clocks);
+        }
         self.live = Live {
             attached: true,
             deadline: now.plus_ms(lease_ms),
@@ -226,9 +265,12 @@ impl Session {
             read,
             proposed: self.live.proposed,
             isolated: self.live.isolated,
-            clocks: std::mem::take(&mut self.live.clocks),
             ..Live::default()
         };
+        self.live.listing.insert(Box::new(Listing {
+            earlier_clocks,
+            ..Listing::default()
+        }))
     }
 
     /// Returns the earliest time at which a lease deadline, processing timeout, hold timeout or recall check is due.

@@ -2,6 +2,7 @@
 
 mod counts;
 mod expiry;
+mod resuming;
 mod revoking;
 mod sessions;
 mod sorting;
@@ -66,6 +67,18 @@ fn assert_spread(rounds: &[u64]) {
     );
 }
 
+/// Asserts that the operation of `record` has ended and left no pin. `ready` is the number of ready messages of
+/// subscription 1, or `None` if that is deleted.
+#[track_caller]
+fn assert_complete(rig: &Rig, record: &Record<'_>, ready: Option<u64>) {
+    assert!(!rig.queue.has_bulk_operations());
+    let view = rig.queue.subscription_view(SubscriptionId(1), rig.now);
+    assert_eq!(view.map(|view| view.ready), ready, "{record:?}");
+    let mut pins = rig.queue.pins_between(LogIndex(0), LogIndex(u64::MAX));
+    assert_eq!(pins.next(), None);
+    rig.queue.check_invariants();
+}
+
 /// Returns a subscription with `count` waiting retries, and a consumer without credit.
 fn with_retries(mut rig: Rig, count: u64) -> (Rig, TopicId, SubscriptionId) {
     let topic = rig.topic("t");
@@ -92,13 +105,7 @@ fn seeks_purges_and_deletions_among_many_retries_take_bounded_steps() {
         let begin = rig.queue.plan_bulk(&record).unwrap();
         let first = rig.work_of(|rig| drop(rig.apply(&begin)));
         assert_spread(&[vec![first], rig.rounds().0].concat());
-        assert!(!rig.queue.has_bulk_operations());
-        let view = rig.queue.subscription_view(subscription, rig.now);
-        assert_eq!(view.map(|view| view.ready), ready, "{record:?}");
-        let mut pins = rig.queue.pins_between(LogIndex(0), LogIndex(u64::MAX));
-        assert_eq!(pins.next(), None);
-        drop(pins);
-        rig.queue.check_invariants();
+        assert_complete(&rig, &record, ready);
     }
 }
 

@@ -51,12 +51,7 @@ fn very_many_leases_end_at_once_and_are_reported_in_steps() {
             assert_spread(&steps);
         }
         assert!(lost.into_iter().eq(0..MANY), "{record:?}");
-        let view = rig.queue.subscription_view(subscription, rig.now);
-        assert_eq!(view.map(|view| view.ready), ready, "{record:?}");
-        let mut pins = rig.queue.pins_between(LogIndex(0), LogIndex(u64::MAX));
-        assert_eq!(pins.next(), None);
-        drop(pins);
-        rig.queue.check_invariants();
+        assert_complete(&rig, &record, ready);
     }
 }
 

@@ -173,6 +173,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             unconfirmed_since_us: None,
             expected_us,
             attached: std::collections::BTreeMap::new(),
+            resumes: Default::default(),
             pending_seeks: std::collections::BTreeMap::new(),
             next_session: 0,
             takes: Default::default(),

@@ -13,8 +13,11 @@ use millpond_wal::storage::Storage;
 use super::admin::messages::body_ref;
 use super::io::{DeliveryRun, Output, StreamId};
 use super::respond::Origin;
-use super::{DISPATCH_BUDGET, Outbox, Shard};
+use super::{Outbox, Shard};
 use crate::clock::Clock;
+
+/// Maximum number of proposals taken from the queue in one round.
+const DISPATCH_BUDGET: usize = 8_192;
 
 /// Maximum number of subscriptions that are logged individually when many consumers are lost at once.
 const LOST_LINES_MAX: usize = 10;
@@ -226,13 +229,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 ..run.clone()
             };
             self.notify(session, Output::Deliver(single), out);
-        }
-    }
-
-    /// Sends `output` to the session's delivery stream, if it has one.
-    pub(super) fn notify(&self, session: SessionId, output: Output, out: &mut Outbox<S>) {
-        if let Some(attachment) = self.attached.get(&session) {
-            out.replies.push((attachment.deliveries, output));
         }
     }
 }

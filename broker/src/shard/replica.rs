@@ -151,6 +151,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.touched = None;
         self.refused.clear();
         self.attached.clear();
+        self.resumes = Default::default();
         self.pending_seeks.clear();
         self.takes = Default::default();
         self.deferred_acks.clear();

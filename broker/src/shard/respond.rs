@@ -1,11 +1,9 @@
 //! Turns the outcomes and effects of `Queue::apply` into outputs for the streams.
 
 use bytes::Bytes;
-use millpond_protocol::control::{
-    ConsumerNotice, ConsumerOpened, LeaseName, MessageState, OpenConsumer,
-};
+use millpond_protocol::control::{ConsumerNotice, LeaseName, MessageState, OpenConsumer};
 use millpond_protocol::{
-    ErrorCode, ProducerHandle, SessionId, SubscriptionId, SubscriptionMode, Timestamp, WireError,
+    ErrorCode, ProducerHandle, SessionId, SubscriptionId, Timestamp, WireError,
 };
 use millpond_queue::{Effect, Outcome, RecordId, Refusal, StartPosition};
 use millpond_wal::Row;
@@ -16,7 +14,7 @@ use super::io::{AppendedBatch, Output, StreamId};
 use super::messages::RecordMessages;
 use super::operate::Then;
 use super::propose::HeldDeliveries;
-use super::{Attachment, Outbox, PendingSeek, Shard};
+use super::{Outbox, PendingSeek, Shard};
 use crate::clock::Clock;
 
 /// For a topic without consumers, only this many bytes at the start of the backlog are cached. A new consumer reads
@@ -307,86 +305,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         refused.collect()
     }
 
-    /// Attaches an existing session to `stream` and sends the opening response. Returns false if the session is unknown
-    /// or the token is wrong.
-    pub(super) fn session_opened(
-        &mut self,
-        stream: StreamId,
-        session: SessionId,
-        token: u64,
-        names: &OpenConsumer,
-        resumed: bool,
-        out: &mut Outbox<S>,
-    ) -> bool {
-        let now = self.timestamper.now();
-        let Some(attached) = self.queue.attach(session, token, now) else {
-            return false;
-        };
-        let before = self.attached.insert(
-            session,
-            Attachment {
-                deliveries: stream,
-                settlements: None,
-                token,
-                subscription: attached.subscription,
-            },
-        );
-        if let Some(old) = before
-            && old.deliveries != stream
-        {
-            let error = WireError::new(
-                ErrorCode::SessionEnded,
-                "the session was resumed on another stream",
-            );
-            out.replies
-                .push((old.deliveries, Output::End(error.clone())));
-            out.replies
-                .extend(old.settlements.map(|stream| (stream, Output::End(error))));
-        }
-        tracing::debug!(
-            session = session.0,
-            topic = names.topic,
-            subscription = names.subscription,
-            resumed,
-            "session attached"
-        );
-        out.replies.push((
-            stream,
-            Output::ConsumerOpened(Box::new(ConsumerOpened {
-                session,
-                token,
-                topic: attached.topic,
-                subscription: attached.subscription,
-                mode: attached.mode,
-                lease_ms: attached.lease_ms,
-                leases: attached.leases,
-                resumed,
-                position: attached.position,
-                processing_timeout_ms: attached.processing_timeout_ms,
-            })),
-        ));
-        if attached.mode == SubscriptionMode::Stream {
-            let from = attached.position;
-            let notice = if attached.active {
-                ConsumerNotice::Active { from }
-            } else {
-                ConsumerNotice::Standby
-            };
-            out.replies.push((stream, Output::Notice(notice)));
-            if let Some(PendingSeek::To(to)) = self.pending_seeks.get_mut(&session) {
-                // After only one `Active` notice, a resumed client continues after the messages that it already has. A
-                // second notice tells it that a seek has moved the subscription.
-                *to = from;
-                let again = ConsumerNotice::Active { from };
-                out.replies.push((stream, Output::Notice(again)));
-            }
-        } else if self.queue.is_breaker_open(attached.subscription) {
-            let notice = self.breaker_notice(attached.subscription);
-            out.replies.push((stream, notice));
-        }
-        true
-    }
-
     /// Notifies the sessions that the last applied record affected.
     pub(super) fn route_effects(&mut self, out: &mut Outbox<S>) {
         for effect in std::mem::take(&mut self.effects) {
@@ -426,7 +344,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Returns the notice of a circuit breaker's state. An empty reason ends the pause.
-    fn breaker_notice(&self, subscription: SubscriptionId) -> Output {
+    pub(super) fn breaker_notice(&self, subscription: SubscriptionId) -> Output {
         let reason = match self.queue.is_breaker_open(subscription) {
             true => "the subscription's circuit breaker is open, so only probes are delivered"
                 .to_owned(),

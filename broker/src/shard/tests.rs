@@ -9,6 +9,7 @@ mod full_disk;
 mod group;
 mod maintenance;
 mod producers;
+mod resume;
 mod seek;
 mod sessions;
 mod tables;
@@ -32,7 +33,9 @@ use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::Storage as _;
 use parking_lot::Mutex;
 
+use super::commit::DISK_FULL_RETRY_US;
 use super::io::{Input, ResolvedRequest, ShardResponse};
+use super::sleep::STALL_US;
 use super::*;
 use crate::bodies::Bodies;
 use crate::clock::ManualClock;

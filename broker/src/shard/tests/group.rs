@@ -1,6 +1,7 @@
 //! Tests of when the open group is committed, and which deliveries may precede the commit.
 
 use millpond_protocol::call::{Call, Configure};
+use millpond_protocol::limits::BATCH_BYTES_TARGET;
 use millpond_protocol::rules::SubscriptionRules;
 
 use super::*;

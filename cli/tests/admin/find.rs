@@ -80,6 +80,17 @@ fn a_last_failure_without_a_text_is_named_by_its_kind() {
             .then_some(())
             .ok_or(shown)
     });
+    let explained = broker.good("message explain orders work 0").out;
+    assert!(explained.contains("settle it in time"), "{explained}");
+}
+
+#[test]
+fn a_limit_of_zero_is_refused_instead_of_finding_nothing() {
+    let broker = with_backlog();
+    for command in ["find", "finished orders work"] {
+        let refused = broker.ends_with(2, &format!("message {command} -n 0"));
+        assert!(refused.err.contains("--limit"), "{refused:?}");
+    }
 }
 
 #[test]

@@ -128,11 +128,20 @@ fn print_history(attempts: &[&FailedAttempt]) -> Result<(), Failure> {
             attempt.code.to_string(),
             ran,
             short(&attempt.consumer),
-            text::short(attempt.error.as_bytes(), attempt.error.len()),
+            error_text(attempt),
         ]
     });
     output::line("")?;
     output::table(&columns, rows, "")
+}
+
+/// Returns the consumer's error text. A timeout or a lost consumer leaves none, so those are described.
+fn error_text(attempt: &FailedAttempt) -> String {
+    match (&*attempt.error, &*attempt.outcome) {
+        ("", "processing_timeout") => "(the consumer did not settle it in time)".to_owned(),
+        ("", "session_lost") => "(the consumer was lost while processing it)".to_owned(),
+        (error, _) => text::short(error.as_bytes(), error.len()),
+    }
 }
 
 fn short(name: &str) -> String {

@@ -29,7 +29,7 @@ pub struct FindArgs {
     #[command(flatten)]
     content: ContentArgs,
     /// Stop after the newest N matches [default: all].
-    #[arg(long, limit())]
+    #[arg(long, limit(), value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
 }
 

@@ -26,7 +26,7 @@ pub struct FinishedArgs {
     #[arg(long, value_name = "OFFSET")]
     before: Option<u64>,
     /// List at most N messages [default: all].
-    #[arg(long, limit())]
+    #[arg(long, limit(), value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
 }
 

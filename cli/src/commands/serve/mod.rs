@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use millpond_broker::{ApiTls, Broker, BrokerBuilder};
 use millpond_parse::address::{self, AddressError};
 use serde_json::json;

@@ -16,7 +16,7 @@ fn with_runs(run: u64) -> (Rig, SubscriptionId, Vec<LeaseName>) {
     for nth in 0..2 * MANY / run {
         rig.lease(sub, 1 + nth % 2, nth * run, run as u32);
     }
-    let held = (0..2 * MANY).filter(|offset| offset / run % 2 == 0);
+    let held = (0..2 * MANY).filter(|offset| (offset / run).is_multiple_of(2));
     (rig, sub, held.map(|offset| lease(offset, 1)).collect())
 }
 

@@ -47,7 +47,7 @@ CREATE TABLE {table} (
   idempotency_key text NOT NULL DEFAULT gen_random_uuid()
                   CHECK (octet_length(idempotency_key) BETWEEN 1 AND {IDEMPOTENCY_KEY_BYTES_MAX}),
   created_at      timestamptz NOT NULL DEFAULT now(),
-  error           text
+  error           text CHECK (error <> '')
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000, vacuum_truncate = false);
 CREATE INDEX ON {table} (id) WHERE error IS NULL;"
         )

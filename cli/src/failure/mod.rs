@@ -134,7 +134,8 @@ pub enum Failure {
     )]
     NoFailedRow,
     #[error(
-        "not all rows were published: {failed} failed, and {waiting} topics are waiting; see `millpond outbox status`"
+        "not all rows were published: {failed} failed, and {waiting} {} waiting; see `millpond outbox status`",
+        if *.waiting == 1 { "topic is" } else { "topics are" }
     )]
     RowsLeft { failed: u64, waiting: usize },
     #[error(transparent)]
@@ -296,6 +297,13 @@ mod tests {
         assert_eq!(partial.exit_code(), PARTIAL);
         assert!(!partial.is_retriable());
         assert_eq!(partial.json()["error"]["class"], "request_fatal");
+    }
+
+    #[test]
+    fn one_waiting_topic_is_reported_in_the_singular() {
+        let text = |waiting| Failure::RowsLeft { failed: 0, waiting }.to_string();
+        assert!(text(1).contains("1 topic is waiting"));
+        assert!(text(2).contains("2 topics are waiting"));
     }
 
     #[test]

@@ -235,6 +235,12 @@ mod tests {
             "host=h password=a secret",
             "host=h password=a secret=secret",
             "host=h password='secret",
+            "host=h;username=u;password=secret",
+            "host=/run/pg;Pwd=secret",
+            "host=u:secret@h",
+            "host=h dbname=postgres://u:secret@h",
+            "postgres://h/db&password=secret",
+            "postgres://h/db?user=u;password=secret",
         ] {
             let error = database(text).err().unwrap_or_else(|| panic!("{text}"));
             assert!(matches!(error, Error::Url(_)), "{text}: {error}");

@@ -27,17 +27,58 @@ pub fn parse(
         parameters.extend(variable.and_then(&environment).map(|value| (*name, value)));
     }
     for (name, value) in pairs {
+        check_separated(&name, &value)?;
         let (name, value) = match (name.as_str(), value.as_str()) {
-            (_, "") | ("gssencmode", "disable" | "prefer") => continue,
+            // Prisma puts `schema=public` in every URL, and the default search path has that schema.
+            (_, "")
+            | ("gssencmode", "disable" | "prefer")
+            | ("schema" | "currentSchema" | "search_path", "public") => continue,
+            ("schema" | "currentSchema" | "search_path", _) => {
+                return Err(invalid(&format!(
+                    "remove the parameter {name}, and give the schema with --table SCHEMA.TABLE"
+                )));
+            }
             (name, _) if IGNORED.contains(&name) => continue,
             ("ssl", "true") => ("sslmode", "require"),
             ("keepalives_count", count) => ("keepalives_retries", count),
+            // The driver lacks `primary`, and a relay has no use for a primary that is read-only.
+            ("target_session_attrs", "primary") => ("target_session_attrs", "read-write"),
             pair => pair,
         };
         parameters.insert(supported(name)?, value.to_owned());
     }
     parameters.retain(|_, value| !value.is_empty());
+    if let Some(hosts) = parameters.get("host") {
+        hosts.split(',').try_for_each(check_host)?;
+    }
     Ok(parameters)
+}
+
+/// Refuses a value that has swallowed a password, which our messages or the server's would then show.
+fn check_separated(name: &str, value: &str) -> Result<(), Error> {
+    let value = value.to_ascii_lowercase();
+    if name == "password" {
+        Ok(())
+    } else if value.contains("://") {
+        Err(invalid(
+            "give the URL alone, without a name and = before it",
+        ))
+    } else if value.contains("password=") || value.contains("pwd=") {
+        Err(invalid(SEPARATOR_ADVICE))
+    } else {
+        Ok(())
+    }
+}
+
+/// Refuses a host that can never be resolved, which a relay would take for an outage and wait for.
+fn check_host(host: &str) -> Result<(), Error> {
+    let is_allowed = |c: char| c.is_alphanumeric() || ".-_:%".contains(c);
+    if host.starts_with('/') || host.chars().all(is_allowed) {
+        return Ok(());
+    }
+    Err(invalid(&format!(
+        "its host is not a name, an IP address or a directory; {SEPARATOR_ADVICE}"
+    )))
 }
 
 fn supported(name: &str) -> Result<&'static str, Error> {
@@ -56,7 +97,12 @@ fn url_pairs(scheme: &str, rest: &str) -> Result<Vec<(String, String)>, Error> {
     // JDBC writes `jdbc:postgresql`, and SQLAlchemy `postgresql+psycopg`.
     let scheme = scheme.trim_start_matches("jdbc:").split('+').next();
     if !matches!(scheme, Some("postgres" | "postgresql")) {
-        return Err(invalid("it must start with postgres:// or postgresql://"));
+        return Err(invalid(
+            "it must start with postgres:// or postgresql://, with no quote, command or comment before it",
+        ));
+    }
+    if rest.contains(['\r', '\n']) {
+        return Err(invalid("it must be a single line"));
     }
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, dbname) = rest.split_once('/').unwrap_or((rest, ""));
@@ -137,6 +183,9 @@ pub fn invalid(reason: &str) -> Error {
 const ESCAPE_ADVICE: &str = "write a special character in a name or password as %XX, \
      such as %2F for a slash, %3F for a question mark, %40 for @ and %25 for %";
 
+const SEPARATOR_ADVICE: &str = "write postgres://USER:PASSWORD@HOST:PORT/DATABASE?NAME=VALUE&NAME=VALUE, \
+     or pairs with spaces between them, as in host=HOST user=USER password=PASSWORD dbname=DATABASE";
+
 /// The parameters, each with the variable that supplies its default.
 const SUPPORTED: &[(&str, Option<&str>)] = &[
     ("host", Some("PGHOST")),
@@ -163,7 +212,7 @@ const SUPPORTED: &[(&str, Option<&str>)] = &[
     ("load_balance_hosts", None),
 ];
 
-/// Parameters of libpq and of applications' pools that mean nothing to the relay.
+/// Parameters of libpq, of applications' drivers and of hosting services that mean nothing to the relay.
 const IGNORED: &[&str] = &[
     "client_encoding",
     "fallback_application_name",
@@ -171,6 +220,12 @@ const IGNORED: &[&str] = &[
     "pgbouncer",
     "connection_limit",
     "pool_timeout",
+    "pool_max_conns",
+    "pool_min_conns",
+    "statement_cache_size",
+    "supa",
+    "TimeZone",
+    "timezone",
 ];
 
 #[cfg(test)]
@@ -199,8 +254,31 @@ mod tests {
                 "jdbc:postgresql://h?user=a@b&ssl=true&pgbouncer=true",
                 "host=h|sslmode=require|user=a@b",
             ),
+            ("postgresql://h/db?schema=public", "dbname=db|host=h"),
+            ("postgres://h?supa=base-pooler.x", "host=h"),
+            ("host=h TimeZone=Asia/Tokyo", "host=h"),
+            (
+                "postgres://h?target_session_attrs=primary",
+                "host=h|target_session_attrs=read-write",
+            ),
+            ("host=h password=pwd=://", "host=h|password=pwd=://"),
         ] {
             assert_eq!(parsed(text), expected);
+        }
+    }
+
+    #[test]
+    fn a_string_in_another_syntax_is_refused_with_the_remedy() {
+        for (text, advice) in [
+            ("postgres://h/db?schema=shop", "--table SCHEMA.TABLE"),
+            ("DATABASE_URL=postgres://h/db", "the URL alone"),
+            ("'postgres://h/db'", "no quote"),
+            ("postgres://h/db\n# production", "a single line"),
+            ("Host=h;Username=u;Password=p", "spaces between them"),
+            ("host=h;port=1", "its host is not a name"),
+        ] {
+            let error = parse(text, |_| None).unwrap_err().to_string();
+            assert!(error.contains(advice), "{text}: {error}");
         }
     }
 

@@ -29,7 +29,9 @@ def test_the_rules_pass_their_tests_and_every_alert_fires_in_one(rules, tests):
     assert set(tested) == {alert["alert"] for alert in alerts_in(rules)}
 
 
-@pytest.mark.parametrize(("rules", "listing"), [("alerts.yml", "operate/monitoring.md"), ("outbox.yml", "use/outbox.md")])
+@pytest.mark.parametrize(
+    ("rules", "listing"), [("alerts.yml", "operate/monitoring.md"), ("outbox.yml", "use/outbox.md")]
+)
 def test_every_alert_links_to_a_runbook_and_is_in_the_manual(rules, listing):
     manual = (REPOSITORY / "docs" / listing).read_text()
     for alert in alerts_in(rules):

@@ -1,0 +1,151 @@
+"""The outbox commands connect as libpq would, check the table before they publish, and never print a password."""
+
+from dataclasses import replace
+from urllib.parse import quote
+
+import pytest
+
+from harness import free_address, wait_until
+from outbox_support import RELAY_SESSIONS, Relay, create_topics, insert, payloads
+from postgres_support import PASSWORD, make_certificate
+
+
+def test_a_relay_that_could_not_delete_or_mark_rows_publishes_none(database, broker, outbox):
+    api, guest = create_topics(broker, "orders"), replace(database, user="guest")
+    insert(database, "a")
+    for rights, missing in [("SELECT, UPDATE", "delete"), ("SELECT, DELETE", "update"), ("UPDATE, DELETE", "select")]:
+        database.execute(f"REVOKE ALL ON millpond_outbox FROM guest; GRANT {rights} ON millpond_outbox TO guest")
+        relay = outbox.relay(guest, broker)
+        assert relay.wait() == 1 and missing in relay.log.lower()
+    database.execute("GRANT SELECT ON millpond_outbox TO guest")
+
+    database.execute("ALTER TABLE millpond_outbox RENAME error TO remark")
+    relay = outbox.relay(guest, broker)
+    assert relay.wait() == 1 and "column" in relay.log
+    database.execute("ALTER TABLE millpond_outbox RENAME remark TO error")
+
+    relay = outbox.relay(guest, broker, "--table", "absent")
+    assert relay.wait() == 1 and "absent" in relay.log and "outbox schema" in relay.log
+
+    read_only = replace(guest, parameters="sslmode=disable&options=-c%20default_transaction_read_only%3Don")
+    relay = outbox.relay(read_only, broker, "--once")
+    assert relay.wait() == 3 and "read-only" in relay.log
+    assert payloads(api) == []
+
+    outbox.drain(guest, broker)
+    assert payloads(api) == ["a"]
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        """ALTER TABLE millpond_outbox ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+           CREATE POLICY reads ON millpond_outbox FOR SELECT USING (true);
+           CREATE POLICY updates ON millpond_outbox FOR UPDATE USING (true)""",
+        """CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
+           CREATE TRIGGER skip BEFORE DELETE ON millpond_outbox FOR EACH ROW EXECUTE FUNCTION skip()""",
+    ],
+    ids=["policy", "trigger"],
+)
+def test_a_delete_that_removes_nothing_is_an_error(obstacle, database, broker, outbox):
+    api = create_topics(broker, "orders")
+    insert(database, "a")
+    database.execute(obstacle)
+    relay = outbox.relay(database, broker, "--once")
+    assert relay.wait() == 1 and "delete" in relay.log.lower()
+    assert len(payloads(api)) <= database.count() == 1
+
+
+def test_each_tls_mode_has_its_libpq_meaning(postgres, database, pooled, outbox, tmp_path):
+    trusted, stranger = postgres.authority, make_certificate(tmp_path, "stranger", "Another authority")
+    # The certificate names `localhost`, and PgBouncer offers no TLS. `hostaddr` keeps every connection on 127.0.0.1.
+    cases = [
+        (database, "127.0.0.1", "sslmode=require", True),
+        (database, "127.0.0.1", f"sslmode=require&sslrootcert={trusted}", True),
+        (database, "127.0.0.1", f"sslmode=require&sslrootcert={stranger}", False),
+        (database, "127.0.0.1", f"sslmode=verify-ca&sslrootcert={trusted}", True),
+        (database, "localhost", f"sslmode=verify-ca&sslrootcert={stranger}", False),
+        (database, "localhost", "sslmode=verify-ca", False),
+        (database, "localhost", f"sslmode=verify-full&sslrootcert={trusted}", True),
+        (database, "127.0.0.1", f"sslmode=verify-full&sslrootcert={trusted}", False),
+        (database, "localhost", f"sslmode=verify-full&sslrootcert={stranger}", False),
+        (database, "localhost", f"sslmode=verify-full&sslrootcert={tmp_path}/absent", False),
+        (database, "localhost", "sslmode=verify-full&sslrootcert=system", False),
+        (database, "localhost", "sslmode=verify", False),
+        (pooled, "127.0.0.1", "sslmode=allow", True),
+        (pooled, "127.0.0.1", "sslmode=prefer", True),
+        (pooled, "127.0.0.1", "sslmode=require", False),
+        (pooled, "localhost", f"sslmode=verify-full&sslrootcert={trusted}", False),
+    ]
+    for server, host, parameters, connects in cases:
+        status = outbox.start(replace(server, host=host, parameters=f"hostaddr=127.0.0.1&{parameters}"), None, "status")
+        assert status.wait() in ([0] if connects else [1, 2]), f"{host} {parameters}: {status.log}"
+
+
+def test_tls_is_used_unless_it_is_turned_off(database, broker, outbox):
+    api = create_topics(broker, "orders")
+    encrypted = f"SELECT DISTINCT ssl FROM pg_stat_ssl WHERE pid IN (SELECT pid FROM {RELAY_SESSIONS})"
+    for parameters, expected in [("connect_timeout=60", True), ("sslmode=require", True), ("sslmode=disable", False)]:
+        relay = outbox.relay(replace(database, parameters=parameters), broker)
+        insert(database, parameters)
+        database.wait_until_empty()
+        assert database.execute(encrypted) == [(expected,)]
+        relay.kill()
+        wait_until(lambda: not database.execute(encrypted))
+    assert len(payloads(api)) == 3
+
+
+def test_the_address_comes_from_a_flag_a_file_or_the_environment(postgres, database, outbox, tmp_path):
+    password = "p@ss/w:rd?&% é'"
+    postgres.admin.execute(f"CREATE ROLE odd LOGIN IN ROLE app PASSWORD $${password}$$")
+    odd, wrong = replace(database, user="odd", password=quote(password, safe="")), replace(database, name="absent")
+    good_file, wrong_file = tmp_path / "good", tmp_path / "wrong"
+    good_file.write_text(odd.url + "\n")
+    wrong_file.write_text(wrong.url)
+    pairs = f"host=127.0.0.1 port={database.port} dbname={database.name} user=odd"
+    insert(database, "a")
+    for args, env in [
+        (["--database-url-file", str(good_file)], {}),
+        (["--database-url", odd.url], {"MILLPOND_DATABASE_URL_FILE": str(wrong_file)}),
+        (["--database-url", pairs + r" password='p@ss/w:rd?&% é\''"], {}),
+        (["--database-url", pairs], {"PGPASSWORD": password}),
+    ]:
+        assert outbox.json(wrong, None, "status", *args, **env)["pending"] == 1
+    assert outbox.start(wrong, None, "status").wait() == 1
+
+
+def test_no_message_shows_the_password(database, broker, outbox):
+    closed = replace(database, port=int(free_address().partition(":")[2]))
+    address = f"127.0.0.1:{closed.port}"
+    failures = {
+        replace(database, password=PASSWORD + "-wrong").url: 1,
+        replace(database, name="absent").url: 1,
+        closed.url: 3,
+        f"postgresql://app@{address}/shop?password={PASSWORD}": 3,
+        f"host=127.0.0.1 port={closed.port} user=app password={PASSWORD}": 3,
+        replace(closed, parameters="sslmode=sometimes").url: 2,
+        replace(closed, parameters="colour=red").url: 2,
+        f"postgresql://app:{PASSWORD}@127.0.0.1:port/shop": 2,
+        f"mysql://app:{PASSWORD}@{address}/shop": 2,
+        f"host=127.0.0.1 port={closed.port} password='{PASSWORD}": 2,
+        f"host=127.0.0.1 port={closed.port} password=with {PASSWORD}": 2,
+    }
+    for url, code in failures.items():
+        for args in [["status", "--output", "json"], ["relay", "--once"]]:
+            program = outbox.start(database, broker, *args, "--database-url", url)
+            assert program.wait() == code, f"{url}: {program.log}"
+            assert program.log and PASSWORD not in program.output + program.log, url
+
+    for args, codes in [(["relay", "--help"], [0]), (["status", "--database-url-file", closed.url], [1, 2])]:
+        program = outbox.start(database, broker, *args)
+        assert program.wait() in codes
+        assert PASSWORD not in program.output + program.log, args
+
+    for target, status in [(database, 200), (closed, 503)]:
+        relay = Relay(outbox, target, broker)
+        relay.wait_until_ready(status)
+        if status == 503:
+            wait_until(lambda relay=relay: relay.metric('errors_total{source="database"}'))
+        pages = relay.get("/ready").text + relay.get("/metrics").text
+        relay.stop()
+        assert PASSWORD not in pages + relay.program.output + relay.program.log

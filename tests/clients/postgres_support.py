@@ -38,6 +38,15 @@ shared_buffers = 32MB
 dynamic_shared_memory_type = mmap
 jit = off
 ssl = on
+ssl_cert_file = '../server.crt'
+ssl_key_file = '../server.key'
+ssl_ca_file = '../authority.crt'
+"""
+
+POSTGRES_ACCESS = """
+hostssl all certified 127.0.0.1/32 cert
+host    all certified 127.0.0.1/32 reject
+host    all all       127.0.0.1/32 scram-sha-256
 """
 
 PGBOUNCER_SETTINGS = """
@@ -131,8 +140,8 @@ class Postgres(Server):
         (self.directory / "password").write_text(PASSWORD)
         options = ["--username=admin", "--pwfile=password", "--auth=scram-sha-256", "--encoding=UTF8", "--no-locale"]
         assert self.spawn(self.programs / "initdb", "--no-sync", *options, self.data).wait() == 0, self.log
-        files = f"ssl_cert_file = '{self.directory}/server.crt'\nssl_key_file = '{self.directory}/server.key'\n"
-        (self.data / "postgresql.conf").write_text(POSTGRES_SETTINGS + files)
+        (self.data / "postgresql.conf").write_text(POSTGRES_SETTINGS)
+        (self.data / "pg_hba.conf").write_text(POSTGRES_ACCESS)
         self.start()
         self.admin.execute(
             f"CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'; CREATE ROLE guest LOGIN PASSWORD '{PASSWORD}'"

@@ -82,6 +82,21 @@ def test_each_tls_mode_has_its_libpq_meaning(postgres, database, pooled, outbox,
         assert status.wait() in ([0] if connects else [1, 2]), f"{host} {parameters}: {status.log}"
 
 
+def test_a_client_certificate_replaces_the_password(postgres, database, outbox):
+    postgres.admin.execute("CREATE ROLE certified LOGIN IN ROLE app")
+    certificate = make_certificate(postgres.directory, "client", "certified", issuer="authority")
+    identity = f"sslcert={certificate}&sslkey={certificate.with_suffix('.key')}"
+    # This role is rejected without TLS, so `allow` has to try again with it.
+    for mode, files, code in [
+        ("require", identity, 0),
+        ("allow", identity, 0),
+        ("disable", identity, 1),
+        ("require", "", 1),
+    ]:
+        certified = replace(database, user="certified", password="", parameters=f"sslmode={mode}&{files}")
+        assert outbox.start(certified, None, "status").wait() == code
+
+
 def test_tls_is_used_unless_it_is_turned_off(database, broker, outbox):
     api = create_topics(broker, "orders")
     encrypted = f"SELECT DISTINCT ssl FROM pg_stat_ssl WHERE pid IN (SELECT pid FROM {RELAY_SESSIONS})"
@@ -109,6 +124,7 @@ def test_the_address_comes_from_a_flag_a_file_or_the_environment(postgres, datab
         (["--database-url", odd.url], {"MILLPOND_DATABASE_URL_FILE": str(wrong_file)}),
         (["--database-url", pairs + r" password='p@ss/w:rd?&% é\''"], {}),
         (["--database-url", pairs], {"PGPASSWORD": password}),
+        (["--database-url", database.url.replace("@", f"@{free_address()},")], {}),
     ]:
         assert outbox.json(wrong, None, "status", *args, **env)["pending"] == 1
     assert outbox.start(wrong, None, "status").wait() == 1

@@ -115,14 +115,16 @@ def test_the_table_refuses_bad_rows_in_the_transaction_that_inserts_them(databas
 
 
 def test_a_row_that_can_never_be_sent_stays_with_its_error_and_blocks_nothing(pooled, broker, outbox):
-    api, far = create_topics(broker, "orders", max_bytes=200_000), datetime.now(UTC) + timedelta(days=60)
+    api, far = create_topics(broker, "orders", max_bytes=200_000, ttl="1h"), datetime.now(UTC) + timedelta(days=60)
     bad = [
         {"headers": {"count": 1}},
         {"headers": {"missing": None}},
-        {"headers": {"mp-priority": "9"}},
+        {"headers": {"mp-reserved": "9"}},
         {"headers": {"long": "x" * 70_000}},
         {"headers": {f"h{number}": "" for number in range(300)}},
         {"payload": "x" * 300_000},
+        {"deliver_at": datetime.now(UTC) + timedelta(hours=2)},
+        {"headers": {"mp-unique-key": "job"}},
         {"created_at": far, "deliver_at": far},
         {"created_at": "infinity", "deliver_at": "infinity"},
     ]

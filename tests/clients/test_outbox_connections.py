@@ -52,7 +52,7 @@ def test_a_delete_that_removes_nothing_is_an_error(obstacle, database, broker, o
     insert(database, "a")
     database.execute(obstacle)
     relay = outbox.relay(database, broker, "--once")
-    assert relay.wait() == 1 and "delete" in relay.log.lower()
+    assert relay.wait() == 1 and "0 of 1 rows" in relay.log
     assert len(payloads(api)) <= database.count() == 1
 
 

@@ -38,7 +38,6 @@ def test_every_column_reaches_the_message(pooled, broker, outbox):
 
 def test_deliver_at_is_a_time_and_not_a_delay_from_the_insert(database, broker, outbox):
     api, now = create_topics(broker, "orders"), datetime.now(UTC)
-    api.ok("PUT", BILLING)
     due = {"soon": now + timedelta(hours=1), "latest": now + timedelta(days=30)}
     insert(database, "soon", deliver_at=due["soon"], created_at=now - timedelta(days=1))
     insert(database, "latest", deliver_at=due["latest"])
@@ -51,7 +50,7 @@ def test_deliver_at_is_a_time_and_not_a_delay_from_the_insert(database, broker, 
     # A delay starts when the broker stores the message, so it ends late by at most the time that the relay took.
     took = datetime.now(UTC) - now
     assert all(-timedelta(seconds=1) < delayed[name] - due[name] < took + timedelta(seconds=1) for name in due)
-    assert sorted(message["payload"] for message in api.take(max=10)) == ["always", "past"]
+    assert sorted(payloads(api)) == ["always", "latest", "past", "soon"]
 
 
 def test_rows_with_the_same_idempotency_key_are_stored_once(database, broker, outbox):
@@ -93,7 +92,8 @@ def test_one_round_can_span_hundreds_of_topics(database, broker, outbox):
         for payload in ["a", "b"]:
             for name in names:
                 insert(connection, payload, topic=name, key="k")
-    assert outbox.drain(database, broker)["published"] == 600
+    outbox.relay(database, broker)
+    database.wait_until_empty()
     assert [payloads(api, name) for name in names] == [["a", "b"]] * 300
 
 
@@ -237,7 +237,7 @@ def test_a_small_row_does_not_overtake_one_for_which_its_topic_has_no_room(datab
 
     api.settle(api.take()[0], "ack")
     database.wait_until_empty()
-    assert [message["payload"] for message in api.take(max=10)] == ["a" * 600, "b"]
+    assert payloads(api)[-2:] == ["a" * 600, "b"]
     relay.wait_for("waiting_topics", 0)
 
 

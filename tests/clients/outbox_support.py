@@ -51,8 +51,8 @@ def insert_many(database: Database, count: int, topic: str = "orders", key: str 
 
 
 def is_blocked(database: Database) -> bool:
-    """Returns whether a session of this database waits for a lock."""
-    return database.count("datname = current_database() AND wait_event_type = 'Lock'", "pg_stat_activity") > 0
+    """Returns whether a relay waits for a lock."""
+    return bool(database.execute(f"SELECT pid FROM {RELAY_SESSIONS} AND wait_event_type = 'Lock'"))
 
 
 def wait_for_polls(database: Database) -> None:

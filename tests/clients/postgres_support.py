@@ -112,15 +112,14 @@ class Server:
     def log(self) -> str:
         return (self.directory / "log").read_text(errors="replace")
 
-    def stop(self, how: signal.Signals = signal.SIGQUIT) -> None:
-        """Ends the server. PostgreSQL takes SIGQUIT as a crash, and SIGINT as a clean shutdown."""
+    def stop(self, how: signal.Signals) -> None:
         if self.process is not None:
             self.process.send_signal(how)
             self.process.wait()
             self.process = None
 
-    def remove(self) -> None:
-        self.stop()
+    def remove(self, how: signal.Signals) -> None:
+        self.stop(how)
         shutil.rmtree(self.directory)
 
 
@@ -152,7 +151,8 @@ class Postgres(Server):
         self.wait_until_ready(lambda: self.admin.connect().close())
 
     @contextmanager
-    def stopped(self, how: signal.Signals = signal.SIGQUIT) -> Iterator[None]:
+    def stopped(self, how: signal.Signals) -> Iterator[None]:
+        """Stops the server for a `with` block. It takes SIGQUIT as a crash, and SIGINT as a clean shutdown."""
         self.stop(how)
         try:
             yield
@@ -246,7 +246,7 @@ def postgres() -> Iterator[Postgres]:
         server.initialize()
         yield server
     finally:
-        server.remove()
+        server.remove(signal.SIGQUIT)
 
 
 @pytest.fixture(scope="session")
@@ -256,7 +256,8 @@ def pgbouncer(postgres: Postgres) -> Iterator[PgBouncer]:
         server.start(postgres)
         yield server
     finally:
-        server.remove()
+        # PgBouncer has no handler for SIGQUIT, which the background jobs of a shell ignore.
+        server.remove(signal.SIGKILL)
 
 
 _DATABASE_NUMBERS = itertools.count()

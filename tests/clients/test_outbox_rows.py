@@ -102,6 +102,7 @@ def test_the_table_refuses_bad_rows_in_the_transaction_that_inserts_them(databas
         *({"topic": topic} for topic in ["", "two words", "orders\n", "é", "t" * 201]),
         {"payload": bytes((16 << 20) + 1)},
         {"key": "é" * 513},
+        {"error": ""},
         *({"headers": headers} for headers in [[], "text", None]),
         *({"priority": priority} for priority in [-1, 10]),
         *({"deliver_at": at} for at in [datetime.now(UTC) + timedelta(days=31), "infinity"]),

@@ -155,7 +155,7 @@ impl Broker {
         tasks: &mut JoinSet<()>,
     ) -> Result<Self, StartError> {
         let join_token = builder.take_join_token();
-        let (receiver, secret) = builder.load_files()?;
+        let (receiver, secret, push_origins) = builder.load_files()?;
         let traces = builder.traces_mut().clone();
         let backup = builder.backup_mut().clone();
         let clock = SystemClock::with_manual_time(builder.manual_time);
@@ -292,6 +292,7 @@ impl Broker {
         );
         context.tracer = exporter.as_ref().map(|exporter| exporter.tracer.clone());
         context.has_manual_clock = has_manual_clock;
+        context.push_origins = push_origins;
         context.captures.with_keys = backup.with_keys;
         let context = Arc::new(context);
         if let (Some(name), Some(_)) = (&config.first_token, &first_token) {

@@ -10,6 +10,9 @@ mod cgroup;
 mod cluster;
 mod extended;
 mod file;
+mod headers_file;
+mod origin;
+mod push;
 mod shared;
 mod traces;
 mod values;
@@ -31,6 +34,8 @@ pub use self::cluster::ClusterConfig;
 use self::extended::NoExtension;
 pub(crate) use self::extended::{ExtendedConfig, Extension};
 pub(crate) use self::file::load as load_file;
+pub(crate) use self::origin::{Allowed, Origin, OriginError};
+pub use self::push::{PushConfig, PushOriginConfig};
 pub(crate) use self::shared::shared_settings;
 pub use self::traces::TracesConfig;
 #[doc(hidden)]

@@ -63,7 +63,8 @@ pub use broker::{Broker, BrokerBuilder, BrokerError, Founded};
 #[doc(hidden)]
 pub use compat::*;
 pub use config::{
-    ApiConfig, ApiTls, BackupConfig, ClusterConfig, Config, ConfigError, TracesConfig,
+    ApiConfig, ApiTls, BackupConfig, ClusterConfig, Config, ConfigError, PushConfig,
+    PushOriginConfig, TracesConfig,
 };
 pub use embedded::{ClockError, EmbeddedBroker};
 pub use runtime::runtime;

@@ -9,8 +9,9 @@ use crate::cluster::seeds::ClusterSecret;
 use crate::cluster_state::Settings;
 use crate::config::{
     self, ApiConfig, BackupConfig, ClusterConfig, Config, ConfigError, ExtendedConfig, Extension,
-    TracesConfig,
+    PushConfig, TracesConfig,
 };
+use crate::outbound::push::Origins;
 use crate::start_error::StartError;
 use crate::trace::Receiver;
 
@@ -114,6 +115,11 @@ impl BrokerBuilder {
         &mut self.extended.cluster
     }
 
+    /// Returns the settings of push delivery for changing. They list the origins that the broker may contact.
+    pub fn push_mut(&mut self) -> &mut PushConfig {
+        &mut self.extended.push
+    }
+
     /// Returns the settings for exporting trace spans for changing.
     pub fn traces_mut(&mut self) -> &mut TracesConfig {
         &mut self.extended.traces
@@ -155,6 +161,7 @@ impl BrokerBuilder {
         let config = &mut effective.config;
         self.extended.api.apply_to(config);
         config.require_tokens = Some(config.tokens_required());
+        effective.extended.push.summarize();
         config::shared_settings(&effective)
     }
 
@@ -175,7 +182,7 @@ impl BrokerBuilder {
         self.extended.api.check_with(&self.config)
     }
 
-    /// Reads the files that the `traces` and `cluster` settings name, and the variables that `backup` needs.
+    /// Reads the files that the `traces`, `cluster` and `push` settings name, and the variables that `backup` needs.
     /// [`Self::start`] does this too.
     ///
     /// # Errors
@@ -186,11 +193,12 @@ impl BrokerBuilder {
 
     pub(super) fn load_files(
         &self,
-    ) -> Result<(Option<Receiver>, Option<ClusterSecret>), ConfigError> {
+    ) -> Result<(Option<Receiver>, Option<ClusterSecret>, Origins), ConfigError> {
         self.extended.backup.check_environment()?;
         let secret = self.extended.cluster.secret_file.as_deref();
         let secret = secret.map(ClusterSecret::load).transpose()?;
-        Ok((Receiver::load(&self.extended.traces)?, secret))
+        let origins = Origins::load(&self.extended.push)?;
+        Ok((Receiver::load(&self.extended.traces)?, secret, origins))
     }
 
     /// Starts the broker. When this returns, it has recovered its data and accepts connections.
@@ -271,11 +279,24 @@ mod tests {
     }
 
     #[test]
+    fn members_compare_the_allowed_origins_in_any_spelling_but_not_their_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let settings = |text| load(directory.path(), text).unwrap().shared_settings();
+        let clean = settings("push.allow = ['https://a', 'https://b']");
+        let other = "[push]\nallow = ['https://B:443/', 'https://a', 'https://a/']\n\
+                     origins.'https://a' = { ca = 'ca.pem', headers_file = 'headers' }";
+        assert_eq!(settings(other), clean);
+        assert_ne!(settings("push.allow = ['https://a']"), clean);
+    }
+
+    #[test]
     fn serialized_settings_load_again() {
         let mut builder = BrokerBuilder::load(None).unwrap();
         assert_eq!(builder.config(), &Config::default());
         builder.config_mut().http = None;
         builder.config_mut().quic.streams_max = 8;
+        let origin = builder.push_mut().origins.entry("https://a.example".into());
+        origin.or_default().ca = Some("ca.pem".into());
         let text = toml::to_string(&builder).unwrap();
         let loaded = load(tempfile::tempdir().unwrap().path(), &text).unwrap();
         assert_eq!(loaded.config(), builder.config());

@@ -14,7 +14,7 @@
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{ApiConfig, BackupConfig, ClusterConfig, ConfigError, TracesConfig};
+use super::{ApiConfig, BackupConfig, ClusterConfig, ConfigError, PushConfig, TracesConfig};
 
 /// Settings that share the configuration file with `Config`.
 pub(crate) trait Extension: DeserializeOwned {
@@ -34,15 +34,17 @@ pub(crate) struct ExtendedConfig {
     pub api: ApiConfig,
     pub backup: BackupConfig,
     pub cluster: ClusterConfig,
+    pub push: PushConfig,
     pub traces: TracesConfig,
 }
 
 impl Extension for ExtendedConfig {
-    const KEYS: &[&str] = &["api", "backup", "cluster", "traces"];
+    const KEYS: &[&str] = &["api", "backup", "cluster", "push", "traces"];
 
     fn check(&self) -> Result<(), ConfigError> {
         self.api.check()?;
         self.backup.check()?;
+        self.push.check()?;
         self.traces.check()?;
         self.cluster.check()
     }

@@ -26,6 +26,7 @@ const OWN: &[&str] = &[
     "cluster.advertise",
     "cluster.peer_advertise",
     "cluster.seeds",
+    "push.origins",
     "traces.ca",
     "traces.cert",
     "traces.key",

@@ -4,21 +4,16 @@ mod environment;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs::File;
 use std::path::PathBuf;
 
 use hyper::Uri;
 use hyper::header::{HeaderName, HeaderValue};
-use millpond_credentials::FILE_BYTES_MAX;
-use millpond_parse::text_file;
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigError, check_range, values};
+use super::{ConfigError, check_range, headers_file, values};
 
 /// The path at which OTLP receivers accept spans.
 const TRACES_PATH: &str = "/v1/traces";
-/// Maximum number of headers in a request to the receiver.
-const HEADERS_MAX: usize = 64;
 
 /// The settings for exporting OpenTelemetry spans.
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
@@ -131,25 +126,9 @@ impl TracesConfig {
     pub(crate) fn headers(&self) -> Result<Vec<(HeaderName, HeaderValue)>, ConfigError> {
         let mut headers = Vec::new();
         if let Some(path) = &self.headers_file {
-            let unusable = |problem: &dyn fmt::Display| {
-                ConfigError::file("traces.headers_file", path, problem)
-            };
-            let file = File::open(path).map_err(|error| unusable(&error))?;
-            let text = text_file::read(file, FILE_BYTES_MAX).map_err(|error| unusable(&error))?;
-            for (number, line) in (1..).zip(text.lines()) {
-                let line = line.trim();
-                if line.is_empty() || line.starts_with('#') {
-                    continue;
-                }
-                // A name cannot contain either character, so the form `Name: value` is clear too.
-                let pair = line.split_once(['=', ':']);
-                let found = pair.and_then(|(name, value)| header(name, value));
-                headers.push(found.filter(|_| headers.len() < HEADERS_MAX).ok_or_else(|| {
-                    unusable(&format!(
-                        "line {number} must be NAME=VALUE, and there may be {HEADERS_MAX} such lines"
-                    ))
-                })?);
-            }
+            let lines = headers_file::read(path)
+                .map_err(|problem| ConfigError::file("traces.headers_file", path, &problem))?;
+            headers.extend(lines.into_iter().map(|line| (line.name, line.value)));
         }
         headers.extend(self.environment_headers.0.iter().cloned());
         Ok(headers)
@@ -177,10 +156,6 @@ fn is_usable(url: &Uri) -> bool {
         !text.contains('@') && (text == host || authority.port_u16().is_some())
     });
     matches!(url.scheme_str(), Some("http" | "https")) && !host.is_empty() && is_plain
-}
-
-fn header(name: &str, value: &str) -> Option<(HeaderName, HeaderValue)> {
-    Some((name.trim().parse().ok()?, value.trim().parse().ok()?))
 }
 
 #[cfg(test)]
@@ -224,7 +199,7 @@ mod tests {
         let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         std::fs::write(file.path(), utf16).unwrap();
         let expected = [("api-key", "a=b"), ("authorization", "Basic c=")];
-        let expected = expected.map(|(name, value)| header(name, value).unwrap());
+        let expected = expected.map(|(name, value)| headers_file::header(name, value).unwrap());
         assert_eq!(config.headers().unwrap(), expected);
 
         std::fs::write(file.path(), "a=b\nhunter2").unwrap();

@@ -1,8 +1,9 @@
-//! The HTTP client for all requests that the broker sends to other services, such as object stores and trace receivers.
+//! The HTTP client for all requests that the broker sends to other services, such as object stores and webhooks.
 //!
 //! A client keeps its connections open between requests. It never follows a redirect, because a request may carry a key
 //! that is meant for one host. Retries and the time limit of a request are left to the caller, who knows what is safe.
 
+pub(crate) mod push;
 mod roots;
 
 use std::error::Error;
@@ -10,7 +11,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::{Client, Response, redirect, retry};
+use reqwest::{Client, ClientBuilder, Response, redirect, retry};
 use rustls::ClientConfig;
 
 pub(crate) use self::roots::Roots;
@@ -48,6 +49,10 @@ pub(crate) enum RequestError {
 
 /// Creates a client. It opens no connection, and needs no runtime until it sends a request.
 pub(crate) fn client(tls: ClientConfig, route: Route) -> Client {
+    build(builder(tls, route))
+}
+
+fn builder(tls: ClientConfig, route: Route) -> ClientBuilder {
     let builder = Client::builder()
         .tls_backend_preconfigured(tls)
         .http1_only()
@@ -57,10 +62,13 @@ pub(crate) fn client(tls: ClientConfig, route: Route) -> Client {
         .connect_timeout(CONNECT_TIMEOUT)
         .pool_idle_timeout(IDLE_TIMEOUT)
         .pool_max_idle_per_host(IDLE_CONNECTIONS_PER_HOST_MAX);
-    let builder = match route {
+    match route {
         Route::Environment => builder,
         Route::Direct => builder.no_proxy(),
-    };
+    }
+}
+
+fn build(builder: ClientBuilder) -> Client {
     builder
         .build()
         .expect("the settings are constant, and reqwest uses the same rustls")

@@ -65,6 +65,7 @@ use crate::health::{Health, Pressure};
 use crate::mailbox::{self, Mailbox};
 use crate::memory::{Class, MemoryBudget, Permit, Share};
 use crate::metrics::BrokerMetrics;
+use crate::outbound::push::Origins;
 use crate::runner::thread::{Message, ShardHandle, Stopped};
 use crate::shard::io::{Output, StreamId};
 use crate::trace::Tracer;
@@ -89,6 +90,8 @@ pub struct Context {
     pub label_edits: tokio::sync::Mutex<()>,
     /// `None` unless spans are exported.
     pub(crate) tracer: Option<Arc<Tracer>>,
+    /// The origins to which messages may be pushed.
+    pub(crate) push_origins: Origins,
     pub(crate) captures: backup::Captures,
     stats: stats::Statistics,
     /// Whether the broker's time moves only on request.
@@ -122,6 +125,7 @@ impl Context {
             audit,
             label_edits: tokio::sync::Mutex::new(()),
             tracer: None,
+            push_origins: Origins::default(),
             captures: backup::Captures::new(),
             has_manual_clock: false,
             sqs_keys,

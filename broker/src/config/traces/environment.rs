@@ -7,7 +7,8 @@
 
 use hyper::Uri;
 
-use super::{HEADERS_MAX, TRACES_PATH, TracesConfig, header};
+use super::{TRACES_PATH, TracesConfig};
+use crate::config::headers_file::{HEADERS_MAX, header};
 
 impl TracesConfig {
     /// Overrides these settings with the `OTEL_` variables that `variable` returns, as `millpond serve` does. Returns a

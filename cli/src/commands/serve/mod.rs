@@ -71,6 +71,11 @@ pub struct ServeArgs {
     /// A file with the API token that gets full rights if this broker founds the cluster [default: generate one].
     #[arg(long, value_name = "FILE")]
     first_token_file: Option<PathBuf>,
+    /// The origins to which subscriptions may push messages, such as `https://billing.example`. `https://*` allows every
+    /// public address [default: none].
+    #[arg(long, value_name = "ORIGIN,...", value_delimiter = ',')]
+    #[arg(env = unless_empty("MILLPOND_PUSH_ALLOW"), hide_env_values = true)]
+    push_allow: Vec<String>,
     /// Exit at once when the parent process, which has this ID, ends. For tests that start a broker.
     #[arg(long, value_name = "PID")]
     die_with_parent: Option<i32>,
@@ -101,6 +106,7 @@ Examples:
   millpond serve --listen :7400 --api :7480 --first-token admin
   millpond serve --listen :7400 --advertise b.example \\
          --peer-advertise b.example --join TOKEN
+  millpond serve --push-allow https://billing.example
   millpond serve --print-config > millpond.toml
   millpond serve -c millpond.toml --check-config";
 
@@ -187,6 +193,11 @@ impl ServeArgs {
                 .cluster_mut()
                 .secret_file
                 .clone_from(&self.secret_file);
+        }
+        if !self.push_allow.is_empty() {
+            let origins = self.push_allow.iter().map(|origin| origin.trim());
+            let origins = origins.filter(|origin| !origin.is_empty());
+            builder.push_mut().allow = origins.map(str::to_owned).collect();
         }
         let variable = |name: &str| std::env::var(name).ok();
         for warning in builder.traces_mut().apply_environment(variable) {

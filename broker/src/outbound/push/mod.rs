@@ -1,0 +1,198 @@
+//! The hosts that push delivery may contact, and the clients that reach them.
+//!
+//! A [`Destination`] exists only for a URL that `push.allow` covers. An address in the URL is checked here, because the
+//! client does not resolve it. The addresses of a name are checked for each connection, by the resolver. No proxy is
+//! used, because it would resolve the name itself.
+
+mod address;
+mod failure;
+mod resolver;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use millpond_credentials::{pem, read_file};
+use reqwest::{Client, RequestBuilder};
+use rustls::ClientConfig;
+use url::{Host, Url};
+
+use self::address::Reach;
+pub(crate) use self::failure::{Failure, FailureKind, classify};
+use self::resolver::Resolver;
+use super::{Roots, Route};
+use crate::config::{Allowed, ConfigError, Origin, OriginError, PushConfig, PushOriginConfig};
+
+/// The origins that the broker may push to, with their certificates and headers. The default allows none.
+#[derive(Clone, Default)]
+pub(crate) struct Origins(Arc<Rules>);
+
+#[derive(Default)]
+struct Rules {
+    allowed: BTreeSet<Allowed>,
+    headers: BTreeMap<Origin, HeaderMap>,
+    /// The TLS settings of the origins that have a `ca`.
+    own_tls: BTreeMap<Origin, ClientConfig>,
+    /// The TLS settings with the system's certificates, if any origin needs them.
+    system_tls: Option<ClientConfig>,
+}
+
+/// One URL, with its own pool of connections. The pool closes when the last clone is dropped.
+#[derive(Clone)]
+pub(crate) struct Destination {
+    url: Arc<Url>,
+    pooled: Client,
+    unpooled: Client,
+}
+
+impl Origins {
+    /// Reads the files that the settings name, without connecting.
+    pub fn load(config: &PushConfig) -> Result<Self, ConfigError> {
+        let mut rules = Rules {
+            allowed: config.allowed()?,
+            ..Rules::default()
+        };
+        for allowed in &rules.allowed {
+            if let Allowed::Origin(origin) = allowed {
+                rules.reach(origin).map_err(|problem| ConfigError::Value {
+                    key: "push.allow",
+                    problem: format!("cannot be used: {problem}"),
+                })?;
+            }
+        }
+        for (origin, settings) in config.by_origin()? {
+            rules.reach(&origin).map_err(|problem| ConfigError::Value {
+                key: "push.origins",
+                problem: format!("has a table that would have no effect: {problem}"),
+            })?;
+            if let Some(path) = &settings.ca {
+                let roots = read_roots(path)
+                    .map_err(|problem| PushOriginConfig::unusable("ca", &origin, path, &problem))?;
+                rules.own_tls.insert(origin.clone(), tls(roots));
+            }
+            let headers = settings.headers(&origin)?;
+            rules.headers.insert(origin, headers);
+        }
+        rules.system_tls = rules.load_system_tls()?;
+        Ok(Self(Arc::new(rules)))
+    }
+
+    /// Checks a URL without resolving its host. The error has neither the path nor the query, which may hold a key.
+    pub fn check(&self, url: &str) -> Result<(), String> {
+        let (_, origin) = parse(url)?;
+        self.0.reach(&origin).map(drop)
+    }
+
+    /// Returns the destination for a URL that passes [`Self::check`]. It keeps at most `connections` idle connections.
+    pub fn destination(&self, url: &str, connections: usize) -> Result<Destination, String> {
+        let (url, origin) = parse(url)?;
+        let rules = &self.0;
+        let resolver = Resolver::new(rules.reach(&origin)?);
+        let trusted = rules.own_tls.get(&origin).or(rules.system_tls.as_ref());
+        // Only an `http` origin can have neither, and it needs no certificate.
+        let trusted = trusted.map_or_else(|| tls(Roots::new(Some(Vec::new()))), Clone::clone);
+        let client = |idle_max| {
+            let builder = super::builder(trusted.clone(), Route::Direct)
+                .dns_resolver(resolver.clone())
+                .default_headers(rules.headers.get(&origin).cloned().unwrap_or_default())
+                .pool_max_idle_per_host(idle_max);
+            super::build(builder)
+        };
+        Ok(Destination {
+            url: Arc::new(url),
+            pooled: client(connections),
+            unpooled: client(0),
+        })
+    }
+}
+
+impl Destination {
+    /// Starts a request that may reuse a connection. It has the origin's headers.
+    pub fn post(&self) -> RequestBuilder {
+        self.pooled.post(Url::clone(&self.url))
+    }
+
+    /// Starts a request on a connection of its own, which closes afterwards.
+    pub fn post_on_new_connection(&self) -> RequestBuilder {
+        self.unpooled.post(Url::clone(&self.url))
+    }
+}
+
+impl Rules {
+    /// Returns the addresses that an origin may have, or the reason why it is refused.
+    fn reach(&self, origin: &Origin) -> Result<Reach, String> {
+        let has_wildcard = self.allowed.contains(&Allowed::AnyPublic);
+        let reach = if self.allowed.contains(&Allowed::Origin(origin.clone())) {
+            Reach::Listed
+        } else if has_wildcard && origin.is_https() {
+            Reach::Public
+        } else {
+            return Err(format!(
+                "the origin {origin} is not in the broker's `push.allow`; add it there, or to `serve --push-allow`"
+            ));
+        };
+        let checked = known_address(&origin.host).map_or(Ok(()), |address| reach.check(address));
+        checked.map_err(|problem| format!("the origin {origin} has {problem}"))?;
+        Ok(reach)
+    }
+
+    fn load_system_tls(&self) -> Result<Option<ClientConfig>, ConfigError> {
+        let needs_them = |allowed: &&Allowed| match allowed {
+            Allowed::AnyPublic => true,
+            Allowed::Origin(origin) => origin.is_https() && !self.own_tls.contains_key(origin),
+        };
+        let Some(allowed) = self.allowed.iter().find(needs_them) else {
+            return Ok(None);
+        };
+        let roots = Roots::new(None);
+        if roots.is_empty() {
+            return Err(ConfigError::Value {
+                key: "push.allow",
+                problem: format!(
+                    "has {allowed}, but this system has no root certificates; install them, or list each origin and \
+                     give it a `ca` in `push.origins`"
+                ),
+            });
+        }
+        Ok(Some(tls(roots)))
+    }
+}
+
+/// Parses a URL. Requests use this result and never the text, so the host that was checked is the one contacted.
+fn parse(url: &str) -> Result<(Url, Origin), String> {
+    let unusable = |error: OriginError| format!("the push URL cannot be used: {error}");
+    let url = Url::parse(url).map_err(|error| unusable(error.into()))?;
+    let origin = Origin::of(&url).map_err(unusable)?;
+    Ok((url, origin))
+}
+
+/// Returns a host's address if it is known without a look-up.
+fn known_address(host: &Host) -> Option<IpAddr> {
+    match host {
+        Host::Ipv4(address) => Some((*address).into()),
+        Host::Ipv6(address) => Some((*address).into()),
+        Host::Domain(name) => {
+            let last_label = name.trim_end_matches('.').rsplit('.').next();
+            (last_label == Some("localhost")).then_some(Ipv4Addr::LOCALHOST.into())
+        }
+    }
+}
+
+fn read_roots(path: &Path) -> Result<Roots, String> {
+    let bytes = read_file(path).map_err(|error| error.to_string())?;
+    let certificates = pem::certificates(&bytes).map_err(|error| error.to_string())?;
+    let roots = Roots::new(Some(certificates));
+    match roots.is_empty() {
+        true => Err("it has no valid certificate".to_owned()),
+        false => Ok(roots),
+    }
+}
+
+fn tls(roots: Roots) -> ClientConfig {
+    roots.into_tls().with_no_client_auth()
+}
+
+#[cfg(test)]
+mod tests;

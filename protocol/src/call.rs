@@ -22,6 +22,7 @@ mod health;
 mod history;
 mod lanes;
 mod ledger;
+mod push;
 mod schedule;
 mod selection;
 mod stats;
@@ -69,6 +70,9 @@ pub use self::history::{
 };
 pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
 pub use self::ledger::Ledger;
+pub use self::push::{
+    PushSecret, PushSecrets, RetirePushSecret, RotatePushSecret, ShowPushSecrets,
+};
 pub use self::schedule::{
     CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap, RUN_NOW_HEADER,
     RunSchedule, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleDeleted, ScheduleDetails,
@@ -193,6 +197,9 @@ methods! {
     70 => CheckHealth -> HealthReport, idempotent: true;
     80 => ShowStats -> Stats, idempotent: true;
     81 => GroupDeadLetterShapes -> DeadLetterGroups, idempotent: true;
+    90 => ShowPushSecrets -> PushSecrets, idempotent: true;
+    91 => RotatePushSecret -> PushSecrets, idempotent: false;
+    92 => RetirePushSecret -> PushSecrets, idempotent: false;
 }
 
 tagged! {

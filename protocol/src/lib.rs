@@ -25,6 +25,7 @@ mod message_options;
 pub mod name;
 pub mod padding;
 pub mod policy;
+pub mod push;
 #[cfg(test)]
 mod reference_tests;
 pub mod rules;

@@ -12,6 +12,7 @@ use crate::call::tagged;
 use crate::filter::Filter;
 use crate::limits::DELAY_MS_MAX;
 use crate::policy::{PolicyError, within};
+use crate::push::{PUSH_CONCURRENCY_DEFAULT, PUSH_TIMEOUT_MS_DEFAULT, PUSH_URL_BYTES_MAX};
 
 /// The maximum length of a description, in bytes.
 pub const DESCRIPTION_BYTES_MAX: usize = 1_024;
@@ -23,17 +24,17 @@ pub const IDEMPOTENCY_WINDOW_MS_DEFAULT: u64 = 3_600_000;
 pub const UNIQUE_MAX_MS_DEFAULT: u64 = 24 * 3_600_000;
 
 /// Defines a set of rules with its builder methods and its update logic. Each rule is written
-/// `TAG => name(argument of its builder method): Type`.
+/// `TAG => name(argument of its builder method): Type`. An attribute after `where` is only for the field.
 macro_rules! rules {
     ($(#[$meta:meta])* pub struct $name:ident {
-        $($(#[$field_meta:meta])* $tag:literal => $field:ident($argument:ty): $type:ty,)*
+        $($(#[$field_meta:meta])* $tag:literal => $field:ident($argument:ty): $type:ty $(where #[$only:meta])?,)*
     }) => {
         tagged! {
             $(#[$meta])*
             #[derive(serde::Serialize)]
             #[non_exhaustive]
             pub struct $name {
-                $($(#[$field_meta])* $tag => $field: Option<$type>,)*
+                $($(#[$field_meta])* $(#[$only])? $tag => $field: Option<$type>,)*
             }
         }
 
@@ -133,6 +134,23 @@ rules! {
         14 => priorities(bool): bool,
         /// Delivers only the messages that match, and finishes the others. An empty filter removes the rule.
         15 => filter(Filter): Filter,
+        /// Has the broker post each message to this URL, whose origin its configuration must allow. At most 2,048 bytes;
+        /// empty removes it. A subscription without breaker codes gets those in
+        /// [`PUSH_BREAKER_CODES`](crate::push::PUSH_BREAKER_CODES) with its URL, unless the same request has an empty
+        /// list. Every push rule needs `admin`, and other tokens see only the URL's origin.
+        16 => push_url(impl Into<String>): String,
+        /// The time that the endpoint has to respond, in milliseconds. Range: 100 ms to 15 minutes; 0 restores the
+        /// default of 30 s.
+        17 => push_timeout_ms(u64): u64,
+        /// Limits the requests in flight. Range: 1 to 1,000; 0 restores the default of 16.
+        18 => push_concurrency(u32): u32,
+        /// Dead-letters a message at once if the endpoint responds with one of these statuses. At most 64, from 300 to
+        /// 599; an empty list removes the rule.
+        19 => push_reject_codes(impl Into<Vec<u32>>): Vec<u32>,
+        /// The versions of the active secrets, newest first. This is the broker's own state: it neither accepts it from
+        /// a client nor reports it as a rule.
+        #[doc(hidden)]
+        20 => push_secret_versions(impl Into<Vec<u32>>): Vec<u32> where #[serde(skip)],
     }
 }
 
@@ -194,6 +212,44 @@ impl SubscriptionRules {
                 .is_some_and(|codes| !codes.is_empty())
     }
 
+    /// Returns whether the broker posts the messages to a URL.
+    #[must_use]
+    pub fn is_push(&self) -> bool {
+        self.push_url.as_ref().is_some_and(|url| !url.is_empty())
+    }
+
+    /// Returns whether any push rule is set or removed.
+    #[must_use]
+    pub fn mentions_push(&self) -> bool {
+        self.push_url.is_some()
+            || self.push_timeout_ms.is_some()
+            || self.push_concurrency.is_some()
+            || self.push_reject_codes.is_some()
+            || self.push_secret_versions.is_some()
+    }
+
+    /// Returns the push timeout that is in effect, in milliseconds.
+    #[must_use]
+    pub fn push_timeout_or_default_ms(&self) -> u64 {
+        let set = self.push_timeout_ms.filter(|ms| *ms > 0);
+        set.unwrap_or(PUSH_TIMEOUT_MS_DEFAULT)
+    }
+
+    /// Returns the limit on push requests in flight that is in effect.
+    #[must_use]
+    pub fn push_concurrency_or_default(&self) -> u32 {
+        let set = self.push_concurrency.filter(|count| *count > 0);
+        set.unwrap_or(PUSH_CONCURRENCY_DEFAULT)
+    }
+
+    /// Returns the versions of the secrets that sign each push, newest first. There is at least one.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn active_secret_versions(&self) -> Vec<u32> {
+        let set = self.push_secret_versions.clone();
+        set.filter(|all| !all.is_empty()).unwrap_or_else(|| vec![1])
+    }
+
     /// Checks that every rule is within its range.
     pub fn check(&self) -> Result<(), PolicyError> {
         // 0 removes a rule, so it is always allowed.
@@ -219,7 +275,23 @@ impl SubscriptionRules {
         for code in codes {
             within("breaker code", u64::from(*code), 1, u64::from(u32::MAX))?;
         }
+        self.check_push()?;
         check_description(self.description.as_deref())
+    }
+
+    fn check_push(&self) -> Result<(), PolicyError> {
+        let url_bytes = self.push_url.as_ref().map_or(0, String::len) as u64;
+        within("push URL (bytes)", url_bytes, 0, PUSH_URL_BYTES_MAX as u64)?;
+        let timeout_ms = self.push_timeout_or_default_ms();
+        within("push timeout (ms)", timeout_ms, 100, 900_000)?;
+        let concurrency = u64::from(self.push_concurrency_or_default());
+        within("push concurrency", concurrency, 1, 1_000)?;
+        let codes = self.push_reject_codes.as_deref().unwrap_or_default();
+        within("number of push reject codes", codes.len() as u64, 0, 64)?;
+        for code in codes {
+            within("push reject code", u64::from(*code), 300, 599)?;
+        }
+        Ok(())
     }
 }
 

@@ -22,6 +22,7 @@ mod moves;
 mod operator;
 mod own_ttls;
 mod producers;
+pub(crate) mod push;
 mod redriven;
 mod restored;
 mod rules;

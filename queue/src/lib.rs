@@ -41,6 +41,7 @@ mod view;
 pub use apply::flow::needs_queue_mode;
 pub use apply::gap_recovery::{Loss, LostRun};
 pub use apply::lanes::rule_conflict;
+pub use apply::push::{PushSubscription, retire_secret, rotate_secret};
 #[doc(hidden)]
 pub use compat::*;
 pub use effect::PROPOSED_BYTES_MAX;
@@ -56,6 +57,7 @@ pub use limits::{
 pub use plan::edits::{Candidate, CandidateRow, NextStep, Search, Selected, operator_error};
 pub use plan::schedule::{Calendar, CronSchedule, SchedulePlan, ScheduleTotals, check_schedule};
 pub use plan::sort::SortStep;
+pub use policy::backoff_wait_ms;
 pub use queue::Queue;
 pub use record::{
     AckAndPublishRecord, AckOutput, ClaimRecord, KeyCheck, KeyedPublish, PublishingAck,

@@ -34,7 +34,8 @@ pub fn due_after_failure(
     attempt: FailedAttempt,
     now: Timestamp,
 ) -> Timestamp {
-    let wait_us = wait_ms(&config.backoff, attempt).saturating_mul(1_000);
+    let wait_ms = backoff_wait_ms(&config.backoff, attempt.failures, attempt.initial_ms);
+    let wait_us = wait_ms.saturating_mul(1_000);
     let wait_us = wait_us >> u32::from(planted::is(Bug::BackoffHalved));
     let hash = hash(attempt);
     let wait_us = match config.jitter {
@@ -77,8 +78,11 @@ pub fn reason_of_reject(kind: RejectKind) -> DeadReason {
     }
 }
 
-fn wait_ms(backoff: &Backoff, attempt: FailedAttempt) -> u64 {
-    let initial_override = (attempt.initial_ms > 0).then_some(u64::from(attempt.initial_ms));
+/// Returns the wait after a message's `failures`-th failure, before jitter. `own_initial_ms` is the message's own initial
+/// wait, or 0 if it has none.
+#[must_use]
+pub fn backoff_wait_ms(backoff: &Backoff, failures: u32, own_initial_ms: u32) -> u64 {
+    let initial_override = (own_initial_ms > 0).then_some(u64::from(own_initial_ms));
     match backoff {
         Backoff::Exponential {
             initial_ms,
@@ -88,11 +92,11 @@ fn wait_ms(backoff: &Backoff, attempt: FailedAttempt) -> u64 {
             initial_override.unwrap_or(*initial_ms),
             *multiplier_milli,
             *max_ms,
-            attempt.failures,
+            failures,
         ),
         Backoff::Fixed { wait_ms } => initial_override.unwrap_or(*wait_ms).min(DELAY_MS_MAX),
         Backoff::List { waits_ms } => {
-            let step = (attempt.failures.max(1) - 1) as usize;
+            let step = (failures.max(1) - 1) as usize;
             let wait = waits_ms.get(step).or(waits_ms.last());
             wait.copied().unwrap_or(0)
         }

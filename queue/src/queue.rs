@@ -75,6 +75,8 @@ pub struct Queue {
     pub(crate) counters: Counters,
     /// Whether a collection of statistics has begun since this state was built. Volatile.
     pub(crate) has_collected_stats: bool,
+    /// Counts the changes to subscriptions that have a URL. Volatile.
+    pub(crate) push_revision: u64,
     pub(crate) journal: Journal,
     pub(crate) drops: Drops,
     pub(crate) size_runs: RunCounter,
@@ -157,6 +159,7 @@ impl Queue {
             scheduler: Scheduler::default(),
             counters: Counters::default(),
             has_collected_stats: false,
+            push_revision: 0,
             journal: Journal::default(),
             drops: Drops::default(),
             size_runs: RunCounter::default(),

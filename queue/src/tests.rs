@@ -17,6 +17,7 @@ mod ledger;
 mod limits;
 mod max_retrying;
 mod publish;
+mod push;
 mod recall;
 mod reclaim;
 mod restored;

@@ -107,6 +107,12 @@ fn subscriptions(api: &mut Paths<'_>) {
     api.add("resumeSubscription", &subscription("POST", "/resume"), "Resume deliveries").ok::<Done>();
     api.add("seekSubscription", &subscription("POST", "/seek"), "Move a subscription to a position")
         .query::<query::Preview>().body::<request::Seek>().ok::<Change<SeekCounts>>();
+    api.add("showPushSecrets", &subscription("GET", "/push-secret"), "Show the secrets with which pushes are signed")
+        .ok::<PushSecrets>();
+    api.add("rotatePushSecret", &subscription("POST", "/push-secret/rotate"), "Add a new secret beside the current one")
+        .about("It is refused while two secrets are active.").ok::<PushSecrets>();
+    api.add("retirePushSecret", &subscription("POST", "/push-secret/retire"), "Drop the older of two secrets")
+        .ok::<PushSecrets>();
     api.add("listReady", &subscription("GET", "/ready"), "List the messages that a take could get now")
         .query::<query::Start>().ok::<Vec<ReadyMessage>>().paged();
     api.add("listKeys", &subscription("GET", "/keys"),

@@ -94,7 +94,7 @@ impl<S: Settings> Change<S> {
             (Kind::Durations | Kind::Codes, _) if json.is_number() => {
                 Err("must be a list".to_owned())
             }
-            (Kind::Topic, _) if !json.is_string() => Err("must be a string".to_owned()),
+            (Kind::Topic | Kind::Url, _) if !json.is_string() => Err("must be a string".to_owned()),
             _ => self.give(setting, json).map_err(not_valid),
         }
     }
@@ -109,6 +109,7 @@ impl<S: Settings> Change<S> {
                 })?)
             }
             (Kind::Either(_), _) => Value::Flag(json.as_bool().ok_or("must be true or false")?),
+            (Kind::Url, _) => return self.give_written(setting, json),
             _ if json.is_array() => return self.give(setting, json).map_err(not_valid),
             _ => return Err("must be an array".to_owned()),
         };

@@ -14,6 +14,8 @@ pub enum Kind {
     Text,
     /// The name of a topic.
     Topic,
+    /// The URL of an endpoint.
+    Url,
     Flag,
     /// A whole number that fits 32 bits.
     Count,
@@ -28,7 +30,7 @@ pub enum Kind {
     Rate,
     /// Stored in thousandths.
     Multiplier,
-    /// The error codes of nacks.
+    /// The error codes of nacks, or HTTP statuses.
     Codes,
     /// A variant of an enum. It is written with hyphens and stored with underscores.
     Choice(&'static [Word]),
@@ -57,7 +59,7 @@ impl Kind {
         let code = |item: &Json| with_text(item, count::parse::<u32>).map(u64::from);
         match self {
             Self::Text => text(json).map(Value::Text),
-            Self::Topic => with_text(json, str::parse).map(Value::Text),
+            Self::Topic | Self::Url => with_text(json, str::parse).map(Value::Text),
             Self::Flag => with_text(json, flag).map(Value::Flag),
             Self::Count => code(json).map(Value::Number),
             Self::LargeCount => with_text(json, count::parse).map(Value::Number),
@@ -108,6 +110,7 @@ impl Kind {
     pub fn example(self) -> Json {
         match self {
             Self::Text | Self::Topic => json!("other"),
+            Self::Url => json!("https://billing.example/hooks"),
             Self::Flag => json!(true),
             Self::Count | Self::LargeCount => json!(17),
             Self::Duration => json!("7m"),
@@ -115,7 +118,7 @@ impl Kind {
             Self::Size => json!("1GiB"),
             Self::Rate => json!("100/m"),
             Self::Multiplier => json!(1.5),
-            Self::Codes => json!([69, 75]),
+            Self::Codes => json!([400, 422]),
             Self::Choice(_) | Self::Either(_) => json!(self.words()[1].0),
             Self::Filter => json!(["region=de,fr"]),
         }

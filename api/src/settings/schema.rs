@@ -113,7 +113,7 @@ fn object(properties: impl IntoIterator<Item = (&'static str, Json)>) -> Json {
 fn stored<S>(setting: &Setting<S>) -> Json {
     match setting.kind {
         _ if setting.storage == Storage::Backoff => json!({"$ref": "#/components/schemas/Backoff"}),
-        Kind::Text | Kind::Topic => json!({"type": "string"}),
+        Kind::Text | Kind::Topic | Kind::Url => json!({"type": "string"}),
         Kind::Flag | Kind::Either(_) => json!({"type": "boolean"}),
         Kind::Count
         | Kind::LargeCount
@@ -138,7 +138,7 @@ fn stored<S>(setting: &Setting<S>) -> Json {
 /// Returns the schema of the written form, which can always be the string that a flag takes.
 fn written(kind: Kind) -> Json {
     let mut schema = match kind {
-        Kind::Text | Kind::Topic => json!({"type": "string"}),
+        Kind::Text | Kind::Topic | Kind::Url => json!({"type": "string"}),
         Kind::Rate => json!({"type": ["string", "number"]}),
         Kind::Flag => json!({"type": ["boolean", "string"]}),
         Kind::Count | Kind::LargeCount | Kind::Size => {

@@ -112,7 +112,7 @@ impl<S> Setting<S> {
     #[must_use]
     pub fn takes_none(&self) -> bool {
         matches!(self.storage, Storage::Limit | Storage::Rule)
-            && (self.kind.number_max().is_some() || self.kind == Kind::Codes)
+            && (self.kind.number_max().is_some() || matches!(self.kind, Kind::Codes | Kind::Url))
     }
 
     /// Returns its default as people write it.

@@ -3,12 +3,13 @@
 use millpond_parse::duration::format_ms;
 use millpond_protocol::name::{check_topic, default_dead_letter};
 use millpond_protocol::policy::SubscriptionPatch;
+use millpond_protocol::push::{self, PUSH_BREAKER_CODES};
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Backoff, SubscriptionConfig};
 use serde::Serialize;
 
 use super::table::OF_SUBSCRIPTION;
-use super::{Resolved, Setting, Settings, SettingsError, SubscriptionChange};
+use super::{Resolved, Setting, Settings, SettingsError, SubscriptionChange, Value};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SubscriptionSettings {
@@ -33,6 +34,11 @@ impl Settings for SubscriptionSettings {
         }
         self.config.check()?;
         self.rules.check()?;
+        if let Some(Err(problem)) = self.push_url().map(push::origin) {
+            return Err(SettingsError::Conflict(format!(
+                "the URL in --push {problem}"
+            )));
+        }
         let name = self.config.dead_letter.as_deref();
         name.map_or(Ok(()), check_topic)
             .map_err(SettingsError::Name)
@@ -43,12 +49,33 @@ impl Settings for SubscriptionSettings {
     }
 }
 
+impl SubscriptionSettings {
+    /// Returns the URL to which messages are pushed, if there is one.
+    #[must_use]
+    pub fn push_url(&self) -> Option<&str> {
+        self.rules.push_url.as_deref().filter(|url| !url.is_empty())
+    }
+
+    /// Returns the rules of the request that creates a subscription with exactly these settings.
+    #[must_use]
+    pub fn creation_rules(&self) -> SubscriptionRules {
+        let mut rules = self.rules.clone();
+        if rules.is_push() {
+            rules.breaker_codes.get_or_insert_default();
+        }
+        rules
+    }
+}
+
 impl SubscriptionChange {
     /// Returns the change in a request that creates a subscription. The request cannot tell a chosen value from the
     /// default, so a setting at its default counts as absent.
     #[must_use]
-    pub fn of_creation(config: SubscriptionConfig, rules: SubscriptionRules) -> Self {
+    pub fn of_creation(config: SubscriptionConfig, mut rules: SubscriptionRules) -> Self {
         let config = config.with_room_for_attempts();
+        if rules.is_push() && rules.breaker_codes.is_none() {
+            rules.breaker_codes = Some(PUSH_BREAKER_CODES.into());
+        }
         let wanted = SubscriptionSettings { config, rules };
         Self::between(&SubscriptionSettings::default(), &wanted)
     }
@@ -71,6 +98,22 @@ impl SubscriptionChange {
             "dead_letter" => patch.dead_letter.is_some(),
             _ => false,
         })
+    }
+
+    /// Returns the URL that the change sets.
+    #[must_use]
+    pub fn push_url(&self) -> Option<&str> {
+        match self.edit("push")?.value()? {
+            Value::Text(url) => Some(url),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the URL or any other push setting gets a value.
+    #[must_use]
+    pub fn sets_push(&self) -> bool {
+        self.edits()
+            .any(|(setting, edit)| setting.name.starts_with("push") && edit.value().is_some())
     }
 }
 
@@ -100,7 +143,13 @@ impl Resolved<SubscriptionSettings> {
             max_in_flight: gives("max_in_flight").then_some(config.max_in_flight),
             dead_letter: gives("dead_letter").then(target),
         };
-        (patch, self.change.rule_changes().rules)
+        let mut rules = self.change.rule_changes().rules;
+        // Whether a URL moves the breaker codes depends on the current settings.
+        let codes = &self.settings.rules.breaker_codes;
+        let before = self.current.as_ref().map(|one| &one.rules.breaker_codes);
+        let gives_codes = gives("breaker_code") || codes != before.unwrap_or(&None);
+        rules.breaker_codes = gives_codes.then(|| codes.clone().unwrap_or_default());
+        (patch, rules)
     }
 
     /// Returns the earlier limit on deliveries, if more attempts have raised it.

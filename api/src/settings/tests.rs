@@ -144,6 +144,65 @@ fn more_attempts_raise_the_deliveries_unless_those_are_given() {
 }
 
 #[test]
+fn a_url_brings_its_breaker_codes_unless_others_are_chosen() {
+    let (url, other) = ("https://a.example/1", "https://a.example/2");
+    let implied = Some(vec![1, 2, 3, 502, 503]);
+    for (before, body, expected) in [
+        (json!({}), json!({"push": url}), implied.clone()),
+        (
+            json!({}),
+            json!({"push": url, "breaker_code": "none"}),
+            None,
+        ),
+        (
+            json!({"breaker_code": [7]}),
+            json!({"push": url}),
+            Some(vec![7]),
+        ),
+        (json!({"push": url}), json!({"push": other}), implied),
+        (
+            json!({"push": url, "breaker_code": []}),
+            json!({"push": other}),
+            None,
+        ),
+        (json!({"push": url}), json!({"push": "none"}), None),
+        (
+            json!({"push": url, "breaker_code": [7]}),
+            json!({"push_url": ""}),
+            Some(vec![7]),
+        ),
+    ] {
+        let current = created(before).settings;
+        let resolved = updated(&current, body);
+        let wanted = &resolved.settings;
+        assert_eq!(wanted.rules.breaker_codes, expected);
+        // The requests of the wire protocol lead to the same settings.
+        let (patch, rules) = resolved.update("t", "s");
+        assert_eq!(current.rules.updated(&rules), wanted.rules);
+        let update = SubscriptionChange::of_update(&patch, rules);
+        assert_eq!(resolve(Some(&current), &update).unwrap().settings, *wanted);
+        let creation =
+            SubscriptionChange::of_creation(wanted.config.clone(), wanted.creation_rules());
+        assert_eq!(resolve(None, &creation).unwrap().settings, *wanted);
+    }
+}
+
+#[test]
+fn push_settings_that_cannot_take_effect_get_a_warning() {
+    let crowded = json!({"push": "https://a.example", "push_concurrency": 9, "max_in_flight": 2});
+    for (body, expected) in [
+        (
+            json!({"push_timeout": "5s"}),
+            "until the subscription has a URL",
+        ),
+        (crowded, "only 2 of the 9"),
+    ] {
+        let warnings = created(body).warnings(&TopicConfig::default(), Spelling::Keys);
+        assert!(warnings[0].contains(expected), "{warnings:?}");
+    }
+}
+
+#[test]
 fn a_part_of_the_backoff_keeps_the_others() {
     let exponential = |initial_ms, max_ms| Backoff::Exponential {
         initial_ms,
@@ -255,6 +314,13 @@ fn refusals_name_the_setting() {
             json!({"max_attempts": 1_u64 << 32}),
             "\"max_attempts\" must be a whole number",
         ),
+        (json!({"push_url": 1}), "\"push_url\" must be a string"),
+        (
+            json!({"push": "a.example"}),
+            "the URL in push must start with",
+        ),
+        (json!({"push_reject_code": [200]}), "must be 300 to 599"),
+        (json!({"push_timeout": "16m"}), "must be 100 to 900000"),
         (json!({"order_by_key": "key"}), "must be true or false"),
         (
             json!({"backoff": {"fixed": {"wait_ms": 1, "x": 2}}}),

@@ -165,6 +165,7 @@ impl Resolved<SubscriptionSettings> {
         let sets_waits = !change.backoff_parts().is_empty() || change.sets("jitter");
         let sets_max_age = change.sets("max_age");
         let mut warnings = self.of_backoff();
+        warnings.extend(self.of_push());
         // If the change sets the limit per key, its own warnings have this one.
         if change.edit("fair") == Some(&Edit::Clear)
             && !change.sets("max_in_flight_per_key")
@@ -185,6 +186,21 @@ impl Resolved<SubscriptionSettings> {
             warnings.extend(idle_max_age(config, topic));
         }
         warnings
+    }
+
+    /// Describes push settings that cannot take effect.
+    fn of_push(&self) -> Option<String> {
+        let (SubscriptionSettings { config, rules }, change) = (&self.settings, &self.change);
+        if !rules.is_push() {
+            let text =
+                "the push settings have no effect until the subscription has a URL; set --push";
+            return change.sets_push().then(|| text.to_owned());
+        }
+        let (wanted, max) = (rules.push_concurrency?, config.max_in_flight);
+        let is_given = change.sets("push_concurrency") || change.sets("max_in_flight");
+        (is_given && wanted > max).then(|| {
+            format!("--max-in-flight {max} allows only {max} of the {wanted} requests at once; raise it, or lower --push-concurrency")
+        })
     }
 
     /// Describes parts of an exponential backoff that do more or less than they seem to.

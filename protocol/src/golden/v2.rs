@@ -79,12 +79,15 @@ fn protocol_2_has_these_bytes() {
         ShowStats(ShowStats { topic: Some("t".into()), subscription: Some("s".into()), span: StatsSpan::Day }),
         GroupDeadLetterShapes(GroupDeadLetterShapes { of: GroupDeadLetters { selection: Selection::all().error_shape("e"), ..Default::default() } }),
         ListFinished(ListFinished { topic: "t".into(), subscription: "s".into(), outcome: Some(MessageOutcome::Dead), before: Some(Offset(500)), limit: 11 }),
+        ShowPushSecrets(ShowPushSecrets { topic: "t".into(), subscription: "s".into() }),
+        RotatePushSecret(RotatePushSecret { topic: "t".into(), subscription: "s".into() }),
+        RetirePushSecret(RetirePushSecret { topic: "t".into(), subscription: "s".into() }),
     );
     let member = || MemberView {
         id: "i".into(), address: "a".into(), peer_address: "p".into(), role: "r".into(), lag: 11, silent_ms: Some(12),
         version: "v".into(), level_max: 13,
     };
-    let mut listing = Listing::default();
+    let (mut listing, mut push) = (Listing::default(), Listing::default());
     for (name, call) in &calls {
         let frame = match call {
             Call::Preview(arguments) => exchange(&mut listing, name, arguments, &impact()),
@@ -235,6 +238,12 @@ fn protocol_2_has_these_bytes() {
                 exchange(&mut listing, name, arguments, &DeadLetterGroups { groups: vec![group], next: None })
             }
             Call::ListFinished(arguments) => history(name, arguments),
+            Call::ShowPushSecrets(arguments) => {
+                let secrets = vec![PushSecret { version: 11, secret: "w".into() }];
+                exchange(&mut push, name, arguments, &PushSecrets { topic: "t".into(), subscription: "s".into(), secrets })
+            }
+            Call::RotatePushSecret(arguments) => exchange(&mut push, name, arguments, &PushSecrets::default()),
+            Call::RetirePushSecret(arguments) => exchange(&mut push, name, arguments, &PushSecrets::default()),
             Call::ShowSqsKey(arguments) => exchange(&mut listing, name, arguments, &pair()),
             Call::Configure(arguments) => exchange(&mut listing, name, arguments, &Executed::default()),
             Call::Describe(arguments) => {
@@ -263,6 +272,10 @@ fn protocol_2_has_these_bytes() {
     listing.bytes("BreakerStatus(opened_by)", &BreakerStatus { opened_by: Some(FailedAttempt::default()), ..Default::default() }.encode());
     keys_and_ack_and_publish(&mut listing);
     listing.assert_matches(include_str!("v2.txt"));
+    let pushed = SubscriptionRules::new().push_url("u").push_timeout_ms(11).push_concurrency(12).push_reject_codes([13])
+        .push_secret_versions([2, 1]);
+    push.bytes("SubscriptionRules(push)", &pushed.encode());
+    push.assert_matches(include_str!("push.txt"));
 }
 
 #[rustfmt::skip]

@@ -331,5 +331,6 @@ pub fn needs_queue_mode(rules: &SubscriptionRules) -> bool {
         || rules.rate_per_hour.is_some()
         || rules.drop_expired.is_some()
         || rules.max_retrying.is_some()
+        || rules.mentions_push()
         || Sorting::is_needed(&rules)
 }

@@ -55,6 +55,7 @@ impl Queue {
     ) {
         let level = self.rule_level();
         let is_accounting = level >= Level::Accounting;
+        self.note_push_change(id);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -82,6 +83,7 @@ impl Queue {
             sorting.generation = now;
         }
         self.flow_rules_changed(id, now);
+        self.note_push_change(id);
         self.wake(id);
     }
 

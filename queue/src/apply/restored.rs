@@ -18,6 +18,7 @@ impl Queue {
             // A client that waits for one of the original's later jobs, or cancels it, must not find another.
             self.jobs.next = self.jobs.next.max(at.timestamp.0 / 1_000);
         }
+        self.pause_pushes();
         self.dirty.mark(dirty::META);
         // Offsets are reused too, so a resumed session could settle a message that it has never seen.
         let sessions: Vec<_> = self.sessions.keys().copied().collect();

@@ -75,9 +75,10 @@ impl Queue {
             Rules::Subscription(rules) => rules,
         };
         rules.check().map_err(invalid)?;
+        self.check_push_level(rules).map_err(Outcome::Error)?;
         if needs_queue_mode(rules) && self.configures_stream(record) {
-            let text = "order by key, fair sharing, priorities, filters, rate limits, circuit breakers, limits on retries \
-                        and dropping expired messages need a queue subscription, but this is a stream subscription";
+            let text = "push delivery, order by key, fair sharing, priorities, filters, rate limits, circuit breakers, \
+                        limits on retries and dropping expired messages need a queue subscription, but this is a stream subscription";
             return Err(Outcome::error(ErrorCode::WrongMode, text));
         }
         self.conflict_in(record, rules)

@@ -244,6 +244,7 @@ impl Queue {
             }
         }
         self.reindex_last_attempts(id);
+        self.note_push_change(id);
         self.note_subscription(id);
         self.dirty.mark(dirty::subscription(id, 0));
         self.scheduler
@@ -456,6 +457,7 @@ impl Queue {
     /// Removes a subscription and ends its sessions. Its dead letters are kept. Its default dead-letter topic is
     /// removed if it is unused.
     pub(super) fn remove_subscription(&mut self, id: SubscriptionId, out: &mut Vec<Effect>) {
+        self.note_push_change(id);
         self.revoke(id, 0, u64::MAX, LostReason::Deleted, out);
         self.drop_retries(id);
         self.forget_reopened(id);

@@ -2,6 +2,7 @@
 
 use millpond_protocol::SubscriptionConfig as Config;
 use millpond_protocol::policy::SubscriptionPatch;
+use millpond_protocol::push::PUSH_BREAKER_CODES;
 
 use super::backoff;
 use crate::settings::SubscriptionSettings;
@@ -56,6 +57,16 @@ pub const OF_SUBSCRIPTION: &[Row] = &[
         "Limit deliveries over all consumers, retries included."),
     rule!("burst", rate_burst, Kind::Count).fallback("one second's worth").for_queues().text("Burst",
         "How many deliveries may go out at once under the rate limit."),
+    Row { set: set_push, ..rule!("push", push_url, Kind::Url) }.for_queues().text("Push to URL",
+        "Have the broker post each message to this URL, whose origin its configuration must allow. Unless there are \
+         breaker codes, it sets them to 1,2,3,502,503. Only tokens with `admin` may set it, or see more than its origin."),
+    rule!("push_timeout", push_timeout_ms, Kind::Duration).fallback("30s").for_queues().text("Push timeout",
+        "How long the endpoint may take to respond, from 100ms to 15m."),
+    rule!("push_concurrency", push_concurrency, Kind::Count).fallback("16").for_queues().text("Push concurrency",
+        "Maximum number of requests to the endpoint that are in flight at once, up to 1,000."),
+    rule!("push_reject_code", push_reject_codes, Kind::Codes).for_queues().text("Dead-letter at statuses",
+        "Dead-letter a message at once if the endpoint responds with one of up to 64 statuses from 300 to 599, such as \
+         `400,422`."),
     rule!("breaker_after", breaker_after, Kind::Count).for_queues().text("Open the breaker after failures",
         "Open the circuit breaker when this many different messages, at least 2, fail with no ack between them; 0 \
          turns that off."),
@@ -124,4 +135,17 @@ fn set_attempts(settings: &mut SubscriptionSettings, value: Option<Value>) {
     };
     let config = &mut settings.config;
     *config = config.patched(&patch.with_room_for_attempts(config));
+}
+
+/// Also adds the breaker codes for pushes with a first URL, and removes them with the URL. To another consumer, the same
+/// codes mean something else.
+fn set_push(settings: &mut SubscriptionSettings, value: Option<Value>) {
+    let rules = &mut settings.rules;
+    let was_push = rules.is_push();
+    rules.push_url = Some(value.map(Field::from_value).unwrap_or_default());
+    match (was_push, rules.is_push(), rules.breaker_codes.as_deref()) {
+        (false, true, None) => rules.breaker_codes = Some(PUSH_BREAKER_CODES.into()),
+        (true, false, Some(codes)) if codes == PUSH_BREAKER_CODES => rules.breaker_codes = None,
+        _ => {}
+    }
 }

@@ -1,0 +1,97 @@
+//! The rules about push subscriptions: which settings they may have, how their secrets change, and their state after a
+//! restore.
+//!
+//! The broker's pusher is an ordinary consumer, so no rule about deliveries knows of it.
+
+use millpond_protocol::push::PUSH_SECRETS_MAX;
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::{Backoff, ErrorCode, SubscriptionId, WireError};
+
+use crate::level::Level;
+use crate::queue::Queue;
+
+/// A subscription whose messages the broker posts to a URL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PushSubscription {
+    pub id: SubscriptionId,
+    pub topic: String,
+    pub name: String,
+    /// `push_url` is set.
+    pub rules: SubscriptionRules,
+    pub backoff: Backoff,
+}
+
+impl Queue {
+    /// Returns the subscriptions that have a URL, paused or not. Visits every subscription.
+    #[must_use]
+    pub fn push_subscriptions(&self) -> Vec<PushSubscription> {
+        let all = self.subscriptions.values();
+        let pushed = all.filter(|sub| sub.rules.is_push());
+        let described = pushed.filter_map(|sub| {
+            Some(PushSubscription {
+                id: sub.id,
+                topic: self.topics.get(&sub.topic)?.name.to_string(),
+                name: sub.name.to_string(),
+                rules: sub.rules.clone(),
+                backoff: sub.config.backoff.clone(),
+            })
+        });
+        described.collect()
+    }
+
+    /// Returns a number that changes whenever [`Self::push_subscriptions`] may have. It is volatile, and starts at 0
+    /// in a state that was read from a snapshot.
+    #[must_use]
+    pub fn push_revision(&self) -> u64 {
+        self.push_revision
+    }
+
+    /// Refuses changes that mention a push rule while a member may be too old to decode them. Call this before logging.
+    pub fn check_push_level(&self, changes: &SubscriptionRules) -> Result<(), WireError> {
+        if !changes.mentions_push() || self.has_level(Level::Accounting) {
+            return Ok(());
+        }
+        let text = "push delivery needs feature level 2; upgrade every member, and run `millpond cluster upgrade`";
+        Err(WireError::new(ErrorCode::InvalidPolicy, text))
+    }
+
+    /// Raises the revision if a subscription has a URL. Call this before and after its settings change.
+    pub(super) fn note_push_change(&mut self, id: SubscriptionId) {
+        let sub = self.subscriptions.get(&id);
+        self.push_revision += u64::from(sub.is_some_and(|sub| sub.rules.is_push()));
+    }
+
+    /// Pauses every push subscription, so that a copy of a broker does not call the original's endpoints.
+    pub(super) fn pause_pushes(&mut self) {
+        for pushed in self.push_subscriptions() {
+            self.pause(pushed.id, true);
+        }
+    }
+}
+
+/// Returns the change of `rules` that adds a new secret.
+pub fn rotate_secret(rules: &SubscriptionRules) -> Result<SubscriptionRules, WireError> {
+    let mut versions = rules.active_secret_versions();
+    if versions.len() >= PUSH_SECRETS_MAX {
+        let text = "two secrets are active already; retire the older one first";
+        return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+    }
+    let next = versions[0].checked_add(1).ok_or_else(|| {
+        let text =
+            "the secret has reached its last version; create a subscription with another name";
+        WireError::new(ErrorCode::LimitReached, text)
+    })?;
+    versions.insert(0, next);
+    Ok(SubscriptionRules::new().push_secret_versions(versions))
+}
+
+/// Returns the change of `rules` that keeps only the newest secret.
+pub fn retire_secret(rules: &SubscriptionRules) -> Result<SubscriptionRules, WireError> {
+    match rules.active_secret_versions()[..] {
+        [newest, _, ..] => Ok(SubscriptionRules::new().push_secret_versions([newest])),
+        _ => {
+            let text = "the only secret cannot be retired; rotate first, and give the endpoint the new secret";
+            Err(WireError::new(ErrorCode::InvalidPolicy, text))
+        }
+    }
+}

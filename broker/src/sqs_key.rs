@@ -7,6 +7,12 @@
 //! secret     = first 40 of base32(HMAC-SHA256(sqs.key, "secret" + token hash))
 //! ```
 //!
+//! The secrets that sign pushes come from the same key. No name has a slash, so no two subscriptions share one:
+//!
+//! ```text
+//! push secret = HMAC-SHA256(sqs.key, "push/" + topic + "/" + subscription + "/" + version in decimal)
+//! ```
+//!
 //! The key is never in the log, so a copy of the log alone yields no credentials. The pairs have only letters and
 //! digits, because some frameworks put them in URLs.
 
@@ -45,7 +51,7 @@ impl SqsKey {
             let length = bytes.len();
             bytes.try_into().map(Self).map_err(|_| {
                 io::Error::other(format!(
-                    "{} has {length} bytes instead of 32; restore it, or delete it to replace all SQS key pairs",
+                    "{} has {length} bytes instead of 32; restore it, or delete it to replace all SQS key pairs and push secrets",
                     path.display()
                 ))
             })
@@ -84,6 +90,12 @@ impl SqsKey {
         self.text(b"secret", hash, 40)
     }
 
+    /// Returns one version of the key that signs a subscription's pushes.
+    pub fn push_secret(&self, topic: &str, subscription: &str, version: u32) -> [u8; 32] {
+        let label = format!("push/{topic}/{subscription}/{version}");
+        sign(&self.0, label.as_bytes())
+    }
+
     /// Returns the first `length` base32 digits of the HMAC of `purpose` and `hash`.
     fn text(&self, purpose: &[u8], hash: &[u8; 32], length: usize) -> String {
         let bytes = sign(&self.0, &[purpose, hash].concat());
@@ -120,6 +132,8 @@ mod tests {
             pair.secret_access_key,
             "Y2PNK2DRWQQK2LCRK23FYVZYHFHHEVUTFZRDNJTF"
         );
+        let secret = SqsKey([1; 32]).push_secret("t", "s", 2);
+        assert_eq!(secret[..8], [136, 1, 1, 172, 239, 201, 222, 35]);
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod ensure;
 mod find;
 pub(crate) mod health;
 mod keys;
+mod push;
 pub(crate) mod rules;
 mod schedules;
 mod stats;

@@ -30,7 +30,7 @@ pub struct Restored {
     pub index: u64,
     /// The new ID of the log.
     pub store_id: [u8; 16],
-    /// The corruption that was accepted.
+    /// The corruption that was accepted, and the push subscriptions that are paused.
     pub warnings: Vec<String>,
 }
 
@@ -38,6 +38,8 @@ pub struct Restored {
 pub(super) struct TakenOver {
     store_id: [u8; 16],
     pub losses: Vec<Loss>,
+    /// The number of push subscriptions, all of which are paused.
+    paused: usize,
 }
 
 impl From<StartError> for BackupError {
@@ -81,8 +83,13 @@ pub async fn restore(
     let index = repository.download(selected, &storage, progress).await?;
     let base = selected.base.clone();
     let finish = move || {
-        let TakenOver { store_id, losses } = take_over(&config, &storage)?;
-        let warnings = lost.judge(losses.into_iter().map(|loss| loss.description).collect())?;
+        let TakenOver {
+            store_id,
+            losses,
+            paused,
+        } = take_over(&config, &storage)?;
+        let mut warnings = lost.judge(losses.into_iter().map(|loss| loss.description).collect())?;
+        warnings.extend((paused > 0).then(|| paused_warning(paused, &base)));
         save_keys(&config.data, &base)?;
         std::fs::remove_file(restore_marker(&config.data))?;
         sync_directory(&config.data)?;
@@ -93,6 +100,18 @@ pub async fn restore(
         })
     };
     spawn_blocking(finish).await.map_err(io::Error::other)?
+}
+
+fn paused_warning(count: usize, backup: &Backup) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    let secrets = match backup.has_keys() {
+        true => "",
+        false => "give each endpoint its new secret, and ",
+    };
+    format!(
+        "paused {count} push subscription{plural}, so that this copy calls no endpoint; once it replaces the original, \
+         {secrets}run `millpond subscription resume` for each"
+    )
 }
 
 /// Returns whether a directory has nothing that a restore could destroy.
@@ -133,14 +152,19 @@ pub(super) fn take_over(config: &Config, storage: &Store) -> Result<TakenOver, B
             Severity::State | Severity::Start => return Err(BackupError::UnusableLog(description)),
         }
     }
-    let store_id = adopt(config, storage)?;
-    Ok(TakenOver { store_id, losses })
+    let (store_id, paused) = adopt(config, storage)?;
+    Ok(TakenOver {
+        store_id,
+        losses,
+        paused,
+    })
 }
 
-/// Replays the log, cuts it off from the original's clients, and returns its new store ID.
+/// Replays the log, cuts it off from the original's clients, and returns its new store ID and the number of its push
+/// subscriptions.
 ///
 /// The ID seeds the jitter of retries, so it changes only once both snapshots cover everything that the original logged.
-fn adopt(config: &Config, storage: &Store) -> Result<[u8; 16], BackupError> {
+fn adopt(config: &Config, storage: &Store) -> Result<([u8; 16], usize), BackupError> {
     let mut options = shard_options(config);
     options.log.spare_segments = 0;
     let store_id = options.log.fresh_store_id;
@@ -159,11 +183,12 @@ fn adopt(config: &Config, storage: &Store) -> Result<[u8; 16], BackupError> {
         ));
     }
     shard.mark_restored().map_err(io::Error::other)?;
+    let paused = shard.queue().push_subscriptions().len();
     shard
         .close(&mut Outbox::default())
         .map_err(io::Error::other)?;
     millpond_wal::set_store_id(storage, store_id)?;
-    Ok(store_id)
+    Ok((store_id, paused))
 }
 
 /// Writes the backup's key files, in place of any that an unfinished restore has left.

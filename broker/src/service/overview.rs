@@ -14,6 +14,7 @@ use super::admin::command::{ShowStatus, ShowSubscription, SubscriptionDetails, T
 use super::admin::{self, Reply};
 use super::ask::stopped;
 use super::auth::Caller;
+use crate::shard::admin::push;
 use crate::shard::admin::subscriptions::hide_error;
 
 /// The maximum number of consumers listed for one subscription.
@@ -118,7 +119,8 @@ impl Row {
         let is_open = breaker.is_some_and(|breaker| breaker.opened_at.is_some());
         let is_new = |at| now.ms_since(at) < DEAD_NEW_MS;
         let has_new_dead = activity.last_dead_at.is_some_and(is_new);
-        let is_unserved = view.ready > 0 && !activity.is_consumed && !view.paused;
+        let is_unserved =
+            view.ready > 0 && !activity.is_consumed && !view.paused && !push::is_marked(&view);
         let is_explained = is_open || is_unserved || view.paused;
         add_if(is_open, Problem::BreakerOpen);
         add_if(has_new_dead, Problem::NewDeadLetters);

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use millpond_client::Client;
+use millpond_protocol::push;
 
 use crate::admin::change::counted;
 use crate::admin::topic_file::{SQS_SUBSCRIPTION, live, write};
@@ -37,6 +38,15 @@ pub async fn run(args: &ExportArgs, client: &Client, format: Format) -> Result<(
             format!(
                 "the attributes and tags of {queues} are not exported, because only the SQS API has them"
             ),
+        );
+    }
+    let subscriptions = live.values().flat_map(|topic| topic.subscriptions.values());
+    let urls = subscriptions.filter_map(|one| one.settings.push_url());
+    if let count @ 1.. = urls.filter(|url| push::is_hidden(url)).count() as u64 {
+        let urls = counted(count, "push URL");
+        output::warn(
+            format,
+            format!("the file has only the origin of {urls}, because this token lacks `admin`"),
         );
     }
     match format {

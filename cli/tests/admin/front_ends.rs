@@ -2,10 +2,10 @@
 //! broker stores.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use millpond_api::settings::{
-    Change, Resolved, Settings, SubscriptionSettings, TopicSettings, resolve,
+    Change, Kind, Resolved, Settings, SubscriptionSettings, TopicSettings, resolve,
 };
 use millpond_client::{Client, StartAt};
 use serde_json::{Value, json};
@@ -27,11 +27,14 @@ struct Rig {
     broker: Broker,
     api: SocketAddr,
     client: Client,
+    /// The URL of a listener that takes pushes and never responds.
+    endpoint: (String, TcpListener),
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_front_end_stores_the_same_topic_settings() {
-    let (rig, cases) = (Rig::start().await, Case::<TopicSettings>::of_table());
+    let rig = Rig::start().await;
+    let cases = Case::<TopicSettings>::of_table(&rig);
     let client = &rig.client;
     rig.apply(&cases, |name| format!("topics.file-{name}"));
     for case in &cases {
@@ -72,7 +75,8 @@ async fn every_front_end_stores_the_same_topic_settings() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_front_end_creates_the_same_subscription() {
-    let (rig, cases) = (Rig::start().await, subscription_cases());
+    let rig = Rig::start().await;
+    let cases = subscription_cases(&rig);
     rig.apply(&cases, |name| format!("topics.t.subscriptions.file-{name}"));
     for case in &cases {
         let [flags, _, http, rust] = case.names("");
@@ -94,7 +98,8 @@ async fn every_front_end_creates_the_same_subscription() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_front_end_updates_a_subscription_as_its_preview_says() {
-    let (rig, mut cases) = (Rig::start().await, subscription_cases());
+    let rig = Rig::start().await;
+    let mut cases = subscription_cases(&rig);
     cases.retain(|case| case.update.is_some());
     // These give a filter and a max age something to count.
     rig.broker.good("topic create t");
@@ -256,8 +261,8 @@ async fn jobs_tokens_and_schedules_take_values_as_people_write_them() {
 const CHOSEN_DELIVERIES: &str = "chosen-deliveries";
 
 /// Returns a case for each row, and for the settings that move each other.
-fn subscription_cases() -> Vec<Case<SubscriptionSettings>> {
-    let mut cases = Case::of_table();
+fn subscription_cases(rig: &Rig) -> Vec<Case<SubscriptionSettings>> {
+    let mut cases = Case::of_table(rig);
     let attempts = ("max_attempts", json!(200));
     let chosen = Case::new(
         CHOSEN_DELIVERIES,
@@ -268,15 +273,16 @@ fn subscription_cases() -> Vec<Case<SubscriptionSettings>> {
 }
 
 impl<S: Settings> Case<S> {
-    fn of_table() -> Vec<Self> {
+    fn of_table(rig: &Rig) -> Vec<Self> {
         let cases = S::TABLE.iter().map(|setting| {
-            let mut given = vec![(setting.name, setting.kind.example())];
+            let value = match setting.kind {
+                Kind::Url => json!(format!("{}/hook", rig.endpoint.0)),
+                kind => kind.example(),
+            };
+            let mut given = vec![(setting.name, value.clone())];
             given.extend((setting.name == "on_key_dead").then(|| ("order", json!("key"))));
             let case = Self::new(setting.name, given);
-            assert_eq!(
-                setting.written(&case.expected),
-                Some(setting.kind.example())
-            );
+            assert_eq!(setting.written(&case.expected), Some(value));
             case
         });
         cases.collect()
@@ -324,7 +330,9 @@ impl<S: Settings> Case<S> {
 impl Rig {
     async fn start() -> Self {
         let api = port::stable_address();
-        let broker = Broker::with(&format!("api.listen = '{api}'"));
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let origin = format!("http://{}", listener.local_addr().unwrap());
+        let broker = Broker::with(&format!("api.listen = '{api}'\npush.allow = ['{origin}']"));
         let builder = Client::builder().ca_file(broker.data.join("tls/ca.pem"));
         let url = format!("millpond://{}", broker.listen);
         let client = builder.connect(&url).await.unwrap();
@@ -332,6 +340,7 @@ impl Rig {
             broker,
             api,
             client,
+            endpoint: (origin, listener),
         }
     }
 

@@ -17,7 +17,7 @@ pub(super) static SCRIPT: LazyLock<String> = LazyLock::new(|| {
 
 fn row<S: Settings>(setting: &Setting<S>) -> Value {
     let kind = match setting.kind {
-        Kind::Text => "text",
+        Kind::Text | Kind::Url => "text",
         Kind::Topic => "topic",
         Kind::Flag => "flag",
         Kind::Count | Kind::LargeCount | Kind::Codes | Kind::Multiplier => "number",

@@ -16,6 +16,7 @@ mod finished;
 mod offload;
 mod overview;
 mod publish;
+mod push;
 mod request;
 mod response;
 mod routes;

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use super::request::ApiRequest;
 use super::{
     ack_and_publish, clock, cluster, consume, dead_letters, edits, find, finished, overview,
-    publish, schedules, subscriptions, tokens, topics,
+    publish, push, schedules, subscriptions, tokens, topics,
 };
 use crate::http::refusal::Refusal;
 
@@ -58,6 +58,9 @@ pub(super) static ROUTES: &[Route] = routes! {
     POST "/topics/{topic}/subscriptions/{subscription}/pause" [] => subscriptions::pause;
     POST "/topics/{topic}/subscriptions/{subscription}/resume" [] => subscriptions::resume;
     POST "/topics/{topic}/subscriptions/{subscription}/seek" [preview] body => subscriptions::seek;
+    GET "/topics/{topic}/subscriptions/{subscription}/push-secret" [] => push::secrets;
+    POST "/topics/{topic}/subscriptions/{subscription}/push-secret/rotate" [] => push::rotate;
+    POST "/topics/{topic}/subscriptions/{subscription}/push-secret/retire" [] => push::retire;
     GET "/topics/{topic}/subscriptions/{subscription}/ready" [from] => subscriptions::ready;
     GET "/topics/{topic}/subscriptions/{subscription}/keys" [blocked, from, limit] => subscriptions::keys;
     GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}" [] => subscriptions::message;

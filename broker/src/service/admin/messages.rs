@@ -14,10 +14,11 @@ use millpond_wal::storage::DirStorage;
 
 use super::command::{Page, Peek};
 use super::scan::{Scan, search_from};
-use super::{PAGE_BYTES, query};
+use super::{PAGE_BYTES, push, query};
 use crate::bodies::{Bodies, BodyError, Run};
 use crate::service::{Context, dead_letter};
 use crate::shard::admin::messages::{self, PEEK_HOLES_MAX};
+use crate::shard::admin::push::refusal;
 use crate::shard::io::{BodyRef, PeekPage};
 
 /// An upper bound on the fields of a listed message, apart from its bytes and its error text.
@@ -74,13 +75,20 @@ pub(super) async fn list(context: &Context, call: ListMessages) -> Result<Messag
 
 /// Explains a message. The history of a dead one is read from the log.
 pub(super) async fn explain(context: &Context, call: Explain) -> Result<Explanation, WireError> {
+    let origins = context.push_origins.clone();
     let found = query(context, move |queue, now| {
-        let explanation = match messages::collection(queue, &call.topic, Some(&call.subscription))?
-        {
-            Collection::Subscription(id) => queue.explain(id, call.offset, now),
-            _ => None,
-        };
-        let explanation = explanation.unwrap_or_default();
+        let (explanation, refused) =
+            match messages::collection(queue, &call.topic, Some(&call.subscription))? {
+                Collection::Subscription(id) => (
+                    queue.explain(id, call.offset, now),
+                    refusal(queue, id, &origins),
+                ),
+                _ => (None, None),
+            };
+        let mut explanation = explanation.unwrap_or_default();
+        if let Some(refused) = refused {
+            push::explain_refusal(&mut explanation, refused);
+        }
         let letter = explanation.dead_letter.and_then(|offset| {
             let dead = queue.dead_topic(&call.topic, &call.subscription)?;
             Some(queue.dead_letter_at(dead, offset)?.into_owned())

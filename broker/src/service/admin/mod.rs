@@ -18,6 +18,7 @@ pub(crate) mod jobs;
 mod keys;
 mod messages;
 pub(super) mod properties;
+mod push;
 pub mod queues;
 mod scan;
 pub mod session;
@@ -28,6 +29,7 @@ pub mod wire;
 
 use std::ops::Deref;
 
+use millpond_protocol::call::ShowPushSecrets;
 use millpond_protocol::control::Response;
 use millpond_protocol::limits::CONTROL_BYTES_MAX;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
@@ -168,6 +170,7 @@ async fn start(
     let operator = Operator {
         name: caller.token.as_deref().unwrap_or("an operator").to_owned(),
         limits: caller.limits().cloned().unwrap_or_default(),
+        push_origins: context.push_origins.clone(),
     };
     // `Output` is public and can gain no variant for a typed reply, so it only announces one.
     let respond = Box::new(move |reply: Result<AnyReply, WireError>| {
@@ -247,6 +250,13 @@ impl Started {
         if let Some(entry) = self.audit {
             entry.finish(result.as_ref().err());
         }
+        // This follows the audit entry, because a rotation has happened even if its secret cannot be shown.
+        let result = result.and_then(|mut reply| {
+            if let Some(secrets) = reply.value_mut::<ShowPushSecrets>() {
+                push::add_secrets(context, secrets)?;
+            }
+            Ok(reply)
+        });
         (result, self.permit)
     }
 }

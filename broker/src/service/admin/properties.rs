@@ -5,15 +5,16 @@
 
 use millpond_api::json::Conditions;
 use millpond_api::settings::{
-    Change, Edit as SettingEdit, Settings, Storage, SubscriptionChange, Value as SettingValue,
+    Change, Edit as SettingEdit, Kind as SettingKind, Settings, Storage, SubscriptionChange,
+    Value as SettingValue,
 };
 use millpond_api::timestamp::rfc3339;
-use millpond_protocol::SubscriptionMode;
 use millpond_protocol::call::{
     BulkEdit, Edit, EditAction, NewToken, ScheduleSettings, UpdateSchedule,
 };
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::scope::Action::{self, Admin, Consume, Publish, Read};
+use millpond_protocol::{SubscriptionMode, push};
 use millpond_queue::QueueChange;
 use serde_json::{Value, json};
 
@@ -61,6 +62,8 @@ fn of_mutation(mutation: &Mutation) -> Properties<'_> {
         M::ResumeSubscription(c) => action("subscription.resume", &path(&c.at), On(Admin, &c.at.topic)),
         M::SeekSubscription(c) => action("subscription.seek", &path(&c.at), On(Admin, &c.at.topic)).with(json!({"to": c.to})).previews(),
         M::DeleteSubscription(c) => action("subscription.delete", &path(&c.at), On(Admin, &c.at.topic)).previews(),
+        M::RotatePushSecret(c) => action("subscription.rotate_secret", &[&c.topic, &c.subscription], On(Admin, &c.topic)).previews(),
+        M::RetirePushSecret(c) => action("subscription.retire_secret", &[&c.topic, &c.subscription], On(Admin, &c.topic)).previews(),
 
         M::EditMessages(c) => {
             let detail = json!({"offsets": c.offsets, "at": c.edit.at.map(rfc3339), "delay_ms": c.edit.delay_ms});
@@ -123,6 +126,7 @@ fn of_query(asked: &Query) -> Properties<'_> {
         Q::ShowTopic(c) => query("topic.show", &[&c.name], See(&c.name)),
         Q::ListSubscriptions(c) => query("subscription.list", &[&c.topic], See(&c.topic)).lists(),
         Q::ShowSubscription(c) => query("subscription.show", &path(&c.at), See(&c.at.topic)),
+        Q::ShowPushSecrets(c) => action("subscription.push_secret", &[&c.topic, &c.subscription], On(Admin, &c.topic)),
         Q::ListReady(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic)),
         Q::ShowMessage(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic)),
         Q::ListJobs(_) => query("job.list", &[], Nothing).lists(),
@@ -221,7 +225,12 @@ impl<'a> Properties<'a> {
     pub fn of_new_subscription(new: &'a CreateSubscription) -> Self {
         let is_queue = new.change.on_defaults().config.mode == SubscriptionMode::Queue;
         let need = subscription_need(
-            Consume,
+            // Consuming must not be enough to make the broker send requests.
+            if new.change.sets_push() {
+                Admin
+            } else {
+                Consume
+            },
             &new.at,
             &new.change,
             is_queue.then_some(DefaultLink::IfNew),
@@ -346,6 +355,10 @@ fn settings<S: Settings>(change: &Change<S>, is_creation: bool) -> Value {
     let parts = parts.count();
     for (setting, edit) in change.edits() {
         let (name, value) = match (setting.storage, edit.value()) {
+            // A path or a query may hold a credential.
+            (_, Some(SettingValue::Text(url))) if setting.kind == SettingKind::Url => {
+                (setting.field, push::hidden(url).into())
+            }
             (Storage::Rule, _) => (setting.field, stored["rules"][setting.field].clone()),
             // An update may give some of the three parts of an exponential backoff. The others are not known here.
             (Storage::Backoff, part)

@@ -212,6 +212,9 @@ fn convert_call(mut call: Call) -> Result<Converted<Bytes>, WireError> {
             fields(list)
         }),
         Call::ListRedrives(call) => same(call),
+        Call::ShowPushSecrets(call) => same(call),
+        Call::RotatePushSecret(call) => same(call),
+        Call::RetirePushSecret(call) => same(call),
         Call::ListReady(call) => same(call),
         Call::ShowMessage(call) => same(call),
         Call::Explain(call) => same(call),
@@ -271,6 +274,11 @@ fn configured(call: Configure) -> Result<Converted<Response>, WireError> {
         topic_rules,
         subscription_rules: mut rules,
     } = call;
+    if rules.push_secret_versions.is_some() {
+        return Err(malformed(
+            "the versions of the push secret cannot be set; rotate or retire a secret instead",
+        ));
+    }
     rules.filter = rules.filter.map(|filter| filter.unwrapped());
     let request = request.filter(|request| match request {
         Request::TopicCreate { .. } | Request::TopicUpdate { .. } => rules.is_empty(),

@@ -29,6 +29,11 @@ impl SqsKeys {
         Self { key, index }
     }
 
+    /// Returns the key from which the pairs are derived.
+    pub(in crate::service) fn key(&self) -> Option<&SqsKey> {
+        self.key.as_ref()
+    }
+
     /// Returns the key pair of the token with this hash.
     pub(in crate::service) fn pair(&self, hash: &[u8; 32]) -> Option<SqsKeyPair> {
         Some(self.key.as_ref()?.pair(hash))

@@ -4,10 +4,12 @@ use millpond_protocol::call::{
     BulkEdit, Call, CancelJob, Configure, CountMatches, CreateSchedule, DeleteSchedule, Describe,
     EditAction, EditMessages, Execute, Explain, FindDeadLetters, FindMessages,
     GroupDeadLetterShapes, GroupDeadLetters, ListFinished, ListKeys, ListMessages, ListReady,
-    ListSchedules, MessageQuery, NewToken, Preview, ReadMessages, ResendDeadLetter, RunSchedule,
-    ScheduleName, ShowJob, ShowMessage, ShowSchedule, ShowStats, UpdateSchedule, has_impact,
+    ListSchedules, MessageQuery, NewToken, Preview, ReadMessages, ResendDeadLetter,
+    RetirePushSecret, RotatePushSecret, RunSchedule, ScheduleName, ShowJob, ShowMessage,
+    ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule, has_impact,
 };
 use millpond_protocol::control::Request;
+use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{ErrorCode, Offset};
 
 use super::*;
@@ -150,7 +152,15 @@ fn calls() -> Vec<(Call, Allowed)> {
         NewToken(NewToken { name: s(), ..any() }) => ADMIN_ALL,
         ListTokens(any()) => ADMIN_ALL,
         ShowSqsKey(any()) => Allowed::Always,
+        ShowPushSecrets(ShowPushSecrets { topic: t(), subscription: s() }) => ADMIN,
+        RotatePushSecret(RotatePushSecret { topic: t(), subscription: s() }) => ADMIN,
+        RetirePushSecret(RetirePushSecret { topic: t(), subscription: s() }) => ADMIN,
     );
+    let none = SubscriptionRules::new;
+    for subscription_rules in [none().push_url("u"), none().push_timeout_ms(1), none().push_concurrency(1), none().push_reject_codes([1])] {
+        let request = Some(Request::SubscriptionCreate { topic: t(), name: s(), config: any(), start: any() });
+        calls.push((Call::Configure(Configure { request, subscription_rules, ..any() }), ADMIN));
+    }
     calls.push((Call::Describe(Describe { topic: t(), subscription: None }), SEE));
     // A request needs the same rights inside a call. A call that cannot carry it is refused to everybody as malformed.
     for (request, allowed) in requests() {

@@ -88,6 +88,8 @@ commands! {
         ResumeSubscription { at: Target } -> SubscriptionDetails;
         SeekSubscription { at: Target, to: StartAt } -> SubscriptionDetails;
         DeleteSubscription { at: Target } -> ();
+        RotatePushSecret -> PushSecrets;
+        RetirePushSecret -> PushSecrets;
 
         EditMessages -> Edited;
         BulkEdit -> JobStatus;
@@ -132,6 +134,7 @@ commands! {
         ShowTopic { name: String } -> TopicDetails;
         ListSubscriptions { topic: String } -> Vec<SubscriptionView>;
         ShowSubscription { at: Target } -> SubscriptionDetails;
+        ShowPushSecrets -> PushSecrets;
         ListReady -> ReadyList;
         ShowMessage -> MessageStatus;
         ListJobs -> JobList;

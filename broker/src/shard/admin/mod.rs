@@ -13,6 +13,7 @@ pub(crate) mod dead_letters;
 mod doubts;
 pub(crate) mod jobs;
 pub(crate) mod messages;
+pub(crate) mod push;
 mod queues;
 mod schedules;
 mod status;
@@ -25,7 +26,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use millpond_protocol::call::{EditMessages, TokenLimits};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::{Outcome, Queue, Record, Survey};
+use millpond_queue::{Outcome, Queue, Record, Survey, retire_secret, rotate_secret};
 use millpond_wal::storage::Storage;
 
 use self::command::{AnyReply, Command, Effects, Kind, Mutation, Query, Typed};
@@ -35,6 +36,7 @@ use super::io::{Output, StreamId};
 use super::respond::Origin;
 use super::{Outbox, Shard};
 use crate::clock::Clock;
+use crate::outbound::push::Origins;
 
 /// A command on its way to the shard.
 pub(crate) struct Submission {
@@ -51,6 +53,8 @@ pub(crate) struct Operator {
     pub name: String,
     /// The limits of its token, which select the rows of listings.
     pub limits: TokenLimits,
+    /// The origins to which it may have this broker push.
+    pub push_origins: Origins,
 }
 
 /// Turns a command's result into its one output. In a cluster, that output may be held back or dropped, so no client may
@@ -98,7 +102,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) {
         let (command, operator) = (&submission.command, &submission.operator);
         let result = match &command.kind {
-            Kind::Query(query) => self.query(query, &operator.limits),
+            Kind::Query(query) => self.query(query, operator),
             Kind::Mutation(Mutation::EditMessages(edit)) if edit.dry_run => {
                 messages::preview_edit(&self.queue, edit, self.timestamper.now())
                     .map(AnyReply::to::<EditMessages>)
@@ -138,19 +142,25 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     #[rustfmt::skip]
-    fn query(&self, query: &Query, limits: &TokenLimits) -> Result<AnyReply, WireError> {
+    fn query(&self, query: &Query, operator: &Operator) -> Result<AnyReply, WireError> {
         fn reply<C: Typed>(_: &C, value: C::Reply) -> AnyReply {
             AnyReply::to::<C>(value)
         }
         let (queue, now) = (&self.queue, self.timestamper.peek());
+        let (limits, origins) = (&operator.limits, &operator.push_origins);
         let is_visible = |topic: &str| limits.covers(Some(topic));
         Ok(match query {
             Query::Ping(c) => reply(c, ()),
-            Query::ShowStatus(c) => reply(c, self.status_with_doubts(is_visible)),
+            Query::ShowStatus(c) => {
+                let mut status = self.status_with_doubts(is_visible);
+                push::mark_forbidden(queue, &mut status.subscriptions, origins);
+                reply(c, status)
+            }
             Query::ListTopics(c) => reply(c, topics::list(queue, c, limits)),
             Query::ShowTopic(c) => reply(c, topics::show(queue, &c.name)?),
-            Query::ListSubscriptions(c) => reply(c, subscriptions::list(queue, &c.topic, now)?),
-            Query::ShowSubscription(c) => reply(c, subscriptions::show_to(queue, &c.at, limits, now)?),
+            Query::ListSubscriptions(c) => reply(c, subscriptions::list(queue, &c.topic, origins, now)?),
+            Query::ShowSubscription(c) => reply(c, subscriptions::show_to(queue, &c.at, operator, now)?),
+            Query::ShowPushSecrets(c) => reply(c, push::secrets(queue, &c.topic, &c.subscription)?),
             Query::ListReady(c) => reply(c, messages::list_ready(queue, c, now)?),
             Query::ShowMessage(c) => reply(c, messages::show(queue, c, now)?),
             Query::ListJobs(c) => reply(c, jobs::list(queue, c, limits)),
@@ -180,12 +190,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::UpdateTopic(c) => topics::update(queue, c, now)?.of(c),
             M::PurgeTopic(c) => topics::purge(queue, &c.name)?.of(c),
             M::DeleteTopic(c) => topics::delete(queue, c)?.of(c),
-            M::CreateSubscription(c) => subscriptions::create(queue, c)?.of(c),
-            M::UpdateSubscription(c) => subscriptions::update(queue, c)?.of(c),
+            M::CreateSubscription(c) => subscriptions::create(queue, c, &operator.push_origins)?.of(c),
+            M::UpdateSubscription(c) => subscriptions::update(queue, c, &operator.push_origins)?.of(c),
             M::PauseSubscription(c) => subscriptions::pause(queue, &c.at)?.of(c),
             M::ResumeSubscription(c) => subscriptions::resume(queue, &c.at)?.of(c),
             M::SeekSubscription(c) => subscriptions::seek(queue, c)?.of(c),
             M::DeleteSubscription(c) => subscriptions::delete(queue, &c.at)?.of(c),
+            M::RotatePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), rotate_secret)?.of(c),
+            M::RetirePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), retire_secret)?.of(c),
             M::EditMessages(c) => messages::edit(queue, c, name, now)?.of(c),
             M::BulkEdit(c) => jobs::start(queue, c, name, now)?.of(c),
             M::CancelJob(c) => jobs::cancel(queue, c.job)?.of(c),

@@ -12,8 +12,9 @@ use millpond_wal::storage::Storage;
 use super::command::{
     CreateSubscription, SeekSubscription, SubscriptionDetails, Target, UpdateSubscription,
 };
-use super::{Plan, Planned, messages, topics};
+use super::{Operator, Plan, Planned, messages, push, topics};
 use crate::clock::Clock;
+use crate::outbound::push::Origins;
 use crate::shard::input::unknown_subscription;
 use crate::shard::respond::Origin;
 use crate::shard::{PendingSeek, Shard, lanes};
@@ -34,9 +35,12 @@ pub(super) fn show(
 ) -> Result<SubscriptionDetails, WireError> {
     let (topic, id) = (topics::id(queue, &at.topic)?, id(queue, at)?);
     let view = queue.subscription_view(id, now);
+    let mut rules = queue.subscription_rules(id).cloned().unwrap_or_default();
+    // A client that compares these with the settings that it wants must find no difference after a rotation.
+    rules.push_secret_versions = None;
     Ok(SubscriptionDetails {
         view: view.ok_or_else(|| unknown_subscription(&at.topic, &at.subscription))?,
-        rules: queue.subscription_rules(id).cloned().unwrap_or_default(),
+        rules,
         topic_rules: queue.topic_rules(topic).cloned().unwrap_or_default(),
         breaker: queue.breaker_status(id),
         lanes: lanes::counts(queue, id),
@@ -48,11 +52,14 @@ pub(super) fn show(
 pub(super) fn show_to(
     queue: &Queue,
     at: &Target,
-    limits: &TokenLimits,
+    operator: &Operator,
     now: Timestamp,
 ) -> Result<SubscriptionDetails, WireError> {
     let mut details = show(queue, at, now)?;
-    hide_error(&mut details.breaker, &at.topic, limits);
+    hide_error(&mut details.breaker, &at.topic, &operator.limits);
+    push::hide_url(&mut details.rules, &at.topic, &operator.limits);
+    let view = std::slice::from_mut(&mut details.view);
+    push::mark_forbidden(queue, view, &operator.push_origins);
     Ok(details)
 }
 
@@ -70,14 +77,18 @@ pub(crate) fn hide_error(breaker: &mut Option<BreakerStatus>, topic: &str, limit
 pub(super) fn list(
     queue: &Queue,
     topic: &str,
+    origins: &Origins,
     now: Timestamp,
 ) -> Result<Vec<SubscriptionView>, WireError> {
-    Ok(queue.subscriptions([topics::id(queue, topic)?], now, usize::MAX))
+    let mut views = queue.subscriptions([topics::id(queue, topic)?], now, usize::MAX);
+    push::mark_forbidden(queue, &mut views, origins);
+    Ok(views)
 }
 
 pub(super) fn create<'a>(
     queue: &Queue,
     create: &'a CreateSubscription,
+    origins: &Origins,
 ) -> Planned<'a, SubscriptionDetails> {
     let (topic, name) = (
         topics::view(queue, &create.at.topic)?,
@@ -94,6 +105,7 @@ pub(super) fn create<'a>(
     queue.check_start(topic.id, start)?;
     let resolved =
         resolve(None, &create.change).map_err(|refusal| refusal.error(Spelling::Keys))?;
+    push::check_url(&create.change, origins)?;
     let warnings = resolved.warnings(&topic.config, Spelling::Keys);
     let SubscriptionSettings { config, rules } = resolved.settings;
     let record = Record::SubscriptionCreate {
@@ -108,6 +120,7 @@ pub(super) fn create<'a>(
 pub(super) fn update<'a>(
     queue: &Queue,
     update: &UpdateSubscription,
+    origins: &Origins,
 ) -> Planned<'a, SubscriptionDetails> {
     let UpdateSubscription { at, change } = update;
     let (topic, subscription) = (topics::view(queue, &at.topic)?, id(queue, at)?);
@@ -123,6 +136,7 @@ pub(super) fn update<'a>(
     };
     let resolved =
         resolve(Some(&current), change).map_err(|refusal| refusal.error(Spelling::Keys))?;
+    push::check_url(change, origins)?;
     let (patch, rules) = resolved.update(&at.topic, &at.subscription);
     let record = with_rules(
         queue,
@@ -180,7 +194,7 @@ pub fn position(start: StartAt) -> Result<StartPosition, WireError> {
     }
 }
 
-fn with_rules<'a>(
+pub(super) fn with_rules<'a>(
     queue: &Queue,
     record: Record<'a>,
     rules: SubscriptionRules,
@@ -188,6 +202,7 @@ fn with_rules<'a>(
     if rules.is_empty() {
         return Ok(record);
     }
+    queue.check_push_level(&rules)?;
     if let Some(filter) = &rules.filter {
         messages::check_loggable(queue, filter)?;
     }

@@ -80,6 +80,7 @@ fn value_name<S>(setting: &Setting<S>) -> &'static str {
     match setting.kind {
         Kind::Text => "TEXT",
         Kind::Topic => "TOPIC",
+        Kind::Url => "URL",
         Kind::Flag => "BOOL",
         Kind::Count | Kind::LargeCount => "N",
         Kind::Duration => "DURATION",
@@ -98,6 +99,7 @@ fn help<S: Settings>(setting: &Setting<S>) -> String {
         _ if setting.is_fixed => " Fixed at creation.",
         Kind::Filter => " Repeat the option for each condition.",
         Kind::Rate => " Write it like `100/s`, `20/min` or `1/10s`; `none` removes it.",
+        Kind::Url => " `none` removes it.",
         Kind::Codes => " `none` removes them.",
         _ if setting.storage == Storage::Limit => " `none` removes the limit.",
         _ => "",

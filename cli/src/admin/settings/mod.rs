@@ -49,7 +49,7 @@ pub async fn create_subscription(
     settings: &SubscriptionSettings,
     start: StartAt,
 ) -> Result<SubscriptionView, Error> {
-    let SubscriptionSettings { config, rules } = settings.clone();
+    let (config, rules) = (settings.config.clone(), settings.creation_rules());
     let deliveries = config.max_deliveries;
     let view = match rules.is_empty() {
         true => client.create_subscription(topic, name, config, start).await,

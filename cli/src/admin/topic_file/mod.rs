@@ -36,10 +36,12 @@ pub struct Difference {
 /// Returns the keys and values that turn the defaults into these settings.
 pub fn entries<S: Settings>(settings: &S) -> Entries {
     let entry = |(setting, edit): (&Setting<S>, &Edit)| {
-        Some((setting.name, setting.kind.format(edit.value()?)))
+        // A rule is cleared if another setting would imply it.
+        let written = edit.value().map(|value| setting.kind.format(value));
+        (setting.name, written.unwrap_or_else(|| "none".into()))
     };
     let change = Change::between(&S::default(), settings);
-    change.edits().filter_map(entry).collect()
+    change.edits().map(entry).collect()
 }
 
 /// Returns the keys that change on the way from `current` to `wanted`. For a new object, those are its entries.

@@ -15,6 +15,7 @@ use millpond_api::settings::{
 };
 use millpond_client::{StartAt, SubscriptionConfig, SubscriptionMode};
 use millpond_protocol::name::{check_topic, default_dead_letter};
+use millpond_protocol::push;
 
 use super::prune::{Kept, PruneArgs, Pruning};
 use super::step::Step;
@@ -74,7 +75,14 @@ impl Plan {
                 Problem::at(pair.wanted.line_of(key), &text)
             };
             let current = pair.current.map(|current| &current.settings);
-            match resolve_difference(current, &pair.wanted.settings) {
+            let wanted = pair.wanted_settings();
+            if wanted.push_url().is_some_and(push::is_hidden)
+                && wanted.push_url() != current.and_then(SubscriptionSettings::push_url)
+            {
+                let why = "the URL has no path, because a token without `admin` exported it; give the whole URL";
+                problems.push(problem("push", why.to_owned()));
+            }
+            match resolve_difference(current, &wanted) {
                 Ok(None) => continue,
                 Ok(Some(resolved)) => {
                     plan.warn(file, pair.wanted.line, pair.warnings(&resolved, file));
@@ -157,6 +165,19 @@ fn resolve_difference<S: Settings>(
 impl Pair<'_> {
     fn config(&self) -> &SubscriptionConfig {
         &self.wanted.settings.config
+    }
+
+    /// Returns the declared settings. If the file or the broker shows only the origin of the push URL, and the origins
+    /// agree, the URL counts as unchanged.
+    fn wanted_settings(&self) -> SubscriptionSettings {
+        let mut wanted = self.wanted.settings.clone();
+        let current = self.current.and_then(|one| one.settings.push_url());
+        if let Some((current, declared)) = current.zip(wanted.push_url())
+            && (push::hidden(current) == declared || push::hidden(declared) == current)
+        {
+            wanted.rules.push_url = Some(current.to_owned());
+        }
+        wanted
     }
 
     /// Returns the broker's subscription if the file leaves its dead-letter topic as it is.

@@ -84,6 +84,7 @@ pub async fn recover(args: RecoverArgs, global: &GlobalArgs) -> Result<(), Failu
     }
     let founded = with_progress(builder, BrokerBuilder::recover_cluster, global.output).await?;
     let then = "Receipts from before the recovery are refused, and backups need a new prefix in `backup.to`.\n\
+                Push subscriptions are paused until `millpond subscription resume`.\n\
                 Never start the other members of the old cluster again. Replace them, each with an empty data\n\
                 directory and a token of its own:";
     args.member.report(&founded, &config, then, global.output)

@@ -145,6 +145,8 @@ pub const ALL: &[(&str, &[&str])] = &[
         "millpond subscription create orders export --max-in-flight-per-key 10",
         "# Take only the messages with the header region=eu",
         "millpond subscription create orders eu --filter region=eu",
+        "# Have the broker post each message to an endpoint",
+        "millpond subscription create orders hooks --push https://billing.example/hooks/orders",
     ]),
     ("subscription list", &["millpond subscription list orders"]),
     ("subscription show", &[
@@ -162,6 +164,12 @@ pub const ALL: &[(&str, &[&str])] = &[
         "millpond subscription update orders billing --processing-timeout 30m",
         "# Turn fair sharing off",
         "millpond subscription update orders billing --no-fair",
+    ]),
+    ("subscription push-secret", &[
+        "millpond subscription push-secret orders hooks",
+        "# Sign with a new secret too, and drop the old one once the endpoint has the new one",
+        "millpond subscription push-secret orders hooks --rotate",
+        "millpond subscription push-secret orders hooks --retire",
     ]),
     ("subscription pause", &["millpond subscription pause orders billing"]),
     ("subscription resume", &["millpond subscription resume orders billing"]),

@@ -1,6 +1,7 @@
 //! `millpond subscription`: creates, lists, shows, updates, pauses, seeks and deletes subscriptions.
 
 mod keys;
+mod push_secret;
 mod settings;
 
 use clap::Subcommand;
@@ -40,6 +41,10 @@ pub enum SubscriptionCommand {
     /// Change a subscription's policy. Omitted options keep their values.
     #[command(mut_group(SETTINGS, |group| group.required(true)))]
     Update(settings::UpdateArgs),
+    /// Print the secrets with which pushes are signed, newest first, or replace one.
+    ///
+    /// A queue subscription has its secret before it has a URL, so the endpoint can be set up first.
+    PushSecret(push_secret::PushSecretArgs),
     /// Stop delivering messages until the subscription is resumed. Uses up no attempts.
     Pause { topic: String, name: String },
     /// Resume delivering messages.
@@ -116,6 +121,7 @@ pub async fn run(
         }
         SubscriptionCommand::Keys(args) => keys::run(&args, client, format).await,
         SubscriptionCommand::Update(args) => settings::update(&args, client, format).await,
+        SubscriptionCommand::PushSecret(args) => push_secret::run(&args, client, format).await,
         SubscriptionCommand::Pause { topic, name } => {
             client.pause_subscription(&topic, &name).await?;
             output::done(format, &format!("paused subscription {topic}/{name}"))

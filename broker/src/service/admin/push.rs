@@ -1,0 +1,47 @@
+//! The parts of replies about push subscriptions that the shard cannot supply: the secrets, and a reason in `explain`.
+
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use millpond_protocol::call::{Explanation, PushSecrets, WaitReason};
+use millpond_protocol::{ErrorCode, WireError};
+
+use crate::service::Context;
+
+impl Context {
+    /// Returns one version of the key that signs a subscription's pushes. Returns `None` if the disk was too full at
+    /// startup to save a first key.
+    pub(crate) fn push_secret(
+        &self,
+        topic: &str,
+        subscription: &str,
+        version: u32,
+    ) -> Option<[u8; 32]> {
+        let key = self.sqs_keys.key()?;
+        Some(key.push_secret(topic, subscription, version))
+    }
+}
+
+/// Adds the text of each secret, in the form of the Standard Webhooks specification.
+pub(super) fn add_secrets(context: &Context, active: &mut PushSecrets) -> Result<(), WireError> {
+    for one in &mut active.secrets {
+        let bytes = context.push_secret(&active.topic, &active.subscription, one.version);
+        let bytes = bytes.ok_or_else(|| {
+            let text = "the broker has no key for secrets, because its disk was full when it started; free space and restart it";
+            WireError::new(ErrorCode::DiskLow, text)
+        })?;
+        one.secret = format!("whsec_{}", BASE64_STANDARD.encode(bytes));
+    }
+    Ok(())
+}
+
+/// Adds the refusal of the subscription's URL to the reasons of a waiting message, in place of the missing consumer.
+pub(super) fn explain_refusal(explanation: &mut Explanation, refusal: String) {
+    let reasons = &mut explanation.reasons;
+    if reasons.is_empty() {
+        return;
+    }
+    reasons.retain(|reason| reason.code != "no_consumer");
+    let mut reason = WaitReason::default();
+    (reason.code, reason.text) = ("push_forbidden".to_owned(), refusal);
+    reasons.push(reason);
+}

@@ -48,7 +48,7 @@ pub enum BackupCommand {
         /// The location: file:///DIR or s3://BUCKET/PREFIX.
         #[arg(long, value_name = "URL", env = unless_empty(LOCATION_VARIABLE), hide_env_values = true)]
         to: String,
-        /// Include the private keys of the broker's CA and of SQS key pairs, so that clients trust a restored broker.
+        /// Include the private keys of the broker's CA, of SQS key pairs and of push secrets, so that clients trust a restored broker.
         #[arg(long)]
         with_keys: bool,
         /// Leave the private keys out, even if the broker has `backup.with_keys` set.

@@ -13,6 +13,7 @@ mod keys;
 mod ledger;
 mod positions;
 mod prompts;
+mod push;
 mod settings;
 mod tokens;
 mod values;

@@ -17,7 +17,7 @@ import { editSettings } from "./settings.js";
 /** The settings that order by key excludes. */
 const UNORDERED = ["fair", "max_in_flight_per_key", "priorities", "max_retrying"];
 /** Besides the fixed ones, the settings that matter from the first message on. */
-const AT_CREATION = ["max_attempts", "fair", "max_in_flight_per_key", "priorities", "filter"];
+const AT_CREATION = ["max_attempts", "push", "fair", "max_in_flight_per_key", "priorities", "filter"];
 
 /** @param {string} topic */
 export function createSubscription(topic) {

@@ -185,7 +185,8 @@ function consumers({ sessions, takers, consumers: total, last_take_at: lastTake 
 }
 
 /** @type {(sub: Activity, rules: Rules) => HTMLElement} */
-function settings({ config, mode, floor, dead_letter: deadLetter, breaker, lanes }, rules) {
+function settings(sub, rules) {
+  const { config, mode, floor, dead_letter: deadLetter, breaker, lanes } = sub;
   const none = () => muted("none");
   const position = /** @type {[string, string]} */ (["Finished below", `offset ${floor}`]);
   if (mode === "stream") return facts([position, ["Lease", exactDuration(config.lease_ms)]]);
@@ -194,6 +195,7 @@ function settings({ config, mode, floor, dead_letter: deadLetter, breaker, lanes
     rules.breaker_codes?.length && `at code ${rules.breaker_codes.join(", ")}`,
   ];
   return facts([
+    ...pushFacts(sub, rules),
     ["Order", rules.order_by_key && `by key; a dead letter ${rules.block_key_on_dead ? "blocks" : "frees"} its key`],
     ["Fair sharing", rules.fair || rules.max_in_flight_per_key ? "by key" : null],
     ["Max in flight per key", rules.max_in_flight_per_key ? count(rules.max_in_flight_per_key) : null],
@@ -217,4 +219,17 @@ function settings({ config, mode, floor, dead_letter: deadLetter, breaker, lanes
     ["Dead-letter topic", deadLetter || null],
     position,
   ]);
+}
+
+/** @type {(sub: Activity, rules: Rules) => Parameters<typeof facts>[0]} */
+function pushFacts({ topic, name }, rules) {
+  if (!rules.push_url) return [];
+  const secret = allows("admin", topic) && copyable(command("subscription push-secret", [topic, name]));
+  return [
+    ["Pushes to", h("code.wrapped", {}, rules.push_url)],
+    ["Push timeout", rules.push_timeout_ms ? exactDuration(rules.push_timeout_ms) : null],
+    ["Push concurrency", rules.push_concurrency ? count(rules.push_concurrency) : null],
+    ["Dead-letters at statuses", rules.push_reject_codes?.join(", ")],
+    ["Push secret", secret],
+  ];
 }

@@ -12,8 +12,8 @@ use millpond_protocol::Timestamp;
 use tempfile::TempDir;
 
 pub use self::manual_clock::ClockError;
-use crate::broker::{Broker, BrokerError};
-use crate::config::Config;
+use crate::broker::{Broker, BrokerBuilder, BrokerError};
+use crate::config::{Config, ConfigError};
 use crate::start_error::StartError;
 
 const PORT_WAIT: Duration = Duration::from_secs(10);
@@ -33,7 +33,8 @@ const PORT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// ```
 pub struct EmbeddedBroker {
     directory: TempDir,
-    config: Config,
+    /// The settings for a restart.
+    builder: Box<BrokerBuilder>,
     broker: Broker,
     /// The time to which a manual clock has been advanced.
     manual_time: Option<parking_lot::Mutex<Timestamp>>,
@@ -57,10 +58,24 @@ impl EmbeddedBroker {
         Self::launch(change, None, None).await
     }
 
-    async fn launch(
-        change: impl FnOnce(&mut Config),
-        api: Option<SocketAddr>,
-        manual_time: Option<Timestamp>,
+    /// Like [`start_with`](Self::start_with), but lets `change` edit every setting, including those that [`Config`]
+    /// cannot hold.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), millpond_broker::StartError> {
+    /// let broker = millpond_broker::EmbeddedBroker::start_with_builder(|mut builder| {
+    ///     builder.push_mut().allow = vec!["http://127.0.0.1:9000".to_owned()];
+    ///     Ok(builder)
+    /// })
+    /// .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The same as [`Broker::start`], and the error of `change`.
+    pub async fn start_with_builder(
+        change: impl FnOnce(BrokerBuilder) -> Result<BrokerBuilder, ConfigError>,
     ) -> Result<Self, StartError> {
         let directory =
             TempDir::new().map_err(|e| StartError::io("make", &std::env::temp_dir(), e))?;
@@ -72,24 +87,30 @@ impl EmbeddedBroker {
         config.data = directory.path().join("data");
         config.log.segment_bytes = 16 << 20;
         config.disk.reserve_bytes = 16 << 20;
-        change(&mut config);
-        Self::open(directory, config, api, manual_time).await
+        Self::open(directory, Box::new(change(Broker::builder(config))?)).await
     }
 
-    async fn open(
-        directory: TempDir,
-        config: Config,
+    async fn launch(
+        change: impl FnOnce(&mut Config),
         api: Option<SocketAddr>,
         manual_time: Option<Timestamp>,
     ) -> Result<Self, StartError> {
-        let mut builder = Broker::builder(config.clone());
-        builder.api_mut().listen = api;
-        builder.manual_time = manual_time;
+        Self::start_with_builder(move |mut builder| {
+            change(builder.config_mut());
+            builder.api_mut().listen = api;
+            builder.manual_time = manual_time;
+            Ok(builder)
+        })
+        .await
+    }
+
+    async fn open(directory: TempDir, builder: Box<BrokerBuilder>) -> Result<Self, StartError> {
+        let broker = Box::pin(BrokerBuilder::clone(&builder).start()).await?;
         Ok(Self {
             directory,
-            config,
-            broker: builder.start().await?,
-            manual_time: manual_time.map(parking_lot::Mutex::new),
+            manual_time: builder.manual_time.map(parking_lot::Mutex::new),
+            builder,
+            broker,
         })
     }
 
@@ -141,18 +162,19 @@ impl EmbeddedBroker {
     pub async fn restart(self) -> Result<Self, StartError> {
         let Self {
             directory,
-            mut config,
+            mut builder,
             broker,
             manual_time,
         } = self;
-        let manual_time = manual_time.map(parking_lot::Mutex::into_inner);
-        config.listen = broker.listen_addr();
-        let api = broker.api_addr();
+        let listen = broker.listen_addr();
+        builder.manual_time = manual_time.map(parking_lot::Mutex::into_inner);
+        builder.config_mut().listen = listen;
+        builder.api_mut().listen = broker.api_addr();
         if let Err(error) = broker.shutdown().await {
             tracing::warn!(%error, "the embedded broker did not stop cleanly");
         }
-        wait_until_free(config.listen).await;
-        Self::open(directory, config, api, manual_time).await
+        wait_until_free(listen).await;
+        Self::open(directory, builder).await
     }
 
     /// Shuts the broker down gracefully and deletes its data directory.

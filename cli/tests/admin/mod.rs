@@ -14,6 +14,7 @@ mod ledger;
 mod positions;
 mod prompts;
 mod push;
+mod push_allow;
 mod settings;
 mod tokens;
 mod values;

@@ -37,6 +37,7 @@ pub fn millpond() -> Command {
         "TOKEN_FILE",
         "CONNECT_TIMEOUT",
         "JOIN",
+        "PUSH_ALLOW",
     ] {
         command.env_remove(format!("MILLPOND_{name}"));
     }

@@ -6,6 +6,7 @@
 use serde_json::{Value, json};
 
 use super::dice::Dice;
+use super::push::REJECT_CODE;
 
 /// The limit on a topic's unfinished messages. The first wave of messages fits, and the later ones do not.
 pub const LIMIT: u64 = 8;
@@ -38,6 +39,7 @@ named_enum! {
         SecondSubscription,
         DeadLetterReader,
         Sqs,
+        Push,
     }
 }
 
@@ -148,6 +150,13 @@ impl Feature {
                 }
                 plan.reader = Some(reader);
             }
+            // The URL follows when the drain begins. The timeout is in real time, so no stall may reach it.
+            Self::Push => merge(
+                &mut plan.subscription,
+                json!({
+                    "push_concurrency": dice.pick([1, 3]), "push_reject_codes": [REJECT_CODE], "push_timeout_ms": 900_000,
+                }),
+            ),
             // These have no settings: see `Plan::decorate`, and `User::set_up` for the queue.
             Self::Delay | Self::Sqs => {}
         }

@@ -8,6 +8,7 @@
 //! - the preview, the response, the listings, the ledger and the real effect agree (`operations`, `counts`);
 //! - the history of each finished message has the outcomes and errors that its consumers saw (`outcomes`);
 //! - with healthy consumers the backlog drains, and a refusal that says "try later" succeeds later (`scenario`);
+//! - the backlog also drains if the broker pushes it (`push`);
 //! - the remedy that `explain` suggests works (`remedies`);
 //! - a feature keeps its own promise beside another (`promises`).
 //!
@@ -51,6 +52,7 @@ mod listing;
 mod operations;
 mod outcomes;
 mod promises;
+mod push;
 mod reader;
 mod redrive;
 mod remedies;

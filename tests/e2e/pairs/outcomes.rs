@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::book::{Account, Cause};
 use super::features::Feature;
 use super::jobs::count;
+use super::push::PUSHER;
 use super::user::{CONSUMER, Messages, User};
 
 /// The outcome for each cause.
@@ -142,6 +143,7 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
 
     let by = found.finished_by.as_deref();
     let is_right = match found.outcome.as_deref() {
+        Some("acked") if by == Some(PUSHER) => user.is_pushing,
         Some("acked") if user.queue.is_none() => by == Some(CONSUMER),
         Some("acked" | "cancelled" | "skipped") => by.is_some(),
         Some("filtered" | "expired") => by.is_none(),

@@ -16,8 +16,8 @@ const REST_S: u64 = 10;
 
 /// Checks the promises of the plan's features, and returns whether that has left messages to drain.
 pub async fn check(user: &mut User) -> Result<bool> {
-    // An update may have shortened lives or lowered the limit too far.
-    if user.has_updated {
+    // An update may have shortened lives or lowered the limit too far, and pushes would take the messages.
+    if user.has_updated || user.plan.has(Feature::Push) {
         return Ok(false);
     }
     if user.plan.has(Feature::Breaker) {

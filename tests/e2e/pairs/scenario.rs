@@ -6,7 +6,7 @@
 //! 20 s  a consumer takes one message and keeps it; a third wave; some dead letters are read
 //!       the operation
 //!       one more publish; `explain` and its remedies
-//!       healthy consumers drain the backlog, and refused requests are repeated
+//!       healthy consumers or pushes drain the backlog, and refused requests are repeated
 //!       the features' own promises; the final counts and outcomes
 //! ```
 
@@ -19,7 +19,7 @@ use super::features::{DEAD_BYTES_MAX, Feature, Plan, merge};
 use super::reader::Reader;
 use super::user::{Outcome, User, Write};
 use super::world::Api;
-use super::{Combination, counts, outcomes, promises, remedies};
+use super::{Combination, counts, outcomes, promises, push, remedies};
 
 /// The longest backoff, delay or wait for a probe fits into this many idle waits of [`IDLE_S`] several times.
 const IDLE_WAITS_MAX: u32 = 12;
@@ -240,7 +240,12 @@ async fn drain(user: &mut User, coverage: &mut Coverage) -> Result<()> {
 async fn work_well(user: &mut User) -> Result<bool> {
     let mut has_moved = false;
     for account in 0..user.book.accounts.len() {
-        if user.book.accounts[account].unfinished().next().is_some() {
+        if user.book.accounts[account].unfinished().next().is_none() {
+            continue;
+        }
+        if account == 0 && user.plan.has(Feature::Push) {
+            has_moved |= push::round(user).await?;
+        } else {
             let leases = user.take(account, 100).await?;
             has_moved |= !leases.is_empty();
             user.ack(account, leases).await?;

@@ -9,7 +9,7 @@ use super::dice::Dice;
 use super::features::{Feature, Plan};
 
 /// The settings that no feature sets, each with the reason.
-const EXEMPT: [(&str, &str); 7] = [
+const EXEMPT: [(&str, &str); 8] = [
     ("description", "it has no effect on messages"),
     (
         "mode",
@@ -23,6 +23,7 @@ const EXEMPT: [(&str, &str); 7] = [
     ("hold_max_ms", "it applies only to consumers with a session"),
     ("max_deliveries", "the SQS queue's redrive policy sets it"),
     ("dead_letter", "the SQS queue's redrive policy sets it"),
+    ("push_url", "the first round of pushes sets it"),
 ];
 
 #[test]

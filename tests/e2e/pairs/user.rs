@@ -34,6 +34,8 @@ pub struct User {
     pub postponed: Vec<Write>,
     /// Whether an update has changed the settings, after which a write may be refused for good.
     pub has_updated: bool,
+    /// Whether the subscription has its push URL.
+    pub is_pushing: bool,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -127,6 +129,7 @@ impl User {
             held: None,
             postponed: Vec::new(),
             has_updated: false,
+            is_pushing: false,
         };
         if user.plan.dead_letter_topic != json!({}) {
             user.api

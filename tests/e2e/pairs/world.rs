@@ -16,6 +16,7 @@ use tokio::time::timeout;
 
 use super::PATIENCE;
 use super::http::{Pool, Response};
+use super::push::Receiver;
 use crate::port::stable_address;
 
 /// The broker remembers only the latest 64 jobs, so each scenario has to see its own end before many others do.
@@ -24,6 +25,7 @@ const JOBS_AT_ONCE: usize = 4;
 pub struct World {
     broker: EmbeddedBroker,
     pool: Arc<Pool>,
+    webhooks: Arc<Receiver>,
     job_slots: Arc<Semaphore>,
     sender: mpsc::UnboundedSender<Option<Wait>>,
     /// Holds at most one entry per scenario: its wait, or `None` once it has ended.
@@ -34,6 +36,7 @@ pub struct World {
 /// A scenario's access to the broker and its clock.
 pub struct Api {
     pool: Arc<Pool>,
+    pub receiver: Arc<Receiver>,
     /// Do not wait for the clock while holding one of these.
     pub job_slots: Arc<Semaphore>,
     waits: mpsc::UnboundedSender<Option<Wait>>,
@@ -52,14 +55,20 @@ struct Wait {
 impl World {
     pub async fn start() -> Self {
         let address = stable_address();
-        let started = EmbeddedBroker::start_with_manual_clock_and_api(address, |config| {
-            config.listen = stable_address();
-            config.shutdown_grace_ms = 0;
+        let webhooks = Receiver::start().await;
+        let started = EmbeddedBroker::start_with_builder(|mut builder| {
+            builder.config_mut().listen = stable_address();
+            builder.config_mut().shutdown_grace_ms = 0;
+            builder.api_mut().listen = Some(address);
+            builder.push_mut().allow = vec![webhooks.origin.clone()];
+            builder.manual_clock()
         });
+        let broker = started.await.unwrap();
         let (sender, receiver) = mpsc::unbounded_channel();
         Self {
-            broker: started.await.unwrap(),
+            broker,
             pool: Arc::new(Pool::new(address)),
+            webhooks,
             job_slots: Arc::new(Semaphore::new(JOBS_AT_ONCE)),
             sender,
             receiver,
@@ -72,6 +81,7 @@ impl World {
         self.scenarios += 1;
         Api {
             pool: self.pool.clone(),
+            receiver: self.webhooks.clone(),
             job_slots: self.job_slots.clone(),
             waits: self.sender.clone(),
             is_verbose,

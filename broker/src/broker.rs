@@ -52,6 +52,7 @@ use crate::runner::thread::{ControlMessage, ShardHandle, ShardThread, StopError}
 use crate::service::audit::AuditLog;
 use crate::service::auth::Caller;
 use crate::service::cluster::Cluster;
+use crate::service::push::Pushing;
 use crate::service::{Context, audit};
 use crate::shard::member::MemberError;
 use crate::shard::{Fatal, ShardOptions};
@@ -120,6 +121,7 @@ pub struct Broker {
     drain: watch::Sender<bool>,
     tasks: JoinSet<()>,
     api_runtime: ApiRuntime,
+    pushing: Pushing,
     exporter: Option<Exporter>,
     backup: Option<ContinuousBackup>,
 }
@@ -315,6 +317,7 @@ impl Broker {
         let api_runtime = api
             .start(context.clone(), api_tls.as_ref(), tasks)
             .map_err(|e| StartError::io("start threads for", &config.data, e))?;
+        let pushing = Pushing::start(context.clone(), tasks, &api_runtime.handle());
         let wall_offset_us = member.as_ref().map(Member::wall_offset_us);
         tasks.spawn(renew_certificate(
             config.clone(),
@@ -337,6 +340,7 @@ impl Broker {
             drain,
             tasks: std::mem::take(tasks),
             api_runtime,
+            pushing,
             exporter,
             backup,
         })
@@ -439,7 +443,11 @@ impl Broker {
     }
 
     async fn drain_and_stop(self) -> Result<(), BrokerError> {
+        let grace = self.config.shutdown_grace();
+        self.pushing.drain(grace);
         if let Some(member) = &self.member {
+            // Only a leader can settle the push requests that are running.
+            self.pushing.drained().await;
             member.hand_over().await;
         }
         self.drain.send_replace(true);
@@ -450,12 +458,12 @@ impl Broker {
         )
         .await;
         // Consumers that have not settled by the deadline are disconnected, and their leases are released.
-        let grace = self.config.shutdown_grace();
         let _ = tokio::time::timeout(
             grace,
             wait_until_settled(&self.endpoint, &self.context.shard),
         )
         .await;
+        self.pushing.drained().await;
         self.endpoint
             .close(connection::closing_code(), b"the broker is shutting down");
         let _ = tokio::time::timeout(CLOSE_WAIT, self.endpoint.wait_idle()).await;

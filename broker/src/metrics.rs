@@ -9,6 +9,7 @@ mod backup;
 mod cluster;
 mod health;
 mod process;
+mod push;
 mod sample;
 mod schedule;
 mod subscription;
@@ -29,6 +30,7 @@ use prometheus_client::registry::Registry;
 pub(crate) use self::backup::BackupStep;
 pub(crate) use self::cluster::of_member;
 pub(crate) use self::health::{of_certificate, of_findings};
+pub(crate) use self::push::PushResult;
 pub(crate) use self::sample::of_tables;
 pub(crate) use self::schedule::of_schedules;
 pub(crate) use self::traces::SpanLoss;
@@ -47,6 +49,7 @@ use crate::sync_times::SyncTimes;
 pub struct BrokerMetrics {
     pub(crate) api: api::ApiMetrics,
     pub(crate) backup: backup::BackupMetrics,
+    pub(crate) push: push::PushMetrics,
     pub(crate) traces: traces::TraceMetrics,
     pub(crate) syncs: SyncTimes,
     registry: Registry,
@@ -74,6 +77,7 @@ impl BrokerMetrics {
         let mut metrics = Self {
             api: api::ApiMetrics::default(),
             backup: backup::BackupMetrics::default(),
+            push: push::PushMetrics::default(),
             traces: traces::TraceMetrics::default(),
             syncs: SyncTimes::default(),
             registry: Registry::default(),
@@ -103,6 +107,7 @@ impl BrokerMetrics {
         let a = &mut all;
         self.api.register(a);
         self.backup.register(a);
+        self.push.register(a);
         self.traces.register(a);
         let sync = "How long the log took to write and sync one commit group";
         a.register("sync_seconds", sync, self.sync_seconds.clone());

@@ -73,10 +73,7 @@ impl StartingApi {
     ) -> io::Result<ApiRuntime> {
         let is_member = context.cluster.members().is_some();
         let runtime = ApiRuntime(is_member.then(crate::runtime::runtime).transpose()?);
-        let handle = runtime
-            .0
-            .as_ref()
-            .map_or_else(Handle::current, |own| own.handle().clone());
+        let handle = runtime.handle();
         let _entered = handle.enter();
         let server = ApiServer::new(context, self.config);
         if let Some((listener, _)) = self.listener {
@@ -93,13 +90,19 @@ impl StartingApi {
     }
 }
 
-/// The threads that serve a cluster member's APIs.
+/// The threads that serve a cluster member's APIs, and make its push requests.
 ///
 /// Thousands of connections or long polls can become ready at once. On the broker's main runtime Raft's heartbeats would
 /// queue behind them, and the cluster would elect another leader.
 pub(super) struct ApiRuntime(Option<Runtime>);
 
 impl ApiRuntime {
+    /// Returns this runtime, or on a single broker the current one.
+    pub(super) fn handle(&self) -> Handle {
+        let own = self.0.as_ref();
+        own.map_or_else(Handle::current, |own| own.handle().clone())
+    }
+
     /// Drops the remaining tasks, and waits for that at most `limit`.
     pub(super) async fn stop(mut self, limit: Duration) {
         if let Some(runtime) = self.0.take() {

@@ -1,6 +1,7 @@
 //! Runs the shard on its own thread and routes its outputs to the streams that wait for them.
 
 mod overtake;
+pub mod push;
 pub mod replica;
 pub mod router;
 pub mod thread;

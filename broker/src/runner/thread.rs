@@ -28,6 +28,7 @@ use crate::finding::Finding;
 use crate::mailbox;
 use crate::memory::Permit;
 use crate::metrics::BrokerMetrics;
+use crate::runner::push::{PushList, PushMirror};
 use crate::runner::replica::{ReplicaRequest, ReplicaWork, SharedStatus};
 use crate::runner::router::Router;
 use crate::runner::time::RoundTime;
@@ -183,6 +184,7 @@ pub struct ShardHandle<S: Storage> {
     /// before it sleeps and cost 5 % of both cores at 2,000 messages a second.
     thread: Thread,
     tokens: TokenTable,
+    pushes: watch::Receiver<PushList>,
 }
 
 impl<S: Storage> Clone for ShardHandle<S> {
@@ -192,6 +194,7 @@ impl<S: Storage> Clone for ShardHandle<S> {
             controls: self.controls.clone(),
             thread: self.thread.clone(),
             tokens: self.tokens.clone(),
+            pushes: self.pushes.clone(),
         }
     }
 }
@@ -236,6 +239,11 @@ impl<S: Storage> ShardHandle<S> {
     /// Returns the copy of the API tokens that the shard thread keeps current.
     pub fn tokens(&self) -> &TokenTable {
         &self.tokens
+    }
+
+    /// Returns the copy of the push subscriptions that the shard thread keeps current.
+    pub fn push_subscriptions(&self) -> watch::Receiver<PushList> {
+        self.pushes.clone()
     }
 
     /// Runs `query` on the shard thread between rounds and returns its result.
@@ -334,10 +342,13 @@ impl<S: Storage> ShardThread<S> {
             stop: None,
             replica: ReplicaWork::default(),
             tokens: TokenMirror::default(),
+            pushes: PushMirror::default(),
             time: RoundTime::default(),
             recorder: None,
         };
         event_loop.copy_tokens();
+        event_loop.pushes.update(event_loop.shard.queue());
+        let pushes = event_loop.pushes.subscribe();
         let (tokens, time) = (event_loop.tokens.table.clone(), event_loop.time.clone());
         time.set(event_loop.shard.now());
         let replica_status = event_loop.replica.status.clone();
@@ -355,6 +366,7 @@ impl<S: Storage> ShardThread<S> {
             controls,
             thread: shard.thread().clone(),
             tokens,
+            pushes,
         };
         // Do not clone the whole handle: the shard exits when the last sender to its inbox is dropped.
         let (done, thread) = (handle.controls.clone(), handle.thread.clone());
@@ -427,6 +439,7 @@ pub(super) struct EventLoop<S: Storage, C: Clock> {
     pub stop: Option<StopReply>,
     pub replica: ReplicaWork<S>,
     pub tokens: TokenMirror,
+    pushes: PushMirror,
     time: RoundTime,
     /// `None` unless spans are exported.
     pub recorder: Option<Box<Recorder>>,
@@ -475,14 +488,15 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         }
     }
 
-    /// Sends the shard's outputs. The copies of the tokens and the time are updated first, so that they are never behind
-    /// a response.
+    /// Sends the shard's outputs. The copies of the tokens, the push subscriptions and the time are updated first, so that
+    /// they are never behind a response.
     pub(super) fn flush(&mut self) {
         // The outputs may lack rows that could not be read. The shard stops in this round.
         if self.shard.queue().table_fault().is_some() {
             return;
         }
         self.copy_tokens();
+        self.pushes.update(self.shard.queue());
         self.time.set(self.shard.now());
         if let Some(recorder) = &mut self.recorder {
             recorder.observe(self.shard.round(&self.out));

@@ -1,7 +1,7 @@
 //! Moves a manual clock for a client, which runs hours of delays and retries in a test. Cancel-safe.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 
@@ -13,7 +13,9 @@ use super::auth::{Action, Caller};
 use crate::runner::thread::ShardView;
 use crate::shard::manual_time::{Handlers, TimeStep};
 
-const SORTER_POLL: Duration = Duration::from_millis(1);
+const POLL: Duration = Duration::from_millis(1);
+/// How long time stands still for push requests. After an endpoint has taken longer, that call waits for none again.
+const PUSH_WAIT: Duration = Duration::from_millis(500);
 
 /// Moves the clock from timer to timer for `by_ms`, or until one of the `watched` subscriptions has a message ready after
 /// a timer. Returns the time, and the milliseconds that remain.
@@ -38,20 +40,32 @@ pub async fn advance(
     let end = start.map_err(|_| stopped())?.plus_ms(by_ms);
     // A message can be ready and yet be held back, as by a rate limit. Passing one timer in any case ends a caller's loop.
     let mut has_moved = false;
+    let mut push_deadline = Instant::now() + PUSH_WAIT;
     loop {
         let ids = Arc::clone(&ids);
+        let pushes = Arc::clone(&context.shard.push_subscriptions().borrow());
+        let awaits_pushes = Instant::now() < push_deadline;
         let step = context.shard.inspect(move |shard| {
             let before = shard.now();
+            if awaits_pushes && pushes.keys().any(|id| has_leases(shard, *id, before)) {
+                return None;
+            }
             let stops = has_moved && ids.iter().any(|id| has_ready(shard, *id, before));
             let step = shard.step_time(if stops { before } else { end }, Handlers::Ignore);
-            (step, before, shard.now())
+            Some((step, before, shard.now()))
         });
-        let (step, before, now) = step.await.map_err(|_| stopped())?;
+        let Some((step, before, now)) = step.await.map_err(|_| stopped())? else {
+            tokio::time::sleep(POLL).await;
+            continue;
+        };
+        if awaits_pushes && now > before {
+            push_deadline = Instant::now() + PUSH_WAIT;
+        }
         has_moved |= now > before;
         match step {
             TimeStep::Reached => return Ok((now, end.ms_since(now))),
             TimeStep::Working => {}
-            TimeStep::Sorting | TimeStep::Awaiting(..) => tokio::time::sleep(SORTER_POLL).await,
+            TimeStep::Sorting | TimeStep::Awaiting(..) => tokio::time::sleep(POLL).await,
         }
     }
 }
@@ -59,4 +73,9 @@ pub async fn advance(
 fn has_ready(shard: &dyn ShardView, id: SubscriptionId, now: Timestamp) -> bool {
     let view = shard.queue().subscription_view(id, now);
     view.is_some_and(|view| view.ready > 0 && !view.paused)
+}
+
+fn has_leases(shard: &dyn ShardView, id: SubscriptionId, now: Timestamp) -> bool {
+    let view = shard.queue().subscription_view(id, now);
+    view.is_some_and(|view| view.in_flight > 0)
 }

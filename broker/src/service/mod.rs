@@ -19,6 +19,7 @@
 //! | `rights` | checks the rights that an operation needs against a token |
 //! | `publish` | validates batches, and publishes without a producer |
 //! | `take`, `message_id` | lease and settle messages without a session |
+//! | `push` | posts the messages of push subscriptions to their URLs |
 //! | `ask` | runs one request for a client that keeps no stream |
 //! | `sorter` | sorts backlogs into lanes, in the background |
 //! | `stats` | keeps the figures of the last hour and day |
@@ -39,6 +40,7 @@ pub mod dead_letter;
 pub mod message_id;
 pub mod overview;
 pub mod publish;
+pub(crate) mod push;
 mod rights;
 pub(crate) mod sorter;
 pub(crate) mod stats;

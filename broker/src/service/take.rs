@@ -3,7 +3,7 @@
 //! A take runs in a task of its own. If its caller goes away, the task cancels the wait and gives back any messages
 //! that were leased meanwhile, so that an abandoned request neither hides them nor counts as a delivery.
 
-mod bodies;
+pub(super) mod bodies;
 pub(super) mod receipt;
 
 use std::pin::pin;
@@ -142,7 +142,7 @@ async fn run_take(
 }
 
 /// Returns the store's id and the shard's result. The wait is cut short if the caller leaves or a drain begins.
-async fn wait_for_leases<T>(
+pub(super) async fn wait_for_leases<T>(
     context: &Context,
     by: Requester,
     target: &Target,
@@ -173,7 +173,7 @@ async fn wait_for_leases<T>(
 }
 
 /// Ends leases that no client has learned of. If that fails, they run out by themselves.
-async fn give_back(
+pub(super) async fn give_back(
     context: &Context,
     target: Target,
     subscription: SubscriptionId,

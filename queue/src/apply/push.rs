@@ -5,7 +5,7 @@
 
 use millpond_protocol::push::PUSH_SECRETS_MAX;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{Backoff, ErrorCode, SubscriptionId, WireError};
+use millpond_protocol::{Backoff, ErrorCode, Jitter, SubscriptionId, WireError};
 
 use crate::level::Level;
 use crate::queue::Queue;
@@ -19,6 +19,8 @@ pub struct PushSubscription {
     /// `push_url` is set.
     pub rules: SubscriptionRules,
     pub backoff: Backoff,
+    pub jitter: Jitter,
+    pub is_paused: bool,
 }
 
 impl Queue {
@@ -34,6 +36,8 @@ impl Queue {
                 name: sub.name.to_string(),
                 rules: sub.rules.clone(),
                 backoff: sub.config.backoff.clone(),
+                jitter: sub.config.jitter,
+                is_paused: sub.paused,
             })
         });
         described.collect()

@@ -321,6 +321,7 @@ impl Queue {
             return unknown_subscription();
         };
         sub.paused = paused;
+        self.note_push_change(id);
         if !paused {
             self.reset_breaker(id);
         }

@@ -91,6 +91,7 @@ fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Message>) {
         stop: None,
         replica: ReplicaWork::default(),
         tokens: TokenMirror::default(),
+        pushes: PushMirror::default(),
         time: RoundTime::default(),
         recorder: None,
     };

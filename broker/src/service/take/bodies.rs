@@ -33,9 +33,9 @@ const COPIES: usize = 3;
 const SPAN_MAX: u64 = 4_096;
 
 /// Where a message's body is stored.
-type Place = (TopicId, Offset);
+pub(in crate::service) type Place = (TopicId, Offset);
 
-pub(super) async fn read(
+pub(in crate::service) async fn read(
     context: &Context,
     caller: &Caller,
     store_id: &[u8; 16],
@@ -48,14 +48,7 @@ pub(super) async fn read(
         permits: Vec::new(),
         spare_bytes: 0,
     };
-    let places = leased
-        .messages
-        .iter()
-        .map(|(message, reference)| match reference {
-            Some(body) => (body.topic, body.offset),
-            None => (leased.topic, message.lease.offset),
-        });
-    let places: Vec<Place> = places.collect();
+    let places: Vec<Place> = places(leased).collect();
     let mut failures = FailureReader::new(&context.bodies);
     let (mut taken, mut total) = (Taken::default(), 0);
     for (index, (message, reference)) in leased.messages.iter().enumerate() {
@@ -123,6 +116,17 @@ pub(super) async fn read(
     }
     taken.memory = reader.permits;
     Ok(taken)
+}
+
+/// Returns where the body of each leased message is stored.
+pub(in crate::service) fn places(leased: &Leased) -> impl Iterator<Item = Place> {
+    leased
+        .messages
+        .iter()
+        .map(|(message, reference)| match reference {
+            Some(body) => (body.topic, body.offset),
+            None => (leased.topic, message.lease.offset),
+        })
 }
 
 enum Unread {

@@ -1,0 +1,199 @@
+//! Posts one message to a subscription's URL, under the settings that were current when the request started.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::FusedFuture;
+use millpond_protocol::{Jitter, MessageView};
+use millpond_queue::{PushSubscription, backoff_wait_ms};
+use reqwest::header::{HeaderMap, RETRY_AFTER};
+use reqwest::{RequestBuilder, Response};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::headers::{self, Attempt};
+use super::intake::Parcel;
+use super::payload::Payload;
+use super::reason::{self, Redactor};
+use super::response::{Reply, Verdict, classify_reply};
+use super::signature::Signer;
+use super::{Shared, retry_after};
+use crate::outbound::push::{Destination, FailureKind, classify};
+
+/// A longer response is not read to its end, and so costs its connection.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// The time from a response's status until its body, and the rest of the request's, are abandoned.
+const RESPONSE_BODY_WAIT: Duration = Duration::from_secs(1);
+/// A larger payload is signed on a blocking thread.
+const SIGNED_INLINE_BYTES_MAX: usize = 256 << 10;
+
+pub(super) struct Endpoint {
+    pub settings: PushSubscription,
+    shared: Arc<Shared>,
+    destination: Destination,
+    signer: Arc<Signer>,
+    redactor: Redactor,
+    stalls: watch::Sender<usize>,
+    /// Until the first response, no connection can be a reused one.
+    has_responded: AtomicBool,
+}
+
+impl Endpoint {
+    /// Fails if this broker may not contact the URL, or cannot sign.
+    pub fn new(
+        shared: &Arc<Shared>,
+        settings: &PushSubscription,
+        stalls: watch::Sender<usize>,
+    ) -> Result<Self, String> {
+        let (context, rules) = (&shared.context, &settings.rules);
+        let url = rules.push_url.as_deref().unwrap_or_default();
+        let connections = rules.push_concurrency_or_default() as usize;
+        let destination = context.push_origins.destination(url, connections)?;
+        let secret = |version| context.push_secret(&settings.topic, &settings.name, version);
+        let secrets: Option<Vec<_>> = rules
+            .active_secret_versions()
+            .into_iter()
+            .map(secret)
+            .collect();
+        let secrets =
+            secrets.ok_or("this broker lacks the key from which signing secrets are derived")?;
+        Ok(Self {
+            settings: settings.clone(),
+            shared: Arc::clone(shared),
+            destination,
+            signer: Arc::new(Signer::new(&secrets)),
+            redactor: Redactor::new(url),
+            stalls,
+            has_responded: AtomicBool::new(false),
+        })
+    }
+
+    /// Makes one attempt. Dropping the future ends the request.
+    pub async fn post(&self, parcel: Parcel) -> Verdict {
+        let (offset, attempt) = (parcel.message.offset, parcel.message.attempt);
+        let (reply, own_initial_ms) = match self.prepare(parcel).await {
+            Some((headers, payload, own_initial_ms)) => {
+                (self.send(headers, payload).await, own_initial_ms)
+            }
+            None => (Reply::Unread, 0),
+        };
+        let reject_codes = self.settings.rules.push_reject_codes.as_deref();
+        classify_reply(reply, reject_codes.unwrap_or_default(), |asked| {
+            let backoff_ms = backoff_wait_ms(&self.settings.backoff, attempt, own_initial_ms);
+            let seed = (self.settings.jitter != Jitter::None)
+                .then_some(offset.0 ^ (u64::from(attempt) << 48));
+            retry_after::delay_ms(asked, backoff_ms, seed)
+        })
+    }
+
+    /// Returns the signed headers, the payload, and the message's own initial backoff.
+    async fn prepare(&self, parcel: Parcel) -> Option<(HeaderMap, Payload<'_>, u32)> {
+        let message = &parcel.message;
+        let (view, _) = MessageView::split(&message.message).ok()?;
+        let payload = message.message.slice_ref(view.payload());
+        let id = format!("{}_{}", message.id, self.settings.name);
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
+        let timestamp = since_epoch.unwrap_or_default().as_secs();
+        let signature = self.sign(&id, timestamp, &payload).await?;
+        let attempt = Attempt {
+            topic: &self.settings.topic,
+            subscription: &self.settings.name,
+            offset: message.offset,
+            number: message.attempt,
+            id: &id,
+            timestamp,
+            signature: &signature,
+        };
+        let headers = headers::build(&attempt, &view, &message.extra);
+        let own_initial_ms = view.backoff_initial_ms();
+        let payload = Payload::new(&self.shared, &self.stalls, payload, parcel);
+        Some((headers, payload, own_initial_ms))
+    }
+
+    async fn sign(&self, id: &str, timestamp: u64, payload: &Bytes) -> Option<String> {
+        if payload.len() <= SIGNED_INLINE_BYTES_MAX {
+            return Some(self.signer.sign(id, timestamp, payload));
+        }
+        let (signer, id, payload) = (Arc::clone(&self.signer), id.to_owned(), payload.clone());
+        let signing = tokio::task::spawn_blocking(move || signer.sign(&id, timestamp, &payload));
+        signing.await.ok()
+    }
+
+    async fn send(&self, headers: HeaderMap, mut payload: Payload<'_>) -> Reply {
+        let deadline = Instant::now() + self.timeout();
+        let may_be_reused = self.has_responded.load(Ordering::Relaxed);
+        let request = self.destination.post().headers(headers.clone());
+        match self.exchange(request, &mut payload, deadline).await {
+            // A server may close an idle connection just as a request is written to it.
+            Reply::Failed(failure)
+                if may_be_reused && matches!(failure.kind, FailureKind::Closed) =>
+            {
+                let request = self.destination.post_on_new_connection().headers(headers);
+                Box::pin(self.exchange(request, &mut payload, deadline)).await
+            }
+            reply => reply,
+        }
+    }
+
+    async fn exchange(
+        &self,
+        request: RequestBuilder,
+        payload: &mut Payload<'_>,
+        deadline: Instant,
+    ) -> Reply {
+        let (body, writing) = payload.body();
+        let mut writing = pin!(writing.fuse());
+        let sent = tokio::select! {
+            sent = timeout_at(deadline, request.body(body).send()) => sent,
+            Err(_) = &mut writing => return Reply::Unread,
+        };
+        let mut response = match sent {
+            Ok(Ok(response)) => response,
+            Ok(Err(error)) => return Reply::Failed(classify(error)),
+            Err(_) => return Reply::TimedOut(self.timeout()),
+        };
+        self.has_responded.store(true, Ordering::Relaxed);
+        let status = response.status();
+        let retry_after = response.headers().get(RETRY_AFTER);
+        let retry_after =
+            retry_after.and_then(|value| retry_after::parse(value.as_bytes(), SystemTime::now()));
+
+        // An endpoint may accept a request before it has read the body.
+        let finish_writing = async {
+            if status.is_success() && !writing.is_terminated() {
+                let _ = writing.await;
+            }
+        };
+        let mut start = Vec::new();
+        let rest = async { tokio::join!(read_body(&mut response, &mut start), finish_writing) };
+        let _ = timeout(RESPONSE_BODY_WAIT, rest).await;
+        Reply::Response {
+            status: status.as_u16(),
+            retry_after,
+            reason: self.redactor.reason(&start),
+        }
+    }
+
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(self.settings.rules.push_timeout_or_default_ms())
+    }
+}
+
+/// Reads a response's body, so that its connection can be reused. Keeps its start, unless the status is a success.
+async fn read_body(response: &mut Response, start: &mut Vec<u8>) {
+    let kept = match response.status().is_success() {
+        true => 0,
+        false => reason::EXAMINED_BYTES,
+    };
+    let mut total = 0;
+    while total <= RESPONSE_BYTES_MAX
+        && let Ok(Some(chunk)) = response.chunk().await
+    {
+        start.extend_from_slice(&chunk[..chunk.len().min(kept - start.len())]);
+        total += chunk.len();
+    }
+}

@@ -1,0 +1,233 @@
+//! Leases messages for one push subscription and reads them, one take at a time.
+//!
+//! The two steps are separate, unlike in `service::take`, because the read may wait for memory for longer than a lease
+//! lasts. The pusher renews the leases meanwhile.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::limits::DELAY_MS_MAX;
+use millpond_protocol::{ErrorCode, Offset, WireError};
+use millpond_queue::{LeaseKind, TIMED_LEASE_MS_MAX};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{LEASE_MS, Source, requester};
+use crate::memory::Permit;
+use crate::service::ask::unexpected;
+use crate::service::take::bodies::{self, Place};
+use crate::service::take::{TAKE_BYTES_MAX, Taken, TakenMessage, give_back, wait_for_leases};
+use crate::service::warnings::Warnings;
+use crate::shard::operation::{Done, Leased, TakeOptions};
+
+/// How long a take waits for messages. A consumer that is silent for a minute is no longer listed.
+const WAIT_MS: u64 = 30_000;
+/// The pause after a take that failed, or whose messages could not be read.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// A leased message that has been read.
+pub(super) struct Parcel {
+    pub lease: LeaseName,
+    pub message: TakenMessage,
+    pub place: Place,
+    /// The memory of the whole take. Nothing that waits for an endpoint may keep it for long.
+    pub memory: Arc<Vec<Permit>>,
+    pub read_at: Instant,
+}
+
+/// The result of one step of a take.
+#[derive(Default)]
+pub(super) struct Arrival {
+    pub parcels: Vec<Parcel>,
+    /// Leases that must be given back.
+    pub unread: Vec<LeaseName>,
+}
+
+pub(super) struct Intake {
+    source: Arc<Source>,
+    stage: Stage,
+    /// The messages that are being read.
+    leased: BTreeMap<Offset, (LeaseName, Place)>,
+    retry_at: Instant,
+    warnings: Warnings,
+}
+
+/// The store's id and the leases of a take, if it got any.
+type Grant = Option<([u8; 16], Leased)>;
+
+enum Stage {
+    Idle,
+    Leasing {
+        result: BoxFuture<'static, Result<Grant, WireError>>,
+        /// Dropping this ends the wait. The take may still get messages.
+        wanted: Option<oneshot::Receiver<()>>,
+    },
+    Reading(BoxFuture<'static, Result<Taken, WireError>>),
+}
+
+impl Intake {
+    pub fn new(source: Arc<Source>) -> Self {
+        Self {
+            source,
+            stage: Stage::Idle,
+            leased: BTreeMap::new(),
+            retry_at: Instant::now(),
+            warnings: Warnings::default(),
+        }
+    }
+
+    /// Starts a take of up to `count` messages. The intake must be idle.
+    pub fn start(&mut self, count: u32) {
+        let (cancel, wanted) = oneshot::channel();
+        self.stage = Stage::Leasing {
+            result: Box::pin(lease(Arc::clone(&self.source), count, cancel)),
+            wanted: Some(wanted),
+        };
+    }
+
+    /// Waits for the next step of the take. Never completes while idle. Cancel-safe.
+    pub async fn next(&mut self) -> Arrival {
+        match &mut self.stage {
+            Stage::Idle => std::future::pending().await,
+            Stage::Leasing { result, wanted } => {
+                let (result, is_wanted) = (result.await, wanted.is_some());
+                self.stage = Stage::Idle;
+                match result {
+                    Ok(Some((store_id, leased))) => self.start_reading(store_id, leased),
+                    Ok(None) => {}
+                    Err(error) => self.failed(&error),
+                }
+                let unread = if is_wanted { Vec::new() } else { self.cancel() };
+                Arrival {
+                    parcels: Vec::new(),
+                    unread,
+                }
+            }
+            Stage::Reading(result) => {
+                let taken = result.await.unwrap_or_else(|error| {
+                    self.failed(&error);
+                    Taken::default()
+                });
+                let parcels = self.parcels(taken);
+                Arrival {
+                    parcels,
+                    unread: self.cancel(),
+                }
+            }
+        }
+    }
+
+    /// Ends the take, and returns the leases that it has. Any that it still gets arrive as unread.
+    pub fn cancel(&mut self) -> Vec<LeaseName> {
+        match &mut self.stage {
+            Stage::Leasing { wanted, .. } => *wanted = None,
+            stage => *stage = Stage::Idle,
+        }
+        let leased = std::mem::take(&mut self.leased);
+        leased.into_values().map(|(lease, _)| lease).collect()
+    }
+
+    /// Leaves out a message whose lease was lost while it was being read.
+    pub fn forget(&mut self, lease: LeaseName) {
+        self.leased.retain(|_, (held, _)| *held != lease);
+    }
+
+    pub fn leases(&self) -> impl Iterator<Item = LeaseName> {
+        self.leased.values().map(|(lease, _)| *lease)
+    }
+
+    pub fn is_idle(&self) -> bool {
+        matches!(self.stage, Stage::Idle)
+    }
+
+    /// Returns whether a take may start.
+    pub fn is_ready(&self, now: Instant) -> bool {
+        self.is_idle() && now >= self.retry_at
+    }
+
+    fn start_reading(&mut self, store_id: [u8; 16], leased: Leased) {
+        let leases = leased.messages.iter().map(|(message, _)| message.lease);
+        let placed = leases.zip(bodies::places(&leased));
+        self.leased = placed.map(|held| (held.0.offset, held)).collect();
+        let shared = Arc::clone(&self.source.shared);
+        self.stage = Stage::Reading(Box::pin(async move {
+            bodies::read(&shared.context, &shared.caller, &store_id, &leased).await
+        }));
+    }
+
+    fn parcels(&mut self, taken: Taken) -> Vec<Parcel> {
+        let (memory, read_at) = (Arc::new(taken.memory), Instant::now());
+        if taken.messages.is_empty() {
+            self.retry_at = read_at + RETRY_AFTER;
+        }
+        let parcels = taken.messages.into_iter().filter_map(|message| {
+            let (lease, place) = self.leased.remove(&message.offset)?;
+            let memory = Arc::clone(&memory);
+            Some(Parcel {
+                lease,
+                message,
+                place,
+                memory,
+                read_at,
+            })
+        });
+        parcels.collect()
+    }
+
+    fn failed(&mut self, error: &WireError) {
+        let now = Instant::now();
+        self.retry_at = now + RETRY_AFTER;
+        // The pusher is about to end after a deletion, or after the loss of the lead.
+        let is_ending = is_deleted(error) || !self.source.context().cluster.is_serving_here();
+        if !is_ending && let Some(failures) = self.warnings.count(now) {
+            let (topic, subscription) =
+                (&self.source.target.topic, &self.source.target.subscription);
+            tracing::warn!(topic, subscription, %error, failures, "taking messages to push failed, and will be tried again");
+        }
+    }
+}
+
+/// Returns whether an operation failed because its subscription no longer exists.
+pub(super) fn is_deleted(error: &WireError) -> bool {
+    matches!(
+        error.code,
+        ErrorCode::UnknownSubscription | ErrorCode::UnknownTopic
+    )
+}
+
+async fn lease(
+    source: Arc<Source>,
+    count: u32,
+    mut cancel: oneshot::Sender<()>,
+) -> Result<Grant, WireError> {
+    let context = source.context();
+    // A manual clock jumps, and must end neither the wait nor the lease of a request that runs in real time.
+    let (wait_ms, lease_ms) = match context.has_manual_clock {
+        true => (DELAY_MS_MAX, TIMED_LEASE_MS_MAX),
+        false => (WAIT_MS, LEASE_MS),
+    };
+    let options = TakeOptions {
+        count,
+        bytes: TAKE_BYTES_MAX as u64,
+        wait_ms,
+        lease_ms: Some(lease_ms),
+        kind: LeaseKind::Native,
+    };
+    match wait_for_leases(context, requester(), &source.target, options, &mut cancel).await? {
+        (store_id, Done::Taken(Some(leased))) if leased.subscription == source.id => {
+            Ok(Some((store_id, leased)))
+        }
+        // The name now belongs to a new subscription.
+        (_, Done::Taken(Some(leased))) => {
+            let leases = leased.messages.iter().map(|(message, _)| message.lease);
+            let leases: Vec<_> = leases.collect();
+            give_back(context, source.target.clone(), leased.subscription, leases).await;
+            Ok(None)
+        }
+        (_, Done::Taken(None)) => Ok(None),
+        (_, other) => Err(unexpected(&other)),
+    }
+}

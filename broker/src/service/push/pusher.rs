@@ -1,0 +1,347 @@
+//! The task of one push subscription. It decides when to take messages, send them and give them back.
+//!
+//! A lease passes from `intake` to `waiting`, `requests` and `settler`, and is in exactly one of them. No stage waits for
+//! the next, so a request's slot is never held by a sync.
+//!
+//! ```text
+//! requests <= the pace's limit <= push_concurrency
+//! requests <= the claimed connections
+//! ```
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, OptionFuture};
+use millpond_protocol::SubscriptionId;
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_queue::{PushSubscription, Settlement, TAKE_MESSAGES_MAX};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use super::connections::Claim;
+use super::endpoint::Endpoint;
+use super::intake::{Arrival, Intake, Parcel};
+use super::pace::Pace;
+use super::pause::pause_gone;
+use super::requests::{Finished, Requests};
+use super::settler::{Lost, Settler};
+use super::{LEASE_MS, Source, Stop};
+use crate::metrics::PushResult;
+use crate::runner::push::PushList;
+
+/// How often a pusher checks its deadlines. One that only waits for messages does not wake.
+const TICK: Duration = Duration::from_millis(100);
+/// A message that has waited this long for a slot is given back.
+const WAITING_MAX: Duration = Duration::from_millis(100);
+const RENEW_EVERY: Duration = Duration::from_millis(LEASE_MS / 3);
+/// The pause after a message could not be read.
+const UNREAD_WAIT: Duration = Duration::from_secs(1);
+
+pub(super) struct Pusher {
+    source: Arc<Source>,
+    list: watch::Receiver<PushList>,
+    stop: Stop,
+    /// `None` once the subscription or its URL has been removed.
+    settings: Option<PushSubscription>,
+    /// `None` while nothing may be sent.
+    endpoint: Option<Arc<Endpoint>>,
+    /// The number of requests whose endpoint has stopped reading their body.
+    stalls: watch::Sender<usize>,
+    pace: Pace,
+    connections: Claim,
+    intake: Intake,
+    waiting: VecDeque<Parcel>,
+    requests: Requests,
+    settler: Settler,
+    /// When the leases are renewed next, if there are any.
+    renew_at: Option<Instant>,
+    failures_in_a_row: u32,
+    /// A failure that may open the breaker has not been settled yet.
+    awaits_breaker: bool,
+    pausing: Option<BoxFuture<'static, ()>>,
+}
+
+impl Pusher {
+    pub fn new(source: Arc<Source>, stop: Stop) -> Self {
+        let now = Instant::now();
+        Self {
+            list: source.context().shard.push_subscriptions(),
+            stop,
+            settings: None,
+            endpoint: None,
+            stalls: watch::Sender::new(0),
+            pace: Pace::new(1, now),
+            connections: Claim::new(Arc::clone(&source.shared.connections), now),
+            intake: Intake::new(Arc::clone(&source)),
+            waiting: VecDeque::new(),
+            requests: Requests::new(Arc::clone(&source.context().metrics)),
+            settler: Settler::new(Arc::clone(&source)),
+            renew_at: None,
+            failures_in_a_row: 0,
+            awaits_breaker: false,
+            pausing: None,
+            source,
+        }
+    }
+
+    /// Pushes until the subscription has no URL or the broker stops, and every lease is settled.
+    pub async fn run(mut self) -> SubscriptionId {
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stalls = self.stalls.subscribe();
+        self.follow_settings();
+        loop {
+            self.advance(Instant::now());
+            let is_ending = self.settings.is_none() || self.stop.borrow().is_some();
+            if is_ending && self.intake.is_idle() && !self.has_work() {
+                return self.source.id;
+            }
+            let is_starved = self.endpoint.is_some() && self.intake.is_idle();
+            let has_deadlines = is_starved || self.has_work() || !self.connections.is_empty();
+            tokio::select! {
+                Some(finished) = self.requests.next() => self.on_finished(finished),
+                arrival = self.intake.next() => self.on_arrival(arrival),
+                lost = self.settler.next() => self.on_lost(lost),
+                Some(()) = OptionFuture::from(self.pausing.as_mut()) => self.pausing = None,
+                Ok(()) = self.list.changed() => self.follow_settings(),
+                Ok(()) = stalls.changed() => self.on_stalls(*stalls.borrow()),
+                Ok(()) = self.stop.changed() => {}
+                _ = ticks.tick(), if has_deadlines => {}
+            }
+        }
+    }
+
+    /// Does everything that is possible at `now`.
+    fn advance(&mut self, now: Instant) {
+        if self.list.has_changed().unwrap_or(false) {
+            self.follow_settings();
+        }
+        while let Some(finished) = self.requests.try_next() {
+            self.on_finished(finished);
+        }
+        let deadline = *self.stop.borrow();
+        if let Some(deadline) = deadline {
+            self.endpoint = None;
+            self.give_back_unsent();
+            if now >= deadline {
+                self.settler.give_back(self.requests.abort_all());
+            }
+        }
+        self.awaits_breaker &= !self.settler.is_idle();
+        self.start_requests(now);
+        self.connections.trim(self.requests.count(), now);
+        self.start_take(now);
+        self.renew(now);
+        self.settler.flush(now);
+    }
+
+    /// Applies the subscription's current settings to every request that has not started yet.
+    fn follow_settings(&mut self) {
+        let list = Arc::clone(&self.list.borrow_and_update());
+        let settings = list.get(&self.source.id);
+        if settings == self.settings.as_ref() {
+            return;
+        }
+        let now = Instant::now();
+        self.settings = settings.cloned();
+        self.endpoint = None;
+        self.give_back_unsent();
+        let Some(settings) = settings else {
+            // A renewal shows whether the subscription is gone too. If it is not, the running requests may finish.
+            self.renew_at = Some(now);
+            return;
+        };
+        if settings.is_paused {
+            return;
+        }
+        self.pace = Pace::new(settings.rules.push_concurrency_or_default() as usize, now);
+        match Endpoint::new(&self.source.shared, settings, self.stalls.clone()) {
+            Ok(endpoint) => self.endpoint = Some(Arc::new(endpoint)),
+            Err(error) => {
+                let (topic, subscription) = (&settings.topic, &settings.name);
+                tracing::warn!(topic, subscription, error, "nothing is pushed");
+            }
+        }
+    }
+
+    fn start_requests(&mut self, now: Instant) {
+        while let Some(parcel) = self.waiting.pop_front() {
+            let is_fresh = now < parcel.read_at + WAITING_MAX;
+            let Some(endpoint) = self.endpoint.as_ref().filter(|_| is_fresh) else {
+                self.settler.give_back([parcel.lease]);
+                continue;
+            };
+            let count = self.requests.count() + 1;
+            if count > self.pace.limit() || !self.connections.cover(count, self.pace.speed(now)) {
+                return self.waiting.push_front(parcel);
+            }
+            self.requests.start(Arc::clone(endpoint), parcel);
+        }
+    }
+
+    fn start_take(&mut self, now: Instant) {
+        let Some(endpoint) = &self.endpoint else {
+            return;
+        };
+        let is_held = self.awaits_breaker || self.pausing.is_some() || self.pace.is_held(now);
+        if is_held || !self.intake.is_ready(now) || self.settler.is_behind() {
+            return;
+        }
+        let slots = self.connections.obtainable(self.pace.speed(now));
+        // Messages that waited here would reach the endpoint closer together than the rate limit allows.
+        let ahead = match endpoint.settings.rules.rate_per_hour {
+            Some(_) => 0,
+            None => self.pace.ahead(now),
+        };
+        let held = self.requests.count() + self.waiting.len();
+        let count = (slots.min(self.pace.limit()) + ahead).saturating_sub(held);
+        if count > 0 {
+            self.intake.start(TAKE_MESSAGES_MAX.min(count as u32));
+        }
+    }
+
+    fn renew(&mut self, now: Instant) {
+        if !self.holds_leases() {
+            self.renew_at = None;
+        } else if now >= *self.renew_at.get_or_insert(now + RENEW_EVERY)
+            && self.settler.can_send(now)
+        {
+            self.renew_at = Some(now + RENEW_EVERY);
+            let waiting = self.waiting.iter().map(|parcel| parcel.lease);
+            for lease in waiting
+                .chain(self.intake.leases())
+                .chain(self.requests.leases())
+            {
+                self.settler
+                    .push(lease, Settlement::Extend { lease_ms: None });
+            }
+        }
+    }
+
+    fn on_arrival(&mut self, arrival: Arrival) {
+        self.waiting.extend(arrival.parcels);
+        self.settler.give_back(arrival.unread);
+    }
+
+    fn on_finished(&mut self, finished: Finished) {
+        let Finished {
+            lease,
+            endpoint,
+            verdict,
+            took,
+        } = finished;
+        let failure = match verdict.settlement {
+            Settlement::Nack { code, .. } => Some(code),
+            _ => None,
+        };
+        self.settler.push(lease, verdict.settlement);
+        if !matches!(
+            verdict.result,
+            PushResult::Ack | PushResult::Reject | PushResult::Status
+        ) {
+            self.connections.release_closed(self.requests.count());
+        }
+        // A response from an earlier URL says nothing about the current one.
+        let current = self
+            .endpoint
+            .as_ref()
+            .map(|current| &current.settings.rules);
+        let Some(rules) =
+            current.filter(|rules| rules.push_url == endpoint.settings.rules.push_url)
+        else {
+            return;
+        };
+        self.failures_in_a_row = match verdict.result {
+            PushResult::Ack => 0,
+            _ => self.failures_in_a_row.saturating_add(1),
+        };
+        let may_open =
+            failure.is_some_and(|code| may_open_breaker(rules, code, self.failures_in_a_row));
+        self.awaits_breaker |= may_open;
+
+        let now = Instant::now();
+        match verdict.result {
+            PushResult::Ack => self.pace.succeeded(took, now),
+            PushResult::Aborted => self.pace.hold(UNREAD_WAIT, now),
+            PushResult::Gone if self.pausing.is_none() => {
+                self.pausing = Some(Box::pin(pause_gone(Arc::clone(&self.source))));
+            }
+            _ if verdict.is_overloaded => self.pace.overloaded(),
+            _ => {}
+        }
+        // The wait would be in real time, which advancing a manual clock could not end.
+        if let Some(wait) = verdict
+            .hold
+            .filter(|_| !self.source.context().has_manual_clock)
+        {
+            self.pace.hold(wait, now);
+        }
+        if may_open || self.pausing.is_some() || self.pace.is_held(now) {
+            self.give_back_unsent();
+        }
+    }
+
+    fn on_lost(&mut self, lost: Lost) {
+        match lost {
+            Lost::Leases(leases) => leases.into_iter().for_each(|lease| self.forget(lease)),
+            Lost::Subscription => {
+                self.requests.abort_all();
+                self.waiting.clear();
+                self.intake.cancel();
+            }
+        }
+    }
+
+    fn on_stalls(&mut self, count: usize) {
+        let now = Instant::now();
+        self.pace.set_stalled(count, now);
+        if self.pace.is_held(now) {
+            self.give_back_unsent();
+        }
+    }
+
+    fn forget(&mut self, lease: LeaseName) {
+        self.requests.abort(lease);
+        self.waiting.retain(|parcel| parcel.lease != lease);
+        self.intake.forget(lease);
+    }
+
+    fn give_back_unsent(&mut self) {
+        let waiting = self.waiting.drain(..).map(|parcel| parcel.lease);
+        self.settler.give_back(waiting.chain(self.intake.cancel()));
+    }
+
+    fn holds_leases(&self) -> bool {
+        self.requests.count() + self.waiting.len() > 0 || self.intake.leases().next().is_some()
+    }
+
+    fn has_work(&self) -> bool {
+        self.holds_leases() || !self.settler.is_idle() || self.pausing.is_some()
+    }
+}
+
+/// Returns whether a nack with `code` can open the breaker. The queue decides that; this only has to miss no case.
+fn may_open_breaker(rules: &SubscriptionRules, code: u32, failures_in_a_row: u32) -> bool {
+    let is_listed = rules.breaker_codes.iter().flatten().any(|&it| it == code);
+    // With fair sharing, each key has its own count.
+    let is_reached = |after| rules.is_fair() || failures_in_a_row >= after;
+    is_listed || rules.breaker_after.is_some_and(is_reached)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_listed_code_or_enough_failures_may_open_the_breaker() {
+        let rules = SubscriptionRules::new().breaker_codes([503]);
+        assert!(may_open_breaker(&rules, 503, 1));
+        assert!(!may_open_breaker(&rules, 500, 1_000));
+        let rules = rules.breaker_after(5);
+        assert!(!may_open_breaker(&rules, 500, 4));
+        assert!(may_open_breaker(&rules, 500, 5));
+        assert!(may_open_breaker(&rules.fair(true), 500, 1));
+    }
+}

@@ -1,0 +1,117 @@
+//! Turns the start of a response's body into the reason of a failure: one line of clean text.
+//!
+//! Every consumer can read a reason, but only an admin may see the URL's path and query. Error pages often repeat them, as
+//! in `Cannot POST /hooks/SECRET`, so they are removed.
+
+use percent_encoding::percent_decode_str;
+use url::Url;
+
+/// A reason is made of this much of the body.
+const REASON_BYTES: usize = 256;
+/// The part of the body that must be known to recognize a path or query that starts within the reason.
+pub(super) const EXAMINED_BYTES: usize = 4 << 10;
+/// A path segment or query value of this length may be a secret, and is removed even if it appears alone.
+const SECRET_BYTES_MIN: usize = 16;
+const REDACTED: &[u8] = b"[redacted]";
+
+/// The parts of one URL that no reason may show.
+pub(super) struct Redactor(Vec<Vec<u8>>);
+
+impl Redactor {
+    pub fn new(url: &str) -> Self {
+        let Ok(url) = Url::parse(url) else {
+            return Self(Vec::new());
+        };
+        let (path, query) = (
+            url.path().trim_matches('/'),
+            url.query().unwrap_or_default(),
+        );
+        let whole_path = format!("/{path}");
+        let whole = [whole_path.as_str(), query]
+            .into_iter()
+            .chain(query.split('&'));
+        let pieces = path.split('/').chain(query.split(['&', '=']));
+        let pieces = pieces.filter(|piece| piece.len() >= SECRET_BYTES_MIN);
+        let parts = whole.filter(|part| part.len() > 1).chain(pieces);
+        let forms = |part: &str| -> [Vec<u8>; 3] {
+            let in_json = part.replace('/', "\\/");
+            [
+                part.into(),
+                percent_decode_str(part).collect(),
+                in_json.into(),
+            ]
+        };
+        Self(parts.flat_map(forms).collect())
+    }
+
+    pub fn reason(&self, body: &[u8]) -> String {
+        let (mut shown, mut hidden_until) = (Vec::new(), None);
+        for (at, &byte) in body.iter().enumerate().take(REASON_BYTES) {
+            let found = self.0.iter().filter(|part| body[at..].starts_with(part));
+            if let Some(end) = found.map(|part| at + part.len()).max() {
+                if hidden_until.is_none_or(|until| until < at) {
+                    shown.extend_from_slice(REDACTED);
+                }
+                hidden_until = hidden_until.max(Some(end));
+            } else if hidden_until.is_none_or(|until| until <= at) {
+                shown.push(byte);
+            }
+        }
+        let text = String::from_utf8_lossy(&shown).replace(is_invisible, " ");
+        millpond_protocol::error_text::prefix(text.trim(), REASON_BYTES).to_owned()
+    }
+}
+
+/// Returns whether a character controls a terminal, breaks a line or changes the direction of text.
+fn is_invisible(character: char) -> bool {
+    character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const URL: &str = "https://example.test/hooks/0123456789abcdef?key=a%20b&v=2";
+
+    fn reason(body: impl AsRef<[u8]>) -> String {
+        Redactor::new(URL).reason(body.as_ref())
+    }
+
+    #[test]
+    fn a_reason_is_one_short_line_of_text() {
+        assert_eq!(reason(b"no\r\nway\x1b[2J\xff\n"), "no  way [2J\u{fffd}");
+        assert_eq!(reason("a\u{202e}b"), "a b");
+        assert_eq!(reason("x".repeat(1_000)), "x".repeat(REASON_BYTES));
+        assert_eq!(reason("€".repeat(100)), "€".repeat(85));
+        assert!(reason([0xff; 1_000]).len() <= REASON_BYTES);
+    }
+
+    #[test]
+    fn the_path_and_query_are_removed_in_their_usual_forms() {
+        for (body, expected) in [
+            (
+                "POST /hooks/0123456789abcdef?key=a%20b&v=2 failed",
+                "POST [redacted]?[redacted] failed",
+            ),
+            (
+                r#"{"path":"\/hooks\/0123456789abcdef"}"#,
+                r#"{"path":"[redacted]"}"#,
+            ),
+            ("key=a b&amp;v=2", "[redacted]&amp;[redacted]"),
+            ("no hooks for 0123456789abcdef", "no hooks for [redacted]"),
+        ] {
+            assert_eq!(reason(body), expected);
+        }
+        assert_eq!(
+            Redactor::new("http://example.test").reason(b"a / b"),
+            "a / b"
+        );
+    }
+
+    #[test]
+    fn a_secret_that_crosses_the_end_of_the_reason_is_removed_too() {
+        let padding = "x".repeat(REASON_BYTES - 12);
+        let body = format!("{padding}0123456789abcdef");
+        assert_eq!(reason(body), format!("{padding}[redacted]"));
+    }
+}

@@ -1,0 +1,216 @@
+//! Decides how the result of a request settles its message. `docs/use/push.md` has the same table for users.
+
+use std::time::Duration;
+
+use millpond_protocol::control::RejectKind;
+use millpond_queue::Settlement;
+
+use crate::metrics::PushResult;
+use crate::outbound::push::{Failure, FailureKind};
+
+/// The nack codes of failures without a status.
+const DNS_CODE: u32 = 1;
+const CONNECTION_CODE: u32 = 2;
+const TLS_CODE: u32 = 3;
+const TIMEOUT_CODE: u32 = 4;
+
+pub(super) enum Reply {
+    Response {
+        status: u16,
+        retry_after: Option<Duration>,
+        reason: String,
+    },
+    Failed(Failure),
+    TimedOut(Duration),
+    /// The broker could not read the message, which is not the endpoint's fault.
+    Unread,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Verdict {
+    pub settlement: Settlement,
+    pub result: PushResult,
+    /// The endpoint should get fewer requests at once.
+    pub is_overloaded: bool,
+    /// The time for which the endpoint has asked to get no requests.
+    pub hold: Option<Duration>,
+}
+
+impl Verdict {
+    fn new(result: PushResult, settlement: Settlement) -> Self {
+        Self {
+            settlement,
+            result,
+            is_overloaded: false,
+            hold: None,
+        }
+    }
+}
+
+/// Returns the verdict for a reply. `delay_ms` gives the delay of a nack from the wait that the endpoint has asked for.
+pub(super) fn classify_reply(
+    reply: Reply,
+    reject_codes: &[u32],
+    delay_ms: impl FnOnce(Duration) -> u64,
+) -> Verdict {
+    let (status, retry_after, reason) = match reply {
+        Reply::Response {
+            status: 200..=299, ..
+        } => return Verdict::new(PushResult::Ack, Settlement::Ack),
+        Reply::Response {
+            status,
+            retry_after,
+            reason,
+        } => (status, retry_after, reason),
+        Reply::Failed(failure) => {
+            let (result, code) = match failure.kind {
+                FailureKind::Dns => (PushResult::Dns, DNS_CODE),
+                FailureKind::Connect | FailureKind::Closed => {
+                    (PushResult::Connect, CONNECTION_CODE)
+                }
+                FailureKind::Tls => (PushResult::Tls, TLS_CODE),
+            };
+            return Verdict::new(result, nack(code, failure.text, None));
+        }
+        Reply::TimedOut(limit) => {
+            let settlement = nack(TIMEOUT_CODE, format!("no response within {limit:?}"), None);
+            return Verdict {
+                is_overloaded: true,
+                ..Verdict::new(PushResult::Timeout, settlement)
+            };
+        }
+        Reply::Unread => return Verdict::new(PushResult::Aborted, Settlement::GiveBack),
+    };
+    let code = u32::from(status);
+    let reason = match reason.is_empty() {
+        true => format!("HTTP {status}"),
+        false => reason,
+    };
+    if reject_codes.contains(&code) {
+        let kind = RejectKind::Rejected;
+        return Verdict::new(
+            PushResult::Reject,
+            Settlement::Reject { kind, code, reason },
+        );
+    }
+    if status == 410 {
+        return Verdict::new(PushResult::Gone, Settlement::GiveBack);
+    }
+    Verdict {
+        settlement: nack(code, reason, retry_after.map(delay_ms)),
+        result: PushResult::Status,
+        is_overloaded: matches!(status, 429 | 502..=504),
+        hold: retry_after.filter(|_| matches!(status, 429 | 503)),
+    }
+}
+
+fn nack(code: u32, reason: String, delay_ms: Option<u64>) -> Settlement {
+    let reason = millpond_protocol::control::cut_reason(reason);
+    Settlement::Nack {
+        delay_ms,
+        code,
+        reason,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WAIT: Duration = Duration::from_secs(5);
+
+    fn verdict(reply: Reply) -> Verdict {
+        classify_reply(reply, &[422], |asked| asked.as_millis() as u64)
+    }
+
+    fn of_status(status: u16, retry_after: Option<Duration>, reason: &str) -> Verdict {
+        let reason = reason.to_owned();
+        verdict(Reply::Response {
+            status,
+            retry_after,
+            reason,
+        })
+    }
+
+    #[test]
+    fn a_status_acks_rejects_gives_back_or_nacks() {
+        let settlement = |status| of_status(status, None, "why").settlement;
+        for status in [200, 204, 299] {
+            assert_eq!(settlement(status), Settlement::Ack);
+        }
+        let (kind, reason) = (RejectKind::Rejected, "why".to_owned());
+        assert_eq!(
+            settlement(422),
+            Settlement::Reject {
+                kind,
+                code: 422,
+                reason
+            }
+        );
+        assert_eq!(settlement(410), Settlement::GiveBack);
+        for status in [101, 301, 308, 400, 401, 404, 500] {
+            assert_eq!(
+                settlement(status),
+                nack(status.into(), "why".to_owned(), None)
+            );
+        }
+        assert_eq!(
+            of_status(500, None, "").settlement,
+            nack(500, "HTTP 500".to_owned(), None)
+        );
+    }
+
+    #[test]
+    fn a_listed_410_rejects_instead_of_pausing() {
+        let reply = Reply::Response {
+            status: 410,
+            retry_after: None,
+            reason: String::new(),
+        };
+        assert_eq!(
+            classify_reply(reply, &[410], |_| 0).result,
+            PushResult::Reject
+        );
+    }
+
+    #[test]
+    fn retry_after_delays_any_nack_but_holds_only_at_429_and_503() {
+        for (status, is_overloaded, holds) in [
+            (429, true, true),
+            (500, false, false),
+            (502, true, false),
+            (503, true, true),
+            (504, true, false),
+        ] {
+            let expected = Verdict {
+                settlement: nack(status.into(), "why".to_owned(), Some(5_000)),
+                result: PushResult::Status,
+                is_overloaded,
+                hold: holds.then_some(WAIT),
+            };
+            assert_eq!(of_status(status, Some(WAIT), "why"), expected);
+        }
+    }
+
+    #[test]
+    fn a_failure_without_a_status_has_a_code_of_its_own() {
+        for (kind, code) in [
+            (FailureKind::Dns, 1),
+            (FailureKind::Connect, 2),
+            (FailureKind::Closed, 2),
+            (FailureKind::Tls, 3),
+        ] {
+            let text = "cause".to_owned();
+            let found = verdict(Reply::Failed(Failure { kind, text }));
+            assert_eq!(found.settlement, nack(code, "cause".to_owned(), None));
+            assert!(!found.is_overloaded);
+        }
+        let timed_out = verdict(Reply::TimedOut(WAIT));
+        assert_eq!(
+            timed_out.settlement,
+            nack(4, "no response within 5s".to_owned(), None)
+        );
+        assert!(timed_out.is_overloaded);
+        assert_eq!(verdict(Reply::Unread).settlement, Settlement::GiveBack);
+    }
+}

@@ -94,7 +94,7 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_filter_with_quotes_is_refused_until_the_level_is_raised() {
+async fn quoted_filters_and_push_rules_are_refused_until_the_level_is_raised() {
     let mut cluster = Cluster::empty().await;
     // A new cluster has the newest level, so this one continues from the log of an older member.
     let old = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/damage/format-5-member");
@@ -118,8 +118,19 @@ async fn a_filter_with_quotes_is_refused_until_the_level_is_raised() {
     let quoted = r#"team=="Sales, EMEA""#;
     let selection = Selection::all().filter(filter(quoted));
     let job = BulkEdit::new("orders", Some(&name), EditAction::Cancel, selection);
+    let push = async |rules| client.update_rules("orders", &name, rules).await;
     assert_eq!(level(&client).await, 1);
     for error in [
+        push(SubscriptionRules::new().push_concurrency(2))
+            .await
+            .unwrap_err(),
+        push(SubscriptionRules::new().push_url(""))
+            .await
+            .unwrap_err(),
+        client
+            .rotate_push_secret("orders", &name)
+            .await
+            .unwrap_err(),
         set(&client, quoted).await.unwrap_err(),
         client.start_job(&job).await.unwrap_err(),
         client.count_matches(&job, |_| ()).await.unwrap_err(),
@@ -135,5 +146,6 @@ async fn a_filter_with_quotes_is_refused_until_the_level_is_raised() {
     .await;
     set(&client, quoted).await.unwrap();
     client.start_job(&job).await.unwrap();
+    client.rotate_push_secret("orders", &name).await.unwrap();
     cluster.shutdown().await;
 }

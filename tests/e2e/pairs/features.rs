@@ -6,15 +6,16 @@
 use serde_json::{Value, json};
 
 use super::dice::Dice;
-use super::push::REJECT_CODE;
 
 /// The limit on a topic's unfinished messages. The first wave of messages fits, and the later ones do not.
 pub const LIMIT: u64 = 8;
 /// The limit on a dead-letter topic's bytes. All small dead letters together fit.
 pub const DEAD_BYTES_MAX: usize = 16 << 10;
 pub const BREAKER_AFTER: usize = 2;
-/// The code of every nack.
-pub const OUTAGE_CODE: u32 = 69;
+/// The code of every nack, which is also the status of a failed push.
+pub const OUTAGE_CODE: u32 = 500;
+/// The status with which the receiver rejects a push.
+pub const REJECT_CODE: u32 = 422;
 /// A schedule's interval. Its first 20 slots avoid whole seconds.
 pub const SLOT_MS: u64 = 7_370;
 
@@ -150,7 +151,7 @@ impl Feature {
                 }
                 plan.reader = Some(reader);
             }
-            // The URL follows when the drain begins. The timeout is in real time, so no stall may reach it.
+            // `push::set_up` adds the URL. The timeout is in real time, so no stall may reach it.
             Self::Push => merge(
                 &mut plan.subscription,
                 json!({

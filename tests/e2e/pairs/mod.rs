@@ -8,7 +8,7 @@
 //! - the preview, the response, the listings, the ledger and the real effect agree (`operations`, `counts`);
 //! - the history of each finished message has the outcomes and errors that its consumers saw (`outcomes`);
 //! - with healthy consumers the backlog drains, and a refusal that says "try later" succeeds later (`scenario`);
-//! - the backlog also drains if the broker pushes it (`push`);
+//! - the same holds if the consumer is a webhook (`push`);
 //! - the remedy that `explain` suggests works (`remedies`);
 //! - a feature keeps its own promise beside another (`promises`).
 //!
@@ -21,7 +21,8 @@
 //! ```
 //!
 //! `MILLPOND_PAIRS` takes any number of features. The seed chooses the messages, their outcomes and the variants of each
-//! feature and operation. `MILLPOND_PAIRS_SEEDS` runs that many seeds in a row.
+//! feature and operation. `MILLPOND_PAIRS_SEEDS` runs that many seeds in a row, and `MILLPOND_PAIRS_WITH=Push` only
+//! the pairs that have one feature.
 
 /// Defines an enum with `ALL`, the list of its variants, so that a new variant cannot be left out.
 macro_rules! named_enum {
@@ -54,6 +55,7 @@ mod outcomes;
 mod promises;
 mod push;
 mod reader;
+mod receiver;
 mod redrive;
 mod remedies;
 mod scenario;
@@ -97,12 +99,20 @@ async fn every_pair_of_features_keeps_its_word_under_every_operation() {
             first_seed,
         );
     }
+    let only = std::env::var("MILLPOND_PAIRS_WITH").ok();
+    let only = only.as_deref().map(Feature::named);
     for seed in first_seed..first_seed + number("MILLPOND_PAIRS_SEEDS") {
-        let worlds = stream::iter(Operation::ALL)
-            .map(|operation| run_world(Combination::all_pairs(*operation), seed));
+        let worlds = stream::iter(Operation::ALL).map(|operation| {
+            let mut pairs = Combination::all_pairs(*operation);
+            pairs.retain(|pair| only.is_none_or(|only| pair.features.contains(&only)));
+            run_world(pairs, seed)
+        });
         let verdicts = worlds.buffer_unordered(WORLDS_AT_ONCE).concat().await;
         assert_no_faults(&verdicts, seed);
-        assert_coverage(&verdicts, seed);
+        assert_effects(&verdicts, seed);
+        if only.is_none() {
+            assert_remedies(&verdicts, seed);
+        }
     }
 }
 
@@ -165,15 +175,15 @@ fn assert_no_faults(verdicts: &[Verdict], seed: u64) {
     assert!(report.is_empty(), "{report}");
 }
 
-/// Checks that the scenarios still reach the states that the operations and remedies are about.
-fn assert_coverage(verdicts: &[Verdict], seed: u64) {
-    let passed = || {
-        verdicts
-            .iter()
-            .filter_map(|(combination, verdict)| Some((combination, verdict.as_ref().ok()?)))
-    };
+fn passed(verdicts: &[Verdict]) -> impl Iterator<Item = (&Combination, &Coverage)> {
+    let all = verdicts.iter();
+    all.filter_map(|(combination, verdict)| Some((combination, verdict.as_ref().ok()?)))
+}
+
+/// Checks that the scenarios still reach the states that the operations are about.
+fn assert_effects(verdicts: &[Verdict], seed: u64) {
     for operation in Operation::ALL {
-        let runs = passed().filter(|(combination, _)| combination.operation == *operation);
+        let runs = passed(verdicts).filter(|(combination, _)| combination.operation == *operation);
         let effects: Vec<bool> = runs
             .map(|(_, coverage)| coverage.operation_had_effect)
             .collect();
@@ -184,7 +194,11 @@ fn assert_coverage(verdicts: &[Verdict], seed: u64) {
             effects.len()
         );
     }
-    let followed: BTreeSet<&str> = passed()
+}
+
+/// Checks that the scenarios still reach the states that the remedies are about.
+fn assert_remedies(verdicts: &[Verdict], seed: u64) {
+    let followed: BTreeSet<&str> = passed(verdicts)
         .flat_map(|(_, coverage)| &coverage.remedies)
         .map(String::as_str)
         .collect();

@@ -11,6 +11,7 @@ use super::book::{Announced, Cause, EXPIRY_LATE_S, matches};
 use super::features::{Feature, LIMIT, merge};
 use super::jobs::{self, count};
 use super::listing::Listing;
+use super::push;
 use super::redrive::{self, Target};
 use super::user::{User, Write};
 
@@ -30,6 +31,18 @@ named_enum! {
 }
 
 impl Operation {
+    /// Returns whether the message that is held during the operation may be a push, instead of a worker's.
+    ///
+    /// Every wait for the clock also waits a moment for such a push. So only the operations that end leases get one, unless
+    /// `MILLPOND_PAIRS_HOLD_PUSHES` is set.
+    pub fn holds_a_push(self) -> bool {
+        match self {
+            Self::Seek | Self::Purge | Self::Restart => true,
+            Self::AckAndPublish => false,
+            _ => std::env::var_os("MILLPOND_PAIRS_HOLD_PUSHES").is_some(),
+        }
+    }
+
     pub async fn run(self, user: &mut User) -> Result<bool> {
         match self {
             Self::Update if user.dice.coin() => update_subscription(user).await,
@@ -444,9 +457,10 @@ async fn ack_and_publish(user: &mut User) -> Result<bool> {
 }
 
 async fn restart(user: &mut User) -> Result<bool> {
-    let before = user.book.listings();
+    let mut before = user.book.listings();
     user.api.restart().await;
     user.audit(Announced::Nothing).await?;
+    push::note_restart(user, &mut before[0]);
     let after = user.book.listings();
     ensure!(
         before == after,

@@ -127,7 +127,15 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
 
     let attempts = found.earlier.iter().flat_map(|earlier| &earlier.history);
     let attempts = attempts.chain(&found.history);
-    let attempts = attempts.filter(|attempt| attempt.consumer == CONSUMER);
+    let is_orphan = user
+        .webhook
+        .as_ref()
+        .is_some_and(|it| it.orphan == Some(offset));
+    let attempts = attempts.filter(|attempt| match attempt.consumer.as_str() {
+        // The end of an orphaned lease is a failure that no receiver has reported.
+        PUSHER => !is_orphan || attempt.error.starts_with("error "),
+        consumer => consumer == CONSUMER,
+    });
     let errors = Vec::from_iter(attempts.map(|attempt| &attempt.error));
     let reported = account.errors.iter().filter(|(at, _)| *at == offset);
     let reported = Vec::from_iter(reported.map(|(_, error)| error));
@@ -143,7 +151,7 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
 
     let by = found.finished_by.as_deref();
     let is_right = match found.outcome.as_deref() {
-        Some("acked") if by == Some(PUSHER) => user.is_pushing,
+        Some("acked") if by == Some(PUSHER) => user.webhook.is_some(),
         Some("acked") if user.queue.is_none() => by == Some(CONSUMER),
         Some("acked" | "cancelled" | "skipped") => by.is_some(),
         Some("filtered" | "expired") => by.is_none(),

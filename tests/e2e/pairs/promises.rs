@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::book::{Announced, Cause};
 use super::features::{BREAKER_AFTER, Feature, LIMIT, SLOT_MS};
+use super::push::{self, Until};
 use super::user::{Outcome, User, Write, slot};
 
 /// Long enough for a rate's burst to return and for a short delay to end.
@@ -16,9 +17,12 @@ const REST_S: u64 = 10;
 
 /// Checks the promises of the plan's features, and returns whether that has left messages to drain.
 pub async fn check(user: &mut User) -> Result<bool> {
-    // An update may have shortened lives or lowered the limit too far, and pushes would take the messages.
-    if user.has_updated || user.plan.has(Feature::Push) {
+    // An update may have shortened lives or lowered the limit too far.
+    if user.has_updated {
         return Ok(false);
+    }
+    if user.plan.has(Feature::Push) {
+        return check_with_push(user).await;
     }
     if user.plan.has(Feature::Breaker) {
         // Too few messages may have been left for the probes to close it.
@@ -40,6 +44,53 @@ pub async fn check(user: &mut User) -> Result<bool> {
         return Ok(false);
     }
     Ok(true)
+}
+
+async fn check_with_push(user: &mut User) -> Result<bool> {
+    if user.plan.has(Feature::Breaker) {
+        the_breaker_opens_for_a_failing_receiver_and_probes_it(user).await?;
+    } else if user.plan.subscription["order_by_key"] == true {
+        a_failed_push_holds_back_only_its_own_key(user).await?;
+    } else {
+        return Ok(false);
+    }
+    Ok(true)
+}
+
+async fn the_breaker_opens_for_a_failing_receiver_and_probes_it(user: &mut User) -> Result<()> {
+    let batch = ["a", "b", "c", "d", "e"].map(|key| user.new_message(key));
+    user.write(Write::Batch(batch.to_vec())).await?;
+    push::resume(user).await?;
+    let failed = push::serve(user, Until::Idle, &mut |_, _| Outcome::Nack).await?;
+    let details: Value = user.api.get(&user.subscription).await?;
+    ensure!(
+        details["breaker"]["state"] == "open",
+        "the breaker does not open for a failing receiver: {failed:?} have failed"
+    );
+    // The backoff ends too, in case every message has failed.
+    user.sleep(2 * REST_S).await?;
+    push::accept_probe(user).await?;
+    push::pause(user).await?;
+    let settled = push::serve(user, Until::Settled, &mut push::accept).await;
+    settled.map(drop)
+}
+
+async fn a_failed_push_holds_back_only_its_own_key(user: &mut User) -> Result<()> {
+    let first = user.book.messages.len() as u64;
+    let batch = ["down", "up", "down", "up", "up"].map(|key| user.new_message(key));
+    user.write(Write::Batch(batch.to_vec())).await?;
+    let mut choose = |_, message: &Value| match message["key"] == "up" {
+        true => Outcome::Ack,
+        false => Outcome::Nack,
+    };
+    let pushed = push::round(user, 100, &mut choose).await?;
+    let (down, up): (Vec<u64>, Vec<u64>) = (pushed.iter().map(|offset| offset - first))
+        .partition(|nth| batch[*nth as usize]["key"] == "down");
+    ensure!(
+        down == [0] && up == [1, 3, 4],
+        "pushes do not follow the order of their keys: {pushed:?}, from {first}"
+    );
+    Ok(())
 }
 
 /// The newest message succeeds first, if the features let it. Later the service fails every message.

@@ -1,165 +1,263 @@
-//! A receiver of webhooks, and the rounds in which the broker pushes a scenario's backlog to it.
+//! The first subscription as a push subscription: the rounds in which the broker pushes, and the push that stays in flight
+//! during the operation.
 //!
-//! Pushes take real time, and their leases would run out if the clock moved meanwhile. So the subscription is paused
-//! between rounds, and a round ends only when no push is in flight.
+//! Pushes take real time, but an audit needs a broker at rest. So the subscription is paused between rounds, and a round
+//! ends only when every response has been settled. The scenario responds to each request itself, and books it first.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use super::PATIENCE;
-use super::book::{Announced, Cause};
-use super::user::User;
+use super::book::Cause;
+use super::dice::Dice;
+use super::features::{OUTAGE_CODE, REJECT_CODE};
+use super::listing::{Listing, read_unfinished};
+use super::receiver::Call;
+use super::user::{Lease, Outcome, User};
 
 /// The broker's name as a consumer.
 pub const PUSHER: &str = "push";
-/// The status with which the receiver rejects every fourth offset, once.
-pub const REJECT_CODE: u32 = 422;
 
 /// The reasons of `explain` that do not keep the broker from pushing a message now.
 const PASSING: [&str; 4] = ["no_consumer", "no_credit", "queued", "unsorted"];
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The length of a push's lease under a manual clock.
+const LEASE_S: u64 = 12 * 3_600;
 
-/// An HTTP server on loopback, which the scenarios of one broker share.
-pub struct Receiver {
-    pub origin: String,
-    topics: Mutex<BTreeMap<String, Received>>,
+/// The receiver's side of one subscription.
+pub struct Webhook {
+    calls: mpsc::UnboundedReceiver<Call>,
+    /// The request that gets no response until the operation is over.
+    held: Option<Call>,
+    /// The message whose lease a shutdown had no time to give back, as on a stalled machine.
+    pub orphan: Option<u64>,
+    /// Whether that lease is still running.
+    is_orphan_leased: bool,
 }
 
-#[derive(Default)]
-struct Received {
-    /// The calls since the last round.
-    calls: Vec<Call>,
-    rejected: BTreeSet<u64>,
+/// Chooses the outcome of a push from its offset and its message.
+pub type Choice<'a> = &'a mut (dyn FnMut(u64, &Value) -> Outcome + Send);
+
+/// Gives the subscription its URL, before it has a message.
+pub async fn set_up(user: &mut User) -> Result<()> {
+    user.webhook = Some(Webhook {
+        calls: user.api.receiver.calls_of(&user.topic_name),
+        held: None,
+        orphan: None,
+        is_orphan_leased: false,
+    });
+    configure(user, json!({"push_url": user.api.receiver.origin})).await?;
+    pause(user).await
 }
 
-struct Call {
-    offset: u64,
-    payload: String,
-    is_rejected: bool,
-}
-
-/// Lets the broker push all that it may at this time, and returns whether there was anything.
-pub async fn round(user: &mut User) -> Result<bool> {
-    let (api, path) = (&user.api, &user.subscription);
-    if std::mem::replace(&mut user.is_pushing, true) {
-        api.change("POST", &format!("{path}/resume"), &Value::Null)
-            .await?;
-    } else {
-        api.change("PATCH", path, &json!({"push_url": api.receiver.origin}))
-            .await?;
-    }
-    wait_until_none(user, |it| is_in_flight(it) || can_be_pushed(it)).await?;
-    api.change("POST", &format!("{path}/pause"), &Value::Null)
-        .await?;
-    wait_until_none(user, is_in_flight).await?;
-
-    let calls = api.receiver.take_calls(&user.topic_name);
-    for call in &calls {
-        user.book
-            .check_delivery(0, call.offset, &call.payload, user.api.now_s)?;
-        match call.is_rejected {
-            true => user.book.accounts[0].note_death(call.offset),
-            false => user.book.accounts[0].finish(call.offset, Cause::Acked)?,
+/// Lets the broker push until it has no more or `count` have arrived. Returns the offsets in the order of their arrival.
+pub async fn round(user: &mut User, count: usize, choose: Choice<'_>) -> Result<Vec<u64>> {
+    resume(user).await?;
+    let mut pushed = Vec::new();
+    let last = loop {
+        match next_call(user, Until::Idle).await? {
+            Some(call) if pushed.len() + 1 < count => pushed.push(respond(user, call, choose)?),
+            last => break last,
         }
+    };
+    pause(user).await?;
+    if let Some(call) = last {
+        pushed.push(respond(user, call, choose)?);
     }
-    if !calls.is_empty() {
-        user.audit(Announced::Nothing).await?;
-    }
-    Ok(!calls.is_empty())
+    pushed.extend(serve(user, Until::Settled, choose).await?);
+    Ok(pushed)
 }
 
-/// Waits until the explanation of each unfinished message in turn no longer meets the condition.
-async fn wait_until_none(user: &User, condition: fn(&Value) -> bool) -> Result<()> {
+/// Lets the broker push a few messages, and fails most of them.
+pub async fn work_badly(user: &mut User) -> Result<()> {
+    use Outcome::{Ack, Nack, Reject};
+    // Requests arrive in no fixed order, so each message has its own dice.
+    let seed = user.dice.pick(0..1_000);
+    let mut choose = |offset: u64, message: &Value| {
+        let mut dice = Dice::new(seed, &offset.to_string());
+        match message["payload"].as_str().unwrap().starts_with("big") {
+            true => Reject,
+            false => dice.pick([Reject, Reject, Nack, Nack, Ack]),
+        }
+    };
+    round(user, 3, &mut choose).await.map(drop)
+}
+
+/// Leaves one push in flight, if any message can be delivered.
+pub async fn hold(user: &mut User) -> Result<()> {
+    configure(user, json!({"push_concurrency": 1})).await?;
+    resume(user).await?;
+    let call = next_call(user, Until::Idle).await?;
+    pause(user).await?;
+    user.held = call.as_ref().map(|call| Lease {
+        offset: call.offset,
+        payload: call.payload.clone(),
+        receipt: String::new(),
+        is_sqs: false,
+    });
+    webhook(user).held = call;
+    serve(user, Until::Settled, &mut accept).await?;
+    let concurrency = &user.plan.subscription["push_concurrency"];
+    configure(user, json!({"push_concurrency": concurrency})).await
+}
+
+/// Removes the URL for as long as a worker needs to take one message.
+pub async fn hold_in_a_worker(user: &mut User) -> Result<()> {
+    configure(user, json!({"push_url": ""})).await?;
+    resume(user).await?;
+    user.held = user.take_natively(0, 1).await?.pop();
+    pause(user).await?;
+    configure(user, json!({"push_url": user.api.receiver.origin})).await?;
+    serve(user, Until::Settled, &mut accept).await.map(drop)
+}
+
+/// Accepts the push that was in flight during the operation. If its lease has ended, that must finish nothing.
+pub async fn release(user: &mut User) -> Result<()> {
+    let Some(call) = webhook(user).held.take() else {
+        return Ok(());
+    };
+    if user.held.take().is_some() && user.listing().is_leased(call.offset) {
+        user.book.accounts[0].finish(call.offset, Cause::Acked)?;
+    }
+    call.respond(200, String::new());
+    serve(user, Until::Settled, &mut accept).await.map(drop)
+}
+
+/// Notes that a restart has ended the push in flight. Its message is ready again, and nothing else in `before` changes.
+pub fn note_restart(user: &mut User, before: &mut Listing) {
+    let Some(call) = user.webhook.as_mut().and_then(|it| it.held.take()) else {
+        return;
+    };
+    user.held = None;
+    if user.listing().is_leased(call.offset) {
+        let webhook = webhook(user);
+        (webhook.orphan, webhook.is_orphan_leased) = (Some(call.offset), true);
+    } else if let Some(message) = before.unfinished.get_mut(&call.offset) {
+        let after = user.listing().unfinished.get(&call.offset);
+        message.state = "ready".to_owned();
+        message.due = after.and_then(|after| after.due.clone());
+    }
+}
+
+/// Waits for the end of a lease that a shutdown has left behind.
+pub async fn outlast_orphan(user: &mut User) -> Result<()> {
+    match std::mem::take(&mut webhook(user).is_orphan_leased) {
+        true => user.sleep(LEASE_S + 1).await,
+        false => Ok(()),
+    }
+}
+
+/// The state in which no further request is expected.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub enum Until {
+    /// No push is in flight.
+    Settled,
+    /// No push is in flight, and `explain` has a reason why each message waits.
+    Idle,
+}
+
+/// Responds to every request until none is expected, and returns their offsets.
+pub async fn serve(user: &mut User, until: Until, choose: Choice<'_>) -> Result<Vec<u64>> {
+    let mut pushed = Vec::new();
+    while let Some(call) = next_call(user, until).await? {
+        pushed.push(respond(user, call, choose)?);
+    }
+    Ok(pushed)
+}
+
+/// Waits for a request that must come although `explain` has a reason against it, and accepts it.
+pub async fn accept_probe(user: &mut User) -> Result<()> {
+    let call = timeout(PATIENCE, webhook(user).calls.recv()).await;
+    let call = call.ok().flatten().context("no probe is pushed")?;
+    user.check_push(&call)?;
+    respond(user, call, &mut accept).map(drop)
+}
+
+pub fn accept(_offset: u64, _message: &Value) -> Outcome {
+    Outcome::Ack
+}
+
+pub async fn resume(user: &mut User) -> Result<()> {
+    let early = webhook(user).calls.try_recv().ok().map(|call| call.offset);
+    ensure!(early.is_none(), "a push has no lease: {early:?}");
+    let path = format!("{}/resume", user.subscription);
+    user.api.change("POST", &path, &Value::Null).await
+}
+
+pub async fn pause(user: &User) -> Result<()> {
+    let path = format!("{}/pause", user.subscription);
+    user.api.change("POST", &path, &Value::Null).await
+}
+
+async fn configure(user: &User, changes: Value) -> Result<()> {
+    user.api.change("PATCH", &user.subscription, &changes).await
+}
+
+/// Returns the next request, or `None` once none is expected.
+async fn next_call(user: &mut User, until: Until) -> Result<Option<Call>> {
     let started = Instant::now();
-    let offsets = Vec::from_iter(user.book.accounts[0].unfinished());
-    for offset in offsets {
-        let path = format!("{}/messages/{offset}/explain", user.subscription);
-        loop {
-            let explanation: Value = user.api.get(&path).await?;
-            if !condition(&explanation) {
-                break;
-            }
-            if started.elapsed() > PATIENCE {
-                bail!("a push does not begin or does not end: offset {offset}, {explanation}");
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+    loop {
+        if let Ok(Some(call)) = timeout(POLL_INTERVAL, webhook(user).calls.recv()).await {
+            user.check_push(&call)?;
+            return Ok(Some(call));
         }
-    }
-    Ok(())
-}
-
-fn is_in_flight(explanation: &Value) -> bool {
-    explanation["state"] == "leased" && explanation["consumer"] == PUSHER
-}
-
-fn can_be_pushed(explanation: &Value) -> bool {
-    let mut reasons = explanation["reasons"].as_array().into_iter().flatten();
-    explanation["state"] == "ready"
-        && reasons.all(|reason| PASSING.iter().any(|code| reason["code"] == *code))
-}
-
-impl Receiver {
-    /// Starts a receiver, which runs until the test ends.
-    pub async fn start() -> Arc<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let receiver = Arc::new(Self {
-            origin: format!("http://{}", listener.local_addr().unwrap()),
-            topics: Mutex::default(),
-        });
-        let shared = receiver.clone();
-        tokio::spawn(async move {
-            loop {
-                let (stream, _) = listener.accept().await.unwrap();
-                tokio::spawn(shared.clone().respond(stream));
-            }
-        });
-        receiver
-    }
-
-    /// Serves one request. Idle connections of hundreds of subscriptions would exceed the usual limit on open files.
-    async fn respond(self: Arc<Self>, stream: TcpStream) -> Result<()> {
-        let mut stream = BufReader::new(stream);
-        let mut headers = BTreeMap::new();
-        let mut line = String::new();
-        while stream.read_line(&mut line).await? > "\r\n".len() {
-            let header = line.trim_end().split_once(": ");
-            headers.extend(header.map(|(name, value)| (name.to_owned(), value.to_owned())));
-            line.clear();
-        }
-        let header = |name: &str| headers.get(name).context("a header is missing");
-        let mut body = vec![0; header("content-length")?.parse()?];
-        stream.read_exact(&mut body).await?;
-        let status = self.record(
-            header("millpond-topic")?,
-            header("millpond-offset")?.parse()?,
-            String::from_utf8(body)?,
+        let Some(awaited) = awaited(user, until).await? else {
+            return Ok(None);
+        };
+        ensure!(
+            started.elapsed() < PATIENCE,
+            "a push does not begin, or is not settled: {awaited}"
         );
-        let response =
-            format!("HTTP/1.1 {status} \r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-        Ok(stream.write_all(response.as_bytes()).await?)
     }
+}
 
-    /// Records a call, and returns the status of its response.
-    fn record(&self, topic: &str, offset: u64, payload: String) -> u32 {
-        let mut topics = self.topics.lock().unwrap();
-        let received = topics.entry(topic.to_owned()).or_default();
-        let is_rejected = offset.is_multiple_of(4) && received.rejected.insert(offset);
-        received.calls.push(Call {
-            offset,
-            payload,
-            is_rejected,
-        });
-        if is_rejected { REJECT_CODE } else { 200 }
+/// Describes a message for which a request or a settlement is still to come.
+async fn awaited(user: &mut User, until: Until) -> Result<Option<String>> {
+    let webhook = webhook(user);
+    let orphan = webhook.orphan.filter(|_| webhook.is_orphan_leased);
+    let known = [orphan, user.held.as_ref().map(|lease| lease.offset)];
+    let mut listed = read_unfinished(&user.api, &user.subscription, "").await?;
+    listed.retain(|offset, _| !known.contains(&Some(*offset)));
+    if let Some(message) = listed.values().find(|message| message.state == "leased") {
+        return Ok(Some(format!("{} is leased", message.offset)));
     }
+    listed.retain(|_, message| until == Until::Idle && message.state == "ready");
+    // A message that is leased meanwhile stays so until this scenario responds, so one pass misses none.
+    for offset in listed.into_keys() {
+        let path = format!("{}/messages/{offset}/explain", user.subscription);
+        let explanation: Value = user.api.get(&path).await?;
+        let mut reasons = explanation["reasons"].as_array().into_iter().flatten();
+        if reasons.all(|reason| PASSING.iter().any(|code| reason["code"] == *code)) {
+            return Ok(Some(explanation.to_string()));
+        }
+    }
+    Ok(None)
+}
 
-    fn take_calls(&self, topic: &str) -> Vec<Call> {
-        let mut topics = self.topics.lock().unwrap();
-        std::mem::take(&mut topics.entry(topic.to_owned()).or_default().calls)
-    }
+/// Books the outcome of a request, sends its response, and returns its offset.
+fn respond(user: &mut User, call: Call, choose: Choice<'_>) -> Result<u64> {
+    let offset = call.offset;
+    let outcome = choose(offset, user.book.message(offset));
+    let account = &mut user.book.accounts[0];
+    let error = format!("error {}", account.errors.len());
+    let status = match outcome {
+        Outcome::Ack => account.finish(offset, Cause::Acked).map(|()| 200)?,
+        Outcome::Nack => OUTAGE_CODE,
+        Outcome::Reject => {
+            account.note_death(offset);
+            REJECT_CODE
+        }
+    };
+    let failure = (outcome != Outcome::Ack).then(|| (offset, error.clone()));
+    account.errors.extend(failure);
+    call.respond(status, error);
+    Ok(offset)
+}
+
+fn webhook(user: &mut User) -> &mut Webhook {
+    user.webhook.as_mut().expect("the plan has push")
 }

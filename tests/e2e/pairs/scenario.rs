@@ -6,9 +6,11 @@
 //! 20 s  a consumer takes one message and keeps it; a third wave; some dead letters are read
 //!       the operation
 //!       one more publish; `explain` and its remedies
-//!       healthy consumers or pushes drain the backlog, and refused requests are repeated
+//!       healthy consumers drain the backlog, and refused requests are repeated
 //!       the features' own promises; the final counts and outcomes
 //! ```
+//!
+//! With the feature `Push`, the broker is the first subscription's consumer throughout: see `push`.
 
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
@@ -16,6 +18,7 @@ use serde_json::{Value, json};
 use super::book::Announced;
 use super::dice::Dice;
 use super::features::{DEAD_BYTES_MAX, Feature, Plan, merge};
+use super::operations::Operation;
 use super::reader::Reader;
 use super::user::{Outcome, User, Write};
 use super::world::Api;
@@ -43,13 +46,16 @@ pub async fn run(
     let user = &mut User::set_up(api, dice, plan, topic_name)
         .await
         .context("in the setup")?;
+    if user.plan.has(Feature::Push) {
+        push::set_up(user).await.context("in the setup")?;
+    }
     let mut reader = Reader::subscribe(user).await?;
     let mut coverage = Coverage {
         operation_had_effect: false,
         remedies: Vec::new(),
     };
 
-    build_backlog(user, reader.as_mut())
+    build_backlog(user, reader.as_mut(), combination.operation)
         .await
         .context("before the operation")?;
     user.api.note("the operation");
@@ -87,7 +93,11 @@ pub async fn run(
 }
 
 /// Leaves messages in every state: finished, dead, retrying, leased, delayed and ready.
-async fn build_backlog(user: &mut User, reader: Option<&mut Reader>) -> Result<()> {
+async fn build_backlog(
+    user: &mut User,
+    reader: Option<&mut Reader>,
+    operation: Operation,
+) -> Result<()> {
     publish_wave(user, 6).await?;
     work_badly(user).await?;
     if user.book.accounts.len() > 1 && user.dice.coin() {
@@ -99,7 +109,11 @@ async fn build_backlog(user: &mut User, reader: Option<&mut Reader>) -> Result<(
     work_badly(user).await?;
     user.sleep(10).await?;
     publish_wave(user, 4).await?;
-    user.held = user.take_natively(0, 1).await?.pop();
+    match user.plan.has(Feature::Push) {
+        true if operation.holds_a_push() => push::hold(user).await?,
+        true => push::hold_in_a_worker(user).await?,
+        false => user.held = user.take_natively(0, 1).await?.pop(),
+    }
     user.audit(Announced::Nothing).await?;
     if let Some(reader) = reader {
         let count = user.dice.pick([1, 2]);
@@ -128,6 +142,9 @@ async fn publish_wave(user: &mut User, size: usize) -> Result<()> {
 
 /// Takes a few messages, and fails most of them.
 async fn work_badly(user: &mut User) -> Result<()> {
+    if user.plan.has(Feature::Push) {
+        return push::work_badly(user).await;
+    }
     let leases = user.take(0, 4).await?;
     let mut outcomes = [
         Outcome::Reject,
@@ -148,6 +165,9 @@ async fn work_badly(user: &mut User) -> Result<()> {
 /// Goes on using the topic right after the operation.
 async fn carry_on(user: &mut User, coverage: &mut Coverage) -> Result<()> {
     repeat_a_job(user).await?;
+    if user.plan.has(Feature::Push) {
+        push::release(user).await?;
+    }
     // A lease that is still listed must still be good.
     if let Some(lease) = user
         .held
@@ -175,8 +195,8 @@ async fn carry_on(user: &mut User, coverage: &mut Coverage) -> Result<()> {
         let batch = (0..=limit).map(|_| user.new_message("c")).collect();
         user.write(Write::OversizedBatch(batch)).await?;
     }
-    // The other half of the scenarios has to drain without help.
-    if user.dice.coin() {
+    // The other half of the scenarios has to drain without help. So does push, whose remedies would include a resume.
+    if user.dice.coin() && !user.plan.has(Feature::Push) {
         if user.plan.has(Feature::Rate) && user.dice.coin() {
             // Use up the burst, so that the rate is among the reasons.
             let leases = user.take(0, 100).await?;
@@ -211,6 +231,9 @@ async fn drain(user: &mut User, coverage: &mut Coverage) -> Result<()> {
     if let Some(schedule) = user.schedule.take() {
         user.api.change("DELETE", &schedule, &Value::Null).await?;
     }
+    if user.plan.has(Feature::Push) {
+        push::outlast_orphan(user).await?;
+    }
     let mut idle_waits = 0;
     loop {
         if work_well(user).await? {
@@ -244,7 +267,8 @@ async fn work_well(user: &mut User) -> Result<bool> {
             continue;
         }
         if account == 0 && user.plan.has(Feature::Push) {
-            has_moved |= push::round(user).await?;
+            let pushed = push::round(user, 100, &mut push::accept).await?;
+            has_moved |= !pushed.is_empty();
         } else {
             let leases = user.take(account, 100).await?;
             has_moved |= !leases.is_empty();

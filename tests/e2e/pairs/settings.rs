@@ -23,7 +23,10 @@ const EXEMPT: [(&str, &str); 8] = [
     ("hold_max_ms", "it applies only to consumers with a session"),
     ("max_deliveries", "the SQS queue's redrive policy sets it"),
     ("dead_letter", "the SQS queue's redrive policy sets it"),
-    ("push_url", "the first round of pushes sets it"),
+    (
+        "push_url",
+        "it depends on the receiver's port, so `push::set_up` sets it",
+    ),
 ];
 
 #[test]

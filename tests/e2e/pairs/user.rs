@@ -8,6 +8,8 @@ use super::book::{Announced, Book, Cause};
 use super::dice::Dice;
 use super::features::{Feature, OUTAGE_CODE, Plan};
 use super::listing::Listing;
+use super::push::Webhook;
+use super::receiver::Call;
 use super::sqs::Queue;
 use super::world::Api;
 
@@ -34,8 +36,8 @@ pub struct User {
     pub postponed: Vec<Write>,
     /// Whether an update has changed the settings, after which a write may be refused for good.
     pub has_updated: bool,
-    /// Whether the subscription has its push URL.
-    pub is_pushing: bool,
+    /// Present if the broker pushes the first subscription's messages.
+    pub webhook: Option<Webhook>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -129,7 +131,7 @@ impl User {
             held: None,
             postponed: Vec::new(),
             has_updated: false,
-            is_pushing: false,
+            webhook: None,
         };
         if user.plan.dead_letter_topic != json!({}) {
             user.api
@@ -341,20 +343,23 @@ impl User {
 
     fn check_deliveries(&self, account: usize, leases: Vec<Lease>) -> Result<Vec<Lease>> {
         for lease in &leases {
-            self.book
-                .check_delivery(account, lease.offset, &lease.payload, self.api.now_s)?;
-            let is_held = account == 0
-                && self
-                    .held
-                    .as_ref()
-                    .is_some_and(|held| held.offset == lease.offset);
-            ensure!(
-                !is_held,
-                "a message is delivered while another consumer holds it: {}",
-                lease.offset
-            );
+            self.check_delivery(account, lease.offset, &lease.payload)?;
         }
         Ok(leases)
+    }
+
+    pub fn check_push(&self, call: &Call) -> Result<()> {
+        self.check_delivery(0, call.offset, &call.payload)
+    }
+
+    fn check_delivery(&self, account: usize, offset: u64, payload: &str) -> Result<()> {
+        let is_held = account == 0 && self.held.as_ref().is_some_and(|held| held.offset == offset);
+        ensure!(
+            !is_held,
+            "a message is delivered while another consumer holds it: {offset}"
+        );
+        self.book
+            .check_delivery(account, offset, payload, self.api.now_s)
     }
 
     /// Settles leases that are known to be valid, all of one API.

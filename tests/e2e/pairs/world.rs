@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::PATIENCE;
 use super::http::{Pool, Response};
-use super::push::Receiver;
+use super::receiver::Receiver;
 use crate::port::stable_address;
 
 /// The broker remembers only the latest 64 jobs, so each scenario has to see its own end before many others do.

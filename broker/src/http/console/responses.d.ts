@@ -1024,6 +1024,23 @@ export interface components {
             /** Format: uint64 */
             offset: Int;
         };
+        /** @description A secret for signatures by the Standard Webhooks specification. */
+        PushSecret: {
+            /** @description `whsec_` and 32 bytes in base64. */
+            secret: string;
+            /**
+             * Format: uint32
+             * @description Starts at 1, and rises with each rotation.
+             */
+            version: number;
+        };
+        /** @description The active secrets of a subscription. Each request has a signature by each of them. */
+        PushSecrets: {
+            /** @description Newest first. There are two during a rotation. */
+            secrets: components["schemas"]["PushSecret"][];
+            subscription: string;
+            topic: string;
+        };
         /** @description A message that a take could get now. */
         ReadyMessage: {
             /**
@@ -1543,6 +1560,14 @@ export interface components {
             order_by_key: boolean | null;
             /** @description Deliver messages of a higher priority first. */
             priorities: boolean | null;
+            /** @description Maximum number of requests to the endpoint that are in flight at once, up to 1,000. */
+            push_concurrency: number | null;
+            /** @description Dead-letter a message at once if the endpoint responds with one of up to 64 statuses from 300 to 599, such as `400,422`. */
+            push_reject_codes: number[] | null;
+            /** @description How long the endpoint may take to respond, from 100ms to 15m. */
+            push_timeout_ms: number | null;
+            /** @description Have the broker post each message to this URL, whose origin its configuration must allow. Unless there are breaker codes, it sets them to 1,2,3,502,503. Only tokens with `admin` may set it, or see more than its origin. */
+            push_url: string | null;
             /** @description How many deliveries may go out at once under the rate limit. */
             rate_burst: number | null;
             /** @description Limit deliveries over all consumers, retries included. */
@@ -2040,6 +2065,8 @@ export type Problem = components['schemas']['Problem'];
 export type Published = components['schemas']['Published'];
 export type PublishedBatch = components['schemas']['PublishedBatch'];
 export type PublishedOutput = components['schemas']['PublishedOutput'];
+export type PushSecret = components['schemas']['PushSecret'];
+export type PushSecrets = components['schemas']['PushSecrets'];
 export type ReadyMessage = components['schemas']['ReadyMessage'];
 export type Redrive = components['schemas']['Redrive'];
 export type RedriveJob = components['schemas']['RedriveJob'];

@@ -28,10 +28,13 @@ import {
   time,
 } from "../ui/widgets.js";
 
+/** @import { Child } from "../lib/dom.js" */
 /** @import { Activity, Int, Problem, Rules, StatsPoint, View, Visit } from "../types.js" */
 
 /** The number of messages that a filter must exclude, without matching any, before it is reported. */
 const UNMATCHED_MIN = 20;
+/** The consumer name under which the broker takes the messages that it pushes. */
+const PUSHER = "push";
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function subscriptionPage(visit, topic, name) {
@@ -56,7 +59,7 @@ export async function subscriptionPage(visit, topic, name) {
     h(
       "div.columns",
       { "data-key": "columns" },
-      h("div", {}, card("Consumers", { isFlush: true }, consumers(sub)), priorities(sub), schedule && settingsCard),
+      h("div", {}, card("Consumers", { isFlush: true }, consumers(sub, rules)), priorities(sub), schedule && settingsCard),
       h("div", {}, ledgerCard(sub), schedule || settingsCard),
     ),
   ];
@@ -152,8 +155,8 @@ function priorities({ lanes }) {
   return card("Priorities", { isFlush: true }, rows.length > 0 ? list : empty("No unfinished messages"));
 }
 
-/** @param {Activity} sub */
-function consumers({ sessions, takers, consumers: total, last_take_at: lastTake }) {
+/** @type {(sub: Activity, rules: Rules) => Child} */
+function consumers({ sessions, takers, consumers: total, last_take_at: lastTake }, { push_url: url }) {
   if (sessions.length + takers.length === 0 && !lastTake) return empty("No consumer is connected");
   const all = [
     ...sessions.map((session) => ({
@@ -163,7 +166,7 @@ function consumers({ sessions, takers, consumers: total, last_take_at: lastTake 
     })),
     ...takers.map((taker) => ({
       ...taker,
-      status: badge("HTTP or SQS"),
+      status: badge(url && taker.name === PUSHER ? "The broker" : "HTTP or SQS"),
       since: taker.last_seen_at && ["last seen ", time(taker.last_seen_at)],
     })),
   ];
@@ -180,7 +183,7 @@ function consumers({ sessions, takers, consumers: total, last_take_at: lastTake 
   return [
     rows.length > 0 && list,
     total > rows.length && tableFooter(`And ${count(total - rows.length)} more.`, []),
-    lastTake && tableFooter(["HTTP or SQS clients last asked for messages ", time(lastTake), "."], []),
+    !url && lastTake && tableFooter(["HTTP or SQS clients last asked for messages ", time(lastTake), "."], []),
   ];
 }
 
@@ -221,7 +224,7 @@ function settings(sub, rules) {
   ]);
 }
 
-/** @type {(sub: Activity, rules: Rules) => Parameters<typeof facts>[0]} */
+/** @type {(sub: Activity, rules: Rules) => [Child, Child][]} */
 function pushFacts({ topic, name }, rules) {
   if (!rules.push_url) return [];
   const secret = allows("admin", topic) && copyable(command("subscription push-secret", [topic, name]));

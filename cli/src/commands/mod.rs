@@ -93,7 +93,7 @@ pub enum RequestCommand {
     /// Inspect, export, redrive and purge dead letters.
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLettersCommand),
-    /// List, explain, cancel, reschedule and retry waiting messages.
+    /// Find and explain messages, list finished ones, and cancel, reschedule or rerun them.
     #[command(subcommand)]
     Message(message::MessageCommand),
     /// Follow and stop the jobs that change many messages or dead letters.

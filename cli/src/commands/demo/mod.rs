@@ -123,8 +123,8 @@ async fn show(global: &GlobalArgs, api: &str, directory: &Path) -> Result<(), Fa
              Log in with one of these tokens:\n  full rights  {token}\n  read-only    {viewer}\n\n\
              What happened to order {key}? Type that key into the console's search box.\n\n\
              Other things to look at:\n{}\n\n\
-             To use the command line, run this in another shell:\n  \
-             export MILLPOND_SERVER={server} MILLPOND_CA={} MILLPOND_TOKEN={token}\n  millpond message find --key {key}\n  millpond status\n\n\
+             To use the command line or a library, run this in another shell:\n  \
+             export MILLPOND_SERVER={server} MILLPOND_API={api} MILLPOND_CA={} MILLPOND_TOKEN={token}\n  millpond message find --key {key}\n  millpond status\n\n\
              Ctrl-C stops the demo and deletes its data.",
             shop::TOUR,
             text::shell_word(ca),

@@ -96,6 +96,31 @@ fn a_temporary_dev_cluster_is_deleted_after_a_failed_start_and_after_a_stop() {
     assert_eq!((files(), dev.running().len()), (1, 0));
 }
 
+#[test]
+fn the_export_line_of_a_dev_cluster_names_every_api() {
+    let (dir, port) = (directory(), port::stable_ports(PORTS));
+    let mut command = millpond();
+    command.args([
+        "cluster",
+        "dev",
+        "--config",
+        CONFIG,
+        "--port",
+        &port.to_string(),
+    ]);
+    command.current_dir(dir.path()).env("TMPDIR", dir.path());
+    let mut dev = Dev {
+        child: command.spawn().unwrap(),
+        ready: serde_json::json!({"members": []}),
+    };
+    let mut lines = BufReader::new(dev.child.stdout.take().unwrap()).lines();
+    let export = lines.find(|line| line.as_ref().unwrap().contains("export "));
+    let apis = [port, port + 10, port + 20].map(|port| format!("http://127.0.0.1:{port}"));
+    let expected = format!(" MILLPOND_API={} ", apis.join(","));
+    assert_says(&export.unwrap().unwrap(), &[&expected]);
+    assert_eq!(dev.end("TERM"), Some(0));
+}
+
 /// Returns a directory that holds only a configuration file.
 pub fn directory() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();

@@ -110,6 +110,8 @@ impl LocalCluster {
         };
         output::table(&columns, self.brokers.iter().map(row), "no brokers")?;
         let ca = text::shell_word(ca);
+        let url = |broker: &BrokerProcess| format!("http://{}", broker.slot.api);
+        let apis = Vec::from_iter(self.brokers.iter().map(url)).join(",");
         let token = self.first_token.as_ref();
         let token = token.map(|token| format!(" MILLPOND_TOKEN={token}"));
         let fate = match self.directory.is_temporary() {
@@ -118,7 +120,7 @@ impl LocalCluster {
         };
         output::line(format!(
             "\nThe cluster is ready. Give client commands these options:\n  --server {server} --ca {ca}\n\
-             or set them once in another shell:\n  export MILLPOND_SERVER={server} MILLPOND_CA={ca}{}\n\
+             or set them once in another shell:\n  export MILLPOND_SERVER={server} MILLPOND_API={apis} MILLPOND_CA={ca}{}\n\
              Kill a broker to try a failover. Ctrl-C stops the cluster and {fate} its data.",
             token.unwrap_or_default()
         ))

@@ -122,6 +122,7 @@ macro_rules! methods {
     ($($number:literal => $name:ident -> $reply:ty, idempotent: $is_idempotent:literal;)*) => {
         /// A decoded call.
         #[derive(Clone, Debug, PartialEq, Eq)]
+        #[expect(clippy::large_enum_variant, reason = "a call lives only until it is converted")]
         pub enum Call {
             $($name($name),)*
         }

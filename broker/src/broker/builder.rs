@@ -197,7 +197,7 @@ impl BrokerBuilder {
         self.extended.backup.check_environment()?;
         let secret = self.extended.cluster.secret_file.as_deref();
         let secret = secret.map(ClusterSecret::load).transpose()?;
-        let origins = Origins::load(&self.extended.push)?;
+        let origins = self.extended.push.load()?;
         Ok((Receiver::load(&self.extended.traces)?, secret, origins))
     }
 

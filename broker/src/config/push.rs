@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use hyper::HeaderMap;
+use millpond_credentials::{pem, read_file};
 use serde::{Deserialize, Serialize};
 
+use super::ConfigError;
 use super::headers_file::{self, HeaderLine};
-use super::{Allowed, ConfigError, Origin};
+use crate::outbound::Roots;
+use crate::outbound::push::{Allowed, Origin, OriginSettings, Origins, OriginsError};
 
 /// Maximum number of entries in `push.allow`, and in `push.origins`.
 const ORIGINS_MAX: usize = 1_024;
@@ -63,8 +66,24 @@ impl PushConfig {
         self.by_origin().map(drop)
     }
 
+    /// Reads the files that the settings name, without connecting.
+    pub(crate) fn load(&self) -> Result<Origins, ConfigError> {
+        let mut settings = BTreeMap::new();
+        for (origin, config) in self.by_origin()? {
+            let loaded = config.load(&origin)?;
+            settings.insert(origin, loaded);
+        }
+        Origins::new(self.allowed()?, settings).map_err(|error| ConfigError::Value {
+            key: match error {
+                OriginsError::UnusedSettings(_) => "push.origins",
+                OriginsError::Refused(_) | OriginsError::NoRoots(_) => "push.allow",
+            },
+            problem: error.to_string(),
+        })
+    }
+
     /// Parses `allow`.
-    pub(crate) fn allowed(&self) -> Result<BTreeSet<Allowed>, ConfigError> {
+    fn allowed(&self) -> Result<BTreeSet<Allowed>, ConfigError> {
         let key = "push.allow";
         check_count(key, self.allow.len())?;
         let parse = |(position, text): (usize, &String)| {
@@ -77,7 +96,7 @@ impl PushConfig {
     }
 
     /// Parses the keys of `origins`.
-    pub(crate) fn by_origin(&self) -> Result<BTreeMap<Origin, &PushOriginConfig>, ConfigError> {
+    fn by_origin(&self) -> Result<BTreeMap<Origin, &PushOriginConfig>, ConfigError> {
         let key = "push.origins";
         let invalid = |problem| ConfigError::Value { key, problem };
         check_count(key, self.origins.len())?;
@@ -113,21 +132,23 @@ impl PushConfig {
 }
 
 impl PushOriginConfig {
-    /// Reads `headers_file`, if there is one.
-    pub(crate) fn headers(&self, origin: &Origin) -> Result<HeaderMap, ConfigError> {
-        let Some(path) = &self.headers_file else {
-            return Ok(HeaderMap::new());
-        };
-        read_headers(path).map_err(|problem| Self::unusable("headers_file", origin, path, &problem))
-    }
-
-    /// Describes why the file that `key` names for an origin cannot be used.
-    pub(crate) fn unusable(key: &str, origin: &Origin, path: &Path, problem: &str) -> ConfigError {
-        let path = path.display();
-        ConfigError::Value {
+    fn load(&self, origin: &Origin) -> Result<OriginSettings, ConfigError> {
+        let unusable = |key: &str, path: &Path, problem: String| ConfigError::Value {
             key: "push.origins",
-            problem: format!("has a `{key}` for {origin} that cannot be used: {path}: {problem}"),
-        }
+            problem: format!(
+                "has a `{key}` for {origin} that cannot be used: {}: {problem}",
+                path.display()
+            ),
+        };
+        let roots = (self.ca.as_deref())
+            .map(|path| read_roots(path).map_err(|problem| unusable("ca", path, problem)));
+        let headers = self.headers_file.as_deref().map(|path| {
+            read_headers(path).map_err(|problem| unusable("headers_file", path, problem))
+        });
+        Ok(OriginSettings {
+            roots: roots.transpose()?,
+            headers: headers.transpose()?.unwrap_or_default(),
+        })
     }
 }
 
@@ -137,6 +158,16 @@ fn check_count(key: &'static str, count: usize) -> Result<(), ConfigError> {
     }
     let problem = format!("has {count} origins, but may have at most {ORIGINS_MAX}");
     Err(ConfigError::Value { key, problem })
+}
+
+fn read_roots(path: &Path) -> Result<Roots, String> {
+    let bytes = read_file(path).map_err(|error| error.to_string())?;
+    let certificates = pem::certificates(&bytes).map_err(|error| error.to_string())?;
+    let roots = Roots::new(Some(certificates));
+    match roots.is_empty() {
+        true => Err("it has no valid certificate".to_owned()),
+        false => Ok(roots),
+    }
 }
 
 fn read_headers(path: &Path) -> Result<HeaderMap, String> {

@@ -6,24 +6,24 @@
 
 mod address;
 mod failure;
+mod origin;
 mod resolver;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
 use std::sync::Arc;
 
 use hyper::HeaderMap;
-use millpond_credentials::{pem, read_file};
 use reqwest::{Client, RequestBuilder};
 use rustls::ClientConfig;
 use url::{Host, Url};
 
 use self::address::Reach;
 pub(crate) use self::failure::{Failure, FailureKind, classify};
+use self::origin::OriginError;
+pub(crate) use self::origin::{Allowed, Origin};
 use self::resolver::Resolver;
 use super::{Roots, Route};
-use crate::config::{Allowed, ConfigError, Origin, OriginError, PushConfig, PushOriginConfig};
 
 /// The origins that the broker may push to, with their certificates and headers. The default allows none.
 #[derive(Clone, Default)]
@@ -39,6 +39,27 @@ struct Rules {
     system_tls: Option<ClientConfig>,
 }
 
+/// The certificates and headers of one origin.
+pub(crate) struct OriginSettings {
+    /// `None` stands for the system's certificates.
+    pub roots: Option<Roots>,
+    pub headers: HeaderMap,
+}
+
+/// Why the configured origins cannot be used. The text follows the name of a setting.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OriginsError {
+    #[error("cannot be used: {0}")]
+    Refused(String),
+    #[error("has a table that would have no effect: {0}")]
+    UnusedSettings(String),
+    #[error(
+        "has {0}, but this system has no root certificates; install them, or list each origin and give it a `ca` in \
+         `push.origins`"
+    )]
+    NoRoots(Allowed),
+}
+
 /// One URL, with its own pool of connections. The pool closes when the last clone is dropped.
 #[derive(Clone)]
 pub(crate) struct Destination {
@@ -48,32 +69,26 @@ pub(crate) struct Destination {
 }
 
 impl Origins {
-    /// Reads the files that the settings name, without connecting.
-    pub fn load(config: &PushConfig) -> Result<Self, ConfigError> {
+    /// Checks the allowed origins, and loads the system's certificates if one of them needs those.
+    pub fn new(
+        allowed: BTreeSet<Allowed>,
+        settings: BTreeMap<Origin, OriginSettings>,
+    ) -> Result<Self, OriginsError> {
         let mut rules = Rules {
-            allowed: config.allowed()?,
+            allowed,
             ..Rules::default()
         };
         for allowed in &rules.allowed {
             if let Allowed::Origin(origin) = allowed {
-                rules.reach(origin).map_err(|problem| ConfigError::Value {
-                    key: "push.allow",
-                    problem: format!("cannot be used: {problem}"),
-                })?;
+                rules.reach(origin).map_err(OriginsError::Refused)?;
             }
         }
-        for (origin, settings) in config.by_origin()? {
-            rules.reach(&origin).map_err(|problem| ConfigError::Value {
-                key: "push.origins",
-                problem: format!("has a table that would have no effect: {problem}"),
-            })?;
-            if let Some(path) = &settings.ca {
-                let roots = read_roots(path)
-                    .map_err(|problem| PushOriginConfig::unusable("ca", &origin, path, &problem))?;
+        for (origin, own) in settings {
+            rules.reach(&origin).map_err(OriginsError::UnusedSettings)?;
+            if let Some(roots) = own.roots {
                 rules.own_tls.insert(origin.clone(), tls(roots));
             }
-            let headers = settings.headers(&origin)?;
-            rules.headers.insert(origin, headers);
+            rules.headers.insert(origin, own.headers);
         }
         rules.system_tls = rules.load_system_tls()?;
         Ok(Self(Arc::new(rules)))
@@ -138,7 +153,7 @@ impl Rules {
         Ok(reach)
     }
 
-    fn load_system_tls(&self) -> Result<Option<ClientConfig>, ConfigError> {
+    fn load_system_tls(&self) -> Result<Option<ClientConfig>, OriginsError> {
         let needs_them = |allowed: &&Allowed| match allowed {
             Allowed::AnyPublic => true,
             Allowed::Origin(origin) => origin.is_https() && !self.own_tls.contains_key(origin),
@@ -148,13 +163,7 @@ impl Rules {
         };
         let roots = Roots::new(None);
         if roots.is_empty() {
-            return Err(ConfigError::Value {
-                key: "push.allow",
-                problem: format!(
-                    "has {allowed}, but this system has no root certificates; install them, or list each origin and \
-                     give it a `ca` in `push.origins`"
-                ),
-            });
+            return Err(OriginsError::NoRoots(allowed.clone()));
         }
         Ok(Some(tls(roots)))
     }
@@ -177,16 +186,6 @@ fn known_address(host: &Host) -> Option<IpAddr> {
             let last_label = name.trim_end_matches('.').rsplit('.').next();
             (last_label == Some("localhost")).then_some(Ipv4Addr::LOCALHOST.into())
         }
-    }
-}
-
-fn read_roots(path: &Path) -> Result<Roots, String> {
-    let bytes = read_file(path).map_err(|error| error.to_string())?;
-    let certificates = pem::certificates(&bytes).map_err(|error| error.to_string())?;
-    let roots = Roots::new(Some(certificates));
-    match roots.is_empty() {
-        true => Err("it has no valid certificate".to_owned()),
-        false => Ok(roots),
     }
 }
 

@@ -8,6 +8,7 @@ use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
+use crate::config::{ConfigError, PushConfig};
 
 const OK: &str = "HTTP/1.1 204 No Content\r\n\r\n";
 
@@ -21,7 +22,7 @@ fn allowing(list: &[&str]) -> Origins {
 }
 
 fn load(text: &str) -> Result<Origins, ConfigError> {
-    Origins::load(&toml::from_str(text).unwrap())
+    toml::from_str::<PushConfig>(text).unwrap().load()
 }
 
 /// Checks that a URL is refused for `cause`, without its path.

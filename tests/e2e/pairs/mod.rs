@@ -109,9 +109,9 @@ async fn every_pair_of_features_keeps_its_word_under_every_operation() {
         });
         let verdicts = worlds.buffer_unordered(WORLDS_AT_ONCE).concat().await;
         assert_no_faults(&verdicts, seed);
-        assert_effects(&verdicts, seed);
+        // The pairs of one feature are too few to reach every state.
         if only.is_none() {
-            assert_remedies(&verdicts, seed);
+            assert_coverage(&verdicts, seed);
         }
     }
 }
@@ -175,15 +175,15 @@ fn assert_no_faults(verdicts: &[Verdict], seed: u64) {
     assert!(report.is_empty(), "{report}");
 }
 
-fn passed(verdicts: &[Verdict]) -> impl Iterator<Item = (&Combination, &Coverage)> {
-    let all = verdicts.iter();
-    all.filter_map(|(combination, verdict)| Some((combination, verdict.as_ref().ok()?)))
-}
-
-/// Checks that the scenarios still reach the states that the operations are about.
-fn assert_effects(verdicts: &[Verdict], seed: u64) {
+/// Checks that the scenarios still reach the states that the operations and remedies are about.
+fn assert_coverage(verdicts: &[Verdict], seed: u64) {
+    let passed = || {
+        verdicts
+            .iter()
+            .filter_map(|(combination, verdict)| Some((combination, verdict.as_ref().ok()?)))
+    };
     for operation in Operation::ALL {
-        let runs = passed(verdicts).filter(|(combination, _)| combination.operation == *operation);
+        let runs = passed().filter(|(combination, _)| combination.operation == *operation);
         let effects: Vec<bool> = runs
             .map(|(_, coverage)| coverage.operation_had_effect)
             .collect();
@@ -194,11 +194,7 @@ fn assert_effects(verdicts: &[Verdict], seed: u64) {
             effects.len()
         );
     }
-}
-
-/// Checks that the scenarios still reach the states that the remedies are about.
-fn assert_remedies(verdicts: &[Verdict], seed: u64) {
-    let followed: BTreeSet<&str> = passed(verdicts)
+    let followed: BTreeSet<&str> = passed()
         .flat_map(|(_, coverage)| &coverage.remedies)
         .map(String::as_str)
         .collect();

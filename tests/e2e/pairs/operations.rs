@@ -31,18 +31,6 @@ named_enum! {
 }
 
 impl Operation {
-    /// Returns whether the message that is held during the operation may be a push, instead of a worker's.
-    ///
-    /// Every wait for the clock also waits a moment for such a push. So only the operations that end leases get one, unless
-    /// `MILLPOND_PAIRS_HOLD_PUSHES` is set.
-    pub fn holds_a_push(self) -> bool {
-        match self {
-            Self::Seek | Self::Purge | Self::Restart => true,
-            Self::AckAndPublish => false,
-            _ => std::env::var_os("MILLPOND_PAIRS_HOLD_PUSHES").is_some(),
-        }
-    }
-
     pub async fn run(self, user: &mut User) -> Result<bool> {
         match self {
             Self::Update if user.dice.coin() => update_subscription(user).await,

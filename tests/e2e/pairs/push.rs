@@ -13,7 +13,6 @@ use tokio::time::timeout;
 
 use super::PATIENCE;
 use super::book::Cause;
-use super::dice::Dice;
 use super::features::{OUTAGE_CODE, REJECT_CODE};
 use super::listing::{Listing, read_unfinished};
 use super::receiver::Call;
@@ -75,16 +74,18 @@ pub async fn round(user: &mut User, count: usize, choose: Choice<'_>) -> Result<
 /// Lets the broker push a few messages, and fails most of them.
 pub async fn work_badly(user: &mut User) -> Result<()> {
     use Outcome::{Ack, Nack, Reject};
-    // Requests arrive in no fixed order, so each message has its own dice.
-    let seed = user.dice.pick(0..1_000);
-    let mut choose = |offset: u64, message: &Value| {
-        let mut dice = Dice::new(seed, &offset.to_string());
-        match message["payload"].as_str().unwrap().starts_with("big") {
-            true => Reject,
-            false => dice.pick([Reject, Reject, Nack, Nack, Ack]),
-        }
+    let mut outcomes = [Reject, Reject, Nack, user.dice.pick([Ack, Ack, Nack])];
+    user.dice.shuffle(&mut outcomes);
+    // Requests arrive in no fixed order, so the offset decides.
+    let mut choose = |offset: u64, message: &Value| match message["payload"]
+        .as_str()
+        .unwrap()
+        .starts_with("big")
+    {
+        true => Reject,
+        false => outcomes[offset as usize % outcomes.len()],
     };
-    round(user, 3, &mut choose).await.map(drop)
+    round(user, outcomes.len(), &mut choose).await.map(drop)
 }
 
 /// Leaves one push in flight, if any message can be delivered.

@@ -110,8 +110,9 @@ async fn build_backlog(
     user.sleep(10).await?;
     publish_wave(user, 4).await?;
     match user.plan.has(Feature::Push) {
-        true if operation.holds_a_push() => push::hold(user).await?,
-        true => push::hold_in_a_worker(user).await?,
+        // Only a worker has the receipt that this operation needs.
+        true if operation == Operation::AckAndPublish => push::hold_in_a_worker(user).await?,
+        true => push::hold(user).await?,
         false => user.held = user.take_natively(0, 1).await?.pop(),
     }
     user.audit(Announced::Nothing).await?;

@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::headers::{self, Attempt};
 use super::intake::Parcel;
-use super::payload::Payload;
+use super::payload::{Payload, Uploads};
 use super::reason::{self, Redactor};
 use super::response::{Reply, Verdict, classify_reply};
 use super::signature::Signer;
@@ -37,7 +37,7 @@ pub(super) struct Endpoint {
     destination: Destination,
     signer: Arc<Signer>,
     redactor: Redactor,
-    stalls: watch::Sender<usize>,
+    uploads: Uploads,
     /// Until the first response, no connection can be a reused one.
     has_responded: AtomicBool,
 }
@@ -67,9 +67,17 @@ impl Endpoint {
             destination,
             signer: Arc::new(Signer::new(&secrets)),
             redactor: Redactor::new(url),
-            stalls,
+            uploads: Uploads {
+                stalled: stalls,
+                lingering: watch::Sender::new(0),
+            },
             has_responded: AtomicBool::new(false),
         })
+    }
+
+    /// Returns the number of connections that are still open although their request has ended.
+    pub fn lingering(&self) -> usize {
+        *self.uploads.lingering.borrow()
     }
 
     /// Makes one attempt. Dropping the future ends the request.
@@ -110,7 +118,7 @@ impl Endpoint {
         };
         let headers = headers::build(&attempt, &view, &message.extra);
         let own_initial_ms = view.backoff_initial_ms();
-        let payload = Payload::new(&self.shared, &self.stalls, payload, parcel);
+        let payload = Payload::new(&self.shared, &self.uploads, payload, parcel);
         Some((headers, payload, own_initial_ms))
     }
 

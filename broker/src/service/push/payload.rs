@@ -5,7 +5,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -31,25 +31,29 @@ const READ_BYTES_PER_MS: usize = 256 << 10;
 /// A message that has been in memory for this long is dropped at a stall, or as soon as others wait for memory.
 const HOLD_TIME: Duration = Duration::from_secs(1);
 
+/// The uploads to one endpoint that are in trouble.
+pub(super) struct Uploads {
+    /// The number of running requests whose body the endpoint has stopped reading.
+    pub stalled: watch::Sender<usize>,
+    /// The number of ended requests whose connection still has a chunk to write. The HTTP client closes a connection only
+    /// after that, or when TCP gives up, which takes 30 s on Linux.
+    pub lingering: watch::Sender<usize>,
+}
+
 pub(super) enum Payload<'a> {
     Small(Bytes),
     Large(Upload<'a>),
 }
 
 impl<'a> Payload<'a> {
-    /// Takes over `payload`, which is part of the parcel's message. `stalls` counts the uploads that have stalled.
-    pub fn new(
-        shared: &'a Shared,
-        stalls: &'a watch::Sender<usize>,
-        payload: Bytes,
-        parcel: Parcel,
-    ) -> Self {
+    /// Takes over `payload`, which is part of the parcel's message.
+    pub fn new(shared: &'a Shared, uploads: &'a Uploads, payload: Bytes, parcel: Parcel) -> Self {
         if payload.len() <= SMALL_BYTES_MAX {
             return Self::Small(Bytes::copy_from_slice(&payload));
         }
         Self::Large(Upload {
             shared,
-            stalls,
+            uploads,
             place: parcel.place,
             message_bytes: parcel.message.message.len(),
             bytes: payload.len(),
@@ -80,7 +84,7 @@ impl<'a> Payload<'a> {
 
 pub(super) struct Upload<'a> {
     shared: &'a Shared,
-    stalls: &'a watch::Sender<usize>,
+    uploads: &'a Uploads,
     place: Place,
     message_bytes: usize,
     /// The size of the payload.
@@ -110,6 +114,10 @@ impl Upload<'_> {
     async fn write(&mut self, chunks: mpsc::Sender<Bytes>) -> Result<(), WireError> {
         let patience = STALL_MIN + Duration::from_millis((self.bytes / READ_BYTES_PER_MS) as u64);
         let (mut held, mut stall) = (self.held.take(), None);
+        let linger = Linger {
+            count: &self.uploads.lingering,
+            tail: Arc::default(),
+        };
         for start in (0..self.bytes).step_by(CHUNK_BYTES) {
             let current = match held.take() {
                 Some(current) => current,
@@ -120,7 +128,7 @@ impl Upload<'_> {
             let (on_drop, mut written) = oneshot::channel::<()>();
             let chunk = charged(
                 Bytes::copy_from_slice(&current.payload[start..end]),
-                on_drop,
+                (Arc::clone(&linger.tail), on_drop),
             );
             held = (end < self.bytes).then_some(current);
             if chunks.send(chunk).await.is_err() {
@@ -136,7 +144,7 @@ impl Upload<'_> {
                     .memory
                     .has_waiters(&self.shared.caller.share);
                 if !is_written && (is_old || is_wanted) {
-                    stall.get_or_insert_with(|| Stall::new(self.stalls));
+                    stall.get_or_insert_with(|| Counted::new(&self.uploads.stalled));
                     held = None;
                 } else if is_old && is_wanted {
                     held = None;
@@ -184,19 +192,31 @@ impl Upload<'_> {
     }
 }
 
-/// Counts an upload as stalled until it is dropped.
-struct Stall<'a>(&'a watch::Sender<usize>);
+/// Adds one to a count until it is dropped.
+struct Counted(watch::Sender<usize>);
 
-impl<'a> Stall<'a> {
-    fn new(stalls: &'a watch::Sender<usize>) -> Self {
-        stalls.send_modify(|count| *count += 1);
-        Self(stalls)
+impl Counted {
+    fn new(count: &watch::Sender<usize>) -> Self {
+        count.send_modify(|count| *count += 1);
+        Self(count.clone())
     }
 }
 
-impl Drop for Stall<'_> {
+impl Drop for Counted {
     fn drop(&mut self) {
         self.0.send_modify(|count| *count -= 1);
+    }
+}
+
+/// Counts an upload as lingering from when this is dropped until its last chunk is. Each chunk keeps a clone of `tail`.
+struct Linger<'a> {
+    count: &'a watch::Sender<usize>,
+    tail: Arc<OnceLock<Counted>>,
+}
+
+impl Drop for Linger<'_> {
+    fn drop(&mut self) {
+        self.tail.get_or_init(|| Counted::new(self.count));
     }
 }
 

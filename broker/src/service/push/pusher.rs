@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! requests <= the pace's limit <= push_concurrency
-//! requests <= the claimed connections
+//! requests + lingering connections <= the claimed connections <= push_concurrency
 //! ```
 
 use std::collections::VecDeque;
@@ -131,7 +131,7 @@ impl Pusher {
         }
         self.awaits_breaker &= !self.settler.is_idle();
         self.start_requests(now);
-        self.connections.trim(self.requests.count(), now);
+        self.connections.trim(self.connections_in_use(), now);
         self.start_take(now);
         self.renew(now);
         self.settler.flush(now);
@@ -173,8 +173,10 @@ impl Pusher {
                 self.settler.give_back([parcel.lease]);
                 continue;
             };
-            let count = self.requests.count() + 1;
-            if count > self.pace.limit() || !self.connections.cover(count, self.pace.speed(now)) {
+            let (needed, speed) = (self.connections_in_use() + 1, self.pace.speed(now));
+            if self.requests.count() >= self.limit(endpoint)
+                || !self.connections.cover(needed, speed)
+            {
                 return self.waiting.push_front(parcel);
             }
             self.requests.start(Arc::clone(endpoint), parcel);
@@ -189,14 +191,17 @@ impl Pusher {
         if is_held || !self.intake.is_ready(now) || self.settler.is_behind() {
             return;
         }
-        let slots = self.connections.obtainable(self.pace.speed(now));
+        let obtainable = self.connections.obtainable(self.pace.speed(now));
+        let slots = self
+            .limit(endpoint)
+            .min(obtainable.saturating_sub(endpoint.lingering()));
         // Messages that waited here would reach the endpoint closer together than the rate limit allows.
         let ahead = match endpoint.settings.rules.rate_per_hour {
             Some(_) => 0,
             None => self.pace.ahead(now),
         };
         let held = self.requests.count() + self.waiting.len();
-        let count = (slots.min(self.pace.limit()) + ahead).saturating_sub(held);
+        let count = (slots + ahead).saturating_sub(held);
         if count > 0 {
             self.intake.start(TAKE_MESSAGES_MAX.min(count as u32));
         }
@@ -241,7 +246,7 @@ impl Pusher {
             verdict.result,
             PushResult::Ack | PushResult::Reject | PushResult::Status
         ) {
-            self.connections.release_closed(self.requests.count());
+            self.connections.release_closed(self.connections_in_use());
         }
         // A response from an earlier URL says nothing about the current one.
         let current = self
@@ -311,6 +316,18 @@ impl Pusher {
     fn give_back_unsent(&mut self) {
         let waiting = self.waiting.drain(..).map(|parcel| parcel.lease);
         self.settler.give_back(waiting.chain(self.intake.cancel()));
+    }
+
+    /// Returns the number of requests that may run at once.
+    fn limit(&self, endpoint: &Endpoint) -> usize {
+        let concurrency = endpoint.settings.rules.push_concurrency_or_default() as usize;
+        self.pace
+            .limit()
+            .min(concurrency.saturating_sub(endpoint.lingering()))
+    }
+
+    fn connections_in_use(&self) -> usize {
+        self.requests.count() + self.endpoint.as_deref().map_or(0, Endpoint::lingering)
     }
 
     fn holds_leases(&self) -> bool {

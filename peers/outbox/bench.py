@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from broker import Broker, broker
-from command import positive, progress, run_main
+from command import directory_on_disk, positive, progress, run_main
 from postgres import Postgres, postgres
 from processes import MeasurementError, Process, clean_environment, running
 
@@ -32,10 +32,7 @@ class Backlog:
 
 def main() -> int:
     options = parse_options()
-    with tempfile.TemporaryDirectory(prefix="millpond-outbox-", dir=options.directory) as name:
-        directory = Path(name)
-        if subprocess.check_output(["stat", "--file-system", "--format=%T", name], text=True).strip() == "tmpfs":
-            raise MeasurementError(f"{options.directory} is in memory, so no commit is durable; give --directory")
+    with directory_on_disk(options.directory) as directory:
         # PostgreSQL may run as another user.
         directory.chmod(0o711)
         with postgres(directory / "postgres") as database:

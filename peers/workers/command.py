@@ -4,7 +4,10 @@ import argparse
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 from processes import MeasurementError
 
@@ -18,6 +21,15 @@ def run_main(main: Callable[[], int]) -> None:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit(130)
+
+
+@contextmanager
+def directory_on_disk(parent: Path) -> Iterator[Path]:
+    """Makes a temporary directory in the one that `--directory` names, unless syncs there would do nothing."""
+    if subprocess.check_output(["stat", "--file-system", "--format=%T", parent], text=True).strip() == "tmpfs":
+        raise MeasurementError(f"{parent} is in memory, so no commit is durable; give --directory")
+    with tempfile.TemporaryDirectory(prefix="millpond-bench-", dir=parent) as name:
+        yield Path(name)
 
 
 def positive(text: str) -> int:

@@ -10,7 +10,7 @@ import pytest
 from harness import Broker, Cluster
 from sdk_support import LIBRARIES, Library, Programs, Proxy
 
-pytest_plugins = ["postgres_support"]
+pytest_plugins = ["postgres_support", "push_support"]
 
 # No profile, proxy, database, real credential or instance metadata may take part, in this process or its children. The
 # default endpoint is a closed loopback port, so that a client without an endpoint of its own reaches nothing.

@@ -55,8 +55,9 @@ def check_npm_packages(packages, directory, version):
 def test_the_release_artifacts_install_and_run(programs, tmp_path):
     binary, packages = os.environ["MILLPOND_BINARY"], tmp_path / "packages"
     version = run(binary, "--version")
-    uncompressed = os.environ | {"DPKG_DEB_COMPRESSOR_TYPE": "none"}
-    paths = run(REPOSITORY / "deploy/release", packages, binary, env=uncompressed).splitlines()
+    # There is no network, so pip must use the installed hatchling. With this variable, 0 turns the isolation off.
+    env = os.environ | {"DPKG_DEB_COMPRESSOR_TYPE": "none", "PIP_NO_BUILD_ISOLATION": "0"}
+    paths = run(REPOSITORY / "deploy/release", packages, binary, env=env).splitlines()
     assert set(map(Path, paths)) == set(packages.iterdir())
     assert len(run("sha256sum", "--check", "SHA256SUMS", cwd=packages).splitlines()) == len(paths) - 1
     assert len(list(packages.glob("*.deb"))) == (1 if shutil.which("dpkg-shlibdeps") else 0)

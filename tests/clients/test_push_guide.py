@@ -1,0 +1,51 @@
+"""Runs the commands and the code of docs/start/webhooks.md, and compares their output with the page."""
+
+import os
+import re
+
+import pytest
+
+from harness import EXAMPLES
+from sdk_support import blocks
+
+PAGE = "docs/start/webhooks.md"
+SEPARATOR = "-- next command --"
+
+
+def steps():
+    """Returns each command of the page with its output. As in .ci/walk, `$` starts a command and `>` continues it."""
+    found = re.findall(r"^\$ (.*\n(?:> .*\n)*)((?:(?!\$ ).*\n)*)", "".join(blocks(PAGE, "console")), flags=re.MULTILINE)
+    return [(command.replace("\n> ", "\n"), output) for command, output in found]
+
+
+def normalize(output):
+    """Replaces times, durations and column widths, which vary between runs."""
+    output = re.sub(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ", "TIME", output)
+    output = re.sub(r"\b\d+(ms|s)\b( \d+ms)?", "DURATION", output)
+    return re.sub(r" +", " ", output)
+
+
+def test_the_page_shows_the_example_file():
+    assert blocks(PAGE, "python") == [(EXAMPLES / "push_receiver.py").read_text()]
+
+
+@pytest.mark.usefixtures("only_loopback")
+@pytest.mark.timeout(180)
+def test_an_insert_becomes_a_webhook_through_two_failures_and_a_failover(empty_database, programs, tmp_path):
+    (tmp_path / "receiver.py").write_text(*blocks(PAGE, "python"))
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/millpond").symlink_to(os.environ["MILLPOND_BINARY"])
+    env = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "MILLPOND_DATABASE_URL": empty_database.url}
+    script = "".join(f"{command}echo '{SEPARATOR}'\n" for command, _ in steps())
+    shell = programs.start(
+        ["bash", "-c", f"exec 2>&1\n{script}"], env | {"HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    )
+    try:
+        shell.process.wait(120)
+    finally:
+        print(shell.output, *(f"{log.name}:\n{log.read_text()}" for log in tmp_path.glob("*.log")), sep="\n")
+
+    outputs = shell.output.split(f"{SEPARATOR}\n")[:-1]
+    assert len(outputs) >= 15
+    for (command, expected), actual in zip(steps(), outputs, strict=True):
+        assert normalize(actual) == normalize(expected), command

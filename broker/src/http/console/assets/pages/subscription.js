@@ -59,7 +59,13 @@ export async function subscriptionPage(visit, topic, name) {
     h(
       "div.columns",
       { "data-key": "columns" },
-      h("div", {}, card("Consumers", { isFlush: true }, consumers(sub, rules)), priorities(sub), schedule && settingsCard),
+      h(
+        "div",
+        {},
+        card("Consumers", { isFlush: true }, consumers(sub, rules)),
+        priorities(sub),
+        schedule && settingsCard,
+      ),
       h("div", {}, ledgerCard(sub), schedule || settingsCard),
     ),
   ];

@@ -87,13 +87,13 @@ def drain(receiver: Nginx, hanging_endpoints: int, options: argparse.Namespace) 
         start_hanging(server, hanging)
         before, started = receiver.requests(), time.monotonic()
         server.call("PUT", HEALTHY, {"push_url": receiver.origin, "push_concurrency": options.connections})
-        wait_until_finished(server, options.messages)
+        peak_mib = wait_until_finished(server, options.messages)
         per_s = options.messages / (time.monotonic() - started)
         # The second query is a request too.
         check_acknowledged_once(server, options.messages, receiver.requests() - before - 1)
         if not all(connections := hanging.connections()):
             raise MeasurementError("an endpoint that should hang had no connection at the end")
-        return Drain(round(per_s, 1), round(server.process.peak_memory_mib(), 1), sum(connections))
+        return Drain(round(per_s, 1), round(peak_mib, 1), sum(connections))
 
 
 def publish(server: Broker, topic: str, count: int) -> None:
@@ -116,11 +116,12 @@ def start_hanging(server: Broker, hanging: Hanging) -> None:
         time.sleep(SETTLE_INTERVAL_S)
 
 
-def wait_until_finished(server: Broker, messages: int) -> None:
-    before = messages
+def wait_until_finished(server: Broker, messages: int) -> float:
+    """Returns the most memory that the broker had meanwhile, in MiB."""
+    before, peak_mib = messages, server.process.anonymous_memory_mib()
     changed_at = reported_at = time.monotonic()
     while backlog := server.call("GET", HEALTHY)["backlog"]:
-        now = time.monotonic()
+        now, peak_mib = time.monotonic(), max(peak_mib, server.process.anonymous_memory_mib())
         if backlog != before:
             before, changed_at = backlog, now
         elif now - changed_at > STALL_TIMEOUT_S:
@@ -129,6 +130,7 @@ def wait_until_finished(server: Broker, messages: int) -> None:
             progress(f"push: {messages - backlog:,} of {messages:,} messages")
             reported_at = now
         time.sleep(POLL_INTERVAL_S)
+    return peak_mib
 
 
 def check_acknowledged_once(server: Broker, messages: int, requests: int) -> None:

@@ -62,14 +62,21 @@ class Process:
 
     def peak_memory_mib(self) -> float:
         """Returns the highest resident set size that the process has had."""
-        self.check_running()
-        lines = Path(f"/proc/{self._child.pid}/status").read_text().splitlines()
-        return next(int(line.split()[1]) for line in lines if line.startswith("VmHWM:")) / 1024
+        return self._status_mib("VmHWM")
+
+    def anonymous_memory_mib(self) -> float:
+        """Returns the resident memory without mapped files, which is what a broker's budget limits."""
+        return self._status_mib("RssAnon")
 
     def kill(self, how: signal.Signals = signal.SIGKILL) -> None:
         with suppress(ProcessLookupError):
             os.killpg(self._child.pid, how)
         self._child.wait()
+
+    def _status_mib(self, field: str) -> float:
+        self.check_running()
+        lines = Path(f"/proc/{self._child.pid}/status").read_text().splitlines()
+        return next(int(line.split()[1]) for line in lines if line.startswith(f"{field}:")) / 1024
 
 
 @contextmanager

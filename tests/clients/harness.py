@@ -96,6 +96,12 @@ class Broker:
         process.communicate()
         return process.returncode
 
+    def resident_bytes(self) -> int:
+        """Returns the resident memory without mapped files, which is what the budget limits."""
+        assert self.process is not None
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(status.partition("RssAnon:")[2].split()[0]) << 10
+
     def env(self) -> dict[str, str]:
         """Returns an environment in which `millpond` commands reach this broker."""
         env = os.environ | {"MILLPOND_SERVER": f"millpond://{self.listen}", "MILLPOND_DATA": str(self.data)}

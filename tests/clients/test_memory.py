@@ -2,10 +2,8 @@
 
 import contextlib
 import json
-import re
 import select
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import sqs_support
 from harness import wait_until
@@ -18,19 +16,14 @@ BUDGET = 'memory.budget_bytes = "512MiB"\n'
 MIB = 1 << 20
 
 
-def resident_bytes(broker):
-    status = Path(f"/proc/{broker.process.pid}/status").read_text()
-    return int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) << 10
-
-
 def test_responses_that_nobody_reads_stay_within_the_budget(start_broker):
     broker = start_broker(config=BUDGET + 'api.stall_timeout_ms = "1m"\n')
     Api(broker).with_billing().ok("POST", f"{ORDERS}/messages", b"a" * (8 * MIB))
-    before = resident_bytes(broker)
+    before = broker.resident_bytes()
     with contextlib.ExitStack() as stack:
         peeks = [stack.enter_context(connect(broker, head(broker, f"GET {ORDERS}/messages"))) for _ in range(40)]
         wait_until(lambda: len(select.select(peeks, [], [], 0)[0]) >= 5, seconds=60)
-        assert resident_bytes(broker) - before < 200 * MIB
+        assert broker.resident_bytes() - before < 200 * MIB
         assert metric(broker, OUTBOUND) >= 40 * MIB
     wait_until(lambda: metric(broker, OUTBOUND) == 0)
 

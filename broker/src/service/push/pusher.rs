@@ -9,6 +9,7 @@
 //! ```
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_queue::{PushSubscription, Settlement, TAKE_MESSAGES_MAX};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, sleep};
 
 use super::connections::Claim;
 use super::endpoint::Endpoint;
@@ -31,8 +32,10 @@ use super::{LEASE_MS, Source, Stop};
 use crate::metrics::PushResult;
 use crate::runner::push::PushList;
 
-/// How often a pusher checks its deadlines. One that only waits for messages does not wake.
+/// How often a pusher checks its short deadlines, while it has any.
 const TICK: Duration = Duration::from_millis(100);
+/// How often it otherwise checks whether it can get connections, or release some.
+const SLOW_TICK: Duration = Duration::from_secs(1);
 /// A message that has waited this long for a slot is given back.
 const WAITING_MAX: Duration = Duration::from_millis(100);
 const RENEW_EVERY: Duration = Duration::from_millis(LEASE_MS / 3);
@@ -88,18 +91,22 @@ impl Pusher {
 
     /// Pushes until the subscription has no URL or the broker stops, and every lease is settled.
     pub async fn run(mut self) -> SubscriptionId {
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut timer = pin!(sleep(Duration::ZERO));
         let mut stalls = self.stalls.subscribe();
         self.follow_settings();
         loop {
-            self.advance(Instant::now());
+            let now = Instant::now();
+            self.advance(now);
             let is_ending = self.settings.is_none() || self.stop.borrow().is_some();
             if is_ending && self.intake.is_idle() && !self.has_work() {
                 return self.source.id;
             }
-            let is_starved = self.endpoint.is_some() && self.intake.is_idle();
-            let has_deadlines = is_starved || self.has_work() || !self.connections.is_empty();
+            // A timer that is early does no harm, so a busy pusher rarely has to set it.
+            let wake_at = self.wake_at(now);
+            let is_stale = |at: &Instant| *at < timer.deadline() || timer.deadline() <= now;
+            if let Some(at) = wake_at.filter(is_stale) {
+                timer.as_mut().reset(at);
+            }
             tokio::select! {
                 Some(finished) = self.requests.next() => self.on_finished(finished),
                 arrival = self.intake.next() => self.on_arrival(arrival),
@@ -108,7 +115,7 @@ impl Pusher {
                 Ok(()) = self.list.changed() => self.follow_settings(),
                 Ok(()) = stalls.changed() => self.on_stalls(*stalls.borrow()),
                 Ok(()) = self.stop.changed() => {}
-                _ = ticks.tick(), if has_deadlines => {}
+                () = &mut timer, if wake_at.is_some() => {}
             }
         }
     }
@@ -316,6 +323,19 @@ impl Pusher {
     fn give_back_unsent(&mut self) {
         let waiting = self.waiting.drain(..).map(|parcel| parcel.lease);
         self.settler.give_back(waiting.chain(self.intake.cancel()));
+    }
+
+    /// Returns when to check the deadlines, or `None` if the pusher only waits for messages or for a change of settings.
+    fn wake_at(&self, now: Instant) -> Option<Instant> {
+        let has_no_take = self.endpoint.is_some() && self.intake.is_idle();
+        let is_delayed = has_no_take && (self.pace.is_held(now) || !self.intake.is_ready(now));
+        let is_unsettled = !self.waiting.is_empty() || !self.settler.is_idle();
+        if is_delayed || is_unsettled || self.stop.borrow().is_some() {
+            return Some(now + TICK);
+        }
+        let has_deadlines = has_no_take || self.holds_leases() || !self.connections.is_empty();
+        let latest = now + SLOW_TICK;
+        has_deadlines.then(|| self.renew_at.unwrap_or(latest).clamp(now + TICK, latest))
     }
 
     /// Returns the number of requests that may run at once.

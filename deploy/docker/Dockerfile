@@ -8,7 +8,7 @@ ARG MILLPOND_COMMIT
 RUN cargo install --locked --profile dist --path cli --root /usr/local
 
 FROM debian:bookworm-slim
-# The root certificates are for OTLP receivers, and curl is for health checks.
+# The root certificates are for object stores, OTLP receivers and webhooks, and curl is for health checks.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 # A new volume takes its owner from the directory that it is mounted on.
 RUN install -d -o 10001 -g 10001 /var/lib/millpond /var/lib/millpond-secret

@@ -146,7 +146,7 @@ pub const ALL: &[(&str, &[&str])] = &[
         "# Take only the messages with the header region=eu",
         "millpond subscription create orders eu --filter region=eu",
         "# Have the broker post each message to an endpoint",
-        "millpond subscription create orders hooks --push https://billing.example/hooks/orders",
+        "millpond subscription create orders hooks --push https://shop.example/hook",
     ]),
     ("subscription list", &["millpond subscription list orders"]),
     ("subscription show", &[
@@ -167,7 +167,7 @@ pub const ALL: &[(&str, &[&str])] = &[
     ]),
     ("subscription push-secret", &[
         "millpond subscription push-secret orders hooks",
-        "# Sign with a new secret too, and drop the old one once the endpoint has the new one",
+        "# Add a new secret, and drop the old one once the endpoint has switched",
         "millpond subscription push-secret orders hooks --rotate",
         "millpond subscription push-secret orders hooks --retire",
     ]),

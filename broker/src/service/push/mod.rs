@@ -20,6 +20,7 @@
 
 mod connections;
 mod endpoint;
+mod escapes;
 mod headers;
 mod intake;
 mod pace;

@@ -3,18 +3,21 @@
 //! Every consumer can read a reason, but only an admin may see the URL's path and query. Error pages often repeat them, as
 //! in `Cannot POST /hooks/SECRET`, so they are removed.
 
-use percent_encoding::percent_decode_str;
 use url::Url;
+
+use super::escapes::fold;
 
 /// A reason is made of this much of the body.
 const REASON_BYTES: usize = 256;
 /// The part of the body that must be known to recognize a path or query that starts within the reason.
 pub(super) const EXAMINED_BYTES: usize = 4 << 10;
-/// A path segment or query value of this length may be a secret, and is removed even if it appears alone.
-const SECRET_BYTES_MIN: usize = 16;
+/// A query value of this length may be a secret, and is removed even if it appears alone. So is such a path segment, unless
+/// it looks like a word.
+const SECRET_BYTES_MIN: usize = 8;
+const WORD_BYTES_MAX: usize = 15;
 const REDACTED: &[u8] = b"[redacted]";
 
-/// The parts of one URL that no reason may show.
+/// The parts of one URL that no reason may show, each folded.
 pub(super) struct Redactor(Vec<Vec<u8>>);
 
 impl Redactor {
@@ -30,36 +33,46 @@ impl Redactor {
         let whole = [whole_path.as_str(), query]
             .into_iter()
             .chain(query.split('&'));
-        let pieces = path.split('/').chain(query.split(['&', '=']));
-        let pieces = pieces.filter(|piece| piece.len() >= SECRET_BYTES_MIN);
+        let segments = path.split('/').filter(|segment| !is_word(segment));
+        let values = query
+            .split('&')
+            .map(|pair| pair.split_once('=').map_or(pair, |(_, value)| value));
+        let pieces = segments
+            .chain(values)
+            .filter(|piece| piece.len() >= SECRET_BYTES_MIN);
         let parts = whole.filter(|part| part.len() > 1).chain(pieces);
-        let forms = |part: &str| -> [Vec<u8>; 3] {
-            let in_json = part.replace('/', "\\/");
-            [
-                part.into(),
-                percent_decode_str(part).collect(),
-                in_json.into(),
-            ]
-        };
-        Self(parts.flat_map(forms).collect())
+        Self(parts.map(|part| fold(part.as_bytes()).bytes).collect())
     }
 
     pub fn reason(&self, body: &[u8]) -> String {
-        let (mut shown, mut hidden_until) = (Vec::new(), None);
+        let folded = fold(body);
+        let mut is_hidden = vec![false; body.len()];
+        for (at, &start) in folded.starts.iter().enumerate() {
+            if start >= REASON_BYTES {
+                break;
+            }
+            let rest = &folded.bytes[at..];
+            for part in self.0.iter().filter(|part| rest.starts_with(part)) {
+                let end = folded.starts.get(at + part.len());
+                is_hidden[start..end.copied().unwrap_or(body.len())].fill(true);
+            }
+        }
+        let mut shown = Vec::new();
         for (at, &byte) in body.iter().enumerate().take(REASON_BYTES) {
-            let found = self.0.iter().filter(|part| body[at..].starts_with(part));
-            if let Some(end) = found.map(|part| at + part.len()).max() {
-                if hidden_until.is_none_or(|until| until < at) {
-                    shown.extend_from_slice(REDACTED);
-                }
-                hidden_until = hidden_until.max(Some(end));
-            } else if hidden_until.is_none_or(|until| until <= at) {
+            if !is_hidden[at] {
                 shown.push(byte);
+            } else if at == 0 || !is_hidden[at - 1] {
+                shown.extend_from_slice(REDACTED);
             }
         }
         let text = String::from_utf8_lossy(&shown).replace(is_invisible, " ");
         millpond_protocol::error_text::prefix(text.trim(), REASON_BYTES).to_owned()
     }
+}
+
+fn is_word(segment: &str) -> bool {
+    let is_letter = |byte: u8| byte.is_ascii_lowercase() || b"-_".contains(&byte);
+    segment.len() <= WORD_BYTES_MAX && segment.bytes().all(is_letter)
 }
 
 /// Returns whether a character controls a terminal, breaks a line or changes the direction of text.
@@ -97,7 +110,7 @@ mod tests {
                 r#"{"path":"\/hooks\/0123456789abcdef"}"#,
                 r#"{"path":"[redacted]"}"#,
             ),
-            ("key=a b&amp;v=2", "[redacted]&amp;[redacted]"),
+            ("key=a b&amp;v=2", "[redacted]"),
             ("no hooks for 0123456789abcdef", "no hooks for [redacted]"),
         ] {
             assert_eq!(reason(body), expected);

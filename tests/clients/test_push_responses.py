@@ -1,14 +1,17 @@
 """How push delivery settles a message after each kind of response, and after none."""
 
+import html
 import json
 import threading
 import time
 from datetime import datetime
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import quote
 
 import pytest
 
-from harness import wait_until
-from push_support import CONNECT, DNS, TIMEOUT, TLS, Held, Hook, allowing, disconnect, hang, respond
+from harness import Broker, wait_until
+from push_support import CONNECT, DNS, TIMEOUT, TLS, Endpoint, Held, Hook, allowing, disconnect, hang, respond
 
 MINUTE, HOUR, DAY = 60, 3_600, 86_400
 
@@ -238,3 +241,43 @@ def test_overload_halves_the_concurrency_and_successes_restore_it(hook, status):
         assert billing.wait_until_saturated(1 + acked) == concurrency
         held.release()
         billing.wait_for_acks(acked + 20)
+
+
+def test_an_echo_of_the_url_is_redacted_however_it_is_quoted(pusher, receiver):
+    endpoint = receiver.endpoint("?token=Hunter2%2Bx&v=1")
+    target = endpoint.url.removeprefix(receiver.origin)
+    echoes = [
+        quote(target, safe=""),
+        html.escape(target).replace("/", "&#x2F;").replace("=", "&#61;"),
+        target.replace("&", "\\u0026").upper(),
+        "invalid token Hunter2+x",
+    ]
+    endpoint.first = [respond(404, echo.encode()) for echo in echoes]
+    billing = Hook(pusher, endpoint)
+    for offset in range(len(echoes)):
+        billing.publish("a")
+        failure = json.dumps(billing.wait_for_failure(offset)).lower()
+        assert "[redacted]" in failure and "hunter" not in failure and "hooks" not in failure
+
+
+def test_a_response_counts_although_the_receiver_closes_without_reading_a_large_body(only_loopback, tmp_path):
+    class Refuse(BaseHTTPRequestHandler):
+        def do_POST(self):
+            respond(401)(self)
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Refuse) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        origin = f"http://127.0.0.1:{server.server_port}"
+        broker = Broker(tmp_path, tokens=True, args=allowing(origin))
+        try:
+            broker.start()
+            billing = Hook(broker, Endpoint(origin), breaker_code="none")
+            codes = []
+            for offset in range(16):
+                billing.publish("x" * 900_000)
+                codes.append(billing.wait_for_failure(offset)["code"])
+        finally:
+            broker.kill()
+            server.shutdown()
+    # A receiver that stalls for a second can still lose the race with the body.
+    assert codes.count(401) >= 15, codes

@@ -13,7 +13,7 @@ use millpond_queue::{PushSubscription, backoff_wait_ms};
 use reqwest::header::{HeaderMap, RETRY_AFTER};
 use reqwest::{RequestBuilder, Response};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::headers::{self, Attempt};
 use super::intake::Parcel;
@@ -28,6 +28,8 @@ use crate::outbound::push::{Destination, FailureKind, classify};
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The time from a response's status until its body, and the rest of the request's, are abandoned.
 const RESPONSE_BODY_WAIT: Duration = Duration::from_secs(1);
+/// How long a repeated request waits for an early response before it writes a large body.
+const EARLY_RESPONSE_WAIT: Duration = Duration::from_secs(1);
 /// A larger payload is signed on a blocking thread.
 const SIGNED_INLINE_BYTES_MAX: usize = 256 << 10;
 
@@ -135,29 +137,41 @@ impl Endpoint {
         let deadline = Instant::now() + self.timeout();
         let may_be_reused = self.has_responded.load(Ordering::Relaxed);
         let request = self.destination.post().headers(headers.clone());
-        match self.exchange(request, &mut payload, deadline).await {
-            // A server may close an idle connection just as a request is written to it.
+        let is_large = matches!(payload, Payload::Large(_));
+        match self.exchange(request, &mut payload, None, deadline).await {
+            // A server may close an idle connection just as a request is written to it. It may also respond and close
+            // without reading the body. The next write then fails, and the HTTP client drops the response.
             Reply::Failed(failure)
-                if may_be_reused && matches!(failure.kind, FailureKind::Closed) =>
+                if (may_be_reused || is_large) && matches!(failure.kind, FailureKind::Closed) =>
             {
+                let left = deadline.saturating_duration_since(Instant::now());
+                let body_delay = is_large.then(|| EARLY_RESPONSE_WAIT.min(left / 4));
                 let request = self.destination.post_on_new_connection().headers(headers);
-                Box::pin(self.exchange(request, &mut payload, deadline)).await
+                Box::pin(self.exchange(request, &mut payload, body_delay, deadline)).await
             }
             reply => reply,
         }
     }
 
+    /// Makes one request. The body follows the headers after `body_delay`, or as soon as the endpoint accepts the request.
     async fn exchange(
         &self,
         request: RequestBuilder,
         payload: &mut Payload<'_>,
+        body_delay: Option<Duration>,
         deadline: Instant,
     ) -> Reply {
         let (body, writing) = payload.body();
         let mut writing = pin!(writing.fuse());
+        let delayed_writing = async {
+            if let Some(delay) = body_delay {
+                sleep(delay).await;
+            }
+            writing.as_mut().await
+        };
         let sent = tokio::select! {
             sent = timeout_at(deadline, request.body(body).send()) => sent,
-            Err(_) = &mut writing => return Reply::Unread,
+            Err(_) = delayed_writing => return Reply::Unread,
         };
         let mut response = match sent {
             Ok(Ok(response)) => response,

@@ -8,6 +8,7 @@ use millpond_protocol::call::{
 };
 use millpond_protocol::control::PeekedMessage;
 use millpond_protocol::limits::{FRAME_BYTES_MAX, PAGE_ROWS_MAX};
+use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Offset, Timestamp, TopicId, WireError};
 use millpond_queue::{CandidateRow, Collection};
 use millpond_wal::storage::DirStorage;
@@ -77,17 +78,19 @@ pub(super) async fn list(context: &Context, call: ListMessages) -> Result<Messag
 pub(super) async fn explain(context: &Context, call: Explain) -> Result<Explanation, WireError> {
     let origins = context.push_origins.clone();
     let found = query(context, move |queue, now| {
-        let (explanation, refused) =
-            match messages::collection(queue, &call.topic, Some(&call.subscription))? {
-                Collection::Subscription(id) => (
-                    queue.explain(id, call.offset, now),
-                    refusal(queue, id, &origins),
-                ),
-                _ => (None, None),
-            };
-        let mut explanation = explanation.unwrap_or_default();
-        if let Some(refused) = refused {
-            push::explain_refusal(&mut explanation, refused);
+        let mut explanation = Explanation::default();
+        if let Collection::Subscription(id) =
+            messages::collection(queue, &call.topic, Some(&call.subscription))?
+        {
+            explanation = queue.explain(id, call.offset, now).unwrap_or_default();
+            if let Some(refused) = refusal(queue, id, &origins) {
+                push::explain_refusal(&mut explanation, refused);
+            } else if queue
+                .subscription_rules(id)
+                .is_some_and(SubscriptionRules::is_push)
+            {
+                push::explain_pushing(&mut explanation);
+            }
         }
         let letter = explanation.dead_letter.and_then(|offset| {
             let dead = queue.dead_topic(&call.topic, &call.subscription)?;

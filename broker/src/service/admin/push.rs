@@ -45,3 +45,16 @@ pub(super) fn explain_refusal(explanation: &mut Explanation, refusal: String) {
     (reason.code, reason.text) = ("push_forbidden".to_owned(), refusal);
     reasons.push(reason);
 }
+
+/// Rewrites the reasons that speak of workers, for a subscription whose consumer is the broker.
+pub(super) fn explain_pushing(explanation: &mut Explanation) {
+    let reasons = &mut explanation.reasons;
+    if reasons.iter().any(|reason| reason.code == "paused") {
+        reasons.retain(|reason| !matches!(reason.code.as_str(), "no_consumer" | "no_credit"));
+    }
+    for reason in reasons.iter_mut().filter(|it| it.code == "no_credit") {
+        "the broker starts no further push for now: the endpoint has all the requests that it may have at once, \
+         has sent Retry-After, or has stopped reading a body"
+            .clone_into(&mut reason.text);
+    }
+}

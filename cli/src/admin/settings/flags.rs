@@ -127,6 +127,10 @@ impl<S: Settings> TypedValueParser for Checked<S> {
     ) -> Result<String, clap::Error> {
         let setting = self.0;
         let check = move |text: &str| {
+            // An unset shell variable must not turn pushing off.
+            if setting.kind == Kind::Url && text.trim().is_empty() {
+                return Err("the URL is empty; to remove it, give `none`".to_owned());
+            }
             let given = Change::<S>::default().give(setting, &text.into());
             given.map(|()| text.to_owned())
         };

@@ -277,3 +277,48 @@ fn a_restore_pauses_pushes_and_says_so() {
     let copy = Broker::of(directory);
     assert_eq!(copy.json("subscription show t s")["paused"], true);
 }
+
+#[test]
+fn an_empty_url_is_refused_as_a_flag() {
+    let rig = Rig::pushing();
+    for line in ["create t other", "update t s"] {
+        let refused = rig
+            .broker
+            .ends_with(2, &format!("subscription {line} --push="));
+        assert!(refused.err.contains("the URL is empty"), "{refused:?}");
+    }
+    assert_eq!(rig.rules()["push_url"], json!(rig.url));
+}
+
+#[test]
+fn apply_refuses_a_forbidden_origin_before_its_first_change() {
+    let rig = Rig::pushing();
+    for (topic, name) in [("new", "s"), ("t", "new"), ("t", "s")] {
+        let apply = rig.file(&format!(
+            "[topics.first]\n[topics.{topic}.subscriptions.{name}]\npush = 'http://127.0.0.1:1/'"
+        ));
+        for line in [format!("{apply} --dry-run"), apply] {
+            let refused = rig.broker.ends_with(1, &line);
+            assert!(refused.err.contains("push.allow"), "{refused:?}");
+        }
+    }
+    rig.broker.ends_with(1, "topic show first");
+}
+
+#[test]
+fn explain_speaks_of_the_endpoint_instead_of_workers() {
+    let rig = Rig::pushing();
+    let broker = &rig.broker;
+    broker.good("subscription update t s --push-concurrency 1 --push-timeout 15m");
+    broker.good("send t a b");
+    broker.wait_for("subscription show t s", |shown| shown["in_flight"] == 1);
+    let said = broker.good("message explain t s 1").out;
+    assert!(said.contains("no further push"), "{said}");
+    broker.good("subscription pause t s");
+    let said = broker.good("message explain t s 1").out;
+    assert!(said.contains("paused"), "{said}");
+    assert!(
+        !said.contains("consumer") && !said.contains("no further push"),
+        "{said}"
+    );
+}

@@ -123,7 +123,12 @@ pub(super) fn update<'a>(
     origins: &Origins,
 ) -> Planned<'a, SubscriptionDetails> {
     let UpdateSubscription { at, change } = update;
-    let (topic, subscription) = (topics::view(queue, &at.topic)?, id(queue, at)?);
+    let found = topics::view(queue, &at.topic).and_then(|topic| Ok((topic, id(queue, at)?)));
+    if found.is_err() {
+        // A preview can then check the URL of a subscription that is yet to be created.
+        push::check_url(change, origins)?;
+    }
+    let (topic, subscription) = found?;
     let current = SubscriptionSettings {
         config: queue
             .subscription_config(subscription)

@@ -4,6 +4,7 @@
 //! then does it change anything. Each step is atomic, but the plan is not: after a failure, another run does the rest.
 
 mod order;
+mod origins;
 mod plan;
 mod prune;
 mod report;
@@ -97,6 +98,9 @@ async fn apply(
                 denied.error,
             ));
         }
+    }
+    if let Some((step, error)) = origins::check(&plan.steps, client).await? {
+        return Err(unapplied(file, step, (0, plan.steps.len()), error));
     }
     count_messages(&mut plan.steps, client, args, format).await?;
     plan.warnings

@@ -1,6 +1,6 @@
 //! A copy of the push subscriptions, which the shard thread keeps current for `service::push`.
 //!
-//! The copy is replaced before the responses of a round are sent. So a pusher that gets a message has already been told of
+//! The copy is replaced before the responses of a round are sent. So a pusher that gets a message can already see
 //! every change that preceded its lease.
 
 use std::collections::BTreeMap;

@@ -36,7 +36,7 @@ impl Requests {
         }
     }
 
-    /// Starts a request. One that still runs for an earlier lease of the same message is ended.
+    /// Starts a request, and ends any that still runs for an earlier lease of the same message.
     pub fn start(&mut self, endpoint: Arc<Endpoint>, parcel: Parcel) {
         let (lease, in_flight) = (parcel.lease, self.metrics.push.begin());
         let task = self.tasks.spawn(async move {

@@ -118,32 +118,46 @@ pub trait Method: Value {
     type Reply: Value;
 }
 
-macro_rules! methods {
-    ($($number:literal => $name:ident -> $reply:ty, idempotent: $is_idempotent:literal;)*) => {
-        /// A decoded call.
+/// Defines an enum of calls, with its decoder.
+macro_rules! calls {
+    ($(#[$meta:meta])* $calls:ident { $($name:ident)* }) => {
+        $(#[$meta])*
         #[derive(Clone, Debug, PartialEq, Eq)]
-        #[expect(clippy::large_enum_variant, reason = "a call lives only until it is converted")]
-        pub enum Call {
+        #[allow(clippy::large_enum_variant, reason = "a call lives only until it is converted")]
+        pub enum $calls {
             $($name($name),)*
         }
 
-        impl Call {
+        impl $calls {
             /// Decodes the arguments of a method, refusing unknown fields.
             pub fn decode(method: u32, fields: &[u8]) -> Result<Self, DecodeError> {
-                // A list of short values takes many times its size once it is decoded.
-                let bytes_max = match method {
-                    ResendDeadLetter::NUMBER => usize::MAX,
-                    CreateSchedule::NUMBER | UpdateSchedule::NUMBER => SCHEDULE_CALL_BYTES_MAX,
-                    _ => CALL_BYTES_MAX,
-                };
-                if fields.len() > bytes_max {
+                if fields.len() > arguments_bytes_max(method) {
                     return Err(DecodeError::Malformed);
                 }
                 match method {
-                    $($number => $name::decode(fields, UnknownTags::Refuse).map(Self::$name),)*
+                    $($name::NUMBER => $name::decode(fields, UnknownTags::Refuse).map(Self::$name),)*
                     _ => Err(DecodeError::UnknownMethod(method)),
                 }
             }
+        }
+    };
+}
+
+/// Returns the limit on a method's encoded arguments. A list of short values takes many times its size once it is decoded.
+const fn arguments_bytes_max(method: u32) -> usize {
+    match method {
+        ResendDeadLetter::NUMBER => usize::MAX,
+        CreateSchedule::NUMBER | UpdateSchedule::NUMBER => SCHEDULE_CALL_BYTES_MAX,
+        _ => CALL_BYTES_MAX,
+    }
+}
+
+macro_rules! methods {
+    ($($number:literal => $name:ident -> $reply:ty, idempotent: $is_idempotent:literal;)*) => {
+        calls! {
+            /// Any decoded call. It is for the broker alone, and gains a variant with each new method.
+            #[doc(hidden)]
+            AnyCall { $($name)* }
         }
 
         $(impl Method for $name {
@@ -151,6 +165,24 @@ macro_rules! methods {
             const IS_IDEMPOTENT: bool = $is_idempotent;
             type Reply = $reply;
         })*
+    };
+}
+
+macro_rules! released_calls {
+    ($($name:ident)*) => {
+        calls! {
+            /// A decoded call of one of the first methods. Programs match this without a wildcard, so it gains no variant.
+            /// Decode the arguments of a later method with [`Value::decode`].
+            Call { $($name)* }
+        }
+
+        impl From<Call> for AnyCall {
+            fn from(call: Call) -> Self {
+                match call {
+                    $(Call::$name(arguments) => Self::$name(arguments),)*
+                }
+            }
+        }
     };
 }
 
@@ -201,6 +233,13 @@ methods! {
     90 => ShowPushSecrets -> PushSecrets, idempotent: true;
     91 => RotatePushSecret -> PushSecrets, idempotent: false;
     92 => RetirePushSecret -> PushSecrets, idempotent: false;
+}
+
+released_calls! {
+    Preview Execute ListRedrives ListReady ReadMessages ShowMessage Configure Describe ShowCluster InviteMember
+    TransferLeader RemoveMember UpgradeCluster NewToken ListTokens ShowSqsKey Explain ListMessages EditMessages BulkEdit
+    CountMatches ListJobs ShowJob CancelJob FindDeadLetters GroupDeadLetters ResendDeadLetter ListKeys CreateSchedule
+    UpdateSchedule ShowSchedule ListSchedules RunSchedule DeleteSchedule BeginBackup ReadBackup EndBackup
 }
 
 tagged! {

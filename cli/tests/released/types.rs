@@ -6,6 +6,7 @@
 use millpond_broker::config::{DiskConfig, LogConfig, MemoryConfig, QuicConfig, TlsConfig};
 use millpond_broker::{BrokerError, Config, ConfigError, Door};
 use millpond_client::*;
+use millpond_protocol::call::Call;
 
 macro_rules! closed {
     ($(struct $name:ident { $($field:ident),* })*) => {
@@ -79,4 +80,13 @@ closed! {
     enum RedriveTarget { Subscription, Topic }
     enum StartAt { Earliest, Latest, Offset, Time }
     enum SubscriptionMode { Queue, Stream }
+}
+
+// Released after version 0.1.0.
+closed! {
+    enum Call { Preview, Execute, ListRedrives, ListReady, ReadMessages, ShowMessage, Configure, Describe, ShowCluster,
+        InviteMember, TransferLeader, RemoveMember, UpgradeCluster, NewToken, ListTokens, ShowSqsKey, Explain,
+        ListMessages, EditMessages, BulkEdit, CountMatches, ListJobs, ShowJob, CancelJob, FindDeadLetters,
+        GroupDeadLetters, ResendDeadLetter, ListKeys, CreateSchedule, UpdateSchedule, ShowSchedule, ListSchedules,
+        RunSchedule, DeleteSchedule, BeginBackup, ReadBackup, EndBackup }
 }

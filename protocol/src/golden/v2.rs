@@ -1,7 +1,7 @@
 //! Samples of the calls and replies that protocol version 2 adds. A new field needs a new sample with its own line.
 
 use super::{Listing, every};
-use crate::call::*;
+use crate::call::{AnyCall as Call, *};
 use crate::control::{DeadReason, MessageState, RedriveTarget, Request, Response};
 use crate::frame::FrameType;
 use crate::rules::{SubscriptionRules, TopicRules};

@@ -6,8 +6,9 @@
 use bytes::Bytes;
 use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_protocol::call::{
-    Call, Configure, DecodeError, Describe, Description, DryRun, Execute, Executed, JobStatus,
-    MessagesRead, Method, NewToken, Preview, PreviewConfigure, UnknownTags, Value, has_impact,
+    AnyCall as Call, Configure, DecodeError, Describe, Description, DryRun, Execute, Executed,
+    JobStatus, MessagesRead, Method, NewToken, Preview, PreviewConfigure, UnknownTags, Value,
+    has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
 use millpond_protocol::filter::Filter;
@@ -50,8 +51,8 @@ impl WireRequest {
         Self::new(Err(error), WireResponse::Response)
     }
 
-    pub fn of_call(call: Call) -> Self {
-        Self::new(convert_call(call), WireResponse::Reply)
+    pub fn of_call(call: impl Into<Call>) -> Self {
+        Self::new(convert_call(call.into()), WireResponse::Reply)
     }
 
     /// Decodes the arguments of a call. An unknown or malformed call is refused in turn with the others.

@@ -1,8 +1,8 @@
 //! Tries every request and every call with every kind of scope.
 
 use millpond_protocol::call::{
-    BulkEdit, Call, CancelJob, Configure, CountMatches, CreateSchedule, DeleteSchedule, Describe,
-    EditAction, EditMessages, Execute, Explain, FindDeadLetters, FindMessages,
+    AnyCall as Call, BulkEdit, CancelJob, Configure, CountMatches, CreateSchedule, DeleteSchedule,
+    Describe, EditAction, EditMessages, Execute, Explain, FindDeadLetters, FindMessages,
     GroupDeadLetterShapes, GroupDeadLetters, ListFinished, ListKeys, ListMessages, ListReady,
     ListSchedules, MessageQuery, NewToken, Preview, ReadMessages, ResendDeadLetter,
     RetirePushSecret, RotatePushSecret, RunSchedule, ScheduleName, ShowJob, ShowMessage,

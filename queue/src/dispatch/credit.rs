@@ -246,13 +246,18 @@ fn record_starts(session: &mut Session, leases: &mut Leases, upto: u64, now: Tim
 
 /// Appends a clock, or extends the last one if it is adjacent and has the same start time.
 fn add_clock(session: &mut Session, clock: ProcessingClock) {
-    if let Some(last) = session.live.clocks.back_mut()
+    // During a resume, it must follow the older clocks that the listing has yet to put back.
+    let clocks = match &mut session.live.listing {
+        Some(listing) => &mut listing.earlier_clocks,
+        None => &mut session.live.clocks,
+    };
+    if let Some(last) = clocks.back_mut()
         && (last.at, last.delivery, last.end) == (clock.at, clock.delivery, clock.first)
     {
         last.end = clock.end;
         return;
     }
-    session.live.clocks.push_back(clock);
+    clocks.push_back(clock);
 }
 
 /// Drops the clocks of leases that have ended or were extended, once such clocks are the majority.

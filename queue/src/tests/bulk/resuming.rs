@@ -72,6 +72,19 @@ fn a_resume_that_starts_again_after_any_step_loses_no_lease_and_no_clock() {
 }
 
 #[test]
+fn an_extension_between_the_steps_keeps_the_clocks_in_order() {
+    let (mut rig, _, held) = with_runs(MANY);
+    resume(&mut rig, |_| {});
+    rig.wait(1_000);
+    resume(&mut rig, |rig| {
+        rig.queue.extend(SESSION, held[0], rig.now).unwrap();
+    });
+    let clocks = clocked(&rig);
+    assert!(clocks.is_sorted_by_key(|(at, _)| *at));
+    assert_eq!(clocks.last(), Some(&(rig.now, held[0].offset.0)));
+}
+
+#[test]
 fn a_lease_that_is_applied_between_the_steps_is_listed_once() {
     let mut rig = Rig::large();
     let topic = rig.topic("t");

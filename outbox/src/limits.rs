@@ -8,6 +8,8 @@ pub const ROUND_ROWS_MAX: usize = 1_000;
 pub const ROUND_BYTES_TARGET: usize = 32 << 20;
 /// How long a round sends and waits for acks. Later acks are recorded by a later round.
 pub const PUBLISH_TIME_MAX: Duration = Duration::from_secs(5);
+/// A topic sends no further row while this much is in flight, so that a full one strands little of the memory below.
+pub const TOPIC_IN_FLIGHT_BYTES_TARGET: usize = 1 << 20;
 /// No rows are fetched while the messages that earlier rounds left in flight take this much memory.
 pub const IN_FLIGHT_BYTES_MAX: usize = 96 << 20;
 /// The memory that a message in flight takes, beside its encoding.

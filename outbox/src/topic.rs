@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::limits::{
     IN_FLIGHT_OVERHEAD_BYTES, ONCE_TIMEOUT, PRESSURE_CHECK_INTERVAL, PRESSURE_REPORT_AFTER,
-    PUBLISH_TIME_MAX, topic_wait,
+    PUBLISH_TIME_MAX, TOPIC_IN_FLIGHT_BYTES_TARGET, topic_wait,
 };
 use crate::row::{Outcome, RowId};
 
@@ -159,8 +159,11 @@ impl Topic {
     ) -> Result<(), Error> {
         let (mut ready, successors) = chains(rows.iter().map(|(_, message)| &message.key[..]));
         let mut rows: Vec<_> = rows.into_iter().map(Some).collect();
+        let mut in_flight_bytes = self.in_flight_bytes();
         loop {
-            while let Some(position) = ready.pop_front() {
+            while in_flight_bytes < TOPIC_IN_FLIGHT_BYTES_TARGET
+                && let Some(position) = ready.pop_front()
+            {
                 // A process that was frozen gets here before its timers fire. Another relay may have these rows by now.
                 let elapsed = fetched_at.elapsed();
                 if elapsed >= PUBLISH_TIME_MAX {
@@ -170,6 +173,7 @@ impl Topic {
                 message.delay_ms = message.delay_ms.saturating_sub(elapsed.as_millis() as u64);
                 let bytes = message.encoded_bytes() + IN_FLIGHT_OVERHEAD_BYTES;
                 let receipt = producer.enqueue(message).await?;
+                in_flight_bytes += bytes;
                 self.in_flight.push_back(InFlight {
                     row,
                     receipt,
@@ -185,6 +189,7 @@ impl Topic {
                 .in_flight
                 .pop_front()
                 .expect("its receipt was just awaited");
+            in_flight_bytes -= sent.bytes;
             outcomes.push((sent.row, outcome(result)?));
             ready.extend(sent.successor);
         }

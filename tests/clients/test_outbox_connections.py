@@ -1,5 +1,6 @@
 """The outbox commands connect as libpq would, check the table before they publish, and never print a password."""
 
+import socket
 from dataclasses import replace
 from urllib.parse import quote
 
@@ -128,6 +129,13 @@ def test_the_address_comes_from_a_flag_a_file_or_the_environment(postgres, datab
     ]:
         assert outbox.json(wrong, None, "status", *args, **env)["pending"] == 1
     assert outbox.start(wrong, None, "status").wait() == 1
+
+
+def test_a_host_that_accepts_a_connection_and_hangs_does_not_hide_the_next(database, outbox):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        hosts = f"127.0.0.1:{silent.getsockname()[1]},127.0.0.1"
+        both = replace(database, host=hosts, parameters="sslmode=disable&connect_timeout=5")
+        assert outbox.json(both, None, "status")["pending"] == 0
 
 
 def test_no_message_shows_the_password(database, broker, outbox):

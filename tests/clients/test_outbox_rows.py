@@ -226,6 +226,20 @@ def test_missing_forbidden_and_full_topics_wait_while_others_continue(database, 
     assert sorted(payloads(api, "missing"), key=int) == waiting["missing"]
 
 
+def test_full_topics_with_large_rows_leave_the_relay_memory_for_others(database, broker, outbox):
+    api = create_topics(broker, "orders")
+    for topic in [f"full-{number}" for number in range(4)]:
+        create_topics(broker, topic, max_messages=1, retention="0s")
+        api.ok("PUT", f"/v1/topics/{topic}/subscriptions/billing")
+        api.ok("POST", f"/v1/topics/{topic}/messages", b"filler")
+        rows = f"SELECT '{topic}', convert_to(repeat('x', 1 << 20), 'UTF8') FROM generate_series(1, 32)"
+        database.execute(f"INSERT INTO millpond_outbox (topic, payload) {rows}")
+    insert(database, "passes")
+    outbox.relay(database, broker)
+    # A message that a full topic holds back is given up only after 30 s.
+    assert wait_until(lambda: payloads(api), 28) == ["passes"]
+
+
 def test_a_small_row_does_not_overtake_one_for_which_its_topic_has_no_room(database, broker, outbox):
     api = create_topics(broker, "orders", max_bytes=1_000, retention="0s")
     api.ok("PUT", BILLING)

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
-use tokio_postgres::config::{SslMode, TargetSessionAttrs};
+use tokio_postgres::config::SslMode;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, Row};
 
@@ -24,7 +24,8 @@ use crate::limits::{CONNECT_TIMEOUT, KEEPALIVE_IDLE, SILENCE_TIMEOUT};
 /// The address of a database, and the credentials for it.
 #[derive(Clone)]
 pub struct Database {
-    config: Config,
+    /// The driver's settings for each host, in the order in which they are tried.
+    hosts: Vec<Config>,
     tls: Tls,
     /// The hosts and ports, for messages.
     address: String,
@@ -41,8 +42,10 @@ impl Database {
     }
 
     fn new(mut parameters: Parameters, home: Option<&Path>) -> Result<Self, Error> {
+        // With `hostaddr` a connection uses TCP, even if `host` is a directory.
         let hosts = parameters
             .get("host")
+            .filter(|host| !(host.starts_with('/') && parameters.contains_key("hostaddr")))
             .or(parameters.get("hostaddr"))
             .cloned();
         let hosts = hosts.ok_or_else(|| {
@@ -63,39 +66,34 @@ impl Database {
         ] {
             parameters.entry(name).or_insert(value);
         }
-        let quoted = |(name, value): (&&str, &String)| {
-            format!(
-                "{name}='{}' ",
-                value.replace('\\', r"\\").replace('\'', r"\'")
-            )
-        };
-        let text: String = parameters.iter().map(quoted).collect();
-        let mut config: Config = text
-            .parse()
-            .map_err(|error| Error::Url(failure::describe(&error)))?;
-        if config.get_connect_timeout().is_none() {
-            config.connect_timeout(CONNECT_TIMEOUT);
+        let count = hosts.split(',').count();
+        if count > 1 {
+            let wanted = parameters.entry("target_session_attrs");
+            wanted.or_insert_with(|| "read-write".to_owned());
         }
-        if hosts.contains(',') && !parameters.contains_key("target_session_attrs") {
-            config.target_session_attrs(TargetSessionAttrs::ReadWrite);
-        }
-        let address = format!("{hosts} port {}", parameters["port"]);
+        let configs = (0..count).map(|nth| host_config(&parameters, nth, count));
         Ok(Self {
-            config,
+            hosts: configs.collect::<Result<_, _>>()?,
             tls,
-            address,
+            address: format!("{hosts} port {}", parameters["port"]),
         })
     }
 
-    /// Connects, for statements that may take any time.
+    /// Connects to the first suitable host, for statements that may take any time.
     pub(crate) async fn connect(&self) -> Result<Connection, Error> {
-        // The driver's timeout covers only the TCP handshake with each host.
-        let each = self
-            .config
-            .get_connect_timeout()
-            .unwrap_or(&CONNECT_TIMEOUT);
-        let limit = each.saturating_mul(self.config.get_hosts().len() as u32);
-        let connected = timeout(limit, Box::pin(self.negotiate())).await;
+        let (last, earlier) = self.hosts.split_last().expect("there is a host");
+        for config in earlier {
+            if let Ok(connection) = self.connect_to(config).await {
+                return Ok(connection);
+            }
+        }
+        self.connect_to(last).await
+    }
+
+    /// The driver's own timeout covers only the TCP handshake, so a host that then hangs would hide the later ones.
+    async fn connect_to(&self, config: &Config) -> Result<Connection, Error> {
+        let limit = *config.get_connect_timeout().unwrap_or(&CONNECT_TIMEOUT);
+        let connected = timeout(limit, Box::pin(self.negotiate(config))).await;
         connected.unwrap_or_else(|_| Err(silent(&self.address, limit)))
     }
 
@@ -107,10 +105,10 @@ impl Database {
     }
 
     /// Tries with and without TLS, in the order that `sslmode` asks for.
-    async fn negotiate(&self) -> Result<Connection, Error> {
+    async fn negotiate(&self, config: &Config) -> Result<Connection, Error> {
         let connector = self.tls.connector()?;
         let attempt = |mode: SslMode| {
-            let (mut config, connector) = (self.config.clone(), connector.clone());
+            let (mut config, connector) = (config.clone(), connector.clone());
             async move { config.ssl_mode(mode).connect(connector).await }
         };
         let (first, second) = self.tls.attempts();
@@ -139,6 +137,28 @@ impl Database {
             timeout: Duration::MAX,
         })
     }
+}
+
+/// Returns the driver's settings for the `nth` of `count` hosts. A single port applies to all of them.
+fn host_config(parameters: &Parameters, nth: usize, count: usize) -> Result<Config, Error> {
+    let mut text = String::new();
+    for (&name, value) in parameters {
+        let value = match (name, value.split(',').count()) {
+            ("host" | "hostaddr" | "port", items) if items == count => {
+                value.split(',').nth(nth).unwrap_or_default()
+            }
+            ("hostaddr", _) | ("port", 2..) => {
+                return Err(invalid(
+                    "its lists of hosts, addresses and ports differ in length",
+                ));
+            }
+            _ => value.as_str(),
+        };
+        let value = value.replace('\\', r"\\").replace('\'', r"\'");
+        text += &format!("{name}='{value}' ");
+    }
+    text.parse()
+        .map_err(|error| Error::Url(failure::describe(&error)))
 }
 
 /// A statement's parameters with their types, which spare the driver a named statement.
@@ -207,6 +227,8 @@ fn silent(address: &str, limit: Duration) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use tokio_postgres::config::TargetSessionAttrs;
+
     use super::*;
 
     fn database(text: &str) -> Result<Database, Error> {
@@ -216,7 +238,7 @@ mod tests {
     #[test]
     fn a_password_reaches_the_driver_unchanged() {
         let database = database("postgres://u:a%27%20b%5C@h/db").unwrap();
-        assert_eq!(database.config.get_password(), Some(&br"a' b\"[..]));
+        assert_eq!(database.hosts[0].get_password(), Some(&br"a' b\"[..]));
         assert_eq!(database.address, "h port 5432");
     }
 
@@ -250,12 +272,30 @@ mod tests {
 
     #[test]
     fn the_primary_is_chosen_among_several_hosts() {
-        let wanted = |text| database(text).unwrap().config.get_target_session_attrs();
+        let wanted = |text| database(text).unwrap().hosts[0].get_target_session_attrs();
         assert_eq!(
             wanted("postgres://a,b:5433/db"),
             TargetSessionAttrs::ReadWrite
         );
         assert_eq!(wanted("postgres://a/db"), TargetSessionAttrs::Any);
+    }
+
+    #[test]
+    fn each_host_gets_its_own_port_or_the_common_one() {
+        let ports = |text| {
+            let hosts = database(text).map(|database| database.hosts);
+            hosts.map(|hosts| Vec::from_iter(hosts.iter().map(|it| it.get_ports().to_vec())))
+        };
+        assert_eq!(ports("postgres://a,b:1/db").unwrap(), [[5432], [1]]);
+        assert_eq!(ports("host=a,b port=1").unwrap(), [[1], [1]]);
+        assert!(ports("host=a,b port=1,2,3").is_err());
+        assert!(ports("host=a,b hostaddr=127.0.0.1").is_err());
+    }
+
+    #[test]
+    fn an_address_beside_a_socket_directory_keeps_tls() {
+        let database = database("host=/run/pg hostaddr=127.0.0.1 sslmode=require").unwrap();
+        assert_eq!(database.tls.attempts(), (SslMode::Require, None));
     }
 
     #[test]

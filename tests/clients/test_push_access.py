@@ -130,6 +130,10 @@ def test_an_origin_has_its_own_ca_and_headers(start_broker, receiver, tls_receiv
     assert secure.endpoint.calls[0].headers.get_all("authorization") == ["Bearer for-billing"]
     assert "authorization" not in plain.endpoint.calls[0].headers
 
+    secure.endpoint.response = respond(401, b"unknown token for-billing")
+    secure.publish("b")
+    assert secure.wait_for_failure(1)["error"] == "unknown token [redacted]"
+
 
 def test_a_certificate_of_an_unknown_issuer_or_for_another_name_is_refused(start_broker, tls_receiver, authority):
     by_address = tls_receiver.origin.replace("localhost", "127.0.0.1")

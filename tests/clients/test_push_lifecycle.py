@@ -96,6 +96,35 @@ def test_a_lost_lease_ends_its_request(hook, operation):
     assert [call.body for call in billing.endpoint.calls] == [b"old", b"new"]
 
 
+def test_a_request_is_dropped_once_a_stream_subscription_has_taken_the_name(start_broker, receiver):
+    broker = start_broker(args=allowing(receiver.origin))
+    billing = Hook(broker, receiver.endpoint())
+    billing.endpoint.first = [held := Held()]
+    billing.publish("a")
+    billing.endpoint.wait_for()
+    broker.cli("subscription", "update", billing.topic, "billing", "--push", "none")
+    billing.api.ok("DELETE", billing.path)
+    billing.api.ok("PUT", billing.path, {"mode": "stream"})
+    held.release()
+    wait_until(lambda: metric(broker, "push_in_flight") == 0, 60)
+    assert broker.stop() == 0
+    assert "will be tried again" not in broker.log.read_text()
+
+
+def test_a_new_secret_does_not_end_the_stop_that_the_endpoint_asked_for(hook):
+    billing = hook()
+    billing.endpoint.first = [respond(429, headers={"Retry-After": "60"})]
+    billing.publish("a")
+    billing.wait_for_failure()
+    billing.secrets("--rotate")
+    billing.publish("b")
+    with pytest.raises(TimeoutError):
+        wait_until(lambda: len(billing.endpoint.calls) > 1, 1)
+    for action in ["pause", "resume"]:
+        billing.api.ok("POST", f"{billing.path}/{action}")
+    billing.wait_for_acks()
+
+
 def test_a_pause_gives_back_the_messages_that_were_taken_ahead(hook):
     billing, held = hook(max_attempts=1, max_deliveries=1, push_concurrency=4), Held()
     billing.endpoint.first = [respond(200)] * 200

@@ -64,6 +64,8 @@ pub(crate) enum OriginsError {
 #[derive(Clone)]
 pub(crate) struct Destination {
     url: Arc<Url>,
+    /// The origin's headers, which every request has.
+    pub headers: HeaderMap,
     pooled: Client,
     unpooled: Client,
 }
@@ -108,10 +110,11 @@ impl Origins {
         let trusted = rules.own_tls.get(&origin).or(rules.system_tls.as_ref());
         // Only an `http` origin can have neither, and it needs no certificate.
         let trusted = trusted.map_or_else(|| tls(Roots::new(Some(Vec::new()))), Clone::clone);
+        let headers = rules.headers.get(&origin).cloned().unwrap_or_default();
         let client = |idle_max| {
             let builder = super::builder(trusted.clone(), Route::Direct)
                 .dns_resolver(resolver.clone())
-                .default_headers(rules.headers.get(&origin).cloned().unwrap_or_default())
+                .default_headers(headers.clone())
                 .pool_max_idle_per_host(idle_max);
             super::build(builder)
         };
@@ -119,6 +122,7 @@ impl Origins {
             url: Arc::new(url),
             pooled: client(connections),
             unpooled: client(0),
+            headers,
         })
     }
 }

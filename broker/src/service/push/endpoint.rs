@@ -63,12 +63,13 @@ impl Endpoint {
             .collect();
         let secrets =
             secrets.ok_or("this broker lacks the key from which signing secrets are derived")?;
+        let redactor = Redactor::new(url).with_headers(&destination.headers);
         Ok(Self {
             settings: settings.clone(),
             shared: Arc::clone(shared),
             destination,
             signer: Arc::new(Signer::new(&secrets)),
-            redactor: Redactor::new(url),
+            redactor,
             uploads: Uploads {
                 stalled: stalls,
                 lingering: watch::Sender::new(0),

@@ -190,11 +190,12 @@ impl Intake {
     }
 }
 
-/// Returns whether an operation failed because its subscription no longer exists.
+/// Returns whether an operation failed because its subscription no longer exists. With `WrongMode`, a stream
+/// subscription has taken its name.
 pub(super) fn is_deleted(error: &WireError) -> bool {
     matches!(
         error.code,
-        ErrorCode::UnknownSubscription | ErrorCode::UnknownTopic
+        ErrorCode::UnknownSubscription | ErrorCode::UnknownTopic | ErrorCode::WrongMode
     )
 }
 

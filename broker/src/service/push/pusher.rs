@@ -152,7 +152,7 @@ impl Pusher {
             return;
         }
         let now = Instant::now();
-        self.settings = settings.cloned();
+        let earlier = std::mem::replace(&mut self.settings, settings.cloned());
         self.endpoint = None;
         self.give_back_unsent();
         let Some(settings) = settings else {
@@ -163,7 +163,9 @@ impl Pusher {
         if settings.is_paused {
             return;
         }
-        self.pace = Pace::new(settings.rules.push_concurrency_or_default() as usize, now);
+        if !earlier.is_some_and(|earlier| keeps_pace(&earlier, settings)) {
+            self.pace = Pace::new(settings.rules.push_concurrency_or_default() as usize, now);
+        }
         match Endpoint::new(&self.source.shared, settings, self.stalls.clone()) {
             Ok(endpoint) => self.endpoint = Some(Arc::new(endpoint)),
             Err(error) => {
@@ -298,6 +300,8 @@ impl Pusher {
     fn on_lost(&mut self, lost: Lost) {
         match lost {
             Lost::Leases(leases) => leases.into_iter().for_each(|lease| self.forget(lease)),
+            // After a full disk, the grace for a lease is shorter than the time between two renewals.
+            Lost::Renewals => self.renew_at = Some(Instant::now()),
             Lost::Subscription => {
                 self.requests.abort_all();
                 self.waiting.clear();
@@ -357,6 +361,14 @@ impl Pusher {
     fn has_work(&self) -> bool {
         self.holds_leases() || !self.settler.is_idle() || self.pausing.is_some()
     }
+}
+
+/// Returns whether an endpoint's requests to slow down still apply after a change of settings. A resume ends them.
+fn keeps_pace(earlier: &PushSubscription, later: &PushSubscription) -> bool {
+    let (before, after) = (&earlier.rules, &later.rules);
+    !earlier.is_paused
+        && before.push_url == after.push_url
+        && before.push_concurrency == after.push_concurrency
 }
 
 /// Returns whether a nack with `code` can open the breaker. The queue decides that; this only has to miss no case.

@@ -1,8 +1,9 @@
 //! Turns the start of a response's body into the reason of a failure: one line of clean text.
 //!
 //! Every consumer can read a reason, but only an admin may see the URL's path and query. Error pages often repeat them, as
-//! in `Cannot POST /hooks/SECRET`, so they are removed.
+//! in `Cannot POST /hooks/SECRET`, so they are removed. So are the credentials in the origin's headers.
 
+use reqwest::header::HeaderMap;
 use url::Url;
 
 use super::escapes::fold;
@@ -17,7 +18,7 @@ const SECRET_BYTES_MIN: usize = 8;
 const WORD_BYTES_MAX: usize = 15;
 const REDACTED: &[u8] = b"[redacted]";
 
-/// The parts of one URL that no reason may show, each folded.
+/// The parts of one URL and its origin's headers that no reason may show, each folded.
 pub(super) struct Redactor(Vec<Vec<u8>>);
 
 impl Redactor {
@@ -42,6 +43,15 @@ impl Redactor {
             .filter(|piece| piece.len() >= SECRET_BYTES_MIN);
         let parts = whole.filter(|part| part.len() > 1).chain(pieces);
         Self(parts.map(|part| fold(part.as_bytes()).bytes).collect())
+    }
+
+    /// Also removes each long word of these headers' values, such as the token after `Bearer`.
+    pub fn with_headers(mut self, headers: &HeaderMap) -> Self {
+        let values = headers.values().map(|value| value.as_bytes());
+        let words = values.flat_map(|value| value.split(|&byte| byte == b' '));
+        let secrets = words.filter(|word| word.len() >= SECRET_BYTES_MIN);
+        self.0.extend(secrets.map(|word| fold(word).bytes));
+        self
     }
 
     pub fn reason(&self, body: &[u8]) -> String {

@@ -24,9 +24,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 type Item = (LeaseName, Settlement);
 type Results = Result<Vec<Result<(), NotSettled>>, WireError>;
 
-/// The leases that a batch has shown to be lost.
+/// What a batch has shown to be lost.
 pub(super) enum Lost {
     Leases(Vec<LeaseName>),
+    /// The batch has failed, so the renewals in it are due again.
+    Renewals,
     /// The subscription has been deleted.
     Subscription,
 }
@@ -89,7 +91,7 @@ impl Settler {
             }
             Err(error) => {
                 self.retry(batch, &error);
-                Lost::Leases(Vec::new())
+                Lost::Renewals
             }
         }
     }
@@ -134,7 +136,7 @@ impl Settler {
 
     fn retry(&mut self, mut batch: Vec<Item>, error: &WireError) {
         let now = Instant::now();
-        // The pusher adds renewals again when they are due.
+        // The pusher adds the renewals again, for the leases that it then holds.
         batch.append(&mut self.queued);
         batch.retain(|(_, settlement)| !matches!(settlement, Settlement::Extend { .. }));
         (self.queued, self.retry_at) = (batch, Some(now + RETRY_AFTER));

@@ -69,7 +69,7 @@ def test_every_operation_succeeds_with_exactly_the_documented_fields(cluster):
     del operations["advanceClock"]
     # The remaining operations come first, and change nothing that these need.
     last = ["resendDeadLetter", "redrive", "listRedrives", "showRedrive", "cancelRedrive", "listJobs", "showJob"]
-    last += ["cancelJob", "purgeDeadLetters", "seekSubscription"]
+    last += ["cancelJob", "purgeDeadLetters", "seekSubscription", "rotatePushSecret", "retirePushSecret"]
     last += ["createSchedule", "showSchedule", "listSchedules", "updateSchedule", "pauseSchedule", "resumeSchedule"]
     last += ["runSchedule", "deleteSchedule"]
     last += ["purgeTopic", "deleteSubscription", "deleteTopic", "createToken", "showToken", "revokeToken"]

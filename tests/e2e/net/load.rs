@@ -210,6 +210,7 @@ async fn settle(delivery: Delivery, work_ms: u64, observed: Observed) {
         observed.record(Event::Acked {
             offset,
             delivery: number,
+            at: Instant::now(),
         });
     }
 }

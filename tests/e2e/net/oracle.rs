@@ -3,7 +3,8 @@
 //! The rules apply to the history as a whole, so the order in which different tasks recorded events does not matter:
 //! - I1, I3, I4: an acknowledged message is stored once, at the acknowledged offset, in its producer's order. A refused
 //!   message is not stored.
-//! - A message is never delivered again after a confirmed ack: the acked delivery has the highest number.
+//! - A message is never delivered again after a confirmed ack. An ack that the network has delayed beyond its lease may
+//!   follow a later delivery: it still succeeds once the message is finished.
 //! - I5: a nacked message is not redelivered before its backoff has passed.
 //! - I7: a stream never skips an offset.
 //! - I11: at the end, every message has been delivered and finished.
@@ -30,8 +31,12 @@ pub enum Event {
         delivery: u32,
         at: Instant,
     },
-    /// The broker confirmed an ack.
-    Acked { offset: u64, delivery: u32 },
+    /// The broker confirmed an ack. `at` is the time of the confirmation.
+    Acked {
+        offset: u64,
+        delivery: u32,
+        at: Instant,
+    },
     /// The broker confirmed a nack. `at` is the time of the call.
     Nacked {
         offset: u64,
@@ -99,17 +104,17 @@ fn check_publishes(events: &[Event], final_state: &FinalState, violations: &mut 
 }
 
 fn check_deliveries(events: &[Event], final_state: &FinalState, violations: &mut Vec<String>) {
-    let mut highest: BTreeMap<u64, u32> = BTreeMap::new();
+    let mut highest: BTreeMap<u64, (u32, Instant)> = BTreeMap::new();
     for event in events {
         if let Event::Delivered {
             id,
             offset,
             delivery,
-            ..
+            at,
         } = *event
         {
-            let top = highest.entry(offset).or_default();
-            *top = delivery.max(*top);
+            let top = highest.entry(offset).or_insert((delivery, at));
+            *top = (delivery, at).max(*top);
             if final_state.topic.get(offset as usize) != Some(&id) {
                 violations.push(format!(
                     "{id:?} was delivered as offset {offset}, which holds another message"
@@ -123,9 +128,14 @@ fn check_deliveries(events: &[Event], final_state: &FinalState, violations: &mut
         }
     }
     for event in events {
-        if let Event::Acked { offset, delivery } = *event
-            && let Some(&top) = highest.get(&offset)
+        if let Event::Acked {
+            offset,
+            delivery,
+            at,
+        } = *event
+            && let Some(&(top, delivered_at)) = highest.get(&offset)
             && top > delivery
+            && delivered_at >= at
         {
             violations.push(format!(
                 "offset {offset} was acked in delivery {delivery} but redelivered up to {top}"
@@ -236,11 +246,13 @@ mod tests {
             Event::Acked {
                 offset: 0,
                 delivery: 2,
+                at: start + 2 * BACKOFF,
             },
             delivered(2, 1, 1, start),
             Event::Acked {
                 offset: 1,
                 delivery: 1,
+                at: start + BACKOFF,
             },
             Event::Read {
                 id: id(1),
@@ -275,6 +287,19 @@ mod tests {
     #[test]
     fn a_valid_history_has_no_violations() {
         let (events, final_state) = valid_history();
+        assert_eq!(
+            check_history(&events, &final_state, BACKOFF),
+            Vec::<String>::new()
+        );
+    }
+
+    #[test]
+    fn an_ack_may_be_confirmed_after_a_later_delivery() {
+        let (mut events, final_state) = valid_history();
+        let Event::Delivered { at, .. } = events[7] else {
+            panic!("{:?}", events[7]);
+        };
+        events.push(delivered(2, 1, 2, at + BACKOFF / 2));
         assert_eq!(
             check_history(&events, &final_state, BACKOFF),
             Vec::<String>::new()

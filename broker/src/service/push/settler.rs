@@ -24,7 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 type Item = (LeaseName, Settlement);
 type Results = Result<Vec<Result<(), NotSettled>>, WireError>;
 
-/// What a batch has shown to be lost.
+/// The losses that a batch has revealed.
 pub(super) enum Lost {
     Leases(Vec<LeaseName>),
     /// The batch has failed, so the renewals in it are due again.

@@ -30,6 +30,7 @@ use std::process::ExitCode;
 use millpond_client::{ErrorCode, WireError};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::commands::stopping::until_stopped;
 use crate::commands::{
     Command, RequestCommand, apply, backup, bench, chaos, cluster, completions, dead_letters, demo,
     doctor, export, job, log, man, message, outbox, peek, receive, schedule, send, serve, stats,
@@ -38,7 +39,6 @@ use crate::commands::{
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
 use crate::output::{Format, report};
-use crate::process::signal::Signals;
 use crate::process::{descriptors, exec};
 
 fn main() -> ExitCode {
@@ -136,11 +136,7 @@ fn block_on(
 
 /// Runs a request command. A stop signal cancels it immediately.
 async fn run_request(command: RequestCommand, global: &GlobalArgs) -> Result<(), Failure> {
-    let mut signals = Signals::listen()?;
-    tokio::select! {
-        result = Box::pin(dispatch(command, global)) => result,
-        stop = signals.requested() => Err(Failure::Stopped(stop)),
-    }
+    until_stopped(Box::pin(dispatch(command, global))).await
 }
 
 async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Failure> {

@@ -23,12 +23,12 @@ use serde_json::{Value, json};
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::args::{Kinds, parse_time};
 use crate::commands::serve;
+use crate::commands::stopping::until_stopped;
 use crate::connect;
 use crate::failure::Failure;
 use crate::global::{GlobalArgs, unless_empty};
 use crate::output::table::Table;
 use crate::output::{self, Column, Format};
-use crate::process::signal::Signals;
 use crate::values::{duration, size, text, timestamp};
 
 /// The variable that holds the default location.
@@ -139,11 +139,7 @@ enum Keys {
 
 /// Runs a backup command. A stop signal cancels it, which leaves nothing that the next run cannot deal with.
 pub async fn run(command: BackupCommand, global: &GlobalArgs) -> Result<(), Failure> {
-    let mut signals = Signals::listen()?;
-    tokio::select! {
-        result = Box::pin(dispatch(command, global)) => result,
-        stop = signals.requested() => Err(Failure::Stopped(stop)),
-    }
+    until_stopped(Box::pin(dispatch(command, global))).await
 }
 
 async fn dispatch(command: BackupCommand, global: &GlobalArgs) -> Result<(), Failure> {

@@ -26,6 +26,7 @@ pub mod send;
 pub mod serve;
 pub mod stats;
 pub mod status;
+pub mod stopping;
 pub mod subscription;
 pub mod token;
 pub mod topic;

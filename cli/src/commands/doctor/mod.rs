@@ -10,11 +10,11 @@ use std::time::Duration;
 use clap::Args;
 use millpond_client::{Client, Error, Finding, HealthReport, Probe, Severity};
 
+use crate::commands::stopping::until_stopped;
 use crate::connect;
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
 use crate::output::{self, Format};
-use crate::process::signal::Signals;
 
 /// A broker with findings is checked this many times, so that a passing stall of a busy machine is not reported.
 const CHECKS_MAX: usize = 3;
@@ -37,11 +37,7 @@ struct Diagnosis {
 }
 
 pub async fn run(global: &GlobalArgs) -> Result<(), Failure> {
-    let mut signals = Signals::listen()?;
-    let diagnosis = tokio::select! {
-        diagnosis = Box::pin(diagnose(global)) => diagnosis?,
-        stop = signals.requested() => return Err(Failure::Stopped(stop)),
-    };
+    let diagnosis = until_stopped(Box::pin(diagnose(global))).await?;
     match global.output {
         Format::Json => output::json(&render::json(&diagnosis))?,
         Format::Human => output::line(render::text(&diagnosis))?,

@@ -5,6 +5,7 @@ use millpond_outbox::{Remedy, Selection};
 use serde_json::json;
 
 use super::DatabaseArgs;
+use crate::admin::change::counted;
 use crate::admin::confirm::{self, ConfirmArgs};
 use crate::args::Kinds;
 use crate::failure::Failure;
@@ -76,5 +77,5 @@ pub async fn run(remedy: Remedy, args: &FailedArgs, format: Format) -> Result<()
 }
 
 fn rows(count: i64) -> String {
-    format!("{count} failed {}", if count == 1 { "row" } else { "rows" })
+    counted(count.unsigned_abs(), "failed row")
 }

@@ -13,10 +13,10 @@ use millpond_outbox::{Admin, Database, Remedy, Table};
 use millpond_parse::text_file;
 use serde_json::json;
 
+use crate::commands::stopping::until_stopped;
 use crate::failure::Failure;
 use crate::global::{GlobalArgs, unless_empty};
 use crate::output::{self, Format};
-use crate::process::signal::Signals;
 
 #[derive(Debug, Subcommand)]
 pub enum OutboxCommand {
@@ -68,14 +68,6 @@ pub async fn run(command: OutboxCommand, global: &GlobalArgs) -> Result<(), Fail
         OutboxCommand::Discard(args) => {
             until_stopped(failed::run(Remedy::Discard, &args, format)).await
         }
-    }
-}
-
-async fn until_stopped(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
-    let mut signals = Signals::listen()?;
-    tokio::select! {
-        result = command => result,
-        stop = signals.requested() => Err(Failure::Stopped(stop)),
     }
 }
 

@@ -24,7 +24,8 @@ fn holding(rig: &mut Rig, count: u64) -> SessionId {
     session
 }
 
-fn resume(session: SessionId, stream: StreamId) -> Input<()> {
+/// Returns a request to resume a session of `billing`. `token` is the secret that a new session would get.
+pub(super) fn resume(session: SessionId, stream: StreamId, token: u64) -> Input<()> {
     let open = OpenConsumer {
         topic: "orders".to_owned(),
         subscription: "billing".to_owned(),
@@ -35,7 +36,7 @@ fn resume(session: SessionId, stream: StreamId) -> Input<()> {
     Input::OpenConsumer {
         stream,
         open,
-        token: 7,
+        token,
         start: StartPosition::Earliest,
     }
 }
@@ -65,7 +66,7 @@ fn a_long_list_takes_several_rounds_and_precedes_the_notices_of_those_rounds() {
     let (mut rig, count) = (Rig::new(), 5 * GROUP_WORK_MAX);
     let session = holding(&mut rig, count);
     let (stream, mut out) = (StreamId(50), Outbox::default());
-    rig.shard.input(resume(session, stream), &mut out);
+    rig.shard.input(resume(session, stream, 7), &mut out);
     assert!(out.replies.is_empty());
     let name = "orders".to_owned();
     let purge = Input::<()>::Request {
@@ -96,7 +97,8 @@ fn sessions_that_resume_together_share_the_work_of_a_round() {
     let sessions = [(); 5].map(|()| holding(&mut rig, count));
     let mut out = Outbox::default();
     for (session, stream) in sessions.into_iter().zip(50..) {
-        rig.shard.input(resume(session, StreamId(stream)), &mut out);
+        rig.shard
+            .input(resume(session, StreamId(stream), 7), &mut out);
     }
     rig.shard.commit_if_due(&mut out).unwrap();
     assert_eq!(listed(&out), [count; 2]);

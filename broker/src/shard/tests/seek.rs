@@ -1,5 +1,6 @@
 //! Tests of seeks that race with commits, disconnects and redrives.
 
+use super::resume::resume;
 use super::*;
 
 fn stream_mode() -> SubscriptionConfig {
@@ -89,19 +90,7 @@ fn a_missed_seek_notice_is_repeated_on_resume() {
             rig.ask(Input::Detach { session, stream });
         }
         let stream = StreamId(50);
-        let open = OpenConsumer {
-            topic: "orders".to_owned(),
-            subscription: "billing".to_owned(),
-            create: None,
-            resume: Some(SessionResume { session, token: 7 }),
-            consumer_name: "c".to_owned(),
-        };
-        let replies = rig.ask(Input::OpenConsumer {
-            stream,
-            open,
-            token: 8,
-            start: StartPosition::Earliest,
-        });
+        let replies = rig.ask(resume(session, stream, 8));
         let is_active = |output: &Output| {
             let from = Offset(2);
             matches!(output, Output::Notice(notice) if *notice == ConsumerNotice::Active { from })

@@ -6,6 +6,7 @@
 
 mod api;
 mod builder;
+mod certificate;
 mod continuous_backup;
 mod data_directory;
 mod first_token;
@@ -27,8 +28,9 @@ use quinn::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::api::{ApiRuntime, StartingApi, TlsUpdates};
+use self::api::{ApiRuntime, StartingApi};
 pub use self::builder::BrokerBuilder;
+use self::certificate::renew_certificate;
 use self::continuous_backup::ContinuousBackup;
 use self::data_directory::{open_sqs_keys, open_storage, save_first_anchor};
 pub use self::founding::{Founded, FoundingPlan};
@@ -62,8 +64,6 @@ use crate::{http, startup_log, tls};
 
 /// The name of the log's directory within the data directory.
 pub const LOG_FOLDER: &str = "log";
-/// How often the certificate is checked. The system clock can be changed at any time, which may invalidate it.
-const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a draining broker checks whether all leases are settled.
 const SETTLED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often a stopping broker checks whether its UDP socket has been closed.
@@ -568,41 +568,6 @@ const ENTRY_BYTES_MAX: usize = crate::shard::GROUP_BYTES_TARGET
 
 fn as_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
-}
-
-/// Renews the certificate when necessary. Established connections keep the old one.
-///
-/// A cluster member goes by the members' median clock. A certificate signed by a wrong clock would lock clients out
-/// whenever this member leads.
-async fn renew_certificate(
-    config: Config,
-    endpoint: quinn::Endpoint,
-    api: Option<TlsUpdates>,
-    health: Health,
-    wall_offset_us: Option<watch::Receiver<i64>>,
-) {
-    let offset_us = wall_offset_us.unwrap_or_else(|| watch::channel(0).1);
-    let mut changes = offset_us.clone();
-    let wall_us = || {
-        crate::clock::Clock::wall_us(&SystemClock::new()).saturating_add_signed(*offset_us.borrow())
-    };
-    loop {
-        tokio::select! {
-            () = tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL) => {}
-            Ok(()) = changes.changed() => {}
-        }
-        let renewed = transport::server_config(&config, wall_us()).and_then(|server| {
-            endpoint.set_server_config(Some(server));
-            if let Some(api) = &api {
-                api.send_replace(tls::api_config(&config, wall_us())?);
-            }
-            Ok(())
-        });
-        match renewed {
-            Ok(()) => health.certificate_loaded(&config, wall_us()),
-            Err(error) => health.certificate_failed(error.to_string()),
-        }
-    }
 }
 
 #[cfg(test)]

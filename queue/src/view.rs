@@ -376,6 +376,27 @@ impl Queue {
         (oldest < topic.first).then_some(Offset(topic.first))
     }
 
+    /// Checks whether a seek would expire an unfinished redriven message, whose age it counts from the publish again. If
+    /// so, returns the first offset that is young enough.
+    #[must_use]
+    pub fn seek_would_expire_redriven(
+        &self,
+        id: SubscriptionId,
+        start: StartPosition,
+        now: Timestamp,
+    ) -> Option<Offset> {
+        let sub = self.subscriptions.get(&id)?;
+        let topic = self.topics.get(&sub.topic)?;
+        let oldest = sub.arrivals.first_from(match start {
+            StartPosition::Earliest => 0,
+            StartPosition::Latest => return None,
+            StartPosition::At(offset) => offset.0,
+        })?;
+        let lifetime_ms = sub.redriven_lifetime_ms(topic)?;
+        let young = topic.index.older_end(now, lifetime_ms, topic.next);
+        (oldest < young).then_some(Offset(young))
+    }
+
     /// Returns a page of the dead letters of (`topic`, `subscription`) in `dead`, starting at `from`. A page may be
     /// short or empty although `more` is set.
     #[must_use]

@@ -194,7 +194,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::UpdateSubscription(c) => subscriptions::update(queue, c, &operator.push_origins)?.of(c),
             M::PauseSubscription(c) => subscriptions::pause(queue, &c.at)?.of(c),
             M::ResumeSubscription(c) => subscriptions::resume(queue, &c.at)?.of(c),
-            M::SeekSubscription(c) => subscriptions::seek(queue, c)?.of(c),
+            M::SeekSubscription(c) => subscriptions::seek(queue, c, now)?.of(c),
             M::DeleteSubscription(c) => subscriptions::delete(queue, &c.at)?.of(c),
             M::RotatePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), rotate_secret)?.of(c),
             M::RetirePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), retire_secret)?.of(c),

@@ -166,12 +166,22 @@ pub(super) fn resume<'a>(queue: &Queue, at: &Target) -> Planned<'a, Subscription
     Ok(then_show(Record::SubscriptionResume { subscription }, at))
 }
 
-pub(super) fn seek<'a>(queue: &Queue, seek: &SeekSubscription) -> Planned<'a, SubscriptionDetails> {
+pub(super) fn seek<'a>(
+    queue: &Queue,
+    seek: &SeekSubscription,
+    now: Timestamp,
+) -> Planned<'a, SubscriptionDetails> {
     let (subscription, to) = (id(queue, &seek.at)?, position(seek.to)?);
     if let Some(first) = queue.seek_would_drop_redriven(subscription, to) {
         let text = format!(
             "this seek would drop redriven messages that are older than the first retained message of topic {:?}; let consumers process them first, or seek to {first} to drop them",
             seek.at.topic
+        );
+        return Err(WireError::new(ErrorCode::NotEmpty, text));
+    }
+    if let Some(young) = queue.seek_would_expire_redriven(subscription, to, now) {
+        let text = format!(
+            "this seek would expire redriven messages, because it counts their TTL and max age from their publish again; let consumers process them first, or seek to {young} to drop them"
         );
         return Err(WireError::new(ErrorCode::NotEmpty, text));
     }

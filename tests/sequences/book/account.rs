@@ -24,6 +24,8 @@ pub struct Account {
     /// The copies that were meant for other subscriptions.
     pub not_addressed: BTreeSet<u64>,
     pub has_passed_over: bool,
+    /// The messages that the topic may have been done with when the subscription was created, and that it never got.
+    pub(super) spent: BTreeSet<u64>,
     /// The listing at the last audit.
     pub listing: Listing,
     pub exits: Vec<Exit>,

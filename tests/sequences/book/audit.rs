@@ -135,6 +135,7 @@ impl Book {
             message.state
         );
         let is_pushed = account.settings.get("push_concurrency").is_some();
+        account.spent.remove(&offset);
         let debt = account.debt(offset);
         (debt.is_optional, debt.may_leave) = (false, None);
         // A lease that was given back leaves no trace but a due time.

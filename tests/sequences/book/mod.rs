@@ -106,14 +106,24 @@ impl Book {
         offset
     }
 
-    /// Records that a subscription starts at `from`, or seeks back to it. Read the topic's first offset before.
+    /// Records that a new subscription starts at `from`. Read the topic's first offset before.
+    pub fn start(&mut self, index: usize, from: u64) {
+        self.replay(index, from);
+        let account = &mut self.accounts[index];
+        let doubtful = account.debts.iter().filter(|(_, debt)| debt.is_optional);
+        account.spent = doubtful.map(|(offset, _)| *offset).collect();
+    }
+
+    /// Records that a subscription seeks back to `from`. Read the topic's first offset before.
     pub fn replay(&mut self, index: usize, from: u64) {
-        // A copy whose own subscription is gone is open to any other.
+        // A message whose own subscription is gone is open to any other, until one of them claims it.
         for offset in self.unclaimed().into_iter().filter(|at| *at >= from) {
             self.accounts[index].not_addressed.remove(&offset);
+            self.accounts[index].spent.remove(&offset);
         }
         for offset in from.max(self.first)..self.end() {
-            let is_stored = self.is_surely_stored(offset);
+            let is_stored =
+                self.is_surely_stored(offset) && !self.accounts[index].spent.contains(&offset);
             let (account, sent) = (&mut self.accounts[index], &self.messages[offset as usize]);
             if sent.is_cancelled
                 || account.debts.contains_key(&offset)

@@ -83,7 +83,7 @@ pub async fn create(user: &mut User, mut settings: Value, from: &Value) -> Resul
     response.expect_success()?;
     user.at = user.book.accounts.len();
     user.book.accounts.push(account);
-    user.book.replay(user.at, start);
+    user.book.start(user.at, start);
     user.is_stale = true;
     Ok(true)
 }

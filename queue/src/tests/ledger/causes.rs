@@ -304,6 +304,27 @@ fn a_seek_gets_the_redriven_message_that_a_deleted_subscription_has_left() {
 }
 
 #[test]
+fn a_message_that_was_gone_for_a_subscription_is_open_to_it_only_while_it_is_unclaimed() {
+    let backlogs = [false, true].map(|is_claimed| {
+        let mut case = Case::new();
+        case.publish("a");
+        case.consume(1, Some(nack()));
+        case.publish_dead("b");
+        let late = case.rig.sub(case.topic, "late");
+        case.redrive(RedriveTarget::Subscription);
+        case.unsubscribe();
+        if is_claimed {
+            case.sub = case.rig.sub(case.topic, "successor");
+            assert_eq!(case.backlog_and_dead().0, 2);
+        }
+        case.sub = late;
+        case.seek(0);
+        (case.backlog_and_dead().0, case.unclaimed())
+    });
+    assert_eq!(backlogs, [(2, 0), (1, 0)]);
+}
+
+#[test]
 fn unclaimed_messages_do_not_block_a_redrive() {
     let mut case = with_backlog(Level::Causes, "bb");
     case.resubscribe(only_key("a"));

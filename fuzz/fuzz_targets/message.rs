@@ -52,7 +52,7 @@ fn again(view: &MessageView<'_>) -> BytesMut {
         key: Bytes::copy_from_slice(view.key()),
         headers: headers.collect(),
         payload: Bytes::copy_from_slice(view.payload()),
-        delay_ms: view.delay_ms().into(),
+        delay_ms: view.full_delay_ms(),
         ttl_ms: view.ttl_ms().into(),
         max_attempts: view.max_attempts(),
         backoff_initial_ms: view.backoff_initial_ms(),

@@ -2,12 +2,17 @@
 
 use std::fmt::Display;
 
+use millpond_parse::duration;
 use millpond_protocol::Message;
 use millpond_protocol::limits::{HEADERS_BYTES_MAX, PAYLOAD_BYTES_MAX, PRIORITY_MAX};
 use millpond_protocol::name::check_topic;
 use serde_json::{Map, Value};
 
 use crate::limits::{ERROR_CHARS_MAX, HEADERS_CHARS_MAX};
+
+/// The header whose duration is added to `deliver_at`, which the table limits to 30 days ahead. It is not published.
+/// Its name is reserved, so a relay of version 0.2.0 fails the row instead of sending it early.
+const DELAY_HEADER: &str = "mp-delay";
 
 /// The columns of a row. A table that was made by other means may lack the checks, so nothing here is trusted.
 #[derive(Debug, Default)]
@@ -85,13 +90,19 @@ impl Columns<'_> {
             format!("the payload is NULL, or longer than the limit of {PAYLOAD_BYTES_MAX} bytes")
         })?;
         let mut message = Message::new(payload.to_vec()).key(self.key.unwrap_or_default());
+        let mut delay_seconds = self.delay_seconds.unwrap_or(0.0);
         for (name, value) in self.headers.map(headers).transpose()?.unwrap_or_default() {
             let value = match value {
                 Value::Null => continue,
                 Value::String(text) => text,
                 other => other.to_string(),
             };
-            message.headers.push((name, value.into()));
+            if name == DELAY_HEADER {
+                let invalid = |error| format!("the header {DELAY_HEADER} is invalid: {error}");
+                delay_seconds += duration::parse(&value).map_err(invalid)?.as_secs_f64();
+            } else {
+                message.headers.push((name, value.into()));
+            }
         }
         if message.idempotency_key().is_some() {
             return Err(
@@ -106,7 +117,7 @@ impl Columns<'_> {
             message = message.with_priority(valid.ok_or_else(refusal)?);
         }
         // The cast saturates, so a time in the past means no delay.
-        message.delay_ms = (self.delay_seconds.unwrap_or(0.0) * 1_000.0).ceil() as u64;
+        message.delay_ms = (delay_seconds * 1_000.0).ceil() as u64;
         let message = message.with_idempotency_key(self.idempotency_key);
         message.check().map_err(|error| error.to_string())?;
         Ok(message)
@@ -182,6 +193,21 @@ mod tests {
                 0
             );
         }
+    }
+
+    #[test]
+    fn the_delay_header_is_added_to_deliver_at_and_is_not_published() {
+        let sent = |headers, seconds| {
+            message(|row| (row.headers, row.delay_seconds) = (Some(headers), seconds))
+        };
+        let year = r#"{"mp-delay": "366d"}"#;
+        let late = sent(year, Some(-2.0)).unwrap();
+        assert_eq!(late.delay_ms, 366 * 86_400_000 - 2_000);
+        assert!(late.headers.iter().all(|(name, _)| name != DELAY_HEADER));
+        assert_eq!(sent(year, None).unwrap().delay_ms, 366 * 86_400_000);
+        assert!(sent(year, Some(1.0)).unwrap_err().contains("366 days"));
+        let invalid = sent(r#"{"mp-delay": "soon"}"#, None).unwrap_err();
+        assert!(invalid.contains(DELAY_HEADER), "{invalid}");
     }
 
     #[test]

@@ -103,8 +103,10 @@ pub const MAX_IN_FLIGHT_MAX: u32 = 1_000_000;
 pub const LEASES_BYTES_MAX: usize = 15 * MAX_IN_FLIGHT_MAX as usize + (64 << 10);
 /// Maximum length of a nack or reject reason, in bytes. The client truncates longer reasons at a character boundary.
 pub const REASON_BYTES_MAX: usize = 1024;
-/// Maximum delay of a publish or a nack, in milliseconds (30 days).
+/// Maximum delay of a nack or a release, in milliseconds (30 days). Below feature level 3, it also limits a publish.
 pub const DELAY_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
+/// Maximum delay of a publish or a reschedule, in milliseconds (366 days).
+pub const LONG_DELAY_MS_MAX: u64 = 366 * 24 * 3_600 * 1_000;
 /// Maximum per-message time to live, in milliseconds (30 days). A topic's TTL may be longer.
 pub const TTL_MS_MAX: u64 = DELAY_MS_MAX;
 /// The highest priority of a message. The lowest is 0.

@@ -7,7 +7,7 @@
 //! 16  u32  delay_ms           not delivered before publish time + delay; 0 = no delay
 //! 20  u32  ttl_ms             expires at publish time + ttl; 0 = no override
 //! 24  u16  max_attempts       overrides the subscription's; 0 = no override
-//! 26  u16  flags              must be 0
+//! 26  u16  flags              bits 0 to 2 are bits 32 to 34 of the delay; the others must be 0
 //! 28  u32  backoff_initial_ms overrides the subscription's; 0 = no override
 //! 32  u16  key_length
 //! 34  u16  header_count
@@ -17,6 +17,9 @@
 //!
 //! A message with only a payload uses the plain layout, in which the payload starts at byte 16. Most messages are
 //! plain, and this saves encrypting, sending and syncing 24 zero bytes for each.
+//!
+//! A broker of version 0.2.0 refuses any flag, and a delay field above 30 days. It therefore refuses every longer
+//! delay, and never delivers such a message early.
 //!
 //! Integers are little-endian. The broker keeps its metadata (offset, timestamp, attempt) outside these bytes, so the
 //! producer computes the checksum once and the message is passed on as an unmodified slice.
@@ -28,7 +31,7 @@ use crc32fast::Hasher;
 
 use crate::ids::Sequence;
 use crate::limits::{
-    DELAY_MS_MAX, HEADERS_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX,
+    HEADERS_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LONG_DELAY_MS_MAX, MESSAGE_BYTES_MAX,
     PAYLOAD_BYTES_MAX, TTL_MS_MAX,
 };
 use crate::message_headers::{HeaderCheck, refusal_text};
@@ -44,6 +47,9 @@ pub const PLAIN_BYTES: usize = 16;
 /// The bit of the length field that marks the plain layout.
 const PLAIN: u32 = 1 << 31;
 const _: () = assert!(MESSAGE_BYTES_MAX < PLAIN as usize);
+/// The flags that hold the high bits of the delay.
+const DELAY_FLAGS: u16 = 0b111;
+const _: () = assert!(LONG_DELAY_MS_MAX >> 32 <= DELAY_FLAGS as u64);
 /// The fields that the plain layout omits, from `delay_ms` to `headers_length`.
 type Options = [u8; FIXED_BYTES - PLAIN_BYTES];
 /// Header names with this prefix, in any letter case, are reserved. Only those for which [`is_broker_header`] is false
@@ -68,7 +74,7 @@ pub enum MessageError {
     /// The header with this name belongs to the broker, or is a priority or a key that is invalid or repeated.
     #[error("{}", refusal_text(.0))]
     ReservedHeader(String),
-    #[error("the delay is {0} ms, the limit is {DELAY_MS_MAX}")]
+    #[error("the delay is {0} ms, the limit is {LONG_DELAY_MS_MAX} (366 days)")]
     DelayTooLong(u64),
     #[error("the time to live is {0} ms, the limit is {TTL_MS_MAX}")]
     TtlTooLong(u64),
@@ -89,7 +95,7 @@ pub struct MessageBuilder {
     pub headers: Vec<(String, Bytes)>,
     /// The message body, at most 16 MiB.
     pub payload: Bytes,
-    /// Time from publishing to the first delivery, in milliseconds, at most 30 days. Default: 0, no delay.
+    /// Time from publishing to the first delivery, in milliseconds, at most 366 days. Default: 0, no delay.
     pub delay_ms: u64,
     /// Time from publishing until an unfinished message expires, in milliseconds, at most 30 days. Default: 0, which
     /// uses the topic's TTL.
@@ -147,7 +153,7 @@ impl MessageBuilder {
         for (name, value) in &self.headers {
             check.next(name, value)?;
         }
-        if self.delay_ms > DELAY_MS_MAX {
+        if self.delay_ms > LONG_DELAY_MS_MAX {
             return Err(MessageError::DelayTooLong(self.delay_ms));
         }
         if self.ttl_ms > TTL_MS_MAX {
@@ -174,6 +180,7 @@ impl MessageBuilder {
             fixed[16..20].copy_from_slice(&(self.delay_ms as u32).to_le_bytes());
             fixed[20..24].copy_from_slice(&(self.ttl_ms as u32).to_le_bytes());
             fixed[24..26].copy_from_slice(&self.max_attempts.to_le_bytes());
+            fixed[26..28].copy_from_slice(&((self.delay_ms >> 32) as u16).to_le_bytes());
             fixed[28..32].copy_from_slice(&self.backoff_initial_ms.to_le_bytes());
             fixed[32..34].copy_from_slice(&(self.key.len() as u16).to_le_bytes());
             fixed[34..36].copy_from_slice(&(self.headers.len() as u16).to_le_bytes());
@@ -272,11 +279,11 @@ impl<'a> MessageView<'a> {
         if self.payload().len() > PAYLOAD_BYTES_MAX {
             return Err(MessageError::PayloadTooLong(self.payload().len()));
         }
-        if u16_at(self.options, 10) != 0 {
+        if u16_at(self.options, 10) & !DELAY_FLAGS != 0 {
             return Err(MessageError::Flags(u16_at(self.options, 10)));
         }
-        if u64::from(self.delay_ms()) > DELAY_MS_MAX {
-            return Err(MessageError::DelayTooLong(u64::from(self.delay_ms())));
+        if self.full_delay_ms() > LONG_DELAY_MS_MAX {
+            return Err(MessageError::DelayTooLong(self.full_delay_ms()));
         }
         if u64::from(self.ttl_ms()) > TTL_MS_MAX {
             return Err(MessageError::TtlTooLong(u64::from(self.ttl_ms())));
@@ -321,10 +328,19 @@ impl<'a> MessageView<'a> {
         Sequence(u64_at(self.bytes, 8))
     }
 
+    /// Returns the delay, or `u32::MAX` if it is longer than that, about 49 days. See [`full_delay_ms`](Self::full_delay_ms).
     #[must_use]
     #[inline]
     pub fn delay_ms(&self) -> u32 {
-        u32_at(self.options, 0)
+        self.full_delay_ms().try_into().unwrap_or(u32::MAX)
+    }
+
+    /// Returns the delay, however long it is.
+    #[must_use]
+    #[inline]
+    pub fn full_delay_ms(&self) -> u64 {
+        let high = u16_at(self.options, 10) & DELAY_FLAGS;
+        (u64::from(high) << 32) | u64::from(u32_at(self.options, 0))
     }
 
     #[must_use]
@@ -548,6 +564,31 @@ mod tests {
             out[3] ^= 0x80;
             let (view, _) = MessageView::split(&out).unwrap();
             assert_eq!(view.verify(), Err(MessageError::Checksum));
+        }
+    }
+
+    #[test]
+    fn a_long_delay_is_exact_and_has_fields_that_version_0_2_refuses() {
+        let old_max = crate::limits::DELAY_MS_MAX;
+        let mut message = Message::new("x");
+        for delay_ms in [old_max, old_max + 1, 1 << 32, 7 << 32, LONG_DELAY_MS_MAX] {
+            message.delay_ms = delay_ms;
+            let out = encoded(&message, 1);
+            let (view, _) = MessageView::split(&out).unwrap();
+            assert_eq!((message.check(), view.verify()), (Ok(()), Ok(())));
+            assert_eq!(view.full_delay_ms(), delay_ms);
+            assert_eq!(u64::from(view.delay_ms()), delay_ms.min(u32::MAX.into()));
+            let was_refused = u16_at(&out, 26) != 0 || u64::from(u32_at(&out, 16)) > old_max;
+            assert_eq!(was_refused, delay_ms > old_max);
+        }
+        for (delay_ms, error) in [
+            (367 * 86_400_000, MessageError::DelayTooLong(31_708_800_000)),
+            (8 << 32, MessageError::Flags(8)),
+        ] {
+            message.delay_ms = delay_ms;
+            assert_eq!(message.check(), Err(MessageError::DelayTooLong(delay_ms)));
+            let out = encoded(&message, 1);
+            assert_eq!(MessageView::split(&out).unwrap().0.verify(), Err(error));
         }
     }
 

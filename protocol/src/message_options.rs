@@ -35,7 +35,7 @@ impl MessageBuilder {
         self
     }
 
-    /// Delays the first delivery, counted from when the broker stores the message. At most 30 days, rounded up to
+    /// Delays the first delivery, counted from when the broker stores the message. At most 366 days, rounded up to
     /// whole milliseconds. Default: no delay.
     #[must_use]
     pub fn delay(mut self, delay: Duration) -> Self {

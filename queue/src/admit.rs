@@ -11,10 +11,12 @@ mod room;
 mod usage;
 mod work;
 
+use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::message::MessageView;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{ErrorCode, WireError};
 
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{PublishRecord, Record, views};
 use crate::state::topic::Topic;
@@ -64,6 +66,7 @@ impl Queue {
             let size = message.bytes().len() as u64;
             check_size(topic, size)?;
             if message.delay_ms() > 0 {
+                self.check_delay_level(message.full_delay_ms())?;
                 let max_age = *max_age.get_or_insert_with(|| self.longest_max_age(topic));
                 check_delay(topic, message, max_age)?;
             }
@@ -116,6 +119,15 @@ impl Queue {
             false => "wait until consumers catch up, or raise the limit",
         };
         Err(full(format!("the topic has reached its limit; {advice}")))
+    }
+
+    /// Refuses a delay that a member of version 0.2.0 would cut short, or that it would not have accepted as the leader.
+    pub(crate) fn check_delay_level(&self, delay_ms: u64) -> Result<(), WireError> {
+        if delay_ms <= DELAY_MS_MAX || self.has_level(Level::Causes) {
+            return Ok(());
+        }
+        let text = "a due time more than 30 days ahead needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
+        Err(WireError::new(ErrorCode::InvalidPolicy, text))
     }
 
     /// Returns the age up to which some subscription still delivers a message.
@@ -194,7 +206,7 @@ fn check_batch_size(topic: &Topic, batch: Usage) -> Result<(), WireError> {
 
 /// Refuses a message that would expire in every subscription before its delay is over.
 fn check_delay(topic: &Topic, message: MessageView<'_>, max_age: MaxAge) -> Result<(), WireError> {
-    let delay_ms = u64::from(message.delay_ms());
+    let delay_ms = message.full_delay_ms();
     let (ttl_name, ttl_ms) = match message.ttl_ms() {
         0 => ("the topic's time to live", topic.config.ttl_ms),
         message_ttl_ms => ("its own time to live", Some(u64::from(message_ttl_ms))),

@@ -51,7 +51,7 @@ impl Tracer {
             span.text("messaging.operation.type", "send")
                 .number("messaging.message.body.size", bytes);
             if message.delay_ms() > 0 {
-                span.number("millpond.delay_ms", message.delay_ms().into());
+                span.number("millpond.delay_ms", message.full_delay_ms());
             }
             span.finish(start_ns, end_ns)
         });

@@ -145,8 +145,8 @@ fn send_at_warns_of_a_past_time_and_refuses_a_distant_one() {
     assert!(past.err.contains("due at once"), "{past:?}");
     assert!(due_times(&broker).is_empty());
     let ahead = |hours| Timestamp::now() + SignedDuration::from_hours(hours);
-    let distant = broker.ends_with(2, &format!("send orders m --at {}", ahead(31 * 24)));
-    assert!(distant.err.contains("at most 30d"), "{distant:?}");
+    let distant = broker.ends_with(2, &format!("send orders m --at {}", ahead(367 * 24)));
+    assert!(distant.err.contains("at most 366d"), "{distant:?}");
     broker.ends_with(2, &format!("send orders m --at {} --ttl 1h", ahead(2)));
     broker.ends_with(2, "send orders m --at 2030-01-01T09:00");
     assert_eq!(broker.messages("orders").len(), 6);

@@ -76,7 +76,7 @@ tagged! {
     #[non_exhaustive]
     pub struct Edit {
         1 => action: EditAction,
-        /// For `Reschedule`, the new due time: at most 30 days ahead. The past means now.
+        /// For `Reschedule`, the new due time: at most 366 days ahead. The past means now.
         2 => at: Option<Timestamp>,
         /// For `Reschedule`, instead of `at`: the time from the call's arrival.
         3 => delay_ms: Option<u64>,

@@ -472,7 +472,7 @@ impl Queue {
             self.scheduler.timers.arm(Timer::Topic(id), expires_at);
         }
         if view.delay_ms() > 0 {
-            let due = timestamp.plus_ms(u64::from(view.delay_ms()));
+            let due = timestamp.plus_ms(view.full_delay_ms());
             let head = topic.delays.head();
             topic.delays.insert(offset, due);
             if head.is_none_or(|head| due < head) {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use millpond_protocol::call::{Edit, EditAction, EditResult, EditedMessage, compared_error};
 use millpond_protocol::control::RedriveTarget;
-use millpond_protocol::limits::{DELAY_MS_MAX, EDIT_OFFSETS_MAX};
+use millpond_protocol::limits::{EDIT_OFFSETS_MAX, LONG_DELAY_MS_MAX};
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
 
 pub use self::select::{Candidate, CandidateRow, Search, Selected};
@@ -45,7 +45,7 @@ impl Queue {
             }
             (EditAction::Reschedule, Some(at), None) => Change::Reschedule(at),
             (EditAction::Reschedule, None, Some(ms)) => {
-                Change::Reschedule(now.plus_ms(ms.min(DELAY_MS_MAX + 1)))
+                Change::Reschedule(now.plus_ms(ms.min(LONG_DELAY_MS_MAX + 1)))
             }
             (EditAction::Reschedule, ..) => {
                 return malformed("reschedule needs either a time or a delay");
@@ -80,9 +80,12 @@ impl Queue {
                 let text = "cancelling a running message and running one again need feature level 2; upgrade every member, and run `millpond cluster upgrade`";
                 Err(WireError::new(ErrorCode::InvalidPolicy, text))
             }
-            (_, Change::Reschedule(at)) if *at > now.plus_ms(DELAY_MS_MAX) => {
-                let text = "the new due time is more than 30 days ahead; choose an earlier one";
+            (_, Change::Reschedule(at)) if *at > now.plus_ms(LONG_DELAY_MS_MAX) => {
+                let text = "the new due time is more than 366 days ahead; choose an earlier one";
                 Err(WireError::new(ErrorCode::InvalidPolicy, text))
+            }
+            (_, &Change::Reschedule(at)) => {
+                self.check_delay_level(at.ms_since(now)).map(|()| change)
             }
             _ => Ok(change),
         }

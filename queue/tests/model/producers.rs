@@ -363,7 +363,7 @@ impl Batch {
             let message = Message {
                 published: Timestamp(0),
                 bytes: view.bytes().len() as u64,
-                delay_ms: u64::from(view.delay_ms()),
+                delay_ms: view.full_delay_ms(),
                 moved_to: None,
                 ttl_ms: u64::from(view.ttl_ms()),
                 max_attempts: u32::from(view.max_attempts()),

@@ -52,10 +52,10 @@ request! {
 
     /// The arguments of an edit's action.
     pub struct EditArguments {
-        /// For `reschedule`: the new due time, at most 30 days ahead. The past means now.
+        /// For `reschedule`: the new due time, at most 366 days ahead. The past means now.
         at: Option<Timestamp> = Instant;
         /// For `reschedule`, instead of `at`: the time from now.
-        delay_ms: Option<u64> = Duration(limits::DELAY_MS_MAX);
+        delay_ms: Option<u64> = Duration(limits::LONG_DELAY_MS_MAX);
         /// For `cancel` in a subscription: also cancels leased messages, whose consumers lose their leases.
         running: bool = Flag;
     }

@@ -20,8 +20,8 @@ request! {
     pub struct MessageOptions {
         /// At most 1 KiB.
         key: Option<Bytes> = Scalar(Data);
-        /// The time until the first delivery, at most 30 days.
-        delay_ms: Option<u64> = Quotable(Duration(limits::DELAY_MS_MAX));
+        /// The time until the first delivery, at most 366 days.
+        delay_ms: Option<u64> = Quotable(Duration(limits::LONG_DELAY_MS_MAX));
         /// The time to live, including the delay, at most 30 days.
         ttl_ms: Option<u64> = Quotable(Duration(limits::TTL_MS_MAX));
         /// Subscriptions with priorities deliver higher ones first. Default: 4.

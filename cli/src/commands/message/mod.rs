@@ -62,10 +62,10 @@ pub enum MessageCommand {
     Reschedule {
         #[command(flatten)]
         edit: EditArgs,
-        /// The new due time, at most 30 days ahead.
+        /// The new due time, at most 366 days ahead.
         #[arg(long, value_name = "TIME", value_parser = parse_time, required_unless_present = "delay")]
         at: Option<Timestamp>,
-        /// The time from now until they are due, at most 30 days.
+        /// The time from now until they are due, at most 366 days.
         #[arg(short, long = "in", visible_alias = "delay", value_name = "DURATION", value_parser = duration::parse, conflicts_with = "at")]
         delay: Option<std::time::Duration>,
     },

@@ -5,7 +5,7 @@
 
 use millpond_api::internal::past_due_warning;
 use millpond_protocol::Timestamp;
-use millpond_protocol::limits::DELAY_MS_MAX;
+use millpond_protocol::limits::LONG_DELAY_MS_MAX;
 
 use crate::args::ms_until;
 use crate::failure::Failure;
@@ -16,8 +16,8 @@ use crate::values::{duration, timestamp};
 pub fn check(at: Timestamp, format: Format) -> Result<(), Failure> {
     let (ms, time) = (ms_until(at), timestamp::short(at));
     let distance = duration::format_ms(ms.unsigned_abs());
-    if delay_ms(at) > DELAY_MS_MAX {
-        let limit = duration::format_ms(DELAY_MS_MAX);
+    if delay_ms(at) > LONG_DELAY_MS_MAX {
+        let limit = duration::format_ms(LONG_DELAY_MS_MAX);
         return Err(Failure::Conflict(format!(
             "--at {time} is {distance} ahead, but a message can be delayed by at most {limit}; send it later, or use `millpond schedule create`"
         )));

@@ -73,10 +73,10 @@ pub struct SendArgs {
     /// shop-2026-12-22, for different input, or its messages count as duplicates.
     #[arg(long, value_name = "N", requires = "producer_id", value_parser = clap::value_parser!(u64).range(1..))]
     first_sequence: Option<u64>,
-    /// Delay delivery by this long after publishing, at most 30 days.
+    /// Delay delivery by this long after publishing, at most 366 days.
     #[arg(short, long, visible_alias = "in", value_name = "DURATION", value_parser = duration::parse_ms, default_value = "0", hide_default_value = true)]
     delay: u64,
-    /// Delay delivery until this time, at most 30 days ahead. If it has passed, the messages are due at once.
+    /// Delay delivery until this time, at most 366 days ahead. If it has passed, the messages are due at once.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "delay")]
     at: Option<Timestamp>,
     /// Dead-letter a message that is still unfinished this long after publishing. Must be longer than its delay, and at

@@ -3,6 +3,7 @@
 import { hostname } from "node:os";
 
 import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./client.js";
+import { type ClusterOptions as PortableClusterOptions, DEFAULT_CLUSTER, type Placement } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, parseUrls } from "./connection.js";
 import type { TraceContext } from "./content.js";
@@ -35,11 +36,19 @@ import {
   type WorkOptions,
 } from "./worker/worker.js";
 
+/** For a cluster named `eu`, the defaults are MILLPOND_CLUSTER_EU_API, and likewise `_TOKEN`, `_TOKEN_FILE` and `_CA`. */
+export interface ClusterOptions extends PortableClusterOptions {
+  tokenFile?: string | undefined;
+  ca?: string | undefined;
+}
+
 export interface MillpondOptions extends ClientOptions {
   /** A file that holds the token. It is read again when the broker refuses the token. */
   tokenFile?: string | undefined;
   /** The CA certificate for HTTPS, as a file or in PEM. Default: Node's roots. */
   ca?: string | undefined;
+  /** Further clusters by name, on which `cluster` places a topic or a queue. */
+  clusters?: Record<string, ClusterOptions> | undefined;
   /** The name of this process in histories and in the console. Default: `HOST:PID`. */
   consumer?: string | undefined;
   /**
@@ -69,6 +78,7 @@ const DEFAULT_API = "http://127.0.0.1:7480";
 const OPTION_NAMES: (keyof MillpondOptions)[] = [
   "tokenFile",
   "ca",
+  "clusters",
   "consumer",
   "concurrency",
   "only",
@@ -90,7 +100,8 @@ let nextPoolId = 0;
 export class Millpond extends Client {
   /** @internal The handlers that `drain` runs, or undefined if the workers run by themselves. */
   readonly registered: Set<Runner> | undefined;
-  readonly #pool: PoolConfig;
+  readonly #pool: Omit<PoolConfig, "cluster" | "connection">;
+  readonly #configs = new Map<string, ConnectionConfig>();
   readonly #selection: Selection;
   readonly #options: MillpondOptions;
   readonly #queues = new Map<string, Queue>();
@@ -103,9 +114,14 @@ export class Millpond extends Client {
     const { concurrency, consumer = `${hostname()}:${process.pid}` } = options;
     checkOptionNames(options, OPTION_NAMES);
     checkConcurrency(concurrency);
-    const config = connectionConfig(options);
-    super(connect(config), options);
-    this.#pool = { id: nextPoolId++, connection: config, consumer, concurrency };
+    const config = connectionConfig(options, DEFAULT_CLUSTER, sendTimeoutMs(options));
+    super(() => connect(config), options);
+    this.addClusters(options.clusters, ["tokenFile", "ca"], (_, cluster) => connect(this.#configOf(cluster)));
+    this.#configs.set(DEFAULT_CLUSTER, config);
+    for (const [cluster, given] of Object.entries(options.clusters ?? {})) {
+      this.#configs.set(cluster, connectionConfig(given, cluster, config.sendTimeoutMs));
+    }
+    this.#pool = { id: nextPoolId++, consumer, concurrency };
     this.#selection = new Selection(options, this.logError);
     this.#options = options;
     this.registered = options.startWorkers === false ? new Set() : undefined;
@@ -120,16 +136,21 @@ export class Millpond extends Client {
    * Returns the queue of this name, which is a topic with the subscription `run`, and adds options to it. Those that are
    * settings of the topic or the subscription apply only if that is missing.
    */
-  queue(name: string, options: QueueOptions = {}): Queue {
-    const queue = this.#queues.get(name) ?? new Queue(this, name);
+  queue(name: string, { cluster, ...options }: QueueOptions & Placement = {}): Queue {
+    const client = this.clusters.place(name, cluster);
+    const queue = this.#queues.get(name) ?? new Queue(this, client, name);
     this.#queues.set(name, queue);
     queue.configure(options);
     return queue;
   }
 
   /** Returns a topic whose payloads are JSON, unless `format` is a codec. */
-  topic<T = unknown>(name: string, format?: Format<T>, settings: TopicOptions = {}): Topic<T> {
-    return new Topic(this, name, format, settings);
+  topic<T = unknown>(
+    name: string,
+    format?: Format<T>,
+    { cluster, ...settings }: TopicOptions & Placement = {},
+  ): Topic<T> {
+    return new Topic(this, this.clusters.place(name, cluster), name, format, settings);
   }
 
   /** Stops the workers, waits for the sends in progress, and closes the connections. */
@@ -164,11 +185,20 @@ export class Millpond extends Client {
     return worker;
   }
 
+  #configOf(cluster: string): ConnectionConfig {
+    const config = this.#configs.get(cluster);
+    if (config?.urls.length) return config;
+    const remedy = `set ${variableOf(cluster, "API")}, or its api in the option clusters`;
+    throw new TypeError(`the cluster ${cluster} has no address; ${remedy}`);
+  }
+
   #supervise(plan: WorkerPlan): ManagedWorker {
+    const { cluster = DEFAULT_CLUSTER } = plan.runner.config.topic;
+    const pool = { ...this.#pool, cluster, connection: this.#configOf(cluster) };
     const { onStartup, onShutdown } = this.#options;
     const startup = (this.#startup ??= Promise.resolve().then(onStartup));
     let hasStarted = false;
-    const worker = new SupervisedWorker(plan, this.#pool, {
+    const worker = new SupervisedWorker(plan, pool, {
       startup: startup.then(() => (hasStarted = true)),
       siblings: () =>
         [...this.#idleWorkers.values()]
@@ -199,8 +229,8 @@ export class Topic<T> extends SendingTopic<T> {
   readonly #app: Millpond;
 
   /** @internal */
-  constructor(app: Millpond, name: string, format: Format<T> | undefined, settings: TopicOptions) {
-    super(app, { name, settings: settingsJson(settings) }, codecOf(format));
+  constructor(app: Millpond, client: Client, name: string, format: Format<T> | undefined, settings: TopicOptions) {
+    super(client, { name, settings: settingsJson(settings), cluster: client.cluster }, codecOf(format));
     this.#app = app;
   }
 
@@ -215,16 +245,23 @@ export class Topic<T> extends SendingTopic<T> {
   }
 }
 
-function connectionConfig(options: MillpondOptions): ConnectionConfig {
-  const variable = (name: string) => process.env[name] || undefined;
+/** Returns the name of a cluster's environment variable. No cluster falls back on another's address or token. */
+function variableOf(cluster: string, setting: string): string {
+  return cluster === DEFAULT_CLUSTER ? `MILLPOND_${setting}` : `MILLPOND_CLUSTER_${cluster.toUpperCase()}_${setting}`;
+}
+
+/** @internal */
+export function connectionConfig(options: ClusterOptions, cluster: string, sendTimeoutMs: number): ConnectionConfig {
+  const variable = (setting: string) => process.env[variableOf(cluster, setting)] || undefined;
+  const api = options.api ?? variable("API") ?? (cluster === DEFAULT_CLUSTER ? DEFAULT_API : undefined);
   // A token in the options, even an empty one, overrides both variables.
-  const tokenFile = options.tokenFile ?? (options.token === undefined ? variable("MILLPOND_TOKEN_FILE") : undefined);
-  const token = tokenFile === undefined ? (options.token ?? variable("MILLPOND_TOKEN")) : undefined;
+  const tokenFile = options.tokenFile ?? (options.token === undefined ? variable("TOKEN_FILE") : undefined);
+  const token = tokenFile === undefined ? (options.token ?? variable("TOKEN")) : undefined;
   return {
-    urls: parseUrls(options.api ?? variable("MILLPOND_API") ?? DEFAULT_API),
-    token: token ? checkedToken(token, "the option token or MILLPOND_TOKEN") : undefined,
+    urls: api === undefined ? [] : parseUrls(api),
+    token: token ? checkedToken(token, `the option token or ${variableOf(cluster, "TOKEN")}`) : undefined,
     tokenFile,
-    ca: options.ca ?? variable("MILLPOND_CA"),
-    sendTimeoutMs: sendTimeoutMs(options),
+    ca: options.ca ?? variable("CA"),
+    sendTimeoutMs,
   };
 }

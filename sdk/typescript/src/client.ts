@@ -1,13 +1,14 @@
 // The part of a client that works in any runtime: its topics share its connection and their publishers.
 
 import type { Data } from "./bytes.js";
+import { checkClusters, type ClusterOptions, Clusters, DEFAULT_CLUSTER, type Placement } from "./clusters.js";
 import { checkArrival, type DataCodec } from "./codec.js";
 import type { Connection } from "./connection.js";
 import type { TraceContext } from "./content.js";
 import type { Declaration } from "./declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "./duration.js";
 import type { EncodedMessage } from "./message.js";
-import { Outbox } from "./outbox.js";
+import { DEFAULT_TABLE, Outbox } from "./outbox.js";
 import { type KeyedMessage, Publisher, type SendResult } from "./publisher.js";
 
 export interface Logger {
@@ -56,20 +57,31 @@ export function sendTimeoutMs(options: ClientOptions): number {
   return toMs("sendTimeout", options.sendTimeout ?? SEND_TIMEOUT_MS, TIMER_MS_MAX);
 }
 
+/** The application's own client is that of the default cluster. Each further cluster has one that belongs to it. */
 export class Client {
   /** @internal */
-  readonly outbox: Outbox;
+  readonly cluster: string;
   /** @internal */
-  recording: Recording | undefined;
-  readonly #connection: Connection;
+  readonly clusters: Clusters<Client>;
+  readonly #app: Client;
+  readonly #outbox: Outbox | undefined;
+  readonly #connect: () => Connection;
   readonly #options: ClientOptions;
   readonly #convertingSenders = new Set<string>();
   readonly #publishers = new Map<string, Publisher>();
+  #connection: Connection | undefined;
+  #recording: Recording | undefined;
+  #isClosed = false;
 
-  /** @internal */
-  constructor(connection: Connection, options: ClientOptions) {
-    this.#connection = connection;
-    this.outbox = new Outbox(options.outboxTable);
+  /** @internal `connect` is called at the first request, so a process needs no address of a cluster that it leaves alone. */
+  constructor(connect: () => Connection, options: ClientOptions, further?: { cluster: string; app: Client }) {
+    const table = options.outboxTable ?? (further ? undefined : DEFAULT_TABLE);
+    this.cluster = further?.cluster ?? DEFAULT_CLUSTER;
+    this.clusters = further?.app.clusters ?? new Clusters();
+    this.clusters.clients.set(this.cluster, this);
+    this.#app = further?.app ?? this;
+    this.#outbox = table === undefined ? undefined : new Outbox(table);
+    this.#connect = connect;
     this.#options = options;
   }
 
@@ -77,14 +89,14 @@ export class Client {
    * Calls any route of the HTTP API, and returns its JSON. Only a GET is repeated after an attempt whose outcome is
    * unknown.
    */
-  async request<T = unknown>(method: string, path: string, body?: unknown): Promise<T> {
+  async request<T = unknown>(method: string, path: string, body?: unknown, { cluster }: Placement = {}): Promise<T> {
     if (!/^\/[!-~]*$/.test(path)) {
       throw new TypeError(`"${path}" is not a path such as /v1/topics; encode its parts with encodeURIComponent`);
     }
     method = method.toUpperCase();
     if (!METHODS.includes(method))
       throw new TypeError(`the method is "${method}", but must be one of ${METHODS.join(", ")}`);
-    return this.connection.json<T>(method, path, body, {
+    return this.clusters.client(cluster ?? this.cluster).connection.json<T>(method, path, body, {
       isIdempotent: method === "GET",
       timeoutMs: REQUEST_TIMEOUT_MS,
     });
@@ -92,14 +104,45 @@ export class Client {
 
   /** Waits for the sends in progress, and closes the connections. */
   async close(): Promise<void> {
-    await Promise.all([...this.#publishers.values()].map((publisher) => publisher.flush()));
-    this.#connection.close();
+    await Promise.all([...this.clusters.clients.values()].map((client) => client.#close()));
+  }
+
+  /** @internal */
+  addClusters<Options extends ClusterOptions>(
+    clusters: Record<string, Options> | undefined,
+    furtherOptions: (keyof Options & string)[],
+    connect: (options: Options, cluster: string) => Connection,
+  ): void {
+    checkClusters(clusters ?? {}, furtherOptions, this.#options.outboxTable ?? DEFAULT_TABLE);
+    for (const [cluster, options] of Object.entries(clusters ?? {})) {
+      const own = { ...this.#options, outboxTable: options.outboxTable };
+      new Client(() => connect(options, cluster), own, { cluster, app: this });
+    }
   }
 
   /** @internal */
   get connection(): Connection {
     if (this.recording) throw new TypeError("this call needs a broker, but the client is recording; use startBroker");
+    this.#connection ??= this.#connect();
+    if (this.#isClosed) this.#connection.close();
     return this.#connection;
+  }
+
+  /** @internal */
+  get outbox(): Outbox {
+    if (this.#outbox) return this.#outbox;
+    const problem = `the cluster ${this.cluster} has no outbox, and a relay publishes to only one cluster`;
+    throw new TypeError(`${problem}; give it an outboxTable in the option clusters, and run a relay for that table`);
+  }
+
+  /** @internal */
+  get recording(): Recording | undefined {
+    return this.#app.#recording;
+  }
+
+  /** @internal */
+  set recording(recording: Recording | undefined) {
+    this.#app.#recording = recording;
   }
 
   /** @internal */
@@ -129,6 +172,7 @@ export class Client {
 
   /** @internal */
   traceContext(): TraceContext | undefined {
+    if (this.#app !== this) return this.#app.traceContext();
     const context = this.#options.traceContext?.();
     return context?.traceparent ? context : undefined;
   }
@@ -149,6 +193,12 @@ export class Client {
       else logger.error(text, error);
     });
   };
+
+  async #close(): Promise<void> {
+    await Promise.all([...this.#publishers.values()].map((publisher) => publisher.flush()));
+    this.#isClosed = true;
+    this.#connection?.close();
+  }
 
   #log(write: (logger: Logger) => void): void {
     try {

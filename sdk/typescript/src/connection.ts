@@ -72,6 +72,8 @@ const TLS_REFUSED = /CERT|^UNABLE_TO_|^ERR_TLS_|^ERR_SSL_|^EPROTO$/;
 
 export class Connection {
   readonly sendTimeoutMs: number;
+  /** When a request last succeeded. */
+  succeededAt = -Infinity;
   readonly #urls: readonly string[];
   readonly #transport: Transport;
   #current = 0;
@@ -101,7 +103,10 @@ export class Connection {
     for (let attempt = 0; ; attempt++) {
       const [index, startedAt] = [this.#current, now()];
       const result = await this.#attempt(this.#urls[index] ?? "", call, timeoutMs);
-      if (!(result instanceof MillpondError)) return result;
+      if (!(result instanceof MillpondError)) {
+        this.succeededAt = now();
+        return result;
+      }
       if (result.status === 401 && this.#transport.reloadToken?.()) continue;
 
       // Backpressure comes from the leader, so another member would only pass it on.
@@ -181,6 +186,9 @@ export function errorOf(
   status?: number,
 ): MillpondError {
   const retryAfterMs = retry_after_ms ?? undefined;
+  if (/"delay(_ms)?".* (2592000000|30d)$/.test(message)) {
+    message += "; for up to 366 days, upgrade the broker to Millpond 0.3.0 or later";
+  }
   return new MillpondError(message, { status, code, retryAfterMs, class: status === 408 ? "retriable" : errorClass });
 }
 

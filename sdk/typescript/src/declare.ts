@@ -6,6 +6,8 @@ import type { SettingsJson } from "./settings.js";
 
 export interface Declaration {
   name: string;
+  /** The cluster of a topic. */
+  cluster?: string;
   settings: SettingsJson;
 }
 

@@ -1,6 +1,7 @@
 // The entry point `millpond/fetch`: a client without workers, which imports no module of Node.
 
 import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./client.js";
+import type { ClusterOptions as PortableClusterOptions, Placement } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, Connection, parseUrls, type Transport } from "./connection.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
@@ -9,10 +10,16 @@ import { SendingTopic } from "./topic.js";
 
 export * from "./portable.js";
 
+export interface ClusterOptions extends PortableClusterOptions {
+  api: string | readonly string[];
+}
+
 export interface MillpondOptions extends ClientOptions {
   api: string | readonly string[];
   /** Default: the global `fetch`. */
   fetch?: typeof fetch | undefined;
+  /** Further clusters by name, on which `cluster` places a topic or a queue. */
+  clusters?: Record<string, ClusterOptions> | undefined;
 }
 
 /** A client for runtimes other than Node. It reads no environment variable and no file. */
@@ -20,8 +27,15 @@ export class Millpond extends Client {
   readonly #queues = new Map<string, SendingQueue>();
 
   constructor(options: MillpondOptions) {
-    checkOptionNames(options, ["fetch"]);
-    super(new Connection(parseUrls(options.api), sendTimeoutMs(options), fetchTransport(options)), options);
+    checkOptionNames(options, ["fetch", "clusters"]);
+    const connect = ({ api, token }: ClusterOptions) =>
+      new Connection(parseUrls(api), sendTimeoutMs(options), fetchTransport({ ...options, token }));
+    const connection = connect(options);
+    super(() => connection, options);
+    this.addClusters(options.clusters, [], connect);
+    for (const [name, { api }] of Object.entries(options.clusters ?? {})) {
+      if (!api) throw new TypeError(`the cluster ${name} has no address; give its api in the option clusters`);
+    }
   }
 
   /** Returns a task of the queue `tasks`. */
@@ -30,16 +44,26 @@ export class Millpond extends Client {
   }
 
   /** Returns the queue of this name. The settings in `topic` apply only if its topic is missing. */
-  queue(name: string, { topic }: { topic?: TopicOptions } = {}): SendingQueue {
-    const queue = this.#queues.get(name) ?? new SendingQueue(this, name);
+  queue(name: string, { topic, cluster }: { topic?: TopicOptions } & Placement = {}): SendingQueue {
+    const client = this.clusters.place(name, cluster);
+    const queue = this.#queues.get(name) ?? new SendingQueue(client, name);
     this.#queues.set(name, queue);
     queue.configureTopic(topic);
     return queue;
   }
 
   /** Returns a topic whose payloads are JSON, unless `format` is a codec. */
-  topic<T = unknown>(name: string, format?: Format<T>, settings: TopicOptions = {}): SendingTopic<T> {
-    return new SendingTopic(this, { name, settings: settingsJson(settings) }, codecOf(format));
+  topic<T = unknown>(
+    name: string,
+    format?: Format<T>,
+    { cluster, ...settings }: TopicOptions & Placement = {},
+  ): SendingTopic<T> {
+    const client = this.clusters.place(name, cluster);
+    return new SendingTopic(
+      client,
+      { name, settings: settingsJson(settings), cluster: client.cluster },
+      codecOf(format),
+    );
   }
 }
 

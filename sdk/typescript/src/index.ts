@@ -1,6 +1,6 @@
 // The entry point `millpond`.
 
-export { Millpond, type MillpondOptions, type Topic } from "./app.js";
+export { type ClusterOptions, Millpond, type MillpondOptions, type Topic } from "./app.js";
 export * from "./portable.js";
 export type { Queue, QueueOptions, Task } from "./queue.js";
 export type { SubscriptionSettings } from "./settings.js";

@@ -5,7 +5,7 @@
 
 import { type Data, toBase64, toBytes, toText } from "./bytes.js";
 import type { TraceContext } from "./content.js";
-import { toDelayMs } from "./duration.js";
+import { delayMsOf } from "./duration.js";
 import { IDEMPOTENCY_KEY_BYTES_MAX, newIdempotencyKey } from "./keys.js";
 import {
   checkedData,
@@ -41,28 +41,38 @@ interface Row {
   checked: Promise<void> | undefined;
 }
 
+export const DEFAULT_TABLE = "millpond_outbox";
+
 /** PostgreSQL cuts a longer name short. */
 const NAME_BYTES_MAX = 63;
 const ROWS_BYTES_MAX = 256 << 20;
 /** The broker's limits. Each header counts with 6 bytes more. */
 const KEY_BYTES_MAX = 1024;
 const [HEADERS_MAX, HEADERS_BYTES_MAX, HEADER_OVERHEAD_BYTES] = [256, 64 << 10, 6];
-const DELAY_MS_MAX = 30 * 86_400_000;
+const DELAY_MS_MAX = 366 * 86_400_000;
 
 export class Outbox {
   readonly #statement: string;
   /** Each client's last insert that waits for checks. Later ones follow it, so that the rows keep their order. */
   readonly #waiting = new WeakMap<OutboxClient, Promise<void>>();
 
-  constructor(table = "millpond_outbox") {
-    // A delay counts from the statement, not from the transaction's start, and the table limits it relative to
-    // `created_at`.
+  constructor(table: string) {
+    // A delay counts from the statement, not from the transaction's start, and the table limits it to 30 days
+    // after `created_at`. A longer one goes into a header, which the relay adds to `deliver_at`.
     this.#statement = `INSERT INTO ${quoted(table)} (topic, payload, key, headers, priority, idempotency_key, created_at, deliver_at)
-SELECT topic, decode(payload, 'base64'), key, headers, priority, idempotency_key,
-  statement_timestamp(), statement_timestamp() + delay_ms * interval '1 millisecond'
+SELECT topic, decode(payload, 'base64'), key,
+  CASE WHEN delay_ms > 2592000000
+    THEN coalesce(headers, jsonb_build_object()) || jsonb_build_object('mp-delay', delay_ms || 'ms') ELSE headers END,
+  priority, idempotency_key, statement_timestamp(),
+  statement_timestamp() + CASE WHEN delay_ms > 2592000000 THEN 0 ELSE delay_ms END * interval '1 millisecond'
 FROM ROWS FROM (json_to_recordset($1::json) AS (
   topic text, payload text, key text, headers jsonb, priority smallint, idempotency_key text, delay_ms bigint
 )) WITH ORDINALITY`;
+  }
+
+  /** Throws if an insert would refuse this database client. */
+  check(client: unknown): void {
+    checkClient(client);
   }
 
   /** Unless checks are pending, it inserts before it first awaits, so the rows precede a `COMMIT` that does not wait. */
@@ -134,11 +144,11 @@ export function encodeRow(topic: string, payload: Data, options: SendOptions, tr
     headers: headers.size > 0 ? Object.fromEntries(headers) : null,
     priority,
     idempotency_key: idempotencyKey,
-    delay_ms: toDelayMs("delay", options.delay ?? 0, DELAY_MS_MAX) || null,
+    delay_ms: delayMsOf(options, DELAY_MS_MAX) || null,
   });
 }
 
-export function checkClient(client: unknown): asserts client is OutboxClient {
+function checkClient(client: unknown): asserts client is OutboxClient {
   const fields = Object(client) as Record<string, unknown>;
   if (typeof fields.query !== "function") throw new TypeError("outbox must be the pg client of your transaction");
   if ("totalCount" in fields) {

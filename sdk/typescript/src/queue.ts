@@ -1,6 +1,7 @@
 // A queue and its tasks in Node, where they can also run.
 
 import type { Millpond } from "./app.js";
+import type { Client } from "./client.js";
 import type { TopicOptions } from "./settings.js";
 import { ATTEMPTS_MAX, checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings } from "./task.js";
 import { Router } from "./worker/router.js";
@@ -23,8 +24,8 @@ export class Queue extends SendingQueue {
   #running: { router: Router; worker: ManagedWorker } | undefined;
 
   /** @internal */
-  constructor(app: Millpond, name: string) {
-    super(app, name);
+  constructor(app: Millpond, client: Client, name: string) {
+    super(client, name);
     this.#app = app;
   }
 

@@ -62,7 +62,7 @@ export class SendingQueue {
   /** @internal */
   constructor(client: Client, name: string) {
     this.name = name;
-    this.declaration = { name, settings: {} };
+    this.declaration = { name, settings: {}, cluster: client.cluster };
     this.client = client;
   }
 

@@ -14,7 +14,7 @@ import { type Declaration, declareTopic, subscriptionPath } from "./declare.js";
 import { MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { newIdempotencyKey, storedKey } from "./keys.js";
 import { BATCH_MAX, type EncodedMessage, encodeMessage, type SendOptions } from "./message.js";
-import { checkClient, encodeRow, type OutboxOptions, type OutboxTarget } from "./outbox.js";
+import { encodeRow, type OutboxOptions, type OutboxTarget } from "./outbox.js";
 import { BATCH_BYTES_MAX, type KeyedMessage, type SendResult } from "./publisher.js";
 
 /** A message that is published with an ack. */
@@ -170,7 +170,7 @@ export class SendingTopic<T> {
     values: Iterable<T>,
     optionsOf: (value: T, index: number) => SendOptions,
   ): Promise<undefined> {
-    checkClient(client);
+    this.#client.outbox.check(client);
     const trace = this.#client.traceContext();
     const messages = Array.from(values, (value, index) => {
       const options = this.#withStoredKey(optionsOf(value, index));

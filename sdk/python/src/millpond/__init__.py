@@ -1,6 +1,7 @@
 """Publishes to Millpond, a durable message queue with retries, and runs its workers. Start with `App`."""
 
 from ._app import App
+from ._clusters import ClusterSettings
 from ._dead_letters import DeadLetter, DeadLetterConditions
 from ._durations import Duration
 from ._errors import Error, Refused, SendError, SendManyError, Unavailable
@@ -13,6 +14,7 @@ from ._topic import Topic
 
 __all__ = [
     "App",
+    "ClusterSettings",
     "DeadLetter",
     "DeadLetterConditions",
     "Duration",

@@ -8,14 +8,15 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar, Unpack, overload
 from urllib.parse import urlencode
 
-from ._client import Client, TraceSource
+from ._client import TraceSource
+from ._clusters import Clusters, ClusterSettings
 from ._codec import Codec, to_json
 from ._config import Config
 from ._declare import TopicSpec, checked_concurrency
 from ._durations import Duration, seconds
 from ._handler import Consumer, Hook
 from ._lifecycle import Lifecycle, LifecycleHook, SettledHook, check_hook
-from ._outbox import DEFAULT_TABLE, Outbox
+from ._outbox import DEFAULT_TABLE
 from ._settings import SubscriptionSettings, TopicSettings, to_body
 from ._tasks import DEFAULT_QUEUE, Queue, Task, TaskSettings
 from ._topic import Topic
@@ -43,6 +44,7 @@ class App:
     - `trace_context`: returns the headers `traceparent` and `tracestate` for a message that is being sent.
     - `outbox_table`: the table into which a send with `outbox` inserts, as `TABLE` or `SCHEMA.TABLE`.
     - `concurrency`: the maximum number of jobs that a worker runs at once, over all its handlers and processes.
+    - `clusters`: further clusters by name, on which `cluster=` places a topic or a queue.
     """
 
     def __init__(
@@ -58,9 +60,11 @@ class App:
         outbox_table: str = DEFAULT_TABLE,
         fail_fast: bool = False,
         concurrency: int | None = None,
+        clusters: Mapping[str, ClusterSettings] | None = None,
     ) -> None:
         config = Config(seconds(send_timeout, "send_timeout"), api, token, token_file, ca, consumer, fail_fast)
-        self._client = Client(config, trace_context, Outbox(outbox_table))
+        self._clusters = Clusters(config, trace_context, outbox_table, clusters or {})
+        self._client = self._clusters.client(None)
         self._handlers: list[Consumer] = []
         self._queues: dict[str, Queue] = {}
         self._hooks: list[Hook] = []
@@ -88,6 +92,7 @@ class App:
         *,
         concurrency: int | None = None,
         topic: TopicSettings | None = None,
+        cluster: str | None = None,
         **settings: Unpack[SubscriptionSettings],
     ) -> Queue:
         """Returns the queue of this name, which is a topic with the subscription "run", and adds settings to it.
@@ -95,26 +100,35 @@ class App:
         `max_attempts` is the default of its tasks, and `concurrency` is as in `Topic.handler`. The other `settings`
         apply only if the subscription is missing, and those in `topic` only if the topic is.
         """
-        queue = self._queues.setdefault(str(name), Queue(str(name), self._client, self._handlers, self._hooks))
+        client = self._clusters.place(str(name), cluster)
+        queue = self._queues.setdefault(str(name), Queue(str(name), client, self._handlers, self._hooks))
         queue._configure(concurrency, topic or {}, settings)
         return queue
 
     @overload
-    def topic(self, name: str, /, **settings: Unpack[TopicSettings]) -> Topic[Any]: ...
+    def topic(self, name: str, /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]) -> Topic[Any]: ...
 
     @overload
-    def topic(self, name: str, kind: type[T], /, **settings: Unpack[TopicSettings]) -> Topic[T]: ...
+    def topic(
+        self, name: str, kind: type[T], /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]
+    ) -> Topic[T]: ...
 
     @overload
-    def topic(self, name: str, kind: object, /, **settings: Unpack[TopicSettings]) -> Topic[Any]: ...
+    def topic(
+        self, name: str, kind: object, /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]
+    ) -> Topic[Any]: ...
 
-    def topic(self, name: str, kind: Any = Any, /, **settings: Unpack[TopicSettings]) -> Topic[Any]:
+    def topic(
+        self, name: str, kind: Any = Any, /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]
+    ) -> Topic[Any]:
         """Returns a topic whose messages have the type `kind`, or are any JSON value.
 
         `kind` is `bytes`, `str`, a class with `model_validate_json` and `model_dump_json`, or a type with a JSON form,
         such as a dataclass. `settings` apply only if the topic is missing.
         """
-        return Topic(TopicSpec(str(name), to_body(settings)), Codec(kind), self._client, self._handlers, self._hooks)
+        client = self._clusters.place(str(name), cluster)
+        spec = TopicSpec(str(name), to_body(settings), client.cluster)
+        return Topic(spec, Codec(kind), client, self._handlers, self._hooks)
 
     def around(self, hook: H) -> H:
         """Registers a function that returns a context manager for a job. Every handler runs inside it.
@@ -166,9 +180,17 @@ class App:
         """
         limit = checked_concurrency(concurrency) or self._concurrency
         options = Options(seconds(drain_timeout, "drain_timeout"), limit, split_patterns(only), split_patterns(exclude))
-        await work_in_process(self._client, self._handlers, self._lifecycle, stop, options)
+        await work_in_process(self._clusters, self._handlers, self._lifecycle, stop, options)
 
-    def request(self, method: str, path: str, body: object = None, *, query: Mapping[str, object] | None = None) -> Any:
+    def request(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        query: Mapping[str, object] | None = None,
+        cluster: str | None = None,
+    ) -> Any:
         """Calls any route of the HTTP API, such as "/v1/topics", and returns the decoded response.
 
         `body` is sent as JSON, unless it is bytes. Raises `Refused` or `Unavailable`. Only a GET is repeated after a
@@ -180,13 +202,20 @@ class App:
             given = {name: str(value).lower() if isinstance(value, bool) else value for name, value in query.items()}
             path += ("&" if "?" in path else "?") + urlencode(given, doseq=True)
         method, data = method.upper(), body if body is None or isinstance(body, bytes) else to_json(body)
-        response = self._client.transport.request(method, path, data, repeatable=method == "GET", retry_proxy=False)
+        transport = self._clusters.client(cluster).transport
+        response = transport.request(method, path, data, repeatable=method == "GET", retry_proxy=False)
         if response.headers.get_content_type() == "application/x-ndjson":
             return [json.loads(line) for line in response.body.splitlines()]
         return response.json()
 
     async def arequest(
-        self, method: str, path: str, body: object = None, *, query: Mapping[str, object] | None = None
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        query: Mapping[str, object] | None = None,
+        cluster: str | None = None,
     ) -> Any:
         """Is `request` for async code."""
-        return await asyncio.to_thread(self.request, method, path, body, query=query)
+        return await asyncio.to_thread(self.request, method, path, body, query=query, cluster=cluster)

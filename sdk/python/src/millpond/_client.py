@@ -1,4 +1,4 @@
-"""Holds an application's connections, and replaces them after a fork."""
+"""Holds an application's connections to one cluster, and replaces them after a fork."""
 
 import os
 from collections.abc import Callable, Mapping
@@ -39,8 +39,9 @@ class _Session(NamedTuple):
 class Client:
     redirect: ClassVar[Redirect | Recording | None] = None
 
-    def __init__(self, config: Config, trace_source: TraceSource | None, outbox: Outbox) -> None:
-        self.outbox = outbox
+    def __init__(self, config: Config, trace_source: TraceSource | None, outbox: Outbox | None) -> None:
+        self.cluster = config.cluster
+        self._outbox = outbox
         self._config = config
         self._trace_source = trace_source
         self._session: _Session | None = None
@@ -52,6 +53,15 @@ class Client:
         if not isinstance(redirect, Redirect):
             raise Error("this call needs a broker, but a Recorder is active; test it with millpond_broker or Broker")
         return replace(self._config, api=redirect.api, token=redirect.token or "", token_file=None, ca=None)
+
+    @property
+    def outbox(self) -> Outbox:
+        if self._outbox is None:
+            raise Error(
+                f"the cluster {self.cluster} has no outbox, and a relay publishes to only one cluster; "
+                "give it an outbox_table in App(clusters=...), and run a relay for that table"
+            )
+        return self._outbox
 
     @property
     def recording(self) -> Recording | None:

@@ -11,6 +11,12 @@ from urllib.parse import urlsplit
 from ._errors import Error
 
 DEFAULT_API = "http://127.0.0.1:7480"
+DEFAULT_CLUSTER = "default"
+
+
+def variable(cluster: str, setting: str) -> str:
+    """Returns the name of a cluster's environment variable. No cluster falls back on another's address or token."""
+    return f"MILLPOND_{setting}" if cluster == DEFAULT_CLUSTER else f"MILLPOND_CLUSTER_{cluster.upper()}_{setting}"
 
 
 @dataclass(frozen=True)
@@ -44,13 +50,14 @@ class Config:
     ca: str | os.PathLike[str] | None = None
     consumer: str | None = None
     fail_fast: bool = False
+    cluster: str = DEFAULT_CLUSTER
 
     def resolved(self) -> "Config":
         """Returns these settings for another process, whose environment and directory may differ."""
         (token, token_file), ca_file = self._token_source(), self.ca_file()
         return replace(
             self,
-            api=[endpoint.url for endpoint in self.endpoints()],
+            api=self._urls(),
             token=token or "",
             token_file=token_file and os.path.abspath(token_file),
             ca=os.path.abspath(ca_file) if ca_file else "system",
@@ -61,8 +68,10 @@ class Config:
         return self.consumer or f"{socket.gethostname()[:180]}:{os.getpid()}"
 
     def endpoints(self) -> list[Endpoint]:
-        api = self.api or os.environ.get("MILLPOND_API") or DEFAULT_API
-        return [Endpoint.parse(url.strip()) for url in (api.split(",") if isinstance(api, str) else api)]
+        if not (urls := self._urls()):
+            name = variable(self.cluster, "API")
+            raise Error(f"the cluster {self.cluster} has no address; set {name}, or its api in App(clusters=...)")
+        return [Endpoint.parse(url) for url in urls]
 
     def read_token(self) -> str | None:
         """Returns the current token. An argument overrides the environment, and a file overrides a value."""
@@ -79,10 +88,17 @@ class Config:
 
     def ca_file(self) -> str | None:
         """Returns the file of the trusted certificates, or None for those of the system."""
-        ca = os.fspath(self.ca or os.environ.get("MILLPOND_CA") or "system")
+        ca = os.fspath(self.ca or self._from_environment("CA") or "system")
         return None if ca == "system" else ca
 
     def _token_source(self) -> tuple[str | None, str | os.PathLike[str] | None]:
         if self.token is None and self.token_file is None:
-            return os.environ.get("MILLPOND_TOKEN"), os.environ.get("MILLPOND_TOKEN_FILE")
+            return self._from_environment("TOKEN"), self._from_environment("TOKEN_FILE")
         return self.token, self.token_file
+
+    def _urls(self) -> list[str]:
+        api = self.api or self._from_environment("API") or (DEFAULT_API if self.cluster == DEFAULT_CLUSTER else [])
+        return [url.strip() for url in (api.split(",") if isinstance(api, str) else api)]
+
+    def _from_environment(self, setting: str) -> str | None:
+        return os.environ.get(variable(self.cluster, setting))

@@ -5,6 +5,7 @@ import threading
 from typing import NamedTuple
 
 from ._codec import to_json
+from ._config import DEFAULT_CLUSTER
 from ._errors import UNKNOWN_TOPIC, Refused, Unavailable
 from ._http import Transport, log, subscription_path, topic_path
 from ._messages import Fields
@@ -18,6 +19,7 @@ CONCURRENCY_MAX = 10_000
 class TopicSpec(NamedTuple):
     name: str
     settings: Fields
+    cluster: str = DEFAULT_CLUSTER
 
     @property
     def holds_dead_letters(self) -> bool:

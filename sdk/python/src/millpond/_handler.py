@@ -141,6 +141,7 @@ class Handler:
         except Exception as error:
             return self._undecodable(message, error)
         job = Job(data, message, self.spec.topic.name, self.spec.name, signal, extend)
+        job._cluster = self.spec.topic.cluster
         running_job.set(job)
         return job
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from . import _clock
-from ._config import Config, Endpoint
+from ._config import Config, Endpoint, variable
 from ._errors import Error, Refused, Unavailable
 
 log = logging.getLogger("millpond")
@@ -74,7 +74,9 @@ class Transport:
         self.config = config
         self.ambiguous_at = -math.inf
         """When a request last failed that may have taken effect."""
-        self._pools = [_Pool(endpoint, config.ca_file()) for endpoint in config.endpoints()]
+        self.succeeded_at = -math.inf
+        """When a request last succeeded."""
+        self._pools = [_Pool(endpoint, config) for endpoint in config.endpoints()]
         self._current = 0
         self._token = config.read_token()
 
@@ -111,6 +113,7 @@ class Transport:
             try:
                 response = self._attempt(index, method, path, body, min(timeout_s, max(deadline - now, 1.0)))
                 _check(response, self._pools[index].url, expect, retry_proxy=retry_proxy)
+                self.succeeded_at = _clock.now()
                 return response
             except Refused as error:
                 error.ambiguous = ambiguous
@@ -171,6 +174,8 @@ def _check(response: Response, url: str, expect: str | None, *, retry_proxy: boo
             is_temporary = is_temporary or (retry_proxy and status != 413)
             may_be_done = not 300 <= status < 500
     if not is_temporary:
+        if '"delay"' in message and message.endswith("the limit is 30d"):
+            message += "; for up to 366 days, upgrade the broker to Millpond 0.3.0 or later"
         raise Refused(message, status, code)
     error = Unavailable(message, status, code)
     error.ambiguous = may_be_done
@@ -205,10 +210,10 @@ class _TlsRefused(_Retriable):
 class _Pool:
     """The connections to one broker. It uses only atomic operations, so it needs no lock."""
 
-    def __init__(self, endpoint: Endpoint, ca_file: str | None) -> None:
+    def __init__(self, endpoint: Endpoint, config: Config) -> None:
         self.url = endpoint.url
         self._endpoint = endpoint
-        self._ca_file = ca_file
+        self._ca_file, self._ca_variable = config.ca_file(), variable(config.cluster, "CA")
         self._idle: deque[tuple[http.client.HTTPConnection, float]] = deque()
         self._tls = self._load_tls() if endpoint.is_tls else None
 
@@ -275,7 +280,7 @@ class _Pool:
             connection.close()
             problem = f"cannot connect to {self.url}: {cause}"
             if isinstance(cause, ssl.SSLCertVerificationError):
-                problem += "; set MILLPOND_CA to the certificate of the broker's CA"
+                problem += f"; set {self._ca_variable} to the certificate of the broker's CA"
                 # The file may have gained a new CA since it was read.
                 with suppress(Error):
                     self._tls = self._load_tls()

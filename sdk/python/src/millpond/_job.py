@@ -67,7 +67,7 @@ class Output(NamedTuple):
 class Job(Content, Generic[T]):
     """A message that a handler is working on. Use `Job.example` to make one in a test."""
 
-    __slots__ = ("_codecs", "_extend", "_prepared", "data", "outputs", "signal", "subscription", "topic")
+    __slots__ = ("_cluster", "_codecs", "_extend", "_prepared", "data", "outputs", "signal", "subscription", "topic")
 
     def __init__(
         self, data: T, fields: Fields, topic: str, subscription: str, signal: Signal, extend: Callable[[], None]
@@ -81,6 +81,8 @@ class Job(Content, Generic[T]):
         """The messages given to `send_on_ack`, for tests to inspect."""
         self._fields = fields
         self._extend = extend
+        self._cluster: str | None = None
+        """The cluster of its topic. An example job has none."""
         self._prepared: list[tuple[TopicSpec, bytes]] = []
         self._codecs: list[Codec[Any]] = []
         """The codec of each prepared message, for a test's recorder."""
@@ -149,6 +151,11 @@ class Job(Content, Generic[T]):
     def send_on_ack(self, topic: Destination[U], data: U, **options: Unpack[SendOptions]) -> None:
         """Publishes a message atomically with this job's ack. An attempt that fails publishes nothing."""
         spec, fields = topic._prepare(data, options)
+        if self._cluster not in (None, spec.cluster):
+            raise Error(
+                f"cannot send to {spec.name} on the cluster {spec.cluster} with the ack of a job on {self._cluster}; "
+                "put both on one cluster, or call send with an idempotency_key made from job.id"
+            )
         self._prepared.append((spec, to_json({"topic": spec.name, **fields})))
         self._codecs.append(topic._codec)
         self.outputs.append(Output(spec.name, data, options))

@@ -21,13 +21,17 @@ _ROWS_BYTES_MAX = 256 << 20
 # The broker's limits. Each header counts with 6 bytes more.
 _KEY_BYTES_MAX = 1_024
 _HEADERS_MAX, _HEADERS_BYTES_MAX, _HEADER_OVERHEAD_BYTES = 256, 64 << 10, 6
-_DELAY_MS_MAX = 30 * 24 * 3_600_000
+_DELAY_MS_MAX = 366 * 24 * 3_600_000
 
 # One text parameter means the same to every driver, whatever JSON codec the application has given it. A delay counts
-# from the statement, not from the transaction's start, and the table limits it relative to `created_at`.
+# from the statement, not from the transaction's start, and the table limits it to 30 days after `created_at`.
+# A longer one goes into a header, which the relay adds to `deliver_at`.
 _INSERT = """INSERT INTO {table} (topic, payload, key, headers, priority, idempotency_key, created_at, deliver_at)
-SELECT topic, decode(payload, 'base64'), key, headers, priority, idempotency_key,
-  statement_timestamp(), statement_timestamp() + delay_ms * interval '1 millisecond'
+SELECT topic, decode(payload, 'base64'), key,
+  CASE WHEN delay_ms > 2592000000
+    THEN coalesce(headers, jsonb_build_object()) || jsonb_build_object('mp-delay', delay_ms || 'ms') ELSE headers END,
+  priority, idempotency_key, statement_timestamp(),
+  statement_timestamp() + CASE WHEN delay_ms > 2592000000 THEN 0 ELSE delay_ms END * interval '1 millisecond'
 FROM ROWS FROM (json_to_recordset(CAST({rows} AS text)::json) AS (
   topic text, payload text, key text, headers jsonb, priority smallint, idempotency_key text, delay_ms bigint
 )) WITH ORDINALITY
@@ -77,6 +81,10 @@ class Outbox:
         else:
             async with connection.cursor() as cursor:
                 await cursor.execute(self._for_cursor, [rows])
+
+    def check(self, connection: Any, topic: str, messages: Iterable[Fields], *, is_async: bool) -> None:
+        """Raises whatever an insert would raise before its statement."""
+        checked_rows(connection, topic, messages, is_async=is_async)
 
     def _execute_with_sqlalchemy(self, connection: Any, rows: str) -> Any:
         return connection.execute(sys.modules["sqlalchemy"].text(self._for_sqlalchemy), {"rows": rows})
@@ -145,7 +153,7 @@ def _row(fields: Fields) -> Fields:
         raise ValueError(f"idempotency_key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
     delay_ms = int(fields.get("delay", "0ms").removesuffix("ms"))
     if delay_ms > _DELAY_MS_MAX:
-        raise ValueError(f"delay is {delay_ms} ms, but the limit is 30 days")
+        raise ValueError(f"delay is {delay_ms} ms, but the limit is 366 days")
 
     headers = {
         _text(header["name"], "a header's name"): _text(read_bytes(header, "value"), f"the header {header['name']!r}")

@@ -14,7 +14,7 @@ from ._handler import Consumer, Handler, Hook, register
 from ._http import subscription_path
 from ._job import Job
 from ._messages import UNSET_HEADER, Fields, Message, SendOptions, Sent, stored_key, to_fields
-from ._outbox import AsyncConnection, Connection, checked_rows
+from ._outbox import AsyncConnection, Connection
 from ._publisher import Outgoing, batches
 from ._settings import SubscriptionSettings, to_body
 
@@ -190,7 +190,7 @@ class Topic(Generic[T]):
         if not (recording := self._client.recording):
             return False
         prepared = list(self._prepare_all(messages))
-        checked_rows(connection, self.name, prepared, is_async=is_async)
+        self._client.outbox.check(connection, self.name, prepared, is_async=is_async)
         for fields in prepared:
             recording._record(self.name, fields, self._codec, outbox=True)
         return True

@@ -1,9 +1,13 @@
 """The fixtures `millpond_recorder` and `millpond_broker`. Installing the package makes them available to pytest."""
 
+import os
+import re
 from collections.abc import Iterator
 
 import pytest
 
+from ._clusters import Clusters
+from ._config import DEFAULT_CLUSTER, variable
 from .testing import Broker, Recorder
 
 
@@ -18,9 +22,11 @@ def millpond_recorder() -> Iterator[Recorder]:
 def millpond_broker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Broker]:
     """A new broker with a manual clock. Every `App` uses it during the test, and subprocesses get its URL."""
     with Broker() as broker:
-        monkeypatch.setenv("MILLPOND_API", broker.url)
-        monkeypatch.delenv("MILLPOND_TOKEN_FILE", raising=False)
-        monkeypatch.delenv("MILLPOND_TOKEN", raising=False)
-        if broker.token:
-            monkeypatch.setenv("MILLPOND_TOKEN", broker.token)
+        configured = re.findall(r"^MILLPOND_CLUSTER_(\w+)_API$", "\n".join(os.environ), re.MULTILINE)
+        for cluster in {DEFAULT_CLUSTER, *Clusters.names, *configured}:
+            monkeypatch.setenv(variable(cluster, "API"), broker.url)
+            monkeypatch.delenv(variable(cluster, "TOKEN_FILE"), raising=False)
+            monkeypatch.delenv(variable(cluster, "TOKEN"), raising=False)
+            if broker.token:
+                monkeypatch.setenv(variable(cluster, "TOKEN"), broker.token)
         yield broker

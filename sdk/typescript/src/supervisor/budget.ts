@@ -18,10 +18,25 @@ export interface Room<T> {
 /** Well below PostgreSQL's default of 100 connections. */
 const SHARED_SLOTS = 32;
 
-/** Returns the room in the shared slots, and in those that handlers have to themselves. */
-export function roomOf<T extends Claimant>(handlers: readonly T[], limit: number | undefined): [Room<T>, Room<T>] {
-  const hasOwnSlots = (handler: T) => limit === undefined && handler.concurrency !== undefined;
-  const free = handlers.reduce((left, one) => (hasOwnSlots(one) ? left : left - one.busySlots), limit ?? SHARED_SLOTS);
+export function sharedSlots(limit: number | undefined): number {
+  return limit ?? SHARED_SLOTS;
+}
+
+/** Returns the number of shared slots that `handlers` occupy. */
+export function busyOf(handlers: readonly Claimant[], limit: number | undefined): number {
+  return handlers.reduce((sum, one) => (hasOwnSlots(one, limit) ? sum : sum + one.busySlots), 0);
+}
+
+/**
+ * Returns the room in the shared slots, and in those that handlers have to themselves. `elsewhere` is the number of
+ * shared slots that other handlers have.
+ */
+export function roomOf<T extends Claimant>(
+  handlers: readonly T[],
+  limit: number | undefined,
+  elsewhere: number,
+): [Room<T>, Room<T>] {
+  const free = sharedSlots(limit) - elsewhere - busyOf(handlers, limit);
   const shared: Room<T> = { total: limit === undefined ? Math.ceil(free / 2) : free, counts: [] };
   const own: Room<T> = { total: 0, counts: [] };
   for (const handler of handlers) {
@@ -29,7 +44,7 @@ export function roomOf<T extends Claimant>(handlers: readonly T[], limit: number
     // By default a handler runs no more jobs than it leaves free, so that a few slow kinds cannot fill the worker.
     const count = cap === undefined ? Math.ceil((free - handler.busySlots) / 2) : cap - handler.busySlots;
     if (count <= 0) continue;
-    if (hasOwnSlots(handler)) {
+    if (hasOwnSlots(handler, limit)) {
       own.total += count;
       own.counts.push([handler, count]);
     } else if (free > 0) {
@@ -37,4 +52,8 @@ export function roomOf<T extends Claimant>(handlers: readonly T[], limit: number
     }
   }
   return [shared, own];
+}
+
+function hasOwnSlots(handler: Claimant, limit: number | undefined): boolean {
+  return limit === undefined && handler.concurrency !== undefined;
 }

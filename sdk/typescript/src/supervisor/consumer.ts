@@ -72,6 +72,8 @@ const SHARED_SLOT_MS = 5000;
 const ABORT_TIMEOUT_MS = 30_000;
 /** The time after the drain timeout in which the last settlements must reach the broker. */
 const FINAL_SETTLE_MS = 4000;
+/** With several clusters, a drain waits only this long for one that confirms nothing. */
+const OUTAGE_MS = 5000;
 /** Takes pause while more leases than this many times the slots wait for their settlement. */
 const UNSETTLED_PER_SLOT_MAX = 2;
 /** After this many attempts that end the process, the backoff applies. Its first waits are too short for other jobs. */
@@ -98,6 +100,8 @@ export class Consumer implements Claimant, Holder {
   #nextId = 0;
   #ticks = 0;
   #drainEnd = Infinity;
+  /** The last tick at which no settlement was waiting for the broker. */
+  #settledAt = -Infinity;
   #error: MillpondError | undefined;
   /** The broker's last refusal of a take, until a message arrives. */
   #refusal: MillpondError | undefined;
@@ -161,12 +165,13 @@ export class Consumer implements Claimant, Holder {
   }
 
   /** Fills slots with the messages of a take, and gives back those that cannot run now. */
-  accept(taken: Taken): Dispatch {
+  accept(taken: Taken, fitting: number): Dispatch {
     const [now, firstId, timeoutMs] = [performance.now(), this.#nextId, taken.processing_timeout_ms];
-    const messages = [];
+    const messages: Dispatch["messages"] = [];
     for (const message of taken.messages) {
       const lease = this.#leases.add(this, message, taken.lease_ms, now);
-      if (this.state !== "running" || this.#host.isBlocked || (message.suspect && this.#host.suspect)) {
+      const hasSlot = this.state === "running" && messages.length < fitting;
+      if (!hasSlot || this.#host.isBlocked || (message.suspect && this.#host.suspect)) {
         this.#leases.settle(lease, GIVE_BACK);
         continue;
       }
@@ -233,7 +238,8 @@ export class Consumer implements Claimant, Holder {
     }
   }
 
-  tick(now: number): void {
+  /** `respondedAt` is the time of the cluster's last response, or Infinity if a drain should wait out any outage. */
+  tick(now: number, respondedAt: number): void {
     const cursor = this.shared.cursor;
     this.#ticks++;
     for (const [id, job] of this.#jobs) {
@@ -250,7 +256,10 @@ export class Consumer implements Claimant, Holder {
         this.#abort(id, job, "timeout");
       }
     }
-    if (this.state === "draining" && now >= this.#drainEnd) this.#endDrain(now);
+    if (this.leaseCount === this.#jobs.size) this.#settledAt = now;
+    if (this.state !== "draining") return;
+    if (this.#jobs.size === 0 && now >= Math.max(this.#settledAt, respondedAt) + OUTAGE_MS) this.#giveUp();
+    else if (now >= this.#drainEnd) this.#endDrain(now);
   }
 
   /** Stops taking. A later call can only shorten the drain. */
@@ -342,7 +351,10 @@ export class Consumer implements Claimant, Holder {
 
   #endDrain(now: number): void {
     for (const [id, job] of this.#jobs) this.#writeOff(id, job, this.#abort(id, job, "shutdown"));
-    if (now < this.#drainEnd + FINAL_SETTLE_MS) return;
+    if (now >= this.#drainEnd + FINAL_SETTLE_MS) this.#giveUp();
+  }
+
+  #giveUp(): void {
     if (this.leaseCount > 0) {
       this.log("warn", `stopping with ${this.leaseCount} messages unsettled, because the broker does not respond`);
     }

@@ -9,7 +9,8 @@ import { ACK, type ToSupervisor } from "../worker/protocol.js";
 import type { Consumer, Host } from "./consumer.js";
 import { Pool } from "./pool.js";
 
-const pools = new Map<number, Pool>();
+/** One for each client and cluster. */
+let pools: Pool[] = [];
 const consumers = new Map<number, Consumer>();
 /** The cell on which an exiting process waits. */
 let exitDone: Int32Array | undefined;
@@ -29,10 +30,8 @@ const host: Host = {
   },
   advance() {
     if (host.suspect?.state === "ended") host.suspect = undefined;
-    for (const [id, pool] of pools) {
-      pool.advance();
-      if (pool.isClosed) pools.delete(id);
-    }
+    for (const pool of [...pools].sort((a, b) => a.share.compare(b.share))) pool.advance();
+    pools = pools.filter(({ isClosed }) => !isClosed);
     if (exitDone && consumers.size === 0) allowExit(exitDone);
   },
 };
@@ -40,8 +39,9 @@ const host: Host = {
 parentPort?.on("message", (message: ToSupervisor) => {
   switch (message.type) {
     case "attach": {
-      const pool = pools.get(message.pool.id) ?? new Pool(message.pool, host);
-      pools.set(message.pool.id, pool);
+      const ofClient = pools.filter(({ config }) => config.id === message.pool.id);
+      let pool = ofClient.find(({ config }) => config.cluster === message.pool.cluster);
+      if (!pool) pools.push((pool = new Pool(message.pool, ofClient, host)));
       consumers.set(message.worker, pool.add(message.worker, message.config));
       break;
     }
@@ -53,7 +53,7 @@ parentPort?.on("message", (message: ToSupervisor) => {
         consumers.get(message.acked[index] as number)?.end(message.acked[index + 1] as number, ACK);
       }
       for (const [worker, id, settlement] of message.settled) consumers.get(worker)?.end(id, settlement);
-      for (const pool of pools.values()) pool.endGrace();
+      for (const pool of pools) pool.endGrace();
       host.isBlocked = false;
       break;
     case "extend":

@@ -1,13 +1,14 @@
-// The workers of one client, which share a budget of slots, their takes and their connections.
+// The workers of one client on one cluster, which share their takes and their connections.
 
+import { DEFAULT_CLUSTER } from "../clusters.js";
 import { errorOf } from "../connection.js";
 import { isVerdict, type MillpondError } from "../errors.js";
 import type { ConsumerConfig, Dispatch, PoolConfig } from "../worker/protocol.js";
-import { roomOf } from "./budget.js";
 import { Consumer, type Host, TICK_MS } from "./consumer.js";
 import { Leases } from "./leases.js";
 import { Link } from "./link.js";
 import type { Taken } from "./requests.js";
+import { Share } from "./share.js";
 import { Taker, type TakerEvents } from "./taker.js";
 
 /** How long the next take waits for the jobs of the last. If they are short, it can then carry their settlements. */
@@ -18,24 +19,34 @@ const OUTAGE_WARNING_INTERVAL_MS = 30_000;
 
 export class Pool implements TakerEvents {
   isClosed = false;
-  readonly #limit: number | undefined;
+  readonly config: PoolConfig;
+  readonly share: Share<Consumer>;
   readonly #host: Host;
   readonly #link: Link;
   readonly #leases: Leases;
   /** One for each group of slots. */
   readonly #takers: Taker[];
-  #consumers: Consumer[] = [];
   #firstTakeBy: number | undefined;
   #outageWarnedAt = -Infinity;
   #grace: NodeJS.Timeout | undefined;
   #ticker: NodeJS.Timeout | undefined;
 
-  constructor(config: PoolConfig, host: Host) {
-    this.#limit = config.concurrency;
+  /** `rivals` are the client's pools on other clusters. */
+  constructor(config: PoolConfig, rivals: Pool[], host: Host) {
+    this.config = config;
+    this.share = new Share(
+      config.concurrency,
+      rivals.map(({ share }) => share),
+      () => host.advance(),
+    );
     this.#host = host;
     this.#link = new Link(config);
     this.#leases = new Leases(this.#link, this);
-    this.#takers = [new Taker(this.#link, this.#leases, this), new Taker(this.#link, this.#leases, this)];
+    this.#takers = [this.share, undefined].map((share) => new Taker(this.#link, this.#leases, this, share));
+  }
+
+  get hasRivals(): boolean {
+    return this.share.isContested;
   }
 
   add(id: number, config: ConsumerConfig): Consumer {
@@ -57,12 +68,14 @@ export class Pool implements TakerEvents {
     for (const consumer of this.#consumers) {
       if (consumer.isDrained && !this.#takers.some((taker) => taker.lists(consumer))) void consumer.finish();
     }
-    this.#consumers = this.#consumers.filter(({ state }) => state !== "stopped");
+    this.share.handlers = this.#consumers.filter(({ state }) => state !== "stopped");
     if (!this.#ticker && this.#consumers.some(({ needsTicks }) => needsTicks)) {
       this.#ticker = setTimeout(() => this.#tick(), TICK_MS);
     }
     this.isClosed = this.#consumers.length === 0;
-    if (this.isClosed) this.#link.connection.close();
+    if (!this.isClosed) return;
+    this.#link.connection.close();
+    this.share.close();
   }
 
   endGrace(): void {
@@ -70,10 +83,11 @@ export class Pool implements TakerEvents {
     this.#grace = undefined;
   }
 
-  onTaken(entries: [Consumer, Taken][]): void {
+  onTaken(entries: [Consumer, Taken][], fitting: number): void {
     const dispatches: Dispatch[] = [];
     for (const [consumer, taken] of entries) {
-      const dispatch = consumer.accept(taken);
+      const dispatch = consumer.accept(taken, fitting);
+      fitting -= dispatch.messages.length;
       if (dispatch.messages.length > 0) dispatches.push(dispatch);
       if (taken.error) this.#onRefused(consumer, errorOf(taken.error, taken.status));
     }
@@ -93,13 +107,18 @@ export class Pool implements TakerEvents {
     const now = performance.now();
     if (now - this.#outageWarnedAt < OUTAGE_WARNING_INTERVAL_MS) return;
     this.#outageWarnedAt = now;
-    const message = `cannot ${action}, and will keep trying: ${error.message}`;
+    const place = this.config.cluster === DEFAULT_CLUSTER ? "" : ` on the cluster ${this.config.cluster}`;
+    const message = `cannot ${action}${place}, and will keep trying: ${error.message}`;
     const worker = this.#consumers[0]?.id;
     if (worker !== undefined) this.#host.post({ type: "log", worker, level: "warn", message });
   }
 
   onProgress(): void {
     this.#host.advance();
+  }
+
+  get #consumers(): Consumer[] {
+    return this.share.handlers;
   }
 
   #mayOffer(): boolean {
@@ -112,7 +131,7 @@ export class Pool implements TakerEvents {
   #offerRoom(): void {
     // A message that one subscription has finished may be gone before the topic's next subscription exists.
     const starting = new Set(this.#consumers.filter(({ state }) => state === "starting").map(({ topic }) => topic));
-    for (const [index, { total, counts }] of roomOf(this.#consumers, this.#limit).entries()) {
+    for (const [index, { total, counts }] of this.share.room().entries()) {
       const eligible = counts.filter(([consumer, count]) => consumer.mayTake(count) && !starting.has(consumer.topic));
       this.#takers[index]?.offer({ total, counts: eligible }, this.#host.suspect ? 0 : 1);
     }
@@ -122,13 +141,15 @@ export class Pool implements TakerEvents {
     consumer.pause(error);
     if (!isVerdict(error)) this.onOutage("take messages", error);
     // A missing subscription may be created again, but a client that may consume nothing has no use.
-    else if (error.status === 401 || this.#consumers.every(({ isForbidden }) => isForbidden)) this.onFatal(error);
+    else if (error.status === 401 || this.share.allHandlers.every(({ isForbidden }) => isForbidden))
+      this.onFatal(error);
   }
 
   #tick(): void {
     const now = performance.now();
     this.#ticker = undefined;
-    for (const consumer of this.#consumers) consumer.tick(now);
+    for (const consumer of this.#consumers)
+      consumer.tick(now, this.hasRivals ? this.#link.connection.succeededAt : Infinity);
     void this.#leases.renew(now);
     this.onProgress();
   }

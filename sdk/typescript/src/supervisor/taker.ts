@@ -14,9 +14,13 @@ import type { Consumer } from "./consumer.js";
 import type { Leases, RequestEvents } from "./leases.js";
 import type { Link } from "./link.js";
 import { keyOf, type Taken, type Want } from "./requests.js";
+import type { Share } from "./share.js";
 
 export interface TakerEvents extends RequestEvents {
-  onTaken(entries: [Consumer, Taken][]): void;
+  /** The client also has workers on other clusters. */
+  readonly hasRivals: boolean;
+  /** Only `fitting` messages have a slot. */
+  onTaken(entries: [Consumer, Taken][], fitting: number): void;
   /** The broker has refused the token or a setting. */
   onFatal(error: MillpondError): void;
 }
@@ -28,6 +32,9 @@ interface Flight {
   waiting?: AbortController | undefined;
   /** Set once it is cancelled. It aborts a take that still does not return. */
   abortTimer?: NodeJS.Timeout;
+  /** Set instead of `waiting` with several clusters, where a stopping worker aborts any take that does not return. */
+  abandoning?: AbortController | undefined;
+  stopTimer?: NodeJS.Timeout;
 }
 
 /** Below the 60 s after which proxies commonly end a request. */
@@ -39,6 +46,8 @@ const WAIT_MS_MIN = 2000;
 const WAIT_STEP_MS = 1000;
 /** The wait when there are more subscriptions than one take can list, so that they take turns. */
 const ROTATION_WAIT_MS = 200;
+/** With several clusters, a stopping worker waits only this long for a take, and then for its cancellation. */
+const [STOP_WAIT_MS, STOP_CANCEL_MS] = [1000, 500];
 
 export class Taker {
   /** A take with settlements is in flight. It does not wait, so further ones can go with the next. */
@@ -47,6 +56,7 @@ export class Taker {
   readonly #link: Link;
   readonly #leases: Leases;
   readonly #events: TakerEvents;
+  readonly #share: Share<Consumer> | undefined;
   readonly #waitMsMax: number;
   #flight: Flight | undefined;
   #sequence = 0;
@@ -54,7 +64,9 @@ export class Taker {
   #failures = 0;
   #waitMs: number;
 
-  constructor(link: Link, leases: Leases, events: TakerEvents) {
+  /** `share` is given for the slots that other clusters may fill too. */
+  constructor(link: Link, leases: Leases, events: TakerEvents, share: Share<Consumer> | undefined) {
+    this.#share = share;
     this.#link = link;
     this.#leases = leases;
     this.#events = events;
@@ -64,6 +76,9 @@ export class Taker {
   /** Starts a take for this room, or cancels a waiting one that no longer fits it. */
   offer(room: Room<Consumer>, suspects: number): void {
     const flight = this.#flight;
+    if (flight && this.#events.hasRivals && hasStopping(flight)) {
+      flight.stopTimer ??= setTimeout(() => (flight.waiting ?? flight.abandoning)?.abort(), STOP_WAIT_MS);
+    }
     if (!flight) {
       if (room.counts.length > 0) void this.#take(room, suspects);
     } else if (flight.waiting && !flight.abortTimer && isOutdated(flight, room, suspects)) {
@@ -86,7 +101,10 @@ export class Taker {
       this.#events.onProgress();
       if (!hasStopping(flight)) await sleep(backoffMs(this.#failures++));
       // There may be no next take to tell the broker that this response was lost.
-      if (hasStopping(flight)) await this.#link.cancel(this.#id, this.#sequence, this.#received).catch(() => undefined);
+      if (hasStopping(flight)) {
+        const cancelled = this.#link.cancel(this.#id, this.#sequence, this.#received).catch(() => undefined);
+        await (this.#events.hasRivals ? Promise.race([cancelled, sleep(STOP_CANCEL_MS)]) : cancelled);
+      }
     }
     this.#flight = undefined;
     this.#events.onProgress();
@@ -96,7 +114,15 @@ export class Taker {
   async #exchange(flight: Flight, count: number): Promise<boolean> {
     const batch = this.#leases.batchForTake();
     this.isSettling = batch.length > 0;
-    if (!this.isSettling) flight.waiting = new AbortController();
+    if (!this.isSettling && !this.#share?.hasBacklog) flight.waiting = new AbortController();
+    else if (this.#events.hasRivals) flight.abandoning = new AbortController();
+    if (this.#share?.hasBacklog)
+      this.#share.reserve(
+        Math.min(
+          count,
+          [...flight.listed.values()].reduce((sum, entry) => sum + entry[1], 0),
+        ),
+      );
     const waitMs = flight.listed.size < BATCH_MAX ? this.#waitMs : ROTATION_WAIT_MS;
     const request = {
       worker: this.#id,
@@ -104,26 +130,34 @@ export class Taker {
       received: this.#received,
       count,
       suspects: flight.suspects,
-      wait_ms: this.isSettling ? 0 : waitMs,
+      wait_ms: flight.waiting ? waitMs : 0,
       subscriptions: [...flight.listed.values()].map(wantOf),
       settlements: batch.map(({ item }) => item),
     };
     const askedAt = performance.now();
-    const response = await this.#link.take(request, flight.waiting?.signal).catch(toMillpondError);
+    const response = await this.#link
+      .take(request, (flight.waiting ?? flight.abandoning)?.signal)
+      .catch(toMillpondError);
     const elapsedMs = performance.now() - askedAt;
     clearTimeout(flight.abortTimer);
-    [flight.waiting, this.isSettling] = [undefined, false];
+    clearTimeout(flight.stopTimer);
+    [flight.waiting, flight.abandoning, this.isSettling] = [undefined, undefined, false];
     this.#leases.conclude(batch, response instanceof Error ? response : response.results);
     if (response instanceof Error) {
+      this.#share?.conclude(0, false);
       const isFatal = response.status === 401 || (response.status === 400 && this.#received === 0);
       if (isFatal && isVerdict(response)) this.#events.onFatal(response);
-      else if (!flight.abortTimer) this.#noteFailure(response, Math.min(elapsedMs, request.wait_ms));
+      else if (!flight.abortTimer && !flight.stopTimer)
+        this.#noteFailure(response, Math.min(elapsedMs, request.wait_ms));
       return false;
     }
     this.#received = this.#sequence;
     if (elapsedMs >= this.#waitMs) this.#waitMs = Math.min(this.#waitMs + WAIT_STEP_MS, this.#waitMsMax);
+    const taken = response.subscriptions.reduce((sum, { messages }) => sum + messages.length, 0);
+    const isFull = (one: Taken) => one.messages.length >= (flight.listed.get(keyOf(one))?.[1] ?? Infinity);
     this.#events.onTaken(
-      response.subscriptions.map((taken) => [flight.listed.get(keyOf(taken))?.[0] as Consumer, taken]),
+      response.subscriptions.map((one) => [flight.listed.get(keyOf(one))?.[0] as Consumer, one]),
+      this.#share?.conclude(taken, taken >= count || response.subscriptions.some(isFull)) ?? taken,
     );
     // A broker that is stopping, or has too many waiting requests, ends a take early.
     return response.subscriptions.length > 0 || flight.abortTimer !== undefined || elapsedMs >= request.wait_ms / 2;

@@ -1,6 +1,7 @@
 // A real broker for one test.
 
-import { Millpond, type MillpondOptions } from "../app.js";
+import { connectionConfig, Millpond, type MillpondOptions } from "../app.js";
+import { DEFAULT_CLUSTER } from "../clusters.js";
 import { type Duration, toMs } from "../duration.js";
 import { drain, type DrainOptions, type JobRun } from "./drain.js";
 import { spawnBroker } from "./process.js";
@@ -39,9 +40,14 @@ export class TestBroker {
     this.#kill = kill;
   }
 
-  /** Returns a client of this broker. Its handlers run only in `drain`, unless `startWorkers` is true. */
+  /** Returns a client whose every cluster is this broker. Its handlers run only in `drain`, unless `startWorkers` is true. */
   app(options: MillpondOptions = {}): Millpond {
-    const app = new Millpond({ startWorkers: false, stopOnSignal: false, ...this.#access, ...options });
+    const { urls, token = "", tokenFile, ca } = connectionConfig({ ...this.#access, ...options }, DEFAULT_CLUSTER, 0);
+    const access = { api: urls, token, tokenFile, ca };
+    const clusters = Object.fromEntries(
+      Object.entries(options.clusters ?? {}).map(([name, given]) => [name, { ...given, ...access }]),
+    );
+    const app = new Millpond({ startWorkers: false, stopOnSignal: false, ...this.#access, ...options, clusters });
     this.#apps.push(app);
     return app;
   }

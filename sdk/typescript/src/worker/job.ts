@@ -55,6 +55,8 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   /** Set once the payload is decoded, before any handler sees the job. */
   data!: T;
   isDecoded = false;
+  /** The cluster of its topic. An example job has none. */
+  cluster: string | undefined;
   /** What the handler or the hook threw. */
   error: unknown;
   readonly id: string;
@@ -122,6 +124,11 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     if (!this.#outputs)
       throw new Error("sendOnAck was called after the handler had ended; await the code that calls it");
     const [output, checked] = topic.output(value, options, this.traceContext);
+    if (this.cluster !== undefined && output.topic.cluster !== this.cluster) {
+      const problem = `cannot send to ${output.topic.name} on the cluster ${output.topic.cluster} with the ack of a job on ${this.cluster}`;
+      checked?.catch(() => undefined);
+      throw new TypeError(`${problem}; put both on one cluster, or call send with an idempotencyKey made from job.id`);
+    }
     if (this.#outputs.length === BATCH_MAX || this.#outputBytes + output.bytes > REQUEST_BYTES_MAX) {
       throw new RangeError(`a job can send at most ${BATCH_MAX} messages and 16 MiB of JSON with its ack`);
     }

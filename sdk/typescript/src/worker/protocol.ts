@@ -54,9 +54,11 @@ export interface TakenMessageJson extends ContentJson {
   receipt: string;
 }
 
-/** What the workers of one client share. */
+/** What the workers of one client share on one cluster. */
 export interface PoolConfig {
+  /** The same for all clusters of the client. */
   id: number;
+  cluster: string;
   connection: ConnectionConfig;
   consumer: string;
   concurrency: number | undefined;

@@ -84,6 +84,7 @@ export class Runner {
 
   /** Never rejects. */
   async run(job: RunningJob<unknown>): Promise<JobResult> {
+    job.cluster = this.config.topic.cluster;
     const route = this.#route(job);
     if ("settlement" in route) return route;
     try {

@@ -47,7 +47,7 @@ class Queue:
         self.name = name
         self._client = client
         self._consumers = consumers
-        self._router = Router(TopicSpec(name, {}), hooks)
+        self._router = Router(TopicSpec(name, {}, client.cluster), hooks)
 
     def __repr__(self) -> str:
         return f"<Queue {self.name}>"

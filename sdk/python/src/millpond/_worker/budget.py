@@ -1,5 +1,6 @@
 """Divides a worker's slots among its handlers. The dispatcher's lock guards the counts."""
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -43,32 +44,34 @@ class Subscription:
 
 @dataclass(eq=False, slots=True)
 class Budget:
-    """Slots that several handlers share, and that one take fills. The broker serves the least busy first."""
+    """Slots that several handlers share, and that one take per cluster fills. A broker serves the least busy first."""
 
     slots: int
     keeps_headroom: bool = False
     subscriptions: list[Subscription] = field(default_factory=list)
     running: int = 0
 
-    def room(self, running: int = 0) -> int:
+    def room(self, running: int = 0, reserved: int = 0) -> int:
         """Returns how many slots a handler with `running` jobs may fill."""
-        free = self.slots - self.running
+        free = self.slots - self.running - reserved
         # With headroom, a handler starts a job only while it has fewer than there are free slots. So a few slow
         # handlers with a backlog cannot fill the worker, and one that has no job can use the last slot.
         return (free - running + 1) // 2 if self.keeps_headroom else free
 
 
 def plan(specs: Sequence[SubscriptionSpec], options: Options) -> list[Budget]:
-    """Returns one budget if the worker has a limit. Otherwise the handlers that state a concurrency get a second."""
+    """Returns one budget if the worker has a limit. Otherwise handlers with a concurrency get one per cluster."""
     processes, limit = options.processes, options.concurrency
     if options.one_job_per_process:
         limit = min(limit or processes, processes)
-    shared, stated = Budget(limit or max(_SHARED_SLOTS, _SHARED_SLOTS_PER_PROCESS * processes)), Budget(0)
+    shared = Budget(limit or max(_SHARED_SLOTS, _SHARED_SLOTS_PER_PROCESS * processes))
+    stated: defaultdict[str, Budget] = defaultdict(lambda: Budget(0))
     for index in options.choose(specs):
         spec = specs[index]
         slots = spec.concurrency or limit or _HANDLER_SLOTS_PER_PROCESS
-        budget = stated if spec.concurrency and not limit else shared
+        budget = stated[spec.topic.cluster] if spec.concurrency and not limit else shared
         budget.subscriptions.append(Subscription(index, spec, budget, slots, slots * processes))
-    stated.slots = sum(subscription.slots for subscription in stated.subscriptions)
+    for budget in stated.values():
+        budget.slots = sum(subscription.slots for subscription in budget.subscriptions)
     shared.keeps_headroom = not limit and len(shared.subscriptions) > 1
-    return [budget for budget in (shared, stated) if budget.subscriptions]
+    return [budget for budget in (shared, *stated.values()) if budget.subscriptions]

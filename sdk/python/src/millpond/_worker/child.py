@@ -30,7 +30,7 @@ _FAILED_EXIT_WAIT_S = 3.0
 class Manifest(NamedTuple):
     """A child's first message. It spares the supervisor from importing the application."""
 
-    config: Config
+    configs: dict[str, Config]
     specs: list[SubscriptionSpec]
     concurrency: int | None
     has_shutdown_hooks: bool
@@ -138,8 +138,9 @@ async def _serve(app: App, pipe: Pipe, marks: StartMarks) -> None:
         os._exit(1)
 
     specs = [handler.spec for handler in handlers]
-    config = app._client.config.resolved()
-    channel.send(Manifest(config, specs, app._concurrency, bool(app._lifecycle.shutdown), executor.wants_confirmations))
+    configs = {name: config.resolved() for name, config in app._clusters.configs().items()}
+    has_shutdown_hooks = bool(app._lifecycle.shutdown)
+    channel.send(Manifest(configs, specs, app._concurrency, has_shutdown_hooks, executor.wants_confirmations))
     threading.Thread(target=obey, name="millpond commands", daemon=True).start()
     await ended.wait()
     await executor.settled_calls.finish()

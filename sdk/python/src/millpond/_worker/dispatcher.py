@@ -11,8 +11,8 @@ Every public method takes the lock, and none but `wait_for_slots` blocks.
 import itertools
 import math
 import threading
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -21,13 +21,14 @@ from .._http import log
 from .._job import SignalReason
 from .._outcomes import GIVE_BACK, RELEASE, STOPPED, Outcome, failure_level, nack
 from .attempt import Attempt
-from .budget import STUCK_MAX, Budget, Subscription
+from .budget import STUCK_MAX, Subscription
 from .histories import crash_reason
 from .leases import Lease, Leases
 from .options import Options
 from .placement import Load, Placement
 from .routes import Routes
 from .runner import Process, Report, Runner
+from .shares import Share
 from .threads import Threads
 
 SHUTDOWN_GRACE_S = 3.0
@@ -42,6 +43,7 @@ _CULPRITS_MAX = 1_000
 class Demand:
     """The messages that one take may bring."""
 
+    share: Share
     total: int
     counts: dict[Subscription, int]
     left_out: list[Subscription]
@@ -50,16 +52,17 @@ class Demand:
 
 
 class Dispatcher:
-    def __init__(self, options: Options, routes: Routes, threads: Threads) -> None:
+    def __init__(self, options: Options, routes: Mapping[str, Routes], threads: Threads) -> None:
         self._changed = threading.Condition(threading.Lock())
-        self._placement = Placement(options, lambda: self.leases.renew_soon())
+        self._placement = Placement(options, lambda lease: self._leases_of(lease).renew_soon())
         self._numbers = itertools.count()
         self._culprits: dict[tuple[Subscription, str], Literal["crashes", "hangs"]] = {}
         """The latest messages that have cost a process, oldest first."""
         self._suspect: Attempt | None = None
         """The one job that may have killed a whole worker. The broker would charge all suspects for another death."""
         self._waiting_takes: dict[Demand, Callable[[], None]] = {}
-        self.leases = Leases(routes, self, threads)
+        self._contested: set[Share] = set()
+        self.leases = {cluster: Leases(one, self, threads) for cluster, one in routes.items()}
 
     @property
     def isolates(self) -> bool:
@@ -101,19 +104,25 @@ class Dispatcher:
             self._placement.waiting += filter(None, [unexplained[-1:], unexplained[:-1:2], unexplained[1:-1:2]])
             self._advance()
 
-    def wait_for_slots(self, budget: Budget) -> Demand | None:
-        """Waits until jobs of a budget could start. Returns None once the worker stops."""
+    def wait_for_slots(self, share: Share) -> Demand | None:
+        """Waits until jobs of a share could start. Returns None once the worker stops."""
         with self._changed:
-            if self.leases.has_backlog:
+            share.is_asking = True
+            if self.leases[share.cluster].has_backlog:
                 # Short jobs end within this time, and one take then settles and replaces all of them.
-                self._changed.wait_for(lambda: not budget.running, _LINGER_S)
+                self._changed.wait_for(lambda: not share.budget.running, _LINGER_S)
             while not self._placement.is_stopping:
-                loads = self._placement.in_state("open")
-                total = min(budget.room(), sum(map(self._placement.room, loads)))
-                may_take = total > 0 and self.leases.unsettled < _UNSETTLED_MAX
-                if may_take and (counts := _counts(budget.subscriptions, loads)):
-                    left_out = [one for one in budget.subscriptions if one not in counts]
-                    return Demand(min(total, sum(counts.values())), counts, left_out, not self._suspect)
+                room = sum(map(self._placement.room, self._placement.in_state("open")))
+                total = min(share.room(self._takeable), room)
+                if total > 0 and (counts := self._takeable(share)):
+                    total = min(total, sum(counts.values()))
+                    left_out = [one for one in share.subscriptions if one not in counts]
+                    share.is_asking = False
+                    if share.rivals:
+                        share.reserve(total)
+                        self._contested.add(share)
+                        self._changed.notify_all()
+                    return Demand(share, total, counts, left_out, not self._suspect)
                 self._changed.wait()
             return None
 
@@ -127,11 +136,13 @@ class Dispatcher:
         """Starts the messages of a take, and gives back those whose slots have gone since it began."""
         with self._changed:
             self._waiting_takes.pop(demand, None)
-            ordinary = []
-            for lease in taken:
+            ordinary, share, fitting = [], demand.share, len(taken)
+            if share.rivals:
+                fitting = share.conclude(len(taken), is_full=_is_full(demand, taken))
+            for index, lease in enumerate(taken):
                 is_suspect = lease.message["suspect"]
-                if self._placement.is_stopping or lease.is_lost or (is_suspect and self._suspect):
-                    self.leases.settle(lease, GIVE_BACK)
+                if self._placement.is_stopping or lease.is_lost or (is_suspect and self._suspect) or index >= fitting:
+                    self._leases_of(lease).settle(lease, GIVE_BACK)
                     continue
                 job = Attempt(next(self._numbers), lease)
                 lease.subscription.add_running(1)
@@ -191,6 +202,8 @@ class Dispatcher:
                     load.runner.interrupt(job.number)
                     load.uncount(job)
                     self._settle(job, STOPPED)
+            for share in self._contested:
+                share.expire()
             self._placement.probe()
             self._advance()
 
@@ -216,9 +229,17 @@ class Dispatcher:
             return self._placement.processes_wanted()
 
     def is_idle(self) -> bool:
-        """Returns whether every job has an outcome that the broker has confirmed."""
+        """Returns whether every job has an outcome. The broker may have yet to confirm it."""
         with self._changed:
-            return all(job.is_settled for _, job in self._jobs()) and not self.leases.unsettled
+            return all(job.is_settled for _, job in self._jobs())
+
+    def _leases_of(self, lease: Lease) -> Leases:
+        return self.leases[lease.subscription.spec.topic.cluster]
+
+    def _takeable(self, share: Share) -> dict[Subscription, int]:
+        if self.leases[share.cluster].unsettled >= _UNSETTLED_MAX:
+            return {}
+        return _counts(share.subscriptions, self._placement.in_state("open"))
 
     def _advance(self) -> None:
         self._placement.advance()
@@ -250,7 +271,7 @@ class Dispatcher:
         job.is_settled = True
         if job is self._suspect:
             self._suspect = None
-        self.leases.settle(job.lease, outcome)
+        self._leases_of(job.lease).settle(job.lease, outcome)
 
     def _mark_stuck(self, load: Load, job: Attempt) -> None:
         subscription = job.lease.subscription
@@ -299,6 +320,12 @@ def _counts(subscriptions: list[Subscription], loads: list[Load]) -> dict[Subscr
         if count > 0 and one.paused_until <= time:
             counts[one] = count
     return counts
+
+
+def _is_full(demand: Demand, taken: list[Lease]) -> bool:
+    """Returns whether a take has reached one of its limits, so that more messages are probably ready."""
+    counts = Counter(lease.subscription for lease in taken)
+    return len(taken) >= demand.total or any(count >= demand.counts[one] for one, count in counts.items())
 
 
 def _signal(load: Load, job: Attempt, reason: SignalReason) -> None:

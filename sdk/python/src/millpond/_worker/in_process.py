@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import nullcontext
 
-from .._client import Client
+from .._clusters import Clusters
 from .._handler import Consumer
 from .._lifecycle import Lifecycle
 from .executor import Executor
@@ -17,7 +17,7 @@ from .worker import TICK_S, Worker
 
 
 async def work_in_process(
-    client: Client, handlers: Sequence[Consumer], lifecycle: Lifecycle, stop: asyncio.Event | None, options: Options
+    clusters: Clusters, handlers: Sequence[Consumer], lifecycle: Lifecycle, stop: asyncio.Event | None, options: Options
 ) -> None:
     require_one_kind_of_threads()
     loop, stopping = asyncio.get_running_loop(), stop or asyncio.Event()
@@ -32,7 +32,7 @@ async def work_in_process(
     await lifecycle.start()
     with nullcontext() if stop else on_signals(lambda: loop.call_soon_threadsafe(on_signal)):
         try:
-            worker = Worker(client.config, [handler.spec for handler in handlers], options)
+            worker = Worker(clusters.configs(), [handler.spec for handler in handlers], options)
             await _work(worker, handlers, lifecycle, stopping)
         finally:
             await lifecycle.stop()

@@ -20,6 +20,7 @@ from .._clock import now
 from .._http import log
 from .attempt import Attempt
 from .budget import Subscription
+from .leases import Lease
 from .options import Options
 from .runner import Process, Runner
 
@@ -64,14 +65,14 @@ class Load:
 
 
 class Placement:
-    def __init__(self, options: Options, renew_leases: Callable[[], None]) -> None:
+    def __init__(self, options: Options, renew_lease: Callable[[Lease], None]) -> None:
         self.loads: dict[Runner, Load] = {}
         self.waiting: deque[list[Attempt]] = deque()
         """The groups that wait for a process of their own."""
         self.isolates = options.is_supervised and not options.one_job_per_process
         self.is_stopping = False
         self._options = options
-        self._renew_leases = renew_leases
+        self._renew_lease = renew_lease
         self._probe_at = 0.0
 
     def add(self, runner: Runner, process: Process | None) -> None:
@@ -113,11 +114,8 @@ class Placement:
             if load.state == "open" and load.process and self._is_spent(load):
                 load.state = "retired"
             if load.state == "isolating" and not load.jobs and load.jobs_left > 0 and self.waiting:
-                # A job may have been cancelled while it waited, and only a renewal shows that.
-                if any(job.lease.confirmed_at < now() - _CONFIRMED_WITHIN_S for job in self.waiting[0]):
-                    self._renew_leases()
+                if not (group := self._next_group()):
                     continue
-                group = self.waiting.popleft()
                 for job in group:
                     _assign(load, job)
                 _start(load, group)
@@ -152,6 +150,18 @@ class Placement:
         if self.is_stopping:
             return 0
         return self._open_wanted() + min(len(self.waiting), max(_ISOLATING_MAX - len(self.in_state("isolating")), 0))
+
+    def _next_group(self) -> list[Attempt] | None:
+        """Removes the first waiting group that may start. One whose cluster is down does not hold up the others."""
+        for index, group in enumerate(self.waiting):
+            # A job may have been cancelled while it waited, and only a renewal shows that.
+            stale = [job.lease for job in group if job.lease.confirmed_at < now() - _CONFIRMED_WITHIN_S]
+            if not stale:
+                del self.waiting[index]
+                return group
+            for lease in stale:
+                self._renew_lease(lease)
+        return None
 
     def _open_wanted(self) -> int:
         opened = self.in_state("open")

@@ -1,4 +1,4 @@
-"""Fills the slots of one budget, with one take at a time over all of its subscriptions."""
+"""Fills the slots of one budget, with one take at a time over all of its subscriptions on one cluster."""
 
 import random
 import threading
@@ -11,12 +11,13 @@ from .._errors import UNKNOWN_TOPIC, Refused, Unavailable
 from .._http import log
 from .._limits import apply_limits
 from .._messages import Fields
-from .budget import Budget, Subscription
+from .budget import Subscription
 from .dispatcher import Demand, Dispatcher
 from .histories import Histories
 from .leases import Lease
 from .requests import is_temporary, is_verdict
 from .routes import Routes
+from .shares import Share
 
 MISSING = (UNKNOWN_TOPIC, 41, 34)
 """The error codes for a topic or subscription that does not exist, or has just been deleted."""
@@ -34,14 +35,14 @@ _GIVE_UP_TIMEOUT_S = 0.5
 
 
 class Taker:
-    def __init__(self, budget: Budget, dispatcher: Dispatcher, routes: Routes, stop: threading.Event) -> None:
-        self._budget = budget
+    def __init__(self, share: Share, dispatcher: Dispatcher, routes: Routes, stop: threading.Event) -> None:
+        self._share = share
         self._dispatcher = dispatcher
-        self._leases = dispatcher.leases
+        self._leases = dispatcher.leases[share.cluster]
         self._routes = routes
         self._histories = Histories(routes.transport)
         self._stop = stop
-        self._by_name = {(one.spec.topic.name, one.spec.name): one for one in budget.subscriptions}
+        self._by_name = {(one.spec.topic.name, one.spec.name): one for one in share.subscriptions}
         self._id = uuid4().hex
         self._sequence = 0
         self._received = 0
@@ -53,7 +54,7 @@ class Taker:
     def run(self) -> None:
         """Returns when the worker stops. Raises `Refused` if the broker refuses the whole worker."""
         pause_s = _PAUSE_S_MIN
-        while demand := self._dispatcher.wait_for_slots(self._budget):
+        while demand := self._dispatcher.wait_for_slots(self._share):
             if self._take(demand):
                 pause_s = _PAUSE_S_MIN
             else:
@@ -71,7 +72,7 @@ class Taker:
         """Makes one take, and returns whether the next may follow at once."""
         self._sequence += 1
         settlements, started_at = self._leases.claim(), now()
-        wait_s = 0 if settlements else self._wait_s
+        wait_s = 0 if settlements or self._share.has_backlog else self._wait_s
         if len(demand.counts) > _SUBSCRIPTIONS_MAX:
             demand.counts = dict(random.sample(list(demand.counts.items()), _SUBSCRIPTIONS_MAX))
             wait_s = min(wait_s, _SAMPLE_WAIT_S)

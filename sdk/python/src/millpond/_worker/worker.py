@@ -2,23 +2,24 @@
 
 import math
 import threading
+from collections.abc import Mapping
 
 from .._clock import now
 from .._config import Config
 from .._declare import SubscriptionSpec
-from .._errors import Unavailable
 from .._http import Transport, log
 from .budget import plan
 from .dispatcher import SHUTDOWN_GRACE_S, Dispatcher
+from .link import Link
 from .options import Options
-from .requests import is_verdict, prepare
+from .requests import is_verdict
 from .routes import Routes
-from .taker import MISSING, Taker
+from .shares import divide
+from .taker import MISSING
 from .threads import Threads
 
 TICK_S = 0.1
 _EXIT_GRACE_S = SHUTDOWN_GRACE_S + 1.5
-_CANCEL_TIMEOUT_S = 5.0
 # A wrapper such as `timeout` forwards a signal that its whole process group has already got.
 _SAME_SIGNAL_S = 0.3
 
@@ -26,25 +27,27 @@ _SAME_SIGNAL_S = 0.3
 class Worker:
     """Its owner adds runners to `dispatcher`, and calls `tick` until that returns false. Then it calls `close`."""
 
-    def __init__(self, config: Config, specs: list[SubscriptionSpec], options: Options) -> None:
+    def __init__(self, configs: Mapping[str, Config], specs: list[SubscriptionSpec], options: Options) -> None:
         budgets = plan(specs, options)
         self._subscriptions = [subscription for budget in budgets for subscription in budget.subscriptions]
         # The handlers that other workers run would miss the first messages without their subscriptions. Those of dead
         # letters are left out, because they would make this worker wait for their topics.
         chosen = {subscription.index for subscription in self._subscriptions}
-        self._specs = [spec for index, spec in enumerate(specs) if index in chosen or not spec.topic.holds_dead_letters]
-        self._slots = sum(budget.slots for budget in budgets)
-        self._transport = Transport(config)
-        self._consumer = config.consumer_name()
+        declared = [spec for index, spec in enumerate(specs) if index in chosen or not spec.topic.holds_dead_letters]
         self._drain_timeout_s = options.drain_timeout_s
         self._stopped_at = self._drain_ends_at = math.inf
         self._is_drain_announced = False
         self._stopping = threading.Event()
         self._threads = Threads()
-        routes = Routes(self._transport, self._consumer)
+        shares = [share for budget in budgets for share in divide(budget)]
+        used = {share.cluster: configs[share.cluster] for share in shares}
+        routes = {cluster: Routes(Transport(config), config.consumer_name()) for cluster, config in used.items()}
         self.dispatcher = Dispatcher(options, routes, self._threads)
-        self._takers = [Taker(budget, self.dispatcher, routes, self._stopping) for budget in budgets]
-        self._taking = self._threads.start("startup", self._run)
+        self._links: list[Link] = []
+        for cluster, route in routes.items():
+            own = [share for share in shares if share.cluster == cluster]
+            self._links.append(link := Link(route, own, self.dispatcher, self._threads, self._stopping))
+            link.start([spec for spec in declared if spec.topic.cluster == cluster])
 
     @property
     def is_stopping(self) -> bool:
@@ -72,37 +75,26 @@ class Worker:
         if self._threads.error:
             self.stop()
         self.dispatcher.enforce_deadlines()
+        for link in self._links:
+            link.tick()
         return not self.is_stopping or self._drain()
 
     def close(self) -> None:
         """Ends the worker's threads, and raises the error that stopped it, if any."""
         self.stop()
-        if unsettled := self.dispatcher.leases.unsettled:
-            log.warning("%d outcomes are unconfirmed, so their jobs may run again", unsettled)
-        self.dispatcher.leases.close()
-        for taker in self._takers:
-            taker.give_up()
-        self._transport.close()
+        closing = [self._threads.start("closing", link.close) for link in self._links[1:]]
+        self._links[0].close()
+        for thread in closing:
+            thread.join()
         if self._threads.error:
             raise self._threads.error
 
     def _drain(self) -> bool:
         time = now()
-        is_taking = self._taking.is_alive() and time < self._stopped_at + _CANCEL_TIMEOUT_S
-        is_drained = not is_taking and self.dispatcher.is_idle()
+        is_drained = self.dispatcher.is_idle() and all(link.is_drained(self._stopped_at) for link in self._links)
         if not self._is_drain_announced and (is_drained or time >= self._stopped_at + _SAME_SIGNAL_S):
             self._is_drain_announced = True
             log.info("stopping; running jobs have %g s to finish", self._drain_timeout_s)
         if time >= self._drain_ends_at:
             self.dispatcher.release_running()
         return not is_drained and time < self._drain_ends_at + _EXIT_GRACE_S
-
-    def _run(self) -> None:
-        try:
-            prepare(self._transport, self._specs, math.inf, self._stopping)
-        except Unavailable:
-            return
-        names = ", ".join(str(subscription.spec) for subscription in self._subscriptions)
-        log.info("%s is working on %s, with %d slots", self._consumer, names, self._slots)
-        for thread in [self._threads.start("taker", taker.run) for taker in self._takers]:
-            thread.join()

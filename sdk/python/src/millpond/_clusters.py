@@ -1,0 +1,96 @@
+"""The clusters of an application, and the one on which each of its topics lives."""
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import ClassVar, TypedDict
+
+from ._client import Client, TraceSource
+from ._config import DEFAULT_CLUSTER, Config
+from ._outbox import Outbox
+
+
+class ClusterSettings(TypedDict, total=False):
+    """How to reach a further cluster. For one named "eu", the defaults are `MILLPOND_CLUSTER_EU_API` and so on."""
+
+    api: str | Sequence[str] | None
+    token: str | None
+    token_file: str | os.PathLike[str] | None
+    ca: str | os.PathLike[str] | None
+    outbox_table: str | None
+    """A table for this cluster alone, with its own relay. Without one, a send with `outbox` is refused."""
+
+
+class Clusters:
+    names: ClassVar[set[str]] = set()
+    """The further clusters of every application in this process, for the test fixture."""
+
+    def __init__(
+        self, config: Config, trace: TraceSource | None, outbox_table: str, further: Mapping[str, ClusterSettings]
+    ) -> None:
+        if not isinstance(further, Mapping):
+            raise TypeError('clusters must be a dict from names to settings, such as {"eu": {}}')
+        self._clients = {DEFAULT_CLUSTER: Client(config, trace, Outbox(outbox_table))}
+        self._homes: dict[str, str] = {}
+        tables = {DEFAULT_CLUSTER: outbox_table}
+        for name, given in further.items():
+            _check(name, given)
+            outbox = None
+            if (table := given.get("outbox_table")) is not None:
+                outbox = Outbox(table)
+                _check_unshared(name, table, tables)
+                tables[name] = table
+            api, token, token_file, ca = given.get("api"), given.get("token"), given.get("token_file"), given.get("ca")
+            own = replace(config, api=api, token=token, token_file=token_file, ca=ca, cluster=str(name))
+            self._clients[own.cluster] = Client(own, trace, outbox)
+        Clusters.names.update(further)
+
+    def client(self, cluster: str | None) -> Client:
+        if (client := self._clients.get(DEFAULT_CLUSTER if cluster is None else cluster)) is None:
+            known = ", ".join(self._clients)
+            raise ValueError(f"the application has no cluster {cluster!r}, only {known}; add it to App(clusters=...)")
+        return client
+
+    def place(self, topic: str, cluster: str | None) -> Client:
+        """Returns the client of a topic. Its first mention decides the cluster, because a send may follow at once."""
+        if cluster is None:
+            cluster = self._homes.get(topic) or self._home_of_source(topic)
+        client = self.client(cluster)
+        if (home := self._homes.setdefault(topic, client.cluster)) != client.cluster:
+            raise ValueError(
+                f"{topic} is already on the cluster {home}, so it cannot be on {cluster}; "
+                "give cluster= where the application first mentions it, or use another name"
+            )
+        return client
+
+    def configs(self) -> dict[str, Config]:
+        return {name: client.config for name, client in self._clients.items()}
+
+    def _home_of_source(self, topic: str) -> str | None:
+        """Returns the cluster of TOPIC for the dead-letter topic TOPIC.SUBSCRIPTION.dead."""
+        parts = topic.split(".")
+        sources = (".".join(parts[:end]) for end in range(len(parts) - 2, 0, -1)) if parts[-1] == "dead" else ()
+        return next((self._homes[source] for source in sources if source in self._homes), None)
+
+
+def _check(name: object, settings: object) -> None:
+    if name == DEFAULT_CLUSTER:
+        raise ValueError(f"the cluster {DEFAULT_CLUSTER} is the one of App's own arguments; choose another name")
+    if not isinstance(name, str) or not re.fullmatch("[a-z][a-z0-9_]{0,63}", name):
+        raise ValueError(f"a cluster's name is a-z, then up to 63 of a-z, 0-9 and _, not {name!r}")
+    known = ", ".join(sorted(ClusterSettings.__optional_keys__))
+    if not isinstance(settings, Mapping):
+        raise TypeError(f"the settings of the cluster {name} must be a dict with any of {known}")
+    if unknown := settings.keys() - ClusterSettings.__optional_keys__:
+        raise TypeError(f"{min(unknown)!r} is not a setting of a cluster, which has {known}")
+
+
+def _check_unshared(cluster: str, table: str, tables: Mapping[str, str]) -> None:
+    for other, known in tables.items():
+        # A name without a schema may mean the table in any schema.
+        if f".{table}".endswith(f".{known}") or known.endswith(f".{table}"):
+            raise ValueError(
+                f"the clusters {other} and {cluster} cannot share the outbox table {table}, "
+                "because a relay publishes all its rows to one cluster; give each its own"
+            )

@@ -1,0 +1,105 @@
+"""The part of a worker that talks to one cluster. It has its own threads, so its outage holds up no other cluster."""
+
+import math
+import threading
+from functools import partial
+
+from .._clock import now
+from .._config import DEFAULT_CLUSTER
+from .._declare import SubscriptionSpec
+from .._errors import Error, Refused, Unavailable
+from .._http import log
+from .dispatcher import Dispatcher
+from .requests import is_verdict, prepare
+from .routes import Routes
+from .shares import Share
+from .taker import Taker
+from .threads import Threads
+
+_CANCEL_TIMEOUT_S = 5.0
+# With several clusters, a drain waits only this long for a take to end, and for a cluster that confirms nothing.
+_SHORT_CANCEL_TIMEOUT_S, _OUTAGE_S = 1.0, 5.0
+_RETRY_PAUSE_S = 1.0
+
+
+class Link:
+    def __init__(
+        self, routes: Routes, shares: list[Share], dispatcher: Dispatcher, threads: Threads, stop: threading.Event
+    ) -> None:
+        self.cluster = routes.transport.config.cluster
+        self._takers = [Taker(share, dispatcher, routes, stop) for share in shares]
+        self._transport = routes.transport
+        self._leases = dispatcher.leases[self.cluster]
+        self._is_alone = len(dispatcher.leases) == 1
+        self._shares = shares
+        self._threads = threads
+        self._stop = stop
+        self._settled_at = now()
+        self._taking: threading.Thread | None = None
+
+    def start(self, specs: list[SubscriptionSpec]) -> None:
+        """Declares `specs` and then takes, however long the cluster is unreachable."""
+        self._taking = self._threads.start("startup", lambda: self._run(specs))
+
+    def tick(self) -> None:
+        if not self._leases.unsettled:
+            self._settled_at = now()
+
+    def is_drained(self, stopped_at: float) -> bool:
+        """Returns whether a stopping worker, whose jobs have all ended, need not wait for this cluster."""
+        cancel_timeout_s = _CANCEL_TIMEOUT_S if self._is_alone else _SHORT_CANCEL_TIMEOUT_S
+        if self._taking and self._taking.is_alive() and now() < stopped_at + cancel_timeout_s:
+            return False
+        is_down = not self._is_alone and now() >= max(self._settled_at, self._transport.succeeded_at) + _OUTAGE_S
+        return is_down or not self._leases.unsettled
+
+    def close(self) -> None:
+        if unsettled := self._leases.unsettled:
+            log.warning("%d outcomes are unconfirmed%s, so their jobs may run again", unsettled, self._place)
+        self._leases.close()
+        for taker in self._takers:
+            taker.give_up()
+        self._transport.close()
+
+    @property
+    def _place(self) -> str:
+        return "" if self._is_alone and self.cluster == DEFAULT_CLUSTER else f" on the cluster {self.cluster}"
+
+    def _run(self, specs: list[SubscriptionSpec]) -> None:
+        try:
+            if not self._prepare(specs):
+                return
+        except Error:
+            self._name_culprit()
+            raise
+        names = ", ".join(str(one.spec) for share in self._shares for one in share.subscriptions)
+        consumer, slots = self._transport.config.consumer_name(), sum(share.budget.slots for share in self._shares)
+        log.info("%s is working on %s%s, with %d slots", consumer, names, self._place, slots)
+        for thread in [self._threads.start("taker", partial(self._take, taker)) for taker in self._takers]:
+            thread.join()
+
+    def _prepare(self, specs: list[SubscriptionSpec]) -> bool:
+        """Returns false if the worker has stopped first."""
+        while True:
+            try:
+                prepare(self._transport, specs, math.inf, self._stop)
+                return True
+            except Unavailable:
+                return False
+            except Refused as error:
+                if self._is_alone or is_verdict(error):
+                    raise
+                log.warning("cannot start%s, and will keep trying: %s", self._place, error)
+            if self._stop.wait(_RETRY_PAUSE_S):
+                return False
+
+    def _take(self, taker: Taker) -> None:
+        try:
+            taker.run()
+        except Error:
+            self._name_culprit()
+            raise
+
+    def _name_culprit(self) -> None:
+        if self._place:
+            log.error("stopping, because the worker cannot run%s", self._place)

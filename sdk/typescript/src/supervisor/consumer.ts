@@ -6,6 +6,7 @@
 //     busySlots <= jobs.size <= leaseCount
 
 import { sleep } from "../clock.js";
+import { DEFAULT_CLUSTER } from "../clusters.js";
 import { backoffMs } from "../connection.js";
 import type { Declaration } from "../declare.js";
 import { detailsOf, isVerdict, type MillpondError, toMillpondError } from "../errors.js";
@@ -286,6 +287,9 @@ export class Consumer implements Claimant, Holder {
   }
 
   fail(error: MillpondError): void {
+    const { cluster = DEFAULT_CLUSTER } = this.#config.topic;
+    if (!this.#error && cluster !== DEFAULT_CLUSTER)
+      this.log("error", `stopping, because the worker cannot run on the cluster ${cluster}`);
     this.#error ??= error;
     this.drain(this.#config.drainTimeoutMs);
   }

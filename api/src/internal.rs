@@ -7,9 +7,13 @@ pub use crate::json::jobs::{Edited, Job, JobStart, Redrive};
 pub use crate::json::published::{Published, PublishedBatch};
 pub use crate::json::request::find::FindById;
 pub use crate::json::request::jobs::{DeadLetterFilter, NewDeadLetterJob, NewRedrive};
+pub use crate::json::request::lookup::StateQuery;
+pub use crate::json::request::tasks::{MissingHandler, TaskQuery};
 pub use crate::json::request::worker::{
     SubscriptionName, SubscriptionTake, WorkerSettle, WorkerTake,
 };
 pub use crate::json::space::StatusWithSpace;
+pub use crate::json::summary::{Counts, MessageSummary, SummaryState};
+pub use crate::json::tasks::{TaskCount, TaskCounts, WaitingTask};
 pub use crate::json::worker::{SubscriptionTaken, WorkerTaken};
 pub use crate::written::{exact_text, field_number, past_due_warning};

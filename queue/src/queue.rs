@@ -29,6 +29,7 @@ use crate::state::topic::sizes::RunCounter;
 use crate::state::volatile::counters::{Counters, SubscriptionCounters};
 use crate::state::volatile::drops::Drops;
 use crate::state::volatile::expected::Expected;
+use crate::state::volatile::finishes::Finishes;
 use crate::state::volatile::gap_recovery::GapRecovery;
 use crate::state::volatile::journal::Journal;
 use crate::state::volatile::lent::LentDeadLetters;
@@ -101,6 +102,7 @@ pub(crate) struct Scheduler {
     pub timers: Timers,
     pub worker_takes: WorkerTakes,
     pub expected: Expected,
+    pub finishes: Finishes,
     /// The jobs whose next step is due, in turn.
     pub due_jobs: VecDeque<u64>,
     /// The jobs whose due step waits for the owner of the log to read messages.

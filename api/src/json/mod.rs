@@ -22,6 +22,8 @@ mod schedules;
 pub(crate) mod space;
 mod stats;
 mod subscriptions;
+pub(crate) mod summary;
+pub(crate) mod tasks;
 mod tokens;
 mod topics;
 mod values;

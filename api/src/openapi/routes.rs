@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use super::operation::Paths;
 use super::{requests, settings};
+use crate::internal::{Counts, MessageSummary, StateQuery};
 use crate::internal::{
     DeadLetterFilter, Edited, FindById, Job, JobStart, NewDeadLetterJob, NewRedrive, Overview,
     Published, PublishedBatch, Redrive, StatusWithSpace, SubscriptionActivity,
@@ -140,6 +141,12 @@ fn subscriptions(api: &mut Paths<'_>) {
     api.add("listFinished", &subscription("GET", "/finished"), "List the finished messages that the topic retains, newest first")
         .about("A page may be short or empty although more follow.")
         .query::<query::Finished>().query::<query::Limit>().ok::<FinishedPage>();
+    api.add("countMessages", &subscription("GET", "/counts"), "Count a subscription's messages by state")
+        .about("If the subscription does not exist yet, these are the messages with which it would start.")
+        .ok::<Counts>();
+    api.add("countTasks", &subscription("GET", "/tasks"), "Count messages by task and state")
+        .about("The broker counts for about half a second. While `next` is set, continue from it and add up each task's figures.")
+        .query::<query::Start>().query::<crate::internal::TaskQuery>().ok::<crate::internal::TaskCounts>();
     api.add("subscriptionActivity", &subscription("GET", "/activity"),
         "Show a subscription's counters, problems and consumers")
         .ok::<SubscriptionActivity>();
@@ -154,6 +161,9 @@ fn edits(api: &mut Paths<'_>) {
         .about(SEARCH)
         .query::<query::Find>().query::<FindById>().query::<query::Limit>()
         .query_without::<Selection>(OF_SUBSCRIPTIONS).ok::<FoundPage>();
+    api.add("lookUpMessage", "GET /messages/state", "Show the state and the result of one message, or wait until it is finished")
+        .about("Give `id`, or `topic` and `idempotency_key`. The wait ends with the state at that time. An unknown ID ends it at once.")
+        .query::<StateQuery>().ok::<MessageSummary>();
     api.add("editMessages", &subscription("POST", "/messages/edit"),
         "Cancel, reschedule, run or dead-letter messages by offset, or run finished ones again")
         .query::<query::Preview>().body::<request::MessageEdit>().ok::<Edited>();

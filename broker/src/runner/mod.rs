@@ -8,3 +8,4 @@ mod status;
 pub mod thread;
 pub mod time;
 pub mod tokens;
+pub(crate) mod waiters;

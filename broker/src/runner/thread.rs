@@ -33,6 +33,7 @@ use crate::runner::replica::{ReplicaRequest, ReplicaWork, SharedStatus};
 use crate::runner::router::Router;
 use crate::runner::time::RoundTime;
 use crate::runner::tokens::{TokenMirror, TokenTable};
+use crate::runner::waiters::Waiters;
 use crate::shard::admin::Submission;
 use crate::shard::exchange::{Exchange, Respond};
 use crate::shard::io::{Input, Output, StreamId};
@@ -198,6 +199,7 @@ pub struct ShardHandle<S: Storage> {
     thread: Thread,
     tokens: TokenTable,
     pushes: watch::Receiver<PushList>,
+    waiters: Waiters,
     /// Held while a slice of a long query waits for the shard.
     slice_turn: Arc<Mutex<()>>,
 }
@@ -210,6 +212,7 @@ impl<S: Storage> Clone for ShardHandle<S> {
             thread: self.thread.clone(),
             tokens: self.tokens.clone(),
             pushes: self.pushes.clone(),
+            waiters: self.waiters.clone(),
             slice_turn: self.slice_turn.clone(),
         }
     }
@@ -260,6 +263,11 @@ impl<S: Storage> ShardHandle<S> {
     /// Returns the copy of the push subscriptions that the shard thread keeps current.
     pub fn push_subscriptions(&self) -> watch::Receiver<PushList> {
         self.pushes.clone()
+    }
+
+    /// Returns the requests that the shard thread wakes when their messages arrive or are finished.
+    pub(crate) fn waiters(&self) -> &Waiters {
+        &self.waiters
     }
 
     /// Runs `query` on the shard thread between rounds and returns its result.
@@ -368,12 +376,13 @@ impl<S: Storage> ShardThread<S> {
             replica: ReplicaWork::default(),
             tokens: TokenMirror::default(),
             pushes: PushMirror::default(),
+            waiters: Waiters::default(),
             time: RoundTime::default(),
             recorder: None,
         };
         event_loop.copy_tokens();
         event_loop.pushes.update(event_loop.shard.engine());
-        let pushes = event_loop.pushes.subscribe();
+        let (pushes, waiters) = (event_loop.pushes.subscribe(), event_loop.waiters.clone());
         let (tokens, time) = (event_loop.tokens.table.clone(), event_loop.time.clone());
         time.set(event_loop.shard.now());
         let replica_status = event_loop.replica.status.clone();
@@ -392,6 +401,7 @@ impl<S: Storage> ShardThread<S> {
             thread: shard.thread().clone(),
             tokens,
             pushes,
+            waiters,
             slice_turn: Arc::default(),
         };
         // Do not clone the whole handle: the shard exits when the last sender to its inbox is dropped.
@@ -466,6 +476,7 @@ pub(super) struct EventLoop<S: Storage, C: Clock> {
     pub replica: ReplicaWork<S>,
     pub tokens: TokenMirror,
     pushes: PushMirror,
+    waiters: Waiters,
     time: RoundTime,
     /// `None` unless spans are exported.
     pub recorder: Option<Box<Recorder>>,
@@ -527,6 +538,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         if let Some(recorder) = &mut self.recorder {
             recorder.observe(self.shard.round(&self.out));
         }
+        self.waiters.wake(self.shard.round(&self.out));
         self.router.flush(&mut self.out);
     }
 

@@ -25,6 +25,7 @@
 //! | `sorter` | sorts backlogs into lanes, in the background |
 //! | `stats` | keeps the figures of the last hour and day |
 //! | `token` | generates and hashes tokens |
+//! | `waiting_tasks` | remembers the tasks that workers cannot run |
 //! | `warnings` | limits the warnings of a background task |
 
 pub mod ack_and_publish;
@@ -48,6 +49,7 @@ pub(crate) mod sorter;
 pub(crate) mod stats;
 pub mod take;
 pub mod token;
+pub(crate) mod waiting_tasks;
 mod warnings;
 
 use std::sync::Arc;
@@ -98,7 +100,9 @@ pub struct Context {
     pub(crate) push_origins: Origins,
     pub(crate) captures: backup::Captures,
     stats: stats::Statistics,
+    looks: admin::lookup::Looks,
     workers: take::workers::Workers,
+    waiting_tasks: waiting_tasks::WaitingTasks,
     /// Whether the broker's time moves only on request.
     pub(crate) has_manual_clock: bool,
     sqs_keys: SqsKeys,
@@ -132,7 +136,9 @@ impl Context {
             tracer: None,
             push_origins: Origins::default(),
             captures: backup::Captures::new(),
+            looks: Default::default(),
             workers: Default::default(),
+            waiting_tasks: Default::default(),
             has_manual_clock: false,
             sqs_keys,
             next_id: AtomicU64::new(1),

@@ -1,12 +1,13 @@
-//! Applies publishes whose messages have idempotency keys or unique keys, and the records that remove claims.
+//! Applies publishes whose messages have idempotency, unique or coalesce keys, and the records that remove claims.
 //!
 //! A message is a *repeat* if admission found a claim on its key (see `admit/keys.rs`), or if a message that was stored
 //! after that has the same key. A repeat uses up its sequence, but gets no offset of its own.
 
 use millpond_protocol::hot::{AckKind, AckRow};
-use millpond_protocol::message::MessageView;
+use millpond_protocol::message::{IdempotencyKey, MessageView};
 use millpond_protocol::{ErrorCode, Offset, Sequence, TopicId};
 
+use super::coalesce::RecentClaims;
 use super::producers::{Batch, read_batch};
 use super::{LimitCheck, unknown_topic};
 use crate::effect::{AppendedRun, Outcome};
@@ -88,21 +89,36 @@ impl Queue {
         };
         let mut known = check.repeats.iter().peekable();
         let (mut placed, mut batch, mut next) = (Vec::new(), Batch::default(), topic.next);
+        let (base, mut recent_claims, mut has_coalescing) =
+            (next, RecentClaims::new(recent), false);
         for (index, message) in messages {
             while known.next_if(|(at, _)| *at < index).is_some() {}
             let found = known.next_if(|(at, _)| *at == index);
-            let claimant = found.map(|(_, offset)| offset.0).or_else(|| {
-                let key = message.idempotency_key()?;
+            let (found, coalescing) = (found.map(|(_, offset)| offset.0), message.coalescing());
+            let state = (&*topic, &self.subscriptions);
+            let earlier = found.or_else(|| recent_claims.claimant(state, &message, coalescing?));
+            // A repeat by its coalesce key still claims its idempotency key, for the message that runs in its place.
+            let is_unclaimed = |key: &IdempotencyKey<'_>| {
+                let is_its =
+                    |claim: Claim| Some(claim.offset) == found && claim.expires_at > at.timestamp;
+                found.is_none()
+                    || coalescing.is_some() && !topic.claim_on(key.bytes).is_some_and(is_its)
+            };
+            let unclaimed = message.idempotency_key().filter(is_unclaimed);
+            let in_group = unclaimed.and_then(|key| {
                 let claim = Claim {
-                    offset: next,
+                    offset: earlier.unwrap_or(next),
                     expires_at: at.timestamp.plus_ms(match key.is_unique {
-                        true => u64::from(message.delay_ms()) + unique_max_ms,
+                        true => message.full_delay_ms() + unique_max_ms,
                         false => window_ms,
                     }),
                     is_unique: key.is_unique,
+                    overtime_ms: 0,
                 };
                 topic.claim(key.bytes, claim, recent)
             });
+            let claimant = in_group.or(earlier);
+            has_coalescing |= coalescing.is_some();
             placed.push(Placed {
                 message,
                 offset: claimant.unwrap_or(next),
@@ -110,13 +126,15 @@ impl Queue {
             });
             if claimant.is_none() {
                 batch.add(&message);
+                if let Some(coalescing) = coalescing {
+                    recent_claims.insert(coalescing.key, next, message);
+                }
                 next += 1;
             }
         }
-        let new = (next - topic.next) as u32;
+        let new = (next - base) as u32;
         self.counters.key_repeats += placed.len() as u64 - u64::from(new);
         if new > 0 {
-            self.arm_sweep(id, at.timestamp);
             // Admission has checked the limit, so this only makes room among the finished messages.
             self.has_capacity(id, new, batch.new_bytes, LimitCheck::AtAdmission);
             let stored = || placed.iter().filter(|placed| !placed.is_repeat);
@@ -124,6 +142,12 @@ impl Queue {
                 stored().map(|placed| placed.message)
             });
             self.counters.published += u64::from(new);
+        }
+        if has_coalescing {
+            self.claim_coalesce_keys(id, base, &placed);
+        }
+        if new > 0 || has_coalescing {
+            self.arm_sweep(id, at.timestamp);
         }
         placed
     }
@@ -166,7 +190,8 @@ impl Queue {
                     .rows
                     .range(from..=through)
                     .take(2 * SWEEP_STEP_MAX);
-                let expired = rows.filter(|(_, claim)| claim.expires_at <= at.timestamp);
+                let expired = rows
+                    .filter(|(_, claim)| topic.keeps_claim_until(claim, at.timestamp).is_none());
                 for digest in Vec::from_iter(expired.map(|(digest, _)| digest)) {
                     topic.claims.rows.delete(digest);
                 }

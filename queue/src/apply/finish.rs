@@ -39,6 +39,7 @@ impl Queue {
         };
         self.store.add_work(1);
         let (before, topic) = (sub.ack_floor, sub.topic);
+        self.scheduler.finishes.add(topic, offsets.clone());
         let mut has_untested = false;
         if let Some(topic) = self.topics.get_mut(&topic) {
             if cause != Cause::Filtered && !topic.dead_letters.unseen.is_empty() {

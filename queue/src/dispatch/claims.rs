@@ -37,19 +37,20 @@ impl Queue {
             };
             return self.arm_sweep(id, now.plus_ms(pause_ms));
         }
-        let from = claims.sweep.cursor.unwrap_or_else(|| {
-            claims.sweep = Sweep::idle();
-            0
-        });
+        let (from, mut sweep) = match claims.sweep.cursor {
+            Some(cursor) => (cursor, std::mem::take(&mut claims.sweep)),
+            None => (0, Sweep::idle()),
+        };
         let (mut rows, mut through, mut has_expired) = (0, from, false);
-        for (digest, claim) in claims.rows.range(from..).take(SWEEP_STEP_MAX) {
+        for (digest, claim) in topic.claims.rows.range(from..).take(SWEEP_STEP_MAX) {
             (rows, through) = (rows + 1, digest);
-            match claim.expires_at <= now {
-                true => has_expired = true,
-                false => claims.sweep.keep(claim.expires_at),
+            match topic.keeps_claim_until(&claim, now) {
+                Some(until) => sweep.keep(until),
+                None => has_expired = true,
             }
         }
-        claims.sweep.cursor = through.checked_add(1).filter(|_| rows == SWEEP_STEP_MAX);
+        sweep.cursor = through.checked_add(1).filter(|_| rows == SWEEP_STEP_MAX);
+        topic.claims.sweep = sweep;
         if has_expired {
             let topic = id;
             out.push(Proposal::Log(Record::Claims(Box::new(

@@ -3,6 +3,7 @@
 pub(crate) mod counters;
 pub mod drops;
 pub mod expected;
+pub mod finishes;
 pub mod gap_recovery;
 pub(crate) mod journal;
 pub mod lent;

@@ -261,6 +261,33 @@ fn an_sqs_queue_is_created_with_its_rules_or_not_at_all() {
     );
 }
 
+#[test]
+fn a_key_finds_its_message_after_the_window_until_the_history_ends() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let rules = crate::internal::Rules::Topic(TopicRules::new().history_ms(3 * HOUR_MS));
+    let patch = Default::default();
+    rig.apply(
+        &Record::TopicUpdate { topic, patch }
+            .with_rules(rules)
+            .unwrap(),
+    );
+    let sub = rig.sub(topic, "s");
+    rig.append_keyed(topic, &keyed("ab"));
+    rig.consumer(sub, 1, 1);
+    assert_eq!(rig.offsets(), [0]);
+    rig.ack(sub, 1, 0, 1);
+    rig.end(1);
+    let found = |rig: &Rig| [b"a", b"b"].map(|key| rig.queue.last_with_key(topic, key));
+    rig.run_for(2 * HOUR_MS);
+    assert_eq!(rig.queue.claimant(topic, b"a", rig.now), None);
+    assert_eq!(found(&rig), [Some(Offset(0)), Some(Offset(1))]);
+    rig.run_for(6 * HOUR_MS);
+    assert_eq!(found(&rig), [None, Some(Offset(1))]);
+    assert_eq!(acks(&rig.append_keyed(topic, &keyed("b"))), [(2, Appended)]);
+    assert_eq!(found(&rig), [None, Some(Offset(2))]);
+}
+
 /// Returns a key as the libraries generate it at this time, or else a random one of the same form.
 fn uuid(ms: Option<u64>, nth: u64) -> String {
     let (time, version) = ms.map_or((nth, 4), |ms| (ms, 7));
@@ -291,6 +318,8 @@ fn generated_keys_read_no_old_pages_however_many_are_claimed() {
         let topic = rig.topic("t");
         let batch = |nth: u64| {
             let key = |nth| uuid(has_time.then_some(1_700_000_000_000 + nth / 3), nth);
+            // Every other one is that of a task's job.
+            let key = |nth: u64| key(nth) + ["", "@resize"][nth as usize % 2];
             let keys = (nth * 1_000..(nth + 1) * 1_000).map(key);
             Vec::from_iter(keys.map(|key| Message::new("x").with_idempotency_key(key)))
         };

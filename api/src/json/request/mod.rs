@@ -11,8 +11,10 @@ mod fields;
 pub(crate) mod find;
 pub(crate) mod jobs;
 pub mod kinds;
+pub(crate) mod lookup;
 mod messages;
 pub mod query;
+pub(crate) mod tasks;
 pub mod text;
 pub(crate) mod worker;
 

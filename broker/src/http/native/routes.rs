@@ -6,8 +6,8 @@ use futures_util::future::BoxFuture;
 
 use super::request::ApiRequest;
 use super::{
-    ack_and_publish, clock, cluster, consume, dead_letters, edits, find, finished, overview,
-    publish, push, schedules, subscriptions, tokens, topics, worker,
+    ack_and_publish, clock, cluster, consume, dead_letters, edits, find, finished, lookup,
+    overview, publish, push, schedules, subscriptions, tasks, tokens, topics, worker,
 };
 use crate::http::refusal::Refusal;
 
@@ -68,6 +68,8 @@ pub(super) static ROUTES: &[Route] = routes! {
     GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}" [] => subscriptions::message;
     GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}/explain" [] => subscriptions::explain;
     GET "/topics/{topic}/subscriptions/{subscription}/finished" [outcome, before, limit] => finished::list;
+    GET "/topics/{topic}/subscriptions/{subscription}/tasks" [dead, from] => tasks::count;
+    GET "/topics/{topic}/subscriptions/{subscription}/counts" [] => lookup::counts;
 
     GET "/topics/{topic}/subscriptions/{subscription}/messages" [from, limit, state, code, error, error_contains, error_shape, filter, search] => edits::list;
     POST "/topics/{topic}/subscriptions/{subscription}/messages/edit" [preview] body => edits::edit;
@@ -76,6 +78,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     POST "/topics/{topic}/delayed/edit" [preview] body => edits::edit;
     POST "/topics/{topic}/delayed/jobs" [preview, from] body => edits::start_message_job;
     GET "/messages" [topic, id, key, idempotency_key, filter, search, from, limit] => find::run;
+    GET "/messages/state" [id, idempotency_key, topic, subscription, wait] => lookup::state;
     GET "/jobs" [topic, subscription] => edits::list_jobs;
     GET "/jobs/{job}" [] => edits::show_job;
     POST "/jobs/{job}/cancel" [] => edits::cancel_job;

@@ -116,14 +116,14 @@ async fn receive(
     response
 }
 
-/// Returns whether a request takes or settles messages.
+/// Returns whether a request takes or settles messages, or may wait for one to be finished.
 fn is_of_consumer(api: Api, parts: &Parts, body: &Bytes) -> bool {
     match api {
         Api::Sqs => sqs::is_of_consumer(parts, body.clone()),
         Api::Native | Api::Public => {
             matches!(
                 parts.uri.path().rsplit('/').next(),
-                Some("take" | "settle" | "ack-and-publish")
+                Some("take" | "settle" | "ack-and-publish" | "state")
             )
         }
     }

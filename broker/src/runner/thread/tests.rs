@@ -92,6 +92,7 @@ fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Message>) {
         replica: ReplicaWork::default(),
         tokens: TokenMirror::default(),
         pushes: PushMirror::default(),
+        waiters: Waiters::default(),
         time: RoundTime::default(),
         recorder: None,
     };

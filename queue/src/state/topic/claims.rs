@@ -1,11 +1,15 @@
-//! A topic's claims: for each idempotency key or unique key, the message that was last stored with it.
+//! A topic's claims: for each idempotency, unique or coalesce key, the message that was last stored with it.
 //!
 //! A key is stored as a salted 128-bit digest. A row stays in the table until a sweep finds it expired, or the next
 //! message with its key replaces it. There is no index by expiry, which would double the cost of every publish.
 //!
+//! A topic with a `history` keeps an expired row while it has the row's message, so that the key still finds that.
+//!
 //! Random digests spread new rows over all pages, so that every publish reads one once the table outgrows its memory.
 //! The libraries therefore generate UUIDs of version 7, which begin with a time. From `Level::Causes` on, the digest of
 //! such a key begins with that time too, so new rows share the last few pages however many claims there are.
+
+mod coalesce;
 
 use std::hash::Hasher;
 
@@ -18,6 +22,8 @@ use crate::table::{Owner, Row, Store, Table, TableId};
 
 /// A table is not swept for its growth until it has this many rows.
 const SWEPT_ROWS_MIN: u64 = 4_096;
+/// A row that is kept only for its message is examined again after at most this time.
+const RECHECK_MS_MAX: u64 = 24 * 3_600_000;
 /// The bits of a digest that remain for the hash after a time of 48 bits.
 const HASH_BITS: u32 = 80;
 
@@ -27,6 +33,10 @@ pub struct Claims {
     /// Publishers do not know the salt, so they cannot choose keys with the same digest.
     salt: (u64, u64),
     pub sweep: Sweep,
+    /// Volatile: the topic's next offset at the last start. A lease of an earlier message may have been lost.
+    pub next_at_start: u64,
+    /// Volatile: a publish that is admitted and not applied yet may have a debounced message.
+    pub is_debounce_admitted: bool,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -35,6 +45,8 @@ pub struct Claim {
     pub expires_at: Timestamp,
     /// The claim holds only while its message is unfinished.
     pub is_unique: bool,
+    /// For a coalesce key, the time from the message's [deadline](Self::deadline) to `expires_at`. Otherwise 0.
+    pub overtime_ms: u32,
 }
 
 /// The schedule of the passes that remove expired rows. Volatile.
@@ -59,14 +71,14 @@ impl Claims {
             rows: Table::new(TableId(owner, 7), store),
             salt,
             sweep: Sweep::default(),
+            next_at_start: 0,
+            is_debounce_admitted: false,
         }
     }
 
     #[inline]
     pub fn digest(&self, key: &[u8]) -> u128 {
-        let mut hasher = SipHasher13::new_with_keys(self.salt.0, self.salt.1);
-        hasher.write(key);
-        hasher.finish128().as_u128()
+        salted_digest(self.salt, key)
     }
 
     /// Returns the digest under which a key's claim is stored from `Level::Causes` on.
@@ -127,6 +139,16 @@ impl Topic {
         }
     }
 
+    /// Returns when a sweep should examine a row again, or `None` if it should remove the row now.
+    pub fn keeps_claim_until(&self, claim: &Claim, now: Timestamp) -> Option<Timestamp> {
+        if claim.expires_at > now {
+            return Some(claim.expires_at);
+        }
+        let history_ms = self.rules.history_ms.filter(|ms| *ms > 0)?;
+        let is_stored = self.ledger.is_some() && self.remembers(claim.offset);
+        is_stored.then(|| now.plus_ms(history_ms.min(RECHECK_MS_MAX)))
+    }
+
     #[inline]
     fn digest_of(&self, key: &[u8]) -> u128 {
         match self.ledger {
@@ -161,29 +183,41 @@ impl Sweep {
     }
 }
 
+/// The first number has `is_unique` in its lowest bit and `overtime_ms` above that, so it is 0 or 1 in older formats.
 impl Row for Claim {
     const PARTITION_ROWS: usize = 1_024;
     const HAS_DIGEST_KEYS: bool = true;
 
     fn encode(&self, out: &mut Vec<u8>) {
-        out.push(self.is_unique.into());
+        out.number(u64::from(self.overtime_ms) << 1 | u64::from(self.is_unique));
         out.fixed(self.expires_at.0);
         out.number(self.offset);
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
+        let first: u64 = input.number()?;
         Some(Self {
-            is_unique: input.value()?,
+            is_unique: first & 1 == 1,
+            overtime_ms: (first >> 1).try_into().ok()?,
             expires_at: Timestamp(input.fixed()?),
             offset: input.number()?,
         })
     }
 }
 
-/// Returns the milliseconds with which a key begins, if it has the form of a UUID of version 7 (RFC 9562).
+#[inline]
+fn salted_digest(salt: (u64, u64), bytes: &[u8]) -> u128 {
+    let mut hasher = SipHasher13::new_with_keys(salt.0, salt.1);
+    hasher.write(bytes);
+    hasher.finish128().as_u128()
+}
+
+/// Returns the milliseconds with which a key begins, if it has the form of a UUID of version 7 (RFC 9562). The
+/// libraries append `@` and a name to the key of a task's job.
 #[inline]
 fn time_of_uuid(key: &[u8]) -> Option<u64> {
-    if key.len() != 36 || key[8] != b'-' || key[13..15] != *b"-7" {
+    let is_whole = key.len() == 36 || key.get(36) == Some(&b'@');
+    if !is_whole || key[8] != b'-' || key[13..15] != *b"-7" {
         return None;
     }
     let mut digits = key[..8].iter().chain(&key[9..13]);

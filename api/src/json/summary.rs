@@ -1,0 +1,139 @@
+//! The state of a message in the few words that its sender needs, and the counts of a subscription in the same words.
+
+use millpond_protocol::call::{Explanation, MessageOutcome};
+use millpond_protocol::control::{DeadReason, MessageState};
+use serde::Serialize;
+
+use super::{Named, Time, Word, named};
+
+/// Where a message stands in one subscription.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct MessageSummary<'a> {
+    /// `removed` covers every other outcome. A `forgotten` message is finished, but has no history that says how.
+    pub state: Word<SummaryState>,
+    /// False for an unknown message.
+    pub finished: bool,
+    /// Null, like `topic` and `offset`, if no message has the ID or the key.
+    pub id: Option<String>,
+    pub topic: Option<&'a str>,
+    /// Null if the subscription does not exist yet.
+    pub subscription: Option<&'a str>,
+    pub offset: Option<u64>,
+    pub failures: u32,
+    /// The text of the last failure, at most 256 bytes.
+    pub error: Option<&'a str>,
+    /// When its delay or backoff ends.
+    pub due: Option<Time>,
+    pub finished_at: Option<Time>,
+    pub outcome: Option<Word<MessageOutcome>>,
+    pub dead_reason: Option<Word<DeadReason>>,
+    /// For people: why it waits, or why it is forgotten or unknown.
+    pub reason: Option<&'a str>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum SummaryState {
+    Unknown,
+    Delayed,
+    Ready,
+    Running,
+    Retrying,
+    Succeeded,
+    Dead,
+    Cancelled,
+    Removed,
+    Forgotten,
+}
+
+named!(SummaryState:
+    Unknown = "unknown", Delayed = "delayed", Ready = "ready", Running = "running", Retrying = "retrying",
+    Succeeded = "succeeded", Dead = "dead", Cancelled = "cancelled", Removed = "removed", Forgotten = "forgotten"
+);
+
+/// The messages of a subscription by state.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Counts {
+    /// Due, and not leased.
+    pub ready: u64,
+    pub running: u64,
+    /// Published with a delay that has not ended.
+    pub delayed: u64,
+    /// Waiting for a retry, or for the time to which it was released or rescheduled in this subscription.
+    pub retrying: u64,
+    /// The dead letters that exist now.
+    pub dead: u64,
+    /// The acks since the subscription's ledger began.
+    pub succeeded: u64,
+    /// The cancellations since then.
+    pub cancelled: u64,
+}
+
+impl MessageSummary<'_> {
+    #[must_use]
+    pub const fn unknown() -> Self {
+        Self {
+            state: Word(SummaryState::Unknown),
+            finished: false,
+            id: None,
+            topic: None,
+            subscription: None,
+            offset: None,
+            failures: 0,
+            error: None,
+            due: None,
+            finished_at: None,
+            outcome: None,
+            dead_reason: None,
+            reason: Some(
+                "no message has this ID or key: it has not arrived, its key is forgotten, or its topic was deleted",
+            ),
+        }
+    }
+}
+
+impl<'a> From<&'a Explanation> for MessageSummary<'a> {
+    fn from(explanation: &'a Explanation) -> Self {
+        let state = state_of(explanation);
+        let reason = (explanation.reasons.first()).or(explanation.no_history.as_ref());
+        let reason = match state {
+            SummaryState::Unknown => Some("the message has not entered this subscription"),
+            _ => reason.map(|reason| &*reason.text),
+        };
+        let is_waiting = matches!(state, SummaryState::Delayed | SummaryState::Retrying);
+        Self {
+            state: Word(state),
+            finished: matches!(
+                explanation.state,
+                Some(MessageState::Acked | MessageState::Dead)
+            ),
+            failures: explanation.failures,
+            error: explanation.history.last().map(|attempt| &*attempt.error),
+            due: explanation.due.filter(|_| is_waiting).map(Time),
+            finished_at: explanation.finished_at.map(Time),
+            outcome: explanation.outcome.map(Word),
+            dead_reason: explanation.dead_reason.map(Word),
+            reason,
+            ..Self::unknown()
+        }
+    }
+}
+
+fn state_of(explanation: &Explanation) -> SummaryState {
+    match explanation.state {
+        None | Some(MessageState::Gone) => SummaryState::Unknown,
+        Some(MessageState::Ready) => SummaryState::Ready,
+        Some(MessageState::Leased) => SummaryState::Running,
+        Some(MessageState::Scheduled) if explanation.deliveries > 0 => SummaryState::Retrying,
+        Some(MessageState::Scheduled) => SummaryState::Delayed,
+        Some(MessageState::Dead) => SummaryState::Dead,
+        Some(MessageState::Acked) => match explanation.outcome {
+            None => SummaryState::Forgotten,
+            Some(MessageOutcome::Acked) => SummaryState::Succeeded,
+            Some(MessageOutcome::Dead) => SummaryState::Dead,
+            Some(MessageOutcome::Cancelled) => SummaryState::Cancelled,
+            Some(_) => SummaryState::Removed,
+        },
+    }
+}

@@ -1,0 +1,113 @@
+//! Queries for a program that follows its messages: where a key leads, what has just finished, and the counts by state.
+
+use std::ops::Range;
+
+use millpond_protocol::call::{Explanation, MessageOutcome};
+use millpond_protocol::control::MessageState;
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+
+use super::explain::reason;
+use crate::queue::Queue;
+use crate::state::volatile::finishes::RUNS_MAX;
+
+/// The unfinished messages and the dead letters of a subscription, by state.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
+pub struct StateCounts {
+    pub ready: u64,
+    pub running: u64,
+    pub delayed: u64,
+    pub retrying: u64,
+    pub dead: u64,
+}
+
+impl Queue {
+    /// Returns the last message that was stored with an idempotency key or a unique key, whether or not its claim holds.
+    #[must_use]
+    pub fn last_with_key(&self, topic: TopicId, key: &[u8]) -> Option<Offset> {
+        let claim = self.topics.get(&topic)?.claim_on(key)?;
+        Some(Offset(claim.offset))
+    }
+
+    /// Returns the names of a topic's queue subscriptions.
+    pub fn queue_subscription_names(&self, topic: TopicId) -> impl Iterator<Item = &str> {
+        let topic = self.topics.get(&topic).into_iter();
+        let subs = topic.flat_map(|topic| self.subscriptions_of(topic));
+        subs.filter(|sub| sub.is_queue()).map(|sub| &*sub.name)
+    }
+
+    /// Explains a message for a subscription that is yet to be created at the start of the topic.
+    #[must_use]
+    pub fn explain_unsubscribed(&self, id: TopicId, offset: Offset, now: Timestamp) -> Explanation {
+        let mut explanation = Explanation::default();
+        let Some(topic) = self.topics.get(&id).filter(|topic| offset.0 < topic.next) else {
+            explanation.state = Some(MessageState::Gone);
+            return explanation;
+        };
+        let cancelled = self.edits.cancelled(id);
+        let is_cancelled = cancelled.is_some_and(|set| set.contains(offset.0));
+        let text = "the subscription does not exist, so no worker has started yet";
+        let missing = reason("no_subscription", text, None);
+        if is_cancelled || offset.0 < topic.first || topic.reclaimed.contains(offset.0) {
+            explanation.state = Some(MessageState::Acked);
+            explanation.outcome = is_cancelled.then_some(MessageOutcome::Cancelled);
+            explanation.no_history = (!is_cancelled).then_some(missing);
+        } else {
+            explanation.due = topic.delays.get(offset.0).filter(|due| *due > now);
+            explanation.state = Some(match explanation.due {
+                Some(_) => MessageState::Scheduled,
+                None => MessageState::Ready,
+            });
+            explanation.reasons.push(missing);
+        }
+        explanation
+    }
+
+    /// Counts the messages of a subscription. Without one, counts those that a new one would start with.
+    #[must_use]
+    pub fn state_counts(
+        &self,
+        topic: TopicId,
+        id: Option<SubscriptionId>,
+        now: Timestamp,
+    ) -> StateCounts {
+        let Some(id) = id else {
+            let Some(topic) = self.topics.get(&topic) else {
+                return StateCounts::default();
+            };
+            let cancelled = self.edits.cancelled(topic.id);
+            let cancelled = cancelled.map_or(0, |set| set.count_between(topic.first, topic.next));
+            let waiting = topic.messages().saturating_sub(cancelled);
+            let delayed = topic.delays.len().min(waiting);
+            return StateCounts {
+                ready: waiting - delayed,
+                delayed,
+                ..StateCounts::default()
+            };
+        };
+        let both = (self.subscriptions.get(&id)).zip(self.subscription_view(id, now));
+        both.map_or_else(StateCounts::default, |(sub, view)| {
+            let retrying = (sub.retries.waiting() - sub.retries.ready(now)).min(view.scheduled);
+            StateCounts {
+                ready: view.ready,
+                running: view.in_flight,
+                delayed: view.scheduled - retrying,
+                retrying,
+                dead: view.dead,
+            }
+        })
+    }
+
+    /// Passes on the runs of messages that some subscription has finished since the last call. Returns false if other
+    /// messages may have ended too, because the runs were too many, or a subscription or a topic has come or gone.
+    pub fn report_finishes(&mut self, mut report: impl FnMut(TopicId, Range<u64>)) -> bool {
+        let (subscriptions, topics) = (self.subscriptions.len(), self.topics.len());
+        let shape = (self.next_subscription, subscriptions, topics);
+        let finishes = &mut self.scheduler.finishes;
+        let has_same_shape = std::mem::replace(&mut finishes.shape, shape) == shape;
+        let is_complete = has_same_shape && finishes.runs.len() < RUNS_MAX;
+        for (topic, offsets) in finishes.runs.drain(..) {
+            report(topic, offsets);
+        }
+        is_complete
+    }
+}

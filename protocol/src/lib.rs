@@ -7,6 +7,7 @@
 
 pub mod ack_and_publish;
 pub mod call;
+pub mod coalesce;
 mod compat;
 pub mod control;
 pub mod cron;

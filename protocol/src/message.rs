@@ -429,7 +429,7 @@ impl<'a> Headers<'a> {
     }
 
     #[inline]
-    fn take_bytes(&mut self) -> Option<(&'a [u8], &'a [u8])> {
+    pub(crate) fn take_bytes(&mut self) -> Option<(&'a [u8], &'a [u8])> {
         let (lengths, rest) = self.rest.split_at_checked(6)?;
         let (name, rest) = rest.split_at_checked(usize::from(u16_at(lengths, 0)))?;
         let (value, rest) = rest.split_at_checked(u32_at(lengths, 2) as usize)?;

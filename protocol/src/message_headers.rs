@@ -1,8 +1,9 @@
-//! The three `mp-` headers that may be published: a priority, an idempotency key and a unique key.
+//! The `mp-` headers that may be published: a priority, an idempotency key, a unique key, and those of `coalesce.rs`.
 //!
 //! They are headers so that messages keep their layout. A broker of version 0.1.0 refuses them instead of ignoring
 //! them, and its consumers see ordinary headers.
 
+use crate::coalesce::{self, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER};
 use crate::limits::{IDEMPOTENCY_KEY_BYTES_MAX, PRIORITY_MAX};
 use crate::message::{MessageError, RESERVED_PREFIX};
 
@@ -60,6 +61,7 @@ pub fn numbered_key(key: &[u8], index: u64) -> Vec<u8> {
 pub fn is_broker_header(name: &str) -> bool {
     has_reserved_prefix(name)
         && ![PRIORITY_HEADER, IDEMPOTENCY_KEY_HEADER, UNIQUE_KEY_HEADER].contains(&name)
+        && ![COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER].contains(&name)
 }
 
 /// Checks the headers of one message, in order.
@@ -67,6 +69,9 @@ pub fn is_broker_header(name: &str) -> bool {
 pub(crate) struct HeaderCheck {
     has_priority: bool,
     has_key: bool,
+    has_unique_key: bool,
+    has_coalesce_key: bool,
+    has_debounce: bool,
 }
 
 impl HeaderCheck {
@@ -76,14 +81,25 @@ impl HeaderCheck {
             return Ok(());
         }
         let is_first = |seen: &mut bool| !std::mem::replace(seen, true);
+        let is_key = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&value.len());
         let is_valid = match name {
             PRIORITY_HEADER => is_first(&mut self.has_priority) && matches!(value, [b'0'..=b'9']),
             IDEMPOTENCY_KEY_HEADER | UNIQUE_KEY_HEADER => {
-                is_first(&mut self.has_key)
-                    && (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&value.len())
+                self.has_unique_key = name == UNIQUE_KEY_HEADER;
+                is_first(&mut self.has_key) && is_key
+            }
+            COALESCE_KEY_HEADER => is_first(&mut self.has_coalesce_key) && is_key,
+            DEBOUNCE_MAX_HEADER => {
+                is_first(&mut self.has_debounce)
+                    && self.has_coalesce_key
+                    && coalesce::parse_wait(value).is_some()
             }
             _ => false,
         };
+        // A unique key would drop the sends during a run, which a coalesce key is meant to keep.
+        if self.has_unique_key && self.has_coalesce_key {
+            return Err(MessageError::ReservedHeader(COALESCE_KEY_HEADER.to_owned()));
+        }
         match is_valid {
             true => Ok(()),
             false => Err(MessageError::ReservedHeader(name.to_owned())),
@@ -101,6 +117,7 @@ pub(crate) fn refusal_text(name: &str) -> String {
             "the header {name:?} is invalid: a message may have one idempotency key or one unique key, of 1 to \
              {IDEMPOTENCY_KEY_BYTES_MAX} bytes"
         ),
+        COALESCE_KEY_HEADER | DEBOUNCE_MAX_HEADER => coalesce::refusal_text(name),
         _ => format!(
             "the header {name:?} is reserved: names beginning with \"mp-\" belong to the broker"
         ),

@@ -111,7 +111,7 @@ impl MessageBuilder {
     }
 }
 
-fn millis_rounded_up(duration: Duration) -> u64 {
+pub(crate) fn millis_rounded_up(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

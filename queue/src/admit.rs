@@ -5,6 +5,7 @@
 //! without changing how a log is replayed. Fencing, sequences and offsets are still decided by `apply`.
 
 mod ack_and_publish;
+mod coalesce;
 pub(crate) mod eviction;
 mod keys;
 mod room;
@@ -98,6 +99,12 @@ impl Queue {
     pub(crate) fn release_reservation(&mut self, publish: &PublishRecord<'_>) {
         if let Some(topic) = self.topics.get_mut(&publish.topic) {
             topic.admitted = topic.admitted - reservation(publish);
+            if topic.admitted.messages == 0
+                && std::mem::take(&mut topic.claims.is_debounce_admitted)
+            {
+                // Dispatch may have passed over messages that became due meanwhile.
+                self.wake_topic(publish.topic);
+            }
         }
     }
 

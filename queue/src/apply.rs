@@ -6,6 +6,7 @@
 mod ack_and_publish;
 mod causes;
 mod claims;
+mod coalesce;
 mod dead_letters;
 mod delays;
 mod edits;

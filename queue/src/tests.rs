@@ -5,6 +5,7 @@
 
 mod ack_and_publish;
 mod claims;
+mod coalesce;
 mod current;
 mod dead;
 mod dispatch;

@@ -50,6 +50,8 @@ tagged! {
         16 => earlier: Vec<EarlierOutcome>,
         /// Why a finished message has no outcome: `no_retention`, `not_retained` or `not_recorded`.
         17 => no_history: Option<WaitReason>,
+        /// If a debounce has replaced it, the offset of the newest message of its series. It needs no history.
+        18 => replaced_by: Option<Offset>,
     }
 }
 

@@ -98,10 +98,16 @@ macro_rules! tagged {
 pub(crate) use tagged;
 
 /// Defines an enum that is encoded as the name of its variant, so that later releases can add variants. In a reply, a
-/// name that this release does not know becomes `Unknown`.
+/// name that this release does not know becomes `Unknown`. The variants of later releases go into `added`, which follows
+/// `Unknown` so that no discriminant changes.
 macro_rules! named {
+    ($(#[$meta:meta])* pub enum $name:ident $variants:tt) => {
+        $crate::call::fields::named! { $(#[$meta])* pub enum $name $variants added {} }
+    };
     ($(#[$meta:meta])* pub enum $name:ident {
         $($(#[$variant_meta:meta])* $variant:ident = $text:literal,)*
+    } added {
+        $($(#[$added_meta:meta])* $added:ident = $added_text:literal,)*
     }) => {
         $(#[$meta])*
         #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -111,18 +117,20 @@ macro_rules! named {
             /// A value that a newer broker reported.
             #[default]
             Unknown,
+            $($(#[$added_meta])* $added,)*
         }
 
         impl $name {
             /// The variants that this version knows. Its length may grow.
             #[doc(hidden)]
-            pub const ALL: [Self; [$($text),*].len()] = [$(Self::$variant),*];
+            pub const ALL: [Self; [$($text,)* $($added_text,)*].len()] = [$(Self::$variant,)* $(Self::$added,)*];
 
             /// Returns the name used in JSON and on the wire.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$variant => $text,)*
+                    $(Self::$added => $added_text,)*
                     Self::Unknown => "unknown",
                 }
             }
@@ -132,6 +140,7 @@ macro_rules! named {
             pub fn from_name(name: &str) -> Option<Self> {
                 match name {
                     $($text => Some(Self::$variant),)*
+                    $($added_text => Some(Self::$added),)*
                     _ => None,
                 }
             }

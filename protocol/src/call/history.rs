@@ -26,6 +26,10 @@ named! {
         /// It was dead-lettered or parked. The dead letter may have been removed since.
         Dead = "dead",
     }
+    added {
+        /// A newer debounced message replaced it before it was due.
+        Replaced = "replaced",
+    }
 }
 
 tagged! {

@@ -34,6 +34,8 @@ tagged! {
         10 => purged: u64,
         /// Passed by a seek, or taken away by a move task, a redrive or a resend.
         11 => skipped: u64,
+        /// Replaced by a newer debounced message before it was due.
+        12 => replaced: u64,
     }
 }
 
@@ -50,6 +52,7 @@ impl Ledger {
             ("dropped", self.dropped),
             ("purged", self.purged),
             ("skipped", self.skipped),
+            ("replaced", self.replaced),
         ]
     }
 }

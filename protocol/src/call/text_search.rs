@@ -1,5 +1,6 @@
 //! Looks for a text in the bytes of a message or an error, in any letter case.
 
+use crate::coalesce::COALESCE_KEY_HEADER;
 use crate::message::RESERVED_PREFIX;
 use crate::message_headers::{IDEMPOTENCY_KEY_HEADER, UNIQUE_KEY_HEADER};
 
@@ -20,7 +21,7 @@ pub(super) fn header_contains(name: &str, value: &[u8], lowercase: &str) -> bool
         return contains_escaped(name.as_bytes(), lowercase) || contains_escaped(value, lowercase);
     }
     let is_chosen = match name {
-        UNIQUE_KEY_HEADER | SCHEDULE_HEADER => true,
+        UNIQUE_KEY_HEADER | COALESCE_KEY_HEADER | SCHEDULE_HEADER => true,
         IDEMPOTENCY_KEY_HEADER | "sqs:MessageDeduplicationId" => {
             let mut runs = value.split(|byte| !byte.is_ascii_hexdigit() && *byte != b'-');
             runs.all(|run| run.len() < RANDOM_RUN_MIN)

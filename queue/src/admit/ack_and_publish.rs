@@ -7,7 +7,6 @@ use millpond_protocol::{
 };
 
 use super::Batching;
-use super::keys::find_claims;
 use crate::queue::Queue;
 use crate::record::{AckAndPublishRecord, AckOutput, PublishingAck, Record, views};
 use crate::state::subscription::Subscription;
@@ -54,11 +53,11 @@ impl Queue {
             };
             let topic = self.topics.get(&id).ok_or_else(missing)?;
             let own = (0..count).zip(views(rest));
-            let check = find_claims(topic, own.clone(), |claim, message| {
+            let check = self.find_claims(topic, own.clone(), now, |claim, message| {
                 self.holds(topic, claim, now, is_finishing)
                     && !(claim.is_unique
                         && self.may_be_predecessor(topic, claim.offset, ack, message))
-            });
+            })?;
             let freed = self.freed_by(ack, topic);
             self.check_unclaimed(topic, own.clone(), &check, Batching::Atomic { freed })
                 .map_err(|mut error| {
@@ -83,6 +82,7 @@ impl Queue {
         };
         for (publish, _) in request.publishes() {
             self.admit(publish);
+            self.expect_replacements(&publish);
         }
         Ok(Record::Step(Box::new(request)))
     }

@@ -1,4 +1,4 @@
-//! Admits publishes whose messages have idempotency keys or unique keys, and decides whether a claim holds.
+//! Admits publishes whose messages have idempotency, unique or coalesce keys, and decides whether a claim holds.
 
 use std::collections::BTreeSet;
 
@@ -41,9 +41,9 @@ impl Queue {
             let last = producer.map_or(Sequence(0), |producer| producer.last);
             let unseen = (0..).zip(views(publish.messages));
             let unseen = unseen.filter(move |(_, message)| message.sequence() > last);
-            check = find_claims(topic, unseen.clone(), |claim, _| {
+            check = self.find_claims(topic, unseen.clone(), now, |claim, _| {
                 self.holds(topic, claim, now, |_, _| false)
-            });
+            })?;
             // `apply` has a more specific error for a producer that is fenced or unknown.
             if producer.is_some() || !publish.has_producer() {
                 let batching = producer.map_or(Batching::ATOMIC, |_| Batching::Divisible);
@@ -51,6 +51,7 @@ impl Queue {
             }
         }
         self.admit(publish);
+        self.expect_replacements(&publish);
         Ok(Record::Keyed(Box::new(KeyedPublish { publish, check })))
     }
 
@@ -128,20 +129,27 @@ impl Queue {
             }
         }
     }
-}
 
-/// Looks up the keys of these messages. `holds` tells whether a claim makes a message a repeat.
-pub(super) fn find_claims<'a>(
-    topic: &Topic,
-    messages: impl Iterator<Item = (u32, MessageView<'a>)>,
-    holds: impl Fn(Claim, &MessageView<'a>) -> bool,
-) -> KeyCheck {
-    let repeats = messages.filter_map(|(index, message)| {
-        let claim = topic.claim_on(message.idempotency_key()?.bytes)?;
-        holds(claim, &message).then_some((index, Offset(claim.offset)))
-    });
-    KeyCheck {
-        next: Offset(topic.next),
-        repeats: repeats.collect(),
+    /// Looks up the keys of these messages. `holds` tells whether the claim of an idempotency key or a unique key makes
+    /// a message a repeat.
+    pub(super) fn find_claims<'a>(
+        &self,
+        topic: &Topic,
+        messages: impl Iterator<Item = (u32, MessageView<'a>)>,
+        now: Timestamp,
+        holds: impl Fn(Claim, &MessageView<'a>) -> bool,
+    ) -> Result<KeyCheck, WireError> {
+        let mut repeats = Vec::new();
+        for (index, message) in messages {
+            let waiting = self.coalesces_into(topic, &message, now)?;
+            let claim = message
+                .idempotency_key()
+                .and_then(|key| topic.claim_on(key.bytes));
+            let claim = claim.filter(|claim| holds(*claim, &message));
+            let claimant = claim.map(|claim| claim.offset).or(waiting);
+            repeats.extend(claimant.map(|offset| (index, Offset(offset))));
+        }
+        let next = Offset(topic.next);
+        Ok(KeyCheck { next, repeats })
     }
 }

@@ -258,7 +258,7 @@ pub(super) fn note_cause(
         _ => {
             let mut ended = sub.unfinished(offsets.clone());
             // The topic removes dropped messages at once, unless a seek is holding them.
-            if matches!(cause, Cause::Cancelled | Cause::Expired)
+            if matches!(cause, Cause::Cancelled | Cause::Replaced | Cause::Expired)
                 || (cause == Cause::Dropped && sub.is_held())
             {
                 sub.closed.insert_all(&ended, topic.first);

@@ -88,7 +88,9 @@ impl Queue {
             return result;
         }
         match (collection, change) {
-            (Collection::Delayed(id), Change::Cancel) => self.cancel_delayed(*id, offset),
+            (Collection::Delayed(id), Change::Cancel) => {
+                self.end_delayed(*id, offset, Cause::Cancelled)
+            }
             (Collection::Delayed(id), Change::Reschedule(due)) => {
                 self.move_delay(*id, offset, now.max(*due))
             }
@@ -133,23 +135,23 @@ impl Queue {
     }
 
     /// Finishes a delayed message for every queue subscription, present and future.
-    fn cancel_delayed(&mut self, id: TopicId, offset: u64) {
+    pub(super) fn end_delayed(&mut self, id: TopicId, offset: u64, cause: Cause) {
         self.replace_delay(id, offset, None);
         self.edits.cancel(id, offset, &mut self.dirty);
-        self.book(id, offset..offset + 1, Cause::Cancelled);
+        self.book(id, offset..offset + 1, cause);
         for sub in self.waiting_in(id, offset) {
             if self
                 .subscriptions
                 .get(&sub)
                 .is_some_and(|sub| sub.is_queue())
             {
-                self.skip_message(sub, offset, Cause::Cancelled);
+                self.skip_message(sub, offset, cause);
             }
         }
     }
 
     /// Moves a message's delay, and with it any due time that a single subscription has for the message.
-    fn move_delay(&mut self, id: TopicId, offset: u64, due: Timestamp) {
+    pub(super) fn move_delay(&mut self, id: TopicId, offset: u64, due: Timestamp) {
         self.replace_delay(id, offset, Some(due));
         self.scheduler.timers.arm(Timer::Topic(id), due);
         for sub in self.waiting_in(id, offset) {

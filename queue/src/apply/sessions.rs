@@ -97,6 +97,8 @@ impl Queue {
             topic.finished.is_forgetting_proposed = false;
             topic.dead_letters_scanned = 0;
             topic.claims.sweep = Default::default();
+            topic.claims.next_at_start = topic.next;
+            topic.claims.is_debounce_admitted = false;
             if !topic.claims.rows.is_empty() {
                 self.scheduler
                     .timers

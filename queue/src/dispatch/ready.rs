@@ -152,7 +152,12 @@ impl Queue {
         };
         // Redriven messages, which do not expire, are never in `ready_set`, so the whole expired prefix can be skipped.
         sub.dispatch.ready_from = sub.dispatch.ready_from.max(age_end).max(first);
-        let matured = topic.delays.ready(now).take(matured_max);
+        // A debounced message that is being logged replaces one that was not due at its timestamp, which must not start.
+        let matured_by = match topic.claims.is_debounce_admitted {
+            true => now.min(self.last),
+            false => now,
+        };
+        let matured = topic.delays.ready(matured_by).take(matured_max);
         let has_no_rival = sub.dispatch.sessions_with_credit.is_empty();
         let expected = has_no_rival.then_some(&self.scheduler.expected);
         let acked = expected.and_then(|expected| expected.acked.get(&id));

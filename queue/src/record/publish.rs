@@ -77,10 +77,10 @@ impl<'a> PublishRecord<'a> {
         self.producer.0 != 0
     }
 
-    /// Returns whether any message has an idempotency key or a unique key.
+    /// Returns whether any message has an idempotency key, a unique key or a coalesce key.
     #[must_use]
     pub fn has_keys(&self) -> bool {
-        views(self.messages).any(|message| message.idempotency_key().is_some())
+        views(self.messages).any(|message| has_key(&message))
     }
 
     /// Returns the fixed part of the record, which the messages follow unchanged.
@@ -94,6 +94,10 @@ impl<'a> PublishRecord<'a> {
             self.count,
         )
     }
+}
+
+fn has_key(message: &MessageView<'_>) -> bool {
+    message.idempotency_key().is_some() || message.coalescing().is_some()
 }
 
 /// Returns the messages of a batch, up to the first malformed one.

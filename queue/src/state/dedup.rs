@@ -89,7 +89,8 @@ impl Producer {
             return push_ack(rows, sequence, AckKind::DuplicateUnknown, 0);
         };
         // A client that sends no key may not know the other kind.
-        let kind = match run.offset & REPEAT != 0 && message.idempotency_key().is_some() {
+        let has_key = || message.idempotency_key().is_some() || message.coalescing().is_some();
+        let kind = match run.offset & REPEAT != 0 && has_key() {
             true => AckKind::Repeat,
             false => AckKind::Duplicate,
         };

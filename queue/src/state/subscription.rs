@@ -37,7 +37,8 @@ use millpond_protocol::call::Durations;
 use millpond_protocol::control::MessageState;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{
-    Offset, SessionId, SubscriptionConfig, SubscriptionId, SubscriptionMode, Timestamp, TopicId,
+    MessageView, Offset, SessionId, SubscriptionConfig, SubscriptionId, SubscriptionMode,
+    Timestamp, TopicId,
 };
 
 use self::ack_and_publish::AckResults;
@@ -349,6 +350,20 @@ impl Subscription {
         } else {
             self.done.contains(offset)
         }
+    }
+
+    /// Returns whether a message is unfinished and has had no lease, as far as the applied records show.
+    pub fn awaits_first_delivery(&self, offset: u64) -> bool {
+        !self.is_held()
+            && !self.is_finished(offset)
+            && self.leases.get(offset).is_none()
+            && !self.retries.contains(offset)
+    }
+
+    /// Returns whether the filter lets a new message through.
+    pub fn wants(&self, message: &MessageView<'_>) -> bool {
+        let filter = self.rules.filter.as_ref();
+        filter.is_none_or(|filter| filter.matches(message))
     }
 
     /// Returns false for a message before the subscription's start, and for a copy that was meant for another.

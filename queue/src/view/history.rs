@@ -95,6 +95,10 @@ impl Queue {
         let is_dead = explanation.state == Some(MessageState::Dead);
         let is_finished = is_dead || explanation.state == Some(MessageState::Acked);
         let last = outcomes.pop_if(|_| is_finished);
+        let may_be_replaced = |it: &EarlierOutcome| it.outcome == MessageOutcome::Replaced;
+        if is_finished && !is_dead && last.as_ref().is_none_or(may_be_replaced) {
+            explanation.replaced_by = self.replacement_of(topic.id, Offset(offset));
+        }
         explanation.earlier = outcomes;
         if let Some(last) = last {
             explanation.outcome = Some(last.outcome);
@@ -114,8 +118,11 @@ impl Queue {
         } else if is_finished {
             let cancelled = self.edits.cancelled(topic.id);
             if sub.keeps_history(topic) && cancelled.is_some_and(|set| set.contains(offset)) {
-                // Its delay was cancelled for the whole topic before the subscription reached it.
-                explanation.outcome = Some(MessageOutcome::Cancelled);
+                // Its delay was ended for the whole topic before the subscription reached it.
+                explanation.outcome = Some(match explanation.replaced_by {
+                    Some(_) => MessageOutcome::Replaced,
+                    None => MessageOutcome::Cancelled,
+                });
             } else {
                 explanation.no_history = Some(why_unknown(sub, topic, offset));
             }
@@ -173,6 +180,7 @@ const fn outcome_of(cause: Cause) -> MessageOutcome {
         Cause::Acked => MessageOutcome::Acked,
         Cause::DeadLettered => MessageOutcome::Dead,
         Cause::Cancelled => MessageOutcome::Cancelled,
+        Cause::Replaced => MessageOutcome::Replaced,
         Cause::Filtered => MessageOutcome::Filtered,
         Cause::Expired => MessageOutcome::Expired,
         Cause::Dropped => MessageOutcome::Dropped,

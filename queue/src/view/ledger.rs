@@ -82,5 +82,6 @@ fn shown(stored: &ledger::Ledger, unfinished: u64, next: u64) -> Ledger {
     ledger.dropped = stored.finished(Cause::Dropped);
     ledger.purged = stored.finished(Cause::Purged);
     ledger.skipped = stored.finished(Cause::Skipped);
+    ledger.replaced = stored.finished(Cause::Replaced);
     ledger
 }

@@ -1,4 +1,4 @@
-//! The delayed messages that an operator has cancelled for a whole topic.
+//! The delayed messages that an operator has cancelled for a whole topic, or that a debounce has replaced.
 
 use std::collections::BTreeMap;
 

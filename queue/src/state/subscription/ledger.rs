@@ -24,9 +24,12 @@ pub enum Cause {
     Skipped,
     /// The offset holds no message for this subscription, so it does not count as having entered.
     NotAddressed,
+    /// By a newer debounced message. Only from `Level::Causes` on.
+    Replaced,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Stored", into = "Stored")]
 pub struct Ledger {
     /// When counting began. The messages that were unfinished then have entered.
     pub since: Timestamp,
@@ -36,6 +39,19 @@ pub struct Ledger {
     finished: [u64; Cause::NotAddressed as usize],
     /// Whether some finished offsets are not counted, because they were finished before they could enter.
     pub is_partial: bool,
+    replaced: u64,
+}
+
+/// A ledger in a snapshot. Until a message is replaced, it has the bytes that it has in data format 8.
+#[derive(Serialize, Deserialize)]
+struct Stored(Timestamp, u64, [u64; Cause::NotAddressed as usize], Tail);
+
+/// The first two variants are encoded like `is_partial` alone.
+#[derive(Serialize, Deserialize)]
+enum Tail {
+    Whole,
+    Partial,
+    WithReplaced { is_partial: bool, replaced: u64 },
 }
 
 impl Ledger {
@@ -46,6 +62,7 @@ impl Ledger {
             entered_less_next: unfinished.wrapping_sub(next),
             finished: Default::default(),
             is_partial: false,
+            replaced: 0,
         }
     }
 
@@ -64,6 +81,7 @@ impl Ledger {
     pub fn count(&mut self, cause: Cause, count: u64) {
         match self.finished.get_mut(cause as usize) {
             Some(finished) => *finished = finished.wrapping_add(count),
+            None if cause == Cause::Replaced => self.replaced = self.replaced.wrapping_add(count),
             None => {
                 self.entered_less_next = self.entered_less_next.wrapping_sub(count);
                 self.is_partial |= count > 0;
@@ -77,12 +95,54 @@ impl Ledger {
     }
 
     pub fn finished(&self, cause: Cause) -> u64 {
-        self.finished.get(cause as usize).copied().unwrap_or(0)
+        match cause {
+            Cause::Replaced => self.replaced,
+            _ => self.finished.get(cause as usize).copied().unwrap_or(0),
+        }
     }
 
     /// Returns whether the invariant holds.
     pub fn is_balanced(&self, unfinished: u64, next: u64) -> bool {
-        let counts = self.finished.into_iter();
+        let counts = self.finished.into_iter().chain([self.replaced]);
         self.entered(next) == counts.fold(unfinished, u64::wrapping_add)
+    }
+}
+
+impl From<Ledger> for Stored {
+    fn from(ledger: Ledger) -> Self {
+        let tail = match (ledger.is_partial, ledger.replaced) {
+            (false, 0) => Tail::Whole,
+            (true, 0) => Tail::Partial,
+            (is_partial, replaced) => Tail::WithReplaced {
+                is_partial,
+                replaced,
+            },
+        };
+        Self(
+            ledger.since,
+            ledger.entered_less_next,
+            ledger.finished,
+            tail,
+        )
+    }
+}
+
+impl From<Stored> for Ledger {
+    fn from(Stored(since, entered_less_next, finished, tail): Stored) -> Self {
+        let (is_partial, replaced) = match tail {
+            Tail::Whole => (false, 0),
+            Tail::Partial => (true, 0),
+            Tail::WithReplaced {
+                is_partial,
+                replaced,
+            } => (is_partial, replaced),
+        };
+        Self {
+            since,
+            entered_less_next,
+            finished,
+            is_partial,
+            replaced,
+        }
     }
 }

@@ -132,6 +132,11 @@ impl Topic {
         }
     }
 
+    pub fn is_unhandled(&self, offset: u64) -> bool {
+        let ledger = self.ledger.as_ref();
+        ledger.is_some_and(|ledger| !ledger.is_handled(offset))
+    }
+
     /// Keeps filters from discarding the present messages. Call it when a subscription comes or goes.
     pub fn keep_backlog(&mut self) {
         if let Some(ledger) = &mut self.ledger {

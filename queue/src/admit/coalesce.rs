@@ -1,0 +1,81 @@
+//! Decides whether a message with a coalesce key is a repeat of one that has not started.
+//!
+//! A repeat is dropped, so it needs a run that starts after its admission in every subscription that would have got it.
+//! Only admission can promise that, because a delivery may leave before its lease is logged. In any doubt the message
+//! is stored. A debounced message is always stored, and `apply/coalesce.rs` decides what it replaces.
+
+use millpond_protocol::message::MessageView;
+use millpond_protocol::{ErrorCode, Timestamp, WireError};
+
+use crate::level::Level;
+use crate::queue::Queue;
+use crate::record::{PublishRecord, views};
+use crate::state::subscription::Subscription;
+use crate::state::topic::Topic;
+
+impl Queue {
+    /// Returns the offset of the waiting message of which `message` is a repeat by its coalesce key.
+    ///
+    /// # Errors
+    /// Fails if it has such a key and the feature level is too low.
+    pub(super) fn coalesces_into(
+        &self,
+        topic: &Topic,
+        message: &MessageView<'_>,
+        now: Timestamp,
+    ) -> Result<Option<u64>, WireError> {
+        let Some(coalescing) = message.coalescing() else {
+            return Ok(None);
+        };
+        if !self.has_level(Level::Causes) {
+            let text = "a coalesce key needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
+            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+        }
+        if coalescing.debounce_max_ms.is_some() {
+            return Ok(None);
+        }
+        let claim = topic.claims.coalescing(coalescing.key);
+        let claim = claim.filter(|claim| claim.expires_at > now);
+        let offset = claim.map(|claim| claim.offset);
+        Ok(offset.filter(|offset| self.will_run_for(topic, *offset, message, now)))
+    }
+
+    /// Notes a publish that may replace messages, so that dispatch starts none of them before it is applied.
+    pub(super) fn expect_replacements(&mut self, publish: &PublishRecord<'_>) {
+        let mut coalescing = views(publish.messages).filter_map(|message| message.coalescing());
+        if coalescing.any(|it| it.debounce_max_ms.is_some())
+            && let Some(topic) = self.topics.get_mut(&publish.topic)
+        {
+            topic.claims.is_debounce_admitted = true;
+        }
+    }
+
+    /// Returns whether the message at `offset` has yet to start wherever `later` would be delivered.
+    fn will_run_for(
+        &self,
+        topic: &Topic,
+        offset: u64,
+        later: &MessageView<'_>,
+        now: Timestamp,
+    ) -> bool {
+        if topic.subscriptions.is_empty() {
+            return topic.is_unhandled(offset) && !topic.has_outlived_ttl(offset, now);
+        }
+        // A crash can lose the lease of a message that is running, and its ack still counts afterwards.
+        let is_delayed = topic.delays.get(offset).is_some_and(|due| due > now);
+        if offset < topic.claims.next_at_start && !is_delayed {
+            return false;
+        }
+        // A stream subscription reads every message at once, and reports that only later.
+        let is_waiting = |sub: &Subscription| {
+            sub.is_queue()
+                && sub.awaits_first_delivery(offset)
+                && sub.dispatch.proposed_until(offset).is_none()
+                && sub.untested(offset..offset + 1).is_empty()
+                && !sub.has_expired(offset, topic, now)
+        };
+        let recipients = self.subscriptions_of(topic).filter(|sub| sub.wants(later));
+        let mut recipients = recipients.peekable();
+        recipients.peek().is_some() && recipients.all(is_waiting)
+    }
+}

@@ -1,0 +1,76 @@
+//! The rows of a topic's claims that belong to coalesce keys. Their digests have other salts than those of other keys.
+//!
+//! Debounced messages that replace each other form a *series*, and each has a row under its offset. That of the first
+//! names the newest, and those of the others name the first. Two lookups thus lead from any of them to the newest.
+
+use millpond_protocol::Timestamp;
+
+use super::{Claim, Claims, salted_digest};
+
+impl Claims {
+    /// Returns the last claim on a coalesce key, which may have ended.
+    pub fn coalescing(&self, key: &[u8]) -> Option<Claim> {
+        self.get(self.key_digest(key))
+    }
+
+    /// Claims a coalesce key for a message that is due by `deadline`. The claim expires `overtime_ms` after that.
+    pub fn claim_coalescing(
+        &mut self,
+        key: &[u8],
+        offset: u64,
+        deadline: Timestamp,
+        overtime_ms: u64,
+    ) {
+        let overtime_ms = u32::try_from(overtime_ms).unwrap_or(u32::MAX);
+        let claim = Claim {
+            offset,
+            expires_at: deadline.plus_ms(overtime_ms.into()),
+            is_unique: false,
+            overtime_ms,
+        };
+        self.claim(self.key_digest(key), claim, u64::MAX);
+    }
+
+    /// Remembers, at least until `expires_at`, that the message at `new` has replaced the one at `old`.
+    pub fn note_replacement(&mut self, old: u64, new: u64, expires_at: Timestamp) {
+        let first = self.link(old).unwrap_or(old).min(old);
+        for (from, offset) in [(old, first), (new, first), (first, new)] {
+            let link = Claim {
+                offset,
+                expires_at,
+                is_unique: false,
+                overtime_ms: 0,
+            };
+            self.claim(self.link_digest(from), link, u64::MAX);
+        }
+    }
+
+    /// Returns the newest message of the series, if the one at `offset` was replaced and that is still known.
+    pub fn replacement_of(&self, offset: u64) -> Option<u64> {
+        let newest = match self.link(offset)? {
+            first if first < offset => self.link(first)?,
+            newest => newest,
+        };
+        (newest > offset).then_some(newest)
+    }
+
+    fn link(&self, offset: u64) -> Option<u64> {
+        Some(self.get(self.link_digest(offset))?.offset)
+    }
+
+    fn key_digest(&self, key: &[u8]) -> u128 {
+        salted_digest((self.salt.0, !self.salt.1), key)
+    }
+
+    fn link_digest(&self, offset: u64) -> u128 {
+        salted_digest((!self.salt.0, self.salt.1), &offset.to_le_bytes())
+    }
+}
+
+impl Claim {
+    /// Returns the time by which the claimant of a coalesce key was to be due.
+    pub fn deadline(&self) -> Timestamp {
+        let overtime_us = u64::from(self.overtime_ms) * 1_000;
+        Timestamp(self.expires_at.0.saturating_sub(overtime_us))
+    }
+}

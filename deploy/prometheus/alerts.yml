@@ -175,6 +175,20 @@ groups:
           summary: "{{ $labels.job }} cannot write or prune its backups, or has lost some."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/backups.md#runbooks'
 
+      - alert: MillpondLogLinesDropped
+        expr: increase(millpond_log_lines_dropped_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has dropped log lines, because its standard error is slow or has failed."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/operations.md#logs'
+
+      - alert: MillpondAuditEntriesDropped
+        expr: increase(millpond_audit_entries_dropped_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The audit log of {{ $labels.instance }} lacks entries, because its disk is slow or full."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/tokens.md#audit-log'
+
       - alert: MillpondSpansDropped
         expr: rate(millpond_spans_dropped_total[5m]) > 0
         for: 15m
@@ -343,6 +357,22 @@ groups:
         annotations:
           summary: "The members of {{ $labels.job }} have different keys, so a failover changes them."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/cluster.md#the-members-keys-differ'
+
+      - alert: MillpondLeaderSlow
+        expr: max by (job) (millpond_findings{code="leader_slow"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A leader of {{ $labels.job }} has handed over because its commits were slow."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/cluster.md#the-leader-is-slow'
+
+      - alert: MillpondMemberCloned
+        expr: max by (job) (millpond_findings{code="member_cloned"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "A clone of a member of {{ $labels.job }} is running."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/cluster.md#a-clone-is-running'
 
       - alert: MillpondFrequentElections
         expr: max by (job) (increase(millpond_cluster_elections_total[15m])) > 5

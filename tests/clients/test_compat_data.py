@@ -5,10 +5,13 @@ The files in `released/` never change. `released_data.py` has written the data d
 
 import json
 import os
+import re
 import tarfile
+import time
 from pathlib import Path
 
 import pytest
+import requests
 from standardwebhooks import Webhook
 
 from harness import Broker, Cluster, wait_until
@@ -161,3 +164,41 @@ def test_a_member_can_go_back_to_the_release_until_the_cluster_is_upgraded(tmp_p
     returning.binary = today
     returning.start()
     check()
+
+
+@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
+@pytest.mark.timeout(600)
+def test_members_that_were_upgraded_at_different_times_have_the_same_state(tmp_path, only_loopback, request):
+    cluster = Cluster(tmp_path)
+    for member in cluster.members:
+        member.binary = RELEASED_BINARY
+        member.args += allowing(ORIGIN)
+        request.addfinalizer(member.kill)
+    cluster.start()
+    level = cluster.leader().cli("cluster", "status")["level"]
+    create_topics(cluster.leader(), "filler")
+    # Each member loads a snapshot of the release from another time, and each version applies what the other has logged.
+    for number, member in enumerate(cluster.members):
+        operate(cluster.leader(), f"snapshotted{number}")
+        cause_snapshot(cluster.leader())
+        operate(cluster.leader(), f"logged{number}")
+        restart(member, os.environ["MILLPOND_BINARY"])
+        lead(cluster, cluster.members[0])
+
+    def is_upgraded():
+        cluster.leader().run("cluster", "upgrade")
+        return cluster.leader().cli("cluster", "status")["level"] > level
+
+    def digests(name):
+        texts = [requests.get(f"http://{member.http}/metrics", timeout=60).text for member in cluster.members]
+        return [float(re.findall(rf"^millpond_cluster_digest_{name}_total (\S+)", text, re.M)[0]) for text in texts]
+
+    def has_compared_everything():
+        # An idle cluster stops hashing after a whole pass, and a slice is judged within 5 s.
+        before = digests("microseconds")
+        time.sleep(7)
+        assert digests("mismatches") == [0, 0, 0]
+        return digests("microseconds") == before and all(digests("matches"))
+
+    wait_until(is_upgraded, 60)
+    wait_until(has_compared_everything, 180)

@@ -5,7 +5,8 @@
 //! round and round:
 //!
 //! - A member that has handed over is expected to be as slow as it was, for as long as it reports that.
-//! - A successor that has been slow from the start stays, unless its own disk explains why.
+//! - A successor that has been slow from the start shows that the role is the cause. It stays for its whole term, unless
+//!   its own disk explains why it is slow, or it becomes far slower than its predecessors were.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,8 +28,8 @@ pub struct Leader {
     pub commit: Duration,
     /// The duration of its last write to its own disk.
     pub write: Duration,
-    /// Whether its commits were fast for a while in this term.
-    pub has_been_fast: bool,
+    /// The time of its predecessors' commits, if they handed over because of that and it did not help.
+    pub inherited: Option<Duration>,
 }
 
 /// The measurements of a voter.
@@ -50,9 +51,9 @@ pub struct Voter {
 /// Returns the voter to which the leader should hand over, and the expected time of its commits. `others` are all voters
 /// but the leader.
 pub fn faster_successor(leader: &Leader, others: &[Voter]) -> Option<(MemberId, Duration)> {
-    let follows_handover = others.iter().any(|voter| voter.slow_commit.is_some());
-    let is_own_fault = leader.has_been_fast || leader.write * FACTOR >= leader.commit;
-    if follows_handover && !is_own_fault {
+    let is_own_disk = leader.write * FACTOR >= leader.commit;
+    let is_as_before = |before| !is_far_worse(leader.commit, before);
+    if !is_own_disk && leader.inherited.is_some_and(is_as_before) {
         return None;
     }
     let candidates = others.iter().filter(|it| it.may_lead && it.lag == 0);
@@ -122,7 +123,7 @@ mod tests {
             id: MemberId(0),
             commit: commit_ms * MS,
             write: MS,
-            has_been_fast: true,
+            inherited: None,
         }
     }
 
@@ -210,10 +211,9 @@ mod tests {
     #[test]
     fn a_handover_that_did_not_help_is_not_followed_by_another() {
         let mut new = leader(300);
-        new.has_been_fast = false;
         let mut others = voters(&[2, 2, 2, 2]);
         assert_eq!(successor(new, &others), Some(1));
-        others[0].slow_commit = Some(300 * MS);
+        (others[0].slow_commit, new.inherited) = (Some(300 * MS), Some(300 * MS));
         assert_eq!(successor(new, &others), None);
         new.write = 290 * MS;
         assert_eq!(successor(new, &others), Some(2));

@@ -37,6 +37,8 @@ struct State {
     term: u64,
     commits: Window,
     has_been_fast: bool,
+    /// See `Leader::inherited`. It lasts for the term.
+    inherited: Option<Duration>,
     /// The entries that it has stored as a follower.
     stores: Window,
     /// The waits for its shard. A stall between two commits delays requests too.
@@ -61,6 +63,7 @@ impl Latencies {
         let mut state = self.0.lock();
         if std::mem::replace(&mut state.term, term) != term {
             (state.commits, state.has_been_fast) = (Window::default(), false);
+            state.inherited = None;
         }
     }
 
@@ -102,6 +105,43 @@ impl Latencies {
     pub fn commit_time(&self) -> Duration {
         self.0.lock().commits.at_most().unwrap_or_default()
     }
+
+    /// Returns this leader's measurements, if it has kept being slow.
+    fn slow_leader(&self, id: MemberId, write: Duration) -> Option<Leader> {
+        let (state, now) = (self.0.lock(), Instant::now());
+        let commit = (state.commits.at_least(now)).max(state.shard_waits.at_least(now));
+        Some(Leader {
+            id,
+            commit: commit.filter(|&time| time >= SLOW_MIN)?,
+            write,
+            inherited: state.inherited,
+        })
+    }
+
+    fn choose(&self, mut leader: Leader, others: &[Voter]) -> Option<Faster> {
+        let mut state = self.0.lock();
+        if !state.has_been_fast {
+            let earlier = others.iter().filter_map(|voter| voter.slow_commit).max();
+            state.inherited = state.inherited.max(earlier);
+            leader.inherited = state.inherited;
+        }
+        drop(state);
+        tracing::trace!(?leader, ?others, "looking for a faster leader");
+        let (successor, expected) = choice::faster_successor(&leader, others)?;
+        Some(Faster {
+            successor,
+            commit: leader.commit,
+            expected,
+        })
+    }
+
+    pub fn recent_handover(&self) -> Option<SlowHandover> {
+        let (at, commit) = self.0.lock().handover?;
+        (at.elapsed() < HANDOVER_MEMORY).then(|| SlowHandover {
+            age_ms: at.elapsed().as_millis() as u64,
+            commit_us: micros(commit),
+        })
+    }
 }
 
 /// Returns this member's figures, for its report.
@@ -112,46 +152,24 @@ pub fn own(node: &Node) -> Latency {
     };
     let others = other_voters(node).into_iter();
     let round_trips_us = others.filter_map(slowest_round_trip).collect();
+    let handover = node.latencies.recent_handover();
     let state = node.latencies.0.lock();
     let shard_wait = state.shard_waits.at_most().unwrap_or_default();
     let store = state.stores.at_most().map(|time| time.max(shard_wait));
-    let handover = state
-        .handover
-        .filter(|(at, _)| at.elapsed() < HANDOVER_MEMORY);
     Latency {
         store_us: store.map(micros),
         round_trips_us,
-        handover: handover.map(|(at, commit)| SlowHandover {
-            age_ms: at.elapsed().as_millis() as u64,
-            commit_us: micros(commit),
-        }),
+        handover,
     }
 }
 
 /// Returns the voter to which this leader should hand over because its own commits are far slower, if there is one.
 pub fn faster_successor(node: &Node) -> Option<Faster> {
-    let write = node.write_time();
-    let leader = {
-        let (state, now) = (node.latencies.0.lock(), Instant::now());
-        let commit = (state.commits.at_least(now)).max(state.shard_waits.at_least(now));
-        Leader {
-            id: node.context.id,
-            commit: commit.filter(|&time| time >= SLOW_MIN)?,
-            write,
-            has_been_fast: state.has_been_fast,
-        }
-    };
+    let leader = (node.latencies).slow_leader(node.context.id, node.write_time())?;
     if node.metrics().membership_config.get_joint_config().len() > 1 {
         return None;
     }
-    let others = followers(node);
-    tracing::trace!(?leader, ?others, "looking for a faster leader");
-    let (successor, expected) = choice::faster_successor(&leader, &others)?;
-    Some(Faster {
-        successor,
-        commit: leader.commit,
-        expected,
-    })
+    node.latencies.choose(leader, &followers(node))
 }
 
 /// Returns this leader's other voters that are far slower than another one which could take over.
@@ -233,4 +251,57 @@ fn other_voters(node: &Node) -> Vec<MemberId> {
 
 fn micros(duration: Duration) -> u64 {
     duration.as_micros() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// Runs three members that are fast as followers for four hours, and returns the minute of each handover.
+    /// `leading_ms` gives the times of the leader's commits and of its own writes in each minute.
+    async fn handovers(leading_ms: impl Fn(u64) -> (u32, u32)) -> Vec<u64> {
+        let members: [Latencies; 3] = Default::default();
+        let describe = |id: u64| {
+            let latency = Latency {
+                store_us: Some(2_000),
+                round_trips_us: (0..3).map(|to| (to, 1_000)).collect(),
+                handover: members[id as usize].recent_handover(),
+            };
+            voter(MemberId(id), &latency)
+        };
+        let (mut id, mut minutes) = (0, Vec::new());
+        for second in (0..4 * 3_600).step_by(2) {
+            tokio::time::advance(2_000 * MS).await;
+            let (own, (commit, write)) = (&members[id as usize], leading_ms(second / 60));
+            own.begin_leading(minutes.len() as u64 + 1);
+            own.record_shard_wait(MS);
+            own.record_commit(0, commit * MS);
+            let others = Vec::from_iter((0..3).filter(|&other| other != id).map(describe));
+            let leader = own.slow_leader(MemberId(id), write * MS);
+            if let Some(faster) = leader.and_then(|leader| own.choose(leader, &others)) {
+                own.record_handover(&faster);
+                minutes.push(second / 60);
+                id = faster.successor.0;
+            }
+        }
+        minutes
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_load_that_slows_every_leader_costs_one_handover() {
+        assert_eq!(handovers(|_| (300, 1)).await, [0]);
+        let hourly = |minute| (if minute % 60 < 10 { 300 } else { 2 }, 1);
+        assert_eq!(handovers(hourly).await, [0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overloaded_leader_still_hands_over_for_its_disk_or_once_it_is_far_slower() {
+        for sick in [(300, 290), (1_500, 1)] {
+            let times = |minute| if minute == 100 { sick } else { (300, 1) };
+            let minutes = handovers(times).await;
+            assert_eq!(minutes[..2], [0, 100], "{sick:?}");
+        }
+    }
 }

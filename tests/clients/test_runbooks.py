@@ -110,9 +110,9 @@ def test_an_expiring_token_is_reported_until_its_clients_have_moved(start_broker
 
     book = Runbook(broker, "tokens.md", "Replace a token")
     book.run("token new")
-    assert not is_reported_after("1h")
+    # A weekly job may still need the old token.
+    assert is_reported_after("2d")
     old.ok("GET", ORDERS)
-    assert is_reported_after("1h")
     book.run("token revoke")
     assert not is_reported_after("1s")
 

@@ -3,19 +3,30 @@
 //! A member judges only itself. If a majority of the voters had one other state, it has *diverged*: it serves no more, and
 //! `repair` replaces its log like a corrupt one. Any other difference is only reported. The last voter that has not
 //! diverged never does, because the others need a leader and a copy.
+//!
+//! A restart does not end a divergence: it lasts while the member is marked as corrupt and `DATA/cluster/outvoted` exists.
+//! If only diverged voters run, none serves, because what it logged from a wrong state would reach the last right one.
+//! An operator accepts a member's state by deleting that file.
 
 mod comparison;
 
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
 
 use self::comparison::{Comparison, Peer, View};
 use super::leadership::best_successor;
 use super::node::Node;
+use super::peer::credentials;
+use super::raft::Context;
 use crate::cluster_state::agreement::Digests;
 use crate::runner::replica::ReplicaRequest;
+use crate::shard::member::MemberId;
+use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 use crate::sqs_key::SqsKey;
 
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -24,17 +35,36 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// The least time between two lines about another member's differences.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Restores a divergence from before the restart, unless a copy has replaced the log since.
+pub fn load(data: &Path, context: &Context) -> io::Result<()> {
+    let Some(text) = read_if_exists(&path(data))? else {
+        return Ok(());
+    };
+    if context.corruption.lock().is_none() {
+        return reset(data);
+    }
+    let entry = String::from_utf8_lossy(&text).trim().parse().unwrap_or(0);
+    *context.diverged.lock() = Some((entry, Instant::now()));
+    Ok(())
+}
+
+/// Removes the record of a divergence from a data directory.
+pub fn reset(data: &Path) -> io::Result<()> {
+    remove_if_exists(&path(data))
+}
+
 /// Publishes this member's digests and the fingerprints of its keys, and compares the digests.
 pub async fn run(node: Arc<Node>) {
     publish_fingerprints(&node).await;
     let mut comparison = Comparison::default();
     let (mut repeated_at, mut logged_at) = (None, None);
+    let mut saved = diverged_at(&node);
     while let Ok(own) = node.context.ask(ReplicaRequest::Digests).await {
         // The mark ends when a copy from the leader has replaced the log.
         if node.context.corruption.lock().is_none() {
-            comparison.forget_divergence();
-            *node.reports.diverged_at.lock() = None;
+            *node.context.diverged.lock() = None;
         }
+        comparison.agreement.diverged_at = diverged_at(&node);
         let view = view(&node);
         if let Some((entry, others)) = comparison.update(&own, &view)
             && is_due(&mut logged_at, LOG_INTERVAL)
@@ -46,18 +76,18 @@ pub async fn run(node: Arc<Node>) {
                 "other members have another state than this one"
             );
         }
-        if comparison.agreement.diverged_at.is_some() {
-            node.reports
-                .diverged_at
-                .lock()
-                .get_or_insert_with(Instant::now);
-            node.context.set_corrupt(true).await;
+        let found = comparison.agreement.diverged_at;
+        if let Some(entry) = found {
+            mark(&node, entry).await;
             hand_over(&node);
         } else if node.leading_term().is_some()
             && has_unchecked_peer(&own, &view)
             && is_due(&mut repeated_at, REPEAT_INTERVAL)
         {
             node.context.send(ReplicaRequest::RepeatDigests).await;
+        }
+        if found != saved && save(&node, found).await.is_ok() {
+            saved = found;
         }
         node.reports.own.set_agreement(own, &comparison.agreement);
         sleep(INTERVAL).await;
@@ -68,14 +98,41 @@ pub async fn run(node: Arc<Node>) {
 ///
 /// It may still win an election, because it may be the only one that can: its log is as good as any other.
 pub async fn wait_until_fit_to_serve(node: &Node) {
-    while has_diverged(node) {
+    while node.context.has_diverged() {
         hand_over(node);
         sleep(INTERVAL).await;
     }
 }
 
-pub fn has_diverged(node: &Node) -> bool {
-    node.reports.diverged_at.lock().is_some()
+/// Marks this member as one whose state differed from a majority's at `entry`.
+pub async fn mark(node: &Node, entry: u64) {
+    let context = &node.context;
+    let diverged = (entry, Instant::now());
+    context.diverged.lock().get_or_insert(diverged);
+    context.set_corrupt(true).await;
+}
+
+/// Returns whether another member's last report says that it has diverged.
+pub fn is_reported(node: &Node, member: MemberId) -> bool {
+    let contact = node.reports.contact(member);
+    contact.current().is_some_and(|report| report.has_diverged)
+}
+
+fn diverged_at(node: &Node) -> Option<u64> {
+    node.context.diverged.lock().map(|(entry, _)| entry)
+}
+
+async fn save(node: &Node, diverged_at: Option<u64>) -> io::Result<()> {
+    let data = node.data.clone();
+    let write = move || match diverged_at.map(|entry| format!("{entry}\n")) {
+        Some(line) => replace(&path(&data), line.as_bytes(), Readers::Everyone),
+        None => reset(&data),
+    };
+    spawn_blocking(write).await?
+}
+
+fn path(data: &Path) -> PathBuf {
+    credentials::directory(data).join("outvoted")
 }
 
 fn hand_over(node: &Node) {
@@ -119,7 +176,7 @@ async fn publish_fingerprints(node: &Node) {
     health.set_fingerprint("cluster.secret_file", secret);
     // The broker has just read this file, and uses that key until it stops.
     let data = node.data.clone();
-    if let Ok(Ok(key)) = tokio::task::spawn_blocking(move || SqsKey::load(&data)).await {
+    if let Ok(Ok(key)) = spawn_blocking(move || SqsKey::load(&data)).await {
         health.set_fingerprint("tls/sqs.key", key.map(|key| key.fingerprint()));
     }
 }

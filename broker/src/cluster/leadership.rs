@@ -25,11 +25,10 @@ use openraft::impls::ProgressResponder;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::latency;
 use super::node::{Node, STEPS_MAX, is_majority};
 use super::raft::Group;
 use super::silence::{OBSERVE_INTERVAL, Silence};
-use super::time;
+use super::{divergence, latency, time};
 use crate::runner::replica::{LeaderEvent, ReplicaRequest};
 use crate::shard::member::MemberId;
 use crate::shard::replica::Proposal;
@@ -168,11 +167,12 @@ pub async fn resign(node: &Node, limit: Duration) {
 }
 
 /// Returns the living voter that is best placed to lead next: one whose data is intact, then one with disk space,
-/// then one that is not known to be slow, then the one with the longest log.
+/// then one that is not known to be slow, then the one with the longest log. One that has diverged would not serve.
 pub fn best_successor(node: &Node) -> Option<MemberId> {
     let metrics = node.metrics();
     let voters = metrics.membership_config.voter_ids();
     let others = voters.filter(|&id| id != node.context.id && latency::is_responding(node, id));
+    let others = others.filter(|&id| !divergence::is_reported(node, id));
     let slow = latency::slow_voters(node);
     others.max_by_key(|&id| {
         let peer = node.context.peer(id);
@@ -194,7 +194,7 @@ async fn serve(node: &Node, term: u64) -> End {
         Ok(written) if written.log_id.leader_id.term == term => {}
         _ => return End::WriteRefused,
     }
-    super::divergence::wait_until_fit_to_serve(node).await;
+    divergence::wait_until_fit_to_serve(node).await;
     let (sender, mut events) = mpsc::unbounded_channel();
     let lead = ReplicaRequest::Lead(term, time::at_start_of_epoch(node).await, sender);
     node.context.send(lead).await;

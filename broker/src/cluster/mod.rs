@@ -137,6 +137,7 @@ impl Member {
         transport.names.restore(addresses::load(data));
         let context = raft::Context::new(parts.recovered, parts.shard, parts.status, transport);
         progress::load(data, &context);
+        divergence::load(data, &context)?;
         let node = Node::start(
             data,
             config,

@@ -162,15 +162,18 @@ async fn forward_reclaim_requests(node: &Node, metrics: &Metrics, requests: Vec<
     }
 }
 
-/// Returns the leader, unless it is another member and has fallen silent or reports that it has lost its majority.
+/// Returns the leader, unless it is another member and has fallen silent, or reports that it has lost its majority or
+/// has diverged.
 ///
-/// Such a leader goes on sending heartbeats to the minority that it reaches.
+/// Such a leader serves nobody, but goes on sending heartbeats to the members that it reaches.
 fn living_leader(node: &Node, metrics: &Metrics) -> Option<MemberId> {
-    let is_isolated = |id| {
+    let is_useless = |id| {
         let contact = node.reports.contact(id);
-        contact.current().and_then(|report| report.isolated_term) == Some(metrics.current_term)
+        contact.current().is_some_and(|report| {
+            report.has_diverged || report.isolated_term == Some(metrics.current_term)
+        })
     };
     metrics
         .current_leader
-        .filter(|&id| id == node.context.id || hears_leader(node) && !is_isolated(id))
+        .filter(|&id| id == node.context.id || hears_leader(node) && !is_useless(id))
 }

@@ -104,6 +104,7 @@ impl Observer {
             elections: self.elections,
             recent_elections: node.reports.recent_elections(),
             slow_handovers: node.latencies.handovers(),
+            is_slow: node.latencies.recent_handover().is_some(),
             election_timeout: node.election_timeout,
             lag: committed.saturating_sub(applied),
             waited: self.stalling.advance(applied, goal, step),

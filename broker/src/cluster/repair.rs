@@ -134,7 +134,7 @@ pub async fn repair(
 pub async fn stop_when_allowed(node: Arc<Node>) {
     loop {
         sleep(ASK_INTERVAL).await;
-        let diverged_at = *node.reports.diverged_at.lock();
+        let diverged_at = node.context.diverged.lock().map(|(_, at)| at);
         let is_unreported = diverged_at.is_some_and(|at| at.elapsed() < REPORT_TIME);
         if node.context.corruption.lock().is_none() || is_unreported {
             continue;

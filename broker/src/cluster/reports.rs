@@ -27,8 +27,6 @@ const ELECTIONS_KEPT: usize = 100;
 /// The facts that this member has learned from the others' reports.
 pub struct Reports {
     pub own: Health,
-    /// When the reports showed that this member has diverged from the majority.
-    pub diverged_at: Mutex<Option<Instant>>,
     /// The contact with each member, and when its streak last changed.
     contacts: Mutex<HashMap<MemberId, (Contact, Option<Instant>)>>,
     elections: Mutex<Elections>,
@@ -50,7 +48,6 @@ impl Reports {
     pub fn new(own: Health) -> Self {
         Self {
             own,
-            diverged_at: Mutex::default(),
             contacts: Mutex::default(),
             elections: Mutex::default(),
         }
@@ -133,7 +130,7 @@ pub fn own(node: &Node) -> io::Result<String> {
     report.applied = node.metrics().last_applied.map_or(0, |id| id.index);
     report.isolated_term = isolated_term(node);
     report.arrival = node.context.arrival();
-    report.has_diverged = node.reports.diverged_at.lock().is_some();
+    report.has_diverged = node.context.has_diverged();
     report.latency = super::latency::own(node);
     report.elections = node.reports.elections.lock().ages(Instant::now()).collect();
     for peer in &node.health.borrow().peers {

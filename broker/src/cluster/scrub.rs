@@ -8,7 +8,6 @@ use millpond_wal::{LogIndex, ReadError};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::divergence::has_diverged;
 use super::node::Node;
 
 /// The delay before the first pass, and between two passes.
@@ -23,7 +22,7 @@ pub async fn run(node: Arc<Node>) {
         let _ = timeout(INTERVAL, node.context.scrub_now.notified()).await;
         match pass(&node).await {
             // Checksums say nothing about the state.
-            Ok(()) if has_diverged(&node) => {}
+            Ok(()) if node.context.has_diverged() => {}
             Ok(()) => node.context.set_corrupt(false).await,
             Err(error @ (ReadError::Damaged(_) | ReadError::Io { .. })) => {
                 tracing::error!(%error, "this member's data is corrupt and needs to be repaired");

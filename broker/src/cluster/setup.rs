@@ -13,7 +13,7 @@ use super::invitation::JoinToken;
 use super::peer::credentials::{self, Authority, AuthorityPem, random};
 use super::peer::messages::{Admission, Reply, Request};
 use super::peer::transport;
-use super::{Store, guard};
+use super::{Store, divergence, guard};
 use crate::clock::Clock;
 use crate::shard::member::{self, Addresses, ClusterId, MemberId, MemberState};
 use crate::shard::{Shard, create_member_log};
@@ -31,6 +31,7 @@ pub fn found(
     sqs_key(data)?;
     AuthorityPem::generate()?.save_for_peers(data)?;
     guard::reset(data)?;
+    divergence::reset(data)?;
     shard
         .found_cluster(state.clone())
         .map_err(io::Error::other)?;

@@ -40,7 +40,8 @@ impl Health {
         if let Some(entry) = agreement.diverged_at {
             return Some(Kind::StateDiverged.finding(
                 &format!("this member's state differed from the majority's at entry {entry}, so it does not lead"),
-                "the repair is automatic; check the machine's memory, and report this as a bug",
+                "the repair is automatic while the other voters run; if they cannot, see \"A member's state differs\" in \
+                 docs/operate/cluster.md; check the machine's memory, and report this as a bug",
             ));
         }
         let Dispute { entry, others } = agreement.dispute?;

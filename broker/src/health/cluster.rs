@@ -141,6 +141,9 @@ fn stalled(problem: &str) -> Finding {
 fn no_leader(member: &MemberHealth) -> Finding {
     let cause = |peer: &PeerHealth| match &peer.contact.error {
         Some(error) => Some(format!("it cannot reach member {} ({error})", peer.address)),
+        None if peer.contact.current().is_some_and(|it| it.has_diverged) => {
+            Some(format!("the state of member {} has diverged", peer.address))
+        }
         None => critical_problem(peer),
     };
     let voters = member.peers.iter().filter(|peer| peer.is_voter);

@@ -89,11 +89,6 @@ impl Comparison {
         mismatch
     }
 
-    /// Takes note that this member's state has been replaced.
-    pub fn forget_divergence(&mut self) {
-        self.agreement.diverged_at = None;
-    }
-
     /// Begins or ends a dispute. The next pass may cut its slices elsewhere, so only a whole one ends it.
     fn settle(&mut self, slice: &SliceDigest, majority: Majority, others: Vec<String>) {
         let is_match = majority == Majority::Own;

@@ -44,7 +44,11 @@ pub struct Context {
     pub forgotten: Mutex<Option<EntryId>>,
     /// See `MemberState::corruption`.
     pub corruption: Mutex<Option<Corruption>>,
+    /// The entry at which a majority had another state, and since when this process knows that. See `divergence`.
+    pub diverged: Mutex<Option<(u64, Instant)>>,
     pub progress: Mutex<Progress>,
+    /// The progress according to each member that has expected more of this one's log. See `guard`.
+    pub disputed_progress: Mutex<HashMap<MemberId, Progress>>,
     pub lineage: Mutex<Lineage>,
     pub reader: LogReader<Store>,
     /// Asks the scrub for a pass at once, because a peer has reported that a copy of this log was corrupt.
@@ -131,7 +135,9 @@ impl Context {
             scrub_now: Notify::new(),
             #[cfg(test)]
             detour: std::sync::OnceLock::new(),
+            diverged: Mutex::default(),
             progress: Mutex::default(),
+            disputed_progress: Mutex::default(),
             lineage: Mutex::default(),
             recovered: (applied, state.memberships.pop()),
             shard,
@@ -178,6 +184,11 @@ impl Context {
     /// Returns whether this member is corrupt, or has not caught up since its repair.
     pub fn needs_repair(&self) -> bool {
         self.corruption.lock().is_some() || self.forgotten.lock().is_some()
+    }
+
+    /// Returns whether this member must neither serve nor send copies, because a majority had another state.
+    pub fn has_diverged(&self) -> bool {
+        self.diverged.lock().is_some()
     }
 
     pub fn last_entry(&self) -> Option<EntryId> {
@@ -241,6 +252,19 @@ impl Context {
         let confirmed = self.progress.lock().get(&voter).copied().unwrap_or(0);
         last.map_or(0, |id| id.index.0) >= confirmed
             && self.check_has_committed(self.last_entry()).is_ok()
+            && self.may_elect_with(voter, last)
+    }
+
+    /// Returns false if some member says that this one has forgotten entries, but not that `other` has, whose log ends
+    /// at `last`. `other` would believe that member if it could reach it. If both are said to, it is likely a clone.
+    pub fn may_elect_with(&self, other: MemberId, last: Option<EntryId>) -> bool {
+        let own = self.last_entry();
+        self.disputed_progress.lock().values().all(|progress| {
+            let is_short = |id: MemberId, last: Option<EntryId>| {
+                last.map_or(0, |id| id.index.0) < progress.get(&id).copied().unwrap_or(0)
+            };
+            !is_short(self.id, own) || is_short(other, last)
+        })
     }
 
     /// Takes note that a part of an append has arrived. A large one may take longer than an election timeout.

@@ -217,6 +217,10 @@ impl RaftNetworkV2<Types> for Peer {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        if self.context.has_diverged() {
+            let error = io::Error::other("this member's state has diverged, so it sends no copy");
+            return Err(unreachable(error).into());
+        }
         let push = Push {
             context: &self.context,
             rate: &self.copy_rate,

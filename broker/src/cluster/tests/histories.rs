@@ -10,6 +10,7 @@ use crate::cluster::peer::credentials::Authority;
 use crate::cluster::peer::messages::{Reply, Request};
 use crate::cluster::peer::transport::{self, Lane, Transport};
 use crate::service::cluster::ClusterAdmin;
+use crate::shard::member::EntryId;
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 
@@ -119,6 +120,35 @@ async fn an_old_copy_stops_and_elects_no_leader_that_lacks_acknowledged_entries(
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_member_resumed_from_memory_stops_on_the_word_of_a_process_that_it_knows() {
+    let mut world = World::of(3).await;
+    advance_without_the_memory_of_host_1(&mut world).await;
+    world.relocate(1, Place::at(1));
+    assert!(world.wait_for_failure(1).await.contains("old copy"));
+    world.assert_running(&[0, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_resumed_from_memory_elects_no_leader_with_one_that_lags() {
+    let mut world = World::of(3).await;
+    let entry = advance_without_the_memory_of_host_1(&mut world).await;
+    // To host 1, this new process could be a clone.
+    world.crash(0).await;
+    world.start(0).await;
+    world.relocate(1, Place::at(1));
+    sleep(15 * SECOND).await;
+    world.crash(0).await;
+    world.network.heal();
+    let is_leaderless = || !world.is_serving(1) && !world.is_serving(2);
+    throughout(10 * SECOND, "nobody serves", is_leaderless).await;
+
+    world.start(0).await;
+    world.commit_on_all(&[0, 2]).await;
+    assert!(world.has(2, entry));
+    assert!(world.wait_for_failure(1).await.contains("old copy"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_member_keeps_its_history_from_one_leader_and_stops_only_for_a_majority() {
     let mut world = World::of(3).await;
     world.crash(2).await;
@@ -210,6 +240,21 @@ async fn rehearse<const N: usize>(world: &mut World, originals: [usize; N]) -> u
         world.crash(other).await;
     }
     leader
+}
+
+/// Cuts host 2 off, and sets the running host 1 aside as a snapshot of its memory. A stand-in for its later self confirms
+/// an entry, which is returned, and then ends.
+async fn advance_without_the_memory_of_host_1(world: &mut World) -> EntryId {
+    sleep(2 * SECOND).await;
+    let (data, mut aside) = (world.snapshot(1), Place::at(1));
+    aside.site = 1;
+    world.network.partition(&[2], &[0, 1, 3]);
+    world.relocate(1, aside);
+    let later = world.add(data, Place::at(1)).await;
+    let entry = world.commit_on_all(&[0, later]).await;
+    sleep(SECOND).await;
+    world.crash(later).await;
+    entry
 }
 
 fn original_of(world: &World, clone: usize) -> usize {

@@ -4,6 +4,7 @@
 //! fixes the faults and the lost packets, but not the members' own random delays, so a failure may need several runs.
 
 mod disk;
+mod divergence;
 mod elections;
 mod faults;
 mod histories;

@@ -68,12 +68,7 @@ impl World {
         world.add(data, Place::at(0)).await;
         world.leader_among(&[0]).await;
         for host in 1..voters {
-            let (founder, data) = (world.node(0), world.new_directory());
-            let admission = membership::add_learner(&founder, addresses(host)).await;
-            let log = (open_storage(&data), log_options());
-            let identity = (founder.context.cluster, addresses(host));
-            let saved = setup::save_admission(&data, log, identity, admission.unwrap());
-            saved.await.unwrap();
+            let data = world.admit(host).await;
             world.add(data, Place::at(host)).await;
         }
         let has_all_voters = |host| {
@@ -83,6 +78,24 @@ impl World {
         until(EVENTUALLY, "all vote", || (0..voters).all(has_all_voters)).await;
         world.commit_on_all(&Vec::from_iter(0..voters)).await;
         world
+    }
+
+    /// Has host 0 admit a learner at the address of `host`, and returns the learner's data directory.
+    pub async fn admit(&mut self, host: usize) -> PathBuf {
+        let (founder, data) = (self.node(0), self.new_directory());
+        let admission = membership::add_learner(&founder, addresses(host)).await;
+        let log = (open_storage(&data), log_options());
+        let identity = (founder.context.cluster, addresses(host));
+        let saved = setup::save_admission(&data, log, identity, admission.unwrap());
+        saved.await.unwrap();
+        data
+    }
+
+    /// Founds a new cluster on a host that is down, as `cluster recover` does.
+    pub fn recover(&mut self, host: usize) {
+        let data = self.snapshot(host);
+        setup::found(&data, &mut open_shard(&data).1, addresses(host)).unwrap();
+        self.restore(host, data);
     }
 
     /// Starts a new host on a data directory, and returns its number.

@@ -142,6 +142,16 @@ fn an_isolated_leader_names_the_members_that_it_cannot_reach() {
 }
 
 #[test]
+fn a_member_without_a_leader_names_those_that_have_diverged() {
+    let text = "the state of member b has diverged";
+    expect(&[("no_leader", text)], |member| {
+        follow(member);
+        member.leader = None;
+        report(member, 0).has_diverged = true;
+    });
+}
+
+#[test]
 fn the_leader_reports_a_predecessor_that_was_slow() {
     let text = "member c gave up the leadership 2 min ago, because its commits took 1500 ms";
     expect(&[("leader_slow", text)], |member| {

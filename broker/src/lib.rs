@@ -64,6 +64,7 @@ mod trace;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::broker::cutting::{Cut, cut_log, plan_cut};
+    pub use crate::packet_loss::LOSS_PERCENT_MIN;
     pub use crate::shard::applying::{LoggedRecord, Position, RecordStep, current_record};
     pub use crate::shard::cut::{Tail, TailRecords};
     pub use crate::shard::subject::Subject;

@@ -11,8 +11,8 @@ const SAMPLE_MIN: Duration = Duration::from_millis(750);
 /// The number of samples that are kept, and how many of them must have a loss.
 const SAMPLES_KEPT: usize = 20;
 const LOSSY_SAMPLES_MIN: usize = 6;
-/// A smaller share of lost packets is not reported.
-const PERCENT_MIN: u64 = 10;
+/// A smaller share of lost packets is not reported, on a link between members or on one from a client.
+pub const LOSS_PERCENT_MIN: u8 = 10;
 
 /// The packets of one connection since it was opened.
 #[derive(Copy, Clone, Debug)]
@@ -56,7 +56,7 @@ impl PacketLoss {
         let lossy = self.samples.iter().filter(|(_, lost)| *lost > 0).count();
         let sum: u64 = self.samples.iter().map(percent).sum();
         let mean = sum.checked_div(self.samples.len() as u64)?;
-        (lossy >= LOSSY_SAMPLES_MIN && mean >= PERCENT_MIN).then_some(mean as u8)
+        (lossy >= LOSSY_SAMPLES_MIN && mean >= u64::from(LOSS_PERCENT_MIN)).then_some(mean as u8)
     }
 }
 

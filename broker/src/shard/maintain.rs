@@ -338,21 +338,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     self.maintenance.next_us = 0;
                 }
             }
-            JobResult::Clean(result) if self.maintenance.packing.is_some() => {
-                self.packed(result)?
-            }
-            JobResult::Clean(result) => {
-                let maintenance = &mut self.maintenance;
-                maintenance.compaction_running = false;
-                let what = "a segment could not be compacted";
-                if let Some(done) = maintenance.unless_full(result, what)? {
-                    if let Some(range) = done.corrupt_entries() {
-                        tracing::warn!(%range, "a segment is corrupt and cannot be compacted");
-                    }
-                    self.maintenance.space.compacted_bytes += done.written_bytes();
-                    ignore_obsolete(self.log.install_compacted(done))?;
-                }
-            }
+            JobResult::Clean(result) => self.cleaned(result)?,
             JobResult::Unlink(done) => self.unlinked(done),
         }
         Ok(())

@@ -11,7 +11,9 @@ use millpond_protocol::{LogIndex, Offset, TopicId};
 use millpond_queue::internal::{Level, PUBLISH_FIXED_BYTES, Queue, Record};
 use millpond_wal::internal::{Kept, PACKED_RECORD_BYTES, PackOutcome};
 use millpond_wal::storage::Storage;
-use millpond_wal::{CompactDone, Contents, JobError, LogError, Row, SegmentId, SegmentInfo, Stage};
+use millpond_wal::{
+    CompactDone, Contents, IndexRange, JobError, LogError, Row, SegmentId, SegmentInfo, Stage,
+};
 
 use super::space::{Live, offsets_in, shrunk_bytes_max};
 use super::{Bodies, Job, RECLAIM_RUNS_MAX, SCAN_INTERVAL_US};
@@ -156,17 +158,40 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
-    /// Installs the result of a packing job, and schedules the search for the next one.
-    pub(super) fn packed(&mut self, result: Result<CompactDone<S>, JobError>) -> Result<(), Fatal> {
-        let clock_us = self.timestamper.clock().boottime_us();
-        let is_urgent = self.needs_space_urgently();
+    /// Installs the result of a job that has compacted or packed segments.
+    pub(super) fn cleaned(&mut self, done: Result<CompactDone<S>, JobError>) -> Result<(), Fatal> {
         let maintenance = &mut self.maintenance;
         maintenance.compaction_running = false;
         let packing = maintenance.packing.take();
-        let done = maintenance.unless_full(result, "a segment could not be compacted")?;
-        let Some((done, packing)) = done.and_then(CompactDone::into_packed).zip(packing) else {
+        let done = maintenance.unless_full(done, "a segment could not be compacted")?;
+        let corrupt = match (packing, done) {
+            (Some(packing), done) => self.packed(&packing, done)?,
+            (None, Some(done)) => {
+                let corrupt = done.corrupt_entries();
+                maintenance.space.compacted_bytes += done.written_bytes();
+                super::ignore_obsolete(self.log.install_compacted(done))?;
+                corrupt
+            }
+            (None, None) => None,
+        };
+        if let Some(range) = corrupt {
+            tracing::warn!(%range, "a segment is corrupt and cannot be compacted");
+        }
+        Ok(())
+    }
+
+    /// Installs the result of a packing job, and schedules the search for the next one. Returns any corrupt entries.
+    fn packed(
+        &mut self,
+        packing: &Packing,
+        done: Option<CompactDone<S>>,
+    ) -> Result<Option<IndexRange>, Fatal> {
+        let clock_us = self.timestamper.clock().boottime_us();
+        let is_urgent = self.needs_space_urgently();
+        let maintenance = &mut self.maintenance;
+        let Some(done) = done.and_then(CompactDone::into_packed) else {
             maintenance.next_packing_us = clock_us + SCAN_INTERVAL_US;
-            return Ok(());
+            return Ok(None);
         };
         // Leave the disk and the maintenance thread to other work for as long as the job took.
         let took_us = clock_us.saturating_sub(packing.since_us);
@@ -177,15 +202,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         maintenance.next_packing_us = clock_us + pause_us;
         maintenance.next_us = maintenance.next_us.min(clock_us + pause_us);
         let outcome = match self.log.install_packed(done) {
-            Err(LogError::Outdated(_)) => return Ok(()),
+            Err(LogError::Outdated(_)) => return Ok(None),
             installed => installed?,
         };
-        if let PackOutcome::Corrupt(_, range) = outcome {
-            tracing::warn!(%range, "a segment is corrupt and cannot be compacted");
-        }
+        let corrupt = match outcome {
+            PackOutcome::Corrupt(_, range) => Some(range),
+            _ => None,
+        };
         let space = &mut maintenance.space;
         space.note_packed(&packing.sources, packing.live, outcome, clock_us);
-        Ok(())
+        Ok(corrupt)
     }
 
     /// Returns whether nothing that a lost segment may have held is needed, and all of it is marked as reclaimed. Its

@@ -9,6 +9,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use millpond_broker::internal::LOSS_PERCENT_MIN;
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::{sleep, timeout};
 
@@ -20,8 +21,6 @@ const WINDOW: usize = 16;
 const SILENCE_MAX: Duration = Duration::from_millis(500);
 /// A round that ends with fewer probes decided says nothing.
 const DECIDED_MIN: usize = 30;
-/// A smaller share of lost probes is not reported.
-const PERCENT_MIN: usize = 10;
 /// The loss must show in this many rounds in a row, so that one burst of traffic is not reported.
 const ROUNDS: usize = 3;
 const ROUND_PAUSE: Duration = Duration::from_millis(300);
@@ -47,7 +46,7 @@ pub async fn measure(address: &str) -> Option<usize> {
 
 /// Repeats a round that showed loss, and returns the mean.
 async fn confirm(at: SocketAddr, first: usize) -> Option<usize> {
-    let is_heavy = |percent: &usize| *percent >= PERCENT_MIN;
+    let is_heavy = |percent: &usize| *percent >= usize::from(LOSS_PERCENT_MIN);
     let mut sum = Some(first).filter(is_heavy)?;
     for _ in 1..ROUNDS {
         sleep(ROUND_PAUSE).await;

@@ -41,7 +41,7 @@ const NICENESS: i32 = 10;
 /// The running thread. Dropping this stops it without a last backup.
 pub(super) struct ContinuousBackup {
     stop: oneshot::Sender<()>,
-    stopped: oneshot::Receiver<Result<(), BackupError>>,
+    stopped: oneshot::Receiver<Writer>,
 }
 
 impl ContinuousBackup {
@@ -64,16 +64,19 @@ impl ContinuousBackup {
         let routing = context.cluster.routing();
         context.metrics.backup.track_lag(writer.lag, routing);
         let (stop, stopping) = oneshot::channel();
-        let (mut report, stopped) = oneshot::channel();
+        let (give_back, stopped) = oneshot::channel();
         let run = move || {
             crate::platform::lower_thread_priority(NICENESS);
-            let mut runtime = tokio::runtime::Builder::new_current_thread();
-            let result = match runtime.enable_all().build() {
-                Ok(runtime) => runtime.block_on(writer.run_until(stopping, &mut report)),
-                Err(error) => return tracing::error!(%error, "the continuous backup cannot start"),
+            let writing = async {
+                tokio::select! {
+                    _ = stopping => {}
+                    () = Box::pin(writer.run()) => {}
+                }
             };
-            drop(writer);
-            let _ = report.send(result);
+            if let Err(error) = block_on(writing) {
+                tracing::error!(%error, "the continuous backup cannot start");
+            }
+            let _ = give_back.send(writer);
         };
         std::thread::Builder::new()
             .name("millpond-backup".to_owned())
@@ -81,17 +84,27 @@ impl ContinuousBackup {
         Ok(Some(Self { stop, stopped }))
     }
 
-    /// Replaces the backup in progress with the last one, and waits at most [`last::TIME_MAX`] for the thread to end.
+    /// Replaces the backup in progress with the last one, and waits at most [`last::TIME_MAX`] for that.
     pub async fn finish(self) {
-        let _ = self.stop.send(());
-        let error = match tokio::time::timeout(last::TIME_MAX, self.stopped).await {
-            Ok(Ok(Ok(()))) => return,
-            Ok(Ok(Err(error))) => error.to_string(),
-            Ok(Err(_)) => "the backup's thread has ended".to_owned(),
+        let Self { stop, stopped } = self;
+        let _ = stop.send(());
+        let writing = async {
+            let ended = |_| io::Error::other("the backup's thread has ended");
+            last::write(stopped.await.map_err(ended)?).await
+        };
+        let error = match tokio::time::timeout(last::TIME_MAX, writing).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
             Err(_) => format!("it took more than {} s", last::TIME_MAX.as_secs()),
         };
         last::report_failure(&error);
     }
+}
+
+/// Runs `work` on this thread, in a runtime of its own whose other threads inherit this one's priority.
+fn block_on<T>(work: impl Future<Output = T>) -> io::Result<T> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    Ok(runtime.enable_all().build()?.block_on(work))
 }
 
 struct Writer {
@@ -138,22 +151,6 @@ struct Written {
 }
 
 impl Writer {
-    /// Runs until `stopping` completes, and then writes the last backup for as long as `report` is awaited.
-    async fn run_until<T>(
-        &mut self,
-        mut stopping: oneshot::Receiver<()>,
-        report: &mut oneshot::Sender<T>,
-    ) -> Result<(), BackupError> {
-        let stop = tokio::select! {
-            stop = &mut stopping => stop,
-            () = Box::pin(self.run()) => stopping.await,
-        };
-        tokio::select! {
-            result = Box::pin(self.write_last()), if stop.is_ok() => result,
-            () = report.closed() => Ok(()),
-        }
-    }
-
     /// Runs until the shard has stopped.
     async fn run(&mut self) {
         let context = self.context.clone();

@@ -4,19 +4,40 @@
 //! handover, so no client waits. The next leader cannot be left to do that: it may be stopping too, or lack a majority,
 //! and must upload its whole log, whereas the store already has most of this member's files.
 
+use std::io;
 use std::time::Duration;
 
 use millpond_protocol::{ErrorCode, WireError};
+use tokio::sync::oneshot;
 
-use super::{Local, Stored, Writer};
+use super::{Local, Stored, Writer, block_on};
 use crate::backup::{BackupError, Repository, Trust, Uploader};
 
 /// The time for the last backup. With a push request of 30 s before it, a shutdown fits the 45 s that `deploy/` allows.
 pub(super) const TIME_MAX: Duration = Duration::from_secs(10);
 
+/// Writes the last backup for as long as this is awaited. It gets a new thread, because the continuous backup's cannot
+/// regain the normal priority, and on a busy machine would miss [`TIME_MAX`].
+pub(super) async fn write(writer: Writer) -> io::Result<()> {
+    let (mut report, reported) = oneshot::channel();
+    let run = move || {
+        let result = block_on(async {
+            tokio::select! {
+                result = Box::pin(writer.write_last()) => result.map_err(io::Error::other),
+                () = report.closed() => Ok(()),
+            }
+        });
+        drop(writer);
+        let _ = report.send(result);
+    };
+    let thread = std::thread::Builder::new().name("millpond-backup".to_owned());
+    thread.spawn(run)?;
+    reported.await.map_err(io::Error::other)??
+}
+
 impl Writer {
     /// Writes a backup, unless the store has everything from the time in which this broker served.
-    pub(super) async fn write_last(&self) -> Result<(), BackupError> {
+    async fn write_last(&self) -> Result<(), BackupError> {
         let context = &self.context;
         let is_serving = context.cluster.is_serving_here();
         let Stored { number, index } = self.stored;

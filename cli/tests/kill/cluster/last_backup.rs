@@ -79,10 +79,10 @@ fn a_cluster_backs_up_every_message_in_whatever_order_its_members_stop() {
         back_up_to(member, store.path());
     }
     let followers_first = |members: &mut [Member; 3], [leader, first, second]: [usize; 3]| {
-        let before = logged(&members[leader..=leader], "has stopped serving");
         members[first].terminate();
         members[second].terminate();
-        wait_for_more(&members[leader..=leader], "has stopped serving", before);
+        // Unlike a line in the log, this also holds if an election has replaced the leader meanwhile.
+        members[leader].wait_for_http("/ready", "not in contact with a majority");
         members[leader].terminate();
     };
     let leader_first = |members: &mut [Member; 3], order: [usize; 3]| {

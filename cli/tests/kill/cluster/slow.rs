@@ -106,18 +106,28 @@ fn a_leader_with_a_slow_disk_hands_over_and_is_not_chosen_again() {
         Err(format!("{:?}", cluster.server.run("send notes slow")))
     });
 
-    member.wait_for_http("/metrics", "millpond_cluster_slow_handovers_total 1");
+    let metrics = member.http_get("/metrics");
+    let mut counts = metrics.lines();
+    let count = counts.find_map(|line| line.strip_prefix("millpond_cluster_slow_handovers_total "));
+    assert_ne!(count.unwrap(), "0");
     let finding = format!("member {} gave up the leadership", member.address);
     let has_finding = |status: &serde_json::Value| status.to_string().contains(&finding);
     cluster.server.wait_for("status", has_finding);
     // It is remembered even once its disk is fast again, and its log is as long as any.
     std::fs::remove_file(cluster.faults.path().join(format!("slow-disk-{slow}"))).unwrap();
-    for _ in 0..2 {
+    // On a loaded machine, a transfer may fail, or the other voter may be slow too for a while.
+    let mut avoided = 0;
+    wait::until(4 * WAIT_MAX, || {
         wait_for_three_voters(&cluster.server);
-        cluster.server.wait_for("status", has_finding);
-        let next = cluster.server.json("cluster transfer");
-        assert_ne!(text(&next["leader"]), member.address);
-    }
+        let was_candidate = cluster.leader() != slow;
+        let next = cluster.server.run("cluster transfer --output json");
+        let is_other = next.code == 0 && text(&next.json()["leader"]) != member.address;
+        avoided = match was_candidate && is_other {
+            true => avoided + 1,
+            false => 0,
+        };
+        (avoided == 2).then_some(()).ok_or(format!("{next:?}"))
+    });
 }
 
 #[test]

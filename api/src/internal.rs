@@ -3,11 +3,20 @@
 pub use crate::json::attention::{
     Failing, Overview, Problem, SubscriptionActivity, SubscriptionRow,
 };
+pub use crate::json::declared::{DeclarationResult, Notice, NoticeKind, SubscriptionReport};
 pub use crate::json::jobs::{Edited, Job, JobStart, Redrive};
+pub use crate::json::keys::{KeyWithRate, KeysWithRates};
+pub use crate::json::ledger::FullLedger;
 pub use crate::json::published::{Published, PublishedBatch};
+pub use crate::json::reports::FullExplanation;
+pub use crate::json::request::coalesce::{CoalesceOptions, NewMessage, Output};
+pub use crate::json::request::declare::Declare;
 pub use crate::json::request::find::FindById;
 pub use crate::json::request::jobs::{DeadLetterFilter, NewDeadLetterJob, NewRedrive};
 pub use crate::json::request::lookup::StateQuery;
+pub use crate::json::request::reports::{
+    AckAndPublish, ProgressField, ResultFields, StackField, quote_reports,
+};
 pub use crate::json::request::tasks::{MissingHandler, TaskQuery};
 pub use crate::json::request::worker::{
     SubscriptionName, SubscriptionTake, WorkerSettle, WorkerTake,

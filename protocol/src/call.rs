@@ -27,6 +27,7 @@ mod schedule;
 mod selection;
 mod space;
 mod stats;
+mod tasks;
 mod text_search;
 mod token;
 
@@ -45,7 +46,8 @@ pub use self::cluster::{
     TransferLeader, UpgradeCluster,
 };
 pub use self::configure::{
-    Configure, CreateTogether, Describe, DescribeFully, Described, Description, PreviewConfigure,
+    Configure, CreateTogether, DeclaredSetting, Describe, DescribeFully, Described, Description,
+    PreviewConfigure,
 };
 pub use self::dead_letters::{
     DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, FindDeadLetters,
@@ -58,7 +60,7 @@ pub use self::edits::{
     MessagePage, ShowJob,
 };
 pub use self::error_shape::error_shape;
-pub use self::explain::{BreakerStatus, Explain, Explanation, FailedAttempt, WaitReason};
+pub use self::explain::{BreakerStatus, Explain, Explanation, FailedAttempt, Stack, WaitReason};
 pub(crate) use self::fields::tagged;
 pub use self::fields::{DecodeError, UnknownTags, Value};
 pub use self::find::{Fate, FindMessages, FoundMessage, FoundPage, MessageQuery};
@@ -82,6 +84,7 @@ pub use self::schedule::{
 pub use self::selection::{PendingState, Selection};
 pub use self::space::{HistorySize, LogSpace, ShowLogSpace};
 pub use self::stats::{Durations, Figures, ShowStats, Stats, StatsPoint, StatsSpan};
+pub use self::tasks::{CountTasks, TaskCount, TaskCounter, TaskCounts, task_of};
 pub use self::token::{
     CreatedToken, ListTokens, NewToken, ShowSqsKey, SqsKeyPair, TokenDetails, TokenLimits,
     TokenPage,
@@ -233,6 +236,7 @@ methods! {
     // 71 is `ShowLogSpace`.
     80 => ShowStats -> Stats, idempotent: true;
     81 => GroupDeadLetterShapes -> DeadLetterGroups, idempotent: true;
+    // 82 is `CountTasks`.
     90 => ShowPushSecrets -> PushSecrets, idempotent: true;
     91 => RotatePushSecret -> PushSecrets, idempotent: false;
     92 => RetirePushSecret -> PushSecrets, idempotent: false;

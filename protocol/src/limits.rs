@@ -103,6 +103,12 @@ pub const MAX_IN_FLIGHT_MAX: u32 = 1_000_000;
 pub const LEASES_BYTES_MAX: usize = 15 * MAX_IN_FLIGHT_MAX as usize + (64 << 10);
 /// Maximum length of a nack or reject reason, in bytes. The client truncates longer reasons at a character boundary.
 pub const REASON_BYTES_MAX: usize = 1024;
+/// Maximum size of the JSON text of a job's result, in bytes.
+pub const RESULT_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of the JSON text of a job's progress, in bytes.
+pub const PROGRESS_BYTES_MAX: usize = 1024;
+/// Maximum length of a failure's stack trace, in bytes. A longer one loses its middle.
+pub const STACK_BYTES_MAX: usize = 16 << 10;
 /// Maximum delay of a nack or a release, in milliseconds (30 days). Below feature level 3, it also limits a publish.
 pub const DELAY_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 /// Maximum delay of a publish or a reschedule, in milliseconds (366 days).

@@ -8,6 +8,7 @@ mod ack_and_publish;
 mod coalesce;
 pub(crate) mod eviction;
 mod keys;
+pub(crate) mod reports;
 mod room;
 mod usage;
 mod work;

@@ -8,6 +8,7 @@ mod causes;
 mod claims;
 mod coalesce;
 mod dead_letters;
+mod declared;
 mod delays;
 mod edits;
 mod evict;
@@ -30,6 +31,7 @@ mod producers;
 pub(crate) mod push;
 mod redrive;
 mod redriven;
+mod reports;
 mod reset;
 mod restored;
 mod rules;
@@ -81,6 +83,7 @@ impl Queue {
         self.begin_for_operator(record);
         let outcome = self.apply_record(at, record, out);
         self.end_for_operator(&outcome);
+        self.pass_on_reports(record);
         if let Some(publish) = record.as_publish() {
             self.note_publish_work(publish.topic, publish.count, self.work() - work_before);
         }
@@ -119,6 +122,7 @@ impl Queue {
             Record::Take(take) => self.take(at, take),
             Record::WorkerTake(take) => self.worker_take(at, take),
             Record::SettleTaken(settle) => self.settle_taken(at, settle),
+            Record::Reports(_) => Outcome::Done,
             Record::Named(named) => self.apply_named(at, named, out),
             Record::TimedOut(timed_out) => self.time_out(at, timed_out),
             Record::Labelled(record) => self.apply_sqs_queue(at, record, out),
@@ -126,6 +130,7 @@ impl Queue {
             Record::Steer(record) => self.apply_edits(at, record, out),
             Record::Bulk(record) => self.apply_bulk(at, record, out),
             Record::Schedule(record) => self.apply_schedule(at, record),
+            Record::Declared(record) => self.apply_declared(record),
             Record::Lease {
                 subscription,
                 session,

@@ -2,6 +2,7 @@
 //!
 //! Every new export goes here. A type that the crate's root also exports is released; `compat` says how to change one.
 
+pub use crate::admit::reports::ReportShortage;
 pub use crate::apply::excuse::Excuse;
 pub use crate::apply::flow::needs_queue_mode;
 pub use crate::apply::gap_recovery::{Loss, LostRun};
@@ -35,6 +36,7 @@ pub use crate::record::{
     DeadLetterLink, LeaseKind, QueueChange, QueueRules, Rules, SettleTakenRecord, Settlement,
     SqsQueueRecord, TakeRecord, TakenSettlement, TimedOutRecord, WithRules,
 };
+pub use crate::record::{Declared, DeclaredObject, DeclaredRecord, DeclaredSetting};
 pub use crate::record::{DigestPosition, DigestRecord};
 pub use crate::record::{
     Expired, FailureHistory, FailureKind, HistoryItem, LEASE_FIXED_BYTES, LeaseRange, OffsetRun,
@@ -42,6 +44,7 @@ pub use crate::record::{
     SettleEntry, StartPosition, TopicHint, kind, kind_name, publish_header,
 };
 pub use crate::record::{LaneRecord, NamedRecord, SortedMessage};
+pub use crate::record::{Report, ReportsRecord};
 pub use crate::record::{Schedule, ScheduleProgress, SlotCounts, Timing};
 pub use crate::record::{ScheduleChange, ScheduleRecord};
 pub use crate::record::{SettleGroup, SettleGroupsRecord};

@@ -182,6 +182,10 @@ pub(crate) const DELAYS_COUNTED_MAX: u64 = 100_000;
 pub(crate) const EARLIER_OUTCOMES_MAX: usize = 4;
 /// The number of failures that the history of a message keeps, over all its outcomes.
 pub(crate) const FAILURES_KEPT_MAX: usize = 2 * millpond_protocol::limits::HISTORY_MAX;
+/// The size of the different stack traces that one message keeps, in bytes. Replaying a log depends on this value.
+pub(crate) const STACKS_BYTES_MAX: usize = 4 * millpond_protocol::limits::STACK_BYTES_MAX;
+/// The memory for the progress of all running messages, in bytes. Less in unit tests.
+pub(crate) const ALL_PROGRESS_BYTES_MAX: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 /// The number of runs of purged or dropped messages whose outcome a subscription keeps.
 pub(crate) const REMOVED_RUNS_MAX: usize = 256;
 /// Dropping one stretch of a subscription's history counts as at least this many rows, because it may read a page.

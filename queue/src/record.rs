@@ -6,6 +6,7 @@
 mod ack_and_publish;
 mod claims;
 mod codec;
+mod declared;
 mod digest;
 mod edits;
 mod expired;
@@ -15,6 +16,7 @@ mod hot;
 mod lanes;
 mod named;
 mod publish;
+mod reports;
 mod rules;
 mod schedule;
 mod settle_groups;
@@ -26,6 +28,7 @@ mod token;
 pub use ack_and_publish::{AckAndPublishRecord, AckOutput, PublishingAck};
 pub use claims::{ClaimRecord, KeyCheck, KeyedPublish};
 pub use codec::{RecordError, kind, kind_name};
+pub use declared::{Declared, DeclaredObject, DeclaredRecord, DeclaredSetting};
 pub use digest::{DigestItem, DigestOwner, DigestPosition, DigestRecord};
 pub(crate) use edits::tagged_fields;
 pub use edits::{Change, Collection, EditItem, EditRecord, JobPlan, JobRate};
@@ -37,6 +40,7 @@ pub use lanes::{KeyHash, LaneId, LaneRecord, PRIORITIES, SortedMessage, Verdict}
 pub use named::NamedRecord;
 pub use publish::PublishRecord;
 pub(crate) use publish::views;
+pub use reports::{Report, ReportsRecord};
 pub use rules::{Rules, WithRules};
 pub use schedule::{
     Schedule, ScheduleChange, ScheduleProgress, ScheduleRecord, SlotCounts, Timing,
@@ -256,12 +260,15 @@ pub enum Record<'a> {
     /// It needs `Level::Causes`.
     WorkerTake(TakeRecord),
     SettleTaken(SettleTakenRecord),
+    /// It needs `Level::Causes`.
+    Reports(ReportsRecord),
     Named(Box<NamedRecord<'a>>),
     TimedOut(TimedOutRecord),
     Labelled(Box<SqsQueueRecord>),
     Lanes(Box<LaneRecord>),
     Steer(Box<EditRecord>),
     Schedule(Box<ScheduleRecord>),
+    Declared(Box<DeclaredRecord>),
     Bulk(BulkRecord),
     /// Changes nothing. Every member of a cluster hashes this slice of its state here. It needs `Level::Causes`.
     Digest(Box<DigestRecord>),

@@ -110,6 +110,11 @@ impl<K: Key, V: Row, H: Holder<V>> Table<K, V, H> {
         self.len == 0
     }
 
+    /// Returns the size of its pages and its changes. It depends on when partitions were flushed, and visits each.
+    pub fn bytes(&self) -> u64 {
+        self.partitions.values().map(|it| it.bytes() as u64).sum()
+    }
+
     #[inline]
     pub fn get(&self, key: K) -> Option<Cow<'_, V>> {
         let key = key.pack();

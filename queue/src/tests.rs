@@ -21,6 +21,7 @@ mod publish;
 mod push;
 mod recall;
 mod reclaim;
+mod reports;
 mod restored;
 mod retry_costs;
 mod rules;

@@ -11,6 +11,8 @@ mod journal;
 mod lanes;
 mod ledger;
 mod lookup;
+mod reports;
+mod runnable;
 mod sqs_queue;
 mod stats;
 mod status;
@@ -656,7 +658,7 @@ impl Queue {
         } else if sub.is_at_max_retrying() {
             "max_retrying retries are waiting, so no new message is delivered"
         } else {
-            lanes::lanes_stalled(sub, self.topics.get(&sub.topic)?)?
+            lanes::lanes_stalled(sub, self.topics.get(&sub.topic)?, now)?
         };
         Some(reason.to_owned())
     }

@@ -5,7 +5,10 @@ use millpond_protocol::limits::{CONSUMER_NAME_BYTES_MAX, TOKEN_SCOPES_MAX};
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
+use crate::json::request::declare::Declarations;
 use crate::json::request::kinds::*;
+use crate::json::request::reports::{JsonText, ProgressField, ResultFields, StackField};
+use crate::json::request::tasks::MissingHandler;
 use crate::json::request::worker::{Settlements, SubscriptionName};
 use crate::json::request::{BATCH_MAX, Extend, Nack, NewHeader, Reject, Release};
 use crate::json::{Named, Word};
@@ -94,6 +97,34 @@ impl Property for Settlements {
     }
 }
 
+impl Property for Declarations {
+    fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
+        let (title, mut item, names): (_, _, &[&str]) = match self {
+            Self::Topics => ("DeclaredTopic", super::settings::topic(), &["topic"]),
+            Self::Subscriptions => (
+                "DeclaredSubscription",
+                super::settings::subscription(),
+                &["topic", "subscription"],
+            ),
+            Self::Schedules => {
+                let item =
+                    schema::<crate::json::request::ScheduleSettings>(object.generator, &["paused"]);
+                ("DeclaredSchedule", item, &["topic", "name"])
+            }
+        };
+        for name in names {
+            item["properties"][name] = json!({"type": "string", "minLength": 1, "maxLength": millpond_protocol::limits::NAME_BYTES_MAX});
+        }
+        item["required"] = json!(names);
+        let items = define(object.generator, title, item);
+        object.add(
+            name,
+            about,
+            json!({"type": "array", "items": items, "maxItems": BATCH_MAX}),
+        );
+    }
+}
+
 /// The prefix of the names of a settlement's schemas, and a function that adds the fields that they share.
 type Family = (&'static str, fn(&mut Object<'_>));
 
@@ -122,6 +153,15 @@ fn settlement_forms(generator: &mut SchemaGenerator, family: Family) -> Value {
         let mut object = Object::of::<T>(generator, false, &[]);
         object.field("receipt", "", &Required(Text));
         shared(&mut object);
+        match outcome {
+            "ack" => ResultFields::describe(&mut object),
+            "nack" | "reject" => StackField::describe(&mut object),
+            "extend" => ProgressField::describe(&mut object),
+            _ => {}
+        }
+        if (prefix, outcome) == ("Worker", "release") {
+            MissingHandler::describe(&mut object);
+        }
         object.add("outcome", "", json!({"type": "string", "const": outcome}));
         object.required.push("outcome".to_owned());
         let schema = object.into_schema(T::ABOUT);
@@ -263,6 +303,7 @@ properties! {
     Flag => |_| json!({"type": "boolean"}),
     Switch => |_| json!({"type": "boolean"}),
     Text => |_| json!({"type": "string"}),
+    JsonText => |_| json!({}),
     ConsumerName => |_| json!({"type": "string", "minLength": 1, "maxLength": CONSUMER_NAME_BYTES_MAX}),
     Texts => |_| json!({"type": "array", "items": {"type": "string"}}),
     Offsets => |_| json!({"type": "array", "items": {"type": "integer", "minimum": 0}, "minItems": 1}),

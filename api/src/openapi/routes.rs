@@ -7,9 +7,11 @@ use super::operation::Paths;
 use super::{requests, settings};
 use crate::internal::{Counts, MessageSummary, StateQuery};
 use crate::internal::{
-    DeadLetterFilter, Edited, FindById, Job, JobStart, NewDeadLetterJob, NewRedrive, Overview,
-    Published, PublishedBatch, Redrive, StatusWithSpace, SubscriptionActivity,
+    DeadLetterFilter, DeclarationResult, Declare, Edited, FindById, Job, JobStart,
+    NewDeadLetterJob, NewRedrive, Overview, Published, PublishedBatch, Redrive, StatusWithSpace,
+    SubscriptionActivity, SubscriptionReport,
 };
+use crate::json::keys::KeysWithRates;
 use crate::json::request::{self, Selection, query};
 use crate::json::*;
 
@@ -46,7 +48,7 @@ fn messages(api: &mut Paths<'_>) {
     api.tag = "messages";
     api.add("publish", "POST /topics/{topic}/messages", "Publish one message")
         .about("Valid `traceparent` and `tracestate` request headers become headers of the message, unless it has its own.")
-        .query::<query::Publish>()
+        .query::<query::Publish>().query::<request::coalesce::CoalesceOptions>()
         .parameter(idempotency_key("An alternative to the parameter `idempotency_key`."))
         .set("requestBody", json!({
             "description": "The payload, of at most 16 MiB. It is stored as it is, whatever its content type.",
@@ -59,7 +61,7 @@ fn messages(api: &mut Paths<'_>) {
             "The key of the first message. The others get KEY#2, KEY#3 and so on. A message's own key takes precedence.",
         ))
         .query::<query::PublishBatch>()
-        .batch(1, requests::reference::<request::NewMessage>)
+        .batch(1, requests::reference::<request::coalesce::NewMessage>)
         .response::<PublishedBatch>(200, "All messages are durable.");
     api.add("peek", "GET /topics/{topic}/messages", "Read messages without consuming them")
         .query::<query::Peek>().ok::<PeekedPage>();
@@ -80,7 +82,7 @@ fn messages(api: &mut Paths<'_>) {
     api.add("ackAndPublish", "POST /topics/{topic}/subscriptions/{subscription}/ack-and-publish",
         "Acknowledge a message and publish others atomically")
         .about("It is safe to repeat. If the message is finished or leased to another consumer, the status is 409.")
-        .body::<request::AckAndPublish>()
+        .body::<request::reports::AckAndPublish>()
         .response::<AckedAndPublished>(200, "The ack and the messages are durable.");
 }
 
@@ -109,7 +111,10 @@ fn subscriptions(api: &mut Paths<'_>) {
     api.tag = "subscriptions";
     api.add("listSubscriptions", "GET /topics/{topic}/subscriptions", "List a topic's subscriptions")
         .ok::<Vec<Subscription>>();
-    api.add("showSubscription", &subscription("GET", ""), "Show a subscription").ok::<SubscriptionDetails>();
+    api.add("declare", "POST /declare", "Make settings and schedules follow an application's code")
+        .about("It creates missing schedules, but no topics or subscriptions. A problem with one object is a notice.")
+        .body::<Declare>().ok::<DeclarationResult>();
+    api.add("showSubscription", &subscription("GET", ""), "Show a subscription").ok::<SubscriptionReport>();
     api.add("createSubscription", &subscription("PUT", ""), "Create a subscription")
         .named_body("NewSubscription", settings::new_subscription()).created::<Created<SubscriptionDetails>>();
     api.add("updateSubscription", &subscription("PATCH", ""), "Change a subscription's settings")
@@ -132,12 +137,12 @@ fn subscriptions(api: &mut Paths<'_>) {
     api.add("listKeys", &subscription("GET", "/keys"),
         "List the keys of a subscription that has order by key or fair sharing")
         .about("The keys come in no meaningful order. A page may be short or empty although more follow.")
-        .query::<query::Keys>().query::<query::Limit>().ok::<KeyPage>();
+        .query::<query::Keys>().query::<query::Limit>().ok::<KeysWithRates>();
     api.add("showMessageState", &subscription("GET", "/messages/{offset}"), "Show the state of one message")
         .ok::<MessageStatus>();
     api.add("explainMessage", &subscription("GET", "/messages/{offset}/explain"),
         "Show a message's failures, and its outcome or why it is waiting")
-        .ok::<Explanation>();
+        .ok::<reports::FullExplanation>();
     api.add("listFinished", &subscription("GET", "/finished"), "List the finished messages that the topic retains, newest first")
         .about("A page may be short or empty although more follow.")
         .query::<query::Finished>().query::<query::Limit>().ok::<FinishedPage>();

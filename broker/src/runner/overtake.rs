@@ -40,7 +40,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             }
             let input = match self.received.get(at) {
                 Some(Message::Input(input) | Message::Ask(.., input)) => input,
-                Some(Message::Exchange(..)) => {
+                Some(Message::Exchange(..) | Message::AckWithResult(..)) => {
                     at += 1;
                     continue;
                 }

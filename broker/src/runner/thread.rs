@@ -38,7 +38,7 @@ use crate::shard::admin::Submission;
 use crate::shard::exchange::{Exchange, Respond};
 use crate::shard::io::{Input, Output, StreamId};
 use crate::shard::manual_time::{Handlers, TimeStep};
-use crate::shard::operation::Operation;
+use crate::shard::operation::{AckAndPublish, Operation};
 use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Outbox, Shard};
 use crate::trace::Recorder;
 
@@ -70,6 +70,13 @@ pub enum Message {
     Ask(StreamId, oneshot::Sender<Output>, Input<Option<Permit>>),
     /// Like `Ask`, for a take and settlements.
     Exchange(StreamId, oneshot::Sender<Output>, Box<Exchange>, Respond),
+    /// Like `Ask`, for an ack-and-publish request with a result.
+    AckWithResult(
+        StreamId,
+        oneshot::Sender<Output>,
+        Box<AckAndPublish>,
+        millpond_queue::internal::Report,
+    ),
     /// A command, and the place to send its output if its stream has no registration.
     Command(Box<Submission>, Option<oneshot::Sender<Output>>),
 }
@@ -649,6 +656,11 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 self.router.add_once(stream, reply);
                 self.shard
                     .exchange(stream, *exchange, respond, &mut self.out);
+            }
+            Message::AckWithResult(stream, reply, request, report) => {
+                self.router.add_once(stream, reply);
+                self.shard
+                    .ack_with_result(stream, request, report, &mut self.out);
             }
             Message::Command(submission, reply) => {
                 if let Some(reply) = reply {

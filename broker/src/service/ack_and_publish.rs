@@ -4,18 +4,20 @@ use bytes::Bytes;
 use millpond_protocol::ack_and_publish::{AckAndPublishResult, check_outputs};
 use millpond_protocol::control::{LeaseName, SessionResume};
 use millpond_protocol::{ErrorCode, Sequence, WireError};
+use millpond_queue::internal::Report;
 
 use super::Context;
 use super::ask::{Ask, unexpected};
 use super::auth::{Action, Caller};
 use super::publish::validate_batch;
-use super::take::receipt;
+use super::take::{receipt, reports};
 use crate::shard::operation::{AckAndPublish, Done, Holder, Operation, Target};
 
 /// The way in which a client names the lease of a request.
 pub enum AckLease {
     OfSession(SessionResume, LeaseName),
-    Receipt(String),
+    /// A receipt, and the result that comes with its ack.
+    Receipt(String, Option<Report>),
 }
 
 /// Runs an ack-and-publish request. `topics` and `messages` are as in `millpond_protocol::ack_and_publish::Outputs`,
@@ -35,9 +37,9 @@ pub async fn ack_and_publish(
     }
     validate_batch(&messages, count, Sequence(0))?;
     let ask = Ask::new(context).await?;
-    let (holder, lease) = match lease {
-        AckLease::OfSession(session, lease) => (Holder::Session(session), lease),
-        AckLease::Receipt(text) => {
+    let (holder, lease, report) = match lease {
+        AckLease::OfSession(session, lease) => (Holder::Session(session), lease, None),
+        AckLease::Receipt(text, report) => {
             let invalid = || {
                 WireError::new(
                     ErrorCode::Malformed,
@@ -45,7 +47,7 @@ pub async fn ack_and_publish(
                 )
             };
             let (id, lease) = receipt::decode(&ask.serving.store_id, &text).ok_or_else(invalid)?;
-            (Holder::Take(id), lease)
+            (Holder::Take(id), lease, report.map(reports::limited))
         }
     };
     caller.charge_publish(count)?;
@@ -60,7 +62,14 @@ pub async fn ack_and_publish(
         topics,
         messages,
     };
-    match ask.operate(Operation::Step(Box::new(request))).await? {
+    let done = match report {
+        Some(report) => {
+            reports::wait_for_memory(context, report.text().len()).await;
+            ask.ack_with_result(Box::new(request), report).await
+        }
+        None => ask.operate(Operation::Step(Box::new(request))).await,
+    };
+    match done? {
         Done::Step(result) => Ok(result),
         other => Err(unexpected(&other)),
     }

@@ -3,6 +3,7 @@
 //! The wait ends with an error if the broker stops or loses the lead. Whether a write took effect is unknown then.
 
 use millpond_protocol::{ErrorCode, WireError};
+use millpond_queue::internal::Report;
 use tokio::sync::oneshot;
 
 use super::Context;
@@ -13,7 +14,7 @@ use crate::runner::thread::Message;
 use crate::shard::admin::Submission;
 use crate::shard::exchange::{Exchange, Exchanged};
 use crate::shard::io::{Input, Output, StreamId};
-use crate::shard::operation::{Done, Operation};
+use crate::shard::operation::{AckAndPublish, Done, Operation};
 
 /// One request to the shard, within one period of serving.
 pub(super) struct Ask<'a> {
@@ -39,13 +40,21 @@ impl<'a> Ask<'a> {
     }
 
     pub async fn send(&self, input: Input<Option<Permit>>) -> Result<Done, WireError> {
-        match self
-            .round_trip(|reply| Message::Ask(self.stream, reply, input))
-            .await?
-        {
-            Output::Done(result) => *result,
-            _ => Err(outcome_unknown()),
-        }
+        done(
+            self.round_trip(|reply| Message::Ask(self.stream, reply, input))
+                .await?,
+        )
+    }
+
+    pub async fn ack_with_result(
+        &self,
+        request: Box<AckAndPublish>,
+        report: Report,
+    ) -> Result<Done, WireError> {
+        done(
+            self.round_trip(|reply| Message::AckWithResult(self.stream, reply, request, report))
+                .await?,
+        )
     }
 
     pub async fn exchange(&self, exchange: Exchange) -> Result<Exchanged, WireError> {
@@ -117,6 +126,13 @@ impl Drop for Unregister<'_> {
             let shard = self.context.shard.clone();
             runtime.spawn(async move { shard.send(Message::Unregister(stream)).await });
         }
+    }
+}
+
+fn done(output: Output) -> Result<Done, WireError> {
+    match output {
+        Output::Done(result) => *result,
+        _ => Err(outcome_unknown()),
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub(super) mod bodies;
 pub(super) mod receipt;
+pub mod reports;
 mod settlements;
 pub mod workers;
 
@@ -20,6 +21,7 @@ use millpond_queue::internal::{AttemptFlags, Requester};
 pub use millpond_queue::internal::{LeaseKind, Settlement};
 use tokio::sync::oneshot;
 
+use self::reports::ReceiptReports;
 pub use self::settlements::{ItemResult, SettleItem, settle};
 use self::workers::{Sequence, Turn};
 use super::Context;
@@ -65,6 +67,10 @@ pub struct Request {
     pub consumer: Option<String>,
     /// With any of these, the take does not wait.
     pub settlements: Vec<SettleItem>,
+    /// The results, progress and stacks that come with the settlements.
+    pub handler_reports: ReceiptReports,
+    /// The releases for want of a handler, by their index in `settlements`.
+    pub(crate) reports: Vec<(usize, super::waiting_tasks::Report)>,
     pub wants: Vec<Want>,
     /// Needed for more than one subscription.
     pub budget: Option<Budget>,
@@ -190,6 +196,7 @@ pub async fn exchange(
             .iter_mut()
             .for_each(|want| want.options.wait_ms = 0),
     }
+    let reports = std::mem::take(&mut request.reports);
     let (reply, response) = oneshot::channel();
     context
         .tasks
@@ -205,6 +212,10 @@ pub async fn exchange(
                     or raise api.max_connections and memory.budget_bytes";
         return Err(WireError::new(ErrorCode::Busy, text).retry_after(CROWDED_RETRY_MS));
     }
+    let is_accepted = |index: usize| matches!(response.settled.get(index), Some(Ok(Ok(_))));
+    let accepted = reports.into_iter().filter(|(index, _)| is_accepted(*index));
+    let accepted = Vec::from_iter(accepted.map(|(_, report)| report));
+    super::waiting_tasks::note(context, accepted).await;
     response.taken.extend(forbidden);
     Ok(response)
 }
@@ -282,6 +293,7 @@ async fn lease(
     let ask = Ask::new(context).await?;
     let store_id = ask.serving.store_id;
     let (settlements, places) = settlements::group(caller, &store_id, request.settlements);
+    let reports = reports::prepare(context, &store_id, request.handler_reports).await;
     if turn.cancel.is_cancelled() {
         request.wants.clear();
     }
@@ -289,6 +301,7 @@ async fn lease(
     let exchange = Exchange {
         by: requester(caller, request.consumer),
         settlements,
+        reports,
         wants: request.wants,
         budget: request.budget,
     };

@@ -10,16 +10,20 @@ use std::collections::BTreeSet;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::control::MessageState;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, WireError};
-use millpond_queue::internal::{LeaseKind, PublishingAck, Record};
+use millpond_queue::internal::{LeaseKind, PublishingAck, Record, Report};
 use millpond_wal::storage::Storage;
 
 use super::admin::{subscriptions, topics};
+use super::input::read_only;
 use super::io::StreamId;
-use super::operate::Then;
-use super::operation::{AckAndPublish, Done, Holder, Operation};
+use super::operate::{Then, disk_full, done};
+use super::operation::{AckAndPublish, Done, Holder};
 use super::respond::Origin;
 use super::{Outbox, Shard};
 use crate::clock::Clock;
+
+/// A request that waits for the next group, with the result of its ack.
+pub(super) type Deferred = (StreamId, Box<AckAndPublish>, Option<Report>);
 
 /// The records of the open group that decide whether a request may join it.
 #[derive(Debug, Default)]
@@ -34,7 +38,7 @@ impl GroupAcks {
     /// Notes a record that joins the group.
     pub fn note(&mut self, record: &Record<'_>) {
         match record {
-            Record::Admitted(_) | Record::Append(_) | Record::Keyed(_) => {}
+            Record::Admitted(_) | Record::Append(_) | Record::Keyed(_) | Record::Reports(_) => {}
             Record::Step(request) => {
                 self.finishing
                     .insert((request.ack.subscription, request.ack.lease.offset));
@@ -45,11 +49,39 @@ impl GroupAcks {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Handles a request whose ack has a result, like an input.
+    pub(crate) fn ack_with_result(
+        &mut self,
+        stream: StreamId,
+        request: Box<AckAndPublish>,
+        report: Report,
+        out: &mut Outbox<S>,
+    ) {
+        if !self.is_follower() {
+            let responses = out.replies.len();
+            self.try_ack_and_publish((stream, request, Some(report)), out);
+            self.note_local_responses(responses, out);
+        }
+    }
+
+    fn try_ack_and_publish(&mut self, (stream, request, report): Deferred, out: &mut Outbox<S>) {
+        let started = if self.admission.read_only {
+            Err(read_only())
+        } else if self.is_blocked_on_disk() {
+            Err(disk_full())
+        } else {
+            self.start_ack_and_publish(stream, request, report)
+        };
+        out.replies
+            .extend(started.transpose().map(|result| (stream, done(result))));
+    }
+
     /// Returns `None` if the result comes later.
     pub(super) fn start_ack_and_publish(
         &mut self,
         stream: StreamId,
         request: Box<AckAndPublish>,
+        report: Option<Report>,
     ) -> Result<Option<Done>, WireError> {
         let subscription = subscriptions::id(&self.queue, &request.target)?;
         let group = &self.group_acks;
@@ -59,7 +91,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 .contains(&(subscription, request.lease.offset))
             || self.is_group_full()
         {
-            self.deferred_acks.push((stream, request));
+            self.deferred_acks.push((stream, request, report));
             self.awaited = true;
             return Ok(None);
         }
@@ -106,14 +138,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let record =
             self.queue
                 .admit_ack_and_publish(ack, &topics, &request.messages, finishing, now)?;
+        let report = report.map(|report| (subscription, ack.lease, report));
+        self.push_reports(subscription, &mut Vec::from_iter(report));
         self.push(&record, Origin::Operation(stream, Then::Report));
         Ok(None)
     }
 
     /// Starts the requests that waited for the group which has just been applied.
     pub(super) fn start_deferred_acks(&mut self, out: &mut Outbox<S>) {
-        for (stream, request) in std::mem::take(&mut self.deferred_acks) {
-            self.operate(stream, Operation::Step(request), out);
+        for deferred in std::mem::take(&mut self.deferred_acks) {
+            self.try_ack_and_publish(deferred, out);
         }
     }
 }

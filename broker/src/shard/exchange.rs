@@ -8,6 +8,7 @@ use millpond_queue::internal::{Requester, Settlement};
 
 use super::io::Output;
 use super::operation::{Leased, NotSettled, TakeOptions, Target};
+use super::reports::Reports;
 
 /// Settlements, each with the id of the subscription that granted its lease.
 pub(crate) type Items = Vec<(SubscriptionId, LeaseName, Settlement)>;
@@ -22,6 +23,7 @@ pub(crate) type Respond = Box<dyn FnOnce(Result<Exchanged, WireError>) -> Output
 pub(crate) struct Exchange {
     pub by: Requester,
     pub settlements: Vec<(Target, Items)>,
+    pub reports: Reports,
     /// The subscriptions to take from. Without a budget there is at most one.
     pub wants: Vec<Want>,
     pub budget: Option<Budget>,
@@ -59,6 +61,7 @@ impl Exchange {
         Self {
             by,
             settlements: Vec::new(),
+            reports: Vec::new(),
             wants: vec![Want {
                 target,
                 options,

@@ -95,6 +95,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     | Record::WorkerTake(_)
                     | Record::Schedule(_)
                     | Record::SettleTaken(_)
+                    | Record::Reports(_)
                     | Record::Named(_)
             );
         self.put(record, origin);

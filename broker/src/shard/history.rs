@@ -2,6 +2,7 @@
 //!
 //! Space comes back only once the log has been compacted, so each check gives up a fraction and the next looks again.
 
+use millpond_queue::internal::ReportShortage;
 use millpond_wal::storage::Storage;
 
 use super::Shard;
@@ -26,6 +27,8 @@ pub(super) struct HistoryPressure {
     next_step_us: u64,
     /// The last check gave up some history.
     is_shortening: bool,
+    /// The result of the last check of results and stack traces.
+    pub reports: ReportShortage,
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
@@ -42,6 +45,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             return;
         }
         pressure.next_check_us = clock_us + CHECK_INTERVAL_US;
+        let has_too_many_results = self.limit_reports();
+        let pressure = &mut self.history_pressure;
         let history = self.queue.remembered();
         let replica = self.replica.as_ref();
         let is_full = self.admission.disk_low || replica.is_some_and(|it| it.is_majority_disk_low);
@@ -54,10 +59,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         } else if history.messages > self.table_bytes / TABLE_BYTES_PER_MESSAGE {
             (history.bytes / SHORT_DIVISOR, "memory")
         } else {
-            (0, "")
+            (0, "room for results")
         };
-        let was_shortening = std::mem::replace(&mut pressure.is_shortening, bytes > 0);
-        if bytes == 0 {
+        let is_shortening = bytes > 0 || has_too_many_results;
+        let was_shortening = std::mem::replace(&mut pressure.is_shortening, is_shortening);
+        if !is_shortening {
             return;
         }
         if !was_shortening {

@@ -50,6 +50,7 @@ mod operate;
 pub mod operation;
 mod propose;
 pub mod replica;
+pub(crate) mod reports;
 mod respond;
 mod round;
 mod sleep;
@@ -197,7 +198,7 @@ pub struct Shard<S: Storage, C: Clock> {
     group_acks: ack_and_publish::GroupAcks,
     /// Ack-and-publish requests that wait for the open group to be applied. Each holds a memory permit, which bounds
     /// their number.
-    deferred_acks: Vec<(StreamId, Box<operation::AckAndPublish>)>,
+    deferred_acks: Vec<ack_and_publish::Deferred>,
     job_waiters: JobWaiters,
     /// The requests whose seek, purge or deletion has more steps to take, by its ID.
     reset_waiters: BTreeMap<Timestamp, Origin>,

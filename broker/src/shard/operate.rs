@@ -95,7 +95,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Operation::SettleAs(by, target, items) => {
                 self.settle_taken(stream, by, &target, items, Then::Settle)?
             }
-            Operation::Step(request) => return self.start_ack_and_publish(stream, request),
+            Operation::Step(request) => return self.start_ack_and_publish(stream, request, None),
             Operation::JobStep { job, offsets, next } => {
                 let record = self
                     .queue

@@ -82,7 +82,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) {
         let (by, mut result) = (exchange.by, Exchanged::default());
-        let mut endings = Vec::new();
+        let (mut endings, mut reports) = (Vec::new(), exchange.reports);
         for (index, (target, items)) in exchange.settlements.into_iter().enumerate() {
             let ending = items
                 .iter()
@@ -91,6 +91,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             endings.push(Vec::from_iter(
                 ending.map(|(item, (id, lease, _))| (item, *id, lease.offset)),
             ));
+            if !reports.is_empty()
+                && let Ok(id) = subscriptions::id(&self.queue, &target)
+            {
+                self.push_reports(id, &mut reports);
+            }
             let then = |is_logged| Then::Exchange(index, is_logged);
             let logged = self.settle_taken(stream, by.clone(), &target, items, then);
             result.settled.push(logged.map(|()| Vec::new()));

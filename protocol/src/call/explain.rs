@@ -52,6 +52,28 @@ tagged! {
         17 => no_history: Option<WaitReason>,
         /// If a debounce has replaced it, the offset of the newest message of its series. It needs no history.
         18 => replaced_by: Option<Offset>,
+        /// The JSON text that came with the ack which finished it last. Like the next three, it needs the right to read
+        /// the topic, and a search leaves it out.
+        19 => result: Option<String>,
+        /// Why an acknowledged message has no result to show, although it may have had one.
+        20 => result_error: Option<String>,
+        /// The JSON text that came with the latest renewal of its current lease.
+        21 => progress: Option<String>,
+        /// The stack traces of its latest failures, oldest first.
+        22 => stacks: Vec<Stack>,
+        /// The time since the take of its current lease, or from the take to an ack that had a result.
+        23 => duration_ms: Option<u64>,
+    }
+}
+
+tagged! {
+    /// A stack trace that came with one or more failures of a message.
+    #[non_exhaustive]
+    pub struct Stack {
+        /// At most 16 KiB.
+        1 => text: String,
+        /// The [times](FailedAttempt::at) of those failures, oldest first.
+        2 => failed_at: Vec<Timestamp>,
     }
 }
 

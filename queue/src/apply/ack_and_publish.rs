@@ -84,7 +84,11 @@ impl Queue {
                 return Outcome::error(ErrorCode::Malformed, "the outputs are malformed");
             }
         }
+        let reported = self.reported_with_ack(request.ack.subscription, request.ack.lease);
         self.finish_publishing_ack(at, request.ack);
+        if let Some(reported) = reported {
+            self.keep_report(request.ack.subscription, reported);
+        }
         let (mut runs, mut appended, mut skip) = (Vec::new(), Vec::new(), 0);
         for (publish, check) in request.publishes() {
             let placed =

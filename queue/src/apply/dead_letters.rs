@@ -185,6 +185,7 @@ impl Queue {
             // The message has been replayed, and has died again.
             Some(newer) if newer != (dead, Offset(offset)) => sub.dead.insert_new(source, newer),
             Some(_) => {
+                sub.history.reports.drop_fatal_stack(source);
                 if let Some(lanes) = &mut sub.lanes {
                     lanes.forget_death(source);
                     self.scheduler.runnable.insert(sub.id);

@@ -168,7 +168,12 @@ impl Queue {
         }
         let mut refused = Vec::new();
         for (ordinal, item) in (0..).zip(&record.items) {
-            if let Err((code, state)) = self.settle_one_taken(at, id, item) {
+            let reported = self.reported_with(id, item);
+            let settled = self.settle_one_taken(at, id, item);
+            if let Some(reported) = reported.filter(|_| settled.is_ok()) {
+                self.keep_report(id, reported);
+            }
+            if let Err((code, state)) = settled {
                 refused.push(Refusal {
                     ordinal,
                     code,

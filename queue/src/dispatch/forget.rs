@@ -23,12 +23,12 @@ impl Queue {
     /// Returns the number of recently finished messages in all topics, and an estimate of their disk space.
     #[must_use]
     pub fn remembered(&self) -> Usage {
-        let topics = self.topics.values();
+        let (topics, (results, _)) = (self.topics.values(), self.report_bytes());
         let each = topics.map(|topic| match topic.finished.offsets().len() {
             0 => Usage::default(),
             messages => Usage {
                 messages,
-                bytes: messages.saturating_mul(disk_bytes(topic)),
+                bytes: messages.saturating_mul(disk_bytes(topic, &results)),
             },
         });
         each.sum()
@@ -37,6 +37,7 @@ impl Queue {
     /// Returns records that forget about `bytes` of the messages that were finished first, over all topics.
     #[must_use]
     pub fn forget_oldest(&self, mut bytes: u64) -> Vec<Record<'static>> {
+        let (results, _) = self.report_bytes();
         let mut periods = Vec::new();
         for topic in self.topics.values() {
             let used = topic.finished.used();
@@ -48,7 +49,7 @@ impl Queue {
             if bytes == 0 || kept.len() == TOPICS_MAX {
                 break;
             }
-            let each = disk_bytes(topic);
+            let each = disk_bytes(topic, &results);
             let count = count.min(bytes.div_ceil(each));
             bytes = bytes.saturating_sub(count.saturating_mul(each));
             let all = topic.finished.offsets().len();
@@ -56,6 +57,14 @@ impl Queue {
         }
         let record = |(topic, keep)| Record::ForgetFinished { topic, keep };
         kept.into_iter().map(record).collect()
+    }
+
+    /// Returns a record that forgets the oldest `1 / divisor` of a topic's recently finished messages, if it has any.
+    #[must_use]
+    pub fn forget_share(&self, topic: TopicId, divisor: u64) -> Option<Record<'static>> {
+        let count = self.topics.get(&topic)?.finished.offsets().len();
+        let keep = count - count.div_ceil(divisor);
+        (count > 0).then_some(Record::ForgetFinished { topic, keep })
     }
 
     /// Proposes to forget the messages that are old enough, or that do not fit into the topic's limit.
@@ -118,6 +127,14 @@ impl Topic {
     }
 }
 
-fn disk_bytes(topic: &Topic) -> u64 {
-    topic.finished_message_bytes() + OVERHEAD_BYTES
+/// Estimates the disk space of one recently finished message, given the size of each topic's results.
+fn disk_bytes(topic: &Topic, results: &BTreeMap<TopicId, u64>) -> u64 {
+    // With a retention, most results belong to messages that forgetting does not reach.
+    let retained = match topic.config.retention_ms {
+        0 => 0,
+        _ => topic.next - topic.first,
+    };
+    let holders = (topic.remembered_beyond_retention() + retained).max(1);
+    let result_bytes = results.get(&topic.id).map_or(0, |bytes| bytes / holders);
+    topic.finished_message_bytes() + OVERHEAD_BYTES + result_bytes
 }

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use millpond_protocol::{SubscriptionId, Timestamp};
 
+use super::volatile::progress::Progress;
+use crate::record::ReportsRecord;
 use crate::table::codec::{Decoder, Encoder, join};
 use crate::table::{Owner, Row, Store, Table, TableId, owns_tables, shared_text};
 
@@ -16,6 +18,10 @@ pub struct SharedHistory {
     stale: Table<u64, Range<u64>>,
     /// The operator behind the record that is being applied. Empty between records, and if there is none.
     pub operator: Arc<str>,
+    /// The reports for the settlements of the next record. Empty between log entries.
+    pub next_reports: ReportsRecord,
+    /// Volatile.
+    pub progress: Progress,
 }
 
 owns_tables!(SharedHistory: operators, stale);
@@ -40,6 +46,8 @@ impl SharedHistory {
             operators: Table::new(TableId(Owner::Queue, 2), store),
             stale: Table::new(TableId(Owner::Queue, 3), store),
             operator: Arc::default(),
+            next_reports: ReportsRecord::default(),
+            progress: Progress::default(),
         }
     }
 

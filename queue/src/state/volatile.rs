@@ -7,5 +7,6 @@ pub mod finishes;
 pub mod gap_recovery;
 pub(crate) mod journal;
 pub mod lent;
+pub(crate) mod progress;
 pub(crate) mod tally;
 pub mod timers;

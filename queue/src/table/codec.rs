@@ -24,6 +24,8 @@ pub trait Row: Clone + Debug + Send + 'static {
     const PARTITION_ROWS: usize = 2_048;
     /// Whether the table's keys are digests, so that its pages get Bloom filters.
     const HAS_DIGEST_KEYS: bool = false;
+    /// Whether one row may fill a page, so that partitions must be flushed and split by their bytes.
+    const MAY_BE_LARGE: bool = false;
 
     fn encode(&self, out: &mut Vec<u8>);
 

@@ -28,6 +28,8 @@ pub const PAGE_BYTES_MAX: usize = 32 << 10;
 const PAGES_MAX: usize = 16;
 /// While the changes far exceed their budget, a partition is flushed as soon as it has this many.
 const URGENT_FLUSH_CHANGES: usize = 8;
+/// A partition whose rows may be large is flushed as soon as its changes take this much memory.
+const LARGE_CHANGES_BYTES: usize = 8 * PAGE_BYTES_MAX;
 /// After this many changes to consecutive keys, the following rows are expected to change too.
 const RUN_ROWS: usize = 16;
 /// The memory of a partition's first change: a tree node, and its place in the store's queue.
@@ -383,6 +385,7 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
         let changes = self.changes.len();
         changes >= 2 * store.scaled(V::PARTITION_ROWS)
             || changes >= URGENT_FLUSH_CHANGES && store.is_swamped()
+            || V::MAY_BE_LARGE && self.charged >= LARGE_CHANGES_BYTES
     }
 
     /// Adds the partition to the store's queue of changed partitions.
@@ -454,7 +457,11 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
         };
         let rows_max = store.scaled(V::PARTITION_ROWS);
         let is_too_long = self.len as usize > rows_max + rows_max / 2;
-        let kept = match is_too_long || self.stored_bytes() > 2 * PAGE_BYTES_MAX {
+        let bytes = match V::MAY_BE_LARGE {
+            true => self.bytes(),
+            false => self.stored_bytes(),
+        };
+        let kept = match is_too_long || bytes > 2 * PAGE_BYTES_MAX {
             true => 0,
             false => self.pages_to_keep(store),
         };
@@ -557,6 +564,11 @@ impl<V: Row, H: Holder<V>> Partition<V, H> {
         let freed = freed.min(self.charged + added);
         self.charged = self.charged + added - freed;
         store.charge(added, freed);
+    }
+
+    /// Returns the size of its pages and its changes.
+    pub fn bytes(&self) -> usize {
+        self.stored_bytes() + self.charged
     }
 
     fn stored_bytes(&self) -> usize {

@@ -213,6 +213,13 @@ impl Store {
         self.unwritten_bytes() >= self.unwritten_share(2)
     }
 
+    /// Returns whether optional rows must be dropped: the tables are full and no snapshot is likely to help, or they are
+    /// far beyond their limit.
+    pub fn is_overfull(&self) -> bool {
+        self.is_full()
+            && (!self.holds_deliveries() || self.unwritten_bytes() / 2 >= self.unwritten_share(1))
+    }
+
     /// Returns whether first deliveries must wait too. They go on after a failed snapshot, because the disk is then
     /// probably too full for it, and only consumers can free space. The space that is left bounds their retries.
     #[inline]

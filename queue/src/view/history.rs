@@ -192,7 +192,7 @@ const fn outcome_of(cause: Cause) -> MessageOutcome {
 /// Returns why a queue subscription keeps no history, if it keeps none.
 fn why_not_kept(sub: &Subscription, topic: &Topic) -> Option<WaitReason> {
     if topic.history_ms() == 0 {
-        let text = "the topic keeps no history of finished messages";
+        let text = "the topic keeps no history of finished messages, and so no results";
         let flag = match topic.ledger {
             Some(_) => "--history",
             None => "--retention",

@@ -173,11 +173,11 @@ impl Model {
                 }
             }
             Record::Skip { .. } | Record::Mark(_) | Record::ForgetFinished { .. } => {}
-            Record::Digest(_) => {}
+            Record::Digest(_) | Record::Declared(_) => {}
             Record::WithRules(with) => self.apply_with_rules(with, applied),
             // The model has only the newest rules, and every world begins by raising the level.
             Record::Level(_) => {}
-            Record::Restored | Record::Operator { .. } | Record::Named(_) => {
+            Record::Restored | Record::Reports(_) | Record::Operator { .. } | Record::Named(_) => {
                 unreachable!("the model generates none")
             }
             Record::Expire(Expired::Producers { producers }) => {

@@ -6,6 +6,8 @@
 
 mod admin;
 mod clock;
+pub(crate) mod coalesce;
+pub(crate) mod declare;
 mod edits;
 mod fields;
 pub(crate) mod find;
@@ -14,6 +16,7 @@ pub mod kinds;
 pub(crate) mod lookup;
 mod messages;
 pub mod query;
+pub(crate) mod reports;
 pub(crate) mod tasks;
 pub mod text;
 pub(crate) mod worker;

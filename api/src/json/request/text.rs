@@ -12,6 +12,21 @@ use serde_json::Deserializer;
 /// Syntax errors are left to the parser.
 #[must_use]
 pub fn quote_values<'a>(text: &'a [u8], name: &str, depth: usize) -> Cow<'a, [u8]> {
+    quote(text, &[name], depth, b"\"n")
+}
+
+/// Like [`quote_values`], for several fields, and for strings too.
+pub(super) fn quote_every_value<'a>(text: &'a [u8], names: &[&str], depth: usize) -> Cow<'a, [u8]> {
+    quote(text, names, depth, b"n")
+}
+
+/// Returns whether a text is one JSON value, of any depth.
+pub(crate) fn is_json(text: &str) -> bool {
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
+}
+
+/// Quotes the values of these fields, apart from those that begin with a byte in `except`.
+fn quote<'a>(text: &'a [u8], names: &[&str], depth: usize, except: &[u8]) -> Cow<'a, [u8]> {
     let (mut quoted, mut copied) = (Vec::new(), 0);
     let (mut at, mut level) = (0, 0_usize);
     let mut last_string = &text[..0];
@@ -27,9 +42,9 @@ pub fn quote_values<'a>(text: &'a [u8], name: &str, depth: usize) -> Cow<'a, [u8
                 last_string = &text[at..at + length - 2];
                 at += length - 1;
             }
-            b':' if level == depth && last_string == name.as_bytes() => {
+            b':' if level == depth && names.iter().any(|name| last_string == name.as_bytes()) => {
                 let rest = text[at..].trim_ascii_start();
-                if matches!(rest.first(), Some(b'"' | b'n')) {
+                if rest.first().is_some_and(|first| except.contains(first)) {
                     continue;
                 }
                 let value = value_length(rest).map(|length| str::from_utf8(&rest[..length]));

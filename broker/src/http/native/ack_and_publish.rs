@@ -1,14 +1,16 @@
 //! Acknowledges a taken message and publishes others in one atomic step.
 
-use millpond_api::json::request::{AckAndPublish, Fields, Output, Request, Source};
+use millpond_api::internal;
+use millpond_api::json::request::{AckAndPublish, Fields, Request, Source};
 use millpond_api::json::{AckedAndPublished, Named, PublishedOutput};
 use millpond_protocol::ack_and_publish::{AckAndPublishResult, Outputs};
 use millpond_protocol::limits::ACK_OUTPUT_BYTES_MAX;
 use millpond_protocol::{ErrorCode, Message, WireError};
 
+use super::body::Verbatim;
 use super::request::ApiRequest;
 use super::response::{Handled, ok};
-use super::{offload, publish};
+use super::{consume, offload, publish};
 use crate::http::refusal::Refusal;
 use crate::memory::charged;
 use crate::service::ack_and_publish::{AckLease, ack_and_publish};
@@ -19,8 +21,7 @@ use crate::service::publish::refusal;
 const RESULT_BYTES_MAX: usize = 56;
 
 pub(super) async fn run(mut request: ApiRequest) -> Handled {
-    let (receipt, mut outputs) =
-        offload::convert(request.body.len(), || read(&mut request)).await?;
+    let (lease, mut outputs) = offload::convert(request.body.len(), || read(&mut request)).await?;
     request
         .reserve_response(outputs.len() * RESULT_BYTES_MAX)
         .await?;
@@ -32,7 +33,7 @@ pub(super) async fn run(mut request: ApiRequest) -> Handled {
     let outputs = Outputs::encode(&{ outputs })?;
     let names = request.names();
     let messages = charged(outputs.messages.clone(), request.permits);
-    let (lease, topics) = (AckLease::Receipt(receipt), outputs.topics.clone());
+    let topics = outputs.topics.clone();
     let result = ack_and_publish(
         &request.context,
         &request.caller,
@@ -74,17 +75,22 @@ pub(super) async fn run(mut request: ApiRequest) -> Handled {
     }
 }
 
-/// Reads the receipt, and the messages with their topics.
-fn read(request: &mut ApiRequest) -> Result<(String, Vec<(String, Message)>), Refusal> {
-    let AckAndPublish { receipt, messages } = request.read_with_payloads(3)?;
+/// Reads the receipt with its result, and the messages with their topics.
+fn read(request: &mut ApiRequest) -> Result<(AckLease, Vec<(String, Message)>), Refusal> {
+    let given =
+        internal::AckAndPublish::read_all(request.object_with(Verbatim::ResultAndOutputs)?)?;
+    let AckAndPublish { receipt, messages } = given.request;
     let output = |(index, item)| {
         let mut fields = Fields::of(item, Source::Item(index))?;
-        let Output { topic, message } = Output::read(&mut fields)?;
+        let internal::Output { topic, message } = internal::Output::read(&mut fields)?;
         let message = publish::message(message, &fields)?;
         fields.finish()?;
         message.check().map_err(refusal)?;
         Ok((topic, message))
     };
     let outputs: Result<_, Refusal> = messages.into_iter().enumerate().map(output).collect();
-    Ok((receipt, outputs?))
+    Ok((
+        AckLease::Receipt(receipt, consume::result_report(given.result)),
+        outputs?,
+    ))
 }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::io::Read;
 
+use millpond_api::internal::quote_reports;
 use millpond_api::json::request::text::{quote_values, replace_broken_characters};
 use millpond_parse::encoding::Decoder;
 use millpond_parse::json_shape::JsonShape;
@@ -22,7 +23,10 @@ pub(super) enum Verbatim {
     Nothing,
     /// The payloads of the messages, which are the objects at this depth.
     Payloads(usize),
-    /// The reasons of the settlements at this depth. A broken character in one must not cost the others their acks.
+    /// The result and the payloads of an ack-and-publish request.
+    ResultAndOutputs,
+    /// The reasons, results and progress of the settlements at this depth. A broken character in one must not cost the
+    /// others their acks.
     Reasons(usize),
 }
 
@@ -38,13 +42,18 @@ pub(super) fn parse(body: &[u8], verbatim: Verbatim) -> Result<Option<Value>, Re
     if text.trim_ascii().is_empty() {
         return Ok(None);
     }
-    let repaired;
+    let (repaired, with_reports);
     let text = match verbatim {
         Verbatim::Nothing => Cow::Borrowed(text),
         Verbatim::Payloads(depth) => quote_values(text, "payload", depth),
+        Verbatim::ResultAndOutputs => {
+            with_reports = quote_reports(text, 1);
+            quote_values(&with_reports, "payload", 3)
+        }
         Verbatim::Reasons(depth) => {
             repaired = replace_broken_characters(text);
-            quote_values(repaired.as_bytes(), "reason", depth)
+            with_reports = quote_reports(repaired.as_bytes(), depth);
+            quote_values(&with_reports, "reason", depth)
         }
     };
     check_shape(&text)?;

@@ -1,12 +1,14 @@
 //! Takes messages from a queue subscription, and settles them by their receipts.
 
-use millpond_api::json::request::{self as given, Outcome, Request};
+use millpond_api::internal::{ProgressField, ResultFields, StackField};
+use millpond_api::json::request::{self as given, Fields, Outcome, Request};
 use millpond_api::json::{
     self, Content, ReceivedMessage, Settled, SettlementResult, Taken, Time, Word,
 };
 use millpond_protocol::control::{MessageState, RejectKind};
 use millpond_protocol::message::Headers;
 use millpond_protocol::{ErrorCode, MessageView, WireError};
+use millpond_queue::internal::Report;
 
 use super::body::Verbatim;
 use super::offload;
@@ -14,6 +16,7 @@ use super::request::ApiRequest;
 use super::response::{Handled, ok};
 use crate::http::refusal::Refusal;
 use crate::service::outcome_unknown;
+use crate::service::take::reports::ReceiptReports;
 use crate::service::take::{
     self as service, LeaseKind, NotSettled, Settlement, Take, TakenMessage,
 };
@@ -87,6 +90,7 @@ pub(super) async fn settle(mut request: ApiRequest) -> Handled {
     let Settlements {
         consumer,
         settlements,
+        reports,
         malformed,
     } = offload::convert(request.body.len(), || read_settlements(&mut request)).await?;
     let error_bytes: usize = malformed
@@ -107,6 +111,7 @@ pub(super) async fn settle(mut request: ApiRequest) -> Handled {
             &subscription,
             consumer,
             settlements,
+            reports,
         )
         .await;
         drop(request);
@@ -136,6 +141,7 @@ struct Settlements {
     consumer: Option<String>,
     /// The well-formed items, each with its receipt.
     settlements: Vec<(String, Settlement)>,
+    reports: ReceiptReports,
     /// For each item, the reason if it is malformed.
     malformed: Vec<Option<WireError>>,
 }
@@ -143,14 +149,15 @@ struct Settlements {
 /// Reads the settlements. A malformed one fails alone, so that the others keep their effect, unless all are malformed.
 fn read_settlements(request: &mut ApiRequest) -> Result<Settlements, Refusal> {
     let mut read = Settlements::default();
-    for item in request.items(Verbatim::Reasons(2), given::Settlement::read)? {
-        let added = item.and_then(|item| {
+    for item in request.items(Verbatim::Reasons(2), read_settlement)? {
+        let added = item.and_then(|(item, report)| {
             if let Some(name) = &item.consumer
                 && read.consumer.get_or_insert_with(|| name.clone()) != name
             {
                 let text = "the field \"consumer\" differs from an earlier item's; send a request for each consumer";
                 return Err(WireError::new(ErrorCode::Malformed, text));
             }
+            read.reports.extend(report.map(|report| (item.receipt.clone(), report)));
             read.settlements.push((item.receipt, settlement(item.outcome)));
             Ok(())
         });
@@ -160,6 +167,30 @@ fn read_settlements(request: &mut ApiRequest) -> Result<Settlements, Refusal> {
         Some(Some(error)) if read.settlements.is_empty() => Err(error.clone().into()),
         _ => Ok(read),
     }
+}
+
+/// Reads a settlement, and the report that its outcome may have.
+pub(super) fn read_settlement(
+    fields: &mut Fields,
+) -> Result<(given::Settlement, Option<Report>), WireError> {
+    let item = given::Settlement::read(fields)?;
+    let report = match item.outcome {
+        Outcome::Ack => result_report(ResultFields::read(fields)?),
+        Outcome::Nack(_) | Outcome::Reject(_) => StackField::read(fields)?
+            .stack
+            .filter(|it| !it.is_empty())
+            .map(Report::Stack),
+        Outcome::Extend(_) => ProgressField::read(fields)?.progress.map(Report::Progress),
+        Outcome::Release(_) | Outcome::GiveBack => None,
+    };
+    Ok((item, report))
+}
+
+pub(super) fn result_report(given: ResultFields) -> Option<Report> {
+    given
+        .result
+        .map(Report::Result)
+        .or(given.result_error.map(Report::ResultError))
 }
 
 pub(super) fn settlement(outcome: Outcome) -> Settlement {

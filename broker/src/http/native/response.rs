@@ -19,6 +19,15 @@ pub(super) fn ok(body: &impl Serialize) -> Handled {
     Ok(respond(StatusCode::OK, body))
 }
 
+/// Responds with JSON that is already text.
+pub(super) fn ok_text(json: String) -> Handled {
+    Ok(respond_with(
+        StatusCode::OK,
+        "application/json",
+        (json + "\n").into(),
+    ))
+}
+
 /// Responds to a take that ends without messages.
 pub(in crate::http) fn nothing_taken() -> Response {
     respond(

@@ -1,11 +1,12 @@
 //! Administers subscriptions, and shows the state of their messages.
 
 use axum::http::StatusCode;
+use millpond_api::internal::{FullExplanation, FullLedger, KeysWithRates, SubscriptionReport};
 use millpond_api::json::request::kinds::{Kind, Position};
 use millpond_api::json::request::{Seek, query};
 use millpond_api::json::{
-    Change, Deletion, Done, Explanation, KeyPage, MessageStatus, ReadyMessage, SeekCounts,
-    Subscription, SubscriptionDeletionCounts, SubscriptionDetails, Update,
+    Change, Deletion, Done, MessageStatus, ReadyMessage, SeekCounts, Subscription,
+    SubscriptionDeletionCounts, SubscriptionDetails, Update,
 };
 use millpond_api::settings::{Spelling, stored_warning};
 use millpond_protocol::call::{Explain, ListKeys, ListReady, ShowMessage};
@@ -13,7 +14,7 @@ use millpond_protocol::filter::Filter;
 use millpond_protocol::{ErrorCode, Offset, StartAt, WireError};
 
 use super::request::ApiRequest;
-use super::response::{Handled, created, existing, ok, page};
+use super::response::{Handled, created, existing, ok, ok_text, page};
 use crate::http::refusal::Refusal;
 use crate::service::admin::command::{
     self, CreateSubscription, DeleteSubscription, ListSubscriptions, PauseSubscription,
@@ -28,7 +29,9 @@ pub(super) async fn list(request: ApiRequest) -> Handled {
 
 pub(super) async fn show(request: ApiRequest) -> Handled {
     let at = request.target();
-    ok(&details(&*request.run(ShowSubscription { at }).await?))
+    let shown = request.run(ShowSubscription { at }).await?;
+    let report = SubscriptionReport::new(details(&shown), &shown.declared, Some(shown.runnable));
+    ok(&FullLedger::within(&report, shown.ledger.as_ref()))
 }
 
 pub(super) async fn create(mut request: ApiRequest) -> Handled {
@@ -41,7 +44,8 @@ pub(super) async fn create(mut request: ApiRequest) -> Handled {
     let new = match request.run(create.clone()).await {
         Err(error) if error.code == ErrorCode::AlreadyExists => {
             let found = request.run(ShowSubscription { at: create.at }).await?;
-            return existing(&details(&found), &create.change);
+            let object = FullLedger::within(&details(&found), found.ledger.as_ref());
+            return existing(&object, &create.change);
         }
         result => result?,
     };
@@ -115,7 +119,7 @@ pub(super) async fn keys(mut request: ApiRequest) -> Handled {
         from: from.unwrap_or(0),
         limit: request.query::<query::Limit>()?.limit,
     };
-    ok(&KeyPage::from(&*request.run(call).await?))
+    ok(&KeysWithRates::from(&*request.run(call).await?))
 }
 
 pub(super) async fn message(mut request: ApiRequest) -> Handled {
@@ -141,7 +145,10 @@ pub(super) async fn explain(mut request: ApiRequest) -> Handled {
             offset,
         })
         .await?;
-    ok(&Explanation::from(&*explanation))
+    let text = FullExplanation::text(&explanation);
+    drop(explanation);
+    request.reserve_response(text.len()).await?;
+    ok_text(text)
 }
 
 fn details(shown: &command::SubscriptionDetails) -> SubscriptionDetails<'_> {

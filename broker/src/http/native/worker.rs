@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use millpond_api::internal::{self as json, SubscriptionTaken, WorkerTaken};
-use millpond_api::json::request::{Fields, Request, Settlement, Source};
+use millpond_api::json::request::{Fields, Outcome, Request, Source};
 use millpond_api::json::{SettlementResult, Word};
 use millpond_protocol::{WireError, name};
 use serde_json::Value;
@@ -13,11 +13,13 @@ use super::request::{ApiRequest, checked_name};
 use super::response::{Handled, ok};
 use super::{consume, offload};
 use crate::http::refusal::Refusal;
+use crate::service::take::reports::ReceiptReports;
 use crate::service::take::workers::Sequence;
 use crate::service::take::{
     self as service, Budget, ItemResult, LeaseKind, SettleItem, TAKE_BYTES_MAX, TakeOptions, Taken,
     Target, Want,
 };
+use crate::service::waiting_tasks::Report;
 
 /// The settlements are objects in an array in the body.
 const REASONS: Verbatim = Verbatim::Reasons(3);
@@ -95,9 +97,12 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
         let text = format!("the subscription {subscription:?} of topic {topic:?} is listed twice");
         return Err(Refusal::malformed(text));
     }
+    let (settlements, reports, handler_reports) = settlements(take.settlements);
     Ok(service::Request {
         consumer: take.consumer,
-        settlements: settlements(take.settlements),
+        settlements,
+        reports,
+        handler_reports,
         wants,
         budget: Some(Budget {
             count: take.count,
@@ -111,9 +116,12 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
 
 fn read_settle(request: &mut ApiRequest) -> Result<(service::Request, Option<Sequence>), Refusal> {
     let given = json::WorkerSettle::read_all(request.object_with(REASONS)?)?;
+    let (settlements, reports, handler_reports) = settlements(given.settlements);
     let settle = service::Request {
         consumer: given.consumer,
-        settlements: settlements(given.settlements),
+        settlements,
+        reports,
+        handler_reports,
         ..Default::default()
     };
     Ok((
@@ -140,22 +148,34 @@ fn sequence(
     }
 }
 
-/// Reads the settlements. A malformed one fails alone.
-fn settlements(items: Vec<Value>) -> Vec<SettleItem> {
+/// Reads the settlements, the reports of missing handlers with their indexes, and the results, progress and stacks.
+/// A malformed settlement fails alone.
+fn settlements(items: Vec<Value>) -> (Vec<SettleItem>, Vec<(usize, Report)>, ReceiptReports) {
+    let (mut reports, mut handler_reports) = (Vec::new(), Vec::new());
     let read = |(index, item)| {
         let mut fields = Fields::of(item, Source::Item(index))?;
         if fields.has("consumer") {
             return Err(fields.invalid("consumer", "belongs beside \"settlements\""));
         }
         let name = json::SubscriptionName::read(&mut fields)?;
-        let item = Settlement::read_all(fields)?;
+        let (item, report) = consume::read_settlement(&mut fields)?;
+        if let Outcome::Release(release) = &item.outcome
+            && fields.has("task")
+        {
+            let missing = json::MissingHandler::read(&mut fields)?;
+            let report = Report::new(target(&name)?, missing, release.delay_ms.unwrap_or(0));
+            reports.extend(report.map(|report| (index, report)));
+        }
+        fields.finish()?;
+        handler_reports.extend(report.map(|report| (item.receipt.clone(), report)));
         Ok((
             target(&name)?,
             item.receipt,
             consume::settlement(item.outcome),
         ))
     };
-    items.into_iter().enumerate().map(read).collect()
+    let items = items.into_iter().enumerate().map(read).collect();
+    (items, reports, handler_reports)
 }
 
 fn target(given: &json::SubscriptionName) -> Result<Target, WireError> {

@@ -15,11 +15,13 @@ use millpond_wal::storage::DirStorage;
 
 use super::command::{Page, Peek};
 use super::scan::{Scan, search_from};
-use super::{PAGE_BYTES, push, query};
+use super::{PAGE_BYTES, push, query, task_counts};
 use crate::bodies::{Bodies, BodyError, Run};
+use crate::service::auth::{Action, Caller};
 use crate::service::{Context, dead_letter};
 use crate::shard::admin::messages::{self, PEEK_HOLES_MAX};
 use crate::shard::admin::push::refusal;
+use crate::shard::admin::topics;
 use crate::shard::io::{BodyRef, PeekPage};
 
 /// An upper bound on the fields of a listed message, apart from its bytes and its error text.
@@ -74,15 +76,57 @@ pub(super) async fn list(context: &Context, call: ListMessages) -> Result<Messag
     Ok(page)
 }
 
-/// Explains a message. The history of a dead one is read from the log.
+/// Whether an explanation includes the result, the progress and the stacks, which may be large.
+#[derive(Copy, Clone, PartialEq)]
+enum Reports {
+    Included,
+    LeftOut,
+}
+
+/// Explains a message, with what its handlers have reported if `caller` may read the topic.
+pub(super) async fn explain_with_reports(
+    context: &Context,
+    caller: &Caller,
+    call: Explain,
+) -> Result<Explanation, WireError> {
+    let denied = (!caller
+        .limits()
+        .is_none_or(|it| it.allows(Action::Read, Some(&call.topic))))
+    .then(|| call.topic.clone());
+    let mut explanation = explain_as(context, call, Reports::Included).await?;
+    if let Some(topic) = denied {
+        let has_result = explanation.result.take().is_some() || explanation.result_error.is_some();
+        let text =
+            || format!("the token lacks the scope read:{topic}, which reading a result needs");
+        explanation.result_error = has_result.then(text);
+        (explanation.progress, explanation.stacks) = (None, Vec::new());
+    }
+    Ok(explanation)
+}
+
+/// Explains a message, for a list.
 pub(super) async fn explain(context: &Context, call: Explain) -> Result<Explanation, WireError> {
+    explain_as(context, call, Reports::LeftOut).await
+}
+
+/// Explains a message. The history of a dead one is read from the log.
+async fn explain_as(
+    context: &Context,
+    call: Explain,
+    reports: Reports,
+) -> Result<Explanation, WireError> {
     let origins = context.push_origins.clone();
     let found = query(context, move |queue, now| {
-        let mut explanation = Explanation::default();
+        let (mut explanation, mut place) = (Explanation::default(), None);
         if let Collection::Subscription(id) =
             messages::collection(queue, &call.topic, Some(&call.subscription))?
         {
             explanation = queue.explain(id, call.offset, now).unwrap_or_default();
+            let body = queue.body_of(topics::id(queue, &call.topic)?, call.offset);
+            place = Some((id, body, now));
+            if reports == Reports::Included {
+                queue.explain_reports(id, call.offset, now, &mut explanation);
+            }
             if let Some(refused) = refusal(queue, id, &origins) {
                 push::explain_refusal(&mut explanation, refused);
             } else if queue
@@ -96,9 +140,13 @@ pub(super) async fn explain(context: &Context, call: Explain) -> Result<Explanat
             let dead = queue.dead_topic(&call.topic, &call.subscription)?;
             Some(queue.dead_letter_at(dead, offset)?.into_owned())
         });
-        Ok((explanation, letter))
+        Ok((explanation, letter, place))
     });
-    let (mut explanation, letter) = found.await?;
+    let (mut explanation, letter, place) = found.await?;
+    if let Some((id, body, now)) = place {
+        let waits = context.waiting_tasks.of(id, now);
+        task_counts::explain_wait(context, &waits, body, &mut explanation).await?;
+    }
     if let Some(letter) = letter {
         let failure = dead_letter::read_failure(&context.bodies, &letter).await;
         let errors = dead_letter::attempt_errors(&letter, &failure);

@@ -4,7 +4,7 @@ use millpond_protocol::WireError;
 use millpond_protocol::call::*;
 
 use super::command::{AnyReply, Effects, ListDeadLetters, Peek, Ping, Task, Typed};
-use super::{Prepared, dead_letters, find, finished, jobs, keys, messages, tokens};
+use super::{Prepared, dead_letters, find, finished, jobs, keys, messages, task_counts, tokens};
 use crate::service::auth::Caller;
 use crate::service::{Context, backup, stats};
 
@@ -17,9 +17,10 @@ pub(super) async fn run(context: &Context, caller: &Caller, task: Task, is_previ
         Task::ReadMessages(c) => Reply::to::<ReadMessages>(messages::read(context, c).await?),
         Task::FindMessages(c) => Reply::to::<FindMessages>(find::find(context, caller, c).await?),
         Task::ListMessages(c) => Reply::to::<ListMessages>(messages::list(context, c).await?),
-        Task::Explain(c) => Reply::to::<Explain>(messages::explain(context, c).await?),
+        Task::Explain(c) => Reply::to::<Explain>(messages::explain_with_reports(context, caller, c).await?),
         Task::ListFinished(c) => Reply::to::<ListFinished>(finished::list(context, c).await?),
         Task::ListKeys(c) => Reply::to::<ListKeys>(keys::list(context, c).await?),
+        Task::CountTasks(c) => Reply::to::<CountTasks>(task_counts::count(context, c).await?),
         Task::CountMatches(c) => Reply::to::<CountMatches>(jobs::count_matches(context, c).await?),
         Task::ListDeadLetters(c) => Reply::to::<ListDeadLetters>(dead_letters::list(context, c).await?),
         Task::FindDeadLetters(c) => Reply::to::<FindDeadLetters>(dead_letters::find(context, c).await?),

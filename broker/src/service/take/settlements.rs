@@ -7,11 +7,12 @@ use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, WireError};
 use millpond_queue::internal::{Settlement, TAKE_MESSAGES_MAX};
 
+use super::reports::{self, ReceiptReports};
 use super::{receipt, requester};
 use crate::service::Context;
-use crate::service::ask::{Ask, unexpected};
+use crate::service::ask::{Ask, outcome_unknown, unexpected};
 use crate::service::auth::{Action, Caller};
-use crate::shard::exchange::{Items, Settled};
+use crate::shard::exchange::{Exchange, Items, Settled};
 use crate::shard::operation::{Done, NotSettled, Operation, Target};
 
 /// A settlement with its subscription and its receipt, or the reason why it is malformed.
@@ -32,6 +33,7 @@ pub async fn settle(
     subscription: &str,
     consumer: Option<String>,
     settlements: Vec<(String, Settlement)>,
+    reports: ReceiptReports,
 ) -> Settled {
     caller.authorize(Action::Consume, Some(topic))?;
     if settlements.len() > TAKE_MESSAGES_MAX as usize {
@@ -51,6 +53,21 @@ pub async fn settle(
         subscription: subscription.to_owned(),
     };
     let by = requester(caller, consumer);
+    if !reports.is_empty() {
+        let exchange = Exchange {
+            by,
+            settlements: vec![(target, items)],
+            reports: reports::prepare(context, &ask.serving.store_id, reports).await,
+            wants: Vec::new(),
+            budget: None,
+        };
+        return ask
+            .exchange(exchange)
+            .await?
+            .settled
+            .pop()
+            .ok_or_else(outcome_unknown)?;
+    }
     match ask.operate(Operation::SettleAs(by, target, items)).await? {
         Done::Settled(results) => Ok(results),
         other => Err(unexpected(&other)),

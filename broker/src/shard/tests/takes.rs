@@ -145,6 +145,7 @@ impl Jobs {
         let exchange = Exchange {
             by: Requester::default(),
             settlements: Vec::from_iter((!acks.1.is_empty()).then_some(acks)),
+            reports: Vec::new(),
             wants: topics.iter().map(want).collect(),
             budget: Some(Budget {
                 count: 10,
@@ -174,6 +175,63 @@ fn options(kind: LeaseKind, count: u32) -> TakeOptions {
         wait_ms: 60_000,
         lease_ms: None,
         kind,
+    }
+}
+
+#[test]
+fn results_beyond_their_space_shorten_the_history_and_then_give_way() {
+    for is_retained in [false, true] {
+        let config = TopicConfig {
+            retention_ms: if is_retained { 3_600_000 } else { 0 },
+            ..TopicConfig::default()
+        };
+        let mut jobs = Jobs::with(
+            config,
+            SubscriptionConfig::default(),
+            SubscriptionRules::new(),
+        );
+        let topic = jobs.rig.shard.queue.topic_id("jobs").unwrap();
+        if !is_retained {
+            let rules =
+                Rules::Topic(millpond_protocol::rules::TopicRules::new().history_ms(3_600_000));
+            let patch = Default::default();
+            let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
+            jobs.rig.shard.push(&update.unwrap(), Origin::Own);
+        }
+        // This leaves room for ten of these results.
+        jobs.rig.shard.table_bytes = 20 << 10;
+        (0..40).for_each(|offset| jobs.finish_with_result(offset));
+        for _ in 0..40 {
+            jobs.rig.rest(1_100_000);
+            jobs.rig.round();
+        }
+        jobs.finish_with_result(40);
+        let has_result = |offset| {
+            let (queue, offset) = (&jobs.rig.shard.queue, Offset(offset));
+            let now = queue.last_timestamp();
+            let mut found = queue.explain(jobs.id(), offset, now).unwrap();
+            queue.explain_reports(jobs.id(), offset, now, &mut found);
+            found.result.is_some()
+        };
+        assert_eq!(
+            [0, 25, 35, 40].map(has_result),
+            [is_retained, is_retained, true, !is_retained]
+        );
+    }
+}
+
+impl Jobs {
+    /// Publishes the message with this offset, and acknowledges it with a result of 64 KB.
+    fn finish_with_result(&mut self, offset: u64) {
+        self.publish(&[Message::new("x")]);
+        self.take(NATIVE, 1);
+        self.run();
+        let result =
+            millpond_queue::internal::Report::Result(format!("{offset}{}", "0".repeat(64_000)));
+        let mut reports = vec![(self.id(), first_lease(offset), result)];
+        self.rig.shard.push_reports(reports[0].0, &mut reports);
+        self.settle(&[offset], &Settlement::Ack);
+        self.run();
     }
 }
 

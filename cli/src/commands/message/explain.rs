@@ -1,6 +1,7 @@
 //! `millpond message explain`: says what became of one message in a subscription, or why it is waiting.
 
-use millpond_api::json::{self, Named};
+use millpond_api::internal::FullExplanation;
+use millpond_api::json::Named;
 use millpond_client::{Client, Explanation, FailedAttempt, Offset, Timestamp, WaitReason};
 
 use crate::failure::Failure;
@@ -18,17 +19,22 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let explanation = client.explain(topic, subscription, offset).await?;
     if format == Format::Json {
-        return output::json(&json::Explanation::from(&explanation));
+        return output::line(FullExplanation::text(&explanation));
     }
     let finished = finished_text(&explanation.finished_as);
     let state = match explanation.state.map_or("", Named::name) {
         "gone" => "not in this subscription: before its start, or not published yet",
+        "acked" if explanation.replaced_by.is_some() => "replaced",
         "acked" => explanation.outcome.map_or(&*finished, |it| it.as_str()),
         state => state,
     };
     let mut fields = vec![("state", state.to_owned())];
     if let Some(at) = explanation.finished_at {
         fields.push(("finished", when(at, explanation.finished_by.as_deref())));
+    }
+    if let Some(newest) = explanation.replaced_by {
+        let explain = format!("millpond message explain {topic} {subscription} {newest}");
+        fields.push(("replaced by", format!("offset {newest}; see `{explain}`")));
     }
     for earlier in explanation.earlier.iter().rev() {
         let (outcome, when) = (
@@ -63,13 +69,58 @@ pub async fn run(
             format!("{reason}, at offset {at}; see `{show}`"),
         ));
     }
+    fields.extend(report_fields(&explanation));
     output::fields(&fields)?;
     print_reasons(&explanation)?;
     if let Some(reason) = &explanation.no_history {
         output::line(format!("\n{}", no_history_text(reason)))?;
     }
     let earlier = explanation.earlier.iter().flat_map(|it| &it.history);
-    print_history(&Vec::from_iter(earlier.chain(&explanation.history)))
+    print_history(&Vec::from_iter(earlier.chain(&explanation.history)))?;
+    print_stacks(&explanation)
+}
+
+fn report_fields(explanation: &Explanation) -> impl Iterator<Item = (&'static str, String)> {
+    let label = match explanation.outcome {
+        Some(_) => "ran for",
+        None => "running for",
+    };
+    let texts = [
+        ("progress", &explanation.progress),
+        ("result", &explanation.result),
+        ("no result", &explanation.result_error),
+    ];
+    let texts = texts
+        .into_iter()
+        .filter_map(|(name, text)| Some((name, whole(text.as_ref()?))));
+    explanation
+        .duration_ms
+        .map(|ms| (label, format_ms(ms)))
+        .into_iter()
+        .chain(texts)
+}
+
+fn print_stacks(explanation: &Explanation) -> Result<(), Failure> {
+    for stack in &explanation.stacks {
+        let last = stack.failed_at.last().copied().unwrap_or_default();
+        let others = match stack.failed_at.len().saturating_sub(1) {
+            0 => String::new(),
+            count => format!(", and of {count} before"),
+        };
+        output::line(format!(
+            "\nStack of the failure at {}{others}:",
+            timestamp::short(last)
+        ))?;
+        for line in stack.text.lines() {
+            output::line(format!("  {}", whole(line)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns all of a user's text, without its control characters.
+fn whole(text: &str) -> String {
+    text::short(text.as_bytes(), text.len())
 }
 
 /// Says why there is no history, and how to keep it.

@@ -4,6 +4,7 @@
 //! Rows of messages that the topic has removed may linger until `apply/history.rs` drops them, and are never shown.
 
 mod attempts;
+mod reports;
 mod runs;
 
 use std::ops::Range;
@@ -11,6 +12,7 @@ use std::ops::Range;
 use millpond_protocol::Timestamp;
 
 pub use self::attempts::Attempts;
+pub use self::reports::{JobResult, Reports, Stacks};
 pub use self::runs::{Ending, Runs};
 use super::redelivery::Retry;
 use crate::limits::{EARLIER_OUTCOMES_MAX, REMOVED_RUNS_MAX};
@@ -26,20 +28,22 @@ pub struct History {
     removed: Runs,
     /// Has a row only for a message that failed, or was delivered more than once.
     attempts: BoxedTable<u64, Attempts>,
+    pub reports: Reports,
     /// Volatile: no unfinished message from this offset on has an ending. `None` if that is not known. It saves most
     /// acks a search of the table, and changes no row.
     first_run_from: Option<u64>,
 }
 
-owns_tables!(History: retained.rows, removed.rows, attempts);
+owns_tables!(History: retained.rows, removed.rows, attempts, reports.results, reports.stacks, reports.fatal_stacks);
 
 impl History {
-    /// Creates the owner's tables 41 to 43.
+    /// Creates the owner's tables 41 to 46.
     pub fn new(owner: Owner, store: &Store) -> Self {
         Self {
             retained: Runs::new(TableId(owner, 41), store),
             removed: Runs::new(TableId(owner, 42), store),
             attempts: Table::new(TableId(owner, 43), store),
+            reports: Reports::new(owner, store),
             first_run_from: None,
         }
     }
@@ -89,13 +93,16 @@ impl History {
             Some((span, _)) if topic.next_remembered(span.start) < offsets.start => span.end,
             _ => offsets.start,
         };
-        self.retained.rows.remove_range(from..offsets.end) + self.attempts.remove_range(offsets)
+        self.retained.rows.remove_range(from..offsets.end)
+            + self.attempts.remove_range(offsets.clone())
+            + self.reports.drop_history(offsets)
     }
 
     pub fn clear(&mut self) {
         self.retained.rows.clear();
         self.removed.rows.clear();
         self.attempts.clear();
+        self.reports.clear_history();
     }
 
     pub fn is_empty(&self) -> bool {
@@ -104,7 +111,7 @@ impl History {
 
     /// Returns whether it has rows that must go when the topic removes their messages.
     pub fn has_retained(&self) -> bool {
-        !self.retained.rows.is_empty() || !self.attempts.is_empty()
+        !self.retained.rows.is_empty() || !self.attempts.is_empty() || self.reports.has_history()
     }
 
     /// Returns a message's latest endings, oldest first.

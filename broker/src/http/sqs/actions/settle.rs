@@ -88,7 +88,16 @@ impl Call<'_> {
                 .await
                 .map(|_| Vec::new())?,
             false => {
-                take::settle(self.context, &self.caller, queue, SUBSCRIPTION, None, valid).await?
+                take::settle(
+                    self.context,
+                    &self.caller,
+                    queue,
+                    SUBSCRIPTION,
+                    None,
+                    valid,
+                    Vec::new(),
+                )
+                .await?
             }
         }
         .into_iter();

@@ -1,0 +1,88 @@
+//! Read-only queries about results, progress and stack traces.
+
+use std::collections::BTreeMap;
+
+use millpond_protocol::call::{Explanation, MessageOutcome, Stack};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+
+use crate::level::Level;
+use crate::queue::Queue;
+use crate::state::subscription::Subscription;
+use crate::state::subscription::history::Stacks;
+
+impl Queue {
+    /// Adds what the message's handlers have reported to the result of [`Self::explain`].
+    pub fn explain_reports(
+        &self,
+        id: SubscriptionId,
+        offset: Offset,
+        now: Timestamp,
+        explanation: &mut Explanation,
+    ) {
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return;
+        };
+        if let Some(term) = sub.leases.get(offset.0).and_then(|run| run.term) {
+            let progress = self.history.progress.get((id, offset.0, term.taken_at));
+            explanation.progress = progress.map(str::to_owned);
+            explanation.duration_ms = Some(now.ms_since(term.taken_at));
+        }
+        let acked_at = explanation
+            .finished_at
+            .filter(|_| explanation.outcome == Some(MessageOutcome::Acked));
+        if let Some(result) = acked_at.and_then(|at| sub.history.reports.result(offset.0, at)) {
+            explanation.duration_ms = result.duration_ms;
+            match result.value {
+                Ok(json) => explanation.result = Some(json.into()),
+                Err(text) => explanation.result_error = Some(text.into()),
+            }
+        } else if acked_at.is_some() && !self.has_level(Level::Causes) {
+            let text = "results are not kept until the cluster is upgraded; run `millpond cluster upgrade`";
+            explanation.result_error = Some(text.to_owned());
+        }
+        let stack = |(text, failed_at): (Box<str>, _)| {
+            let mut stack = Stack::default();
+            (stack.text, stack.failed_at) = (text.into(), failed_at);
+            stack
+        };
+        explanation.stacks = self
+            .stacks(sub, offset.0)
+            .0
+            .into_iter()
+            .map(stack)
+            .collect();
+    }
+
+    fn stacks(&self, sub: &Subscription, offset: u64) -> Stacks {
+        let is_remembered = self
+            .topics
+            .get(&sub.topic)
+            .is_some_and(|topic| topic.remembers(offset));
+        let mut stacks = match is_remembered || !sub.is_finished(offset) {
+            true => sub.history.reports.stacks(offset),
+            false => Stacks::default(),
+        };
+        for (text, times) in sub.history.reports.fatal_stack(offset).0 {
+            for at in times {
+                if !stacks.0.iter().any(|(_, known)| known.contains(&at)) {
+                    stacks.add(&text, at);
+                }
+            }
+        }
+        stacks
+    }
+
+    /// Estimates the space that the results take in each topic that has some, and that of all stack traces.
+    #[must_use]
+    pub fn report_bytes(&self) -> (BTreeMap<TopicId, u64>, u64) {
+        let (mut by_topic, mut all_stacks) = (BTreeMap::new(), 0);
+        for sub in self.subscriptions.values() {
+            let (results, stacks) = sub.history.reports.bytes();
+            if results > 0 {
+                *by_topic.entry(sub.topic).or_default() += results;
+            }
+            all_stacks += stacks;
+        }
+        (by_topic, all_stacks)
+    }
+}

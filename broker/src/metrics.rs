@@ -42,7 +42,7 @@ pub use sample::{
     Sample, Value, of_clock, of_counters, of_disk, of_memory, of_readiness, of_status, of_topics,
 };
 pub(crate) use sample::{of_drops, of_unclaimed};
-pub(crate) use subscription::{of_lanes, of_ledger, of_subscription_counters};
+pub(crate) use subscription::{of_demand, of_lanes, of_ledger, of_subscription_counters};
 
 #[doc(hidden)]
 pub use crate::compat::metrics_aliases::*;

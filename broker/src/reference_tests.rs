@@ -180,6 +180,7 @@ fn metrics_of_a_busy_broker() -> String {
     ));
     let mut lanes = millpond_protocol::call::LaneCounts::default();
     (lanes.keys, lanes.priorities) = (Some(1), vec![1]);
+    samples.extend(metrics::of_demand(subscription, 1));
     samples.extend(metrics::of_lanes(subscription, &lanes));
     samples.extend(metrics::of_ledger(subscription, &Default::default()));
     let mut peer = PeerHealth {

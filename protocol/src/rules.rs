@@ -159,6 +159,13 @@ rules! {
         /// a client nor reports it as a rule.
         #[doc(hidden)]
         20 => push_secret_versions(impl Into<Vec<u32>>): Vec<u32> where #[serde(skip)],
+        /// Limits the deliveries of each key per hour, over all consumers and including retries. Messages without a key
+        /// are not limited. Implies `fair`, unless there is order by key. At most one million per second; 0 removes the
+        /// limit.
+        21 => rate_per_key_per_hour(u64): u64,
+        /// The number of deliveries that a key may get at once after an idle time. At most 1,000,000. Default: one
+        /// second's worth, and at least 1.
+        22 => burst_per_key(u32): u32,
     }
 }
 
@@ -206,10 +213,19 @@ impl SubscriptionRules {
         self.order_by_key == Some(true)
     }
 
-    /// Returns whether keys share deliveries fairly, because of `fair` or `max_in_flight_per_key`.
+    /// Returns whether keys share deliveries fairly, because of `fair`, `max_in_flight_per_key`, or a rate per key
+    /// without order by key.
     #[must_use]
     pub fn is_fair(&self) -> bool {
-        self.fair == Some(true) || self.max_in_flight_per_key.is_some_and(|max| max > 0)
+        self.fair == Some(true)
+            || self.max_in_flight_per_key.is_some_and(|max| max > 0)
+            || self.has_rate_per_key() && !self.is_ordered()
+    }
+
+    /// Returns whether the deliveries of each key have a rate limit.
+    #[must_use]
+    pub fn has_rate_per_key(&self) -> bool {
+        self.rate_per_key_per_hour.is_some_and(|rate| rate > 0)
     }
 
     /// Returns whether a rule can open the circuit breaker.
@@ -280,6 +296,10 @@ impl SubscriptionRules {
         optional("max retrying", self.max_retrying, 1, 1_000_000_000_000)?;
         let per_key = self.max_in_flight_per_key.map(u64::from);
         optional("max in flight per key", per_key, 1, 100_000)?;
+        let key_rate = self.rate_per_key_per_hour;
+        optional("rate per key (per hour)", key_rate, 1, 3_600_000_000)?;
+        let key_burst = self.burst_per_key.map(u64::from);
+        optional("burst per key", key_burst, 1, 1_000_000)?;
         let codes = self.breaker_codes.as_deref().unwrap_or_default();
         within("number of breaker codes", codes.len() as u64, 0, 16)?;
         for code in codes {

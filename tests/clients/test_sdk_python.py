@@ -219,6 +219,7 @@ def test_every_declared_setting_is_accepted(millpond_broker):
         {"backoff_fixed": 2, "breaker_after": 5, "breaker_code": [503], "breaker_probe": 1, "breaker_max": 60},
         {"order": "key", "on_key_dead": "block", "start": 0},
         {"fair": True, "max_in_flight_per_key": 2, "priorities": True},
+        {"rate_per_key": "10/min", "burst_per_key": 3},
     ]
     assert set(of_topic) == set(millpond.TopicSettings.__annotations__)
     assert set().union(*of_subscriptions) == set(millpond.SubscriptionSettings.__annotations__)

@@ -38,12 +38,16 @@ named_enum! {
         UniqueKeys,
         Breaker,
         Rate,
+        RatePerKey,
         Schedule,
         SecondSubscription,
         DeadLetterReader,
         Sqs,
         Push,
         History,
+        Declared,
+        Coalesce,
+        Results,
     }
 }
 
@@ -120,7 +124,7 @@ impl Feature {
                 merge(&mut plan.topic, json!({"retention_ms": DAY_MS}));
                 merge(&mut plan.dead_letter_topic, json!({"retention_ms": DAY_MS}));
             }
-            Self::History => merge(&mut plan.topic, json!({"history_ms": DAY_MS})),
+            Self::History | Self::Results => merge(&mut plan.topic, json!({"history_ms": DAY_MS})),
             Self::UniqueKeys => merge(
                 &mut plan.topic,
                 json!({"unique_max_ms": DAY_MS, "idempotency_window_ms": DAY_MS}),
@@ -141,14 +145,23 @@ impl Feature {
                     &mut plan.subscription,
                     json!({"rate_per_hour": 1_700, "rate_burst": 4}),
                 );
-                let has_lanes = [Self::Order, Self::Blocking, Self::Fairness]
-                    .iter()
-                    .any(|it| plan.has(*it));
+                let has_lanes = [
+                    Self::Order,
+                    Self::Blocking,
+                    Self::Fairness,
+                    Self::RatePerKey,
+                ]
+                .iter()
+                .any(|it| plan.has(*it));
                 match dice.coin() || has_lanes {
                     true => merge(&mut plan.subscription, json!({"max_in_flight": 3})),
                     false => merge(&mut plan.subscription, json!({"max_retrying": 1})),
                 }
             }
+            Self::RatePerKey => merge(
+                &mut plan.subscription,
+                json!({"rate_per_key_per_hour": 1_100, "burst_per_key": 3}),
+            ),
             Self::Schedule => {
                 let overlap = dice.pick(["skip", "allow"]);
                 plan.schedule = Some(json!({
@@ -176,8 +189,10 @@ impl Feature {
                     "push_concurrency": dice.pick([1, 3]), "push_reject_codes": [REJECT_CODE], "push_timeout_ms": 900_000,
                 }),
             ),
+            // The operation `Deploy` declares its own settings.
+            Self::Declared => {}
             // These have no settings: see `Plan::decorate`, and `User::set_up` for the queue.
-            Self::Delay | Self::Sqs => {}
+            Self::Coalesce | Self::Delay | Self::Sqs => {}
         }
     }
 }

@@ -173,7 +173,7 @@ async fn a_failing_key_does_not_starve_another(user: &mut User) -> Result<()> {
             let healthy = (0..healthy_left).map(|_| user.new_message("up")).collect();
             user.write(Write::Batch(healthy)).await?;
         }
-        if user.plan.has(Feature::Rate) {
+        if user.plan.has(Feature::Rate) || user.plan.has(Feature::RatePerKey) {
             user.sleep(3).await?;
         }
         let Some(lease) = user.take_natively(1).await?.pop() else {

@@ -73,7 +73,8 @@ pub async fn follow_any(user: &mut User) -> Result<bool> {
     if user.is_pushed() {
         return Ok(false);
     }
-    if user.plan.has(Feature::Rate) && user.dice.coin() {
+    let has_rate = user.plan.has(Feature::Rate) || user.plan.has(Feature::RatePerKey);
+    if has_rate && user.dice.coin() {
         // Use up the burst, so that the rate is among the reasons.
         let leases = user.take(4).await?;
         user.ack(leases).await?;
@@ -190,6 +191,14 @@ async fn run(user: &mut User, command: &str) -> Result<()> {
             user.api
                 .change("PATCH", &path, &json!({"rate_per_hour": 3_600 * GENEROUS}))
                 .await?;
+            user.sleep(1).await?;
+        }
+        ["subscription", "update", _, _, "--rate-per-key", "RATE"] => {
+            let faster = json!({"rate_per_key_per_hour": 3_600 * GENEROUS});
+            user.api.change("PATCH", &path, &faster).await?;
+            merge(&mut user.account_mut().settings, faster);
+            // The promise covers only the time under one rate.
+            user.account_mut().deliveries.clear();
             user.sleep(1).await?;
         }
         ["subscription", "update", _, _, flag, "N"] => {

@@ -58,6 +58,10 @@ pub struct SubscriptionDetails<'a> {
     pub lanes: Option<Lanes<'a>>,
     /// Null in a cluster at feature level 1. Absent from the response that creates the subscription.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(
+        feature = "openapi",
+        schemars(with = "Option<super::ledger::FullLedger>")
+    )]
     pub ledger: Option<Option<Ledger>>,
     /// Present if settings, or conditions of the filter, may not do what they appear to say.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -141,7 +145,8 @@ pub struct Key<'a> {
     pub holder_failures: u32,
     /// The dead letters that block the key.
     pub dead_letters: u64,
-    /// Whether it waits for a holder that has failed or is not due, for a dead letter, or for its limit of leases.
+    /// Whether it waits for a holder that has failed or is not due, for a dead letter, for its limit of leases, or for
+    /// its rate.
     pub blocked: bool,
 }
 
@@ -274,20 +279,6 @@ impl<'a> From<&'a KeyList> for KeyPage<'a> {
         Self {
             keys: list.keys.iter().map(Key::from).collect(),
             next: list.next.map(|next| next.to_string()),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_ledger_has_a_field_for_every_cause() {
-        let ledger = call::Ledger::default();
-        let object = crate::json::value(&Ledger::from(&ledger));
-        for (cause, count) in ledger.finished() {
-            assert_eq!(object[cause], count, "{cause}");
         }
     }
 }

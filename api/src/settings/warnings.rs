@@ -19,6 +19,8 @@ const NAMED_SUBSCRIPTIONS_MAX: usize = 10;
 /// The name of the subscription that makes its topic an SQS queue.
 pub const SQS_SUBSCRIPTION: &str = "sqs";
 const STILL_FAIR: &str = "fair sharing stays on because of the limit per key; remove that with --max-in-flight-per-key 0";
+const FAIR_BY_RATE: &str =
+    "fair sharing stays on because of the rate per key; remove that with --rate-per-key none";
 
 /// How a message names a setting.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -177,7 +179,12 @@ impl Resolved<SubscriptionSettings> {
             && !change.sets("max_in_flight_per_key")
             && self.settings.rules.is_fair()
         {
-            warnings.push(STILL_FAIR.to_owned());
+            let rules = &self.settings.rules;
+            let has_limit = rules.max_in_flight_per_key.is_some_and(|max| max > 0);
+            warnings.push(if has_limit { STILL_FAIR } else { FAIR_BY_RATE }.to_owned());
+        }
+        if change.sets("burst_per_key") && !self.settings.rules.has_rate_per_key() {
+            warnings.push("--burst-per-key has no effect until --rate-per-key is set".to_owned());
         }
         if change.sets("max_deliveries") && (sets_attempts || has_chosen_attempts(config)) {
             warnings.extend(too_few_deliveries(config));

@@ -15,6 +15,8 @@ pub(super) struct Figures {
     topics: Vec<(u64, u64)>,
     /// One for each subscription in the status.
     subscriptions: Vec<(SubscriptionCounters, Option<LaneCounts>, Option<Ledger>)>,
+    /// The runnable messages of the same subscriptions.
+    runnable: Vec<u64>,
     /// The metrics of the whole queue.
     totals: Vec<Sample>,
 }
@@ -32,6 +34,9 @@ impl Figures {
             let figures = (counters, shard.lane_counts(id), queue.ledger(id));
             self.subscriptions.push(figures);
         }
+        let runnable = |view| queue.runnable(view, slice.now);
+        self.runnable
+            .extend(slice.subscriptions.iter().map(runnable));
         if slice.is_last {
             let totals = &mut self.totals;
             totals.push(metrics::of_topics(queue.topic_count()));
@@ -50,6 +55,9 @@ impl Figures {
         for (view, (dropped, unclaimed)) in status.topics.iter().zip(self.topics) {
             samples.push(metrics::of_drops(view, dropped));
             samples.push(metrics::of_unclaimed(view, unclaimed));
+        }
+        for (view, runnable) in status.subscriptions.iter().zip(self.runnable) {
+            samples.extend(metrics::of_demand(view, runnable));
         }
         let subscriptions = status.subscriptions.iter().zip(self.subscriptions);
         for (view, (counters, lanes, ledger)) in subscriptions {

@@ -45,6 +45,27 @@ pub(crate) fn of_subscription_counters(
     ]
 }
 
+/// Returns the figures to scale a subscription's workers by.
+pub(crate) fn of_demand(view: &SubscriptionView, runnable: u64) -> [Sample; 2] {
+    let gauge = |name, help, value: u64| {
+        Sample::gauge(name, help, value as f64)
+            .with("topic", &view.topic)
+            .with("subscription", &view.name)
+    };
+    [
+        gauge(
+            "subscription_runnable",
+            "Messages that could be delivered now if there were enough consumers",
+            runnable,
+        ),
+        gauge(
+            "subscription_demand",
+            "Messages that are runnable or in flight",
+            runnable + view.in_flight,
+        ),
+    ]
+}
+
 /// Returns the counts of a subscription's ledger, except the unfinished messages, which are its backlog.
 pub(crate) fn of_ledger(view: &SubscriptionView, ledger: &Ledger) -> Vec<Sample> {
     let counter = |name, help, value| {

@@ -2,8 +2,8 @@
 //! of version 0.1.0 these methods fail with `Error::Version` and change nothing.
 
 use millpond_protocol::call::{
-    BreakerStatus, Configure, CreateTogether, DescribeFully, Description, Impact, LaneCounts,
-    Ledger, PreviewConfigure,
+    BreakerStatus, Configure, CreateTogether, DeclaredSetting, DescribeFully, Description, Impact,
+    LaneCounts, Ledger, PreviewConfigure,
 };
 use millpond_protocol::control::{Request, Response, SubscriptionView, TopicView};
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
@@ -41,8 +41,13 @@ pub struct SubscriptionDetails {
     /// The counts of keys, priorities and unsorted messages, if the rules include order by key, fair sharing,
     /// priorities or a filter.
     pub lanes: Option<LaneCounts>,
+    /// The ready messages that could be delivered now if there were enough consumers, under the subscription's order,
+    /// limits, rates and circuit breaker. `None` if the broker is older than 0.3.0.
+    pub runnable: Option<u64>,
     /// The counts of its messages, by outcome. `None` if the broker is older than 0.2.0, or its cluster is at feature level 1.
     pub ledger: Option<Ledger>,
+    /// The settings that an application's code states through the Python or TypeScript library.
+    pub declared: Vec<DeclaredSetting>,
 }
 
 impl Client {
@@ -200,6 +205,8 @@ impl Client {
             rules: described.subscription_rules,
             breaker: described.breaker,
             lanes: described.lanes,
+            runnable: described.runnable,
+            declared: described.declared,
             ledger: described.ledger,
         })
     }

@@ -116,6 +116,22 @@ tagged! {
         6 => ledger: Option<Ledger>,
         /// For a topic, the unhandled messages that no subscription awaits.
         7 => unclaimed: u64,
+        /// For a subscription, the settings that an application's code states.
+        8 => declared: Vec<DeclaredSetting>,
+        /// For a subscription, the messages that could be delivered now if it had enough consumers.
+        9 => runnable: Option<u64>,
+    }
+}
+
+tagged! {
+    /// A setting that an application's code states.
+    #[non_exhaustive]
+    pub struct DeclaredSetting {
+        1 => name: String,
+        /// The code's value, for people.
+        2 => value: String,
+        /// `in_force`, `overridden` by an operator, or `refused` by the broker.
+        3 => state: String,
     }
 }
 

@@ -48,9 +48,11 @@ tagged! {
         6 => holder_failures: u32,
         /// The number of dead letters that block the key.
         7 => dead_letters: u64,
-        /// Whether the key waits for a holder that has failed or is not due, for a dead letter, or for its limit of
-        /// leases.
+        /// Whether the key waits for a holder that has failed or is not due, for a dead letter, for its limit of
+        /// leases, or for its rate.
         8 => is_blocked: bool,
+        /// When the rate per key next allows a delivery, if it allows none now.
+        9 => rate_limited_until: Option<Timestamp>,
     }
 }
 

@@ -156,7 +156,7 @@ fn protocol_2_has_these_bytes() {
             Call::ListKeys(arguments) => {
                 let key = KeyStatus {
                     key: Some("k".into()), backlog: 11, in_flight: 12, holder: Some(Offset(13)), holder_due: Some(Timestamp(14)),
-                    holder_failures: 15, dead_letters: 16, is_blocked: true,
+                    holder_failures: 15, dead_letters: 16, is_blocked: true, rate_limited_until: None,
                 };
                 exchange(&mut listing, name, arguments, &KeyList { keys: vec![key], next: Some(501) })
             }
@@ -277,6 +277,11 @@ fn protocol_2_has_these_bytes() {
         .push_secret_versions([2, 1]);
     push.bytes("SubscriptionRules(push)", &pushed.encode());
     push.assert_matches(include_str!("push.txt"));
+    let mut flow = Listing::default();
+    flow.bytes("SubscriptionRules(rate per key)", &SubscriptionRules::new().rate_per_key_per_hour(11).burst_per_key(12).encode());
+    flow.bytes("KeyStatus(rate)", &KeyStatus { rate_limited_until: Some(Timestamp(11)), ..KeyStatus::default() }.encode());
+    flow.bytes("Description(runnable)", &crate::call::Description { runnable: Some(11), ..Default::default() }.encode());
+    flow.assert_matches(include_str!("flow.txt"));
 }
 
 #[rustfmt::skip]

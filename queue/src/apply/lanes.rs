@@ -1,7 +1,7 @@
 //! Applies the rules that create, change and remove a subscription's filter and lanes.
 
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{SubscriptionId, Timestamp};
+use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 
 use super::unknown_subscription;
 use crate::effect::{Effect, Outcome};
@@ -11,6 +11,7 @@ use crate::queue::{Queue, RecordMeta};
 use crate::record::{LaneRecord, LeaseKind};
 use crate::state::dirty;
 use crate::state::offsets::set::OffsetSet;
+use crate::state::subscription::flow::Bucket;
 use crate::state::subscription::lanes::{Lanes, Layout};
 use crate::state::subscription::sorting::Sorting;
 use crate::state::volatile::timers::Timer;
@@ -33,6 +34,9 @@ impl Queue {
             // `Queue::apply` has already ended the delays that are over.
             LaneRecord::Wake { .. } => {
                 sub.wake_retries(at.timestamp, WAKE_MAX);
+                if let Some(lanes) = &mut sub.lanes {
+                    lanes.wake_keys(at.timestamp);
+                }
                 sub.dispatch.lanes.is_wake_proposed = false;
                 sub.dispatch.lanes.has_woken = true;
             }
@@ -44,6 +48,23 @@ impl Queue {
         }
         self.wake(id);
         Outcome::Done
+    }
+
+    /// Returns the changes as they may be logged. A member that has not been upgraded cannot decode a rate per key.
+    pub fn loggable_subscription_rules(
+        &self,
+        mut changes: SubscriptionRules,
+    ) -> Result<SubscriptionRules, WireError> {
+        self.check_push_level(&changes)?;
+        if self.has_level(Level::Causes) {
+            return Ok(changes);
+        }
+        let burst = changes.burst_per_key.take().map(u64::from);
+        if changes.rate_per_key_per_hour.take().max(burst) > Some(0) {
+            let text = "a rate per key needs feature level 3; upgrade every member, and run `millpond cluster upgrade`";
+            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+        }
+        Ok(changes)
     }
 
     /// Changes a subscription's rules, which the caller has checked, and brings its state into line with them.
@@ -73,6 +94,9 @@ impl Queue {
             let replaced = before.filter.clone().unwrap_or_default();
             sub.filters.replace(replaced, sorted_to, next);
             self.dirty.mark(dirty::ledger(id, 0));
+        }
+        if let Some(lanes) = &mut sub.lanes {
+            lanes.rates.set_rule(Bucket::per_key(&sub.rules));
         }
         let shape = |rules| (Sorting::is_needed(rules), Layout::of(rules, level));
         if shape(&before) != shape(&sub.rules) {
@@ -128,12 +152,17 @@ impl Queue {
             },
             filtered_to,
         });
-        if sub.lanes.take().is_some() && layout.is_none() {
+        let old_rates = sub.lanes.take().map(|lanes| lanes.rates);
+        if old_rates.is_some() && layout.is_none() {
             let state = &mut sub.dispatch.lanes;
             (state.has_leftovers, state.is_deferred) = (true, false);
         }
-        if let Some(layout) = layout {
-            let mut lanes = Lanes::new(id, layout, level, &self.store);
+        if let Some(mut lanes) = Lanes::new(id, &sub.rules, level, &self.store) {
+            // A key keeps its hash, and so must get no new burst.
+            if let Some(rates) = old_rates {
+                lanes.rates = rates;
+                lanes.rates.end_all_rests();
+            }
             let listed_max = match level {
                 Level::First => usize::MAX,
                 _ => STRAGGLERS_LISTED_MAX,
@@ -217,7 +246,7 @@ pub fn rule_conflict(
         } else if rules.is_ordered() && rules.is_fair() {
             "order by key already gives each key one message at a time, in turns; omit fair sharing and the limit per key"
         } else if rules.max_retrying.is_some() && (rules.is_ordered() || rules.is_fair()) {
-            "a limit on waiting retries would let failing keys stop the others; remove it to use order by key or fair sharing"
+            "a limit on waiting retries would let failing keys stop the others; remove it to use order by key, fair sharing or a rate per key"
         } else {
             return None;
         },

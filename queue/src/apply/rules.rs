@@ -83,7 +83,8 @@ impl Queue {
             Rules::Subscription(rules) => rules,
         };
         rules.check().map_err(invalid)?;
-        self.check_push_level(rules).map_err(Outcome::Error)?;
+        self.loggable_subscription_rules(rules.clone())
+            .map_err(Outcome::Error)?;
         if needs_queue_mode(rules) && self.configures_stream(record) {
             let text = "push delivery, order by key, fair sharing, priorities, filters, rate limits, circuit breakers, \
                         limits on retries and dropping expired messages need a queue subscription, but this is a stream subscription";

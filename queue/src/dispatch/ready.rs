@@ -136,6 +136,7 @@ impl Queue {
         let Some(topic) = self.topics.get(&sub.topic) else {
             return nothing;
         };
+        lanes::maintain_rates(sub, &self.store, &mut self.scheduler.timers, now, out);
         if sub.paused || sub.is_held() || only.is_none() && !sub.has_consumers() {
             return nothing;
         }

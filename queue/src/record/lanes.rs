@@ -13,7 +13,8 @@ pub enum LaneRecord {
         generation: Timestamp,
         messages: Vec<SortedMessage>,
     },
-    /// Makes the retries and delayed messages that are due ready in their lanes.
+    /// Makes the retries and delayed messages that are due ready in their lanes. Under a rate per key, also wakes the
+    /// keys that have a token again, and forgets idle ones.
     Wake { subscription: SubscriptionId },
 }
 

@@ -9,7 +9,7 @@ use super::{RestoreError, encode};
 use crate::queue::Queue;
 use crate::state::dirty;
 use crate::state::subscription::Subscription;
-use crate::state::subscription::lanes::{Format, Lanes, Layout, Progress};
+use crate::state::subscription::lanes::{Format, Lanes, Progress};
 use crate::state::subscription::sorting::Sorting;
 
 type Figures = (Progress, [u64; 2]);
@@ -43,9 +43,8 @@ impl Queue {
     ) -> Result<(), RestoreError> {
         let (chunk, level) = (dirty::lanes(id, 0), self.rule_level());
         let sub = self.subscriptions.get_mut(&id).ok_or(ORPHAN)?;
-        sub.sorting = Some(match Layout::of(&sub.rules, level) {
-            Some(layout) => {
-                let mut lanes = Lanes::new(id, layout, level, &self.store);
+        sub.sorting = Some(match Lanes::new(id, &sub.rules, level, &self.store) {
+            Some(mut lanes) => {
                 let (sorting, figures) = match lanes.format {
                     Format::Rows => {
                         decode(chunk, bytes).map(|(it, progress)| (it, (progress, [0; 2])))?

@@ -2,6 +2,8 @@
 
 mod blocks;
 mod filters;
+mod rates;
+mod runnable;
 mod running;
 
 use millpond_protocol::call::EditResult;

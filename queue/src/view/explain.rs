@@ -68,7 +68,7 @@ impl Queue {
                 .filter(|due| *due > now)
                 .map(|due| due.ms_since(now));
             self.own_reasons(sub, topic, offset.0, wait, now, reasons);
-            super::lanes::lane_reasons(self, sub, topic, offset.0, reasons);
+            super::lanes::lane_reasons(self, sub, topic, offset.0, now, reasons);
             self.shared_reasons(sub, topic, now, reasons);
             if reasons.is_empty() {
                 reasons.push(reason(

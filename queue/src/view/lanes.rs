@@ -54,8 +54,11 @@ pub struct KeyView {
     pub holder_failures: u32,
     /// The number of dead letters that block the key.
     pub dead_letters: u64,
-    /// Whether the key waits for a holder that has failed or is not due, for a dead letter, or for its limit of leases.
+    /// Whether the key waits for a holder that has failed or is not due, for a dead letter, for its limit of leases, or
+    /// for its rate.
     pub is_blocked: bool,
+    /// When the rate per key next allows a delivery, if it allows none now.
+    pub rate_limited_until: Option<Timestamp>,
 }
 
 impl Queue {
@@ -147,9 +150,11 @@ impl Queue {
             holder_failures: retry.map_or(0, |retry| retry.failures),
             dead_letters: lanes.blockers.count((key, 0)..=(key, u64::MAX)),
             is_blocked: false,
+            rate_limited_until: lanes.rates.held_until(key, now),
         };
-        let is_at_limit =
-            view.leases >= sub.key_leases_max() && view.backlog > u64::from(view.leases);
+        let is_at_limit = (view.leases >= sub.key_leases_max()
+            || view.rate_limited_until.is_some())
+            && view.backlog > u64::from(view.leases);
         view.is_blocked =
             is_waiting || view.holder_failures > 0 || view.dead_letters > 0 || is_at_limit;
         view
@@ -162,6 +167,7 @@ pub(super) fn lane_reasons(
     sub: &Subscription,
     topic: &Topic,
     offset: u64,
+    now: Timestamp,
     reasons: &mut Vec<WaitReason>,
 ) {
     if sub.is_unsorted(offset) {
@@ -234,6 +240,14 @@ pub(super) fn lane_reasons(
             update_command(sub, topic, "--max-in-flight-per-key N"),
         ));
     }
+    if let Some(until) = lanes.rates.held_until(lane.key, now) {
+        let seconds = until.ms_since(now).div_ceil(1_000).max(1);
+        let text = format!(
+            "its key is at its rate limit, which allows the key's next delivery in {seconds} s"
+        );
+        let command = update_command(sub, topic, "--rate-per-key RATE");
+        reasons.push(reason("key_rate", text, command));
+    }
     let higher = first_servable(sub, lanes)
         .map(Turn::priority)
         .filter(|priority| *priority > lane.priority);
@@ -254,16 +268,27 @@ fn raise_limit_command(topic: &Topic) -> String {
 }
 
 /// Returns why a subscription with ready messages delivers none, if sorting or its lanes are the cause.
-pub(super) fn lanes_stalled(sub: &Subscription, topic: &Topic) -> Option<&'static str> {
+pub(super) fn lanes_stalled(
+    sub: &Subscription,
+    topic: &Topic,
+    now: Timestamp,
+) -> Option<&'static str> {
     const SORTING: &str = "the broker is reading the keys and headers of the backlog";
     let Some(lanes) = sub.lanes.as_deref() else {
         let frontier = sub.frontier().filter(|at| *at < topic.next)?;
         return (sub.dispatch.cursor >= frontier).then_some(SORTING);
     };
-    if first_servable(sub, lanes).is_some() {
+    if first_servable(sub, lanes).is_some() || lanes.rates.rested(now).next().is_some() {
         None
     } else if sub.has_unsorted(topic) {
         Some(SORTING)
+    } else if lanes.rates.has_rests() && lanes.turn_count() == 0 {
+        Some(match lanes.layout.is_ordered {
+            true => {
+                "every ready message waits for the rate limit of its key, or behind another message"
+            }
+            false => "every key with ready messages is at its rate limit",
+        })
     } else if lanes.layout.is_ordered && sub.leases.count() == 0 {
         Some("every ready message waits behind another message of its key")
     } else if lanes.turn_count() > 0 {

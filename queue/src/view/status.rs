@@ -79,7 +79,8 @@ impl Queue {
         let (started, mut own_work) = (self.work(), 0);
         while own_work + (self.work() - started) < SLICE_WORK_MAX {
             if let Some(id) = rows.pending.pop_front() {
-                own_work += ROW_WORK;
+                // A scrape counts the runnable messages in the same slice.
+                own_work += ROW_WORK + self.runnable_work(id);
                 let view = self.budgeted_subscription_view(id, now, &mut rows.subscription_budget);
                 rows.subscriptions.extend(view);
                 continue;

@@ -2,7 +2,7 @@
 
 import { type Duration, toMs } from "./duration.js";
 
-/** They apply only if the library creates the topic. */
+/** The topic follows them, except where an operator has changed them. */
 export interface TopicSettings {
   description?: string;
   /** How long finished messages are kept for replay. Default: not at all. */
@@ -24,7 +24,7 @@ export interface TopicOptions extends TopicSettings {
   history?: Duration;
 }
 
-/** They apply only if the library creates the subscription. */
+/** The subscription follows them, except where an operator has changed them. */
 export interface SubscriptionSettings {
   description?: string;
   /** `"earliest"` (the default), `"latest"`, an offset or a time. */
@@ -64,6 +64,9 @@ export interface SubscriptionSettings {
   onKeyDead?: "continue" | "block";
   fair?: boolean;
   maxInFlightPerKey?: number;
+  /** The deliveries of each key, written as `rate` is. Messages without a key are not limited. */
+  ratePerKey?: number | string;
+  burstPerKey?: number;
   priorities?: boolean;
   filter?: readonly string[];
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::{Result, ensure};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -33,6 +34,10 @@ pub struct Account {
     pub(super) exits_audited: usize,
     /// The offset and the error of each nack and reject, in order.
     pub errors: Vec<(u64, String)>,
+    /// Under a rate per key, the times of each key's deliveries.
+    pub deliveries: BTreeMap<String, Vec<u64>>,
+    /// The result of each ack that had one, by the index of its exit.
+    pub results: BTreeMap<usize, Value>,
 }
 
 #[derive(Default)]
@@ -94,9 +99,29 @@ pub enum Cause {
     Limit,
     Purged,
     Skipped,
+    Replaced,
 }
 
 impl Account {
+    /// Notes a delivery of a key, and checks that no period has had more than the burst plus the rate allow.
+    pub(super) fn count_for_rate(&mut self, key: &str, now_s: u64) -> Result<()> {
+        let rate = self.settings["rate_per_key_per_hour"].as_u64();
+        let Some((per_hour, burst)) = rate.zip(self.settings["burst_per_key"].as_u64()) else {
+            return Ok(());
+        };
+        let times = self.deliveries.entry(key.to_owned()).or_default();
+        times.push(now_s);
+        for (count, since_s) in (1..).zip(times.iter().rev()) {
+            // Each record moves the clock by a microsecond, which no second of the book shows.
+            let period_ms = (now_s - since_s) * 1_000 + 50;
+            ensure!(
+                count <= burst + per_hour * period_ms / 3_600_000,
+                "a key exceeds its rate: {key} was delivered at {times:?} s"
+            );
+        }
+        Ok(())
+    }
+
     pub fn new(topic: &str, name: &str, settings: Value) -> Self {
         let path = format!("{topic}/subscriptions/{name}");
         Self {
@@ -178,6 +203,12 @@ impl Account {
     /// Returns each time that a message has left, oldest first.
     pub fn exits_of(&self, offset: u64) -> impl Iterator<Item = &Exit> {
         self.exits.iter().filter(move |exit| exit.offset == offset)
+    }
+
+    /// Returns whether it owes a message that no consumer has had since it entered.
+    pub fn is_unstarted(&self, offset: u64) -> bool {
+        let debt = self.debts.get(&offset);
+        debt.is_some_and(|debt| !debt.is_dead && !debt.is_excluded && !debt.was_delivered)
     }
 
     pub fn holds(&self, offset: u64) -> bool {

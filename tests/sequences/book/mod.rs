@@ -45,7 +45,7 @@ pub struct Sent {
     /// The end of its delay.
     pub due_s: u64,
     pub custody: Custody,
-    /// Its delay was cancelled for all present and future subscriptions.
+    /// Its delay was cancelled, or it was replaced, for all present and future subscriptions.
     pub is_cancelled: bool,
 }
 
@@ -330,6 +330,11 @@ impl Book {
                 "two messages of an ordered key run at once: {offset} and {at}"
             );
         }
+        // A push is booked when it arrives, which may be later than its lease.
+        let key = key.as_str().filter(|_| !lease.receipt.is_empty());
+        if let Some(key) = key.filter(|key| !key.is_empty()).map(str::to_owned) {
+            self.accounts[index].count_for_rate(&key, now_s)?;
+        }
         let debt = self.accounts[index].debt(offset);
         (debt.was_delivered, debt.may_hold_key) = (true, true);
         Ok(())
@@ -356,7 +361,7 @@ impl Book {
     /// Returns a message as it is published again from its dead letter.
     pub fn copy_of(&self, offset: u64) -> Value {
         let mut copy = self.message(offset).clone();
-        for field in ["delay_ms", "ttl_ms"] {
+        for field in ["delay_ms", "ttl_ms", "coalesce_key"] {
             copy[field] = Value::Null;
         }
         copy

@@ -86,6 +86,11 @@ pub const OF_SUBSCRIPTION: &[Row] = &[
     rule!("max_in_flight_per_key", max_in_flight_per_key, Kind::Count).limit().for_queues()
         .text("Max in flight per key",
         "Maximum number of messages of one key that are leased at once; implies fair sharing. 0 removes the limit."),
+    rule!("rate_per_key", rate_per_key_per_hour, Kind::Rate).limit().for_queues().text("Rate limit per key",
+        "Limit the deliveries of each key, retries included; implies fair sharing unless there is order by key. Messages \
+         without a key are not limited."),
+    rule!("burst_per_key", burst_per_key, Kind::Count).fallback("one second's worth").for_queues().text("Burst per key",
+        "How many deliveries a key may get at once under its rate limit."),
     rule!("priorities", priorities, Kind::Flag).for_queues().text("Priorities",
         "Deliver messages of a higher priority first."),
     rule!("filter", filter, Kind::Filter).for_queues().text("Filter",

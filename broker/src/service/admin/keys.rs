@@ -82,6 +82,7 @@ fn status(view: &KeyView, key: Option<Bytes>) -> KeyStatus {
     (status.key, status.backlog, status.in_flight) = (key, view.backlog, view.leases);
     (status.holder, status.holder_due) = (view.holder, view.holder_due);
     status.holder_failures = view.holder_failures;
+    status.rate_limited_until = view.rate_limited_until;
     (status.dead_letters, status.is_blocked) = (view.dead_letters, view.is_blocked);
     status
 }

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_protocol::call::{
-    AnyCall as Call, BulkEdit, Configure, CreateTogether, DecodeError, Describe, Description,
-    DryRun, EditAction, Execute, Executed, Impact, JobStatus, MessagesRead, Method, NewToken,
-    Preview, PreviewConfigure, Selection, ShowLogSpace, UnknownTags, Value, has_impact,
+    AnyCall as Call, BulkEdit, Configure, CountTasks, CreateTogether, DecodeError, Describe,
+    Description, DryRun, EditAction, Execute, Executed, Impact, JobStatus, MessagesRead, Method,
+    NewToken, Preview, PreviewConfigure, Selection, ShowLogSpace, UnknownTags, Value, has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
 use millpond_protocol::filter::Filter;
@@ -180,6 +180,7 @@ fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError
             Ok(previewed(configured(preview.update)?))
         }
         CreateTogether::NUMBER => together(CreateTogether::decode(fields, UnknownTags::Refuse)?),
+        CountTasks::NUMBER => Ok(same(CountTasks::decode(fields, UnknownTags::Refuse)?)),
         ShowLogSpace::NUMBER => Ok(same(ShowLogSpace::decode(fields, UnknownTags::Refuse)?)),
         DryRun::NUMBER => {
             let dry_run = DryRun::decode(fields, UnknownTags::Refuse)?;
@@ -364,13 +365,17 @@ fn describe_subscription(details: SubscriptionDetails) -> Bytes {
         topic_rules,
         breaker,
         lanes,
+        runnable,
         ledger,
+        declared,
     } = details;
     rules.filter = rules.filter.map(|filter| filter.wrapped());
     let mut described = Description::default();
     described.response = Some(Response::Subscription(view));
     (described.topic_rules, described.subscription_rules) = (topic_rules, rules);
     (described.breaker, described.lanes, described.ledger) = (breaker, lanes, ledger);
+    described.runnable = Some(runnable);
+    described.declared = declared;
     fields(described)
 }
 

@@ -248,7 +248,8 @@ impl Pusher {
             .limit(endpoint)
             .min(obtainable.saturating_sub(endpoint.lingering()));
         // Messages that waited here would reach the endpoint closer together than the rate limit allows.
-        let ahead = match endpoint.settings.rules.rate_per_hour {
+        let rules = &endpoint.settings.rules;
+        let ahead = match rules.rate_per_hour.or(rules.rate_per_key_per_hour) {
             Some(_) => 0,
             None => self.uptake.ahead(now),
         };

@@ -15,8 +15,9 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Offset, StartAt, SubscriptionConfig, TopicId};
-use millpond_queue::internal::{MoveView, QueueChange, QueueInfo, QueueRules};
+use millpond_queue::internal::{Declared, MoveView, QueueChange, QueueInfo, QueueRules};
 
+use super::declared::{Name, Observed};
 pub use crate::shard::operation::Target;
 
 /// Any command.
@@ -47,7 +48,7 @@ macro_rules! commands {
 
         $(
             $(#[$kind_doc])*
-            #[derive(Debug)]
+            #[derive(Clone, Debug)]
             #[allow(clippy::large_enum_variant, reason = "a command is boxed as a whole while it waits")]
             pub enum $kind {
                 $($(#[$doc])* $name($name),)*
@@ -114,6 +115,9 @@ commands! {
         RunSchedule -> ScheduleDetails;
         DeleteSchedule -> ScheduleDeleted;
 
+        /// Logs what code has declared for an object that is still as it was `seen`, together with the update that follows.
+        Declare { name: Name, seen: Observed, declared: Declared, update: Option<Box<Mutation>> } -> ();
+
         /// The logged part of `NewToken`. The shard sees only the secret's hash.
         StoreToken { name: String, hash: [u8; 32], limits: TokenLimits } -> ();
         RevokeToken { name: String } -> ();
@@ -171,6 +175,7 @@ commands! {
         ListFinished -> FinishedPage;
         ListKeys -> KeyList;
         CountMatches -> MatchCount;
+        CountTasks -> TaskCounts;
         ListDeadLetters { at: Target, from: Offset, limit: u32 } -> Page<DeadLetterView>;
         FindDeadLetters -> DeadLettersFound;
         GroupDeadLetters -> DeadLetterGroups;
@@ -272,6 +277,9 @@ pub struct SubscriptionDetails {
     pub topic_rules: TopicRules,
     pub breaker: Option<BreakerStatus>,
     pub lanes: Option<LaneCounts>,
+    pub runnable: u64,
+    /// Empty in the reply to a mutation.
+    pub declared: Vec<DeclaredSetting>,
     pub ledger: Option<Ledger>,
 }
 

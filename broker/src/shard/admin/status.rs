@@ -38,6 +38,8 @@ pub(crate) struct StatusSlice<'a> {
     pub topics: &'a [TopicView],
     pub subscriptions: &'a [SubscriptionView],
     pub is_last: bool,
+    /// The time of the views.
+    pub now: Timestamp,
 }
 
 impl StatusScan {
@@ -81,6 +83,7 @@ impl StatusScan {
             topics,
             subscriptions,
             is_last,
+            now,
         }
     }
 

@@ -13,7 +13,7 @@ use millpond_wal::storage::Storage;
 use super::command::{
     CreateSubscription, SeekSubscription, SubscriptionDetails, Target, UpdateSubscription,
 };
-use super::{Operator, Plan, Planned, messages, push, topics};
+use super::{Operator, Plan, Planned, declared, messages, push, topics};
 use crate::clock::Clock;
 use crate::outbound::push::Origins;
 use crate::shard::input::unknown_subscription;
@@ -36,15 +36,18 @@ pub(super) fn show(
 ) -> Result<SubscriptionDetails, WireError> {
     let (topic, id) = (topics::id(queue, &at.topic)?, id(queue, at)?);
     let view = queue.subscription_view(id, now);
+    let view = view.ok_or_else(|| unknown_subscription(&at.topic, &at.subscription))?;
     let mut rules = queue.subscription_rules(id).cloned().unwrap_or_default();
     // A client that compares these with the settings that it wants must find no difference after a rotation.
     rules.push_secret_versions = None;
     Ok(SubscriptionDetails {
-        view: view.ok_or_else(|| unknown_subscription(&at.topic, &at.subscription))?,
+        runnable: queue.runnable(&view, now),
+        view,
         rules,
         topic_rules: queue.topic_rules(topic).cloned().unwrap_or_default(),
         breaker: queue.breaker_status(id),
         lanes: lanes::counts(queue, id),
+        declared: Vec::new(),
         ledger: queue.ledger(id),
     })
 }
@@ -57,6 +60,7 @@ pub(super) fn show_to(
     now: Timestamp,
 ) -> Result<SubscriptionDetails, WireError> {
     let mut details = show(queue, at, now)?;
+    details.declared = declared::report(queue, at, now);
     hide_error(&mut details.breaker, &at.topic, &operator.limits);
     push::hide_url(&mut details.rules, &at.topic, &operator.limits);
     let view = std::slice::from_mut(&mut details.view);
@@ -234,10 +238,10 @@ pub(super) fn with_rules<'a>(
     record: Record<'a>,
     rules: SubscriptionRules,
 ) -> Result<Record<'a>, WireError> {
+    let rules = queue.loggable_subscription_rules(rules)?;
     if rules.is_empty() {
         return Ok(record);
     }
-    queue.check_push_level(&rules)?;
     if let Some(filter) = &rules.filter {
         messages::check_loggable(queue, filter)?;
     }

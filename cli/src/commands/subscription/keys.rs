@@ -1,6 +1,6 @@
 //! `millpond subscription keys`: lists the keys of a subscription, with what each one waits for.
 
-use millpond_api::json;
+use millpond_api::internal::KeyWithRate;
 use millpond_client::{Client, KeyStatus};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 
@@ -16,7 +16,8 @@ use crate::values::{text, timestamp};
 pub struct KeysArgs {
     topic: String,
     name: String,
-    /// List only the keys that wait for a retry, a delay, a dead letter or --max-in-flight-per-key.
+    /// List only the keys that wait for a retry, a delay, a dead letter, --max-in-flight-per-key or
+    /// --rate-per-key.
     #[arg(long)]
     blocked: bool,
     /// List at most N keys [default: all].
@@ -43,7 +44,7 @@ pub async fn run(args: &KeysArgs, client: &Client, format: Format) -> Result<(),
             true => client.blocked_keys(topic, name, from, rows).await?,
             false => client.keys(topic, name, from, rows).await?,
         };
-        spinner.suspend(|| pages.print(&page.keys, json::Key::from, row))?;
+        spinner.suspend(|| pages.print(&page.keys, KeyWithRate::from, row))?;
         (next, left) = (page.next, left.saturating_sub(page.keys.len() as u64));
     }
     drop(spinner);
@@ -70,13 +71,14 @@ fn row(status: &KeyStatus) -> Vec<String> {
         Some(key) => text::short(key, TEXT_CHARS_MAX),
     };
     let of_holder = |value: String| status.holder.map_or_else(String::new, |_| value);
+    let due = status.holder_due.max(status.rate_limited_until);
     vec![
         key,
         status.backlog.to_string(),
         status.in_flight.to_string(),
         of_holder(status.holder.unwrap_or_default().to_string()),
         of_holder(status.holder_failures.to_string()),
-        status.holder_due.map_or_else(String::new, timestamp::short),
+        due.map_or_else(String::new, timestamp::short),
         blocked_by(status),
     ]
 }
@@ -89,6 +91,7 @@ fn blocked_by(status: &KeyStatus) -> String {
         KeyStatus {
             dead_letters: 1.., ..
         } => counted(status.dead_letters, "dead letter"),
+        _ if status.rate_limited_until > status.holder_due => "rate per key".to_owned(),
         KeyStatus {
             holder_failures: 1..,
             ..

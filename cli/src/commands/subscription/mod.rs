@@ -5,9 +5,10 @@ mod push_secret;
 mod settings;
 
 use clap::Subcommand;
+use millpond_api::internal::{FullLedger, SubscriptionReport};
 use millpond_api::json;
 use millpond_api::settings::{Spelling, SubscriptionSettings, stored_warning};
-use millpond_client::{BreakerStatus, Client, Error, LaneCounts, Ledger, Request};
+use millpond_client::{BreakerStatus, Client, DeclaredSetting, Error, LaneCounts, Ledger, Request};
 use millpond_protocol::StartAt;
 use millpond_protocol::call::UNMATCHED_REPORTED_MIN;
 use millpond_protocol::control::SubscriptionView;
@@ -87,12 +88,26 @@ pub async fn run(
             }
         }
         SubscriptionCommand::Show { topic, name } => {
-            let (details, breaker, lanes, ledger) =
+            let (details, breaker, lanes, ledger, declared, runnable) =
                 match client.subscription_details(&topic, &name).await {
-                    Ok(all) => ((all.view, all.rules), all.breaker, all.lanes, all.ledger),
+                    Ok(all) => (
+                        (all.view, all.rules),
+                        all.breaker,
+                        all.lanes,
+                        all.ledger,
+                        all.declared,
+                        all.runnable,
+                    ),
                     Err(Error::Version(_)) => {
                         let view = client.subscription(&topic, &name).await?;
-                        ((view, SubscriptionRules::new()), None, None, None)
+                        (
+                            (view, SubscriptionRules::new()),
+                            None,
+                            None,
+                            None,
+                            Vec::new(),
+                            None,
+                        )
                     }
                     Err(error) => return Err(error.into()),
                 };
@@ -110,13 +125,19 @@ pub async fn run(
             match format {
                 Format::Json => {
                     let object = json::SubscriptionDetails::new(&details.0, &details.1);
-                    output::json(&object.with_state(
-                        breaker.as_ref(),
-                        lanes.as_ref(),
-                        ledger.as_ref(),
-                    ))
+                    let object =
+                        object.with_state(breaker.as_ref(), lanes.as_ref(), ledger.as_ref());
+                    let report = SubscriptionReport::new(object, &declared, runnable);
+                    output::json(&FullLedger::within(&report, ledger.as_ref()))
                 }
-                Format::Human => show(&details, breaker.as_ref(), lanes.as_ref(), ledger.as_ref()),
+                Format::Human => show(
+                    &details,
+                    breaker.as_ref(),
+                    lanes.as_ref(),
+                    ledger.as_ref(),
+                    runnable,
+                    &declared,
+                ),
             }
         }
         SubscriptionCommand::Keys(args) => keys::run(&args, client, format).await,
@@ -215,6 +236,8 @@ fn show(
     breaker: Option<&BreakerStatus>,
     lanes: Option<&LaneCounts>,
     ledger: Option<&Ledger>,
+    runnable: Option<u64>,
+    declared: &[DeclaredSetting],
 ) -> Result<(), Failure> {
     let none = || "none".to_owned();
     let mut fields = vec![
@@ -223,6 +246,10 @@ fn show(
         ("ack floor", view.floor.to_string()),
         ("backlog", view.backlog.to_string()),
         ("ready", view.ready.to_string()),
+        (
+            "runnable",
+            runnable.map_or_else(|| "unknown".to_owned(), |count| count.to_string()),
+        ),
         ("in flight", view.in_flight.to_string()),
         ("scheduled", view.scheduled.to_string()),
         (
@@ -252,6 +279,15 @@ fn show(
     let rules = rules.iter().map(|(label, value)| (&**label, value.clone()));
     let mut fields: Vec<(&str, String)> = fields;
     fields.extend(rules);
+    for setting in declared {
+        let DeclaredSetting { name, value, .. } = setting;
+        let state = match setting.state.as_str() {
+            "overridden" => " (overridden; set this value to follow the code again)",
+            "refused" => " (refused; the worker's log has the reason)",
+            _ => "",
+        };
+        fields.push(("declared in code", format!("{name} {value}{state}")));
+    }
     if let Some(reason) = &view.stalled {
         fields.push(("stalled", reason.clone()));
     }

@@ -71,8 +71,12 @@ impl Dispatcher<'_> {
         };
         match lanes.keys.get(lane.key) {
             _ if self.sub.dispatch.held_keys.contains_key(&lane.key) => false,
-            None => lanes.blocker(lane.key).is_none(),
-            Some(_) if lanes.layout.orders(lane.key) => false,
+            None => {
+                lanes.blocker(lane.key).is_none()
+                    && lanes.rates.empty_until(lane.key, self.now).is_none()
+            }
+            // This pass may have spent the tokens of a key that has other messages.
+            Some(_) if lanes.layout.orders(lane.key) || lanes.rates.limits(lane.key) => false,
             // A key that has leases goes after those that have fewer.
             Some(row) => {
                 (count == 1 || !lanes.layout.uses_keys) && row.leases < self.sub.key_leases_max()

@@ -7,14 +7,46 @@
 mod successors;
 mod walk;
 
+use millpond_protocol::Timestamp;
+
 pub(super) use self::walk::Walk;
 use self::walk::{Cursor, Kind, Offer};
 use super::{Dispatcher, ReadyRange, push};
+use crate::dispatch::timer_handlers::after_snapshot;
 use crate::effect::Proposal;
 use crate::planted::{self, Bug};
 use crate::record::{KeyHash, LaneRecord, Record};
+use crate::state::subscription::Subscription;
 use crate::state::subscription::lanes::Lanes;
-use crate::state::volatile::timers::Timer;
+use crate::state::volatile::timers::{Timer, Timers};
+use crate::table::Store;
+
+/// Proposes the `Wake` record that a rate per key needs even if nothing can be delivered, or arms the timer for it.
+pub(super) fn maintain_rates(
+    sub: &mut Subscription,
+    store: &Store,
+    timers: &mut Timers,
+    now: Timestamp,
+    out: &mut Vec<Proposal>,
+) {
+    let lanes = sub.lanes.as_ref().filter(|_| !sub.is_held());
+    let timer = Timer::Subscription(sub.id);
+    match lanes.and_then(|lanes| lanes.rates.maintenance_at()) {
+        Some(at) if at > now => timers.arm(timer, at),
+        Some(_) if store.is_full() => timers.arm(timer, after_snapshot(now)),
+        Some(_) => propose_wake(sub, out),
+        None => {}
+    }
+}
+
+/// Proposes a `Wake` record, unless one is pending.
+fn propose_wake(sub: &mut Subscription, out: &mut Vec<Proposal>) {
+    if !std::mem::replace(&mut sub.dispatch.lanes.is_wake_proposed, true) {
+        let subscription = sub.id;
+        let record = Box::new(LaneRecord::Wake { subscription });
+        out.push(Proposal::Log(Record::Lanes(record)));
+    }
+}
 
 impl Dispatcher<'_> {
     /// Proposes a `Wake` record if one is needed. Returns whether the pass may go on to deliver.
@@ -35,19 +67,20 @@ impl Dispatcher<'_> {
         }
         let has_due_delay = self.topic.delays.head().is_some_and(|due| due <= self.now);
         let has_due_retry = self.sub.unwoken(self.now).next().is_some();
-        let needs_wake = has_due_delay || has_due_retry && !planted::is(Bug::DueRetryNotWoken);
+        let rest_end = self.sub.lanes.as_ref().and_then(|it| it.rates.wake_at());
+        if let Some(at) = rest_end.filter(|at| *at > self.now) {
+            self.timers.arm(Timer::Subscription(self.sub.id), at);
+        }
+        if has_due_delay
+            || has_due_retry && !planted::is(Bug::DueRetryNotWoken)
+            || rest_end.is_some_and(|at| at <= self.now)
+        {
+            propose_wake(self.sub, self.out);
+        }
         let is_idle = self.sub.dispatch.count == 0;
         let has_successors =
             !self.sub.dispatch.lanes.expected_acks.is_empty() && self.sub.may_propose_successors();
         let state = &mut self.sub.dispatch.lanes;
-        if needs_wake && !state.is_wake_proposed {
-            state.is_wake_proposed = true;
-            let subscription = self.sub.id;
-            self.out
-                .push(Proposal::Log(Record::Lanes(Box::new(LaneRecord::Wake {
-                    subscription,
-                }))));
-        }
         let may_deliver =
             is_idle && (std::mem::take(&mut state.has_woken) || !state.is_wake_proposed);
         state.is_deferred = !may_deliver || state.is_wake_proposed;
@@ -125,9 +158,11 @@ impl Dispatcher<'_> {
         share: u64,
         offsets: &mut Vec<u64>,
     ) {
+        let lanes = self.sub.lanes.as_ref().filter(|_| self.takes_batches);
+        let allowance = lanes.map_or(1, |lanes| lanes.rates.allowance(key, self.now));
+        let end = share.min(allowance.saturating_add(offsets.len() as u64));
         offsets.push(offset);
-        while self.takes_batches
-            && (offsets.len() as u64) < share
+        while (offsets.len() as u64) < end
             && let Some(lanes) = &self.sub.lanes
             && let Some(next) = lanes.follower(key, offset)
             && self.is_retry_available(next)
@@ -156,6 +191,13 @@ impl Dispatcher<'_> {
             if self.sub.dispatch.held_keys.contains_key(&key) {
                 continue;
             }
+            let tokens = lanes.rates.limits(key).then(|| {
+                let allowance = || lanes.rates.allowance(key, self.now);
+                walk.tokens.entry(key).or_insert_with(allowance)
+            });
+            if tokens.as_deref() == Some(&0) {
+                continue;
+            }
             if has_outage {
                 let probe = self.sub.key_probe_turn(key, self.now);
                 let is_probe = probe.is_some_and(|probe| probe.priority() == cursor.id.priority);
@@ -170,6 +212,9 @@ impl Dispatcher<'_> {
                 walk.skips += 1;
                 walk.put_back(turn, index);
                 continue;
+            }
+            if let Some(tokens) = tokens {
+                *tokens -= 1;
             }
             if has_outage || cursor.has_siblings {
                 *walk.given.entry(key).or_default() += 1;

@@ -152,7 +152,7 @@ impl Outage {
 }
 
 /// A token bucket, kept as the one time at which it is full (the generic cell rate algorithm).
-#[derive(Copy, Clone, Debug)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
     token_ns: u64,
     burst: u64,
@@ -160,10 +160,19 @@ pub struct Bucket {
 
 impl Bucket {
     pub fn of(rules: &SubscriptionRules) -> Option<Self> {
-        let per_hour = rules.rate_per_hour.filter(|rate| *rate > 0)?;
+        Self::new(rules.rate_per_hour, rules.rate_burst)
+    }
+
+    /// Returns the bucket that each key has.
+    pub fn per_key(rules: &SubscriptionRules) -> Option<Self> {
+        Self::new(rules.rate_per_key_per_hour, rules.burst_per_key)
+    }
+
+    fn new(per_hour: Option<u64>, burst: Option<u32>) -> Option<Self> {
+        let per_hour = per_hour.filter(|rate| *rate > 0)?;
         Some(Self {
             token_ns: 3_600_000_000_000_u64.div_ceil(per_hour),
-            burst: rules.rate_burst.map_or(per_hour / 3_600, u64::from).max(1),
+            burst: burst.map_or(per_hour / 3_600, u64::from).max(1),
         })
     }
 
@@ -178,14 +187,18 @@ impl Bucket {
         self.take(0, self.burst, now)
     }
 
-    fn tokens(self, full_at_ns: u64, now: Timestamp) -> u64 {
+    pub fn burst(self) -> u64 {
+        self.burst
+    }
+
+    pub fn tokens(self, full_at_ns: u64, now: Timestamp) -> u64 {
         let missing = full_at_ns
             .saturating_sub(nanos(now))
             .div_ceil(self.token_ns);
         self.burst.saturating_sub(missing)
     }
 
-    fn first_token_at(self, full_at_ns: u64) -> Timestamp {
+    pub fn first_token_at(self, full_at_ns: u64) -> Timestamp {
         let others = (self.burst - 1).saturating_mul(self.token_ns);
         Timestamp(full_at_ns.saturating_sub(others).div_ceil(1_000))
     }

@@ -11,12 +11,14 @@
 //! - A lane that is not ordered has a turn exactly if one of its members is ready.
 //! - An ordered lane has a turn exactly if its next message is ready, and that message is the holder or the key has
 //!   neither a lease nor a dead letter that blocks it.
+//! - Whatever the above, no lane has a turn while its key rests under a rate per key (`lanes/rates.rs`).
 
 mod check;
 mod hooks;
 mod legacy;
 mod line;
 mod packed;
+mod rates;
 mod rows;
 
 use millpond_protocol::rules::SubscriptionRules;
@@ -25,7 +27,9 @@ use millpond_protocol::{SubscriptionId, Timestamp};
 pub use self::legacy::Format;
 pub use self::line::{Line, Tails};
 use self::packed::Packed;
+use self::rates::KeyRates;
 pub use self::rows::{KeyRow, Lane, Member, Progress, Stage, Turn};
+use super::flow::Bucket;
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::record::{KeyHash, LaneId};
@@ -76,6 +80,7 @@ pub struct Lanes {
     dead: Table<u64, LaneId>,
     /// The keys and offsets of the dead messages that block their keys.
     pub blockers: Table<(KeyHash, u64), ()>,
+    pub rates: KeyRates,
     /// The timestamp of the last record that granted a lease, and that lease's key and offset. It matters only within
     /// that record.
     last_lease: Option<(Timestamp, KeyHash, u64)>,
@@ -83,15 +88,21 @@ pub struct Lanes {
 
 owns_tables!(
     Lanes: members.legacy, keys, tails.legacy.table, turns.legacy, stragglers, dead, blockers,
-    members.blocks, tails.blocks, turns.blocks
+    members.blocks, tails.blocks, turns.blocks,
+    rates.buckets, rates.expiries, rates.rests, rates.rests_by_time, rates.outdated_from
 );
 
 impl Lanes {
-    /// Creates the subscription's tables 5 to 11 and 30 to 32.
-    pub fn new(id: SubscriptionId, layout: Layout, level: Level, store: &Store) -> Self {
+    /// Creates the subscription's tables 5 to 11 and 30 to 37. Returns `None` if these rules need no lanes.
+    pub fn new(
+        id: SubscriptionId,
+        rules: &SubscriptionRules,
+        level: Level,
+        store: &Store,
+    ) -> Option<Self> {
         let table = |number| TableId(Owner::Subscription(id), number);
-        Self {
-            layout,
+        Some(Self {
+            layout: Layout::of(rules, level)?,
             format: Format::at(level),
             progress: Progress::default(),
             saved: None,
@@ -102,8 +113,9 @@ impl Lanes {
             stragglers: Table::new(table(9), store),
             dead: Table::new(table(10), store),
             blockers: Table::new(table(11), store),
+            rates: KeyRates::new(Bucket::per_key(rules), table, store),
             last_lease: None,
-        }
+        })
     }
 
     /// Stores new entries in the format of a level that has been raised.
@@ -129,18 +141,25 @@ impl Lanes {
         self.saved = Some(figures);
     }
 
-    /// Forgets all members, so that sorting can start again. Dead letters keep their lanes and their blocks.
+    /// Forgets all members, so that sorting can start again. Dead letters keep their lanes and their blocks, and
+    /// keys their buckets.
     pub fn restart(&mut self) {
         self.members.clear();
         self.keys.clear();
         self.tails.clear();
         self.turns.clear();
         self.stragglers.clear();
+        self.rates.end_all_rests();
         self.progress = Progress::default();
     }
 
     /// Makes a message a member.
-    pub fn enter(&mut self, offset: u64, lane: LaneId, stage: Stage) {
+    pub fn enter(&mut self, offset: u64, lane: LaneId, stage: Stage, now: Timestamp) {
+        if let Some(until) = self.rates.empty_until(lane.key, now)
+            && !self.keys.contains(lane.key)
+        {
+            self.rates.begin_rest(lane.key, until);
+        }
         let member = Member::new(lane, stage);
         self.members.insert_new(offset, member, self.format);
         self.progress.members[usize::from(lane.priority)] += 1;
@@ -205,6 +224,17 @@ impl Lanes {
         }
     }
 
+    /// Gives turns to some of the keys whose rest is over, and forgets some of those that are idle.
+    pub fn wake_keys(&mut self, now: Timestamp) {
+        for key in self.rates.wake(now) {
+            let row = self.keys.get(key);
+            if let Some(priority) = row.and_then(|row| Some(row.lanes.first()?.priority)) {
+                self.update_key(0, LaneId { key, priority }, None, None);
+            }
+        }
+        self.rates.sweep(now);
+    }
+
     /// Returns the stage of a retry that is due, behind all others of its lane.
     pub fn due_stage(&mut self) -> Stage {
         self.progress.next_ticket += 1;
@@ -216,13 +246,13 @@ impl Lanes {
         first_blocker(&self.blockers, key)
     }
 
-    /// Returns whether order and the limit per key allow a lease of this message.
+    /// Returns whether order and the limits per key allow a lease of this message.
     pub fn admits(&self, offset: u64, key_leases_max: u32) -> bool {
         let Some(member) = self.members.get(offset) else {
             return false;
         };
         let (key, stage) = (member.lane().key, member.stage());
-        if !stage.is_ready() && stage != Stage::Isolated {
+        if !stage.is_ready() && stage != Stage::Isolated || self.rates.is_resting(key) {
             return false;
         }
         if !self.layout.orders(key) && key_leases_max == u32::MAX {
@@ -246,7 +276,10 @@ impl Lanes {
         let row = self.keys.get(key).filter(|_| self.layout.orders(key))?;
         let lane = row.lanes.first()?;
         // A redriven message before the holder is next, and only once the holder is finished.
-        if row.next_in_order() != lane.main.first() || self.blocker(key).is_some() {
+        if row.next_in_order() != lane.main.first()
+            || self.blocker(key).is_some()
+            || self.rates.is_resting(key)
+        {
             return None;
         }
         let priority = lane.priority;
@@ -262,7 +295,9 @@ impl Lanes {
     /// holder was taken together with other messages, `is_acked` must hold for all of them.
     pub fn successor(&self, offset: u64, is_acked: impl Fn(u64) -> bool) -> Option<(KeyHash, u64)> {
         let id = self.members.get(offset)?.lane();
-        let is_open = self.layout.orders(id.key) && self.blocker(id.key).is_none();
+        let is_open = self.layout.orders(id.key)
+            && self.blocker(id.key).is_none()
+            && !self.rates.is_resting(id.key);
         let row = self.keys.get(id.key).filter(|_| is_open)?;
         if row.holder != Some(offset) {
             return None;
@@ -321,6 +356,7 @@ impl Lanes {
             blockers,
             progress,
             layout,
+            rates,
             ..
         } = self;
         let is_ordered = layout.orders(id.key);
@@ -379,8 +415,8 @@ impl Lanes {
                 let is_ready = |next| members.edit(next, |member| member.stage().is_ready());
                 row.next_in_order().and_then(is_ready) == Some(true)
             };
-            let may_serve =
-                !is_ordered || (is_free(row, id.key, blockers, format) && is_next_ready());
+            let may_serve = !rates.is_resting(id.key)
+                && (!is_ordered || (is_free(row, id.key, blockers, format) && is_next_ready()));
             for lane in &mut row.lanes {
                 let turn = |leases, ticket| Turn::new(lane.priority, leases, ticket);
                 let old = lane.ticket.map(|ticket| turn(leases_before, ticket));
@@ -404,7 +440,10 @@ impl Lanes {
             row.members
         };
         match keys.edit(id.key, &mut update) {
-            Some(0) => keys.delete(id.key),
+            Some(0) => {
+                keys.delete(id.key);
+                rates.end_rest(id.key);
+            }
             None if after.is_some() => {
                 let mut row = KeyRow::default();
                 update(&mut row);

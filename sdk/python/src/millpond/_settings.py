@@ -1,4 +1,4 @@
-"""The settings with which missing topics and subscriptions are created. The names are the keys of a topic file."""
+"""The settings of topics and subscriptions. The names are the keys of a topic file."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -49,6 +49,8 @@ class SubscriptionSettings(TypedDict, total=False):
     on_key_dead: Literal["continue", "block"]
     fair: bool
     max_in_flight_per_key: int
+    rate_per_key: str
+    burst_per_key: int
     priorities: bool
     filter: Sequence[str]
 

@@ -64,11 +64,13 @@ test("every setting has a name and a form that the broker takes", async (t) => {
     ...{ lease: 5000, processingTimeout: "1m", maxInFlight: 50, maxRetrying: 0, rate: 100, burst: 5 },
     ...{ breakerAfter: 4, breakerCode: [503], breakerProbe: 1000, breakerMax: "1h", filter: ["region=eu"] },
     ...{ order: "key", onKeyDead: "block", fair: false, maxInFlightPerKey: 0, priorities: false },
+    ...{ ratePerKey: "10/min", burstPerKey: 3 },
   };
   app.topic("orders", undefined, topic).work("billing", subscription, () => {});
   await broker.drain(app);
   const { config, rules } = await get(app, "/v1/topics/orders/subscriptions/billing");
   assert.deepEqual([config.lease_ms, rules.rate_per_hour, rules.order_by_key], [5000, 360_000, true]);
+  assert.deepEqual([rules.rate_per_key_per_hour, rules.burst_per_key], [600, 3]);
   assert.equal((await get(app, "/v1/topics/orders")).rules.unique_max_ms, 5_400_000);
   assert.deepEqual(warnings, []);
 

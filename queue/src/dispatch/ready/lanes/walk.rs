@@ -28,6 +28,8 @@ pub(in crate::dispatch::ready) struct Walk {
     pub(super) cursors: Vec<Cursor>,
     /// The deliveries of this pass, for each key that has several lanes or an outage.
     pub(super) given: BTreeMap<KeyHash, u32>,
+    /// The deliveries that each key may still get in this pass, under a rate per key.
+    pub(super) tokens: BTreeMap<KeyHash, u64>,
     tickets: u64,
     /// The number of messages that were passed over because they have expired or are proposed.
     pub(super) skips: usize,

@@ -6,6 +6,7 @@ use super::{Lanes, Layout, Line, Place, Stage, Turn, place};
 use crate::level::Level;
 use crate::record::{KeyHash, LaneId, PRIORITIES};
 use crate::state::subscription::Subscription;
+use crate::state::subscription::flow::Bucket;
 use crate::state::subscription::sorting::Sorting;
 use crate::state::topic::Topic;
 
@@ -52,6 +53,8 @@ impl Subscription {
             "only dead letters block keys"
         );
         lanes.check_keys();
+        let has_members = |key| lanes.keys.contains(key);
+        lanes.rates.check(Bucket::per_key(&self.rules), has_members);
     }
 
     fn check_member(&self, lanes: &Lanes, topic: &Topic, offset: u64) {
@@ -154,6 +157,7 @@ impl Lanes {
             let next = row.next_in_order().and_then(|next| self.members.get(next));
             let is_servable = !is_ordered
                 || (self.is_free(&row, key) && next.is_some_and(|next| next.stage().is_ready()));
+            let is_servable = is_servable && !self.rates.is_resting(key);
             for lane in &row.lanes {
                 let priority = lane.priority;
                 assert!(LaneId { key, priority }.is_valid() && !lane.is_empty());

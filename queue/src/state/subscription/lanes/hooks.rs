@@ -88,7 +88,7 @@ impl Subscription {
             None => Stage::New,
         };
         if let Some(lanes) = &mut self.lanes {
-            lanes.enter(offset, lane, stage);
+            lanes.enter(offset, lane, stage, now);
         }
     }
 
@@ -109,13 +109,13 @@ impl Subscription {
                 ..member.lane()
             };
             lanes.leave(offset, offset + 1);
-            lanes.enter(offset, lane, member.stage());
+            lanes.enter(offset, lane, member.stage(), now);
         }
         if lanes.set_stage(offset, stage) {
             return;
         }
         match lanes.dead.get(offset).map(|lane| *lane) {
-            Some(lane) => lanes.enter(offset, lane, stage),
+            Some(lane) => lanes.enter(offset, lane, stage, now),
             None => lanes.stragglers.insert_new(offset, ()),
         }
     }
@@ -176,6 +176,11 @@ impl Subscription {
         }
         self.note_key_probe(run.name_of(offset), now);
         if let Some(lanes) = &mut self.lanes {
+            if self.rules.has_rate_per_key()
+                && let Some(member) = lanes.members.get(offset)
+            {
+                lanes.rates.charge(member.lane().key, now);
+            }
             lanes.set_stage(offset, Stage::Leased);
             if is_batch {
                 lanes.last_lease = lanes

@@ -39,7 +39,7 @@ export async function keysPage(visit, topic, name) {
         holder === null ? muted("–") : link(subscriptionHref(sub, ["messages", holder]), `offset ${holder}`),
     },
     { label: "Failures", kind: "number", cell: (key) => figure(key.holder_failures) },
-    { label: "Due", kind: "number", cell: (key) => time(key.holder_due) },
+    { label: "Due", kind: "number", cell: (key) => time(isRateLimited(key) ? key.rate_limited_until : key.holder_due) },
   ]);
   const content = [
     subscriptionHeader(sub, "keys"),
@@ -60,12 +60,21 @@ function keyCell(key) {
   return keyText(key) === "" ? muted("no key") : h("code", {}, keyText(key));
 }
 
+/**
+ * Returns whether a key waits longer for its rate than for its holder. Times in UTC sort as text.
+ * @param {Key} key
+ */
+function isRateLimited(key) {
+  return (key.rate_limited_until ?? "") > (key.holder_due ?? "");
+}
+
 /** @type {(sub: Activity, key: Key) => HTMLElement} */
 function status(sub, key) {
   if (!key.blocked) return key.in_flight > 0 ? badge("Active", "good") : badge("Waiting");
   if (key.dead_letters !== 0) {
     return link(subscriptionHref(sub, ["dead"]), badge(plural(key.dead_letters, "dead letter"), "bad"));
   }
+  if (isRateLimited(key)) return badge("At its rate limit", "info");
   if (key.holder_failures > 0) return badge("Retrying", "warn");
   return key.holder_due ? badge("Delayed") : badge("At its limit", "info");
 }

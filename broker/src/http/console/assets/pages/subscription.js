@@ -7,6 +7,7 @@ import { h } from "../lib/dom.js";
 import { count, exactDuration, plural, rateText, sentence } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
+import { taskCounts } from "../lib/task-counts.js";
 import { activityCharts, loadStats } from "../ui/chart.js";
 import { consumerName, ending } from "../ui/fate.js";
 import { ledgerCard } from "../ui/ledger.js";
@@ -14,6 +15,7 @@ import { finding, stalls } from "../ui/problems.js";
 import { retrySchedule } from "../ui/retry-schedule.js";
 import { loadActivity, subscriptionHeader } from "../ui/subscription-header.js";
 import { table, tableFooter } from "../ui/table.js";
+import { tasksCard } from "../ui/task-table.js";
 import {
   badge,
   button,
@@ -36,6 +38,8 @@ import {
 const UNMATCHED_MIN = 20;
 /** The consumer name under which the broker takes the messages that it pushes. */
 const PUSHER = "push";
+/** The subscription of a queue of tasks. No other is counted by task, because that reads every unfinished message. */
+const TASK_RUNNER = "run";
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function subscriptionPage(visit, topic, name) {
@@ -45,6 +49,8 @@ export async function subscriptionPage(visit, topic, name) {
     get(subscriptionPath({ topic, name }), {}, visit.signal),
     loadStats(visit, { topic, subscription: name }),
   ]);
+  const mayBrowse = allows("read", topic) || allows("consume", topic);
+  const tally = name === TASK_RUNNER && sub.mode === "queue" && mayBrowse && (await taskCounts(sub));
   const removal =
     offers("admin", topic) && button("Delete subscription", () => deleteSubscription(sub), "small.danger");
   const schedule = sub.mode === "queue" && card("Retry schedule", {}, retrySchedule(sub.config));
@@ -56,6 +62,7 @@ export async function subscriptionPage(visit, topic, name) {
     warnings.map((text) => notice("warn", sentence(text))),
     unmatched(sub),
     counts(sub),
+    tally && tasksCard(sub, tally),
     activityCharts(points),
     h(
       "div.columns",
@@ -95,6 +102,9 @@ function stall(sub, problem) {
     problem === "breaker_open" &&
       offers("admin", sub.topic) &&
       button("Close the breaker now", () => resume(sub), "small"),
+    problem === "no_handler" &&
+      sub.waiting_tasks.map(({ task, reason }) => h("p.wrapped", {}, h("code", {}, task), `: ${reason}`)),
+    problem === "no_handler" && h("p", {}, "The jobs lose no attempts, and run once a worker has the code for them."),
     problem === "no_consumers" && copyable(command("receive", [sub.topic, sub.name])),
   ];
   return notice(tone, text, remedy);
@@ -184,11 +194,13 @@ function settings(sub, rules) {
     rules.breaker_after && `after ${plural(rules.breaker_after, "failure")}`,
     rules.breaker_codes?.length && `at code ${rules.breaker_codes.join(", ")}`,
   ];
+  const isFair = rules.fair || rules.max_in_flight_per_key || (rules.rate_per_key_per_hour && !rules.order_by_key);
   return facts([
     ...pushFacts(sub, rules),
     ["Order", rules.order_by_key && `by key; a dead letter ${rules.block_key_on_dead ? "blocks" : "frees"} its key`],
-    ["Fair sharing", rules.fair || rules.max_in_flight_per_key ? "by key" : null],
+    ["Fair sharing", isFair ? "by key" : null],
     ["Max in flight per key", rules.max_in_flight_per_key ? count(rules.max_in_flight_per_key) : null],
+    ["Rate limit per key", rules.rate_per_key_per_hour ? rateText(rules.rate_per_key_per_hour) : null],
     ["Priorities", rules.priorities && "highest first"],
     ["Filter", rules.filter?.map((condition) => h("div", {}, h("code", {}, condition)))],
     ["Filtered since start", rules.filter && count(lanes?.filtered ?? 0)],

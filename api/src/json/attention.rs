@@ -3,7 +3,9 @@
 
 use serde::Serialize;
 
-use super::{Breaker, Broker, Counters, Lanes, Ledger, Session, Subscription, Taker, Time, Totals};
+use super::ledger::FullLedger;
+use super::tasks::WaitingTask;
+use super::{Breaker, Broker, Counters, Lanes, Session, Subscription, Taker, Time, Totals};
 
 /// A broker's totals, what needs attention, and a page of subscriptions.
 #[derive(Serialize)]
@@ -41,6 +43,8 @@ pub struct SubscriptionRow<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Failing"))]
     pub failing: Option<Failing>,
+    /// Up to 100 tasks that wait for a handler. Empty unless the token may read or consume the topic.
+    pub waiting_tasks: Vec<WaitingTask<'a>>,
 }
 
 /// A series of failed attempts without an ack.
@@ -53,7 +57,7 @@ pub struct Failing {
 
 /// A reason for an operator to look at a subscription, from the most urgent to the least. `failing` means that all
 /// recent attempts have failed. `stalled` means that deliveries are held back for another reason, which the subscription
-/// names.
+/// names. `no_handler` means that workers release jobs whose task they cannot run.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -62,6 +66,7 @@ pub enum Problem {
     Failing,
     NewDeadLetters,
     NoConsumers,
+    NoHandler,
     Paused,
     Stalled,
     DeadLetters,
@@ -79,7 +84,7 @@ pub struct SubscriptionActivity<'a> {
     /// The first 100 HTTP and SQS consumers that hold messages, or have given their name within a minute.
     pub takers: Vec<Taker<'a>>,
     /// Null in a cluster at feature level 1.
-    pub ledger: Option<Ledger>,
+    pub ledger: Option<FullLedger>,
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "Lanes<'a>"))]
     pub lanes: Option<Lanes<'a>>,

@@ -6,7 +6,8 @@ use millpond_protocol::policy::TopicConfig;
 use millpond_protocol::rules::TopicRules;
 use serde::Serialize;
 
-use super::{Ledger, Time};
+use super::Time;
+use super::ledger::FullLedger;
 
 /// A topic and its figures.
 #[derive(Serialize)]
@@ -55,7 +56,7 @@ pub struct TopicReport<'a> {
     /// Unhandled messages that no subscription awaits. They stay for the next one.
     unclaimed: u64,
     /// Counts each message once, under its first outcome. Null in a cluster below feature level 3.
-    ledger: Option<Ledger>,
+    ledger: Option<FullLedger>,
 }
 
 impl<'a> From<&'a TopicView> for Topic<'a> {
@@ -91,7 +92,7 @@ impl<'a> TopicReport<'a> {
         Self {
             details,
             unclaimed,
-            ledger: ledger.map(Ledger::from),
+            ledger: ledger.map(FullLedger::from),
         }
     }
 }

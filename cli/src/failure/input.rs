@@ -56,6 +56,11 @@ pub enum InputError {
         field: String,
         expected: &'static str,
     },
+    #[error("the option {name:?} {problem}")]
+    Option {
+        name: &'static str,
+        problem: &'static str,
+    },
     #[error("the object has both {0:?} and {1:?}: remove one")]
     BothFields(String, String),
     #[error("{field:?} is not valid base64: {error}")]

@@ -18,6 +18,8 @@ export interface HttpResponse {
   contentType: string | undefined;
   /** The `Link` header. */
   link: string | undefined;
+  /** The member has given up the leadership because it is slow. */
+  isMemberSlow: boolean;
 }
 
 /** The part of a connection that depends on the runtime. */
@@ -58,7 +60,10 @@ export interface ErrorJson {
 }
 
 export const ATTEMPT_TIMEOUT_MS = 10_000;
+export const SLOW_MEMBER_HEADER = "millpond-slow-member";
 const ATTEMPT_TIMEOUT_MS_MIN = 1000;
+/** How often a slow member is left. The other members may all be out of reach. */
+const LEAVE_INTERVAL_MS = 60_000;
 const BACKOFF_MS_MIN = 20;
 const BACKOFF_MS_MAX = 1000;
 /** The length to which a response that does not come from a broker is cut in an error. */
@@ -77,6 +82,7 @@ export class Connection {
   readonly #urls: readonly string[];
   readonly #transport: Transport;
   #current = 0;
+  #mayLeaveAt = -Infinity;
   #isClosed = false;
 
   constructor(urls: readonly string[], sendTimeoutMs: number, transport: Transport) {
@@ -105,6 +111,10 @@ export class Connection {
       const result = await this.#attempt(this.#urls[index] ?? "", call, timeoutMs);
       if (!(result instanceof MillpondError)) {
         this.succeededAt = now();
+        if (result.isMemberSlow && index === this.#current && this.succeededAt >= this.#mayLeaveAt) {
+          this.#current = (index + 1) % this.#urls.length;
+          this.#mayLeaveAt = this.succeededAt + LEAVE_INTERVAL_MS;
+        }
         return result;
       }
       if (result.status === 401 && this.#transport.reloadToken?.()) continue;
@@ -188,6 +198,9 @@ export function errorOf(
   const retryAfterMs = retry_after_ms ?? undefined;
   if (/"delay(_ms)?".* (2592000000|30d)$/.test(message)) {
     message += "; for up to 366 days, upgrade the broker to Millpond 0.3.0 or later";
+  }
+  if (/"coalesce_key".* not known/.test(message)) {
+    message += "; for coalesceKey and debounce, upgrade the broker to Millpond 0.3.0 or later";
   }
   return new MillpondError(message, { status, code, retryAfterMs, class: status === 408 ? "retriable" : errorClass });
 }

@@ -1,6 +1,7 @@
 // The key, headers and payload of a message that the broker has sent.
 
 import { type Data, fromBase64, toBytes, toLossyText } from "./bytes.js";
+import { COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER } from "./coalesce.js";
 
 /** A W3C trace context. It can be used as the carrier of an OpenTelemetry propagator. */
 export interface TraceContext {
@@ -39,8 +40,10 @@ export interface ContentJson {
 export const TASK_HEADER = "millpond-task";
 
 const BASE64_SUFFIX = "_base64";
-/** The headers that hold the idempotency key. They are hidden, so that a send with a job's headers is not a repeat. */
+/** The headers that hold the idempotency key. */
 const KEY_HEADERS = ["mp-idempotency-key", "mp-unique-key"];
+/** These are hidden, so that a send with a job's headers is not a repeat. */
+const HIDDEN_HEADERS = [...KEY_HEADERS, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER];
 
 /** Converts each part only when it is read, because most handlers read none. */
 export class ReceivedContent implements Content {
@@ -102,7 +105,7 @@ export function taskOf(json: ContentJson): string | undefined {
 }
 
 function headersOf(json: ContentJson): [string, Data][] {
-  return allHeadersOf(json).filter(([name]) => !KEY_HEADERS.includes(name));
+  return allHeadersOf(json).filter(([name]) => !HIDDEN_HEADERS.includes(name));
 }
 
 function allHeadersOf({ headers, header_list }: ContentJson): [string, Data][] {

@@ -13,12 +13,12 @@ export function newIdempotencyKey(): string {
   return `${time.slice(0, 8)}-${time.slice(8, 12)}-7${crypto.randomUUID().slice(15)}`;
 }
 
-/** Returns an idempotency key as the broker gets it. A task's name is appended, because tasks share a topic. */
-export function storedKey(key: string, task: string | undefined): string {
+/** Returns the key of `option` as the broker gets it. A task's name is appended, because tasks share a topic. */
+export function storedKey(key: string, task: string | undefined, option = "idempotencyKey"): string {
   if (task === undefined) return key;
   const bytesMax = IDEMPOTENCY_KEY_BYTES_MAX - toBytes(`@${task}`).length;
   if (typeof key === "string" && key !== "" && toBytes(key).length <= bytesMax) return `${key}@${task}`;
   throw new RangeError(
-    `an idempotencyKey of the task ${task} must be text of 1 to ${bytesMax} bytes, not ${JSON.stringify(key)}`,
+    `the ${option} of the task ${task} must be text of 1 to ${bytesMax} bytes, not ${JSON.stringify(key)}`,
   );
 }

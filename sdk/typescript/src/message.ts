@@ -1,15 +1,18 @@
 // Encodes a new message as an item of a publish request.
 
 import { type Data, toBase64, toBytes } from "./bytes.js";
+import { coalesceFields, type CoalesceOptions } from "./coalesce.js";
 import type { TraceContext } from "./content.js";
-import { type Duration, toDelayMs, toMs } from "./duration.js";
+import { delayMsOf, type Duration, toMs } from "./duration.js";
 
-export interface SendOptions {
+export interface SendOptions extends CoalesceOptions {
   /** The key for order by key, fair sharing and filters. At most 1 KiB. */
   key?: string | Uint8Array | undefined;
   headers?: Readonly<Record<string, string | Uint8Array>> | undefined;
-  /** The time until the first delivery, at most 30 days. A negative one means now. */
+  /** The time until the first delivery, at most 366 days. A negative one means now. */
   delay?: Duration | undefined;
+  /** Instead of `delay`: the time of the first delivery, by this machine's clock. */
+  at?: Date | undefined;
   /** The time to live, including the delay, at most 30 days. */
   ttl?: Duration | undefined;
   /** From 0 to 9. Subscriptions with `priorities` deliver higher ones first. Default: 4. */
@@ -36,16 +39,20 @@ const OPTION_NAMES: readonly string[] = [
   "key",
   "headers",
   "delay",
+  "at",
   "ttl",
   "priority",
   "idempotencyKey",
   "unique",
+  "coalesceKey",
+  "debounce",
+  "debounceMax",
   "maxAttempts",
   "backoffInitial",
 ] satisfies (keyof SendOptions)[];
 /** The broker's limit on a payload. */
 const PAYLOAD_BYTES_MAX = 16 << 20;
-/** An object with up to 11 fields, and an object with two. */
+/** An object with up to 11 fields besides those of a coalesce key, and an object with two. */
 const [VALUES_PER_MESSAGE, VALUES_PER_HEADER] = [23, 5];
 
 export interface EncodedMessage {
@@ -71,15 +78,17 @@ export function encodeMessage(
   fields: { topic: string } | { idempotency_key: string },
 ): EncodedMessage {
   checkOptions(options);
-  const { key, delay, ttl, priority, idempotencyKey, unique, maxAttempts, backoffInitial } = options;
+  const { key, ttl, priority, idempotencyKey, unique, maxAttempts, backoffInitial } = options;
+  const coalescing = coalesceFields(options);
   const item: Record<string, unknown> = {
-    delay_ms: delay === undefined ? undefined : toDelayMs("delay", delay),
+    delay_ms: delayMsOf(options),
     ttl_ms: ttl === undefined ? undefined : toMs("ttl", ttl),
     backoff_initial_ms: backoffInitial === undefined ? undefined : toMs("backoffInitial", backoffInitial),
     priority,
     unique,
     max_attempts: maxAttempts,
     idempotency_key: idempotencyKey,
+    ...coalescing,
     ...fields,
   };
   setData(item, "payload", payload);
@@ -91,7 +100,7 @@ export function encodeMessage(
 
   const json = JSON.stringify(item);
   const bytes = /[^ -~]/.test(json) ? toBytes(json).length : json.length;
-  const values = VALUES_PER_MESSAGE + VALUES_PER_HEADER * list.length;
+  const values = VALUES_PER_MESSAGE + 2 * Object.keys(coalescing).length + VALUES_PER_HEADER * list.length;
   if (bytes <= REQUEST_BYTES_MAX) return { json, bytes, values };
 
   // The copy keeps the caller from changing a payload that waits.

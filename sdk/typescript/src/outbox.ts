@@ -4,6 +4,7 @@
 // so a bad message neither aborts the transaction nor becomes a row that the relay cannot send.
 
 import { type Data, toBase64, toBytes, toText } from "./bytes.js";
+import { coalesceFields, coalesceHeaders } from "./coalesce.js";
 import type { TraceContext } from "./content.js";
 import { delayMsOf } from "./duration.js";
 import { IDEMPOTENCY_KEY_BYTES_MAX, newIdempotencyKey } from "./keys.js";
@@ -136,7 +137,10 @@ export function encodeRow(topic: string, payload: Data, options: SendOptions, tr
     headers.set(textOf(name, "a header's name"), textOf(value, `the header ${name}`));
   }
   const priority = takePriority(headers, options.priority);
-  checkHeaders(headers, priority, idempotencyKey);
+  refuseReserved(headers);
+  const coalescing = coalesceFields(options);
+  for (const [name, value] of coalesceHeaders(coalescing)) headers.set(name, textOf(value, "coalesceKey"));
+  checkSizes(headers, priority, idempotencyKey);
   return JSON.stringify({
     topic,
     payload: toBase64(body),
@@ -144,7 +148,7 @@ export function encodeRow(topic: string, payload: Data, options: SendOptions, tr
     headers: headers.size > 0 ? Object.fromEntries(headers) : null,
     priority,
     idempotency_key: idempotencyKey,
-    delay_ms: delayMsOf(options, DELAY_MS_MAX) || null,
+    delay_ms: coalescing.debounce_ms ?? (delayMsOf(options, DELAY_MS_MAX) || null),
   });
 }
 
@@ -176,12 +180,15 @@ function takePriority(headers: Map<string, string>, option: number | undefined):
   return Number(priority);
 }
 
-function checkHeaders(headers: Map<string, string>, priority: number | undefined, idempotencyKey: string): void {
+function refuseReserved(headers: Map<string, string>): void {
   for (const name of headers.keys()) {
     if (/^mp-/i.test(name)) {
       throw new TypeError(`the header ${name} is reserved: names beginning with "mp-" belong to the broker`);
     }
   }
+}
+
+function checkSizes(headers: Map<string, string>, priority: number | undefined, idempotencyKey: string): void {
   // The relay adds these two, and they count towards the limits.
   const all = new Map(headers).set("mp-idempotency-key", idempotencyKey);
   if (priority !== undefined) all.set(PRIORITY_HEADER, String(priority));

@@ -5,7 +5,8 @@
 
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
-import { type Declaration, declareTopic, topicPath, type Warn } from "./declare.js";
+import { TopicDeclarer } from "./declaration.js";
+import { type Declaration, topicPath, type Warn } from "./declare.js";
 import { detailsOf, ErrorCode, MillpondError, toMillpondError } from "./errors.js";
 import { BATCH_MAX, type EncodedMessage } from "./message.js";
 
@@ -14,11 +15,20 @@ export interface SendResult {
   offset: number;
   /** The message was not stored again, because its `idempotencyKey` was claimed. */
   duplicate: boolean;
+  /** The ID that its handler sees. A broker of version 0.2.0 returns none. It is not enumerable. */
+  readonly id?: string | undefined;
+}
+
+/** @internal Programs compare a result with its released two fields, so the ID must not count among them. */
+export function sendResult(offset: number, duplicate: boolean, id: string | undefined): SendResult {
+  return Object.defineProperty({ offset, duplicate }, "id", { value: id });
 }
 
 export interface KeyedMessage extends EncodedMessage {
   idempotencyKey: string;
   isKeyGenerated: boolean;
+  /** Its coalesce key can make it a duplicate of another send. */
+  mayCoalesce: boolean;
   /** Rejects if the topic's asynchronous format refuses the value. */
   checked: Promise<void> | undefined;
 }
@@ -40,7 +50,7 @@ const PENDING_BYTES_MAX = 256 << 20;
 export class Publisher {
   readonly #connection: Connection;
   readonly #topic: Declaration;
-  readonly #warn: Warn;
+  readonly #declarer: TopicDeclarer;
   #queue: Pending[] = [];
   #pendingBytes = 0;
   #lastSuccessAt = 0;
@@ -49,7 +59,7 @@ export class Publisher {
   constructor(connection: Connection, topic: Declaration, warn: Warn) {
     this.#connection = connection;
     this.#topic = topic;
-    this.#warn = warn;
+    this.#declarer = new TopicDeclarer(connection, topic, warn);
   }
 
   send(message: KeyedMessage): Promise<SendResult> {
@@ -92,9 +102,10 @@ export class Publisher {
       const results = await this.#publish(batch);
       this.#lastSuccessAt = now();
       batch.forEach((pending, index) => {
-        const { offset, duplicate } = results[index] as SendResult;
+        const { offset, duplicate, id } = results[index] as SendResult;
         // A generated key can have been claimed only by an earlier attempt of the same send.
-        pending.resolve({ offset, duplicate: duplicate && !pending.message.isKeyGenerated });
+        const { isKeyGenerated, mayCoalesce } = pending.message;
+        pending.resolve(sendResult(offset, duplicate && (mayCoalesce || !isKeyGenerated), id));
       });
     } catch (thrown) {
       const error = toMillpondError(thrown);
@@ -131,9 +142,11 @@ export class Publisher {
       const retryMs = since + this.#connection.sendTimeoutMs - now();
       return this.#connection.call({ method: "POST", ...request, retryMs });
     };
+    // This precedes the publish, because a changed limit may be what lets it through.
+    if (this.#declarer.isDue) await this.#declarer.declare();
     const { json } = await post().catch(async (error: unknown) => {
       if (toMillpondError(error).code !== ErrorCode.UnknownTopic) throw error;
-      await declareTopic(this.#connection, this.#topic, this.#warn);
+      await this.#declarer.create();
       return post();
     });
     return raw ? [json as SendResult] : (json as { messages: SendResult[] }).messages;

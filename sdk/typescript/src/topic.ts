@@ -10,8 +10,10 @@ import {
   type Redrive,
   type RedriveOptions,
 } from "./dead-letters.js";
-import { type Declaration, declareTopic, subscriptionPath } from "./declare.js";
+import { TopicDeclarer } from "./declaration.js";
+import { type Declaration, subscriptionPath } from "./declare.js";
 import { MillpondError, messageOf, toMillpondError } from "./errors.js";
+import { count, type Counts, Handle, type JobName } from "./handle.js";
 import { newIdempotencyKey, storedKey } from "./keys.js";
 import { BATCH_MAX, type EncodedMessage, encodeMessage, type SendOptions } from "./message.js";
 import { encodeRow, type OutboxOptions, type OutboxTarget } from "./outbox.js";
@@ -99,9 +101,20 @@ export class SendingTopic<T> {
     return this.#insert(target ? target.outbox : outbox, values, () => rest);
   }
 
-  /** Creates the topic if it is missing, and warns if its settings differ. Sends and workers do not need this call. */
+  /** Creates the topic if it is missing, and declares its settings. Sends and workers do not need this call. */
   async declare(): Promise<void> {
-    if (!this.#client.recording) await declareTopic(this.#client.connection, this.declaration, this.#client.warn);
+    const client = this.#client;
+    if (!client.recording) await new TopicDeclarer(client.connection, this.declaration, client.warn).create();
+  }
+
+  /** Returns the handle of a message. A key names the last one that had it. `subscription` is needed if there are several. */
+  handle(message: JobName, { subscription }: { subscription?: string } = {}): Handle {
+    return new Handle({ client: this.#client, topic: this.name, subscription }, message);
+  }
+
+  /** Resolves with the messages of a subscription by state. */
+  counts(subscription: string): Promise<Counts> {
+    return count(this.#client, this.name, subscription);
   }
 
   /** Lists the dead letters of a subscription, oldest first. */
@@ -190,8 +203,10 @@ export class SendingTopic<T> {
     const idempotencyKey = options.idempotencyKey ?? newIdempotencyKey();
     const trace = this.#client.traceContext();
     const { payload, checked } = this.#payload(value);
-    const message = encodeMessage(payload, options, trace, { idempotency_key: storedKey(idempotencyKey, this.#task) });
-    return { ...message, checked, idempotencyKey, isKeyGenerated: options.idempotencyKey === undefined };
+    const fields = { idempotency_key: storedKey(idempotencyKey, this.#task) };
+    const message = encodeMessage(payload, this.#withStoredKey(options), trace, fields);
+    const mayCoalesce = options.coalesceKey !== undefined && options.debounce === undefined;
+    return { ...message, checked, idempotencyKey, isKeyGenerated: options.idempotencyKey === undefined, mayCoalesce };
   }
 
   #payload(value: T): ReturnType<Client["encode"]> {
@@ -199,10 +214,10 @@ export class SendingTopic<T> {
   }
 
   #withStoredKey(options: SendOptions): SendOptions {
-    const { idempotencyKey } = options;
-    return idempotencyKey === undefined
-      ? options
-      : { ...options, idempotencyKey: storedKey(idempotencyKey, this.#task) };
+    const { idempotencyKey, coalesceKey } = options;
+    if (idempotencyKey !== undefined) options = { ...options, idempotencyKey: storedKey(idempotencyKey, this.#task) };
+    if (coalesceKey === undefined) return options;
+    return { ...options, coalesceKey: storedKey(coalesceKey, this.#task, "coalesceKey") };
   }
 }
 

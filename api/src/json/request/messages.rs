@@ -60,7 +60,7 @@ request! {
     pub struct AckAndPublish {
         receipt: String = Required(Text);
         /// At most 16 MiB, to at most 16 topics.
-        messages: Vec<Value> = Items(limits::ACK_OUTPUTS_MAX, PhantomData::<Output>);
+        messages: Vec<Value> = Items(limits::ACK_OUTPUTS_MAX, PhantomData::<super::coalesce::Output>);
     }
 
     pub struct Take {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use millpond_api::internal::{self, Failing, SubscriptionActivity, SubscriptionRow};
 use millpond_api::json::request::query::{self, Sort};
 use millpond_api::json::{
-    self, Breaker, Counters, Lanes, Ledger, Session, Time, TopicOverview, TopicRow, Totals,
+    self, Breaker, Counters, Lanes, Session, Time, TopicOverview, TopicRow, Totals,
 };
 use millpond_protocol::call::{ShowStats, StatsSpan};
 use millpond_protocol::control::{SubscriptionView, TopicView};
@@ -95,7 +95,7 @@ pub(super) async fn activity(request: ApiRequest) -> Handled {
         now: Time(details.now),
         sessions: details.consumers.iter().map(session).collect(),
         takers: details.takers.iter().map(taker).collect(),
-        ledger: details.ledger.as_ref().map(Ledger::from),
+        ledger: details.ledger.as_ref().map(internal::FullLedger::from),
         lanes: details.lanes.as_ref().map(Lanes::from),
     })
 }
@@ -177,6 +177,7 @@ fn row(
         view,
         activity,
         failing,
+        waits,
         problems,
     }: &Row,
 ) -> SubscriptionRow<'_> {
@@ -198,6 +199,11 @@ fn row(
             attempts: streak.failures,
             since: Time(streak.first_at),
         }),
+        waiting_tasks: Vec::from_iter(waits.iter().map(|(task, wait)| internal::WaitingTask {
+            task,
+            reason: &wait.reason,
+            since: Time(wait.since),
+        })),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Publishes one message whose payload is the body, or a batch of messages in JSON.
 
 use bytes::Bytes;
-use millpond_api::internal::{self, PublishedBatch};
+use millpond_api::internal::{self, CoalesceOptions, PublishedBatch};
 use millpond_api::json::request::{Fields, MessageOptions, NewMessage, Request, query};
 use millpond_api::json::{self, Time};
 use millpond_parse::duration;
@@ -35,6 +35,7 @@ pub(super) async fn single(mut request: ApiRequest) -> Handled {
             .headers
             .push((name.to_owned(), value.to_owned().into()));
     }
+    message = coalesced(message, &request.query()?, &request.url)?;
     message.payload = request.body;
     if let Some(context) = &request.trace {
         message = message.trace_context(context);
@@ -51,7 +52,7 @@ pub(super) async fn single(mut request: ApiRequest) -> Handled {
 }
 
 pub(super) async fn batch(mut request: ApiRequest) -> Handled {
-    let read = |fields: &mut Fields| message(NewMessage::read(fields)?, fields);
+    let read = |fields: &mut Fields| message(internal::NewMessage::read(fields)?, fields);
     let items = offload::convert(request.body.len(), || {
         request.items(Verbatim::Payloads(2), read)
     });
@@ -124,17 +125,26 @@ fn stored(published: &Published, index: usize) -> internal::Published {
 }
 
 /// Checks a message of a batch. `fields` are those it was read from, and name the item in an error.
-pub(super) fn message(given: NewMessage, fields: &Fields) -> Result<Message, WireError> {
+pub(super) fn message(given: internal::NewMessage, fields: &Fields) -> Result<Message, WireError> {
     let NewMessage {
         options,
         payload,
         headers,
-    } = given;
+    } = given.message;
     let mut message = with_options(options, None, fields)?;
     let problem = "is missing; give it, or give \"payload_base64\"";
     message.payload = payload.ok_or_else(|| fields.invalid("payload", problem))?;
     message.headers.extend(headers.unwrap_or_default());
-    Ok(message)
+    coalesced(message, &given.coalesce, fields)
+}
+
+fn coalesced(
+    message: Message,
+    options: &CoalesceOptions,
+    fields: &Fields,
+) -> Result<Message, WireError> {
+    let applied = options.apply(message);
+    applied.map_err(|(name, problem)| fields.invalid(name, problem))
 }
 
 /// Returns a message without a payload. `header_key` is the value of `Idempotency-Key`.

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 
 use super::request::ApiRequest;
 use super::{
-    ack_and_publish, clock, cluster, consume, dead_letters, edits, find, finished, lookup,
+    ack_and_publish, clock, cluster, consume, dead_letters, declare, edits, find, finished, lookup,
     overview, publish, push, schedules, subscriptions, tasks, tokens, topics, worker,
 };
 use crate::http::refusal::Refusal;
@@ -36,7 +36,7 @@ macro_rules! routes {
 }
 
 pub(super) static ROUTES: &[Route] = routes! {
-    POST "/topics/{topic}/messages" [key, header, delay, ttl, priority, max_attempts, backoff_initial, idempotency_key, unique] body => publish::single;
+    POST "/topics/{topic}/messages" [key, header, delay, ttl, priority, max_attempts, backoff_initial, idempotency_key, unique, coalesce_key, debounce, debounce_max] body => publish::single;
     POST "/topics/{topic}/messages/batch" [unique] body => publish::batch;
     GET "/topics/{topic}/messages" [from, limit] => topics::peek;
     POST "/topics/{topic}/subscriptions/{subscription}/take" [] body => consume::take;
@@ -45,6 +45,7 @@ pub(super) static ROUTES: &[Route] = routes! {
     POST "/take" [] body => worker::take;
     POST "/settle" [] body => worker::settle;
 
+    POST "/declare" [] body => declare::run;
     GET "/topics" [after, limit] => topics::list;
     GET "/topics/{topic}" [] => topics::show;
     PUT "/topics/{topic}" [] body => topics::create;

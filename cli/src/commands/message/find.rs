@@ -186,6 +186,7 @@ fn may_be_filtered(explanation: &Explanation) -> bool {
 /// Returns the cells that describe a message in one subscription.
 fn cells(explanation: &Explanation) -> [String; 5] {
     let state = match explanation.state.map_or("", Named::name) {
+        "acked" if explanation.replaced_by.is_some() => "replaced",
         "acked" => explanation.outcome.map_or("finished", |it| it.as_str()),
         "scheduled" if explanation.failures > 0 => "retrying",
         "scheduled" => "delayed",

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use millpond_client::Message;
 
+use super::coalesce::CoalesceArgs;
 use crate::failure::{Failure, InputError};
 
 #[derive(Debug)]
@@ -25,6 +26,8 @@ pub struct Entry {
     pub sequence: Option<u64>,
     /// Whether the input gave a delay, which overrides that of the command line.
     pub has_own_delay: bool,
+    /// The coalesce key and the debounce that the input gave, if it can give any.
+    pub coalesce: Option<Box<CoalesceArgs>>,
     /// The dead letter that the message was exported from, if the input names one.
     pub exported: Option<Box<ExportedFrom>>,
 }
@@ -50,6 +53,7 @@ impl Entry {
             line,
             sequence: None,
             has_own_delay: false,
+            coalesce: None,
             exported: None,
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! The first failure stops the input. Messages in flight are still awaited, so that the reported totals are exact.
 
+mod coalesce;
 mod due;
 pub(super) mod input;
 pub(super) mod item;
@@ -27,6 +28,7 @@ use millpond_protocol::message::numbered_key;
 use serde_json::json;
 use tokio::sync::watch;
 
+use self::coalesce::CoalesceArgs;
 use self::input::{Framing, Input, Source};
 use self::item::{Entry, Item};
 use self::numbering::Numbering;
@@ -105,6 +107,8 @@ pub struct SendArgs {
     /// Keep the idempotency key claimed only while its message is unfinished, instead of for the window.
     #[arg(long, requires = "idempotency_key")]
     unique: bool,
+    #[command(flatten)]
+    coalesce: CoalesceArgs,
 }
 
 const EXAMPLES: &str = "\
@@ -114,6 +118,7 @@ Examples:
   millpond send reminders 'call back' --at 2026-01-31T09:30:00Z
   millpond send orders -f orders.txt --producer-id shop --first-sequence 1
   millpond send reports 'rebuild 7' --idempotency-key report-7 --unique
+  millpond send saves 'draft 3' --coalesce-key doc-7 --debounce 5s
   millpond send images --whole-file photo.png
   millpond peek orders --output json | millpond send copy --input jsonl";
 
@@ -123,7 +128,7 @@ enum InputFormat {
     #[default]
     Lines,
     /// JSON objects as `receive`, `peek` and `dead-letters` print them: payload or payload_base64, and optionally key,
-    /// headers, delay, ttl, priority, idempotency_key, unique and sequence.
+    /// headers, delay, ttl, priority, idempotency_key, unique, coalesce_key, debounce, debounce_max and sequence.
     #[value(aliases = ["json", "ndjson"])]
     Jsonl,
 }
@@ -171,7 +176,12 @@ impl SendArgs {
         if let Some(priority) = self.priority {
             message = message.with_priority(priority);
         }
-        self.with_key(message.clone(), 0).check()?;
+        let mut first = self.with_key(message.clone(), 0);
+        // An object may bring the coalesce key that `--debounce` needs.
+        if self.input != InputFormat::Jsonl {
+            first = CoalesceArgs::default().apply(&self.coalesce, first)?;
+        }
+        first.check()?;
         if self.ttl > 0 && self.ttl <= message.delay_ms {
             return Err(Failure::ExpiresFirst);
         }
@@ -371,6 +381,7 @@ impl SendState {
             line,
             sequence,
             has_own_delay,
+            coalesce,
             ..
         } = entry;
         if let Some(at) = self.args.at.filter(|_| !has_own_delay) {
@@ -378,6 +389,10 @@ impl SendState {
             message.delay_ms = due::delay_ms(at);
         }
         let message = self.args.with_key(message, self.enqueued);
+        let message = coalesce
+            .map_or_else(CoalesceArgs::default, |own| *own)
+            .apply(&self.args.coalesce, message);
+        let message = message.map_err(|error| Failure::from(error).at_line(line))?;
         let is_first = self.enqueued == 0;
         self.enqueued += 1;
         if is_first

@@ -14,6 +14,7 @@ use millpond_protocol::limits::{DELAY_MS_MAX, PRIORITY_MAX};
 use millpond_protocol::message::{RESERVED_PREFIX, is_broker_header};
 use serde_json::{Map, Value};
 
+use super::coalesce::CoalesceArgs;
 use super::item::{Entry, ExportedFrom};
 use crate::failure::{Failure, InputError};
 use crate::values::{duration, text};
@@ -54,6 +55,7 @@ impl<'a> Records<'a> {
             (message.delay_ms, entry.has_own_delay) = (delay_ms, true);
         }
         message.ttl_ms = take_ms(&mut object, "ttl")?.unwrap_or(message.ttl_ms);
+        entry.coalesce = Some(Box::new(take_coalescing(&mut object)?));
         entry.sequence = take_sequence(&mut object)?;
         entry.exported = exported_from(&object).map(Box::new);
 
@@ -71,7 +73,9 @@ impl<'a> Records<'a> {
         message.headers.append(&mut headers);
         // A key among the headers comes from an export. It would make the copy a repeat of its original, or of another
         // stored message that had the same key at another time.
-        *message = std::mem::take(message).without_idempotency_key();
+        *message = std::mem::take(message)
+            .without_idempotency_key()
+            .without_coalesce_key();
         *message = with_options(std::mem::take(message), &mut object)?;
 
         self.warn_of_ignored(&object, line, warn);
@@ -97,7 +101,8 @@ impl<'a> Records<'a> {
             warn(match self.ignored.len() {
                 1 => format!(
                     "line {line}: the field {name:?} is ignored; a message has payload, key, headers, delay, ttl, priority, \
-                     max_attempts, backoff_initial, idempotency_key, unique and sequence"
+                     max_attempts, backoff_initial, idempotency_key, unique, coalesce_key, debounce, debounce_max and \
+                     sequence"
                 ),
                 ..=IGNORED_NAMED_MAX => format!("line {line}: the field {name:?} is ignored"),
                 _ => format!(
@@ -136,6 +141,16 @@ fn with_options(mut message: Message, object: &mut Object) -> Result<Message, In
         )),
         None => Ok(message),
     }
+}
+
+fn take_coalescing(object: &mut Object) -> Result<CoalesceArgs, InputError> {
+    let key = take(object, "coalesce_key").map(exact_text);
+    let key = key.map(|text| text.ok_or_else(|| wrong_type("coalesce_key", "a string")));
+    Ok(CoalesceArgs {
+        coalesce_key: key.transpose()?,
+        debounce: take_ms(object, "debounce")?,
+        debounce_max: take_ms(object, "debounce_max")?,
+    })
 }
 
 pub fn with_key(message: Message, key: &[u8], is_unique: bool) -> Message {

@@ -31,6 +31,7 @@ _IDLE_CONNECTIONS_MAX = 64
 _IDLE_S_MAX = 50.0  # The broker closes a connection after 75 s, and many proxies after 60 s.
 _PAUSE_S_MIN, _PAUSE_S_MAX, _RETRY_AFTER_S_MAX = 0.02, 1.0, 30.0
 _FIRST_WARNING_S, _WARNING_INTERVAL_S = 1.0, 30.0
+_LEAVE_INTERVAL_S = 60.0  # The other members may all be out of reach.
 _KEEP_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
 _PAGE_BYTES_MAX, _EXCERPT_CHARS_MAX = 8_192, 200
 _MARKUP = re.compile(r"<head>.*?</head>|<[^<>]*>", re.IGNORECASE | re.DOTALL)
@@ -78,6 +79,7 @@ class Transport:
         """When a request last succeeded."""
         self._pools = [_Pool(endpoint, config) for endpoint in config.endpoints()]
         self._current = 0
+        self._may_leave_at = -math.inf
         self._token = config.read_token()
 
     def request(
@@ -114,6 +116,8 @@ class Transport:
                 response = self._attempt(index, method, path, body, min(timeout_s, max(deadline - now, 1.0)))
                 _check(response, self._pools[index].url, expect, retry_proxy=retry_proxy)
                 self.succeeded_at = _clock.now()
+                if len(self._pools) > 1 and "millpond-slow-member" in response.headers:
+                    self._leave(index)
                 return response
             except Refused as error:
                 error.ambiguous = ambiguous
@@ -144,6 +148,11 @@ class Transport:
         """Closes the idle connections. The transport stays usable."""
         for pool in self._pools:
             pool.close()
+
+    def _leave(self, index: int) -> None:
+        """Moves on from a member that has given up the leadership because it is slow."""
+        if index == self._current and self.succeeded_at >= self._may_leave_at:
+            self._current, self._may_leave_at = (index + 1) % len(self._pools), self.succeeded_at + _LEAVE_INTERVAL_S
 
     def _attempt(self, index: int, method: str, path: str, body: bytes | None, timeout_s: float) -> Response:
         pool, token = self._pools[index], self._token
@@ -176,6 +185,8 @@ def _check(response: Response, url: str, expect: str | None, *, retry_proxy: boo
     if not is_temporary:
         if '"delay"' in message and message.endswith("the limit is 30d"):
             message += "; for up to 366 days, upgrade the broker to Millpond 0.3.0 or later"
+        if '"coalesce_key"' in message and "not known" in message:
+            message += "; for coalesce_key and debounce, upgrade the broker to Millpond 0.3.0 or later"
         raise Refused(message, status, code)
     error = Unavailable(message, status, code)
     error.ambiguous = may_be_done

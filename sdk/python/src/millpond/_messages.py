@@ -10,9 +10,11 @@ import re
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Generic, TypeAlias, TypedDict, TypeVar, Unpack
+from datetime import datetime
+from typing import Any, Generic, Self, TypeAlias, TypedDict, TypeVar, Unpack
 
-from ._durations import Duration, delay_milliseconds, milliseconds
+from ._coalesce import COALESCE_KEY_HEADER, COALESCE_OPTIONS, DEBOUNCE_MAX_HEADER, coalesce_fields
+from ._durations import Duration, delay_milliseconds, milliseconds, milliseconds_until
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -25,7 +27,7 @@ _CLAIM_HEADERS = ("mp-idempotency-key", "mp-unique-key")
 PRIORITY_HEADER = "mp-priority"
 UNSET_HEADER = "millpond-unset"
 TASK_HEADER = "millpond-task"
-_HIDDEN_HEADERS = (*_CLAIM_HEADERS, UNSET_HEADER)
+_HIDDEN_HEADERS = (*_CLAIM_HEADERS, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER, UNSET_HEADER)
 # The broker adds these to say where one message came from, so they do not apply to the next.
 _ORIGIN_HEADER = re.compile("mp-(schedule|scheduled-for|run-now|dead-.+)")
 
@@ -41,13 +43,13 @@ def new_idempotency_key() -> str:
     return f"{ms >> 16:08x}-{ms & 0xFFFF:04x}-7{random[:3]}-{variant}{random[4:7]}-{random[7:19]}"
 
 
-def stored_key(key: str, task: str | None) -> str:
-    """Returns an idempotency key as the broker gets it. A task's name is appended, because tasks share a topic."""
+def stored_key(key: str, task: str | None, option: str = "idempotency_key") -> str:
+    """Returns the key of `option` as the broker gets it. A task's name is appended, because tasks share a topic."""
     if task is None:
         return key
     bytes_max = IDEMPOTENCY_KEY_BYTES_MAX - len(f"@{task}".encode())
     if not isinstance(key, str) or not 1 <= len(key.encode()) <= bytes_max:
-        raise ValueError(f"an idempotency_key of the task {task} must be text of 1 to {bytes_max} bytes, not {key!r}")
+        raise ValueError(f"the {option} of the task {task} must be text of 1 to {bytes_max} bytes, not {key!r}")
     return f"{key}@{task}"
 
 
@@ -57,10 +59,17 @@ class TaskOptions(TypedDict, total=False):
     key: str | bytes | None
     headers: Mapping[str, str | bytes] | None
     delay: Duration | None
+    at: datetime | None
     ttl: Duration | None
     priority: int | None
     idempotency_key: str | None
     unique: bool | None
+    coalesce_key: str | None
+    """While a message with this key waits and has not started, the send is a duplicate of it."""
+    debounce: Duration | None
+    """Instead, replaces the message with this `coalesce_key` that is not due yet, and is due after this quiet time."""
+    debounce_max: Duration | None
+    """The longest wait after the first of the sends that replace each other. Default: ten times `debounce`."""
     backoff_initial: Duration | None
 
 
@@ -81,29 +90,49 @@ class Message(Generic[T_co]):
         return f"Message({self.data!r}, **{self.options!r})"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Sent:
     """A message that is durable."""
 
     offset: int
     """For a duplicate, the offset of the message that claimed the key."""
     duplicate: bool
-    """Whether the idempotency key that the caller gave was already claimed, so that nothing was stored."""
+    """Whether the idempotency key or coalesce key that the caller gave was already claimed, so that nothing was stored."""
+
+    @property
+    def id(self) -> str:
+        """The ID that its handler sees, and that gives a handle in any process. It plays no part in comparisons."""
+        if self._id is None:
+            raise AttributeError("a send has an ID only with a broker that is newer than version 0.2.0; upgrade it")
+        return self._id
+
+    @property
+    def _id(self) -> str | None:
+        return vars(self).get("id")
+
+    def _with_id(self, id: str | None) -> Self:
+        # Not a field, because programs build, compare and unpack the released two.
+        vars(self)["id"] = id
+        return self
 
 
 def to_fields(payload: bytes, options: SendOptions, trace: Mapping[str, str]) -> Fields:
     """Returns an entry of a batch. The headers in `trace` are added unless the message has a trace context."""
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise ValueError(f"the payload has {len(payload)} bytes, but the limit is {PAYLOAD_BYTES_MAX}")
-    fields = _bytes_field("payload", payload)
+    fields = _bytes_field("payload", payload) | coalesce_fields(options)
     given: Mapping[str, Any] = options
     for name, value in given.items():
         if name not in SendOptions.__optional_keys__:
             raise TypeError(f"{name!r} is not an option of a message")
-        if value is None or name == "headers":
+        if value is None or name == "headers" or name in COALESCE_OPTIONS:
             continue
         if name == "key":
             fields |= _bytes_field(name, _as_bytes(value, name))
+        elif name == "at":
+            if options.get("delay") is not None:
+                raise ValueError("give either delay or at, not both")
+            fields["delay"] = f"{milliseconds_until(value)}ms"
         elif name == "delay":
             fields[name] = f"{delay_milliseconds(value, name)}ms"
         elif name in ("ttl", "backoff_initial"):
@@ -153,7 +182,7 @@ class Content:
     def headers(self) -> dict[str, str]:
         """The headers, with the last value of a repeated name.
 
-        The idempotency key is left out, so that a message that is sent with these headers does not inherit it.
+        The idempotency and coalesce keys are left out, so that a message sent with these headers does not inherit them.
         """
         return {name: value for name, value in self._all_headers().items() if name not in _HIDDEN_HEADERS}
 

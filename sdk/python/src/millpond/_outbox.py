@@ -12,6 +12,7 @@ import sys
 from collections.abc import Awaitable, Iterable
 from typing import Any, Protocol, TypeAlias
 
+from ._coalesce import coalesce_headers
 from ._messages import IDEMPOTENCY_KEY_BYTES_MAX, PRIORITY_HEADER, Fields, new_idempotency_key, read_bytes
 
 DEFAULT_TABLE = "millpond_outbox"
@@ -36,6 +37,8 @@ FROM ROWS FROM (json_to_recordset(CAST({rows} AS text)::json) AS (
   topic text, payload text, key text, headers jsonb, priority smallint, idempotency_key text, delay_ms bigint
 )) WITH ORDINALITY
 ORDER BY ordinality"""
+_FIND = """SELECT headers->>'millpond-task', payload, created_at, error FROM {table}
+WHERE topic = %s AND idempotency_key = %s LIMIT 1"""
 
 
 class Connection(Protocol):
@@ -63,6 +66,7 @@ class Outbox:
         self._for_cursor = _INSERT.format(table=quoted.replace("%", "%%"), rows="%s")
         self._for_sqlalchemy = _INSERT.format(table=quoted.replace(":", r"\:"), rows=":rows")
         self._for_asyncpg = _INSERT.format(table=quoted, rows="$1")
+        self._find = _FIND.format(table=quoted.replace("%", "%%"))
 
     def insert(self, connection: Any, topic: str, messages: Iterable[Fields]) -> None:
         rows = checked_rows(connection, topic, messages, is_async=False)
@@ -81,6 +85,12 @@ class Outbox:
         else:
             async with connection.cursor() as cursor:
                 await cursor.execute(self._for_cursor, [rows])
+
+    def find(self, connection: Any, topic: str | None, idempotency_key: str) -> Any:
+        """Returns the task, the payload, the time and the error of a row, or None. The connection must have cursors."""
+        with connection.cursor() as cursor:
+            cursor.execute(self._find, [topic, idempotency_key])
+            return cursor.fetchone()
 
     def check(self, connection: Any, topic: str, messages: Iterable[Fields], *, is_async: bool) -> None:
         """Raises whatever an insert would raise before its statement."""
@@ -151,7 +161,7 @@ def _row(fields: Fields) -> Fields:
     idempotency_key = _text(fields.get("idempotency_key", new_idempotency_key()), "idempotency_key")
     if not 1 <= len(idempotency_key.encode()) <= IDEMPOTENCY_KEY_BYTES_MAX:
         raise ValueError(f"idempotency_key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
-    delay_ms = int(fields.get("delay", "0ms").removesuffix("ms"))
+    delay_ms = int(fields.get("delay", fields.get("debounce", "0ms")).removesuffix("ms"))
     if delay_ms > _DELAY_MS_MAX:
         raise ValueError(f"delay is {delay_ms} ms, but the limit is 366 days")
 
@@ -160,7 +170,9 @@ def _row(fields: Fields) -> Fields:
         for header in fields.get("header_list", ())
     }
     priority = _take_priority(headers, fields.get("priority"))
-    _check_headers(headers, priority, idempotency_key)
+    _refuse_reserved(headers)
+    headers |= {name: _text(value, "coalesce_key") for name, value in coalesce_headers(fields).items()}
+    _check_sizes(headers, priority, idempotency_key)
     return {
         "payload": base64.b64encode(read_bytes(fields, "payload")).decode(),
         "key": key or None,
@@ -181,10 +193,13 @@ def _take_priority(headers: dict[str, str], option: object) -> int | None:
     return int(priority)
 
 
-def _check_headers(headers: dict[str, str], priority: int | None, idempotency_key: str) -> None:
+def _refuse_reserved(headers: dict[str, str]) -> None:
     for name in headers:
         if name.lower().startswith("mp-"):
             raise ValueError(f'the header {name!r} is reserved: names beginning with "mp-" belong to the broker')
+
+
+def _check_sizes(headers: dict[str, str], priority: int | None, idempotency_key: str) -> None:
     # The relay adds these, and they count towards the limits.
     added = {"mp-idempotency-key": idempotency_key} | ({} if priority is None else {PRIORITY_HEADER: str(priority)})
     sizes = [_HEADER_OVERHEAD_BYTES + len((name + value).encode()) for name, value in (headers | added).items()]

@@ -15,11 +15,14 @@ from urllib.parse import urlencode
 
 from ._clock import now
 from ._codec import to_json
+from ._declaration import Declared, Declarer
 from ._declare import TopicSpec
 from ._errors import UNKNOWN_TOPIC, Refused, SendError, Unavailable
 from ._http import Transport, topic_path
 from ._messages import Fields, Sent, new_idempotency_key, read_bytes, stored_key
 
+_DECLARE_TIMEOUT_S = 1.0
+_DECLARERS_MAX = 10_000
 _BATCH_MESSAGES_MAX = 1_000
 _BATCH_BYTES_MAX = 4 << 20
 _BATCH_VALUES_MAX = 30_000  # The broker accepts 32,768 JSON values in a request.
@@ -73,6 +76,7 @@ class Publisher:
         self._transport = transport
         self._lock = threading.Lock()
         self._queues: dict[str, tuple[deque[Outgoing], threading.Condition]] = {}
+        self._declarers: dict[tuple[str, bytes], Declarer] = {}
         self._outages: dict[str | None, float] = {}
         """When a send last timed out: by topic if it was full, and otherwise under None."""
 
@@ -137,7 +141,9 @@ class Publisher:
                 self._outages.pop(scope, None)
             for message, entry in zip(batch, entries, strict=True):
                 # A repeat of a generated key can only be the publisher's own resend.
-                message.result.set_result(Sent(entry["offset"], entry["duplicate"] and message.has_own_key))
+                may_coalesce = "coalesce_key" in message.fields and "debounce" not in message.fields
+                sent = Sent(entry["offset"], entry["duplicate"] and (message.has_own_key or may_coalesce))
+                message.result.set_result(sent._with_id(entry.get("id")))
             return
 
     def _fail_expired(self, topic: TopicSpec, batch: list[Outgoing], error: Unavailable) -> None:
@@ -152,13 +158,30 @@ class Publisher:
             message.fail(error)
 
     def _post_creating_topic(self, topic: TopicSpec, batch: list[Outgoing], deadline: float) -> list[Fields]:
+        declarer = self._declarer(topic)
+        # This precedes the publish, because a changed limit may be what lets it through.
+        if declarer and now() >= declarer.due_at and None not in self._outages:
+            timeout_s = min(deadline - now(), _DECLARE_TIMEOUT_S)
+            declarer.send(max(timeout_s, 0.1), lambda: topic.declare(self._transport, deadline))
         try:
             return self._post(topic, batch, deadline)
         except Refused as error:
             if error.code != UNKNOWN_TOPIC:
                 raise
-        topic.declare(self._transport, deadline)
+        problems = topic.declare(self._transport, deadline)
+        if declarer:
+            declarer.send(_DECLARE_TIMEOUT_S, lambda: problems)
         return self._post(topic, batch, deadline)
+
+    def _declarer(self, topic: TopicSpec) -> Declarer | None:
+        if not topic.settings:
+            return None
+        key = topic.name, to_json(topic.settings)
+        if not (declarer := self._declarers.get(key)):
+            if len(self._declarers) >= _DECLARERS_MAX:
+                self._declarers.clear()
+            declarer = self._declarers[key] = Declarer(self._transport, Declared({topic.name: topic}), ())
+        return declarer
 
     def _post(self, topic: TopicSpec, batch: list[Outgoing], deadline: float) -> list[Fields]:
         path = f"{topic_path(topic.name)}/messages"

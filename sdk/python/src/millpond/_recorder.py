@@ -22,7 +22,10 @@ from ._handler import Handler, Result
 from ._lifecycle import RunCoroutine
 from ._limits import apply_limits
 from ._messages import PRIORITY_HEADER, TASK_HEADER, Content, Fields, Sent, header_list
+from ._outcomes import summarize
 from ._tasks import Task
+
+_NOT_RUN = {"state": "ready", "finished": False, "reason": "a recorder runs jobs only when the test calls its run"}
 
 
 @dataclass(frozen=True)
@@ -41,6 +44,8 @@ class Recorded:
     """The key that the sender gave."""
     outbox: bool
     """Whether it was sent with `outbox`."""
+    coalesce_key: str | None = None
+    debounce: timedelta | None = None
 
 
 class Recorder:
@@ -53,6 +58,10 @@ class Recorder:
         self.sent: list[Recorded] = []
         """The messages so far, in order, whether or not they have run."""
         self._waiting: list[tuple[str, Fields]] = []
+        self._jobs: dict[str, tuple[str, Fields]] = {}
+        """The topic and the message for each ID."""
+        self._states: dict[str, dict[str | None, Fields]] = {}
+        """For each ID, what has become of the message in each subscription, or under None in all."""
         self._offsets: Counter[str] = Counter()
         self._lock = threading.Lock()
         self._cleanup = ExitStack()
@@ -74,6 +83,8 @@ class Recorder:
         with self._lock:
             self.sent.clear()
             self._waiting.clear()
+            self._jobs.clear()
+            self._states.clear()
 
     def run(self, app: App, *, max_jobs: int = JOBS_MAX) -> list[Run]:
         """Runs each message for which `app` has a handler once, in order, including those that the handlers send.
@@ -90,7 +101,7 @@ class Recorder:
 
     def _record(self, topic: str, fields: Fields, codec: Codec[Any], *, outbox: bool = False) -> Sent:
         message = _as_taken(fields)
-        content, delay = Content(message), fields.get("delay")
+        content, coalesce_key = Content(message), fields.get("coalesce_key")
         recorded = Recorded(
             topic=topic,
             task=content.task,
@@ -99,17 +110,46 @@ class Recorder:
             headers={
                 name: text for name, text in content.headers.items() if name not in (TASK_HEADER, PRIORITY_HEADER)
             },
-            delay=delay and timedelta(milliseconds=int(delay.removesuffix("ms"))),
+            delay=_duration(fields.get("delay")),
             priority=fields.get("priority"),
             idempotency_key=content.idempotency_key,
             outbox=outbox,
+            coalesce_key=coalesce_key and coalesce_key.removesuffix(f"@{content.task}" if content.task else ""),
+            debounce=_duration(fields.get("debounce")),
         )
         with self._lock:
             message["offset"] = self._offsets[topic]
             self._offsets[topic] += 1
             self.sent.append(recorded)
             self._waiting.append((topic, message))
-        return Sent(message["offset"], False)
+            self._jobs[message["id"]] = topic, message
+        return Sent(message["offset"], False)._with_id(message["id"])
+
+    def _summary(self, query: Fields) -> Fields:
+        """Responds as the broker's route for the state of a message does, and adds the message."""
+        with self._lock:
+            jobs = list(reversed(self._jobs.values()))
+        name = "id" if "id" in query else "idempotency_key"
+        for topic, message in jobs:
+            if message.get(name) == query[name] and query.get("topic", topic) == topic:
+                states = self._states.get(message["id"], {})
+                wanted = query.get("subscription", next(iter(states), None))
+                state = states.get(wanted) or states.get(None) or _NOT_RUN
+                return {"id": message["id"], "topic": topic, "message": message, **state}
+        return {"id": None, "state": "unknown", "finished": False, "reason": "the recorder has no such job"}
+
+    def _cancel(self, id: str) -> str:
+        with self._lock:
+            if self._jobs[id] not in self._waiting:
+                return "leased"
+            self._waiting.remove(self._jobs[id])
+        self._note(id, None, "cancelled", outcome="cancelled")
+        return "changed"
+
+    def _note(self, id: str, subscription: str | None, state: str, **fields: object) -> None:
+        finished_at = None if state == "running" else datetime.now(UTC).isoformat()
+        summary = {"state": state, "finished": bool(finished_at), "finished_at": finished_at, **fields}
+        self._states.setdefault(id, {})[subscription] = summary
 
 
 class _Jobs:
@@ -139,6 +179,7 @@ class _Jobs:
             del waiting[index]
             for consumer, spec in chosen:
                 apply_limits(spec, delivery := dict(message))
+                self._recorder._note(message["id"], spec.name, "running")
                 yield consumer.select(delivery), delivery
             if self._error:
                 return
@@ -147,8 +188,12 @@ class _Jobs:
         spec, (outcome, error, job) = handler.spec, result
         if error or not job:
             self._error = self._error or error
+            text, stack = error and summarize(error), outcome.fields.get("stack")
+            self._recorder._note(message["id"], spec.name, "dead", failures=1, error=text, stack=stack)
             return
-        self._runs.append(Run(spec.topic.name, spec.name, message["offset"], 1, "ack", None, job.task))
+        returned, problem = outcome.fields.get("result"), outcome.fields.get("result_error")
+        self._recorder._note(message["id"], spec.name, "succeeded", result=returned, result_error=problem)
+        self._runs.append(Run(spec.topic.name, spec.name, message["offset"], 1, "ack", None, job.task, returned))
         for (topic, encoded), codec in zip(outcome.outputs, job._codecs, strict=True):
             self._recorder._record(topic.name, json.loads(encoded), codec)
 
@@ -156,6 +201,10 @@ class _Jobs:
         if self._error:
             raise self._error
         return self._runs
+
+
+def _duration(text: str | None) -> timedelta | None:
+    return None if text is None else timedelta(milliseconds=int(text.removesuffix("ms")))
 
 
 def _as_taken(fields: Fields) -> Fields:

@@ -10,6 +10,7 @@ from ._codec import Codec, to_json
 from ._dead_letters import DeadLetter, DeadLetterConditions, list_dead_letters
 from ._declare import SubscriptionSpec, TopicSpec, checked_concurrency
 from ._errors import SendError, SendManyError, Unavailable
+from ._handle import Handle, Scope, count, job_name
 from ._handler import Consumer, Handler, Hook, register
 from ._http import subscription_path
 from ._job import Job
@@ -17,6 +18,7 @@ from ._messages import UNSET_HEADER, Fields, Message, SendOptions, Sent, stored_
 from ._outbox import AsyncConnection, Connection
 from ._publisher import Outgoing, batches
 from ._settings import SubscriptionSettings, to_body
+from ._status import Counts
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -54,7 +56,8 @@ class Topic(Generic[T]):
         """Returns a decorator that makes a function or a coroutine function the handler of `subscription`.
 
         With `concurrency`, each worker process runs up to that many of its jobs at once. Without, the handler shares
-        the worker's slots. `settings` apply only if the subscription is missing. The function is returned unchanged.
+        the worker's slots. The subscription follows `settings`, except where an operator has changed them. The
+        function is returned unchanged.
         """
         if not isinstance(subscription, str):
             raise TypeError('handler takes the name of a subscription, as in @orders.handler("billing")')
@@ -134,6 +137,23 @@ class Topic(Generic[T]):
             await asyncio.gather(*(asyncio.wrap_future(message.result) for message in batch), return_exceptions=True)
         return _results(outgoing)
 
+    def handle(
+        self, id: str | None = None, *, idempotency_key: str | None = None, subscription: str | None = None
+    ) -> Handle[Any]:
+        """Returns the handle of the message with this ID, or of the last one with this idempotency key or unique key.
+
+        `subscription` is needed if the topic has several.
+        """
+        return Handle(Scope(self._client, self.name, subscription), job_name(id, idempotency_key))
+
+    def counts(self, subscription: str) -> Counts:
+        """Returns the messages of `subscription` by state."""
+        return count(self._client, self.name, subscription)
+
+    async def acounts(self, subscription: str) -> Counts:
+        """Is `counts` for async code."""
+        return await asyncio.to_thread(self.counts, subscription)
+
     def dead_letters(self, subscription: str, **conditions: Unpack[DeadLetterConditions]) -> Iterator[DeadLetter[T]]:
         """Yields the dead letters of `subscription`, oldest first, and fetches them page by page."""
         path = subscription_path(self.name, subscription)
@@ -168,6 +188,8 @@ class Topic(Generic[T]):
         payload = self._codec.encode(data)
         if unset := self._codec.unset_header(data, payload):
             options = {**options, "headers": {**(options.get("headers") or {}), UNSET_HEADER: unset}}
+        if (key := options.get("coalesce_key")) is not None:
+            options = {**options, "coalesce_key": stored_key(key, self._task, "coalesce_key")}
         if (key := options.get("idempotency_key")) is not None:
             options = {**options, "idempotency_key": stored_key(key, self._task)}
         return self._spec, to_fields(payload, options, self._client.trace_headers())

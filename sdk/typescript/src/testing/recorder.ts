@@ -3,11 +3,15 @@
 // It imitates no rule of the queue: nothing is delayed, retried, filtered, ordered by key or dropped as a repeat.
 
 import type { Millpond } from "../app.js";
-import type { Client, Recording } from "../client.js";
+import type { Client, Recording, RecordSend } from "../client.js";
+import type { CoalesceFields } from "../coalesce.js";
 import type { DataCodec } from "../codec.js";
 import { type ContentJson, payloadOf, ReceivedContent, TASK_HEADER } from "../content.js";
+import { messageOf } from "../errors.js";
+import type { Lookup, SummaryJson } from "../handle.js";
 import { type EncodedMessage, PRIORITY_HEADER } from "../message.js";
-import type { SendResult } from "../publisher.js";
+import { type SendResult, sendResult } from "../publisher.js";
+import type { ResultFields } from "../reports.js";
 import type { SendingTask } from "../task.js";
 import { RunningJob } from "../worker/job.js";
 import type { TakenMessageJson } from "../worker/protocol.js";
@@ -28,14 +32,26 @@ export interface Recorded {
   idempotencyKey: string | undefined;
   /** It was sent with `outbox`. */
   outbox: boolean;
+  /** These two are present only if the sender gave them. */
+  coalesceKey?: string;
+  debounceMs?: number;
 }
 
 /** A message as the HTTP API takes it. */
-interface ItemJson extends Omit<ContentJson, "headers"> {
+interface ItemJson extends Omit<ContentJson, "headers">, CoalesceFields {
   delay_ms?: number;
   priority?: number;
   idempotency_key?: string;
 }
+
+/** What has become of a message in one subscription. */
+type Fate = Omit<SummaryJson, "id">;
+
+const NOT_RUN: Fate = {
+  state: "ready",
+  finished: false,
+  reason: "a recorder runs jobs only when the test calls its run",
+};
 
 /**
  * Makes a client record its sends and contact no broker, until `stop`. A send with `outbox` is recorded too. It does not
@@ -53,11 +69,17 @@ export class Recorder {
   readonly #offsets = new Map<string, number>();
   /** The last send. Each waits for the one before, so that an asynchronous schema does not change their order. */
   #last: Promise<unknown> = Promise.resolve();
-  readonly #recording: Recording = (topic, message, codec, outbox) => {
+  /** By ID. A fate under no subscription holds for all. */
+  readonly #jobs = new Map<string, { topic: string; key: string | undefined; fates: Map<string | undefined, Fate> }>();
+  readonly #send: RecordSend = (topic, message, codec, outbox) => {
     const sent = this.#last.then(() => this.#add(topic, message, codec, outbox));
     this.#last = sent.catch(() => undefined);
     return sent;
   };
+  readonly #recording: Recording = Object.assign(this.#send, {
+    summary: (lookup: Lookup) => this.#last.then(() => this.#summary(lookup)),
+    cancel: (id: string) => this.#cancel(id),
+  });
 
   /** @internal */
   constructor(app: Client) {
@@ -73,6 +95,7 @@ export class Recorder {
   /** Forgets the messages so far, so they will not run. */
   clear(): void {
     this.sent.length = this.#waiting.length = 0;
+    this.#jobs.clear();
   }
 
   /**
@@ -113,7 +136,7 @@ export class Recorder {
     if (this.#app.recording === this.#recording) this.#app.recording = undefined;
   }
 
-  async #add(...[topic, encoded, codec, outbox]: Parameters<Recording>): Promise<SendResult> {
+  async #add(...[topic, encoded, codec, outbox]: Parameters<RecordSend>): Promise<SendResult> {
     await encoded.checked;
     const item = itemOf(encoded);
     if (encoded.isKeyGenerated) delete item.idempotency_key;
@@ -121,7 +144,8 @@ export class Recorder {
     const { task, key, headers, idempotencyKey } = new ReceivedContent(message);
     const own = Object.entries(headers).filter(([name]) => name !== TASK_HEADER && name !== PRIORITY_HEADER);
     const data = await codec.decode(payloadOf(message));
-    const { delay_ms: delayMs, priority } = item;
+    const { delay_ms: delayMs, priority, coalesce_key: stored, debounce_ms: debounceMs } = item;
+    const coalesceKey = task !== undefined && stored?.endsWith(`@${task}`) ? stored.slice(0, -task.length - 1) : stored;
     this.sent.push({
       topic,
       task,
@@ -132,10 +156,37 @@ export class Recorder {
       priority,
       idempotencyKey,
       outbox,
+      ...(coalesceKey !== undefined && { coalesceKey }),
+      ...(debounceMs !== undefined && { debounceMs }),
     });
     this.#waiting.push({ topic, message });
     this.#offsets.set(topic, message.offset + 1);
-    return { offset: message.offset, duplicate: false };
+    this.#jobs.set(message.id, { topic, key: item.idempotency_key, fates: new Map() });
+    return sendResult(message.offset, false, message.id);
+  }
+
+  #summary(lookup: Lookup): SummaryJson {
+    for (const [id, { topic, key, fates }] of [...this.#jobs].reverse()) {
+      const isNamed = lookup.id === undefined ? key === lookup.idempotency_key : id === lookup.id;
+      if (!isNamed || (lookup.topic ?? topic) !== topic) continue;
+      const [first] = fates.keys();
+      return { id, ...(fates.get(lookup.subscription ?? first) ?? fates.get(undefined) ?? NOT_RUN) };
+    }
+    return { id: null, state: "unknown", finished: false, reason: "the recorder has no such job" };
+  }
+
+  #cancel(id: string): string {
+    const index = this.#waiting.findIndex(({ message }) => message.id === id);
+    if (index < 0) return "leased";
+    this.#waiting.splice(index, 1);
+    this.#note(id, undefined, "cancelled", { outcome: "cancelled" });
+    return "changed";
+  }
+
+  #note(id: string, subscription: string | undefined, state: Fate["state"], fields: Partial<Fate> = {}): void {
+    const finished = state !== "running";
+    const fate = { state, finished, finished_at: finished ? new Date().toISOString() : null, ...fields };
+    this.#jobs.get(id)?.fates.set(subscription, fate);
   }
 
   async #runOne(runner: Runner, message: TakenMessageJson): Promise<JobRun> {
@@ -143,7 +194,12 @@ export class Recorder {
     const { json } = runner.job(message, Infinity, () => undefined);
     // A job of its own has no processing timeout, not even its task's.
     const job = new RunningJob(topic, subscription, json, Infinity, () => undefined);
+    this.#note(message.id, subscription, "running");
     const { settlement, error } = await runner.run(job);
+    const { result, result_error }: ResultFields = settlement.outcome === "ack" ? settlement : {};
+    if (settlement.outcome === "ack")
+      this.#note(message.id, subscription, "succeeded", { result, result_error: result_error ?? null });
+    else this.#note(message.id, subscription, "dead", { failures: 1, error: messageOf(error) });
     for (const [index, output] of ((settlement.outcome === "ack" && settlement.outputs) || []).entries()) {
       await this.#recording(output.topic.name, output, job.outputCodecs[index] as DataCodec<unknown>, false);
     }
@@ -157,6 +213,7 @@ export class Recorder {
       attempt: 1,
       data: job.data,
       outcome,
+      ...(result !== undefined && { result }),
       reason: undefined,
       error,
     };

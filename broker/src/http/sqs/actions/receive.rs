@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use millpond_protocol::coalesce::{COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER};
 use millpond_protocol::message::IDEMPOTENCY_KEY_HEADER;
 use millpond_protocol::{ErrorCode, MessageView, WireError};
 
@@ -122,7 +123,14 @@ impl Call<'_> {
         let attributes = view
             .headers()
             .flatten()
-            .filter(|(name, _)| *name != IDEMPOTENCY_KEY_HEADER)
+            .filter(|(name, _)| {
+                ![
+                    IDEMPOTENCY_KEY_HEADER,
+                    COALESCE_KEY_HEADER,
+                    DEBOUNCE_MAX_HEADER,
+                ]
+                .contains(name)
+            })
             .filter_map(|(name, value)| Attribute::from_header(name, value));
         let attributes = attributes.filter(|attribute| selection.has_custom(attribute.name));
         let mut attributes: BTreeMap<_, _> = attributes

@@ -20,6 +20,7 @@ export function ledgerCard({ ledger }) {
     ["Dropped by the limit", unlessZero(ledger.dropped)],
     ["Purged", unlessZero(ledger.purged)],
     ["Skipped", unlessZero(ledger.skipped)],
+    ["Replaced", unlessZero(ledger.replaced)],
     ["Counting began", time(ledger.since)],
   ]);
   return card("Ledger", {}, rows);

@@ -13,9 +13,10 @@ from idle import Idle, measure_idle
 from measure import drain, rate
 from per_request import measure_per_request
 from recovery import Recovery, measure_recovery
+from scaling import measure_scaling
 from systems import System, python_pair, typescript_pair
 
-JOBS, PER_REQUEST_JOBS, MEMORY_JOBS = 20_000, 50_000, 1_000_000
+JOBS, PER_REQUEST_JOBS, MEMORY_JOBS, CLUSTER_JOBS = 20_000, 50_000, 1_000_000, 200_000
 QUICK_JOBS, PER_REQUEST_JOBS_MIN = 8_000, 1_000
 APPLICATION_KINDS, APPLICATION_SLOTS = 50, 16
 
@@ -59,6 +60,8 @@ def main() -> int:
         report, text = measure_application(binary, appendfsync, options)
     elif options.per_request:
         report, text = measure_per_request(binary, options.jobs, options.rounds, options.directory)
+    elif options.clusters:
+        report, text = measure_scaling(binary, options)
     elif options.memory:
         # Only the last concurrency of each library is measured, because a million jobs take long.
         libraries = {millpond.name: (millpond, number) for (millpond, _), number in cases}
@@ -79,8 +82,14 @@ def parse_options() -> argparse.Namespace:
     mode("--application", action="store_true", help="measure 50 kinds of job, a killed worker and idle workers instead")
     mode("--per-request", action="store_true", help="measure one job per request, beside Redis streams and BullMQ")
     mode("--memory", action="store_true", help="measure the memory of Millpond's workers instead")
+    mode("--clusters", action="store_true", help="measure one cluster and three under a CPU quota instead; needs root")
+    text = "each broker's percentage of a core, for --clusters (default: 5)"
+    add("--quota", type=int, choices=range(1, 101), default=5, metavar="PERCENT", help=text)
+    add("--seconds", type=positive, default=10, metavar="N", help="the length of a round of --clusters (default: 10)")
     add("--idle-workers", type=positive, default=200, metavar="N", help="for --application (default: 200)")
-    defaults = f"{JOBS}, {PER_REQUEST_JOBS} for --per-request, or {MEMORY_JOBS} for --memory"
+    defaults = (
+        f"{JOBS}, {PER_REQUEST_JOBS} for --per-request, {MEMORY_JOBS} for --memory, or {CLUSTER_JOBS} per cluster"
+    )
     add("--jobs", type=positive, metavar="N", help=f"jobs per round (default: {defaults})")
     add("--rounds", type=positive, metavar="N", help="rounds per comparison (default: 3)")
     add("--quick", action="store_true", help=f"default to one round of {QUICK_JOBS} jobs")
@@ -93,7 +102,7 @@ def parse_options() -> argparse.Namespace:
     options = parser.parse_args()
     options.directory = options.directory.resolve()
     jobs = MEMORY_JOBS if options.memory else PER_REQUEST_JOBS if options.per_request else JOBS
-    options.jobs = options.jobs or (QUICK_JOBS if options.quick else jobs)
+    options.jobs = options.jobs or (CLUSTER_JOBS if options.clusters else QUICK_JOBS if options.quick else jobs)
     options.rounds = options.rounds or (1 if options.quick else 3)
     if options.per_request and options.jobs < PER_REQUEST_JOBS_MIN:
         parser.error(f"--per-request needs at least {PER_REQUEST_JOBS_MIN} jobs, not {options.jobs}")

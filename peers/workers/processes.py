@@ -39,6 +39,10 @@ class Process:
                 process_group=0,
             )
 
+    @property
+    def pid(self) -> int:
+        return self._child.pid
+
     def error(self, problem: str) -> MeasurementError:
         return MeasurementError(f"the {self.name} {problem}; its output ends with:\n{self.log.read_text()[-2_000:]}")
 

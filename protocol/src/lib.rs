@@ -22,6 +22,8 @@ pub mod ids;
 pub mod limits;
 pub mod message;
 mod message_headers;
+#[doc(hidden)]
+pub mod message_id;
 mod message_options;
 pub mod name;
 pub mod padding;

@@ -233,7 +233,7 @@ def test_a_recorder_takes_every_kind_of_send_and_applies_no_rule_of_the_queue(ap
 
     lines.handler("a")(lambda job: seen.append(job.data))
     later = first.options(delay=60, key="k", priority=9, idempotency_key="same", headers={"tenant": "acme"})
-    assert [later.send(1), later.send(2)] == [millpond.Sent(0, False), millpond.Sent(1, False)]
+    assert [(job.offset, job.duplicate) for job in (later.send(1), later.send(2))] == [(0, False), (1, False)]
     elsewhere.send("no handler")
     with closing(sqlite3.connect(":memory:")) as connection:
         assert first.options(outbox=connection).send(3) is None

@@ -60,6 +60,28 @@ fn states(found: &FoundMessage) -> Vec<(&str, Option<MessageState>)> {
 }
 
 #[tokio::test]
+async fn the_id_of_a_sent_message_finds_it() {
+    let (_broker, client) = broker().await;
+    client.create_topic("mails", retained()).await.unwrap();
+    let producer = client.producer("mails").open().await.unwrap();
+    for key in ["a", "b", "c"] {
+        let message = Message::new("x").with_idempotency_key(key);
+        producer.send(message).await.unwrap();
+    }
+    let id = |offset| client.message_id("mails", Offset(offset));
+    let all = MessageQuery::all;
+    for (query, expected) in [
+        (all().id(id(1).await.unwrap()), Some(Offset(1))),
+        (all().id(id(3).await.unwrap()), None),
+        (all().idempotency_key("a"), Some(Offset(0))),
+        (all(), Some(Offset(2))),
+    ] {
+        let found = client.find_message(&query).await.unwrap();
+        assert_eq!(found.map(|it| it.offset), expected, "{query:?}");
+    }
+}
+
+#[tokio::test]
 async fn pages_of_any_size_give_every_match_once_and_newest_first() {
     let (broker, client) = broker().await;
     let (topics, mut producers) = (["orders", "payments", "mails"], Vec::new());

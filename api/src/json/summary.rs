@@ -3,8 +3,10 @@
 use millpond_protocol::call::{Explanation, MessageOutcome};
 use millpond_protocol::control::{DeadReason, MessageState};
 use serde::Serialize;
+use serde_json::Value;
 
-use super::{Named, Time, Word, named};
+use super::reports::FullExplanation;
+use super::{Named, Time, Word, named, value};
 
 /// Where a message stands in one subscription.
 #[derive(Serialize)]
@@ -14,7 +16,7 @@ pub struct MessageSummary<'a> {
     pub state: Word<SummaryState>,
     /// False for an unknown message.
     pub finished: bool,
-    /// Null, like `topic` and `offset`, if no message has the ID or the key.
+    /// Null, like `topic` and `offset`, if no message has the ID or the key. After a debounce, that of the replacement.
     pub id: Option<String>,
     pub topic: Option<&'a str>,
     /// Null if the subscription does not exist yet.
@@ -30,6 +32,12 @@ pub struct MessageSummary<'a> {
     pub dead_reason: Option<Word<DeadReason>>,
     /// For people: why it waits, or why it is forgotten or unknown.
     pub reason: Option<&'a str>,
+    /// The result that came with its ack. Null if there is none.
+    pub result: Value,
+    /// Why a message that has succeeded has no result to show, although it may have had one.
+    pub result_error: Option<&'a str>,
+    /// The progress that came with the latest renewal of its current lease. Null if there is none.
+    pub progress: Value,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -89,7 +97,16 @@ impl MessageSummary<'_> {
             reason: Some(
                 "no message has this ID or key: it has not arrived, its key is forgotten, or its topic was deleted",
             ),
+            result: Value::Null,
+            result_error: None,
+            progress: Value::Null,
         }
+    }
+
+    /// Returns it as one line of JSON, with the result and the progress of its explanation as they were written.
+    #[must_use]
+    pub fn text(&self, explanation: &Explanation) -> String {
+        FullExplanation::insert_reports(value(self).to_string(), explanation)
     }
 }
 
@@ -115,6 +132,7 @@ impl<'a> From<&'a Explanation> for MessageSummary<'a> {
             outcome: explanation.outcome.map(Word),
             dead_reason: explanation.dead_reason.map(Word),
             reason,
+            result_error: explanation.result_error.as_deref(),
             ..Self::unknown()
         }
     }

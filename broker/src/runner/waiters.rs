@@ -100,6 +100,10 @@ impl Table {
 }
 
 impl Watch {
+    pub fn is_woken(&self) -> bool {
+        !self.waiters.0.lock().senders.contains_key(&self.entry)
+    }
+
     pub async fn woken(&mut self) {
         // Dropping the sender is the signal.
         let _ = (&mut self.woken).await;

@@ -15,10 +15,11 @@
 //! | `cluster` | decides whether this broker serves, and passes on the cluster's commands |
 //! | `consume` | opens consumer sessions |
 //! | `dead_letter` | builds a dead letter's headers and failure history |
+//! | `declare` | makes settings and schedules follow the code that declares them |
 //! | `overview` | collects the figures that a dashboard polls |
 //! | `rights` | checks the rights that an operation needs against a token |
 //! | `publish` | validates batches, and publishes without a producer |
-//! | `take`, `message_id` | lease and settle messages without a session |
+//! | `take` | leases and settles messages without a session |
 //! | `handover` | lets the takes in progress finish before a planned handover |
 //! | `push` | posts the messages of push subscriptions to their URLs |
 //! | `ask` | runs one request for a client that keeps no stream |
@@ -39,8 +40,8 @@ pub(crate) mod clock;
 pub mod cluster;
 pub mod consume;
 pub mod dead_letter;
+pub(crate) mod declare;
 pub(crate) mod handover;
-pub mod message_id;
 pub mod overview;
 pub mod publish;
 pub(crate) mod push;
@@ -55,6 +56,7 @@ mod warnings;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+pub use millpond_protocol::message_id;
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_wal::storage::DirStorage;
 use tokio::sync::watch;
@@ -100,6 +102,7 @@ pub struct Context {
     pub(crate) push_origins: Origins,
     pub(crate) captures: backup::Captures,
     stats: stats::Statistics,
+    contests: declare::Contests,
     looks: admin::lookup::Looks,
     workers: take::workers::Workers,
     waiting_tasks: waiting_tasks::WaitingTasks,
@@ -136,6 +139,7 @@ impl Context {
             tracer: None,
             push_origins: Origins::default(),
             captures: backup::Captures::new(),
+            contests: declare::Contests::default(),
             looks: Default::default(),
             workers: Default::default(),
             waiting_tasks: Default::default(),

@@ -1,6 +1,8 @@
 //! Searches the stored messages. Against a broker that is too old, this fails with `Error::Version`.
 
-use millpond_protocol::call::{FindMessages, FoundPage, MessageQuery};
+use millpond_protocol::Offset;
+use millpond_protocol::call::{FindMessages, FoundMessage, FoundPage, MessageQuery};
+use millpond_protocol::message_id::MessageId;
 
 use crate::client::Client;
 use crate::error::Error;
@@ -39,5 +41,33 @@ impl Client {
         query.check().map_err(Error::Rejected)?;
         let (query, from) = (query.clone(), from.map(str::to_owned));
         self.call(&FindMessages { query, from, limit }).await
+    }
+
+    /// Returns the newest message that matches, with its state in every subscription. A query with an
+    /// [ID](MessageQuery::id) needs no search.
+    ///
+    /// # Errors
+    /// The same as [`find_messages`](Self::find_messages).
+    pub async fn find_message(&self, query: &MessageQuery) -> Result<Option<FoundMessage>, Error> {
+        let mut from = None::<String>;
+        loop {
+            let mut page = self.find_messages(query, from.as_deref(), 1).await?;
+            if !page.messages.is_empty() || page.next.is_none() {
+                return Ok(page.messages.pop());
+            }
+            from = page.next;
+        }
+    }
+
+    /// Returns the ID of the message that was published at an offset, as HTTP clients, the libraries and the console know
+    /// it. It costs one request, and does not check that the message exists.
+    ///
+    /// # Errors
+    /// `Rejected` if the topic does not exist; `Connect` if the connection breaks meanwhile.
+    pub async fn message_id(&self, topic: &str, offset: Offset) -> Result<String, Error> {
+        let topic = self.topic(topic).await?.id;
+        let broken = || Error::Connect("the connection has just broken; try again".to_owned());
+        let store_id = self.welcome().ok_or_else(broken)?.store_id;
+        Ok(MessageId::new(&store_id, topic, offset).to_string())
     }
 }

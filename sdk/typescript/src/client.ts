@@ -5,8 +5,10 @@ import { checkClusters, type ClusterOptions, Clusters, DEFAULT_CLUSTER, type Pla
 import { checkArrival, type DataCodec } from "./codec.js";
 import type { Connection } from "./connection.js";
 import type { TraceContext } from "./content.js";
+import { Declared } from "./declaration.js";
 import type { Declaration } from "./declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "./duration.js";
+import { Handle, type Lookup, type SummaryJson } from "./handle.js";
 import type { EncodedMessage } from "./message.js";
 import { DEFAULT_TABLE, Outbox } from "./outbox.js";
 import { type KeyedMessage, Publisher, type SendResult } from "./publisher.js";
@@ -34,12 +36,15 @@ export interface ClientOptions {
 }
 
 /** @internal Takes a message in place of the broker or the outbox, during a test. */
-export type Recording = (
+export type RecordSend = (
   topic: string,
   message: EncodedMessage & Partial<Pick<KeyedMessage, "checked" | "isKeyGenerated">>,
   codec: DataCodec<unknown>,
   outbox: boolean,
 ) => Promise<SendResult>;
+
+/** @internal It also stands in for the broker's routes that look a message up and cancel it. */
+export type Recording = RecordSend & { summary(lookup: Lookup): Promise<SummaryJson>; cancel(id: string): string };
 
 const METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 const SEND_TIMEOUT_MS = 30_000;
@@ -63,6 +68,8 @@ export class Client {
   readonly cluster: string;
   /** @internal */
   readonly clusters: Clusters<Client>;
+  /** @internal */
+  readonly declared = new Declared();
   readonly #app: Client;
   readonly #outbox: Outbox | undefined;
   readonly #connect: () => Connection;
@@ -100,6 +107,13 @@ export class Client {
       isIdempotent: method === "GET",
       timeoutMs: REQUEST_TIMEOUT_MS,
     });
+  }
+
+  /** Returns the handle of a job of any queue or topic. Its result has no type; a task's `handle` gives it one. */
+  handle(id: string, { subscription, cluster }: { subscription?: string } & Placement = {}): Handle {
+    if (typeof id !== "string")
+      throw new TypeError("this takes a job's ID; for a key, use its task's or topic's handle");
+    return new Handle({ client: this.clusters.client(cluster), subscription }, id);
   }
 
   /** Waits for the sends in progress, and closes the connections. */

@@ -14,6 +14,16 @@ export type {
 } from "./dead-letters.js";
 export type { Duration } from "./duration.js";
 export { type ErrorClass, MillpondError } from "./errors.js";
+export {
+  type Counts,
+  type Handle,
+  JobError,
+  type JobName,
+  type JobState,
+  type JobStatus,
+  type SentJob,
+  type WaitOptions,
+} from "./handle.js";
 export type { SendOptions } from "./message.js";
 export type { OutboxClient, OutboxOptions, OutboxTarget } from "./outbox.js";
 export type { SendResult } from "./publisher.js";

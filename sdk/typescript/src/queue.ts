@@ -3,7 +3,8 @@
 import type { Millpond } from "./app.js";
 import type { Client } from "./client.js";
 import type { TopicOptions } from "./settings.js";
-import { ATTEMPTS_MAX, checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings } from "./task.js";
+import { checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings, UNLIMITED } from "./task.js";
+import type { Job } from "./worker/job.js";
 import { Router } from "./worker/router.js";
 import { checkHandler, type Handler } from "./worker/runner.js";
 import type { ManagedWorker, Worker, WorkOptions } from "./worker/worker.js";
@@ -14,9 +15,6 @@ export interface QueueOptions extends Omit<WorkOptions, "filter"> {
   /** The settings of the queue's topic. */
   topic?: TopicOptions;
 }
-
-/** The broker's highest limits. The worker ends a task's attempts, and each wait for a deployment is a delivery. */
-const UNLIMITED = { maxAttempts: ATTEMPTS_MAX, maxDeliveries: 1_000_000 };
 
 export class Queue extends SendingQueue {
   readonly #app: Millpond;
@@ -29,7 +27,7 @@ export class Queue extends SendingQueue {
     this.#app = app;
   }
 
-  override task<T extends object = object>(name: string, settings: TaskSettings<T> = {}): Task<T> {
+  override task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): Task<T, R> {
     return new Task(this, name, settings);
   }
 
@@ -48,6 +46,14 @@ export class Queue extends SendingQueue {
     Object.assign(this.#options, added);
   }
 
+  /** @internal */
+  override subscribe(): Promise<void> {
+    const ofWorker = ["maxAttempts", "concurrency", "drainTimeout", "abortTimeout"];
+    return super.subscribe(
+      Object.fromEntries(Object.entries(this.#options).filter(([name]) => !ofWorker.includes(name))),
+    );
+  }
+
   /** @internal Adds a handler to the queue's worker, and starts that if need be. */
   serve<T>(task: Task<T>, handler: Handler<T>): Worker {
     if (!this.#running || this.#running.worker.isStopping) {
@@ -59,22 +65,23 @@ export class Queue extends SendingQueue {
     const { router, worker } = this.#running;
     if (router.has(task.name))
       throw new TypeError(`the task ${task.name} of the queue ${this.name} already has a handler`);
-    router.add(task.name, { codec: task.codec, handler: handler as Handler<unknown> }, task.limits);
+    const { codec, resultCodec } = task;
+    router.add(task.name, { codec, resultCodec, handler: handler as Handler<unknown> }, task.limits);
     return worker;
   }
 }
 
-export class Task<T> extends SendingTask<T> {
+export class Task<T, R = unknown> extends SendingTask<T, R> {
   readonly #queue: Queue;
 
   /** @internal */
-  constructor(queue: Queue, name: string, settings: TaskSettings<T>) {
+  constructor(queue: Queue, name: string, settings: TaskSettings<T, R>) {
     super(queue, name, settings);
     this.#queue = queue;
   }
 
   /** Runs `handler` for each job of this task. Returns the worker of the queue, which all its tasks share. */
-  work(handler: Handler<T>): Worker {
+  work(handler: (job: Job<T>) => R | Promise<R>): Worker {
     checkHandler(handler);
     return this.#queue.serve(this, handler);
   }

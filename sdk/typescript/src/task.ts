@@ -10,17 +10,23 @@ import { sleep } from "./clock.js";
 import { codecOf, type DataCodec, type StandardSchema } from "./codec.js";
 import { TASK_HEADER, type TraceContext } from "./content.js";
 import type { DeadLetter, DeadLetterConditions, Redrive } from "./dead-letters.js";
-import type { Declaration } from "./declare.js";
+import { type Declaration, declareSibling } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
+import { count, type Counts, Handle, type JobName, type Scope, SentJob } from "./handle.js";
 import { checkHeaderObject, type SendOptions } from "./message.js";
 import type { OutboxOptions, OutboxTarget } from "./outbox.js";
-import type { SendResult } from "./publisher.js";
-import { type SettingsJson, settingsJson, type TopicOptions } from "./settings.js";
+import { scheduleJson, type ScheduleSettings, type Timing } from "./schedule.js";
+import { type SettingsJson, settingsJson, type SubscriptionSettings, type TopicOptions } from "./settings.js";
 import { type ManyOptions, type Output, SendingTopic } from "./topic.js";
 
-export interface TaskSettings<T> {
+/** With `cron` or `every`, the task has a schedule named `QUEUE.TASK`. */
+export interface TaskSettings<T, R = unknown> extends Timing {
   /** A schema or a function that validates the data. Without one, the type is only asserted. */
   schema?: StandardSchema<T> | ((json: unknown) => T | Promise<T>) | undefined;
+  /** The same for the task's result, which is what its handler returns. */
+  result?: StandardSchema<R> | ((json: unknown) => R | Promise<R>) | undefined;
+  /** Whether the broker keeps a result. Default: true. */
+  keepResult?: boolean | undefined;
   /** The number of failures after which a job becomes a dead letter. Default: the queue's, which is 16. */
   maxAttempts?: number | undefined;
   /** How long one attempt may take. Default: the queue's, which is 5 min. */
@@ -39,11 +45,18 @@ export interface TaskLimits {
 export const DEFAULT_QUEUE = "tasks";
 export const SUBSCRIPTION = "run";
 export const ATTEMPTS_MAX = 65_535;
+/** The broker's highest limits. The worker ends a task's attempts, and each wait for a deployment is a delivery. */
+export const UNLIMITED = { maxAttempts: ATTEMPTS_MAX, maxDeliveries: 1_000_000 };
 
 const SETTING_NAMES: readonly string[] = [
   "schema",
+  "result",
+  "keepResult",
   "maxAttempts",
   "processingTimeout",
+  "cron",
+  "timeZone",
+  "every",
 ] satisfies (keyof TaskSettings<object>)[];
 /** The name is also part of each idempotency key, which has at most 200 bytes. */
 const NAME_BYTES_MAX = 128;
@@ -67,13 +80,28 @@ export class SendingQueue {
   }
 
   /** Returns a task of this queue. Its data is an object, whose fields are the arguments of a task in Python. */
-  task<T extends object = object>(name: string, settings: TaskSettings<T> = {}): SendingTask<T> {
+  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): SendingTask<T, R> {
     return new SendingTask(this, name, settings);
+  }
+
+  /** Resolves with the jobs of all its tasks by state. */
+  counts(): Promise<Counts> {
+    return count(this.client, this.name, SUBSCRIPTION);
+  }
+
+  /** @internal Creates the subscription before any worker has, so that a job can be cancelled in it. */
+  subscribe(settings: SubscriptionSettings = {}): Promise<void> {
+    const subscription = {
+      name: SUBSCRIPTION,
+      settings: { from: "earliest", ...settingsJson({ ...UNLIMITED, ...settings }) },
+    };
+    return declareSibling(this.client.connection, this.name, subscription, this.client.warn);
   }
 
   /** @internal */
   configureTopic(settings: TopicOptions = {}): void {
     Object.assign(this.declaration.settings, this.additions(this.declaration.settings, settingsJson(settings)));
+    this.client.declared.addTopic(this.declaration, this.client.warn);
   }
 
   /** @internal Returns the settings that are new. They may come from several modules, but must not contradict each other. */
@@ -87,19 +115,22 @@ export class SendingQueue {
 }
 
 /** A named kind of job. */
-export class SendingTask<T> {
+export class SendingTask<T, R = unknown> {
   readonly name: string;
   /** The name of its queue. */
   readonly queue: string;
   /** @internal */
   readonly codec: DataCodec<T>;
+  /** @internal Undefined if results are not kept. */
+  readonly resultCodec: DataCodec<R> | undefined;
   /** @internal */
   readonly limits: TaskLimits;
   readonly #client: Client;
   readonly #topic: SendingTopic<T>;
+  readonly #scope: Scope<R>;
 
   /** @internal */
-  constructor(queue: SendingQueue, name: string, settings: TaskSettings<T>) {
+  constructor(queue: SendingQueue, name: string, settings: TaskSettings<T, R>) {
     checkName(name);
     if ("~standard" in settings || typeof settings === "function")
       throw new TypeError("pass a task's schema as { schema }");
@@ -112,37 +143,66 @@ export class SendingTask<T> {
     this.name = name;
     this.queue = queue.name;
     this.codec = objectCodec(codecOf(settings.schema));
+    this.resultCodec = settings.keepResult === false ? undefined : codecOf(settings.result);
+    if (this.resultCodec?.isJson === false)
+      throw new TypeError("a task's result is JSON, so its schema cannot be a codec");
     this.limits = {
       maxAttempts: checkedAttempts(settings.maxAttempts),
       timeoutMs: timeoutMs(settings.processingTimeout),
     };
     this.#client = queue.client;
     this.#topic = new SendingTopic(queue.client, queue.declaration, this.codec, name);
+    const subscribe = () => queue.subscribe();
+    const decode = (result: unknown) => {
+      if (!this.resultCodec) throw new TypeError("the task has keepResult: false; call wait instead");
+      return this.resultCodec.decode(result === undefined || result === null ? "" : JSON.stringify(result));
+    };
+    const { client, name: topic } = queue;
+    this.#scope = { client, topic, subscription: SUBSCRIPTION, task: name, subscribe, decode };
+    const { cron, timeZone, every } = settings;
+    if ((cron ?? timeZone ?? every) !== undefined) this.schedule(`${queue.name}.${name}`, { cron, timeZone, every });
+  }
+
+  /** Declares a schedule that sends this task. The application's workers create it, and keep it as the code says. */
+  schedule(name: string, { data = {} as T, ...settings }: ScheduleSettings<T>): void {
+    const fields = scheduleJson(name, settings);
+    const { payload, checked } = this.#client.encode(this.name, this.codec, data);
+    checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
+    const job = { payload: toText(payload), headers: { [TASK_HEADER]: this.name } };
+    this.#client.declared.addSchedule({ ...fields, ...job, name, topic: this.queue });
   }
 
   /** Inserts a job into the outbox, in the transaction of the client `outbox`. The relay publishes it after the commit. */
   send(data: T, options: OutboxOptions & OutboxTarget): Promise<undefined>;
-  /** Sends a job, and resolves once it is durable. */
-  send(data: T, options?: TaskOptions & { outbox?: never }): Promise<SendResult>;
-  async send(data: T, options: TaskOptions = {}): Promise<SendResult | undefined> {
-    return this.#topic.send(data, this.#named(options));
+  /** Sends a job, and resolves with its handle once it is durable. */
+  send(data: T, options?: TaskOptions & { outbox?: never }): Promise<SentJob<R>>;
+  async send(data: T, options: TaskOptions = {}): Promise<SentJob<R> | undefined> {
+    const sent = await this.#topic.send(data, this.#named(options));
+    return "outbox" in options ? undefined : new SentJob(this.#scope, sent);
   }
 
   /** Inserts jobs into the outbox in order. One statement inserts all of them or none. */
   sendMany(values: Iterable<T>, options: Omit<OutboxOptions, "idempotencyKey"> & OutboxTarget): Promise<undefined>;
   sendMany(values: Iterable<T>, options: ManyOptions<T, OutboxOptions>, target: OutboxTarget): Promise<undefined>;
   /** Sends jobs in order, in batches, like a topic's `sendMany`. */
-  sendMany(values: Iterable<T>, options?: ManyOptions<T, TaskOptions & { outbox?: never }>): Promise<SendResult[]>;
+  sendMany(values: Iterable<T>, options?: ManyOptions<T, TaskOptions & { outbox?: never }>): Promise<SentJob<R>[]>;
   async sendMany(
     values: Iterable<T>,
     options: TaskOptions | ((value: T, index: number) => TaskOptions) = {},
     target?: OutboxTarget,
-  ): Promise<SendResult[] | undefined> {
+  ): Promise<SentJob<R>[] | undefined> {
     const named =
       typeof options === "function"
         ? (value: T, index: number) => this.#named(options(value, index))
         : this.#named(options);
-    return target ? this.#topic.sendMany(values, named as OutboxOptions, target) : this.#topic.sendMany(values, named);
+    if (target) return this.#topic.sendMany(values, named as OutboxOptions, target);
+    const sent = await this.#topic.sendMany(values, named);
+    return "outbox" in named ? undefined : sent.map((one) => new SentJob(this.#scope, one));
+  }
+
+  /** Returns the handle of a job. A key names the last job of this task that had it. */
+  handle(job: JobName): Handle<R> {
+    return new Handle(this.#scope, job);
   }
 
   /** Lists this task's dead letters, oldest first. */

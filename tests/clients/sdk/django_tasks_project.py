@@ -5,6 +5,7 @@ It uses `django.tasks` where Django has that, and otherwise the backport.
 
 import importlib
 import importlib.util
+import json
 import os
 import sys
 import tempfile
@@ -19,6 +20,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection, transaction
 from django.utils import timezone
+from millpond import JobCancelled, ResultLost
 from millpond.testing import Broker, Recorder
 
 FRAMEWORK = "django.tasks" if importlib.util.find_spec("django.tasks") else "django_tasks"
@@ -38,6 +40,14 @@ async def flaky(context, passes_at):
     calls.append((context.attempt, context.task_result.id, context.task_result.task.queue_name))
     if context.attempt != passes_at:
         raise ConnectionError("down")
+    return (context.attempt, b"runs")
+
+@task(takes_context=True, max_attempts=1)
+def peek(context, size):
+    import json
+    own = context.task_result.task.get_result(context.task_result.id)
+    calls.append((own.status, own.attempts))
+    return "x" * size if size else json.loads("no")
 
 @task(backend="immediate")
 def foreign():
@@ -65,10 +75,10 @@ class BackendTests(unittest.TestCase):
     def test_the_features_are_declared(self) -> None:
         backend = self.framework.task_backends["default"]
         flags = [getattr(backend, f"supports_{one}") for one in ("defer", "async_task", "get_result", "priority")]
-        self.assertEqual(flags, [True, True, False, False])
-        self.assertRaises(NotImplementedError, self.tasks.add.get_result, "1")
+        self.assertEqual(flags, [True, True, True, False])
         self.assertRaisesRegex(Exception, "priority", self.tasks.add.using, priority=1)
-        self.assertRaisesRegex(Exception, "30 days", self.tasks.add.using, run_after=timezone.now() + timedelta(31))
+        self.tasks.add.using(run_after=timezone.now() + timedelta(366))
+        self.assertRaisesRegex(Exception, "366 days", self.tasks.add.using, run_after=timezone.now() + timedelta(367))
         mistakes: list[object] = [{"QUEUES": []}, {"OPTIONS": {"outbox": "other"}}, {"OPTIONS": {"max_attempts": 0}}]
         for params in mistakes:
             self.assertRaises(ImproperlyConfigured, type(backend), "bad", params)
@@ -80,9 +90,11 @@ class BackendTests(unittest.TestCase):
             self.assertEqual((result.status, result.backend, len(result.id) < 64), ("READY", "default", True))
             self.assertEqual([(one.topic, one.task) for one in recorder.sent], [("tasks", "chores.tasks.add")])
             recorder.run(self.app)
+            found = self.tasks.add.get_result(result.id)
         self.assertEqual(self.tasks.calls, [(1, 2, ([3],), {"tag": "x"})])
         self.assertEqual(self.events, [("READY", 0), ("RUNNING", 1), ("SUCCESSFUL", 1)])
         self.assertEqual((self.results[-1].id, self.results[-1].return_value), (result.id, 3))
+        self.assertEqual((found.return_value, found.args, found.kwargs), (3, [1, 2, [3]], {"tag": "x"}))
 
     def test_a_broker_defers_retries_and_prioritizes(self) -> None:
         with Broker() as broker:
@@ -104,14 +116,51 @@ class BackendTests(unittest.TestCase):
             broker.drain(self.app)
             self.assertEqual([call[0] for call in self.tasks.calls], [100, 1, 0, -1, -100])
 
+    def test_a_result_is_refreshed_and_retrieved_by_its_id(self) -> None:
+        exceptions = importlib.import_module(f"{FRAMEWORK}.exceptions")
+        with Broker() as broker:
+            result = self.tasks.flaky.using(queue_name="slow").enqueue(passes_at=2)
+            result.refresh()
+            self.assertEqual((result.status, result.started_at, result.attempts), ("READY", None, 0))
+            self.assertRaises(ValueError, lambda: result.return_value)
+            large, broken = self.tasks.peek.enqueue(70_000), self.tasks.peek.enqueue(0)
+            broker.drain(self.app, advance=60)
+            self.assertEqual(self.tasks.calls.count(("RUNNING", 1)), 2)
+            async_to_sync(result.arefresh)()
+            found = self.tasks.flaky.get_result(result.id)
+            for one in (result, found):
+                self.assertEqual((one.status, one.return_value, one.attempts), ("SUCCESSFUL", [2, "runs"], 2))
+                self.assertTrue(one.enqueued_at <= one.started_at < one.last_attempted_at <= one.finished_at)
+                self.assertEqual([error.exception_class for error in one.errors], [ConnectionError])
+            self.assertEqual((found.args, found.kwargs, found.task.queue_name), ([2], {}, "slow"))
+            self.assertRaises(exceptions.TaskResultMismatch, self.tasks.add.get_result, result.id)
+
+            large.refresh()
+            self.assertRaisesRegex(ResultLost, "not kept", lambda: large.return_value)
+            broken.refresh()
+            self.assertEqual((broken.status, broken.errors[0].exception_class), ("FAILED", json.JSONDecodeError))
+            self.assertIn("Traceback", broken.errors[0].traceback)
+
+            unwanted = self.tasks.add.enqueue(1)
+            self.assertTrue(self.app.topic("tasks").handle(idempotency_key=unwanted.id).cancel())
+            unwanted.refresh()
+            self.assertEqual((unwanted.status, unwanted.errors[0].exception_class), ("FAILED", JobCancelled))
+            broker.drain(self.app, advance=timedelta(days=2))
+            for id in (result.id, "1", "", "é" * 300):
+                self.assertRaises(exceptions.TaskResultDoesNotExist, self.tasks.flaky.get_result, id)
+
     def test_the_outbox_option_uses_the_transaction(self) -> None:
-        def enqueue(a: int) -> None:
-            self.tasks.add.using(backend="outbox").enqueue(a)
+        def enqueue(a: int) -> Any:
+            return self.tasks.add.using(backend="outbox").enqueue(a)
 
         with transaction.atomic():
-            enqueue(1)
+            undone = enqueue(1)
             transaction.set_rollback(True)
-        enqueue(2)
+        kept = enqueue(2)
+        with Broker():
+            found = kept.task.get_result(kept.id)
+            self.assertEqual((found.status, found.args), ("READY", [2]))
+            self.assertRaisesRegex(Exception, undone.id, undone.refresh)
         with connection.cursor() as cursor:
             cursor.execute(
                 "SELECT topic, convert_from(payload, 'utf8'), headers->>'millpond-task' FROM millpond_outbox"

@@ -7,7 +7,7 @@ use millpond_protocol::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use millpond_protocol::name;
 
 use super::request::{ApiRequest, checked_name};
-use super::response::{Handled, ok};
+use super::response::{Handled, ok, ok_text};
 use crate::http::refusal::Refusal;
 use crate::service::admin::lookup::{self, Lookup, MessageName, Room};
 
@@ -22,13 +22,14 @@ pub(super) async fn state(mut request: ApiRequest) -> Handled {
     let Some(found) = lookup::look_up(context, caller, lookup_of(query)?, wait, room).await? else {
         return ok(&MessageSummary::unknown());
     };
-    ok(&MessageSummary {
+    let summary = MessageSummary {
         id: Some(found.id.to_string()),
         topic: Some(&found.topic),
         subscription: found.subscription.as_deref(),
         offset: Some(found.offset.0),
         ..MessageSummary::from(&found.explanation)
-    })
+    };
+    ok_text(summary.text(&found.explanation))
 }
 
 pub(super) async fn counts(request: ApiRequest) -> Handled {

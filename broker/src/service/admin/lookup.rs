@@ -1,11 +1,12 @@
 //! Looks one message up by its ID or its idempotency key, and waits until it is finished. Neither needs a scan: an ID
-//! holds the offset, and a key leads to it through its claim. Cancel-safe.
+//! holds the offset, and a key leads to it through its claim. A message that a debounce has replaced stands for its
+//! replacement. Cancel-safe.
 //!
 //! Each look ends with an ordinary command, which in a cluster confirms that this broker still leads.
 
 use std::time::Duration;
 
-use millpond_protocol::call::{Explain, Explanation, Ledger};
+use millpond_protocol::call::{Explain, Explanation, Ledger, MessageOutcome};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{Queue, StateCounts};
@@ -130,6 +131,10 @@ async fn follow(
             Err(error) if DELETED.contains(&error.code) => continue,
             looked => looked?,
         };
+        let is_stale = watch.as_ref().is_some_and(Watch::is_woken);
+        if is_stale && found.as_ref().is_some_and(may_be_replaced) {
+            continue;
+        }
         let may_change = match &found {
             Some(found) => is_unfinished(&found.explanation),
             None => matches!(lookup.name, MessageName::Key(_)),
@@ -166,15 +171,16 @@ async fn look(
     let (lookup, waiters) = (lookup.clone(), context.shard.waiters().clone());
     let reader = caller.clone();
     let located = query(context, move |queue, now| {
-        let Some(place @ (topic, offset)) = place_of(queue, &lookup, &store_id) else {
+        let Some((topic, offset)) = place_of(queue, &lookup, &store_id) else {
             let watch = match &lookup.name {
                 MessageName::Key(key) => waiters.watch(Awaited::arrival(key.as_bytes())),
                 MessageName::Id(_) => None,
             };
             return Ok((None, watch));
         };
-        let id = MessageId::new(&store_id, topic, offset);
-        let found = locate(queue, &reader, lookup.subscription, (id, place), now)?;
+        let offset = queue.replacement_of(topic, offset).unwrap_or(offset);
+        let named = (MessageId::new(&store_id, topic, offset), (topic, offset));
+        let found = locate(queue, &reader, lookup.subscription, named, now)?;
         Ok((Some(found), waiters.watch(Awaited::Finish(topic, offset))))
     });
     let (mut found, watch) = located.await?;
@@ -251,6 +257,12 @@ fn locate(
 fn is_unfinished(explanation: &Explanation) -> bool {
     use MessageState::{Leased, Ready, Scheduled};
     matches!(explanation.state, Some(Ready | Leased | Scheduled))
+}
+
+/// Returns whether a debounce may have replaced the message between the two steps of a look.
+fn may_be_replaced(Found { explanation, .. }: &Found) -> bool {
+    explanation.state == Some(MessageState::Acked)
+        && matches!(explanation.outcome, None | Some(MessageOutcome::Replaced))
 }
 
 /// Records a denial as that of a command is recorded.

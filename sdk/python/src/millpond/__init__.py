@@ -5,33 +5,46 @@ from ._clusters import ClusterSettings
 from ._dead_letters import DeadLetter, DeadLetterConditions
 from ._durations import Duration
 from ._errors import Error, Refused, SendError, SendManyError, Unavailable
+from ._handle import Handle, SentJob
 from ._job import Job, Signal, current_job
 from ._messages import Message, SendOptions, Sent, TaskOptions
 from ._outcomes import Reject, Release, Retry, Stopped
 from ._settings import SubscriptionSettings, TopicSettings
+from ._status import Counts, JobCancelled, JobError, JobFailed, JobState, JobStatus, JobTimeout, JobUnknown, ResultLost
 from ._tasks import OutboxSender, Queue, Sender, Task, TaskSettings
 from ._topic import Topic
 
 __all__ = [
     "App",
     "ClusterSettings",
+    "Counts",
     "DeadLetter",
     "DeadLetterConditions",
     "Duration",
     "Error",
+    "Handle",
     "Job",
+    "JobCancelled",
+    "JobError",
+    "JobFailed",
+    "JobState",
+    "JobStatus",
+    "JobTimeout",
+    "JobUnknown",
     "Message",
     "OutboxSender",
     "Queue",
     "Refused",
     "Reject",
     "Release",
+    "ResultLost",
     "Retry",
     "SendError",
     "SendManyError",
     "SendOptions",
     "Sender",
     "Sent",
+    "SentJob",
     "Signal",
     "Stopped",
     "SubscriptionSettings",

@@ -14,6 +14,7 @@ from ._codec import Codec, to_json
 from ._config import Config
 from ._declare import TopicSpec, checked_concurrency
 from ._durations import Duration, seconds
+from ._handle import Handle, Scope, job_name
 from ._handler import Consumer, Hook
 from ._lifecycle import Lifecycle, LifecycleHook, SettledHook, check_hook
 from ._outbox import DEFAULT_TABLE
@@ -97,8 +98,8 @@ class App:
     ) -> Queue:
         """Returns the queue of this name, which is a topic with the subscription "run", and adds settings to it.
 
-        `max_attempts` is the default of its tasks, and `concurrency` is as in `Topic.handler`. The other `settings`
-        apply only if the subscription is missing, and those in `topic` only if the topic is.
+        `max_attempts` is the default of its tasks, and `concurrency` is as in `Topic.handler`. The subscription follows
+        the other `settings`, and the topic those in `topic`, except where an operator has changed them.
         """
         client = self._clusters.place(str(name), cluster)
         queue = self._queues.setdefault(str(name), Queue(str(name), client, self._handlers, self._hooks))
@@ -124,11 +125,18 @@ class App:
         """Returns a topic whose messages have the type `kind`, or are any JSON value.
 
         `kind` is `bytes`, `str`, a class with `model_validate_json` and `model_dump_json`, or a type with a JSON form,
-        such as a dataclass. `settings` apply only if the topic is missing.
+        such as a dataclass.
+
+        The topic follows `settings`, except where an operator has changed them.
         """
         client = self._clusters.place(str(name), cluster)
         spec = TopicSpec(str(name), to_body(settings), client.cluster)
+        client.declared.add_topic(spec)
         return Topic(spec, Codec(kind), client, self._handlers, self._hooks)
+
+    def handle(self, id: str, *, subscription: str | None = None, cluster: str | None = None) -> Handle[Any]:
+        """Returns the handle of a job of any queue or topic. Its result is plain JSON, unlike `Task.handle`'s."""
+        return Handle(Scope(self._clusters.client(cluster), None, subscription), job_name(id, None))
 
     def around(self, hook: H) -> H:
         """Registers a function that returns a context manager for a job. Every handler runs inside it.

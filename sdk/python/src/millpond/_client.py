@@ -7,6 +7,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 from ._codec import Codec
 from ._config import Config
+from ._declaration import Declared
 from ._errors import Error
 from ._http import Transport, log
 from ._job import running_job
@@ -29,6 +30,10 @@ class Recording(Protocol):
 
     def _record(self, topic: str, fields: Fields, codec: Codec[Any], *, outbox: bool = False) -> Sent: ...
 
+    def _summary(self, query: Fields) -> Fields: ...
+
+    def _cancel(self, id: str) -> str: ...
+
 
 class _Session(NamedTuple):
     owner: tuple[int, object]
@@ -41,6 +46,7 @@ class Client:
 
     def __init__(self, config: Config, trace_source: TraceSource | None, outbox: Outbox | None) -> None:
         self.cluster = config.cluster
+        self.declared = Declared()
         self._outbox = outbox
         self._config = config
         self._trace_source = trace_source

@@ -164,7 +164,7 @@ test("a recorder takes every kind of send, and applies no rule of the queue", as
   const options = { key: "k", priority: 9, idempotencyKey: "same", headers: { tenant: "acme" } };
   const later = { ...options, delay: "1m" };
   await first.send({ id: 1 }, later);
-  assert.deepEqual(await first.send({ id: 2 }, later), { offset: 1, duplicate: false });
+  assert.deepEqual({ ...(await first.send({ id: 2 }, later)) }, { offset: 1, duplicate: false });
   await app.topic("elsewhere").send("no handler");
   const outbox = { query: () => assert.fail("the recorder has used the database") };
   await first.sendMany([{ id: 3 }], () => ({}), { outbox });
@@ -176,6 +176,12 @@ test("a recorder takes every kind of send, and applies no rule of the queue", as
   assert.equal((await recorder.run()).length, 6);
   assert.deepEqual(seen, ["1 same", "2 same", "3 undefined", new Date(1), new Date(2), new Date(3)]);
   assert.deepEqual([recorder.sent.at(-1)?.data, await recorder.run()], [new Date(3), []]);
+});
+
+test("a recorder shows a coalesce key and a debounce as they were given", async () => {
+  const { app, recorder } = recorded();
+  await app.task("save").send({}, { coalesceKey: "doc-7", debounce: "5s" });
+  assert.deepEqual([recorder.sent[0]?.coalesceKey, recorder.sent[0]?.debounceMs], ["doc-7", 5000]);
 });
 
 test("a recorder throws a failure, and refuses what needs a broker", async () => {

@@ -1,18 +1,23 @@
 """Declares tasks, and the settings of the queue that they share."""
 
+import asyncio
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
 from .._client import Client
 from .._declare import TopicSpec, checked_concurrency
 from .._durations import Duration, seconds
+from .._handle import Scope, count
 from .._handler import Consumer, Hook, is_async_function, register
 from .._job import Job
 from .._settings import to_body
+from .._status import Counts
 from .._topic import Topic
 from .arguments import Arguments, Values
-from .router import Limits, Router
+from .results import Results
+from .router import SUBSCRIPTION, Limits, Router
+from .schedule import Timing
 from .task import Task
 
 P = ParamSpec("P")
@@ -27,8 +32,8 @@ _ATTEMPTS_MAX = 65_535
 _TIMEOUT_S_MIN, _TIMEOUT_S_MAX = 0.1, 12 * 3600
 
 
-class TaskSettings(TypedDict, total=False):
-    """The settings of one task."""
+class TaskSettings(Timing, total=False):
+    """The settings of one task. With `cron` or `every`, it has a schedule named QUEUE.TASK."""
 
     name: str
     """The name in its jobs, which is unique in its queue. Default: the function's."""
@@ -36,6 +41,8 @@ class TaskSettings(TypedDict, total=False):
     """The number of failures after which a job becomes a dead letter. Default: the queue's, which is 16."""
     processing_timeout: Duration
     """How long one attempt may take. Default: the queue's, which is 5 minutes."""
+    keep_result: bool
+    """Whether the broker keeps a return value other than None as the job's result. Default: True."""
     remote: bool
     """Whether another program runs the task. The function then only states the arguments."""
 
@@ -74,11 +81,30 @@ class Queue:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("a task cannot be a generator function, because calling it would not run it")
         name, arguments = _checked_name(settings.get("name", getattr(function, "__name__", ""))), Arguments(function)
+        results = Results(function, is_kept=settings.get("keep_result", True))
         if not settings.get("remote"):
             if name in self._router.handlers:
                 raise ValueError(f"the queue {self.name} already has a task {name!r}; give one of them another name=")
-            self._serve(name, arguments, _caller(function, arguments), limits)
-        return Task(name, self._topic(name, arguments), arguments, function)
+            self._serve(name, arguments, _caller(function, arguments), limits, results)
+        task = Task(
+            name, self._topic(name, arguments), arguments, function, self._scope._replace(decode=results.decode)
+        )
+        given: Mapping[str, Any] = settings
+        if timing := {key: given[key] for key in sorted(Timing.__optional_keys__) if given.get(key) is not None}:
+            task.schedule(f"{self.name}.{name}", **timing)
+        return task
+
+    def counts(self) -> Counts:
+        """Returns the jobs of all its tasks by state."""
+        return count(self._client, self.name, SUBSCRIPTION)
+
+    async def acounts(self) -> Counts:
+        """Is `counts` for async code."""
+        return await asyncio.to_thread(self.counts)
+
+    @property
+    def _scope(self) -> Scope:
+        return Scope(self._client, self.name, SUBSCRIPTION, spec=lambda: self._router.spec)
 
     def _configure(self, concurrency: int | None, topic: Mapping[str, Any], subscription: Mapping[str, Any]) -> None:
         """Adds settings. They may come from several modules, in any order, but must not contradict each other."""
@@ -92,6 +118,7 @@ class Queue:
         self._check_agrees(router.settings, subscription)
         router.concurrency = router.concurrency or concurrency
         router.topic.settings.update(topic)
+        self._client.declared.add_topic(router.topic)
         router.settings.update(subscription)
 
     def _check_agrees(self, known: Mapping[str, Any], given: Mapping[str, Any]) -> None:
@@ -99,12 +126,19 @@ class Queue:
             if value is not None and known.get(name) not in (None, value):
                 raise ValueError(f"the queue {self.name} already has {name}={known[name]!r}, not {value!r}")
 
-    def _serve(self, name: str, arguments: Arguments, function: Callable[[Job[Values]], Any], limits: Limits) -> None:
+    def _serve(
+        self,
+        name: str,
+        arguments: Arguments,
+        function: Callable[[Job[Values]], Any],
+        limits: Limits,
+        results: Results | None = None,
+    ) -> None:
         if not self._router.handlers:
             register(self._consumers, self._router)
-        self._router.add(name, arguments, function, limits)
+        self._router.add(name, arguments, function, limits, results)
 
-    def _topic(self, name: str, arguments: Arguments) -> Topic[Values]:
+    def _topic(self, name: str | None, arguments: Arguments) -> Topic[Values]:
         return Topic(self._router.topic, arguments, self._client, [], (), name)
 
 

@@ -2,17 +2,19 @@
 
 import json
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import update_wrapper
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from .._dead_letters import DeadLetter, DeadLetterConditions
+from .._handle import Handle, Scope, SentJob, job_name
 from .._job import current_job
-from .._messages import TASK_HEADER, Message, SendOptions, Sent, TaskOptions
+from .._messages import TASK_HEADER, Message, SendOptions, TaskOptions
 from .._outbox import AsyncConnection, Connection
 from .._topic import DIRECT, Topic
 from .arguments import Arguments, Values
 from .router import SUBSCRIPTION
+from .schedule import ScheduleSettings, to_schedule
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -20,26 +22,29 @@ R = TypeVar("R")
 _POLL_S = 0.1
 
 
-class Sender(Generic[P]):
+class Sender(Generic[P, R]):
     """Sends the jobs of one task. `Task.options` returns one that has options."""
 
-    def __init__(self, name: str, topic: Topic[Values], arguments: Arguments, options: TaskOptions) -> None:
+    def __init__(
+        self, name: str, topic: Topic[Values], arguments: Arguments, scope: Scope, options: TaskOptions
+    ) -> None:
         if unknown := options.keys() - TaskOptions.__optional_keys__:
             advice = "; state it where the task is declared" if "max_attempts" in unknown else ""
             raise TypeError(f"{min(unknown)!r} is not an option of a task's job{advice}")
         self.name = name
         self._topic = topic
         self._arguments = arguments
+        self._scope = scope
         headers = {**(options.get("headers") or {}), TASK_HEADER: name}
         self._options = cast(SendOptions, {**options, "headers": headers})
 
-    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Sent:
-        """Sends a job with these arguments, and returns when it is durable. Raises `SendError` otherwise."""
-        return self._topic.send(self._arguments.bind(args, kwargs), **self._options)
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> SentJob[R]:
+        """Sends a job with these arguments, and returns its handle when it is durable. Raises `SendError` otherwise."""
+        return SentJob(self._scope, self._topic.send(self._arguments.bind(args, kwargs), **self._options))
 
-    async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> Sent:
+    async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> SentJob[R]:
         """Is `send` for async code. If it is cancelled, the job may still be stored."""
-        return await self._topic.asend(self._arguments.bind(args, kwargs), **self._options)
+        return SentJob(self._scope, await self._topic.asend(self._arguments.bind(args, kwargs), **self._options))
 
     def send_on_ack(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Sends a job atomically with the ack of the running one. An attempt that fails sends nothing."""
@@ -53,7 +58,7 @@ class Sender(Generic[P]):
 class OutboxSender(Generic[P]):
     """Inserts the jobs of one task into the outbox, in the transaction of a connection."""
 
-    def __init__(self, sender: Sender[P], connection: Any) -> None:
+    def __init__(self, sender: Sender[P, Any], connection: Any) -> None:
         self._sender = sender
         self._connection = connection
 
@@ -66,11 +71,13 @@ class OutboxSender(Generic[P]):
         await self._sender._topic.asend_many([self._sender.message(*args, **kwargs)], outbox=self._connection)
 
 
-class Task(Sender[P], Generic[P, R]):
+class Task(Sender[P, R]):
     """A function that workers run. Get one from `App.task` or `Queue.task`. It is safe to share between threads."""
 
-    def __init__(self, name: str, topic: Topic[Values], arguments: Arguments, function: Callable[P, R]) -> None:
-        super().__init__(name, topic, arguments, {})
+    def __init__(
+        self, name: str, topic: Topic[Values], arguments: Arguments, function: Callable[P, R], scope: Scope
+    ) -> None:
+        super().__init__(name, topic, arguments, scope, {})
         self.queue = topic.name
         self.function = function
         update_wrapper(self, function, updated=())
@@ -83,41 +90,55 @@ class Task(Sender[P], Generic[P, R]):
         return self.function(*args, **kwargs)
 
     @overload
-    def options(self, **options: Unpack[TaskOptions]) -> Sender[P]: ...
+    def options(self, **options: Unpack[TaskOptions]) -> Sender[P, R]: ...
 
     @overload
     def options(self, *, outbox: Connection | AsyncConnection, **options: Unpack[TaskOptions]) -> OutboxSender[P]: ...
 
-    def options(self, *, outbox: Any = DIRECT, **options: Unpack[TaskOptions]) -> Sender[P] | OutboxSender[P]:
+    def options(self, *, outbox: Any = DIRECT, **options: Unpack[TaskOptions]) -> Sender[P, R] | OutboxSender[P]:
         """Returns a sender with these options, as in `task.options(delay=60).send(...)`. The task is not changed."""
-        sender: Sender[P] = Sender(self.name, self._topic, self._arguments, options)
+        sender: Sender[P, R] = Sender(self.name, self._topic, self._arguments, self._scope, options)
         return sender if outbox is DIRECT else OutboxSender(sender, outbox)
 
     @overload
-    def send_many(self, messages: Iterable[Message[Values]]) -> list[Sent]: ...
+    def send_many(self, messages: Iterable[Message[Values]]) -> list[SentJob[R]]: ...
 
     @overload
     def send_many(self, messages: Iterable[Message[Values]], *, outbox: Connection) -> None: ...
 
-    def send_many(self, messages: Iterable[Message[Values]], *, outbox: Any = DIRECT) -> list[Sent] | None:
+    def send_many(self, messages: Iterable[Message[Values]], *, outbox: Any = DIRECT) -> list[SentJob[R]] | None:
         """Sends the results of `message` in order, in as few requests as possible, like `Topic.send_many`."""
         if outbox is DIRECT:
-            return self._topic.send_many(map(self._own, messages))
+            return [SentJob(self._scope, sent) for sent in self._topic.send_many(map(self._own, messages))]
         self._topic.send_many(map(self._own, messages), outbox=outbox)
         return None
 
     @overload
-    async def asend_many(self, messages: Iterable[Message[Values]]) -> list[Sent]: ...
+    async def asend_many(self, messages: Iterable[Message[Values]]) -> list[SentJob[R]]: ...
 
     @overload
     async def asend_many(self, messages: Iterable[Message[Values]], *, outbox: AsyncConnection) -> None: ...
 
-    async def asend_many(self, messages: Iterable[Message[Values]], *, outbox: Any = DIRECT) -> list[Sent] | None:
+    async def asend_many(self, messages: Iterable[Message[Values]], *, outbox: Any = DIRECT) -> list[SentJob[R]] | None:
         """Is `send_many` for async code."""
         if outbox is DIRECT:
-            return await self._topic.asend_many(map(self._own, messages))
+            return [SentJob(self._scope, sent) for sent in await self._topic.asend_many(map(self._own, messages))]
         await self._topic.asend_many(map(self._own, messages), outbox=outbox)
         return None
+
+    def handle(self, id: str | None = None, *, idempotency_key: str | None = None) -> Handle[R]:
+        """Returns the handle of the job with this ID, or of the last one with this idempotency key or unique key."""
+        return Handle(self._scope, job_name(id, idempotency_key, self.name))
+
+    def schedule(
+        self, name: str, *, arguments: Mapping[str, Any] | None = None, **settings: Unpack[ScheduleSettings]
+    ) -> None:
+        """Declares a schedule that sends this task with `arguments`, which are given by name. It does no I/O.
+
+        Call it at import. The application's workers create the schedule, and keep it as the code says.
+        """
+        fields = to_schedule(name, self.name, self._arguments, arguments or {}, settings)
+        self._topic._client.declared.add_schedule(name.encode().decode(), fields | {"topic": self.queue})
 
     def dead_letters(self, **conditions: Unpack[DeadLetterConditions]) -> Iterator[DeadLetter[Values]]:
         """Yields this task's dead letters, oldest first. Their `data` has the arguments by name."""

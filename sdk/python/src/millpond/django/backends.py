@@ -8,10 +8,13 @@ import importlib
 import importlib.util
 import inspect
 import math
+import re
 import traceback
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from types import MethodType, ModuleType
 from typing import Any
 
@@ -25,10 +28,13 @@ from .._durations import Duration
 from .._job import Job
 from .._messages import TaskOptions, new_idempotency_key
 from .._outcomes import Reject, Release, Stopped, verdict_of
+from .._status import JobStatus, ResultLost
 from .._tasks import DEFAULT_QUEUE, Queue, Task
 from .._tasks.arguments import Arguments, UntypedArguments, Values
 from .._tasks.queue import checked_limits
+from .._tasks.results import Results
 from . import app
+from ._stored import StoredJob, find_job, find_row
 
 __all__ = ["MillpondBackend"]
 
@@ -37,16 +43,28 @@ _framework, _base, _backends, _exceptions, _signals = (
     importlib.import_module(("django_tasks" if _USES_BACKPORT else "django.tasks") + suffix)
     for suffix in ("", ".base", ".backends.base", ".exceptions", ".signals")
 )
+_normalize_json = importlib.import_module(
+    "django_tasks.utils" if _USES_BACKPORT else "django.utils.json"
+).normalize_json
 _BaseTask: Any = _base.Task
 _BaseBackend: Any = _backends.BaseTaskBackend
 _Status: Any = _base.TaskResultStatus
 _InvalidTask: Any = _exceptions.InvalidTaskError if _USES_BACKPORT else _exceptions.InvalidTask
 
-_DELAY_MAX = timedelta(days=30)
+_DELAY_MAX = timedelta(days=366)
 _PRIORITY_DEFAULT = 4
+_STATUS_NAMES = {
+    "running": "RUNNING",
+    "succeeded": "SUCCESSFUL",
+    "dead": "FAILED",
+    "cancelled": "FAILED",
+    "removed": "FAILED",
+}
 
 # Django creates a backend for each thread, so the tasks of each queue and path are kept here.
 _tasks: dict[tuple[str, str], Task[..., Any]] = {}
+_definitions: dict[str, Any] = {}
+"""Django's own task for each path."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +73,25 @@ class MillpondTask(_BaseTask):  # type: ignore[misc]
 
     max_attempts: int | None = None
     processing_timeout: Duration | None = None
+
+
+class _TaskResult(_base.TaskResult):  # type: ignore[misc, name-defined]
+    __slots__ = ()
+
+    @property
+    def return_value(self) -> Any:
+        """Raises if the task succeeded but its value was not kept, which None would hide."""
+        if isinstance(value := super().return_value, ResultLost):
+            raise value
+        return value
+
+
+class _UntypedResults(Results):
+    """Ignores the return type, because Django's results are plain JSON."""
+
+    @cached_property
+    def _codec(self) -> None:
+        return None
 
 
 class MillpondBackend(_BaseBackend):  # type: ignore[misc]
@@ -66,7 +103,7 @@ class MillpondBackend(_BaseBackend):  # type: ignore[misc]
     task_class = MillpondTask
     supports_defer = True
     supports_async_task = True
-    supports_get_result = False
+    supports_get_result = True
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
@@ -106,12 +143,54 @@ class MillpondBackend(_BaseBackend):  # type: ignore[misc]
         _signals.task_enqueued.send(type(self), task_result=result)
         return result
 
+    def get_result(self, result_id: str) -> Any:
+        if isinstance(result_id, str) and re.fullmatch("[!-~]{1,200}", result_id):
+            for name, queue in self._queues.items():
+                if job := self._find(queue, result_id):
+                    return self._restore(job, result_id, name)
+        raise _exceptions.TaskResultDoesNotExist(result_id)
+
+    def _find(self, queue: Queue, id: str) -> StoredJob | None:
+        scope = queue._scope
+        if (job := find_job(scope, id)) or not self._database or scope.client.recording:
+            return job
+        # The relay deletes a row only after the broker has its job.
+        return find_row(scope, connections[self._database], id) or find_job(scope, id)
+
+    def _restore(self, job: StoredJob, id: str, queue_name: str) -> Any:
+        known = _tasks.get((self._queues[queue_name].name, job.task or ""))
+        if not known:
+            raise _exceptions.TaskResultDoesNotExist(f"{id} is a job of {job.task}, which is not imported")
+        bound = known._arguments.unbind(known._arguments.decode(job.payload))
+        task = _as_sent(self, _definitions[known.name], queue_name)
+        result = _result(task, id, bound.args, bound.kwargs, enqueued_at=_local(job.enqueued_at))
+        summary, state = job.summary, job.summary["state"]
+        starts = [_local(run.started_at) for run in job.runs if run.started_at]
+        finished_at = summary.get("finished_at") and _local(datetime.fromisoformat(summary["finished_at"]))
+        status = getattr(_Status, _STATUS_NAMES.get(state, "READY"))
+        _set(result, status=status, finished_at=finished_at)
+        if starts:
+            _set(result, started_at=starts[0], last_attempted_at=starts[-1])
+        result.worker_ids.extend(run.worker for run in job.runs)
+        errors = [(run.exception_path, run.traceback) for run in job.runs if run.traceback]
+        if state in ("cancelled", "removed"):
+            errors.append(("millpond.JobCancelled", f"the job was {summary['outcome']}"))
+        elif state == "dead" and not errors:
+            errors.append(("millpond.JobFailed", summary.get("error") or f"the job died: {summary.get('dead_reason')}"))
+        result.errors.extend(_base.TaskError(exception_class_path=path, traceback=text) for path, text in errors)
+        if problem := summary.get("result_error"):
+            _set(result, _return_value=ResultLost(f"the result was not kept: {problem}", JobStatus._of(summary)))
+        else:
+            _set(result, _return_value=summary.get("result"))
+        return result
+
     def _register(self, task: Any) -> None:
         """Serves the task in every queue, because `using` can choose any."""
         for name, queue in self._queues.items():
             known = _tasks.get((queue.name, task.module_path))
             if not known or known.function is not task.func:
                 _tasks[queue.name, task.module_path] = self._serve(task, name, queue)
+                _definitions[task.module_path] = task
 
     def _serve(self, task: Any, queue_name: str, queue: Queue) -> Task[..., Any]:
         try:
@@ -120,8 +199,15 @@ class MillpondBackend(_BaseBackend):  # type: ignore[misc]
             raise _InvalidTask(f"{error}.") from error
         # The signature of a method leaves out the first parameter, which here is the context.
         arguments = UntypedArguments(MethodType(task.func, task) if task.takes_context else task.func)
-        queue._serve(task.module_path, arguments, _caller(self, task, queue_name, arguments), limits)
-        return Task(task.module_path, queue._topic(task.module_path, arguments), arguments, task.func)
+        queue._serve(
+            task.module_path,
+            arguments,
+            _caller(self, task, queue_name, arguments),
+            limits,
+            _UntypedResults(task.func, is_kept=True),
+        )
+        # A result's ID must find its job without the task's name, so the key has no suffix.
+        return Task(task.module_path, queue._topic(None, arguments), arguments, task.func, queue._scope)
 
 
 def register_tasks(modules: Iterable[ModuleType]) -> None:
@@ -138,10 +224,10 @@ class _Attempt:
 
     def __init__(self, backend: MillpondBackend, task: Any, job: Job[Values], bound: inspect.BoundArguments) -> None:
         started_at = timezone.now()
-        enqueued_at = job.published_at if settings.USE_TZ else job.published_at.astimezone().replace(tzinfo=None)
+        enqueued_at = _local(job.published_at)
         self._sender, self._job = type(backend), job
         self._result = _result(task, job.idempotency_key or job.id, bound.args, bound.kwargs, enqueued_at=enqueued_at)
-        self._set(status=_Status.RUNNING, started_at=started_at, last_attempted_at=started_at)
+        _set(self._result, status=_Status.RUNNING, started_at=started_at, last_attempted_at=started_at)
         # Django counts the attempts by this list. A job does not say who ran the earlier ones.
         self._result.worker_ids.extend(["unknown"] * (job.attempt - 1) + [app._client._config.consumer_name()])
 
@@ -159,10 +245,13 @@ class _Attempt:
             raise returned
         if reason := self._job.signal.reason:
             raise Stopped(reason)
+        # A value that Django cannot convert does not fail the task, because that would run it again.
+        with suppress(TypeError, ValueError):
+            return _normalize_json(returned)
         return returned
 
     def succeed(self, returned: object) -> None:
-        self._set(_return_value=returned)
+        _set(self._result, _return_value=returned)
         self._finish(_Status.SUCCESSFUL)
 
     def fail(self, error: BaseException) -> None:
@@ -175,20 +264,28 @@ class _Attempt:
             self._finish(_Status.FAILED)
 
     def _finish(self, status: object) -> None:
-        self._set(status=status, finished_at=timezone.now())
+        _set(self._result, status=status, finished_at=timezone.now())
         _signals.task_finished.send_robust(self._sender, task_result=self._result)
 
-    def _set(self, **fields: object) -> None:
-        # The result is frozen to its users. Django's own backends change it in this way.
-        for name, value in fields.items():
-            object.__setattr__(self._result, name, value)
+
+def _set(result: Any, **fields: object) -> None:
+    # The result is frozen to its users. Django's own backends change it in this way.
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def _as_sent(backend: MillpondBackend, task: Any, queue_name: str) -> Any:
+    priority = task.priority if backend.supports_priority else 0
+    return task.using(queue_name=queue_name, backend=backend.alias, priority=priority)
+
+
+def _local(time: datetime) -> datetime:
+    return time if settings.USE_TZ else time.astimezone().replace(tzinfo=None)
 
 
 def _caller(backend: MillpondBackend, task: Any, queue_name: str, arguments: Arguments) -> Callable[[Job[Values]], Any]:
     def begin(job: Job[Values]) -> _Attempt:
-        priority = task.priority if backend.supports_priority else 0
-        as_sent = task.using(queue_name=queue_name, backend=backend.alias, priority=priority)
-        attempt = _Attempt(backend, as_sent, job, arguments.unbind(job.data))
+        attempt = _Attempt(backend, _as_sent(backend, task, queue_name), job, arguments.unbind(job.data))
         attempt.start()
         return attempt
 
@@ -202,7 +299,7 @@ def _caller(backend: MillpondBackend, task: Any, queue_name: str, arguments: Arg
         attempt.succeed(returned)
         return returned
 
-    async def call_async(job: Job[Values]) -> None:
+    async def call_async(job: Job[Values]) -> Any:
         # The receivers of the signals may use the database.
         attempt = await sync_to_async(begin)(job)
         try:
@@ -211,12 +308,13 @@ def _caller(backend: MillpondBackend, task: Any, queue_name: str, arguments: Arg
             await sync_to_async(attempt.fail)(error)
             raise
         await sync_to_async(attempt.succeed)(returned)
+        return returned
 
     return call_async if inspect.iscoroutinefunction(task.func) else call
 
 
 def _result(task: Any, id: str, args: Sequence[Any], kwargs: Mapping[str, Any], *, enqueued_at: datetime) -> Any:
-    return _base.TaskResult(
+    return _TaskResult(
         task=task,
         id=id,
         status=_Status.READY,

@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use millpond_protocol::{ErrorCode, Offset, TopicId, WireError};
+use crate::{ErrorCode, Offset, TopicId, WireError};
 
 const OFFSET_MASK: u128 = (1 << 62) - 1;
 
@@ -15,6 +15,7 @@ const OFFSET_MASK: u128 = (1 << 62) - 1;
 pub struct MessageId(u128);
 
 impl MessageId {
+    #[must_use]
     pub fn new(store_id: &[u8; 16], topic: TopicId, offset: Offset) -> Self {
         let store = u128::from_be_bytes(*store_id) >> 100;
         let (topic, offset) = (u128::from(topic.0), u128::from(offset.0));
@@ -23,6 +24,7 @@ impl MessageId {
     }
 
     /// Returns where the message was first published, or `None` if the id is not one of this store's.
+    #[must_use]
     pub fn place(self, store_id: &[u8; 16]) -> Option<(TopicId, Offset)> {
         let high = (self.0 >> 64) as u32;
         let topic = TopicId((high >> 16) << 12 | high & 0xfff);

@@ -1,0 +1,243 @@
+"""Follows one job by its ID or its key: its state, its cancellation and its result."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import Any, Generic, NamedTuple, TypeVar, cast
+from urllib.parse import urlencode
+
+from ._client import Client
+from ._clock import now
+from ._codec import to_json
+from ._declare import SubscriptionSpec
+from ._durations import Duration, seconds
+from ._errors import Error, Refused, Unavailable
+from ._http import RESPONSE_TIMEOUT_S, log, subscription_path
+from ._messages import Fields, Sent, stored_key
+from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
+
+R = TypeVar("R")
+
+_LONG_POLL_S = 20.0  # Many proxies end a request after 30 s.
+_LAST_LOOK_S = 2.0
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
+_CANCEL_TRIES_MAX = 8
+_MALFORMED = 48
+
+
+class Scope(NamedTuple):
+    """Where the jobs of some handles are."""
+
+    client: Client
+    topic: str | None = None
+    subscription: str | None = None
+    decode: Callable[[Any], Any] = lambda result: result
+    spec: Callable[[], SubscriptionSpec] | None = None
+    """Returns the subscription as a worker would create it."""
+
+
+def job_name(id: str | None, idempotency_key: str | None, task: str | None = None) -> Fields:
+    """Returns the parameter that names a job."""
+    given = idempotency_key if id is None else id
+    if not isinstance(given, str) or (id is not None and idempotency_key is not None):
+        raise TypeError("a handle needs either a job's ID or its idempotency_key, as text")
+    return {"idempotency_key": stored_key(given, task)} if id is None else {"id": id}
+
+
+class Handle(Generic[R]):
+    """Refers to a job, and holds none of its state. Creating one does no I/O. It is safe to share between threads.
+
+    Its calls need the right to `read` the topic, and `cancel` also `admin`.
+    """
+
+    def __init__(self, scope: Scope, name: Fields) -> None:
+        self._scope = scope
+        self._name = name
+
+    def __repr__(self) -> str:
+        return f"<Handle of {self._label}>"
+
+    def status(self) -> JobStatus:
+        """Returns the job's present status, whose state is "unknown" if there is no such job."""
+        return JobStatus._of(self._look_up())
+
+    async def astatus(self) -> JobStatus:
+        """Is `status` for async code."""
+        return await asyncio.to_thread(self.status)
+
+    def wait(self, timeout: Duration) -> JobStatus:
+        """Returns the status once the job is finished, in whatever way. Raises `JobTimeout` or `JobUnknown`.
+
+        A job that is named by its key may also arrive during the wait, for example from the outbox.
+        """
+        return JobStatus._of(self._wait(timeout, threading.Event()))
+
+    async def await_finished(self, timeout: Duration) -> JobStatus:
+        """Is `wait` for async code. Cancelling it does not cancel the job."""
+        return JobStatus._of(await self._wait_on_thread(timeout))
+
+    def result(self, timeout: Duration) -> R:
+        """Waits like `wait`, and returns the task's return value. Raises a `JobError` if there is none."""
+        return self._result_of(self._wait(timeout, threading.Event()))
+
+    async def aresult(self, timeout: Duration) -> R:
+        """Is `result` for async code. Cancelling it does not cancel the job."""
+        return self._result_of(await self._wait_on_thread(timeout))
+
+    def cancel(self, *, running: bool = False) -> bool:
+        """Returns True if the job is now cancelled, and False if it has ended otherwise or is left running.
+
+        With `running`, it also cancels a running job, whose handler then gets a signal. Raises `JobUnknown` if there is
+        no such job, which one in the outbox also is.
+        """
+        summary = self._look_up()
+        if summary["state"] == "forgotten":
+            return False
+        for _ in range(_CANCEL_TRIES_MAX):
+            # After an edit whose response was lost, only the history can tell what has happened.
+            if summary["state"] in ("unknown", "forgotten"):
+                raise self._error_of(summary)
+            if summary["finished"]:
+                return bool(summary["state"] == "cancelled")
+            if (result := self._edit(summary, running)) in ("changed", "leased"):
+                return result == "changed"
+            summary = self._look_up({"id": summary["id"]})
+        raise Error(f"{self._label} was not cancelled, because it changed {_CANCEL_TRIES_MAX} times meanwhile")
+
+    async def acancel(self, *, running: bool = False) -> bool:
+        """Is `cancel` for async code."""
+        return await asyncio.to_thread(self.cancel, running=running)
+
+    @property
+    def _label(self) -> str:
+        key = self._name.get("idempotency_key")
+        return f"the job {self._name['id']}" if key is None else f"the job with the key {key!r}"
+
+    def _look_up(self, name: Fields | None = None, **options: Any) -> Fields:
+        client, topic, subscription = self._scope[:3]
+        query = {"topic": topic, "subscription": subscription, **(name or self._name)}
+        if query.get("id", "") is None:
+            raise _too_old()
+        query = {parameter: value for parameter, value in query.items() if value is not None}
+        if recording := client.recording:
+            return recording._summary(query)
+        with _needing_new_broker():
+            path = f"/v1/messages/state?{urlencode(query)}"
+            return dict(client.transport.request("GET", path, expect="state", **options).json())
+
+    def _wait(self, timeout: Duration, stop: threading.Event) -> Fields:
+        started = now()
+        deadline, name, pause_s = started + seconds(timeout, "timeout"), self._name, _PAUSE_S_MIN
+        warn_at = started + _LONG_POLL_S / 2
+        # Nothing happens to a recorded job until the test runs it.
+        while not self._scope.client.recording and not stop.is_set() and (left_s := deadline - now()) > 0:
+            wait_s = min(left_s, _LONG_POLL_S)
+            try:
+                polled = name | {"wait": f"{int(wait_s * 1000) + 1}ms"}
+                limit_s = wait_s + min(RESPONSE_TIMEOUT_S, left_s - wait_s + _LAST_LOOK_S)
+                summary = self._look_up(polled, retry=False, timeout_s=limit_s, deadline=now() + limit_s)
+            except Unavailable as error:
+                problem = str(error)
+                stop.wait(min(pause_s, max(deadline - now(), 0)))
+                pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+            else:
+                may_arrive = summary["id"] is None and "id" not in name
+                if summary["finished"] or now() >= deadline or (summary["state"] == "unknown" and not may_arrive):
+                    return self._finished(summary)
+                # Its key may pass to a newer job as soon as it is finished.
+                name = name if may_arrive else {"id": summary["id"]}
+                problem, pause_s = "it has not arrived" if may_arrive else "", _PAUSE_S_MIN
+            if problem and warn_at <= now() < deadline:
+                log.warning("still waiting for %s: %s", self._label, problem)
+                warn_at = deadline
+        return {} if stop.is_set() else self._finished(self._look_up(name, deadline=now() + _LAST_LOOK_S))
+
+    async def _wait_on_thread(self, timeout: Duration) -> Fields:
+        """Waits on a thread of its own. A few long waits would fill the loop's executor, and delay the loop's end."""
+        stop, outcome = threading.Event(), Future[Fields]()
+
+        def run() -> None:
+            if outcome.set_running_or_notify_cancel():
+                try:
+                    outcome.set_result(self._wait(timeout, stop))
+                except Exception as error:
+                    outcome.set_exception(error)
+
+        threading.Thread(target=run, name="millpond wait", daemon=True).start()
+        try:
+            return await asyncio.wrap_future(outcome)
+        finally:
+            stop.set()
+
+    def _finished(self, summary: Fields) -> Fields:
+        if not summary["finished"]:
+            raise self._error_of(summary)
+        return summary
+
+    def _result_of(self, summary: Fields) -> R:
+        if summary["state"] != "succeeded":
+            raise self._error_of(summary)
+        status = JobStatus._of(summary)
+        if problem := summary.get("result_error"):
+            raise ResultLost(f"{self._label} succeeded, but its result was not kept: {problem}", status)
+        try:
+            return cast(R, self._scope.decode(summary.get("result")))
+        except Exception as error:
+            problem = "does not have the task's type" if summary.get("result") is not None else "is missing"
+            raise ResultLost(f"{self._label} succeeded, but its result {problem}: {error}", status) from error
+
+    def _error_of(self, summary: Fields) -> JobError:
+        status = JobStatus._of(summary)
+        text = f"{self._label} is {status.state}"
+        if status.state == "dead":
+            return JobFailed(f"{text}: {status.error or summary.get('dead_reason') or 'it has no error'}", status)
+        if status.state in ("cancelled", "removed"):
+            return JobCancelled(f"{self._label} was {summary['outcome']}", status)
+        reason = f": {status.reason}" if status.reason else ""
+        if status.state in ("unknown", "forgotten"):
+            return JobUnknown(text + reason, status)
+        return JobTimeout(f"{self._label} is still {status.state}{reason}", status)
+
+    def _edit(self, summary: Fields, running: bool) -> str:
+        """Asks the broker to cancel a job, and returns the edit's result."""
+        client = self._scope.client
+        if recording := client.recording:
+            return recording._cancel(summary["id"])
+        if summary["subscription"] is None:
+            if not self._scope.spec:
+                raise Error(f"{self._label} cannot be cancelled until its subscription exists; start a worker first")
+            self._scope.spec().declare(client.transport)
+            return "subscribed"
+        path = f"{subscription_path(summary['topic'], summary['subscription'])}/messages/edit"
+        body = to_json({"action": "cancel", "offsets": [summary["offset"]], "running": running})
+        return str(client.transport.request("POST", path, body, expect="results").json()["results"][0]["result"])
+
+
+class SentJob(Handle[R], Sent):
+    """A job that is durable, and its handle. For a duplicate, that of the job that claimed the key."""
+
+    def __init__(self, scope: Scope, sent: Sent) -> None:
+        Handle.__init__(self, scope, {"id": sent._id})
+        vars(self).update(vars(sent))
+
+
+def count(client: Client, topic: str, subscription: str) -> Counts:
+    with _needing_new_broker():
+        response = client.transport.request("GET", f"{subscription_path(topic, subscription)}/counts", expect="ready")
+    return Counts._of(response.json())
+
+
+@contextmanager
+def _needing_new_broker() -> Iterator[None]:
+    try:
+        yield
+    except Refused as error:
+        if (error.status, error.code) == (404, _MALFORMED):
+            raise _too_old() from error
+        raise
+
+
+def _too_old() -> Error:
+    return Error("handles and counts need a broker that is newer than version 0.2.0; upgrade it")

@@ -1,0 +1,101 @@
+"""The state of one job and the counts of many, and the errors of a job that has no result."""
+
+from dataclasses import dataclass, fields
+from datetime import datetime
+from typing import Any, Literal, Self, TypeAlias
+
+from ._errors import Error
+from ._messages import Fields
+
+JobState: TypeAlias = Literal[
+    "unknown", "delayed", "ready", "running", "retrying", "succeeded", "dead", "cancelled", "removed", "forgotten"
+]
+
+
+@dataclass(frozen=True, slots=True)
+class JobStatus:
+    """Where a job stood when it was looked up."""
+
+    state: JobState
+    """`removed` means expired, purged, filtered or skipped. A `forgotten` job is finished, but its history is gone."""
+    finished: bool
+    id: str | None
+    """None if no job has the ID or the key. After a debounce, that of the replacement."""
+    failures: int
+    error: str | None
+    """The start of the last failure's text."""
+    due: datetime | None
+    """When its delay or backoff ends."""
+    finished_at: datetime | None
+    progress: Any
+    """The JSON value that its handler last reported, or None."""
+    reason: str | None
+    """For people: why it waits, or why it is forgotten or unknown."""
+
+    @classmethod
+    def _of(cls, summary: Fields) -> Self:
+        due, finished_at = summary.get("due"), summary.get("finished_at")
+        return cls(
+            state=summary["state"],
+            finished=summary["finished"],
+            id=summary.get("id"),
+            failures=summary.get("failures", 0),
+            error=summary.get("error"),
+            due=datetime.fromisoformat(due) if due else None,
+            finished_at=datetime.fromisoformat(finished_at) if finished_at else None,
+            progress=summary.get("progress"),
+            reason=summary.get("reason"),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Counts:
+    """The jobs of a queue, or the messages of a subscription, by state."""
+
+    ready: int = 0
+    running: int = 0
+    delayed: int = 0
+    retrying: int = 0
+    """Includes those that were released with a delay, or rescheduled."""
+    dead: int = 0
+    """The dead letters that exist now."""
+    succeeded: int = 0
+    """Since the subscription was created."""
+    cancelled: int = 0
+    """Since the subscription was created."""
+
+    @property
+    def unfinished(self) -> int:
+        return self.ready + self.running + self.delayed + self.retrying
+
+    @classmethod
+    def _of(cls, counts: Fields) -> Self:
+        return cls(**{field.name: counts[field.name] for field in fields(cls)})
+
+
+class JobError(Error):
+    """A job has no result. `status` is its last known status."""
+
+    def __init__(self, message: str, status: JobStatus) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class JobFailed(JobError):
+    """The job is dead."""
+
+
+class JobCancelled(JobError):
+    """The job was cancelled or removed."""
+
+
+class JobUnknown(JobError):
+    """The broker has no such job, or has forgotten how it ended."""
+
+
+class ResultLost(JobError):
+    """The job succeeded, but its result could not be kept or does not have the task's type."""
+
+
+class JobTimeout(JobError, TimeoutError):
+    """The job is not finished yet. It goes on, and may be waited for again."""

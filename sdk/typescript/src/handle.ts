@@ -1,0 +1,352 @@
+// Follows one job by its ID or its key: its state, its cancellation and its result.
+
+import type { Client } from "./client.js";
+import { now, sleep } from "./clock.js";
+import { ATTEMPT_TIMEOUT_MS, backoffMs, type Call } from "./connection.js";
+import { subscriptionPath } from "./declare.js";
+import { type Duration, toMs } from "./duration.js";
+import { detailsOf, MillpondError, messageOf, toMillpondError } from "./errors.js";
+import { storedKey } from "./keys.js";
+import type { SendResult } from "./publisher.js";
+
+/** `removed` means expired, purged, filtered or skipped. A `forgotten` job is finished, but its history is gone. */
+export type JobState =
+  | "unknown"
+  | "delayed"
+  | "ready"
+  | "running"
+  | "retrying"
+  | "succeeded"
+  | "dead"
+  | "cancelled"
+  | "removed"
+  | "forgotten";
+
+/** Where a job stood when it was looked up. */
+export interface JobStatus {
+  state: JobState;
+  finished: boolean;
+  /** Undefined if no job has the ID or the key. After a debounce, that of the replacement. */
+  id: string | undefined;
+  failures: number;
+  /** The start of the last failure's text. */
+  error: string | undefined;
+  /** When its delay or backoff ends. */
+  due: Date | undefined;
+  finishedAt: Date | undefined;
+  /** The JSON value that its handler last reported. */
+  progress: unknown;
+  /** For people: why it waits, or why it is forgotten or unknown. */
+  reason: string | undefined;
+}
+
+/** The jobs of a queue, or the messages of a subscription, by state. */
+export interface Counts {
+  ready: number;
+  running: number;
+  delayed: number;
+  /** Includes those that were released with a delay, or rescheduled. */
+  retrying: number;
+  /** The sum of the four above. */
+  unfinished: number;
+  /** The dead letters that exist now. */
+  dead: number;
+  /** Since the subscription was created. */
+  succeeded: number;
+  /** Since the subscription was created. */
+  cancelled: number;
+}
+
+/** A job's ID, the result of its send, or the idempotency key or unique key with which it was sent. */
+export type JobName = string | SendResult | { idempotencyKey: string };
+
+export interface WaitOptions {
+  /** Ends the wait with the signal's reason. The job goes on. */
+  signal?: AbortSignal | undefined;
+}
+
+/** A job has no result. */
+export class JobError extends Error {
+  override readonly name = "JobError";
+  /**
+   * `failed`: it is dead. `cancelled`: it was cancelled or removed. `unknown`: the broker has no such job, or has forgotten
+   * how it ended. `result_lost`: it succeeded, but its result was not kept or does not fit the schema. `timeout`: it goes on.
+   */
+  readonly kind: "failed" | "cancelled" | "unknown" | "result_lost" | "timeout";
+  readonly status: JobStatus;
+
+  constructor(message: string, kind: JobError["kind"], status: JobStatus, options?: ErrorOptions) {
+    super(message, options);
+    this.kind = kind;
+    this.status = status;
+  }
+}
+
+/** @internal The broker's response. */
+export interface SummaryJson {
+  state: JobState;
+  finished: boolean;
+  id: string | null;
+  topic?: string | null;
+  subscription?: string | null;
+  offset?: number | null;
+  failures?: number;
+  error?: string | null;
+  due?: string | null;
+  finished_at?: string | null;
+  outcome?: string | null;
+  dead_reason?: string | null;
+  reason?: string | null;
+  result?: unknown;
+  result_error?: string | null;
+  progress?: unknown;
+}
+
+/** @internal The parameters of a lookup. */
+export type Lookup = Partial<Record<"id" | "idempotency_key" | "topic" | "subscription" | "wait", string>>;
+
+/** @internal Where the jobs of some handles are. */
+export interface Scope<R> {
+  client: Client;
+  topic?: string;
+  subscription?: string | undefined;
+  task?: string | undefined;
+  decode?: (result: unknown) => R | Promise<R>;
+  /** Creates the subscription. */
+  subscribe?: () => Promise<void>;
+}
+
+/** Many proxies end a request after 30 s. */
+const LONG_POLL_MS = 20_000;
+const LAST_LOOK_MS = 2000;
+const CANCEL_TRIES_MAX = 8;
+const MALFORMED = 48;
+const TOO_OLD = "handles and counts need a broker that is newer than version 0.2.0; upgrade it";
+
+/**
+ * Refers to a job, and holds none of its state. Creating one does no I/O. Its calls need the right to `read` the topic,
+ * and `cancel` also `admin`.
+ */
+export class Handle<R = unknown> {
+  readonly #scope: Scope<R>;
+  readonly #name: Lookup;
+
+  /** @internal */
+  constructor(scope: Scope<R>, name: JobName) {
+    this.#scope = scope;
+    this.#name = lookupOf(name, scope.task);
+  }
+
+  /** Resolves with the job's present status, whose state is `unknown` if there is no such job. */
+  async status(): Promise<JobStatus> {
+    return statusOf(await this.#lookUp(this.#name));
+  }
+
+  /**
+   * Resolves with the status once the job is finished, in whatever way. A job that is named by its key may also arrive
+   * during the wait, for example from the outbox. Throws a `JobError` of the kind `timeout` or `unknown`.
+   */
+  async wait(timeout: Duration, { signal }: WaitOptions = {}): Promise<JobStatus> {
+    return statusOf(await this.#wait(timeout, signal));
+  }
+
+  /** Waits like `wait`, and resolves with the handler's return value. Throws a `JobError` if there is none. */
+  async result(timeout: Duration, { signal }: WaitOptions = {}): Promise<R> {
+    const summary = await this.#wait(timeout, signal);
+    if (summary.state !== "succeeded") throw this.#errorOf(summary);
+    const lost = (problem: string, options?: ErrorOptions) =>
+      new JobError(`${this.#label} succeeded, but its result ${problem}`, "result_lost", statusOf(summary), options);
+    if (summary.result_error) throw lost(`was not kept: ${summary.result_error}`);
+    const { decode = (result) => result as R } = this.#scope;
+    try {
+      return await decode(summary.result);
+    } catch (cause) {
+      const problem = (summary.result ?? null) === null ? "is missing" : "does not fit the task's schema";
+      throw lost(`${problem}: ${messageOf(cause)}`, { cause });
+    }
+  }
+
+  /**
+   * Resolves with true if the job is now cancelled, and with false if it has ended otherwise or is left running. With
+   * `running`, it also cancels a running job, whose signal is then aborted. Throws a `JobError` if there is no such job,
+   * which one in the outbox also is.
+   */
+  async cancel({ running = false }: { running?: boolean } = {}): Promise<boolean> {
+    let summary = await this.#lookUp(this.#name);
+    if (summary.state === "forgotten") return false;
+    for (let tries = 0; tries < CANCEL_TRIES_MAX; tries++) {
+      // After an edit whose response was lost, only the history can tell what has happened.
+      if (summary.state === "unknown" || summary.state === "forgotten") throw this.#errorOf(summary);
+      if (summary.finished) return summary.state === "cancelled";
+      const result = await this.#edit(summary, running);
+      if (result === "changed" || result === "leased") return result === "changed";
+      summary = await this.#lookUp({ id: summary.id as string });
+    }
+    const problem = `${this.#label} was not cancelled, because it changed ${CANCEL_TRIES_MAX} times meanwhile`;
+    throw new MillpondError(problem, { class: "retriable" });
+  }
+
+  get #label(): string {
+    const { id, idempotency_key: key } = this.#name;
+    return key === undefined ? `the job ${id}` : `the job with the key ${JSON.stringify(key)}`;
+  }
+
+  async #lookUp(name: Lookup, options: Partial<Call> = {}): Promise<SummaryJson> {
+    const { client, topic, subscription } = this.#scope;
+    if (name.id === undefined && name.idempotency_key === undefined) {
+      throw new MillpondError(TOO_OLD, { class: "version" });
+    }
+    const lookup = { topic, subscription, ...name };
+    if (client.recording) return client.recording.summary(lookup);
+    const given = Object.entries(lookup).filter((entry): entry is [string, string] => entry[1] !== undefined);
+    const path = `/v1/messages/state?${new URLSearchParams(given).toString()}`;
+    return get<SummaryJson>(client, path, { expects: "state", ...options });
+  }
+
+  async #wait(timeout: Duration, signal: AbortSignal | undefined): Promise<SummaryJson> {
+    const { client } = this.#scope;
+    const deadline = now() + toMs("timeout", timeout);
+    let [name, failures, warnAt] = [this.#name, 0, now() + LONG_POLL_MS / 2];
+    signal?.throwIfAborted();
+    // Nothing happens to a recorded job until the test runs it.
+    for (let leftMs = deadline - now(); leftMs > 0 && !client.recording; leftMs = deadline - now()) {
+      const waitMs = Math.ceil(Math.min(leftMs, LONG_POLL_MS));
+      const timeoutMs = waitMs + Math.min(ATTEMPT_TIMEOUT_MS, leftMs - waitMs + LAST_LOOK_MS);
+      const polling = this.#lookUp({ ...name, wait: `${waitMs}ms` }, { retryMs: 0, timeoutMs, signal });
+      const summary = await unlessAborted(polling.catch(toMillpondError), signal);
+      let problem;
+      if (summary instanceof MillpondError) {
+        if (!summary.isTemporary) throw summary;
+        problem = summary.message;
+        await unlessAborted(sleep(Math.max(0, Math.min(backoffMs(++failures), deadline - now()))), signal);
+      } else {
+        const mayArrive = summary.id === null && name.id === undefined;
+        const isHopeless = summary.state === "unknown" && !mayArrive;
+        if (summary.finished || isHopeless || now() >= deadline) return this.#finished(summary);
+        // Its key may pass to a newer job as soon as it is finished.
+        if (summary.id !== null) name = { id: summary.id };
+        [problem, failures] = [mayArrive ? "it has not arrived" : undefined, 0];
+      }
+      if (problem && warnAt <= now() && now() < deadline) {
+        client.warn(`still waiting for ${this.#label}: ${problem}`);
+        warnAt = deadline;
+      }
+    }
+    return this.#finished(await unlessAborted(this.#lookUp(name, { retryMs: LAST_LOOK_MS }), signal));
+  }
+
+  #finished(summary: SummaryJson): SummaryJson {
+    if (!summary.finished) throw this.#errorOf(summary);
+    return summary;
+  }
+
+  #errorOf(summary: SummaryJson): JobError {
+    const status = statusOf(summary);
+    const reason = status.reason ? `: ${status.reason}` : "";
+    switch (status.state) {
+      case "dead": {
+        const error = status.error || summary.dead_reason || "it has no error";
+        return new JobError(`${this.#label} is dead: ${error}`, "failed", status);
+      }
+      case "cancelled":
+      case "removed":
+        return new JobError(`${this.#label} was ${summary.outcome}`, "cancelled", status);
+      case "unknown":
+      case "forgotten":
+        return new JobError(`${this.#label} is ${status.state}${reason}`, "unknown", status);
+      default:
+        return new JobError(`${this.#label} is still ${status.state}${reason}`, "timeout", status);
+    }
+  }
+
+  /** Asks the broker to cancel a job, and returns the edit's result. */
+  async #edit({ id, topic, subscription, offset }: SummaryJson, running: boolean): Promise<string | undefined> {
+    const { client, subscribe } = this.#scope;
+    if (client.recording) return client.recording.cancel(id as string);
+    if (!topic || !subscription) {
+      const problem = `${this.#label} cannot be cancelled until its subscription exists; start a worker first`;
+      if (!subscribe) throw new MillpondError(problem, { class: "request_fatal" });
+      return subscribe().then(() => undefined);
+    }
+    const [path, body] = [subscriptionPath(topic, subscription), { action: "cancel", offsets: [offset], running }];
+    type Edited = { results: { result: string }[] };
+    const edited = await client.connection.json<Edited>("POST", `${path}/messages/edit`, body, { expects: "results" });
+    return edited.results[0]?.result;
+  }
+}
+
+/** A job that is durable, and its handle. For a duplicate, that of the job that claimed the key. */
+export class SentJob<R = unknown> extends Handle<R> implements SendResult {
+  readonly offset: number;
+  /** The job was not stored, because its key was claimed. */
+  readonly duplicate: boolean;
+  readonly #id: string | undefined;
+
+  /** @internal */
+  constructor(scope: Scope<R>, sent: SendResult) {
+    super(scope, sent);
+    this.offset = sent.offset;
+    this.duplicate = sent.duplicate;
+    this.#id = sent.id;
+  }
+
+  /** Gives a handle in any process. Throws if the broker has version 0.2.0, which returns none. */
+  get id(): string {
+    if (this.#id === undefined) throw new MillpondError(TOO_OLD, { class: "version" });
+    return this.#id;
+  }
+}
+
+/** @internal */
+export async function count(client: Client, topic: string, subscription: string): Promise<Counts> {
+  const path = `${subscriptionPath(topic, subscription)}/counts`;
+  const { ready, running, delayed, retrying, dead, succeeded, cancelled } = await get<Counts>(client, path, {
+    expects: "ready",
+  });
+  const unfinished = ready + running + delayed + retrying;
+  return { ready, running, delayed, retrying, unfinished, dead, succeeded, cancelled };
+}
+
+async function get<T>(client: Client, path: string, options: Partial<Call>): Promise<T> {
+  try {
+    return await client.connection.json<T>("GET", path, undefined, options);
+  } catch (error) {
+    if (!(error instanceof MillpondError) || error.status !== 404 || error.code !== MALFORMED) throw error;
+    throw new MillpondError(TOO_OLD, { ...detailsOf(error), class: "version", cause: error });
+  }
+}
+
+function lookupOf(name: JobName, task: string | undefined): Lookup {
+  if (typeof name === "string") return { id: name };
+  if (Object(name) === name) {
+    if ("offset" in name) return { id: name.id };
+    if (typeof name.idempotencyKey === "string") return { idempotency_key: storedKey(name.idempotencyKey, task) };
+  }
+  throw new TypeError("a handle needs a job's ID, the result of its send, or { idempotencyKey }");
+}
+
+function statusOf(summary: SummaryJson): JobStatus {
+  const { state, finished, due, finished_at } = summary;
+  return {
+    state,
+    finished,
+    id: summary.id ?? undefined,
+    failures: summary.failures ?? 0,
+    error: summary.error ?? undefined,
+    due: due ? new Date(due) : undefined,
+    finishedAt: finished_at ? new Date(finished_at) : undefined,
+    progress: summary.progress ?? undefined,
+    reason: summary.reason ?? undefined,
+  };
+}
+
+/** Rejects with the signal's reason as soon as it is aborted. Not every transport can abort a request. */
+function unlessAborted<T>(work: Promise<T>, signal: AbortSignal | undefined): Promise<T> {
+  if (!signal) return work;
+  return new Promise((resolve, reject) => {
+    const abort = () => reject(signal.reason as Error);
+    signal.addEventListener("abort", abort);
+    work.then(resolve, reject).finally(() => signal.removeEventListener("abort", abort));
+    if (signal.aborted) abort();
+  });
+}

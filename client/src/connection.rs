@@ -63,6 +63,16 @@ pub struct Link {
 }
 
 impl Link {
+    /// Returns the error for a delay of more than 30 days, if the broker is too old for one. Such a broker would end the
+    /// producer, and leave all its messages in doubt.
+    pub fn refusal_of_long_delay(&self) -> Option<Error> {
+        let version = &self.welcome.broker_version;
+        (version.starts_with("0.1.") || version.starts_with("0.2.")).then(|| {
+            let text = "a delay of more than 30 days needs version 0.3.0";
+            Error::Version(format!("{text}, but the broker has {version}"))
+        })
+    }
+
     /// Returns true if no new work should start on this connection.
     pub fn is_closing(&self) -> bool {
         self.connection.close_reason().is_some() || self.leaving.is_cancelled()

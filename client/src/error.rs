@@ -250,9 +250,6 @@ impl From<WireError> for Error {
             (ErrorCode::SessionEnded, _) => Self::SessionEnded,
             (ErrorCode::Ambiguous, _) => Self::Ambiguous,
             (ErrorCode::Version, _) => Self::Version(wire.message),
-            (ErrorCode::Malformed, _) if is_old_refusal_of_delay(&wire.message) => Self::Version(
-                "a delay of more than 30 days needs a broker of version 0.3.0 or later; upgrade the broker".to_owned(),
-            ),
             (reason, ErrorClass::Backpressure) => Self::Backpressure {
                 reason,
                 retry_after: crate::backoff::retry_after(wire.retry_after_ms),
@@ -260,12 +257,6 @@ impl From<WireError> for Error {
             _ => Self::Rejected(wire),
         }
     }
-}
-
-/// Returns whether this is one of the two texts with which a broker before 0.3.0 refuses a delay of more than 30 days.
-fn is_old_refusal_of_delay(text: &str) -> bool {
-    text.starts_with("the message has flags that this version does not know")
-        || (text.starts_with("the delay is ") && text.ends_with("the limit is 2592000000"))
 }
 
 impl From<FrameError> for Error {

@@ -116,7 +116,7 @@ def test_the_table_refuses_bad_rows_in_the_transaction_that_inserts_them(databas
 
 
 def test_a_row_that_can_never_be_sent_stays_with_its_error_and_blocks_no_other_key(pooled, broker, outbox):
-    api, far = create_topics(broker, "orders", max_bytes=200_000, ttl="1h"), datetime.now(UTC) + timedelta(days=60)
+    api, far = create_topics(broker, "orders", max_bytes=200_000, ttl="1h"), datetime.now(UTC) + timedelta(days=400)
     bad = [
         {"headers": {"mp-reserved": "9"}},
         {"headers": {"long": "x" * 70_000}},

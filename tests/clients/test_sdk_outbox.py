@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 from contextlib import asynccontextmanager, closing
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import asyncpg
@@ -72,7 +72,15 @@ BAD_OPTIONS = [
     ({"headers": {"name": "x" * 65_500}}, "65536 bytes"),
     ({"priority": 10}, "from 0 to 9"),
     ({"priority": "1"}, "from 0 to 9"),
-    ({"delay": MONTH_S + 1}, "the limit is"),
+    ({"delay": 366 * 86_400 + 1}, "the limit is"),
+    ({"coalesce_key": ""}, "1 to 200 bytes"),
+    ({"coalesce_key": "a\0"}, "UTF-8 text without NUL"),
+    ({"debounce": 1}, "debounce needs a coalesce"),
+    ({"coalesce_key": "k", "debounce_max": 1}, "needs debounce"),
+    ({"coalesce_key": "k", "debounce": 1, "delay": 1}, "cannot be combined with delay"),
+    ({"coalesce_key": "k", "debounce": 0}, "from 1 ms to 30 days"),
+    ({"coalesce_key": "k", "debounce": MONTH_S + 1}, "from 1 ms to 30 days"),
+    ({"coalesce_key": "k", "debounce": 2, "debounce_max": 1}, "from debounce to 30 days"),
     ({"idempotency_key": ""}, "1 to 200 bytes"),
     ({"idempotency_key": "k" * 201}, "1 to 200 bytes"),
 ]
@@ -197,6 +205,31 @@ def test_the_relay_stores_the_same_messages_as_direct_sends(driver, database, ou
     assert transact(driver, database, SENDS) == [None] * len(SENDS)
     outbox.drain(database, broker)
     assert content(api) == direct
+
+
+def test_a_delay_of_a_year_passes_the_tables_limit_with_every_driver(database, outbox, broker):
+    api, year = Api(broker).with_billing(), {"data": b"", "delay": 366 * 86_400}
+    for driver in DRIVERS:
+        assert transact(driver, database, [year]) == [None]
+    outbox.drain(database, broker)
+    messages = api.ok("GET", f"{ORDERS}/subscriptions/billing/messages")["messages"]
+    waits = [datetime.fromisoformat(one["due"]) - datetime.now(UTC) for one in messages]
+    assert [wait.days for wait in waits] == [365] * len(DRIVERS)
+    assert messages[0]["headers"].keys() == {"mp-idempotency-key", *TRACE}
+
+
+@pytest.mark.parametrize("driver", LIBRARIES)
+def test_rows_coalesce_and_are_debounced(driver, database, outbox, broker):
+    api = Api(broker).with_billing()
+    rebuilds = [{"data": b"rebuild %d" % nth, "coalesce_key": "index"} for nth in range(2)]
+    drafts = [{"data": b"draft %d" % nth, "coalesce_key": "doc", "debounce": 3_600} for nth in range(3)]
+    for sends in [[*rebuilds, *drafts[:2]], [rebuilds[1], drafts[2]]]:
+        assert transact(driver, database, sends) == [None] * len(sends)
+        outbox.drain(database, broker)
+    assert database.count() == 0
+    rebuild, draft = api.ok("GET", f"{ORDERS}/subscriptions/billing/messages")["messages"]
+    assert (rebuild["payload"], draft["payload"], draft["state"]) == ("rebuild 0", "draft 2", "delayed")
+    assert draft["headers"]["mp-debounce-max-ms"] == "36000000"
 
 
 def test_every_driver_inserts_the_same_rows_in_order_and_only_with_its_commit(database):

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use millpond_protocol::ack_and_publish::{AckAndPublish, AckAndPublishResult, Outputs};
 use millpond_protocol::call::CALLS_SINCE_VERSION;
 use millpond_protocol::frame::{self, FrameType};
-use millpond_protocol::limits::ACK_OUTPUT_BYTES_MAX;
+use millpond_protocol::limits::{ACK_OUTPUT_BYTES_MAX, DELAY_MS_MAX};
 use millpond_protocol::message::FIXED_BYTES;
 use millpond_protocol::{ErrorClass, ErrorCode, Message, Offset, TraceContext};
 use tokio::time::{Instant, sleep};
@@ -86,6 +86,7 @@ pub(super) async fn run(
     outputs
         .iter()
         .try_for_each(|(_, message)| message.check())?;
+    let has_long_delay = outputs.iter().any(|(_, it)| it.delay_ms > DELAY_MS_MAX);
     let outputs = Outputs::encode(&{ outputs })?;
     let origin = &session.origin;
     let shared = origin.shared.upgrade().ok_or(Error::Closed)?;
@@ -101,6 +102,7 @@ pub(super) async fn run(
         messages: outputs.messages.clone(),
         deadline: Instant::now() + shared.send_timeout.unwrap_or(SEND_TIMEOUT),
         shared,
+        has_long_delay,
         is_in_doubt: false,
     };
     match record.send().await {
@@ -129,6 +131,7 @@ struct AckAndPublishCall {
     first_frame: Bytes,
     messages: Bytes,
     deadline: Instant,
+    has_long_delay: bool,
     /// An attempt may have reached the broker, and got no result.
     is_in_doubt: bool,
 }
@@ -148,6 +151,11 @@ impl AckAndPublishCall {
                 return Err(Error::Version(format!(
                     "an ack that publishes needs protocol version {CALLS_SINCE_VERSION}; upgrade the broker"
                 )));
+            }
+            if self.has_long_delay
+                && let Some(error) = link.refusal_of_long_delay()
+            {
+                return Err(error);
             }
             let attempt = shared
                 .progress

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use millpond_protocol::control::{ProducerOpened, PublishRefused};
 use millpond_protocol::hot::PublishAck;
+use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::{Message, ProducerHandle, Sequence};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -39,6 +40,8 @@ struct CoreState {
     /// True once the producer accepts no more messages.
     closing: bool,
     ended: Option<Error>,
+    /// Set if the last broker that the producer was opened on is too old for a delay of more than 30 days.
+    refusal_of_long_delay: Option<Error>,
 }
 
 impl CoreState {
@@ -72,6 +75,7 @@ impl Core {
                 senders_waiting: 0,
                 closing: false,
                 ended: None,
+                refusal_of_long_delay: None,
             }),
             capacity: Notify::new(),
             progress: Notify::new(),
@@ -88,6 +92,11 @@ impl Core {
         }
         if state.closing {
             return Err(Error::Closed);
+        }
+        if message.delay_ms > DELAY_MS_MAX
+            && let Some(error) = &state.refusal_of_long_delay
+        {
+            return Err(error.clone());
         }
         let slot = state.pipeline.push(message, sequence, Instant::now)?;
         let writer = if state.pipeline.is_coalescing() {
@@ -183,7 +192,8 @@ impl Core {
     }
 
     /// Starts writing to a stream.
-    pub fn begin(&self, slot: StreamSlot) {
+    pub fn begin(&self, slot: StreamSlot, refusal_of_long_delay: Option<Error>) {
+        self.state.lock().refusal_of_long_delay = refusal_of_long_delay;
         let mut state = self.state.lock();
         state.slot = Some(slot.clone());
         state.writer_idle = false;

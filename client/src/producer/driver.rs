@@ -32,7 +32,7 @@ impl OpenedProducer {
     /// Connects the producer's core to the stream.
     pub fn begin(&mut self, core: &Arc<Core>) {
         self.registration.attach(Arc::clone(core));
-        core.begin(self.registration.slot());
+        core.begin(self.registration.slot(), self.link.refusal_of_long_delay());
     }
 }
 

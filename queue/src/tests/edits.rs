@@ -14,6 +14,35 @@ use EditResult::{Changed, Finished, Leased, NotDelayed, NotFound};
 
 const HOUR_MS: u64 = 3_600_000;
 
+#[test]
+fn a_due_time_beyond_30_days_needs_level_3_and_is_at_most_366_days_ahead() {
+    const DAY_MS: u64 = 24 * HOUR_MS;
+    for (level, delay_ms, is_allowed) in [
+        (Level::Accounting, 30 * DAY_MS, true),
+        (Level::Accounting, 30 * DAY_MS + 1, false),
+        (Level::Accounting, 1 << 32, false),
+        (Level::Causes, 366 * DAY_MS, true),
+    ] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let message = Message {
+            delay_ms,
+            ..Message::new("x")
+        };
+        let outcome = rig.try_publish(topic, &[message]);
+        let is_published = matches!(outcome, Outcome::Published { .. });
+        assert_eq!(is_published, is_allowed, "{outcome:?}");
+        let may_reschedule = |ms| {
+            let edit = Edit::reschedule_at(rig.now.plus_ms(ms));
+            let delayed = Collection::Delayed(topic);
+            let change = rig.queue.resolve_change(&delayed, &edit, "", rig.now);
+            change.is_ok()
+        };
+        assert_eq!(may_reschedule(delay_ms), is_allowed);
+        assert!(!may_reschedule(366 * DAY_MS + 1));
+    }
+}
+
 impl Rig {
     pub(super) fn publish_delayed(&mut self, topic: TopicId, count: usize) {
         let message = Message {

@@ -25,6 +25,19 @@ export function toDelayMs(name: string, delay: Duration, maxMs?: number): number
   return typeof ms === "number" && Number.isFinite(ms) && ms <= 0 ? 0 : toMs(name, delay, maxMs);
 }
 
+/** Returns a message's delay, if it has one. `at` is converted by this machine's clock. */
+export function delayMsOf(
+  { delay, at }: { delay?: Duration | undefined; at?: Date | undefined },
+  maxMs?: number,
+): number | undefined {
+  if (at === undefined) return delay === undefined ? undefined : toDelayMs("delay", delay, maxMs);
+  if (delay !== undefined) throw new TypeError("give either delay or at, not both");
+  // `instanceof` would refuse a date from another realm, as under Jest.
+  const ms = typeof at?.getTime === "function" ? at.getTime() : NaN;
+  if (Number.isNaN(ms)) throw new TypeError(`at must be a valid Date, not ${String(at)}`);
+  return toDelayMs("the time until at", ms - Date.now(), maxMs);
+}
+
 function parse(text: string): number {
   if (text === "" || text.replace(PART, "") !== "") return NaN;
   return [...text.matchAll(PART)].reduce((ms, [, count, unit = ""]) => ms + Number(count) * (UNIT_MS[unit] ?? NaN), 0);

@@ -1,7 +1,7 @@
 """Converts the durations that callers give."""
 
 import math
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TypeAlias
 
 Duration: TypeAlias = timedelta | float
@@ -21,6 +21,15 @@ def seconds(duration: Duration, name: str) -> float:
 def milliseconds(duration: Duration, name: str) -> int:
     """Rounds up, so that a delay never ends early."""
     return math.ceil(round(seconds(duration, name) * 1000, 3))
+
+
+def milliseconds_until(at: datetime) -> int:
+    """Returns the delay of a message that is due at `at`, by this machine's clock."""
+    if not isinstance(at, datetime):
+        raise TypeError(f"at must be a datetime, not {at!r}")
+    if at.utcoffset() is None:
+        raise ValueError(f"at must have a time zone, but is {at!r}")
+    return delay_milliseconds(at - datetime.now(UTC), "at")
 
 
 def delay_milliseconds(delay: Duration, name: str) -> int:

@@ -14,6 +14,7 @@ mod push;
 pub(crate) mod rules;
 mod schedules;
 mod stats;
+mod tasks;
 pub(crate) mod tokens;
 
 use millpond_protocol::control::{

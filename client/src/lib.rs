@@ -84,12 +84,13 @@ pub mod internal {
     pub use crate::producer::withdraw;
 }
 
+pub use millpond_protocol::call::DeclaredSetting;
 pub use millpond_protocol::call::{
     BreakerStatus, BulkEdit, ClusterView, CreatedToken, DeadLetterDetails, DeadLetterGroup, Edit,
     EditAction, EditResult, EditedMessage, Explanation, FailedAttempt, Impact, Invitation,
     JobState, JobStatus, KeyList, KeyStatus, LaneCounts, Ledger, ListedMessage, MatchCount,
     MemberView, MessagePage, MessageStatus, PendingState, ReadyList, ReadyMessage, RedriveJob,
-    Replacement, Selection, SqsKeyPair, TokenDetails, TokenLimits, WaitReason,
+    Replacement, Selection, SqsKeyPair, TaskCount, TokenDetails, TokenLimits, WaitReason,
 };
 pub use millpond_protocol::call::{
     BrokerFigures, Finding, HealthReport, HistorySize, LogSpace, Severity,

@@ -79,6 +79,12 @@ def test_jobs_that_an_old_worker_cannot_run_wait_for_the_new_one_at_no_cost(appl
     old.wait_for("greet", who="old")
     wait_until(lambda: "has no task" in old.log and "fit the task greet" in old.log, 60)
     assert len(api.ok("GET", f"{RUN}/messages?filter=millpond-task=invoice&limit=100")["messages"]) == 40
+
+    def waiting():
+        return {one["task"]: one["reason"] for one in api.ok("GET", f"{RUN}/activity")["waiting_tasks"]}
+
+    wait_until(lambda: len(waiting()) == 2)
+    assert "has no task" in waiting()["invoice"] and "fit the task greet" in waiting()["greet"]
     assert old.stop() == 0
     assert len(old.events("greet")) == 1 and old.log.count("waits for a deployment") == 2
 

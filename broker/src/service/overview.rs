@@ -13,8 +13,9 @@ use super::Context;
 use super::admin::command::{ShowStatus, ShowSubscription, SubscriptionDetails, Target};
 use super::admin::{self, Reply};
 use super::ask::stopped;
-use super::auth::Caller;
+use super::auth::{Action, Caller};
 use super::stats::Streak;
+use super::waiting_tasks::Waits;
 use crate::shard::admin::push;
 use crate::shard::admin::subscriptions::hide_error;
 
@@ -36,6 +37,8 @@ pub struct Row {
     pub view: SubscriptionView,
     pub activity: Activity,
     pub failing: Option<Streak>,
+    /// Empty if the caller may not see the topic's messages.
+    pub(crate) waits: Waits,
     /// The most urgent comes first.
     pub problems: Vec<Problem>,
 }
@@ -69,8 +72,7 @@ pub async fn overview(context: &Context, caller: &Caller) -> Result<Reply<Overvi
         });
         let slice = slice.await.map_err(|_| stopped())?.into_iter();
         for (activity, view) in slice {
-            let failing = context.stats.failing(view.id);
-            rows.push(Row::new(view, activity, failing, &limits, now));
+            rows.push(Row::new(context, view, activity, &limits, now));
         }
     }
     let value = Overview { status, rows };
@@ -99,32 +101,40 @@ pub async fn details(
         ..
     } = shown.value;
     let limits = caller.limits().cloned().unwrap_or_default();
-    let failing = context.stats.failing(view.id);
-    let details = context.shard.inspect(move |shard| {
+    let id = view.id;
+    let found = context.shard.inspect(move |shard| {
         let now = shard.now();
         // The subscription may have been deleted since the command.
-        let activity = shard.engine().activity(view.id, now).unwrap_or_default();
-        Details {
-            consumers: shard.engine().consumers(view.id, CONSUMERS_MAX),
-            takers: shard.engine().takers(view.id, CONSUMERS_MAX, now),
-            lanes,
-            ledger,
-            row: Row::new(view, activity, failing, &limits, now),
-            now,
-        }
+        let activity = shard.engine().activity(id, now).unwrap_or_default();
+        let consumers = shard.engine().consumers(id, CONSUMERS_MAX);
+        let takers = shard.engine().takers(id, CONSUMERS_MAX, now);
+        (activity, consumers, takers, now)
     });
-    details.await.map_err(|_| stopped())
+    let (activity, consumers, takers, now) = found.await.map_err(|_| stopped())?;
+    Ok(Details {
+        row: Row::new(context, view, activity, &limits, now),
+        consumers,
+        takers,
+        lanes,
+        ledger,
+        now,
+    })
 }
 
 impl Row {
     fn new(
+        context: &Context,
         view: SubscriptionView,
         mut activity: Activity,
-        failing: Option<Streak>,
         limits: &TokenLimits,
         now: Timestamp,
     ) -> Self {
         hide_error(&mut activity.breaker, &view.topic, limits);
+        let failing = context.stats.failing(view.id);
+        let mut waits = match view.backlog {
+            0 => Waits::new(),
+            _ => context.waiting_tasks.of(view.id, now),
+        };
         let mut problems = Vec::new();
         let mut add_if = |condition: bool, problem| problems.extend(condition.then_some(problem));
         let breaker = activity.breaker.as_ref();
@@ -138,13 +148,19 @@ impl Row {
         add_if(failing.is_some() && !is_open, Problem::Failing);
         add_if(has_new_dead, Problem::NewDeadLetters);
         add_if(is_unserved, Problem::NoConsumers);
+        add_if(!waits.is_empty(), Problem::NoHandler);
         add_if(view.paused, Problem::Paused);
         add_if(view.stalled.is_some() && !is_explained, Problem::Stalled);
         add_if(view.dead > 0 && !has_new_dead, Problem::DeadLetters);
+        let allows = |action| limits.allows(action, Some(&view.topic));
+        if !allows(Action::Read) && !allows(Action::Consume) {
+            waits.clear();
+        }
         Self {
             view,
             activity,
             failing,
+            waits,
             problems,
         }
     }

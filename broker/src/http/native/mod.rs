@@ -10,6 +10,7 @@ mod clock;
 mod cluster;
 mod consume;
 mod dead_letters;
+mod declare;
 mod edits;
 mod find;
 mod finished;
@@ -62,6 +63,8 @@ const SETTLE_BYTES_MAX: usize = 4 << 20;
 const RESEND_BYTES_MAX: usize = 2 * REPLACEMENT_BYTES_MAX;
 /// The maximum size of a schedule, whose message may be escaped throughout.
 const SCHEDULE_BYTES_MAX: usize = 512 << 10;
+/// The maximum size of all settings and schedules of an application.
+const DECLARE_BYTES_MAX: usize = 2 << 20;
 /// The maximum size of any other body that carries no messages.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
 
@@ -171,6 +174,7 @@ pub(super) fn body_bytes_max(path: &str) -> usize {
         _ if path.starts_with("/v1/schedules/") => SCHEDULE_BYTES_MAX,
         Some("messages" | "batch" | "ack-and-publish") => PAYLOAD_BYTES_MAX,
         _ if path == "/v1/take" => SETTLE_BYTES_MAX,
+        _ if path == "/v1/declare" => DECLARE_BYTES_MAX,
         Some("settle") => SETTLE_BYTES_MAX,
         Some("resend") => RESEND_BYTES_MAX,
         _ => SETTINGS_BYTES_MAX,

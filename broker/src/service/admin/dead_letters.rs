@@ -189,7 +189,7 @@ pub(super) async fn edited_copy(
     })
 }
 
-async fn search_dead(
+pub(super) async fn search_dead(
     context: &Context,
     (topic, subscription): (String, String),
     selection: Selection,

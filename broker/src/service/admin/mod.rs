@@ -102,7 +102,7 @@ pub async fn preview(
     Ok(Box::pin(run_any(context, caller, command)).await?.effects)
 }
 
-async fn run_any(
+pub(super) async fn run_any(
     context: &Context,
     caller: &Caller,
     command: Command,

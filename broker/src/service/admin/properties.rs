@@ -95,6 +95,15 @@ fn of_mutation(mutation: &Mutation) -> Properties<'_> {
         M::RunSchedule(c) => action("schedule.run_now", &[&c.schedule.name], Need::SchedulePublishing(&c.schedule)),
         M::DeleteSchedule(c) => action("schedule.delete", &[&c.schedule.name], Need::Schedule(Admin, &c.schedule)).previews(),
 
+        M::Declare(c) => match &c.update {
+            Some(update) => {
+                let mut row = of_mutation(update);
+                row.detail.get_or_insert_default()["declared"] = true.into();
+                Properties { has_preview: false, ..row }
+            }
+            None => query("declare", &[c.name.topic()], On(Admin, c.name.topic())),
+        },
+
         M::RevokeToken(c) => action("token.revoke", &[&c.name], Broker(Admin)).previews(),
         // No API sends these two, which would skip the checks of their tasks.
         M::StoreToken(c) => action("token.create", &[&c.name], Unlimited),
@@ -166,6 +175,8 @@ fn of_task(task: &Task) -> Properties<'_> {
         T::Explain(c) => query("message.explain", &[&c.topic, &c.subscription], Messages(&c.topic)),
         T::ListFinished(c) => query("message.finished", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log(),
         T::ListKeys(c) => query("subscription.keys", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log(),
+        T::CountTasks(c) if c.dead => dead_letters(&c.topic, &c.subscription),
+        T::CountTasks(c) => query("message.tasks", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log(),
         T::CountMatches(c) => Properties { is_action: false, ..bulk_edit(&c.job).reads_log() },
 
         T::ListDeadLetters(c) => dead_letters(c.at.topic.as_str(), c.at.subscription.as_str()),

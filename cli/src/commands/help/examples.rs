@@ -49,6 +49,7 @@ pub const ALL: &[(&str, &[&str])] = &[
         "# The topic's delayed messages for one customer",
         "millpond message list reminders --filter customer=7",
     ]),
+    ("message tasks", &["millpond message tasks orders billing"]),
     ("message cancel", &[
         "# Cancel a delayed message for all queue subscriptions",
         "millpond message cancel reminders --offset 42",

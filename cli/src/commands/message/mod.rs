@@ -5,6 +5,7 @@ mod explain;
 mod find;
 mod finished;
 mod postponed;
+mod tasks;
 
 use clap::{Args, Subcommand, ValueEnum};
 use millpond_api::json;
@@ -42,6 +43,8 @@ pub enum MessageCommand {
     },
     /// List the finished messages of a subscription that its topic retains, newest first.
     Finished(finished::FinishedArgs),
+    /// Count a subscription's unfinished messages and dead letters by task and state.
+    Tasks(tasks::TasksArgs),
     /// Show a message's state and failures, and its outcome or every reason why it is waiting.
     #[command(visible_aliases = ["why", "show"])]
     Explain {
@@ -124,6 +127,7 @@ pub async fn run(command: MessageCommand, client: &Client, format: Format) -> Re
             return list(client, &matching, from, limit.unwrap_or(u64::MAX), format).await;
         }
         MessageCommand::Finished(args) => return finished::run(client, args, format).await,
+        MessageCommand::Tasks(args) => return tasks::run(client, args, format).await,
         MessageCommand::Explain {
             topic,
             subscription,

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from ._declare import TopicSpec
 from ._durations import Duration, delay_milliseconds
 from ._messages import Fields
+from ._reports import stack_of
 
 _REASON_BYTES_MAX = 1024
 _DELAY_MS_MAX = 30 * 24 * 3600 * 1000
@@ -32,11 +33,23 @@ STOPPED = Outcome({"outcome": "stopped"})
 
 
 def nack(reason: str, **fields: object) -> Outcome:
-    return Outcome({"outcome": "nack", "reason": _cut(reason), **fields})
+    return Outcome({"outcome": "nack", "reason": cut(reason), **fields})
 
 
 def reject(reason: str, **fields: object) -> Outcome:
-    return Outcome({"outcome": "reject", "reason": _cut(reason), **fields})
+    return Outcome({"outcome": "reject", "reason": cut(reason), **fields})
+
+
+def wait_for_handler(task: str, reason: str, delay_ms: int) -> Outcome:
+    """Returns a release that tells the broker why this worker cannot run a task's job."""
+    return Outcome({"outcome": "release", "delay_ms": delay_ms, "task": cut(task), "reason": cut(reason)})
+
+
+def with_stack(outcome: Outcome, error: BaseException) -> Outcome:
+    """Adds the traceback of `error` to a nack or a reject."""
+    if outcome.fields["outcome"] not in ("nack", "reject"):
+        return outcome
+    return Outcome(outcome.fields | {"stack": stack_of(error)})
 
 
 class Verdict(Exception):
@@ -121,7 +134,7 @@ def _members(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-def _cut(reason: str) -> str:
+def cut(reason: str) -> str:
     return reason.encode(errors="replace")[:_REASON_BYTES_MAX].decode(errors="ignore")
 
 

@@ -50,6 +50,8 @@ export class OlderBroker {
   async settle(items: SettlementItem[], timeoutMs = ATTEMPT_TIMEOUT_MS): Promise<SettlementResult[]> {
     const groups = new Map<string, Map<number, Parameters<typeof settle>[2][number]>>();
     for (const [index, { topic, subscription, ...item }] of items.entries()) {
+      // These routes take no report of a missing handler.
+      if (item.outcome === "release") item.task = item.reason = undefined;
       const path = subscriptionPath(topic, subscription);
       if (!groups.get(path)?.set(index, item)) groups.set(path, new Map([[index, item]]));
     }

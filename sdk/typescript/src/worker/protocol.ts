@@ -4,17 +4,19 @@
 // time, so that the broker gets the outcome that the hook has seen.
 
 import type { ContentJson } from "../content.js";
+import type { DeclarationJson } from "../declaration.js";
 import type { Declaration } from "../declare.js";
 import type { ErrorDetails } from "../errors.js";
 import type { ConnectionConfig } from "../node-transport.js";
+import type { ResultFields } from "../reports.js";
 import type { Output } from "../topic.js";
 
 /** A settlement as the HTTP API spells it, apart from `outputs`. */
 export type Settlement =
-  | { outcome: "ack"; outputs?: Output[] }
-  | { outcome: "nack"; reason: string; code?: number | undefined; delay_ms?: number | undefined }
-  | { outcome: "reject"; reason: string; code?: number | undefined; kind?: "undecodable" }
-  | { outcome: "release"; delay_ms?: number | undefined }
+  | ({ outcome: "ack"; outputs?: Output[] } & ResultFields)
+  | { outcome: "nack"; reason: string; stack?: string; code?: number | undefined; delay_ms?: number | undefined }
+  | { outcome: "reject"; reason: string; stack?: string; code?: number | undefined; kind?: "undecodable" }
+  | { outcome: "release"; delay_ms?: number | undefined; task?: string | undefined; reason?: string | undefined }
   | { outcome: "give_back" };
 
 /** What the broker has recorded for an attempt. With `lost`, the lease ended without the worker's settlement. */
@@ -29,9 +31,9 @@ export function settlementOfAbort(reason: AbortReason, timeoutMs: number): Settl
 
 /** Replaces the nack of a task's last attempt with a reject, because the broker would retry it. */
 export function asLastOfTask(settlement: Settlement): Settlement {
-  return settlement.outcome === "nack"
-    ? { outcome: "reject", reason: settlement.reason, code: settlement.code }
-    : settlement;
+  if (settlement.outcome !== "nack") return settlement;
+  const { reason, code, stack } = settlement;
+  return { outcome: "reject", reason, code, ...(stack !== undefined && { stack }) };
 }
 
 export type AbortReason = "timeout" | "lease_lost" | "shutdown";
@@ -97,9 +99,11 @@ export type LogLevel = "warn" | "error";
 
 export type WorkerCommand =
   | { type: "attach"; pool: PoolConfig; config: ConsumerConfig }
+  | { type: "declare"; declaration: DeclarationJson }
   /** `siblings` are the topic's subscriptions that other processes serve. They are only created. */
   | { type: "start"; siblings: Declaration[] }
   | { type: "extend"; id: number }
+  | { type: "progress"; id: number; value: unknown }
   /** A job's task has a timeout of its own, or no attempt after this one. */
   | { type: "limit"; id: number; timeoutMs: number; isLastOfTask: boolean }
   /** The response to an `abort`. It shows that the event loop is not blocked. */

@@ -6,6 +6,7 @@
 import { now } from "../clock.js";
 import { TASK_HEADER, taskOf } from "../content.js";
 import type { TaskLimits } from "../task.js";
+import { cut } from "./outcomes.js";
 import type { Settlement, TakenMessageJson } from "./protocol.js";
 import type { Route } from "./runner.js";
 
@@ -44,7 +45,8 @@ export class Router {
       this.#warnAt.set(name, now() + WARNING_INTERVAL_MS);
       warn(`offset ${message.offset} waits for a deployment: ${problem}`);
     }
-    return { outcome: "release", delay_ms: Math.min(1000 * 2 ** waits(message), WAIT_MS_MAX) };
+    const delay_ms = Math.min(1000 * 2 ** waits(message), WAIT_MS_MAX);
+    return { outcome: "release", delay_ms, task: cut(name), reason: cut(problem) };
   }
 
   has(name: string): boolean {

@@ -28,6 +28,7 @@ export type {
   SubscriptionConfig as Policy,
   SubscriptionRow as Row,
   SubscriptionRules as Rules,
+  TaskCounts,
   Token,
   TopicDetails as Topic,
   TopicOverview,

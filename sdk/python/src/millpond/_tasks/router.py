@@ -13,8 +13,9 @@ from .._handler import Handler, Hook, Result
 from .._http import log
 from .._job import Job, Signal
 from .._messages import TASK_HEADER, Content, Fields
-from .._outcomes import Outcome, reject, summarize
+from .._outcomes import reject, summarize, wait_for_handler
 from .arguments import Arguments
+from .results import Results
 
 SUBSCRIPTION = "run"
 
@@ -41,8 +42,15 @@ class Router:
         self._warn_at: dict[str, float] = {}
         self._stranger = _Stranger(self, self._address)
 
-    def add(self, name: str, arguments: Arguments, function: Callable[[Job[Any]], Any], limits: "Limits") -> None:
-        self.handlers[name] = _TaskHandler(self, name, limits, self._address, arguments, function, self._hooks)
+    def add(
+        self,
+        name: str,
+        arguments: Arguments,
+        function: Callable[[Job[Any]], Any],
+        limits: "Limits",
+        results: Results | None,
+    ) -> None:
+        self.handlers[name] = _TaskHandler(self, name, limits, results, self._address, arguments, function, self._hooks)
 
     @property
     def spec(self) -> SubscriptionSpec:
@@ -68,7 +76,7 @@ class Router:
             self._warn_at[name] = now() + _WARNING_INTERVAL_S
             log.warning("%s: offset %d waits for a deployment: %s", self._address, message["offset"], problem)
         wait_s = min(2 ** min(_waits(message), 5), _WAIT_S_MAX)
-        return Result(Outcome({"outcome": "release", "delay_ms": 1_000 * wait_s}), error)
+        return Result(wait_for_handler(name, problem, 1_000 * wait_s), error)
 
 
 Limits = tuple[int | None, float | None]
@@ -76,11 +84,12 @@ Limits = tuple[int | None, float | None]
 
 
 class _TaskHandler(Handler):
-    def __init__(self, router: Router, name: str, limits: Limits, *rest: Any) -> None:
+    def __init__(self, router: Router, name: str, limits: Limits, results: Results | None, *rest: Any) -> None:
         super().__init__(*rest)
         self._router = router
         self._name = name
         self._stated = limits
+        self._results = results
 
     @property
     def limits(self) -> TaskLimits:
@@ -94,6 +103,9 @@ class _TaskHandler(Handler):
             log.error("%s: offset %d becomes a dead letter: %s", self.spec, message["offset"], reason)
             return Result(reject(reason))
         return super()._open(message, signal, extend)
+
+    def _result_fields(self, job: Job[Any], returned: object) -> Fields:
+        return self._results.fields(job, returned) if self._results else {}
 
     def _undecodable(self, message: Fields, error: Exception) -> Result:
         if message.get("damaged") or _waits(message) >= _MISMATCH_WAITS_MAX:

@@ -7,13 +7,14 @@ messages than the worker has slots.
 import math
 import threading
 from collections import defaultdict
+from functools import partial
 
 from .._clock import now
 from .._codec import to_json
 from .._errors import Refused
 from .._http import RESPONSE_TIMEOUT_S, Transport, subscription_path
 from .._messages import Fields
-from .requests import is_verdict
+from .requests import is_verdict, settle_on_any_broker
 
 _WAIT_MS_MAX = 2_000  # Such a take cannot be cancelled, so a shutdown waits for it.
 _POLL_S_MIN = 0.05
@@ -53,13 +54,21 @@ class SingleRoutes:
                 self._changed.notify_all()
         groups: defaultdict[str, dict[int, Fields]] = defaultdict(dict)
         for index, item in enumerate(request["settlements"]):
+            if item["outcome"] == "release":
+                # These routes take no report of a missing handler.
+                item = {name: item[name] for name in item.keys() - {"task", "reason"}}
             groups[_path(item)][index] = {name: item[name] for name in item.keys() - {"topic", "subscription"}}
         results: dict[int, Fields] = {}
         for path, items in groups.items():
-            response = self._post(f"{path}/settle", list(items.values()), "results", timeout_s, stop)
-            each = response.get("results") or [{"settled": False, **response}] * len(items)
+            each = settle_on_any_broker(list(items.values()), partial(self._settle_in, path, timeout_s, stop))
             results.update(zip(items, each, strict=True))
         return [results[index] for index in sorted(results)]
+
+    def _settle_in(
+        self, path: str, timeout_s: float, stop: threading.Event | None, items: list[Fields]
+    ) -> list[Fields]:
+        response = self._post(f"{path}/settle", items, "results", timeout_s, stop)
+        return list(response.get("results") or [{"settled": False, **response}] * len(items))
 
     def _poll(self, request: Fields, entries: dict[str, Fields]) -> list[Fields]:
         """Returns the messages or the error of the first subscription that has any, asking the least busy first."""

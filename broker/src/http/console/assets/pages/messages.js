@@ -7,6 +7,7 @@ import { excerpt, keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { hrefWith, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
+import { taskFilter, taskOf } from "../lib/task-counts.js";
 import { jobsCard, jobsVersion } from "../ui/job-table.js";
 import { checkColumn, filterBar, listBody, listButton, loadListing, selectionBar } from "../ui/selection.js";
 import { loadActivity, loadJobs, subscriptionHeader } from "../ui/subscription-header.js";
@@ -46,10 +47,15 @@ export async function messagesPage(visit, topic, name) {
   }));
   const isAdmin = offers("admin", topic);
   const hrefOf = (/** @type {string | number} */ offset) => subscriptionHref(sub, ["messages", offset]);
+  const hasNoHandler = (/** @type {Listed} */ message) =>
+    message.state !== "leased" &&
+    message.deliveries > message.failures &&
+    sub.waiting_tasks.some(({ task }) => task === taskOf(message));
   const list = table(listing.rows, (message) => message.offset, [
     isAdmin && checkColumn(listing),
     { label: "Offset", kind: "main", cell: ({ offset }) => link(hrefOf(offset), offset) },
-    { label: "State", cell: ({ state }) => badge(...STATES[state]) },
+    { label: "State", cell: (row) => (hasNoHandler(row) ? badge("No handler", "warn") : badge(...STATES[row.state])) },
+    listing.rows.some(taskOf) && { label: "Task", cell: taskLink },
     { label: "Key", cell: (message) => h("code.clip", {}, keyText(message)) },
     {
       label: "Body and last error",
@@ -74,6 +80,12 @@ export async function messagesPage(visit, topic, name) {
     ),
   ];
   return { title: `Messages of ${topic}/${name}`, content };
+}
+
+/** @param {Listed} message */
+function taskLink(message) {
+  const task = taskOf(message);
+  return task && link(hrefWith({ filter: taskFilter(task), from: null }), h("code.clip", {}, task));
 }
 
 /** @type {(listing: Listing<Listed>, target: Target) => HTMLElement[]} */

@@ -10,6 +10,8 @@ import { badge } from "./widgets.js";
 /** A member that is this many entries behind, or silent for this long, needs attention. */
 const LAG_MAX = 1_000;
 const SILENT_MS_MAX = 3_000;
+/** The number of waiting tasks that a finding names. */
+const NAMES_SHOWN = 3;
 
 /** @type {Record<string, string>} */
 export const DEATHS = {
@@ -45,6 +47,12 @@ export function finding(sub, problem) {
     case "no_consumers": {
       const text = `Nothing is consuming ${plural(sub.ready, "ready message")}. The oldest has waited ${duration(sub.oldest_ready_ms ?? 0)}.`;
       return { tone: "warn", label: "No consumers", text, href };
+    }
+    case "no_handler": {
+      const names = sub.waiting_tasks.slice(0, NAMES_SHOWN).map(({ task }) => `“${task}”`);
+      const more = sub.waiting_tasks.length - names.length;
+      const jobs = names.length > 0 ? `Jobs of ${names.join(", ")}${more > 0 ? ` and ${more} more` : ""}` : "Some jobs";
+      return { tone: "warn", label: "No handler", text: `${jobs} wait for a worker that can run them.`, href };
     }
     case "paused": {
       const cause = sub.stalled?.match(/, because .*/)?.[0] ?? "";

@@ -1,0 +1,100 @@
+//! Counts messages by the task that their header names, and explains the wait of a job without a handler.
+
+use millpond_protocol::call::{
+    CountTasks, Explanation, PendingState, Selection, TaskCount, TaskCounter, TaskCounts,
+    WaitReason, task_of,
+};
+use millpond_protocol::control::MessageState;
+use millpond_protocol::{Offset, TopicId, WireError};
+use millpond_queue::internal::{CandidateRow, Collection};
+
+use super::dead_letters::search_dead;
+use super::query;
+use super::scan::{Scan, search_from};
+use crate::service::Context;
+use crate::service::body_reader::BodyReader;
+use crate::service::waiting_tasks::{Waits, was_released};
+use crate::shard::admin::messages;
+
+pub(super) async fn count(context: &Context, call: CountTasks) -> Result<TaskCounts, WireError> {
+    let (topic, name, from) = (call.topic, call.subscription, call.from);
+    let (search, waits) = if call.dead {
+        let search = search_dead(context, (topic, name), Selection::all(), from);
+        (search.await?, Waits::new())
+    } else {
+        let found = query(context, move |queue, now| {
+            let collection = messages::collection(queue, &topic, Some(&name))?;
+            let search = search_from(queue, collection, Selection::all(), None, from)?;
+            Ok((search, now))
+        });
+        let (search, now) = found.await?;
+        let waits = match search.collection {
+            Collection::Subscription(id) => context.waiting_tasks.of(id, now),
+            _ => Waits::new(),
+        };
+        (search, waits)
+    };
+    let mut scan = Scan::new(context, search, usize::MAX);
+    let mut counter = TaskCounter::default();
+    while let Some(candidate) = scan.next_match().await? {
+        let body = scan.body(&candidate).await?;
+        let task = body.as_ref().and_then(|body| task_of(&body.messages));
+        let has_no_handler = task.is_some_and(|task| waits.contains_key(task));
+        let mut one = count_of(&candidate.row, has_no_handler);
+        one.task = task.map(str::to_owned);
+        counter.add(one);
+    }
+    let mut counts = TaskCounts::default();
+    (counts.tasks, counts.next) = (counter.finish(), scan.remainder());
+    Ok(counts)
+}
+
+/// Adds the reason `no_handler` if the message, whose body is at `body`, is a released job of a waiting task.
+pub(super) async fn explain_wait(
+    context: &Context,
+    waits: &Waits,
+    body: (TopicId, Offset),
+    explanation: &mut Explanation,
+) -> Result<(), WireError> {
+    let is_waiting = matches!(
+        explanation.state,
+        Some(MessageState::Ready | MessageState::Scheduled)
+    );
+    let was_released = was_released(explanation.deliveries, explanation.failures);
+    if waits.is_empty() || !is_waiting || !was_released {
+        return Ok(());
+    }
+    let mut reader = BodyReader::new(&context.bodies);
+    let body = reader.read(body, std::iter::empty()).await?;
+    let task = body.as_ref().and_then(|body| task_of(&body.messages));
+    if let Some((task, wait)) = task.and_then(|task| waits.get_key_value(task)) {
+        let mut reason = WaitReason::default();
+        reason.code = "no_handler".to_owned();
+        reason.text = format!("its task {task:?} waits for a worker that can run it");
+        if !wait.reason.is_empty() {
+            // The text goes to a terminal, and comes from a client.
+            let said = wait.reason.replace(char::is_control, " ");
+            reason.text = format!("{}; the last one said: {said}", reason.text);
+        }
+        explanation.reasons.insert(0, reason);
+    }
+    Ok(())
+}
+
+/// Returns the count of one message.
+fn count_of(row: &CandidateRow, has_no_handler: bool) -> TaskCount {
+    let mut one = TaskCount::default();
+    let CandidateRow::Pending(message) = row else {
+        one.dead = 1;
+        return one;
+    };
+    match message.state {
+        PendingState::Leased => one.leased = 1,
+        PendingState::Delayed => one.delayed = 1,
+        PendingState::Retrying => one.retrying = 1,
+        _ => one.ready = 1,
+    }
+    let is_released = one.leased == 0 && was_released(message.deliveries, message.failures);
+    one.no_handler = u64::from(has_no_handler && is_released);
+    one
+}

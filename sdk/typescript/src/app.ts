@@ -7,6 +7,7 @@ import { type ClusterOptions as PortableClusterOptions, DEFAULT_CLUSTER, type Pl
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, parseUrls } from "./connection.js";
 import type { TraceContext } from "./content.js";
+import type { DeclarationJson } from "./declaration.js";
 import type { Declaration } from "./declare.js";
 import { connect, type ConnectionConfig } from "./node-transport.js";
 import { Queue, type QueueOptions, type Task } from "./queue.js";
@@ -105,7 +106,7 @@ export class Millpond extends Client {
   readonly #selection: Selection;
   readonly #options: MillpondOptions;
   readonly #queues = new Map<string, Queue>();
-  readonly #workers = new Set<Worker>();
+  readonly #workers = new Map<Worker, Runner>();
   /** The workers that `only` or `exclude` has left out. */
   readonly #idleWorkers = new Map<Worker, Runner>();
   #startup: Promise<unknown> | undefined;
@@ -128,13 +129,13 @@ export class Millpond extends Client {
   }
 
   /** Returns a task of the queue `tasks`. Its data is an object, whose fields are the arguments of a task in Python. */
-  task<T extends object = object>(name: string, settings: TaskSettings<T> = {}): Task<T> {
+  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): Task<T, R> {
     return this.queue(DEFAULT_QUEUE).task(name, settings);
   }
 
   /**
-   * Returns the queue of this name, which is a topic with the subscription `run`, and adds options to it. Those that are
-   * settings of the topic or the subscription apply only if that is missing.
+   * Returns the queue of this name, which is a topic with the subscription `run`, and adds options to it. The topic and the
+   * subscription follow their settings, except where an operator has changed them.
    */
   queue(name: string, { cluster, ...options }: QueueOptions & Placement = {}): Queue {
     const client = this.clusters.place(name, cluster);
@@ -155,7 +156,7 @@ export class Millpond extends Client {
 
   /** Stops the workers, waits for the sends in progress, and closes the connections. */
   override async close(): Promise<void> {
-    await Promise.all([...this.#workers, ...this.#idleWorkers.keys()].map((worker) => worker.stop()));
+    await Promise.all([...this.#workers.keys(), ...this.#idleWorkers.keys()].map((worker) => worker.stop()));
     await super.close();
   }
 
@@ -179,7 +180,7 @@ export class Millpond extends Client {
       return idleWorker(() => this.registered?.delete(plan.runner));
     }
     const worker: ManagedWorker = isChosen ? this.#supervise(plan) : idleWorker(() => this.#idleWorkers.delete(worker));
-    if (isChosen) this.#workers.add(worker);
+    if (isChosen) this.#workers.set(worker, plan.runner);
     else this.#idleWorkers.set(worker, plan.runner);
     if (this.#options.stopOnSignal ?? true) stopOnSignal(worker);
     return worker;
@@ -192,14 +193,30 @@ export class Millpond extends Client {
     throw new TypeError(`the cluster ${cluster} has no address; ${remedy}`);
   }
 
+  #declarationOf(cluster: string): DeclarationJson {
+    const handlers = [...this.#workers.values(), ...this.#idleWorkers.values()].map(({ config }) => config);
+    const own = handlers.filter(({ topic }) => (topic.cluster ?? DEFAULT_CLUSTER) === cluster);
+    return this.clusters.client(cluster).declared.json(own);
+  }
+
+  /** Passes a schedule that is added late to the workers that have started. */
+  #redeclare(cluster: string): void {
+    for (const [worker, { config }] of this.#workers) {
+      const isOnCluster = (config.topic.cluster ?? DEFAULT_CLUSTER) === cluster;
+      if (isOnCluster && worker instanceof SupervisedWorker && worker.redeclare()) return;
+    }
+  }
+
   #supervise(plan: WorkerPlan): ManagedWorker {
     const { cluster = DEFAULT_CLUSTER } = plan.runner.config.topic;
     const pool = { ...this.#pool, cluster, connection: this.#configOf(cluster) };
     const { onStartup, onShutdown } = this.#options;
     const startup = (this.#startup ??= Promise.resolve().then(onStartup));
+    this.clusters.client(cluster).declared.onChange = () => this.#redeclare(cluster);
     let hasStarted = false;
     const worker = new SupervisedWorker(plan, pool, {
       startup: startup.then(() => (hasStarted = true)),
+      declaration: () => this.#declarationOf(cluster),
       siblings: () =>
         [...this.#idleWorkers.values()]
           .filter(({ config }) => config.topic.name === plan.runner.config.topic.name)
@@ -232,6 +249,7 @@ export class Topic<T> extends SendingTopic<T> {
   constructor(app: Millpond, client: Client, name: string, format: Format<T> | undefined, settings: TopicOptions) {
     super(client, { name, settings: settingsJson(settings), cluster: client.cluster }, codecOf(format));
     this.#app = app;
+    client.declared.addTopic(this.declaration, client.warn);
   }
 
   /** Starts a worker that runs `handler` for each message of a subscription, and creates what is missing. */

@@ -3,7 +3,7 @@
 import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./client.js";
 import type { ClusterOptions as PortableClusterOptions, Placement } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
-import { checkedToken, Connection, parseUrls, type Transport } from "./connection.js";
+import { checkedToken, Connection, parseUrls, SLOW_MEMBER_HEADER, type Transport } from "./connection.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
 import { DEFAULT_QUEUE, SendingQueue, type SendingTask, type TaskSettings } from "./task.js";
 import { SendingTopic } from "./topic.js";
@@ -39,7 +39,7 @@ export class Millpond extends Client {
   }
 
   /** Returns a task of the queue `tasks`. */
-  task<T extends object = object>(name: string, settings: TaskSettings<T> = {}): SendingTask<T> {
+  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): SendingTask<T, R> {
     return this.queue(DEFAULT_QUEUE).task(name, settings);
   }
 
@@ -75,7 +75,8 @@ function fetchTransport(options: MillpondOptions): Transport {
       const signal = AbortSignal.timeout(Math.ceil(timeoutMs));
       const response = await (options.fetch ?? fetch)(api + path, { ...request, redirect: "manual", signal });
       const [contentType, link] = ["content-type", "link"].map((name) => response.headers.get(name) ?? undefined);
-      return { status: response.status, text: await response.text(), contentType, link };
+      const isMemberSlow = response.headers.has(SLOW_MEMBER_HEADER);
+      return { status: response.status, text: await response.text(), contentType, link, isMemberSlow };
     },
   };
 }

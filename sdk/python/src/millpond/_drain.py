@@ -4,7 +4,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
 from ._errors import Error
@@ -30,6 +30,8 @@ class Run:
     """The exception of the handler or the decoder."""
     task: str | None = None
     """The name of the job's task, if it has one."""
+    result: Any = field(default=None, compare=False)
+    """The task's return value as JSON, if it is kept."""
 
 
 class Source(Protocol):

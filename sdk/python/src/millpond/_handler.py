@@ -24,9 +24,11 @@ from ._outcomes import (
     reject,
     summarize,
     verdict_of,
+    with_stack,
 )
 
 Hook: TypeAlias = Callable[[Job[Any]], AbstractContextManager[object]]
+OnProgress: TypeAlias = Callable[[Any], None] | None
 
 # KeyboardInterrupt and the exceptions of test runners are left to the caller.
 _FAILURES = (Exception, SystemExit, asyncio.CancelledError)
@@ -87,12 +89,13 @@ class Handler:
     def select(self, message: Fields) -> "Handler":
         return self
 
-    def run(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Result:
+    def run(self, message: Fields, signal: Signal, extend: Callable[[], None], progress: OnProgress = None) -> Result:
         """Runs a sync handler. Call it in a context of its own, because it sets the current job."""
         job = self._open(message, signal, extend)
         if isinstance(job, Result):
             return job
-        guard = _SignalGuard(signal)
+        job._on_progress = progress
+        guard, returned = _SignalGuard(signal), None
         try:
             with ExitStack() as stack:
                 for hook in self._hooks:
@@ -104,10 +107,15 @@ class Handler:
                 _raise_if_error(returned)
         except _FAILURES as error:
             return _failed(job, guard.stopped or error)
-        return _failed(job, guard.stopped) if guard.stopped else _succeeded(job)
+        return _failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
 
     async def run_async(
-        self, message: Fields, signal: Signal, extend: Callable[[], None], worker: asyncio.Task[Any] | None = None
+        self,
+        message: Fields,
+        signal: Signal,
+        extend: Callable[[], None],
+        progress: OnProgress = None,
+        worker: asyncio.Task[Any] | None = None,
     ) -> Result:
         """Runs an async handler. Call it in a task of its own, because it sets the current job.
 
@@ -116,21 +124,22 @@ class Handler:
         job = self._open(message, signal, extend)
         if isinstance(job, Result):
             return job
-        guard = _SignalGuard(signal)
+        job._on_progress = progress
+        guard, returned = _SignalGuard(signal), None
         try:
             with ExitStack() as stack:
                 for hook in self._hooks:
                     stack.enter_context(hook(job))
                 stack.enter_context(guard)
                 try:
-                    _raise_if_error(await self._function(job))
+                    _raise_if_error(returned := await self._function(job))
                 except asyncio.CancelledError:
                     if worker and worker.cancelling():
                         signal.set("shutdown")
                     raise
         except _FAILURES as error:
             return _failed(job, guard.stopped or error)
-        return _failed(job, guard.stopped) if guard.stopped else _succeeded(job)
+        return _failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Job[Any] | Result:
         try:
@@ -144,6 +153,14 @@ class Handler:
         job._cluster = self.spec.topic.cluster
         running_job.set(job)
         return job
+
+    def _succeeded(self, job: Job[Any], returned: object) -> Result:
+        fields = self._result_fields(job, returned)
+        return Result(Outcome(ACK.fields | fields, tuple(job._prepared)) if fields or job._prepared else ACK, None, job)
+
+    def _result_fields(self, job: Job[Any], returned: object) -> Fields:
+        """Only a task has a result."""
+        return {}
 
     def _undecodable(self, message: Fields, error: Exception) -> Result:
         log.error("%s: rejecting offset %d as undecodable", self.spec, message["offset"], exc_info=error)
@@ -175,10 +192,6 @@ def _raise_if_error(returned: object) -> None:
         raise returned
 
 
-def _succeeded(job: Job[Any]) -> Result:
-    return Result(Outcome(ACK.fields, tuple(job._prepared)) if job._prepared else ACK, None, job)
-
-
 def _failed(job: Job[Any], error: BaseException) -> Result:
     if isinstance(error, Stopped) and job.signal.is_set():
         if error.reason == "timeout" and job.last_attempt:
@@ -188,9 +201,9 @@ def _failed(job: Job[Any], error: BaseException) -> Result:
     if not verdict:
         consequence = ", so it becomes a dead letter" if job.last_attempt else ""
         log.log(failure_level(job._fields), "%r failed%s", job, consequence, exc_info=error)
-        return Result(nack(describe(error)), error, job)
+        return Result(with_stack(nack(describe(error)), error), error, job)
     if isinstance(verdict, Reject) or (isinstance(verdict, Retry) and job.last_attempt):
         log.error("%r becomes a dead letter", job, exc_info=error)
     else:
         log.info("%r ended with %s", job, summarize(verdict))
-    return Result(verdict.outcome, error, job)
+    return Result(with_stack(verdict.outcome, error), error, job)

@@ -1,5 +1,6 @@
 """One delivery of a message, as a handler sees it."""
 
+import json
 import threading
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
@@ -11,7 +12,9 @@ from ._codec import Codec, Writer, to_json
 from ._declare import TopicSpec
 from ._durations import Duration, seconds
 from ._errors import Error
+from ._http import log
 from ._messages import Content, Fields, SendOptions, header_list, to_fields
+from ._reports import PROGRESS_BYTES_MAX, checked
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -67,7 +70,20 @@ class Output(NamedTuple):
 class Job(Content, Generic[T]):
     """A message that a handler is working on. Use `Job.example` to make one in a test."""
 
-    __slots__ = ("_cluster", "_codecs", "_extend", "_prepared", "data", "outputs", "signal", "subscription", "topic")
+    __slots__ = (
+        "_cluster",
+        "_codecs",
+        "_extend",
+        "_has_warned",
+        "_on_progress",
+        "_prepared",
+        "data",
+        "last_progress",
+        "outputs",
+        "signal",
+        "subscription",
+        "topic",
+    )
 
     def __init__(
         self, data: T, fields: Fields, topic: str, subscription: str, signal: Signal, extend: Callable[[], None]
@@ -79,6 +95,10 @@ class Job(Content, Generic[T]):
         self.signal = signal
         self.outputs: list[Output] = []
         """The messages given to `send_on_ack`, for tests to inspect."""
+        self.last_progress: Any = None
+        """The JSON form of the last value given to `progress`, for tests to inspect."""
+        self._on_progress: Callable[[Any], None] | None = None
+        self._has_warned = False
         self._fields = fields
         self._extend = extend
         self._cluster: str | None = None
@@ -147,6 +167,21 @@ class Job(Content, Generic[T]):
     def extend(self) -> None:
         """Restarts the processing timeout. It does not block. The lease is renewed without it."""
         self._extend()
+
+    def progress(self, value: object) -> None:
+        """Shows `value`, at most 1,024 bytes of JSON, as the job's progress. The latest is sent once a second.
+
+        It does not block, and does not restart the processing timeout. A value that does not fit is logged and skipped.
+        """
+        try:
+            self.last_progress = checked(json.loads(Writer().write(value)), PROGRESS_BYTES_MAX)
+        except Exception as error:
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("%r cannot report its progress: %s", self, error)
+            return
+        if self._on_progress:
+            self._on_progress(self.last_progress)
 
     def send_on_ack(self, topic: Destination[U], data: U, **options: Unpack[SendOptions]) -> None:
         """Publishes a message atomically with this job's ack. An attempt that fails publishes nothing."""

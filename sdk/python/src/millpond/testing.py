@@ -18,16 +18,18 @@ from typing import Any, Self
 from ._app import App
 from ._client import Client, Redirect
 from ._codec import to_json
+from ._declaration import Declared
 from ._declare import SubscriptionSpec
 from ._drain import JOBS_MAX, Run, adrain, drain
 from ._durations import Duration, milliseconds
-from ._errors import Error
+from ._errors import Error, Refused
 from ._handler import Handler, Result
 from ._lifecycle import RunCoroutine
 from ._limits import apply_limits, within_limits
 from ._messages import Content, Fields
 from ._outcomes import GIVE_BACK, Outcome
 from ._recorder import Recorded, Recorder
+from ._reports import NAMES, REFUSALS, without_reports
 from ._worker.requests import ack_and_publish, prepare
 
 __all__ = ["Broker", "Recorded", "Recorder", "Run"]
@@ -93,7 +95,7 @@ class _Drain:
 
     def jobs(self) -> Iterator[tuple[Handler, Fields]]:
         specs = [handler.spec for handler in self._handlers]
-        prepare(self._transport, specs, None)
+        prepare(self._transport, specs, Declared(), None)
         while True:
             count = len(self.runs)
             for consumer in self._handlers:
@@ -118,7 +120,8 @@ class _Drain:
             self._post(spec, message, settlement := within_limits(message, settlement))
         name: Any = settlement.fields["outcome"] if isinstance(settlement, Outcome) else settlement
         task = Content(message).task
-        self.runs.append(Run(spec.topic.name, spec.name, message["offset"], message["attempt"], name, error, task))
+        offset, attempt, returned = message["offset"], message["attempt"], outcome.fields.get("result")
+        self.runs.append(Run(spec.topic.name, spec.name, offset, attempt, name, error, task, returned))
         if job:
             self._lifecycle.call_settled(job, name, error, run)
 
@@ -127,8 +130,13 @@ class _Drain:
         return list(self._transport.request("POST", f"{spec.path}/take", body).json()["messages"])
 
     def _post(self, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> None:
-        body = to_json([{"receipt": message["receipt"], **outcome.fields}])
-        self._transport.request("POST", f"{spec.path}/settle", body)
+        item = {"receipt": message["receipt"], **outcome.fields}
+        try:
+            self._transport.request("POST", f"{spec.path}/settle", to_json([item]))
+        except Refused as error:
+            if error.code not in REFUSALS or NAMES.isdisjoint(item):
+                raise
+            self._post(spec, message, Outcome(without_reports(outcome.fields)))
 
 
 def _find_binary() -> str:

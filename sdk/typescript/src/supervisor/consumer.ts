@@ -8,6 +8,7 @@
 import { sleep } from "../clock.js";
 import { DEFAULT_CLUSTER } from "../clusters.js";
 import { backoffMs } from "../connection.js";
+import type { DeclarationJson } from "../declaration.js";
 import type { Declaration } from "../declare.js";
 import { detailsOf, isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import {
@@ -147,11 +148,15 @@ export class Consumer implements Claimant, Holder {
     return this.state === "running" && !this.#host.isBlocked && !this.#isPaused && !isBehind;
   }
 
+  declare(declaration: DeclarationJson): void {
+    this.#link.declarations.replace(declaration);
+  }
+
   /** Declares the subscription, however long the broker is unreachable. */
   async start(siblings: Declaration[]): Promise<void> {
     const warn = (text: string) => this.log("warn", text);
     for (let failures = 0; this.state === "starting"; failures++) {
-      const error = await this.#link.declare(this.#config, siblings, warn).catch(toMillpondError);
+      const error = await this.#link.declarations.prepare(this.#config, siblings, warn).catch(toMillpondError);
       if (!error) {
         this.#begin();
       } else if (preventsStart(error, this.#link.urlCount - failures - 1)) {
@@ -216,6 +221,11 @@ export class Consumer implements Claimant, Holder {
   extend(id: number): void {
     const job = this.#jobs.get(id);
     if (job) job.startedAt = performance.now();
+  }
+
+  progress(id: number, value: unknown): void {
+    const job = this.#jobs.get(id);
+    if (job) this.#leases.setProgress(job.lease, value);
   }
 
   limit(id: number, timeoutMs: number, isLastOfTask: boolean): void {

@@ -7,7 +7,7 @@ import { sleep } from "../clock.js";
 import { attemptTimeoutMs, backoffMs, errorOf } from "../connection.js";
 import { subscriptionPath } from "../declare.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
-import type { Output } from "../topic.js";
+import { hasReports, REFUSED_RESULT, withoutReports } from "../reports.js";
 import {
   asLastOfTask,
   type LogLevel,
@@ -41,15 +41,19 @@ export interface Lease {
   state: "open" | "settling" | "ended";
   /** A lost lease is renewed until its handler stops, because that keeps a cancelled message's ordered key. */
   isLost: boolean;
+  /** Every renewal repeats it, because a broker forgets it in a restart. */
+  progress?: unknown;
   onEnd?: (outcome: Outcome) => void;
 }
 
 export interface Queued {
   readonly lease: Lease;
-  readonly item: SettlementItem;
+  item: SettlementItem;
+  /** The size of an item with a result or a stack, and otherwise 0. */
+  readonly reportBytes: number;
   /** An earlier request with it may have taken effect. */
   isResent: boolean;
-  /** How often a proxy has refused a request with its reason, while passing others. It is then sent alone. */
+  /** How often a proxy has refused a request with its text, while passing others. It is then sent alone. */
   refusals: number;
 }
 
@@ -60,12 +64,17 @@ export interface RequestEvents {
   onProgress(): void;
 }
 
+type Ack = Extract<Settlement, { outcome: "ack" }>;
+
 export const GIVE_BACK: Settlement = { outcome: "give_back" };
 
 const RENEWALS_PER_LEASE = 3;
 const RENEWAL_RETRY_MS = 100;
 /** With reasons that are escaped throughout, this many settlements still fit the broker's limit of 4 MiB. */
 const SETTLEMENTS_MAX = 500;
+/** A batch ends at this size of results and stacks. Many proxies refuse 1 MiB. */
+const REPORT_BYTES_MAX = 512 << 10;
+const PROGRESS_INTERVAL_MS = 1000;
 /** The number of ack-and-publish requests in flight. Each needs a connection. */
 const PUBLISHES_MAX = 64;
 const REFUSALS_MAX = 3;
@@ -84,9 +93,11 @@ export class Leases {
   readonly #events: RequestEvents;
   readonly #all = new Set<Lease>();
   readonly #queue: Queued[] = [];
-  readonly #publishes: [Lease, Output[]][] = [];
+  readonly #publishes: [Lease, Ack][] = [];
   #batchMax = SETTLEMENTS_MAX;
   #failures = 0;
+  /** When the leases with new progress are renewed next, or were last. */
+  #progressAt = -Infinity;
   #publishesInFlight = 0;
   #isSettleInFlight = false;
   #isRenewalInFlight = false;
@@ -118,8 +129,17 @@ export class Leases {
     if (lease.state !== "open") return;
     lease.state = "settling";
     if (lease.isLost) this.#enqueue(lease, GIVE_BACK);
-    else if (settlement.outcome === "ack" && settlement.outputs) this.#publishes.push([lease, settlement.outputs]);
+    else if (settlement.outcome === "ack" && settlement.outputs) this.#publishes.push([lease, settlement]);
     else this.#enqueue(lease, settlement);
+  }
+
+  /** Has a renewal carry a job's progress soon. */
+  setProgress(lease: Lease, value: unknown): void {
+    if (lease.state !== "open") return;
+    const now = performance.now();
+    if (this.#progressAt <= now) this.#progressAt = Math.max(now, this.#progressAt + PROGRESS_INTERVAL_MS);
+    lease.progress = value;
+    lease.renewAt = Math.min(lease.renewAt, this.#progressAt);
   }
 
   /** Stops renewing a lease, so that it runs out. */
@@ -184,12 +204,19 @@ export class Leases {
   }
 
   async #sendRenewals(leases: Lease[], now: number, timeoutMs: number): Promise<void> {
-    const items = leases.map((lease) => itemOf(lease, { outcome: "extend" }));
+    const sent = leases.map(({ progress }) => progress);
+    const items = leases.map((lease) =>
+      itemOf(lease, { outcome: "extend", ...(lease.progress !== undefined && { progress: lease.progress }) }),
+    );
     const outcome = await this.#link.settle(items, timeoutMs).catch(toMillpondError);
     if (outcome instanceof Error) this.#shrinkIfTooLarge(outcome, items.length);
     for (const [index, lease] of leases.entries()) {
       const error = outcome instanceof Error ? outcome : failureOf(outcome[index]);
       lease.renewAt = now + lease.leaseMs / RENEWALS_PER_LEASE;
+      // A firewall may take progress for an attack. The renewal matters more.
+      if (outcome instanceof Error ? mayConcernBody(outcome) : outcome[index]?.mayConcernBody)
+        lease.progress = undefined;
+      else if (lease.progress !== sent[index]) this.setProgress(lease, lease.progress);
       if (!error) continue;
       if (error === outcome || !isVerdict(error)) {
         this.#events.onOutage("renew leases", error);
@@ -204,21 +231,27 @@ export class Leases {
 
   #nextBatch(): Queued[] {
     const refused = this.#queue.findIndex(({ refusals }) => refusals > 0);
-    return this.#queue.splice(0, Math.min(refused < 0 ? Infinity : Math.max(refused, 1), this.#batchMax));
+    const countMax = Math.min(refused < 0 ? this.#queue.length : Math.max(refused, 1), this.#batchMax);
+    let [count, bytes] = [0, 0];
+    while (count < countMax && bytes < REPORT_BYTES_MAX) bytes += this.#queue[count++]?.reportBytes ?? 0;
+    return this.#queue.splice(0, count);
   }
 
   /** A firewall may take an error's text for an attack. The outcome matters more, so it is then sent without it. */
   async #noteRefusals(batch: Queued[], outcome: SettlementResult[] | MillpondError): Promise<void> {
     const refused = batch.filter(
       ({ item }, index) =>
-        "reason" in item && (outcome instanceof Error ? mayConcernBody(outcome) : outcome[index]?.mayConcernBody),
+        ("reason" in item || hasReports(item)) &&
+        (outcome instanceof Error ? mayConcernBody(outcome) : outcome[index]?.mayConcernBody),
     );
     if (refused.length === 0 || !(await this.#link.isOpen())) return;
     for (const queued of refused) {
       const { lease, item } = queued;
-      if (++queued.refusals !== REFUSALS_MAX || !("reason" in item)) continue;
-      lease.holder.log("warn", `offset ${lease.offset}: leaving out a reason that a proxy refuses: ${item.reason}`);
-      item.reason = REFUSED_REASON;
+      if (++queued.refusals !== REFUSALS_MAX) continue;
+      const text = "reason" in item ? `a reason that a proxy refuses: ${item.reason}` : "a result that a proxy refuses";
+      lease.holder.log("warn", `offset ${lease.offset}: leaving out ${text}`);
+      const instead = "reason" in item ? { reason: REFUSED_REASON } : { result_error: REFUSED_RESULT };
+      queued.item = Object.assign(withoutReports(item), instead);
     }
   }
 
@@ -261,12 +294,12 @@ export class Leases {
     return lease.state !== "ended";
   }
 
-  async #publish(lease: Lease, outputs: Output[]): Promise<void> {
+  async #publish(lease: Lease, ack: Ack): Promise<void> {
     const { holder, offset, receipt } = lease;
     const path = subscriptionPath(holder.topic, holder.subscription);
     const warn = (message: string) => holder.log("warn", `offset ${offset}: ${message}`);
     this.#publishesInFlight++;
-    const result = await ackAndPublish(this.#link.connection, path, receipt, outputs, warn);
+    const result = await ackAndPublish(this.#link.connection, path, receipt, ack, warn);
     this.#publishesInFlight--;
     if (typeof result === "string") {
       this.#remove(lease, result === "acked" ? "ack" : result);
@@ -286,7 +319,8 @@ export class Leases {
 
   #enqueue(lease: Lease, settlement: Action): void {
     const action = lease.isLastOfTask && settlement.outcome === "nack" ? asLastOfTask(settlement) : settlement;
-    this.#queue.push({ lease, item: itemOf(lease, action), isResent: false, refusals: 0 });
+    const reportBytes = hasReports(action) ? Buffer.byteLength(JSON.stringify(action)) : 0;
+    this.#queue.push({ lease, item: itemOf(lease, action), reportBytes, isResent: false, refusals: 0 });
   }
 
   #lose(lease: Lease, error: Error): void {

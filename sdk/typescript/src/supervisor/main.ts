@@ -45,6 +45,9 @@ parentPort?.on("message", (message: ToSupervisor) => {
       consumers.set(message.worker, pool.add(message.worker, message.config));
       break;
     }
+    case "declare":
+      consumers.get(message.worker)?.declare(message.declaration);
+      break;
     case "start":
       void consumers.get(message.worker)?.start(message.siblings);
       break;
@@ -58,6 +61,9 @@ parentPort?.on("message", (message: ToSupervisor) => {
       break;
     case "extend":
       consumers.get(message.worker)?.extend(message.id);
+      break;
+    case "progress":
+      consumers.get(message.worker)?.progress(message.id, message.value);
       break;
     case "limit":
       consumers.get(message.worker)?.limit(message.id, message.timeoutMs, message.isLastOfTask);

@@ -9,7 +9,7 @@ export interface Address {
   subscription: string;
 }
 
-export type Action = Settlement | { outcome: "extend"; lease_ms?: number };
+export type Action = Settlement | { outcome: "extend"; lease_ms?: number; progress?: unknown };
 
 export type SettlementItem = Address & { receipt: string } & Action;
 

@@ -37,6 +37,8 @@ export interface JobRun {
   outcome: Outcome;
   /** The text that the broker got with a nack or a reject. */
   reason: string | undefined;
+  /** What the task returned, as JSON, if it is kept. */
+  result?: unknown;
   /** The value that the handler threw. */
   error: unknown;
 }
@@ -107,6 +109,7 @@ async function runNext(connection: Connection, runner: Runner): Promise<JobRun |
     offset,
     attempt,
     data: job.data,
+    ...("result" in settlement && { result: settlement.result }),
     error,
     ...verdict,
   };
@@ -120,8 +123,8 @@ async function settleJob(
   withinLimits: (settlement: Settlement) => Settlement,
   { warn }: Runner,
 ): Promise<Pick<JobRun, "outcome" | "reason">> {
-  const outputs = chosen.outcome === "ack" ? chosen.outputs : undefined;
-  const result = outputs ? await ackAndPublish(connection, path, receipt, outputs, warn) : chosen;
+  const publishes = chosen.outcome === "ack" && chosen.outputs;
+  const result = publishes ? await ackAndPublish(connection, path, receipt, chosen, warn) : chosen;
   if (typeof result === "string") return { outcome: result === "acked" ? "ack" : "lost", reason: undefined };
 
   const settlement = withinLimits(result);

@@ -43,6 +43,7 @@ export function exampleJob<T>(data: T, fields: Partial<Omit<Job<T>, "data" | "se
     traceContext: {},
     signal: new AbortController().signal,
     extend: () => undefined,
+    progress: () => undefined,
     sendOnAck(topic, value, options = {}) {
       // Encoding the message refuses what a real job would refuse.
       void topic.output(value, options, {});

@@ -2,9 +2,12 @@
 
 import { performance } from "node:perf_hooks";
 
+import { now, setTimeout } from "../clock.js";
 import type { DataCodec } from "../codec.js";
 import { type Content, ReceivedContent } from "../content.js";
+import { messageOf } from "../errors.js";
 import { BATCH_MAX, REQUEST_BYTES_MAX, type SendOptions } from "../message.js";
+import { toProgress } from "../reports.js";
 import type { SendingTask } from "../task.js";
 import type { Output, SendingTopic } from "../topic.js";
 import type { AbortReason, TakenMessageJson } from "./protocol.js";
@@ -30,9 +33,17 @@ export interface Job<T> extends Content {
   readonly signal: AbortSignal;
   /** Starts the processing timeout again. The lease is renewed without this. */
   extend(): void;
+  /**
+   * Shows a value, at most 1,024 bytes of JSON, as the job's progress. The latest is sent once a second. It does not
+   * restart the processing timeout. A value that does not fit is logged and skipped.
+   */
+  progress(value: unknown): void;
   /** Publishes a message or sends a task's job atomically with this job's ack. An attempt that fails publishes nothing. */
   sendOnAck<U>(topic: SendingTopic<U> | SendingTask<U>, value: NoInfer<U>, options?: SendOptions): void;
 }
+
+/** A handler may report progress in a tight loop, so the supervisor is told at most this often. */
+const PROGRESS_PAUSE_MS = 200;
 
 const ABORT_MESSAGES: Record<AbortReason, string> = {
   timeout: "the handler exceeded the processing timeout",
@@ -74,6 +85,12 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   readonly outputCodecs: DataCodec<unknown>[] = [];
   /** Stops waiting for the handler of an aborted job. */
   writeOff: (() => void) | undefined;
+  /** What the handler returned. */
+  returned: unknown;
+  onProgress: ((value: unknown) => void) | undefined;
+  /** Logs the first progress that cannot be sent. */
+  warn: ((message: string) => void) | undefined;
+  #progress: { value: unknown; sentAt: number; isWaiting: boolean } | undefined;
   #deadline: number;
   readonly #json: TakenMessageJson;
   /** Created on demand, because it costs more than an empty job. */
@@ -136,6 +153,29 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     this.#outputs.push(output);
     this.outputCodecs.push(topic.codec);
     if (checked) (this.checks ??= []).push(checked);
+  };
+
+  readonly progress = (value: unknown): void => {
+    const state = (this.#progress ??= { value: undefined, sentAt: -Infinity, isWaiting: false });
+    try {
+      state.value = toProgress(value);
+    } catch (error) {
+      this.warn?.(`offset ${this.offset} cannot report its progress: ${messageOf(error)}`);
+      this.warn = undefined;
+      return;
+    }
+    const send = () => {
+      state.sentAt = now();
+      if (this.#outputs) this.onProgress?.(state.value);
+    };
+    // A handler that blocks the event loop gets no timer, so the clock comes first.
+    if (now() - state.sentAt >= PROGRESS_PAUSE_MS) return send();
+    if (state.isWaiting) return;
+    state.isWaiting = true;
+    setTimeout(() => {
+      state.isWaiting = false;
+      send();
+    }, PROGRESS_PAUSE_MS).unref();
   };
 
   abort(reason: AbortReason): void {

@@ -2,6 +2,7 @@
 
 import { type Duration, toDelayMs } from "../duration.js";
 import { messageOf } from "../errors.js";
+import { stackOf } from "../reports.js";
 import type { Settlement } from "./protocol.js";
 
 /** A shared symbol, unlike a class, is recognized when a program loads both the ES and the CommonJS build. */
@@ -47,7 +48,10 @@ export class Release extends Error {
 
 export function settlementOf(thrown: unknown): Settlement {
   const chosen = (thrown as { [SETTLEMENT]?: Settlement } | null | undefined)?.[SETTLEMENT];
-  return chosen ?? { outcome: "nack", reason: cut(describe(thrown)) };
+  const settlement = chosen ?? { outcome: "nack", reason: cut(describe(thrown)) };
+  if (settlement.outcome !== "nack" && settlement.outcome !== "reject") return settlement;
+  const stack = stackOf(thrown);
+  return stack === undefined ? settlement : { ...settlement, stack };
 }
 
 export function undecodable(problem: string): Settlement {

@@ -2,12 +2,14 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
+import { now } from "../clock.js";
 import { type DataCodec, isPromise } from "../codec.js";
 import { payloadOf, type TraceContext } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
 import { messageOf } from "../errors.js";
+import { type ResultFields, toResult } from "../reports.js";
 import { type Job, RunningJob } from "./job.js";
-import { describe, settlementOf, undecodable } from "./outcomes.js";
+import { cut, describe, settlementOf, undecodable } from "./outcomes.js";
 import { ACK, type Outcome, type Settlement, settlementOfAbort, type TakenMessageJson } from "./protocol.js";
 import { Router } from "./router.js";
 
@@ -21,6 +23,8 @@ export type OnSettled = (job: Job<unknown>, outcome: Outcome, error: unknown) =>
 export interface Route {
   codec: DataCodec<unknown>;
   handler: Handler<unknown>;
+  /** The codec of a task's results. Without it, what the handler returns is ignored. */
+  resultCodec?: DataCodec<unknown> | undefined;
 }
 
 export interface RunnerConfig {
@@ -42,6 +46,7 @@ export interface JobResult {
 }
 
 const ACKED: JobResult = { settlement: ACK };
+const RESULT_WARNING_INTERVAL_MS = 60_000;
 
 /** It is entered only for a job that has a trace context, because each storage in use slows every promise on Node 20. */
 const jobTrace = new AsyncLocalStorage<TraceContext>();
@@ -63,6 +68,8 @@ export function checkHandler(handler: unknown): void {
 export class Runner {
   readonly config: RunnerConfig;
   readonly #name: string;
+  /** When each task may next warn of a result that cannot be kept. */
+  readonly #warnAt = new Map<Route, number>();
 
   constructor(config: RunnerConfig) {
     this.config = config;
@@ -85,6 +92,7 @@ export class Runner {
   /** Never rejects. */
   async run(job: RunningJob<unknown>): Promise<JobResult> {
     job.cluster = this.config.topic.cluster;
+    job.warn = this.warn;
     const route = this.#route(job);
     if ("settlement" in route) return route;
     try {
@@ -98,7 +106,11 @@ export class Runner {
       const trace = job.traceContext;
       await (trace.traceparent ? jobTrace.run(trace, () => this.#call(route, job)) : this.#call(route, job));
       const outputs = job.end();
-      return outputs.length === 0 ? ACKED : { settlement: { outcome: "ack", outputs } };
+      const { resultCodec } = route;
+      const hasResult = resultCodec && job.returned !== undefined && job.returned !== null;
+      const result = hasResult ? await this.#resultOf(route, resultCodec, job) : undefined;
+      if (outputs.length === 0 && !result) return ACKED;
+      return { settlement: { outcome: "ack", ...(outputs.length > 0 && { outputs }), ...result } };
     } catch (error) {
       job.end();
       return this.#failure(job, error);
@@ -114,6 +126,20 @@ export class Runner {
         await onSettled?.(job, outcome, outcome === "ack" ? undefined : (job.error ?? job.signal.reason));
     } catch (error) {
       logError(`${this.#name}: onSettled has failed for offset ${job.offset}: ${describe(error)}`, error);
+    }
+  }
+
+  /** Never rejects, because the job has succeeded. */
+  async #resultOf(route: Route, codec: DataCodec<unknown>, job: RunningJob<unknown>): Promise<ResultFields> {
+    try {
+      return { result: await toResult(codec, job.returned) };
+    } catch (error) {
+      if (now() >= (this.#warnAt.get(route) ?? -Infinity)) {
+        this.#warnAt.set(route, now() + RESULT_WARNING_INTERVAL_MS);
+        const problem = `offset ${job.offset}, task ${job.task}, has succeeded, but its result cannot be kept`;
+        this.warn(`${problem}: ${messageOf(error)}; return something else, or give the task keepResult: false`);
+      }
+      return { result_error: cut(messageOf(error)) };
     }
   }
 
@@ -173,6 +199,7 @@ function callHandler(handler: Handler<unknown>, job: RunningJob<unknown>): Promi
 async function awaitHandler(handler: Handler<unknown>, job: RunningJob<unknown>): Promise<void> {
   const value = await handler(job);
   if (value instanceof Error) throw value;
+  job.returned = value;
   if (job.checks) await Promise.all(job.checks);
 }
 

@@ -3,6 +3,7 @@
 import { type Call, type Connection, type ErrorJson } from "../connection.js";
 import { declareTopic, type Warn } from "../declare.js";
 import { ErrorCode, type MillpondError, toMillpondError } from "../errors.js";
+import { hasReports, mayConcernReports, REFUSED_RESULT, type ResultFields, withoutReports } from "../reports.js";
 import type { Output } from "../topic.js";
 import type { Settlement } from "./protocol.js";
 
@@ -24,7 +25,10 @@ export function mayConcernBody({ code, status }: MillpondError): boolean {
 /** The wait before a job runs again, after its messages could not be published for a temporary reason. */
 const PUBLISH_RETRY_MS = 1000;
 
-/** Sends settlements to the subscription at `path`. Each succeeds or fails alone. */
+/**
+ * Sends settlements to the subscription at `path`. Each succeeds or fails alone. Those whose result,
+ * progress or stack broker 0.2.0 refuses are sent again without it.
+ */
 export async function settle(
   connection: Connection,
   path: string,
@@ -32,7 +36,19 @@ export async function settle(
   options: Pick<Call, "retryMs" | "timeoutMs"> = {},
 ): Promise<SettlementResult[]> {
   const call = { expects: "results", ...options };
-  return (await connection.json<{ results: SettlementResult[] }>("POST", `${path}/settle`, items, call)).results;
+  const post = async (body: object[]) =>
+    (await connection.json<{ results: SettlementResult[] }>("POST", `${path}/settle`, body, call)).results;
+  const results = await post(items).catch((error: unknown) => {
+    if (!mayConcernReports(toMillpondError(error).code) || !items.some(hasReports)) throw error;
+    return post(items.map(withoutReports));
+  });
+  const refused = [...items.entries()].filter(
+    ([index, item]) => mayConcernReports(results[index]?.error?.code) && hasReports(item),
+  );
+  if (refused.length === 0) return results;
+  const again = await post(refused.map(([, item]) => withoutReports(item)));
+  refused.forEach(([index], position) => (results[index] = again[position] as SettlementResult));
+  return results;
 }
 
 /** Acks a message and publishes its outputs. If that fails and the lease may remain, returns the settlement to send. */
@@ -40,11 +56,25 @@ export async function ackAndPublish(
   connection: Connection,
   path: string,
   receipt: string,
-  outputs: Output[],
+  { outputs = [], result, result_error }: { outputs?: Output[] } & ResultFields,
   warn: Warn,
 ): Promise<"acked" | "lost" | Settlement> {
-  const body = `{"receipt":${JSON.stringify(receipt)},"messages":[${outputs.map(({ json }) => json).join()}]}`;
-  const post = () => connection.call({ method: "POST", path: `${path}/ack-and-publish`, body, expects: "messages" });
+  const messages = outputs.map(({ json }) => json).join();
+  const post = async (report: object = { result, result_error }): Promise<unknown> => {
+    const fields = JSON.stringify({ receipt, ...report });
+    const body = `${fields.slice(0, -1)},"messages":[${messages}]}`;
+    try {
+      return await connection.call({ method: "POST", path: `${path}/ack-and-publish`, body, expects: "messages" });
+    } catch (thrown) {
+      const error = toMillpondError(thrown);
+      const hasReport = Object.values(report).some((value) => value !== undefined);
+      if (!hasReport || !(mayConcernReports(error.code) || mayConcernBody(error))) throw thrown;
+      // The result may be what makes the request too large, and broker 0.2.0 knows neither field.
+      if (!("result" in report) || result === undefined) return post({});
+      warn(`acking without the result: ${error.message}`);
+      return post({ result_error: REFUSED_RESULT });
+    }
+  };
   try {
     await post().catch(async (error: unknown) => {
       if (toMillpondError(error).code !== ErrorCode.UnknownTopic) throw error;

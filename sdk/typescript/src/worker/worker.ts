@@ -3,6 +3,7 @@
 import { AsyncResource } from "node:async_hooks";
 
 import { clearTimeout, setTimeout } from "../clock.js";
+import type { DeclarationJson } from "../declaration.js";
 import type { Declaration } from "../declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "../duration.js";
 import { MillpondError, toMillpondError } from "../errors.js";
@@ -64,6 +65,8 @@ export interface Lifecycle {
   startup: Promise<unknown>;
   /** Returns the topic's subscriptions whose handlers `only` or `exclude` has left out. */
   siblings(): Declaration[];
+  /** Returns all that the application declares on the worker's cluster. */
+  declaration(): DeclarationJson;
   /** Runs after the drain, and before `done`. */
   onDrained(): Promise<void>;
 }
@@ -137,6 +140,7 @@ export class SupervisedWorker implements ManagedWorker, Attached {
   readonly #unsettled = new Map<number, RunningJob<unknown>>();
   readonly #hookCalls = new Set<Promise<void>>();
   #startupError: MillpondError | undefined;
+  #hasStarted = false;
   #isStopping = false;
   #isReady = false;
   #isReadyAwaited = false;
@@ -149,7 +153,11 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     this.#lifecycle = lifecycle;
     this.#post({ type: "attach", pool, config });
     lifecycle.startup.then(
-      () => this.#post({ type: "start", siblings: lifecycle.siblings() }),
+      () => {
+        this.#hasStarted = true;
+        this.redeclare();
+        this.#post({ type: "start", siblings: lifecycle.siblings() });
+      },
       (error: unknown) => {
         this.#startupError = toMillpondError(error);
         return this.stop();
@@ -185,10 +193,18 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     return this.ended;
   }
 
+  /** Gives the supervisor the application's declaration. Returns false if this worker is not running. */
+  redeclare(): boolean {
+    if (!this.#hasStarted || this.#isStopping) return false;
+    this.#post({ type: "declare", declaration: this.#lifecycle.declaration() });
+    return true;
+  }
+
   startJob(id: number, message: TakenMessageJson, timeoutMs: number): boolean {
     if (this.#isStopping || !this.#shared.start(id)) return false;
     const { runner } = this.#plan;
     const job = runner.job(message, timeoutMs, () => this.#post({ type: "extend", id }));
+    job.onProgress = (value) => this.#post({ type: "progress", id, value });
     const isLastOfTask = job.lastAttempt && !message.last_attempt;
     // This precedes the handler, which may block the event loop or end the process.
     if (isLastOfTask || job.timeoutMs !== timeoutMs)

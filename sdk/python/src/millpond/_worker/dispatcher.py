@@ -27,7 +27,7 @@ from .leases import Lease, Leases
 from .options import Options
 from .placement import Load, Placement
 from .routes import Routes
-from .runner import Process, Report, Runner
+from .runner import Process, Progress, Report, Runner
 from .shares import Share
 from .threads import Threads
 
@@ -168,6 +168,8 @@ class Dispatcher:
                     load.stuck -= job.is_stuck
                     load.uncount(job)
                     self._finish(job, report)
+                elif isinstance(report, Progress):
+                    self._leases_of(job.lease).set_progress(job.lease, report.value)
                 elif report == "alive":
                     job.probed_at, job.is_held_up = math.inf, job.is_held_up and job.signal is not None
                 elif not job.signal:

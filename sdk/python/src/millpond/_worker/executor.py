@@ -13,8 +13,9 @@ from .._http import log
 from .._job import Signal, SignalReason
 from .._lifecycle import Lifecycle, run_on
 from .._messages import Fields
-from .._outcomes import STOPPED, Outcome, describe, failure_level, nack
+from .._outcomes import STOPPED, Outcome, describe, failure_level, nack, with_stack
 from .job_threads import JobThreads, current_threads, track_threads
+from .progress import ProgressRelay
 from .runner import Assignment, Report
 from .settled_calls import SettledCalls
 from .threads import Call, Pool
@@ -51,6 +52,7 @@ class Executor:
         self._loop = loop
         self._worker = asyncio.current_task(loop)
         self._report = report
+        self._progress = ProgressRelay(report)
         self._on_start = on_start
         self._context = contextvars.copy_context()
         self._runs: dict[int, _Run] = {}
@@ -115,7 +117,7 @@ class Executor:
         if not self._begin(run):
             return STOPPED
         with job_scope():
-            run.result = run.threads.run(partial(run.handler.run, run.message, run.signal, self._extender(run)))
+            run.result = run.threads.run(partial(run.handler.run, run.message, run.signal, *self._callbacks(run)))
         return run.result.outcome
 
     async def _run_async(self, run: _Run) -> Outcome:
@@ -123,7 +125,7 @@ class Executor:
             return STOPPED
         current_threads.set(run.threads)
         async with async_job_scope():
-            result = await run.handler.run_async(run.message, run.signal, self._extender(run), self._worker)
+            result = await run.handler.run_async(run.message, run.signal, *self._callbacks(run), self._worker)
             # A signal must not cancel the cleanup, and change an outcome that the hooks have seen.
             run.result = result
         return result.outcome
@@ -134,8 +136,9 @@ class Executor:
         self._on_start(run.number)
         return not run.signal.is_set()
 
-    def _extender(self, run: _Run) -> Callable[[], None]:
-        return partial(self._report, (run.number, "extend"))
+    def _callbacks(self, run: _Run) -> tuple[Callable[[], None], Callable[[object], None]]:
+        """Returns the functions behind `Job.extend` and `Job.progress`."""
+        return partial(self._report, (run.number, "extend")), partial(self._progress.set, run.number)
 
     def _start_tasks(self, runs: list[_Run]) -> None:
         for run in runs:
@@ -175,4 +178,4 @@ def _failed(run: _Run, error: BaseException) -> Outcome:
     if run.signal.is_set():
         return STOPPED
     log.log(failure_level(run.message), "%s: offset %d failed", run.handler.spec, run.message["offset"], exc_info=error)
-    return nack(describe(error))
+    return with_stack(nack(describe(error)), error)

@@ -11,22 +11,26 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from .._clock import now
+from .._codec import to_json
 from .._errors import Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log
 from .._limits import within_limits
 from .._messages import Fields
 from .._outcomes import Outcome
+from .._reports import NAMES, without_reports
 from .budget import Subscription
-from .requests import ack_and_publish, is_temporary, is_verdict, may_concern_body
+from .requests import REFUSED_RESULT, ack_and_publish, is_temporary, is_verdict, may_concern_body
 from .routes import Routes
 from .threads import Pool, Quota, Threads
 
 _BATCH_MAX = 500  # With the longest reasons, this many fit in the 4 MiB of a request.
+_REPORT_BYTES_MAX = 512 * 1024  # A batch ends at this size of results and stacks. Many proxies refuse 1 MiB.
 _FORWARDERS_MAX = 32  # For each subscription, so that one full topic does not hold up the others.
 _LINGER_S = 0.01
+_PROGRESS_INTERVAL_S = 1.0
 _REFUSALS_MAX = 3
 _REFUSED_REASON = "a proxy refused the text of this error; see the worker's log"
 _RESEND_PAUSE_S = 0.1
@@ -45,6 +49,8 @@ class Lease:
     """The time at which the broker last granted or renewed it."""
     has_crashed: bool = False
     """Whether the broker's history says that the message has killed a process."""
+    progress: Any = None
+    """Every renewal repeats it, because a broker forgets it in a restart."""
     on_end: Callable[[str], None] | None = None
     """Gets the outcome that the broker has recorded, or "lost"."""
 
@@ -56,6 +62,7 @@ class Settlement(NamedTuple):
     lease: Lease
     fields: Fields
     queued_at: float = 0.0
+    report_bytes: int = 0
 
     def to_item(self) -> Fields:
         spec, receipt = self.lease.subscription.spec, self.lease.message["receipt"]
@@ -84,6 +91,9 @@ class Leases:
         self._held: set[Lease] = set()
         self._renew_at = math.inf
         self._is_renewing = False
+        self._progressed: set[Lease] = set()
+        """The leases that are renewed early, at `_progress_at`, because they have new progress."""
+        self._progress_at = -math.inf
         self._settlements: deque[Settlement] = deque()
         self._send_at = math.inf
         self._wakes_at = math.inf
@@ -105,6 +115,14 @@ class Leases:
             self._renew_at = min(self._renew_at, now() + _RESEND_PAUSE_S)
             self._wake_by(self._renew_at)
 
+    def set_progress(self, lease: Lease, value: Any) -> None:
+        """Has a renewal carry `value` soon. It does not block."""
+        with self._changed:
+            if lease in self._held and value != lease.progress:
+                lease.progress = value
+                self._progressed.add(lease)
+                self._wake_by(self._progress_at)
+
     def settle(self, lease: Lease, outcome: Outcome) -> None:
         """Queues the outcome of `lease`. It does not block."""
         with self._changed:
@@ -125,7 +143,11 @@ class Leases:
         """Returns the next settlements to send. Pass them to `confirm` or `put_back` afterwards."""
         with self._changed:
             count = 0 if self._is_renewing else min(len(self._settlements), _BATCH_MAX)
-            batch = [self._settlements.popleft() for _ in range(count)]
+            batch: list[Settlement] = []
+            report_bytes = 0
+            while len(batch) < count and report_bytes < _REPORT_BYTES_MAX:
+                batch.append(self._settlements.popleft())
+                report_bytes += batch[-1].report_bytes
             if not self._settlements:
                 self._send_at = math.inf
             return batch
@@ -182,7 +204,9 @@ class Leases:
 
     def _queue(self, lease: Lease, outcome: Outcome) -> None:
         self._held.discard(lease)
-        self._settlements.append(Settlement(lease, within_limits(lease.message, outcome).fields, now()))
+        fields = within_limits(lease.message, outcome).fields
+        report_bytes = 0 if NAMES.isdisjoint(fields) else len(to_json(fields))
+        self._settlements.append(Settlement(lease, fields, now(), report_bytes))
         if self._send_at == math.inf:
             self._send_at = now() + (_LINGER_S if self.has_backlog else 0)
             self._wake_by(self._send_at)
@@ -203,7 +227,7 @@ class Leases:
     def _wait_for_work(self) -> bool:
         with self._changed:
             while not self._closed.is_set():
-                self._wakes_at = min(self._renew_at, self._send_at)
+                self._wakes_at = min(self._renew_at, self._send_at, self._progress_at if self._progressed else math.inf)
                 wait_s = self._wakes_at - now()
                 if self._cancels or wait_s <= 0:
                     return True
@@ -212,13 +236,20 @@ class Leases:
 
     def _renew_if_due(self) -> None:
         with self._changed:
-            if now() < self._renew_at:
+            if now() >= self._renew_at:
+                held = list(self._held)
+                self._renew_at = _next_renewal(held)
+            elif self._progressed and now() >= self._progress_at:
+                held = list(self._progressed & self._held)
+            else:
                 return
-            held = list(self._held)
-            self._renew_at, self._is_renewing = _next_renewal(held), True
+            if self._progressed:
+                self._progressed.clear()
+                self._progress_at = now() + _PROGRESS_INTERVAL_S
+            self._is_renewing = True
         for start in range(0, len(held), _BATCH_MAX):
             leases = held[start : start + _BATCH_MAX]
-            batch = [Settlement(lease, {"outcome": "extend", "lease_ms": lease.length_ms}) for lease in leases]
+            batch = [_renewal(lease) for lease in leases]
             for lease, result in zip(leases, self._post(batch, {}), strict=True):
                 if result["settled"]:
                     lease.confirmed_at = now()
@@ -236,7 +267,7 @@ class Leases:
         timeout_s = min(max(length_ms / 6000, _RESPONSE_TIMEOUT_S_MIN), RESPONSE_TIMEOUT_S)
         request = {"settlements": [settlement.to_item() for settlement in batch], **cancel}
         # A firewall may take an error's text for an attack, and no wait would end that.
-        has_text = any(one.fields.get("reason", _REFUSED_REASON) != _REFUSED_REASON for one in batch)
+        has_text = any(one.fields != _without_text(one.fields) for one in batch)
         try:
             return self._routes.settle(request, timeout_s, None if has_text else self._closed)
         except (Refused, Unavailable) as error:
@@ -256,13 +287,21 @@ class Leases:
             return [{"settled": False, "error": problem}] * len(batch)
 
     def _post_refused(self, batch: list[Settlement], cancel: Fields, refusals: int) -> list[Fields]:
-        """Finds the settlements whose reasons a proxy refuses, and sends them without those."""
+        """Finds the settlements whose texts a proxy refuses, and sends them without those."""
+        if batch[0].fields["outcome"] == "extend":
+            # Renewals have no time for a search.
+            for one in batch:
+                one.lease.progress = None
+            return self._post([one._replace(fields=without_reports(one.fields)) for one in batch], cancel)
         if half := len(batch) // 2:
             return self._post(batch[:half], cancel) + self._post(batch[half:], {})
         [one] = batch
         if refusals >= _REFUSALS_MAX:
-            log.warning("%s: leaving out a reason that a proxy refuses: %s", one.lease, one.fields["reason"])
-            one = one._replace(fields=one.fields | {"reason": _REFUSED_REASON})
+            if "reason" in one.fields:
+                log.warning("%s: leaving out a reason that a proxy refuses: %s", one.lease, one.fields["reason"])
+            else:
+                log.warning("%s: leaving out a result that a proxy refuses", one.lease)
+            one = one._replace(fields=_without_text(one.fields))
         return self._post([one], cancel, refusals)
 
     def _forward(self, lease: Lease, outcome: Outcome) -> None:
@@ -277,6 +316,20 @@ class Leases:
                 self._held.discard(lease)
                 self.unsettled -= 1
         self._listener.leases_settled()
+
+
+def _renewal(lease: Lease) -> Settlement:
+    progress = {} if lease.progress is None else {"progress": lease.progress}
+    return Settlement(lease, {"outcome": "extend", "lease_ms": lease.length_ms, **progress})
+
+
+def _without_text(fields: Fields) -> Fields:
+    """Returns a settlement without the application's texts."""
+    if "reason" in fields:
+        return without_reports(fields) | {"reason": _REFUSED_REASON}
+    if NAMES.isdisjoint(fields):
+        return fields
+    return without_reports(fields) | ({"result_error": REFUSED_RESULT} if fields["outcome"] == "ack" else {})
 
 
 def _next_renewal(leases: list[Lease]) -> float:

@@ -1,22 +1,31 @@
 """The requests that a worker shares with the test fixture."""
 
 import threading
+from collections.abc import Callable
+from functools import cache
 
 from .._codec import to_json
+from .._declaration import Declared, Declarer
 from .._declare import SubscriptionSpec
 from .._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
-from .._http import Transport, log
+from .._http import RESPONSE_TIMEOUT_S, Transport, log
 from .._messages import Fields
 from .._outcomes import Outcome, failure_level, nack
+from .._reports import NAMES, REFUSALS, without_reports
 
 API_LEVEL = 2
+REFUSED_RESULT = "a proxy or the broker refused the request with this result"
 _LEASE_LOST = 60
 
 
 def prepare(
-    transport: Transport, specs: list[SubscriptionSpec], deadline: float | None, stop: threading.Event | None = None
-) -> None:
-    """Checks the broker's version, and creates the missing subscriptions.
+    transport: Transport,
+    specs: list[SubscriptionSpec],
+    declared: Declared,
+    deadline: float | None,
+    stop: threading.Event | None = None,
+) -> Declarer:
+    """Checks the broker's version, creates the missing subscriptions, and declares their settings and the schedules.
 
     Call it before the first take. A message that one subscription has finished may be gone before the next is created.
     """
@@ -29,8 +38,15 @@ def prepare(
             f"the broker's HTTP API is at level {level}, but workers need level {API_LEVEL}; "
             "upgrade the broker to Millpond 0.2.0 or later"
         )
+    problems = []
     for spec in sorted(specs, key=lambda spec: spec.topic.holds_dead_letters):
-        spec.declare(transport, deadline, stop)
+        problems += spec.declare(transport, deadline, stop)
+    unconsumed = {one["topic"] for one in declared.schedules.values()} - {spec.topic.name for spec in specs}
+    for name in sorted(unconsumed & declared.topics.keys()):
+        problems += declared.topics[name].declare(transport, deadline, stop)
+    declarer = Declarer(transport, declared, specs)
+    declarer.send(RESPONSE_TIMEOUT_S, lambda: problems)
+    return declarer
 
 
 def is_temporary(error: Fields) -> bool:
@@ -48,19 +64,48 @@ def may_concern_body(error: Refused | Unavailable) -> bool:
     return error.code is None and error.status not in (None, 408, 429, 502, 503, 504)
 
 
+def settle_on_any_broker(items: list[Fields], post: Callable[[list[Fields]], list[Fields]]) -> list[Fields]:
+    """Has `post` settle `items`. Those whose result, progress or stack a broker of version 0.2 refuses go without."""
+    results = post(items)
+    refused = [
+        index
+        for index, (item, result) in enumerate(zip(items, results, strict=True))
+        if not result["settled"] and result["error"].get("code") in REFUSALS and not NAMES.isdisjoint(item)
+    ]
+    if refused:
+        if any("result" in items[index] for index in refused):
+            _warn_of_old_broker()
+        for index, result in zip(refused, post([without_reports(items[index]) for index in refused]), strict=True):
+            results[index] = result
+    return results
+
+
 def ack_and_publish(transport: Transport, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> Outcome | str:
     """Acks `message` and publishes the outputs of `outcome`. Returns "ack", "lost", or another settlement."""
     path, outputs = f"{spec.path}/ack-and-publish", b",".join(encoded for _, encoded in outcome.outputs)
-    body = b'{"receipt":%b,"messages":[%b]}' % (to_json(message["receipt"]), outputs)
-    try:
+
+    def post(report: Fields) -> None:
+        body = b'%b,"messages":[%b]}' % (to_json({"receipt": message["receipt"], **report})[:-1], outputs)
         try:
             transport.request("POST", path, body, expect="messages")
+        except (Refused, Unavailable) as error:
+            if not report or not (error.code in REFUSALS or may_concern_body(error)):
+                raise
+            # The result may be what makes the request too large, and a broker of version 0.2 knows neither field.
+            if "result" in report:
+                log.warning("%s: offset %d is acked without its result: %s", spec, message["offset"], error)
+            post({"result_error": REFUSED_RESULT} if "result" in report else {})
+
+    report = {name: value for name, value in outcome.fields.items() if name in NAMES}
+    try:
+        try:
+            post(report)
         except Refused as error:
             if error.code != UNKNOWN_TOPIC:
                 raise
             for topic in {topic.name: topic for topic, _ in outcome.outputs}.values():
                 topic.declare(transport)
-            transport.request("POST", path, body, expect="messages")
+            post(report)
     except Unavailable as error:
         # If a lost attempt took effect, the broker refuses this release.
         log.warning("%s: releasing offset %d, whose messages were not published: %s", spec, message["offset"], error)
@@ -71,3 +116,8 @@ def ack_and_publish(transport: Transport, spec: SubscriptionSpec, message: Field
         )
         return "lost" if error.code == _LEASE_LOST else nack(f"cannot publish with the ack: {error}")
     return "ack"
+
+
+@cache
+def _warn_of_old_broker() -> None:
+    log.warning("the results of tasks are not kept, because that needs a broker newer than Millpond 0.2")

@@ -1,6 +1,6 @@
 """The interface between the dispatcher and a place where handlers run."""
 
-from typing import Literal, Protocol, TypeAlias
+from typing import Any, Literal, NamedTuple, Protocol, TypeAlias
 
 from .._job import SignalReason
 from .._messages import Fields
@@ -9,8 +9,14 @@ from .._outcomes import Outcome
 Assignment: TypeAlias = tuple[int, int, Fields]
 """A job's number, the index of its handler, and its message."""
 
-Report: TypeAlias = tuple[int, Outcome | Literal["extend", "alive"]]
-"""A job's number, with its outcome, its wish to restart the processing timeout, or its response to a probe."""
+
+class Progress(NamedTuple):
+    value: Any
+    """Plain JSON."""
+
+
+Report: TypeAlias = tuple[int, Outcome | Progress | Literal["extend", "alive"]]
+"""A job's number, with its outcome, its progress, its wish to restart the timeout, or its response to a probe."""
 
 
 class Runner(Protocol):

@@ -1,0 +1,66 @@
+"""Converts between the return values of a task and its results, which are JSON."""
+
+import inspect
+import json
+import typing
+from collections.abc import Callable
+from functools import cached_property
+from types import NoneType, SimpleNamespace
+from typing import Any
+
+from .._clock import now
+from .._codec import Codec, Writer, to_json
+from .._http import log
+from .._job import Job
+from .._messages import Fields
+from .._outcomes import cut, summarize
+from .._reports import RESULT_BYTES_MAX, checked
+
+_WARNING_INTERVAL_S = 60.0
+
+
+class Results:
+    """With a return type that a topic could have, a value arrives equal. Without one, its JSON form arrives."""
+
+    def __init__(self, function: Callable[..., Any], *, is_kept: bool) -> None:
+        self._function = function
+        self._is_kept = is_kept
+        self._warn_at = 0.0
+
+    def fields(self, job: Job[Any], value: Any) -> Fields:
+        """Returns the fields of the ack for a return value. It never raises, because the job has succeeded."""
+        if value is None or not self._is_kept:
+            return {}
+        try:
+            if self._codec:
+                plain = json.loads(self._codec.encode({"result": value}))["result"]
+            else:
+                plain = json.loads(Writer().write(value))
+            return {"result": checked(plain, RESULT_BYTES_MAX)}
+        except Exception as error:
+            problem = summarize(error)
+        if now() >= self._warn_at:
+            self._warn_at = now() + _WARNING_INTERVAL_S
+            remedy = "return something else, or declare the task with keep_result=False"
+            log.warning("%r has succeeded, but its result cannot be kept: %s; %s", job, problem, remedy)
+        return {"result_error": cut(problem)}
+
+    def decode(self, result: Any) -> Any:
+        if not self._is_kept:
+            raise ValueError("the task has keep_result=False; call wait instead")
+        return self._codec.decode(to_json({"result": result}))["result"] if self._codec else result
+
+    @cached_property
+    def _codec(self) -> Codec[Fields] | None:
+        """Is built at its first use, so the return type may be defined after the task."""
+        given = SimpleNamespace(__annotations__={"result": inspect.signature(self._function).return_annotation})
+        if given.__annotations__["result"] is inspect.Signature.empty:
+            return None
+        # The type checker cannot follow a type that is built at run time.
+        record: Any = typing.TypedDict
+        try:
+            hints = typing.get_type_hints(given, getattr(inspect.unwrap(self._function), "__globals__", {}))
+            return None if hints["result"] in (Any, NoneType) else Codec(record("Result", hints))
+        except (NameError, TypeError):
+            # The type exists only for the type checker, or no topic could have it.
+            return None

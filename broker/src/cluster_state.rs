@@ -88,6 +88,8 @@ pub struct MemberHealth {
     pub recent_elections: usize,
     /// The number of times that this process has handed over because its commits were slow.
     pub slow_handovers: u64,
+    /// The last of those handovers is so recent that other members are still preferred as leaders.
+    pub is_slow: bool,
     pub election_timeout: Duration,
     /// The number of committed entries that this member has not applied.
     pub lag: u64,

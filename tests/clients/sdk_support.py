@@ -212,6 +212,8 @@ class Proxy:
         """The paths that the proxy itself forbids."""
         self.forbidden_text: bytes | None = None
         """The proxy forbids every body with this text, as a firewall might."""
+        self.headers: dict[str, str] = {}
+        """The headers that it adds to every response."""
         self._bodies: list[tuple[str, bytes]] = []
         proxy = self
 
@@ -239,6 +241,8 @@ class Proxy:
                         self.send_response(reply[0])
                         self.send_header("Content-Type", "application/json")
                         self.send_header("Content-Length", str(len(reply[1])))
+                        for header in proxy.headers.items():
+                            self.send_header(*header)
                         self.end_headers()
                         self.wfile.write(reply[1])
                         self.close_connection = False

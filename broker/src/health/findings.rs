@@ -114,6 +114,12 @@ impl Health {
         self.member_unreadiness().is_none() && self.copy.borrow().is_none()
     }
 
+    /// Returns true for a cluster member that has recently given up the leadership because it was slow.
+    pub(crate) fn is_member_slow(&self) -> bool {
+        let member = self.inner.member.get();
+        member.is_some_and(|member| member.borrow().is_slow)
+    }
+
     /// Waits until this broker's commits are stalled, and returns the error for a request that would wait for them.
     pub(crate) async fn stalled(&self) -> WireError {
         loop {

@@ -5,7 +5,14 @@ import * as http from "node:http";
 import * as https from "node:https";
 import { urlToHttpOptions } from "node:url";
 
-import { checkedToken, Connection, type HttpRequest, type HttpResponse, type Transport } from "./connection.js";
+import {
+  checkedToken,
+  Connection,
+  type HttpRequest,
+  type HttpResponse,
+  SLOW_MEMBER_HEADER,
+  type Transport,
+} from "./connection.js";
 import { MillpondError, messageOf } from "./errors.js";
 
 /** Plain data, so that another thread can connect in the same way. */
@@ -55,7 +62,8 @@ class NodeTransport implements Transport {
         response.on("error", reject);
         response.on("end", () => {
           const [contentType, link] = [response.headers["content-type"], response.headers.link?.toString()];
-          resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString(), contentType, link });
+          const [status, isMemberSlow] = [response.statusCode ?? 0, SLOW_MEMBER_HEADER in response.headers];
+          resolve({ status, text: Buffer.concat(chunks).toString(), contentType, link, isMemberSlow });
         });
       });
       sent.end(body);

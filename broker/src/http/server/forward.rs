@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, Request, Response};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, Response};
 use bytes::Bytes;
 use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
@@ -54,6 +54,8 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 /// The maximum size of a message. It is well above the limit on a request's headers.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 const RETRY_AFTER_MS: u32 = 1_000;
+/// Advises a client to use another member, because a slow CPU or network here delays every forwarded request.
+const SLOW_MEMBER: &str = "millpond-slow-member";
 
 type Headers = Vec<(String, Bytes)>;
 
@@ -116,8 +118,11 @@ pub(super) async fn send(
         };
         tokio::select! {
             result = attempt => match result {
-                Ok(Some(response)) => {
+                Ok(Some(mut response)) => {
                     server.context.metrics.api.forwarded();
+                    if server.context.health.is_member_slow() {
+                        response.headers_mut().insert(SLOW_MEMBER, HeaderValue::from_static("1"));
+                    }
                     return response;
                 }
                 Ok(None) => {}

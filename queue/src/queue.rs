@@ -11,7 +11,7 @@ use millpond_protocol::{SessionId, SubscriptionId, Timestamp, TopicId};
 use crate::ids::RecordId;
 use crate::level::Level;
 use crate::limits::Options;
-use crate::record::SlotCounts;
+use crate::record::{Declared, DeclaredObject, SlotCounts};
 use crate::state::dedup::Producers;
 use crate::state::dirty::Dirty;
 use crate::state::history::SharedHistory;
@@ -61,6 +61,9 @@ pub struct Queue {
     pub(crate) expiry_rescans: BTreeMap<TopicId, u64>,
     pub(crate) tokens: Tokens,
     pub(crate) schedule_names: ScheduleNames,
+    pub(crate) declared: BTreeMap<DeclaredObject, Declared>,
+    /// The encoded size of the values in `declared`. Derived from them.
+    pub(crate) declared_bytes: usize,
     /// The slots of all schedules since the counters were reset. Volatile.
     pub(crate) slot_counts: SlotCounts,
     /// Follows from dead letters, aliases and retries.
@@ -160,6 +163,8 @@ impl Queue {
             expiry_rescans: BTreeMap::new(),
             tokens: Tokens::default(),
             schedule_names: ScheduleNames::new(),
+            declared: BTreeMap::new(),
+            declared_bytes: 0,
             slot_counts: SlotCounts::default(),
             pins: Pins::new(&store),
             delay_heads: BTreeSet::new(),

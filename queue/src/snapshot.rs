@@ -64,7 +64,7 @@ const FORMAT_WITH_SIZES: u32 = 3;
 const FORMAT_MIN: u32 = 1;
 
 /// The chunks that belong to no topic, subscription or producer.
-const QUEUE_CHUNKS: [u64; 7] = [
+const QUEUE_CHUNKS: [u64; 8] = [
     dirty::META,
     dirty::TOKENS,
     dirty::JOBS,
@@ -72,6 +72,7 @@ const QUEUE_CHUNKS: [u64; 7] = [
     dirty::CANCELLED,
     dirty::RESETS,
     dirty::EXPIRY_RESCANS,
+    dirty::DECLARED,
 ];
 
 /// The reason a snapshot cannot be restored. The operator must fall back to the previous snapshot or run a newer
@@ -303,6 +304,7 @@ impl Queue {
             (0, dirty::EXPIRY_RESCANS) => {
                 encode_unless_empty(self.expiry_rescans.is_empty(), &self.expiry_rescans)
             }
+            (0, dirty::DECLARED) => encode_list(self.declared.iter()),
             (0, _) => encode_unless_empty(self.jobs.legacy.is_empty(), &self.jobs.legacy),
             (1, _) if part == 1 => {
                 let floor = self.topics.get(&topic)?.sqs_floor;

@@ -8,7 +8,7 @@ use crate::level::Level;
 use crate::plan::schedule::unknown_schedule;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
-use crate::record::{ScheduleChange, ScheduleRecord};
+use crate::record::{DeclaredObject, ScheduleChange, ScheduleRecord};
 use crate::state::topic::schedule::{MessageRow, ScheduleRow};
 
 /// The number of unfinished messages that a schedule remembers apart from its last. Records depend on it.
@@ -112,6 +112,7 @@ impl Queue {
     }
 
     fn remove_schedule(&mut self, name: &str) {
+        self.forget_declared(&DeclaredObject::Schedule(name.to_owned()));
         if let Some((topic, id)) = self.schedule_names.remove(name)
             && let Some(topic) = self.topics.get_mut(&topic)
         {
@@ -126,14 +127,18 @@ impl Queue {
         if topic.is_none_or(|topic| topic.schedules.rows.is_empty()) {
             return;
         }
-        let work = &mut self.scheduler.schedules;
+        let (work, mut removed) = (&mut self.scheduler.schedules, Vec::new());
         self.schedule_names.retain(|name, (topic, _)| {
             if *topic == id {
                 work.set_wakeup(name, None);
                 work.blocked.remove(name);
+                removed.push(DeclaredObject::Schedule(name.to_string()));
             }
             *topic != id
         });
+        for object in &removed {
+            self.forget_declared(object);
+        }
     }
 
     /// Has every schedule examined at its next slot, after a restart or a failover.

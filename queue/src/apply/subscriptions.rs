@@ -413,6 +413,7 @@ impl Queue {
         self.revoke(id, 0, u64::MAX, LostReason::Deleted, out);
         self.drop_retries(id);
         self.forget_reopened(id);
+        self.forget_declared(&crate::record::DeclaredObject::Subscription(id));
         let Some(sub) = self.subscriptions.remove(&id) else {
             return;
         };

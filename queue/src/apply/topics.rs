@@ -173,6 +173,7 @@ impl Queue {
             self.forget_producer(producer);
         }
         self.forget_schedules(id);
+        self.forget_declared(&crate::record::DeclaredObject::Topic(id));
         self.forget_expiry_rescan(id);
         if let Some(topic) = self.topics.remove(&id) {
             topic

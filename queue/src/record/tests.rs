@@ -190,6 +190,21 @@ fn the_bytes_of_cold_records_are_fixed_for_ever() {
     assert_eq!(Record::decode(73, &[2]), Ok(Record::Level(2)));
     assert_eq!(Record::Level(2).kind(), 73);
     assert_eq!(Record::decode(95, &[]), Ok(Record::Restored));
+    let setting = DeclaredSetting {
+        stated: Some("a".to_owned()),
+        expected: "b".to_owned(),
+        owners: vec!["c".to_owned()],
+        since: millpond_protocol::Timestamp(9),
+    };
+    let declared = Record::Declared(Box::new(DeclaredRecord {
+        object: DeclaredObject::Subscription(SubscriptionId(2)),
+        declared: Declared {
+            fingerprints: vec![7],
+            settings: [("s".to_owned(), setting)].into(),
+        },
+    }));
+    let bytes = b"\x01\x02\x01\x07\x01\x01s\x01\x01a\x01b\x01\x01c\x09";
+    assert_eq!(Record::decode(91, bytes), Ok(declared));
     let operator = Record::Operator { name: "ops" };
     assert_eq!(Record::decode(54, b"\x03ops"), Ok(operator));
 }

@@ -133,6 +133,11 @@ impl Queue {
             }
             (0, dirty::RESETS) => self.resets = decode(id, bytes)?,
             (0, dirty::EXPIRY_RESCANS) => self.expiry_rescans = decode(id, bytes)?,
+            (0, dirty::DECLARED) => {
+                for (object, declared) in decode::<Vec<_>>(id, bytes)? {
+                    self.insert_declared(object, declared);
+                }
+            }
             (0, _) => self.jobs.legacy = decode(id, bytes)?,
             (1, _) if id == dirty::sqs_floor(topic, 0) => {
                 self.topics.get_mut(&topic).ok_or(ORPHAN)?.sqs_floor = decode(id, bytes)?;

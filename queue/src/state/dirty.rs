@@ -74,6 +74,7 @@ pub const EDIT_JOBS: u64 = 3;
 pub const CANCELLED: u64 = 4;
 pub const RESETS: u64 = 5;
 pub const EXPIRY_RESCANS: u64 = 6;
+pub const DECLARED: u64 = 7;
 
 /// Offsets per chunk of a subscription's sets: 4,096.
 pub const SETS_SHIFT: u32 = 12;

@@ -10,7 +10,9 @@ use millpond_protocol::limits::{SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_MAX};
 
 use super::snapshot::tables::Disk;
 use super::*;
-use crate::internal::{Calendar, Level, Loss, SchedulePlan};
+use crate::internal::{
+    Calendar, Declared, DeclaredObject, DeclaredRecord, Level, Loss, SchedulePlan,
+};
 
 /// The calendar of tests that use only intervals.
 struct NoCron;
@@ -83,6 +85,42 @@ fn details(queue: &Queue, now: Timestamp) -> ScheduleDetails {
         topic: None,
     };
     queue.schedule::<NoCron>(&target, now).unwrap()
+}
+
+#[test]
+fn what_was_declared_is_in_the_snapshot_and_goes_with_its_object() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let subscription = rig.sub(topic, "s");
+    rig.schedule("tick", topic, each_second()).unwrap();
+    let objects = [
+        DeclaredObject::Subscription(subscription),
+        DeclaredObject::Topic(topic),
+        DeclaredObject::Schedule("tick".to_owned()),
+    ];
+    let declare = |object: &DeclaredObject| DeclaredRecord {
+        object: object.clone(),
+        declared: Declared {
+            fingerprints: vec![7],
+            ..Declared::default()
+        },
+    };
+    let count = |rig: &Rig| (rig.queue.declared.len(), rig.queue.declared_bytes);
+    rig.queue.snapshot();
+    for object in &objects {
+        rig.apply(&Record::Declared(Box::new(declare(object))));
+    }
+    let delta = rig.queue.snapshot();
+    assert!(delta.dirty.iter().any(|(id, _)| *id == 7));
+    rig.restart_from_snapshot();
+    assert_eq!(count(&rig), (3, 9));
+    rig.apply(&Record::SubscriptionDelete { subscription });
+    assert_eq!(count(&rig), (2, 6));
+    rig.apply(&Record::TopicDelete { topic });
+    rig.apply(&Record::Declared(Box::new(declare(&objects[1]))));
+    assert_eq!(count(&rig), (0, 0));
+    let old = Rig::at(Level::Accounting);
+    assert!(old.queue.check_declared(&declare(&objects[1])).is_err());
 }
 
 #[test]

@@ -4,7 +4,9 @@
 //! with an audit. It also compares its preview, its response and that effect. Every operation is valid in every state,
 //! so that any of them can be removed from a sequence, and returns whether it had anything to act on.
 
+pub mod coalesce;
 pub mod dead_letters;
+mod deploy;
 mod edits;
 pub mod lifecycle;
 pub mod overlap;
@@ -36,6 +38,7 @@ named_enum! {
         UpdateTopic,
         Pause,
         SteerSchedule,
+        Deploy,
         Redrive,
         RedriveToTopic,
         Resend,
@@ -47,6 +50,7 @@ named_enum! {
         Reschedule,
         RunAgain,
         EditDelayed,
+        Coalesce,
         Subscribe,
         Unsubscribe,
         ReplaceReader,
@@ -83,7 +87,9 @@ impl Operation {
             ReadDeadLetters => with(Feature::DeadLetterReader, 8),
             ReplaceReader => with(Feature::DeadLetterReader, 3),
             SteerSchedule => with(Feature::Schedule, 3),
-            EditDelayed => with(Feature::Delay, 6),
+            Deploy => with(Feature::Declared, 8),
+            EditDelayed => with(Feature::Delay, 6).max(with(Feature::Coalesce, 3)),
+            Coalesce => with(Feature::Coalesce, 40),
             // It has fixed places in every sequence.
             Interrupt => 0,
         }
@@ -114,6 +120,7 @@ impl Operation {
             UpdateTopic => updates::topic(user).await,
             Pause => updates::set_paused(user, true).await,
             SteerSchedule => updates::schedule(user).await,
+            Deploy => deploy::deploy(user).await,
             Redrive => dead_letters::redrive(user, Target::Subscription).await,
             RedriveToTopic => dead_letters::redrive(user, Target::Topic).await,
             Resend => dead_letters::resend(user).await,
@@ -125,6 +132,7 @@ impl Operation {
             Reschedule => edits::reschedule(user).await,
             RunAgain => edits::run_again(user).await,
             EditDelayed => edits::delayed(user).await,
+            Coalesce => coalesce::send(user).await,
             Subscribe => lifecycle::subscribe(user).await,
             Unsubscribe => lifecycle::unsubscribe(user).await,
             ReplaceReader => reader::replace(user).await,

@@ -10,7 +10,7 @@ use crate::user::{User, slot};
 use crate::world::Request;
 
 /// The messages of the last two rounds are younger than this.
-const SHORT_LIFE_MS: u64 = 16_000;
+pub const SHORT_LIFE_MS: u64 = 16_000;
 
 pub async fn subscription(user: &mut User) -> Result<bool> {
     let settings = &user.account().settings;

@@ -10,6 +10,7 @@
 pub(crate) mod command;
 pub(super) mod counting;
 pub(crate) mod dead_letters;
+pub(crate) mod declared;
 mod doubts;
 pub(crate) mod jobs;
 pub(crate) mod messages;
@@ -26,7 +27,9 @@ use std::ops::ControlFlow::{self, Break, Continue};
 
 use millpond_protocol::call::{EditMessages, TokenLimits};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::{Outcome, Queue, Record, Survey, retire_secret, rotate_secret};
+use millpond_queue::internal::{
+    DeclaredObject, Outcome, Queue, Record, Survey, retire_secret, rotate_secret,
+};
 use millpond_wal::storage::Storage;
 
 use self::command::{AnyReply, Command, Effects, Kind, Mutation, Query, Typed};
@@ -88,6 +91,8 @@ pub(super) struct PendingCommand {
     starts_job: bool,
     /// The token that the record revokes.
     revoked: Option<String>,
+    /// The object whose settings the record changes.
+    configures: Option<DeclaredObject>,
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
@@ -217,6 +222,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::UpdateSchedule(c) => self.update_schedule(c, now)?.of(c),
             M::RunSchedule(c) => self.run_schedule(&c.schedule, now)?.of(c),
             M::DeleteSchedule(c) => self.delete_schedule(&c.schedule)?.of(c),
+            M::Declare(c) => self.declare(c, operator, now)?.of(c),
             M::StoreToken(c) => tokens::store(c)?.of(c),
             M::RevokeToken(c) => tokens::revoke(queue, &c.name)?.of(c),
             M::CreateQueue(c) => sqs()?.create(c).of(c),
@@ -279,6 +285,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             },
             survey,
             starts_job: job.is_some(),
+            configures: declared::configured_by(&plan.record),
             revoked: match plan.record {
                 Record::TokenRevoke { name } => Some(name.to_owned()),
                 _ => None,

@@ -1,0 +1,41 @@
+//! The request in which an application states its settings and schedules.
+
+use millpond_protocol::WireError;
+use serde_json::Value;
+
+use super::kinds::*;
+use super::{BATCH_MAX, Fields, request};
+
+request! {
+    /// A worker lists all that its application has. A program that only sends lists no subscriptions.
+    pub struct Declare where {"examples": [{"subscriptions": [{"topic": "orders", "subscription": "billing", "max_attempts": 5}]}]} {
+        topics: Vec<Value> = Declarations::Topics;
+        /// They also identify the application: programs that share a subscription are the same one.
+        subscriptions: Vec<Value> = Declarations::Subscriptions;
+        schedules: Vec<Value> = Declarations::Schedules;
+        /// Set this after a `complete` response. A repeat neither creates a schedule nor retries a refused change.
+        repeat: Option<bool> = Switch;
+    }
+}
+
+/// An optional array of names with settings. The settings stay unread, so that each item can fail alone.
+pub(crate) enum Declarations {
+    Topics,
+    Subscriptions,
+    Schedules,
+}
+
+impl Kind for Declarations {
+    type Value = Vec<Value>;
+
+    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
+        match fields.take(name) {
+            None => Ok(Vec::new()),
+            Some(Value::Array(items)) if items.len() <= BATCH_MAX as usize => Ok(items),
+            Some(_) => Err(fields.invalid(
+                name,
+                format!("must be an array of at most {BATCH_MAX} objects"),
+            )),
+        }
+    }
+}

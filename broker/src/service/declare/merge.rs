@@ -1,0 +1,163 @@
+//! The three-way merge of one object: its current settings, what code declared before, and what it declares now.
+//!
+//! Each setting passes two questions. Whose declaration counts, this one or the remembered one? And has an operator
+//! changed the setting, which then stays?
+
+use std::collections::BTreeSet;
+
+use millpond_protocol::Timestamp;
+use millpond_queue::internal::{Declared, DeclaredSetting};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Contests, Wish};
+use crate::shard::admin::declared::values::Values;
+use crate::shard::admin::declared::{Name, Observed};
+
+/// The number of different declarations that an object remembers. An older one counts as new.
+const FINGERPRINTS_MAX: usize = 32;
+/// The number of subscriptions by which a setting remembers its application.
+const OWNERS_MAX: usize = 4;
+/// For this long after its removal from the code, a setting is protected from older programs that still state it.
+const REMOVAL_PROTECTED_MS: u64 = 24 * 3_600_000;
+
+/// The program behind a declaration.
+pub struct Declarer {
+    /// Those of its application, as `TOPIC/NAME`. Empty if it only sends.
+    pub subscriptions: BTreeSet<String>,
+    pub is_repeat: bool,
+}
+
+pub struct Merge {
+    /// What to remember if none of the changes is made.
+    pub declared: Declared,
+    pub changes: Values,
+    /// The settings for which another program's declaration counts.
+    pub waiting: Vec<String>,
+    pub overridden: Vec<String>,
+}
+
+impl Declarer {
+    pub fn is_worker(&self) -> bool {
+        !self.subscriptions.is_empty()
+    }
+
+    /// Returns the subscriptions by which an object should recognize this application, the closest first.
+    fn owners_of(&self, name: &Name) -> Vec<String> {
+        let prefix = format!("{}/", name.topic());
+        let (mut near, far): (Vec<_>, Vec<_>) = self
+            .subscriptions
+            .iter()
+            .partition(|it| it.starts_with(&prefix));
+        match name {
+            Name::Subscription { name, .. } => return vec![prefix + name],
+            Name::Topic(_) if !near.is_empty() => {}
+            // A schedule is often removed together with its queue.
+            _ => near.extend(far),
+        }
+        near.into_iter().take(OWNERS_MAX).cloned().collect()
+    }
+}
+
+pub fn merge(
+    name: &Name,
+    wish: &Wish,
+    declarer: &Declarer,
+    (seen, current): (&Observed, &Values),
+    contests: &Contests,
+    now: Timestamp,
+) -> Merge {
+    let mut merge = Merge {
+        declared: seen.declared.clone(),
+        changes: Values::new(),
+        waiting: Vec::new(),
+        overridden: Vec::new(),
+    };
+    let is_new_code = remember(&mut merge.declared.fingerprints, &wish.stated, declarer);
+    let owners = declarer.owners_of(name);
+    for (setting, current) in current {
+        let (stated, wanted) = (wish.stated.get(setting), wish.value(setting));
+        let before = seen.declared.settings.get(setting);
+        let is_owner = before.is_some_and(|it| {
+            it.owners
+                .iter()
+                .any(|one| declarer.subscriptions.contains(one))
+        });
+        // Another application, or a program that only sends, need not know every setting.
+        if stated.is_none() && !is_owner {
+            continue;
+        }
+
+        // Code that the broker has never seen is a new deployment. Code that it has seen is either an old worker during
+        // a deployment or a rollback, and only time tells them apart.
+        let is_different = before.is_none_or(|before| before.stated.as_ref() != stated);
+        if let Some(before) = before.filter(|_| is_different) {
+            let is_deployment = is_new_code && (declarer.is_worker() || before.owners.is_empty());
+            let is_unclaimed = before.stated.is_none()
+                && ((declarer.is_worker() && !is_owner)
+                    || now > before.since.plus_ms(REMOVAL_PROTECTED_MS));
+            if !is_deployment && !is_unclaimed && !contests.contest(name, setting, declarer, now) {
+                merge
+                    .waiting
+                    .extend((current != wanted).then(|| setting.clone()));
+                continue;
+            }
+        }
+        contests.end(name, setting);
+
+        let follows = match before {
+            Some(before) => *current == before.expected || Some(current) == before.stated.as_ref(),
+            None => wish.is_default(setting, current),
+        };
+        let mut after = match before.filter(|_| !is_different) {
+            Some(before) => before.clone(),
+            None => DeclaredSetting {
+                stated: stated.cloned(),
+                expected: String::new(),
+                owners: Vec::new(),
+                since: now,
+            },
+        };
+        if seen.ownerless.contains(setting) && declarer.is_worker() {
+            after.owners.clear();
+        }
+        // The list only grows, so that workers with different handlers do not take turns to rewrite it.
+        if is_owner || after.owners.is_empty() {
+            let new = Vec::from_iter(
+                owners
+                    .iter()
+                    .filter(|it| !after.owners.contains(it))
+                    .cloned(),
+            );
+            after.owners.extend(new);
+            after.owners.truncate(OWNERS_MAX);
+        }
+        if current == wanted || !follows {
+            wanted.clone_into(&mut after.expected);
+            merge
+                .overridden
+                .extend((current != wanted && stated.is_some()).then(|| setting.clone()));
+        } else {
+            after.expected.clone_from(current);
+            // Otherwise it has been refused before, and its preview may read a whole backlog.
+            if is_different || !declarer.is_repeat {
+                merge.changes.insert(setting.clone(), wanted.to_owned());
+            }
+        }
+        merge.declared.settings.insert(setting.clone(), after);
+    }
+    merge
+}
+
+/// Adds the fingerprint of a declaration, and returns whether it is new.
+fn remember(fingerprints: &mut Vec<u64>, stated: &Values, declarer: &Declarer) -> bool {
+    let mut text = String::from_iter(stated.values().map(String::as_str));
+    // A web process that is deployed first must not make its workers' declaration an old one.
+    text.extend((!declarer.is_worker()).then_some("sender"));
+    let fingerprint = xxh3_64(text.as_bytes());
+    let is_new = !fingerprints.contains(&fingerprint);
+    if is_new {
+        fingerprints.drain(..fingerprints.len().saturating_sub(FINGERPRINTS_MAX - 1));
+        fingerprints.push(fingerprint);
+    }
+    is_new
+}

@@ -1,0 +1,148 @@
+//! The settings that code wants for one object, and the updates that set some of them.
+
+use millpond_api::settings::{
+    Change, Settings, Spelling, SubscriptionChange, TopicChange, TopicSettings, resolve,
+};
+use millpond_protocol::call::{ScheduleName, ScheduleSettings, UpdateSchedule};
+use millpond_protocol::{ErrorCode, WireError};
+use millpond_queue::internal::check_schedule;
+
+use crate::calendar::CronCalendar;
+use crate::shard::admin::command::{Mutation, Target, UpdateSubscription, UpdateTopic};
+use crate::shard::admin::declared::Name;
+use crate::shard::admin::declared::values::{self, Current, Values};
+
+/// The history with which the libraries create a topic that states neither a history nor a retention.
+const LIBRARY_HISTORY_MS: u64 = 24 * 3_600_000;
+
+/// The settings in a request.
+pub enum Stated {
+    Topic(TopicChange),
+    Subscription(SubscriptionChange),
+    Schedule(Box<ScheduleSettings>),
+}
+
+pub struct Wish {
+    pub(super) given: Stated,
+    /// The settings that the code states, and those that they move.
+    pub(super) stated: Values,
+    /// The value of every setting in an object that a library creates.
+    whole: Values,
+    /// The values that a new object may have without anyone having chosen them.
+    defaults: Vec<Values>,
+}
+
+impl Wish {
+    /// Fails if no object could be created with these settings.
+    pub fn new(name: &Name, given: Stated) -> Result<Self, WireError> {
+        let (stated, whole, defaults) = match &given {
+            Stated::Topic(change) => {
+                let mut settings = new_settings(change)?;
+                let stated = stated(change, &settings);
+                if !change.gives("history") && !change.gives("retention") {
+                    settings.rules.history_ms = Some(LIBRARY_HISTORY_MS);
+                }
+                let mut of_library = TopicSettings::default();
+                of_library.rules.history_ms = Some(LIBRARY_HISTORY_MS);
+                let defaults = [TopicSettings::default(), of_library];
+                let defaults = defaults.iter().map(values::of_table).collect();
+                (stated, values::of_table(&settings), defaults)
+            }
+            Stated::Subscription(change) => {
+                let mut settings = new_settings(change)?;
+                if let Name::Subscription { topic, name } = name {
+                    settings = values::with_implicit_dead_letter(settings, topic, name);
+                }
+                let defaults = values::of_table(&SubscriptionChange::default().on_defaults());
+                (
+                    stated(change, &settings),
+                    values::of_table(&settings),
+                    vec![defaults],
+                )
+            }
+            Stated::Schedule(settings) => {
+                check_schedule::<CronCalendar>(settings)?;
+                if settings.paused.is_some() {
+                    let text = "a pause cannot be declared; use `millpond schedule pause`";
+                    return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+                }
+                let whole = values::of_schedule(settings);
+                (
+                    whole.clone(),
+                    whole,
+                    vec![values::of_schedule(&ScheduleSettings::new())],
+                )
+            }
+        };
+        Ok(Self {
+            given,
+            stated,
+            whole,
+            defaults,
+        })
+    }
+
+    /// Returns the value that the code states for a setting, or else its default.
+    pub(super) fn value(&self, setting: &str) -> &str {
+        &self.whole[setting]
+    }
+
+    pub(super) fn is_default(&self, setting: &str, value: &str) -> bool {
+        self.defaults.iter().any(|values| values[setting] == value)
+    }
+
+    /// Returns the update that makes these changes, or `None` if there are none.
+    pub(super) fn update(
+        &self,
+        name: &Name,
+        current: &Current,
+        changes: &Values,
+    ) -> Result<Option<Mutation>, WireError> {
+        if changes.is_empty() {
+            return Ok(None);
+        }
+        let invalid = |text| WireError::new(ErrorCode::InvalidPolicy, text);
+        Ok(Some(match (name.clone(), current, &self.given) {
+            (Name::Topic(name), Current::Topic(current), _) => {
+                let change = values::table_change(current, changes).map_err(invalid)?;
+                Mutation::UpdateTopic(UpdateTopic { name, change })
+            }
+            (
+                Name::Subscription {
+                    topic,
+                    name: subscription,
+                },
+                Current::Subscription(current),
+                _,
+            ) => {
+                let change = values::table_change(&**current, changes).map_err(invalid)?;
+                let at = Target {
+                    topic,
+                    subscription,
+                };
+                Mutation::UpdateSubscription(UpdateSubscription { at, change })
+            }
+            (Name::Schedule { topic, name }, _, Stated::Schedule(new)) => {
+                let settings = values::schedule_change(new, |name| changes.contains_key(name));
+                let schedule = ScheduleName {
+                    name,
+                    topic: Some(topic),
+                };
+                Mutation::UpdateSchedule(UpdateSchedule { schedule, settings })
+            }
+            _ => unreachable!("the name, the object and the wish are of one kind"),
+        }))
+    }
+}
+
+fn new_settings<S: Settings>(change: &Change<S>) -> Result<S, WireError> {
+    let resolved = resolve(None, change).map_err(|refusal| refusal.error(Spelling::Keys))?;
+    Ok(resolved.settings)
+}
+
+fn stated<S: Settings>(change: &Change<S>, settings: &S) -> Values {
+    let (mut values, defaults) = (values::of_table(settings), values::of_table(&S::default()));
+    let is_given = |name: &str| change.edits().any(|(row, _)| values::name_of(row) == name);
+    values.retain(|name, value| is_given(name) || *value != defaults[name]);
+    values
+}

@@ -1,4 +1,6 @@
-// Creates missing topics and subscriptions. It never changes one that exists.
+// Creates missing topics and subscriptions. `declaration.ts` makes existing ones follow the code.
+//
+// The warnings about settings that could not be applied here are for a broker that is too old for that.
 
 import { ATTEMPT_TIMEOUT_MS, type Connection } from "./connection.js";
 import { detailsOf, ErrorCode, isVerdict, MillpondError, toMillpondError } from "./errors.js";
@@ -69,8 +71,9 @@ export async function declareSibling(
   topic: string,
   { name, settings }: Declaration,
   warn: Warn,
+  warnOfSettings = warn,
 ): Promise<void> {
-  const refusal = await refusalOf(declare(connection, subscriptionPath(topic, name), settings, warn, 0));
+  const refusal = await refusalOf(declare(connection, subscriptionPath(topic, name), settings, warnOfSettings, 0));
   if (refusal) warn(`cannot create ${topic}/${name}, which may miss messages until it exists: ${refusal.message}`);
 }
 
@@ -113,6 +116,8 @@ async function declare(
     throw refusal;
   } else if (missing) {
     throw new MillpondError(`${missing.message}, and the token may not create it`, detailsOf(missing));
+  } else {
+    warn(`the broker's settings stay in force: ${refusal.message}`);
   }
 }
 

@@ -8,6 +8,7 @@ from typing import ClassVar, TypedDict
 
 from ._client import Client, TraceSource
 from ._config import DEFAULT_CLUSTER, Config
+from ._declaration import Declared
 from ._outbox import Outbox
 
 
@@ -66,6 +67,9 @@ class Clusters:
 
     def configs(self) -> dict[str, Config]:
         return {name: client.config for name, client in self._clients.items()}
+
+    def declared(self) -> dict[str, Declared]:
+        return {name: client.declared for name, client in self._clients.items()}
 
     def _home_of_source(self, topic: str) -> str | None:
         """Returns the cluster of TOPIC for the dead-letter topic TOPIC.SUBSCRIPTION.dead."""

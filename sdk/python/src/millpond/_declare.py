@@ -1,4 +1,7 @@
-"""Creates missing topics and subscriptions. It never changes existing ones, so an operator's change stays in force."""
+"""Creates missing topics and subscriptions. `_declaration.py` makes existing ones follow the code.
+
+Each `declare` returns the warnings about settings that it could not apply, for a broker that is too old for that.
+"""
 
 import re
 import threading
@@ -26,20 +29,22 @@ class TopicSpec(NamedTuple):
         """Whether the name is that of a default dead-letter topic."""
         return re.fullmatch(r".+\..+\.dead", self.name) is not None
 
-    def declare(self, transport: Transport, deadline: float | None = None, stop: threading.Event | None = None) -> None:
+    def declare(
+        self, transport: Transport, deadline: float | None = None, stop: threading.Event | None = None
+    ) -> list[str]:
         path = topic_path(self.name)
         if not self.holds_dead_letters and not self.settings.keys() & {"history", "retention"}:
             try:
                 body = to_json(self.settings | {"history": _HISTORY_DEFAULT})
                 transport.request("PUT", path, body, deadline=deadline, stop=stop)
-                return
+                return []
             except Refused as error:
                 # The topic may exist with another history, and a broker or cluster that is not upgraded has none.
                 if error.status == 403:
-                    return
+                    return _unapplied(path, self.settings, error)
                 if error.status != 400 and error.code != _ALREADY_EXISTS:
                     raise
-        _create(transport, path, self.settings, deadline, stop)
+        return _create(transport, path, self.settings, deadline, stop)
 
 
 class TaskLimits(NamedTuple):
@@ -64,12 +69,14 @@ class SubscriptionSpec(NamedTuple):
     def path(self) -> str:
         return subscription_path(self.topic.name, self.name)
 
-    def declare(self, transport: Transport, deadline: float | None = None, stop: threading.Event | None = None) -> None:
+    def declare(
+        self, transport: Transport, deadline: float | None = None, stop: threading.Event | None = None
+    ) -> list[str]:
         if self.topic.holds_dead_letters:
             # If this worker made it an ordinary topic, the broker would refuse the subscription that needs it.
             _wait_for_topic(transport, self.topic.name, deadline, stop)
-        self.topic.declare(transport, deadline, stop)
-        _create(transport, self.path, self.settings, deadline, stop)
+        of_topic = self.topic.declare(transport, deadline, stop)
+        return of_topic + _create(transport, self.path, self.settings, deadline, stop)
 
 
 def checked_concurrency(concurrency: int | None) -> int | None:
@@ -100,13 +107,16 @@ def _wait_for_topic(transport: Transport, name: str, deadline: float | None, sto
 
 def _create(
     transport: Transport, path: str, settings: Fields, deadline: float | None, stop: threading.Event | None
-) -> None:
+) -> list[str]:
     try:
         transport.request("PUT", path, to_json(settings), deadline=deadline, stop=stop)
     except Refused as error:
-        if error.code == _ALREADY_EXISTS:
-            if settings:
-                log.warning("keeping the broker's settings of %s: %s", path, error)
         # A token may be allowed to use a topic but not to create it. If the topic is missing, its use will fail.
-        elif error.status != 403:
+        if error.code != _ALREADY_EXISTS and error.status != 403:
             raise
+        return _unapplied(path, settings, error)
+    return []
+
+
+def _unapplied(path: str, settings: Fields, error: Refused) -> list[str]:
+    return [f"keeping the broker's settings of {path}: {error}"] if settings.keys() - {"from"} else []

@@ -1,11 +1,12 @@
 // The requests of a client's workers to one broker or cluster. Each is sent once, and its caller repeats it.
 
 import { ATTEMPT_TIMEOUT_MS, type Call, type Connection } from "../connection.js";
-import { checkVersion, type Declaration, declareConsumed, declareSibling, type Warn } from "../declare.js";
+import { checkVersion, type Warn } from "../declare.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import { connect } from "../node-transport.js";
-import type { ConsumerConfig, PoolConfig } from "../worker/protocol.js";
+import type { PoolConfig } from "../worker/protocol.js";
 import type { SettlementResult } from "../worker/settle.js";
+import { Declarations } from "./declarations.js";
 import { OlderBroker } from "./older-broker.js";
 import type { SettlementItem, TakeRequest, TakeResponse } from "./requests.js";
 
@@ -17,33 +18,19 @@ const PASSING_STATUSES = [408, 413, 429];
 export class Link {
   readonly connection: Connection;
   readonly urlCount: number;
-  pendingDeclarations = 0;
+  readonly declarations: Declarations;
   readonly #consumer: string;
   readonly #older: OlderBroker;
   /** The paths whose last request a proxy refused, although it let another through. */
   readonly #blockedPaths = new Set<string>();
   #probeAt = 0;
-  #isVersionChecked = false;
-  #declaring: Promise<unknown> = Promise.resolve();
 
-  constructor({ connection, consumer }: PoolConfig) {
+  constructor({ connection, consumer }: PoolConfig, warn: Warn) {
     this.connection = connect(connection);
+    this.declarations = new Declarations(this.connection, warn);
     this.urlCount = connection.urls.length;
     this.#consumer = consumer;
     this.#older = new OlderBroker(this.connection, consumer);
-  }
-
-  /** Declares one subscription at a time, so that a starting worker needs one connection. */
-  declare({ topic, subscription }: ConsumerConfig, siblings: Declaration[], warn: Warn): Promise<void> {
-    this.pendingDeclarations++;
-    const declared = this.#declaring.then(async () => {
-      if (!this.#isVersionChecked) await checkVersion(this.connection, 0);
-      this.#isVersionChecked = true;
-      await declareConsumed(this.connection, topic, subscription, warn, 0);
-      for (const sibling of siblings) await declareSibling(this.connection, topic.name, sibling, warn);
-    });
-    this.#declaring = declared.catch(() => undefined);
-    return declared.finally(() => this.pendingDeclarations--);
   }
 
   async take(request: TakeRequest, signal: AbortSignal | undefined): Promise<TakeResponse> {

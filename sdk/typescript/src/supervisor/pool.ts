@@ -40,7 +40,7 @@ export class Pool implements TakerEvents {
       () => host.advance(),
     );
     this.#host = host;
-    this.#link = new Link(config);
+    this.#link = new Link(config, (message) => this.#warn(message));
     this.#leases = new Leases(this.#link, this);
     this.#takers = [this.share, undefined].map((share) => new Taker(this.#link, this.#leases, this, share));
   }
@@ -74,6 +74,7 @@ export class Pool implements TakerEvents {
     }
     this.isClosed = this.#consumers.length === 0;
     if (!this.isClosed) return;
+    this.#link.declarations.close();
     this.#link.connection.close();
     this.share.close();
   }
@@ -109,6 +110,10 @@ export class Pool implements TakerEvents {
     this.#outageWarnedAt = now;
     const place = this.config.cluster === DEFAULT_CLUSTER ? "" : ` on the cluster ${this.config.cluster}`;
     const message = `cannot ${action}${place}, and will keep trying: ${error.message}`;
+    this.#warn(message);
+  }
+
+  #warn(message: string): void {
     const worker = this.#consumers[0]?.id;
     if (worker !== undefined) this.#host.post({ type: "log", worker, level: "warn", message });
   }
@@ -124,7 +129,7 @@ export class Pool implements TakerEvents {
   #mayOffer(): boolean {
     if (this.#firstTakeBy === undefined && !this.#consumers.some(({ state }) => state === "running")) return false;
     this.#firstTakeBy ??= performance.now() + START_WAIT_MS;
-    if (this.#link.pendingDeclarations === 0) this.#firstTakeBy = 0;
+    if (this.#link.declarations.pending === 0) this.#firstTakeBy = 0;
     return !this.#grace && performance.now() >= this.#firstTakeBy;
   }
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from .._app import App
 from .._config import Config
+from .._declaration import Declared
 from .._declare import SubscriptionSpec
 from .._errors import Error
 from .._hosts import import_module
@@ -32,6 +33,7 @@ class Manifest(NamedTuple):
 
     configs: dict[str, Config]
     specs: list[SubscriptionSpec]
+    declared: dict[str, Declared]
     concurrency: int | None
     has_shutdown_hooks: bool
     has_settled_hooks: bool
@@ -140,7 +142,8 @@ async def _serve(app: App, pipe: Pipe, marks: StartMarks) -> None:
     specs = [handler.spec for handler in handlers]
     configs = {name: config.resolved() for name, config in app._clusters.configs().items()}
     has_shutdown_hooks = bool(app._lifecycle.shutdown)
-    channel.send(Manifest(configs, specs, app._concurrency, has_shutdown_hooks, executor.wants_confirmations))
+    declared = app._clusters.declared()
+    channel.send(Manifest(configs, specs, declared, app._concurrency, has_shutdown_hooks, executor.wants_confirmations))
     threading.Thread(target=obey, name="millpond commands", daemon=True).start()
     await ended.wait()
     await executor.settled_calls.finish()

@@ -32,7 +32,7 @@ async def work_in_process(
     await lifecycle.start()
     with nullcontext() if stop else on_signals(lambda: loop.call_soon_threadsafe(on_signal)):
         try:
-            worker = Worker(clusters.configs(), [handler.spec for handler in handlers], options)
+            worker = Worker(clusters.configs(), [handler.spec for handler in handlers], clusters.declared(), options)
             await _work(worker, handlers, lifecycle, stopping)
         finally:
             await lifecycle.stop()

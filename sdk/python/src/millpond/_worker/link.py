@@ -6,9 +6,10 @@ from functools import partial
 
 from .._clock import now
 from .._config import DEFAULT_CLUSTER
+from .._declaration import Declared
 from .._declare import SubscriptionSpec
 from .._errors import Error, Refused, Unavailable
-from .._http import log
+from .._http import RESPONSE_TIMEOUT_S, log
 from .dispatcher import Dispatcher
 from .requests import is_verdict, prepare
 from .routes import Routes
@@ -37,9 +38,9 @@ class Link:
         self._settled_at = now()
         self._taking: threading.Thread | None = None
 
-    def start(self, specs: list[SubscriptionSpec]) -> None:
+    def start(self, specs: list[SubscriptionSpec], declared: Declared) -> None:
         """Declares `specs` and then takes, however long the cluster is unreachable."""
-        self._taking = self._threads.start("startup", lambda: self._run(specs))
+        self._taking = self._threads.start("startup", lambda: self._run(specs, declared))
 
     def tick(self) -> None:
         if not self._leases.unsettled:
@@ -65,9 +66,9 @@ class Link:
     def _place(self) -> str:
         return "" if self._is_alone and self.cluster == DEFAULT_CLUSTER else f" on the cluster {self.cluster}"
 
-    def _run(self, specs: list[SubscriptionSpec]) -> None:
+    def _run(self, specs: list[SubscriptionSpec], declared: Declared) -> None:
         try:
-            if not self._prepare(specs):
+            if not self._prepare(specs, declared):
                 return
         except Error:
             self._name_culprit()
@@ -78,11 +79,12 @@ class Link:
         for thread in [self._threads.start("taker", partial(self._take, taker)) for taker in self._takers]:
             thread.join()
 
-    def _prepare(self, specs: list[SubscriptionSpec]) -> bool:
+    def _prepare(self, specs: list[SubscriptionSpec], declared: Declared) -> bool:
         """Returns false if the worker has stopped first."""
         while True:
             try:
-                prepare(self._transport, specs, math.inf, self._stop)
+                declarer = prepare(self._transport, specs, declared, math.inf, self._stop)
+                self._threads.start("declarer", partial(declarer.repeat_until, self._stop, RESPONSE_TIMEOUT_S))
                 return True
             except Unavailable:
                 return False

@@ -134,7 +134,8 @@ class _Supervisor:
         ready.manifest, names = manifest, [str(spec) for spec in manifest.specs]
         if not self._worker:
             options = replace(self._options, concurrency=self._options.concurrency or manifest.concurrency)
-            self._handler_names, self._worker = names, Worker(manifest.configs, manifest.specs, options)
+            self._handler_names = names
+            self._worker = Worker(manifest.configs, manifest.specs, manifest.declared, options)
         if names != self._handler_names:
             self._fail(Error(f"the handlers of {self._target} have changed; restart the worker"))
         self._worker.dispatcher.add_runner(ready, ready)

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from .._clock import now
 from .._config import Config
+from .._declaration import Declared
 from .._declare import SubscriptionSpec
 from .._http import Transport, log
 from .budget import plan
@@ -27,13 +28,19 @@ _SAME_SIGNAL_S = 0.3
 class Worker:
     """Its owner adds runners to `dispatcher`, and calls `tick` until that returns false. Then it calls `close`."""
 
-    def __init__(self, configs: Mapping[str, Config], specs: list[SubscriptionSpec], options: Options) -> None:
+    def __init__(
+        self,
+        configs: Mapping[str, Config],
+        specs: list[SubscriptionSpec],
+        declared: Mapping[str, Declared],
+        options: Options,
+    ) -> None:
         budgets = plan(specs, options)
         self._subscriptions = [subscription for budget in budgets for subscription in budget.subscriptions]
         # The handlers that other workers run would miss the first messages without their subscriptions. Those of dead
         # letters are left out, because they would make this worker wait for their topics.
         chosen = {subscription.index for subscription in self._subscriptions}
-        declared = [spec for index, spec in enumerate(specs) if index in chosen or not spec.topic.holds_dead_letters]
+        needed = [spec for index, spec in enumerate(specs) if index in chosen or not spec.topic.holds_dead_letters]
         self._drain_timeout_s = options.drain_timeout_s
         self._stopped_at = self._drain_ends_at = math.inf
         self._is_drain_announced = False
@@ -47,7 +54,10 @@ class Worker:
         for cluster, route in routes.items():
             own = [share for share in shares if share.cluster == cluster]
             self._links.append(link := Link(route, own, self.dispatcher, self._threads, self._stopping))
-            link.start([spec for spec in declared if spec.topic.cluster == cluster])
+            link.start([spec for spec in needed if spec.topic.cluster == cluster], declared[cluster])
+        for cluster in declared.keys() - {spec.topic.cluster for spec in specs}:
+            for name in declared[cluster].schedules:
+                log.warning("the schedule %s is not declared, because no handler is on the cluster %s", name, cluster)
 
     @property
     def is_stopping(self) -> bool:

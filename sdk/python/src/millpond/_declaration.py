@@ -1,0 +1,116 @@
+"""Tells the broker the settings and schedules that the code has, so that they follow it.
+
+The broker decides what changes. A declaration is repeated while its program runs, because that is how the broker tells
+a rollback from an old worker during a deployment.
+"""
+
+import logging
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from ._clock import now
+from ._codec import to_json
+from ._declare import SubscriptionSpec, TopicSpec
+from ._errors import Error, Refused
+from ._http import Transport, log
+from ._messages import Fields
+
+# Any further topics are declared only by their sends.
+_TOPICS_MAX = 500
+_SCHEDULES_MAX = 1_000
+_RETRY_S, _PROBE_S = 5.0, 60.0
+
+
+@dataclass
+class Declared:
+    """The topics and schedules of an application on one cluster."""
+
+    topics: dict[str, TopicSpec] = field(default_factory=dict)
+    schedules: dict[str, Fields] = field(default_factory=dict)
+
+    def add_topic(self, topic: TopicSpec) -> None:
+        """Adds a mention of a topic. Several may each state some of its settings."""
+        if topic.name not in self.topics and len(self.topics) >= _TOPICS_MAX:
+            return
+        known = self.topics.setdefault(topic.name, topic._replace(settings={})).settings
+        for name, value in topic.settings.items():
+            if known.setdefault(name, value) != value:
+                log.warning("topic %s: the code states %s as both %r and %r", topic.name, name, known[name], value)
+
+    def add_schedule(self, name: str, schedule: Fields) -> None:
+        if name not in self.schedules and len(self.schedules) >= _SCHEDULES_MAX:
+            raise ValueError(f"an application can declare at most {_SCHEDULES_MAX} schedules on a cluster")
+        if self.schedules.setdefault(name, schedule) != schedule:
+            raise ValueError(f"the application already has a schedule {name!r}; give one of them another name")
+
+
+class Declarer:
+    """Sends one declaration again and again, and logs each notice once. Only one thread at a time may use it."""
+
+    def __init__(self, transport: Transport, declared: Declared, subscriptions: Sequence[SubscriptionSpec]) -> None:
+        topics = {spec.topic.name: spec.topic for spec in subscriptions} | declared.topics
+        self._transport = transport
+        self._body = {
+            "topics": [topic.settings | {"topic": name} for name, topic in topics.items()],
+            "subscriptions": [_subscription(spec) for spec in subscriptions],
+            "schedules": [schedule | {"name": name} for name, schedule in declared.schedules.items()],
+        }
+        self._is_complete = False
+        self._has_fallen_back = False
+        self._logged: set[str] = set()
+        self.due_at = 0.0
+
+    def send(self, timeout_s: float, compare: Callable[[], Iterable[str]] = tuple) -> None:
+        """Makes one attempt, and raises no `Error`. `compare` returns the warnings for a broker that cannot declare."""
+        body = to_json(self._body | {"repeat": self._is_complete})
+        self.due_at = now() + _RETRY_S
+        try:
+            response = self._transport.request(
+                "POST", "/v1/declare", body, timeout_s=timeout_s, retry=False, retry_proxy=False
+            ).parsed
+        except Error as error:
+            # An older broker checks the size of a body before its route.
+            if isinstance(error, Refused) and (error.code is None or error.status in (404, 413)):
+                self._fall_back(error, compare)
+            elif not self._is_complete and self._body["subscriptions"]:
+                self._log({f"cannot declare the settings, and will keep trying: {error}": logging.WARNING})
+            return
+        if not isinstance(response, dict) or "notices" not in response:
+            return
+        self._is_complete |= response["complete"]
+        self.due_at = now() + response["repeat_ms"] / 1000
+        levels = {"changed": logging.INFO}
+        self._log({one["message"]: levels.get(one["kind"], logging.WARNING) for one in response["notices"]})
+
+    def repeat_until(self, stop: threading.Event, timeout_s: float) -> None:
+        while not stop.wait(max(self.due_at - now(), 0)):
+            self.send(timeout_s)
+
+    def _fall_back(self, error: Refused, compare: Callable[[], Iterable[str]]) -> None:
+        if self._is_complete and error.code is None:
+            return
+        self.due_at = now() + _PROBE_S
+        if self._has_fallen_back:
+            return
+        self._has_fallen_back = True
+        need = "Millpond 0.3.0 or later" if error.code else "a proxy that lets POST /v1/declare through"
+        try:
+            problems = list(dict.fromkeys(compare()))
+        except Error as failure:
+            problems = [f"cannot compare the settings: {failure}"]
+        problems += [f"the schedule {one['name']} is not declared" for one in self._body["schedules"]]
+        for problem in problems:
+            log.warning("%s; following the code needs %s", problem, need)
+
+    def _log(self, levels: dict[str, int]) -> None:
+        for message, level in levels.items():
+            if message not in self._logged:
+                log.log(level, "%s", message)
+        self._logged = set(levels)
+
+
+def _subscription(spec: SubscriptionSpec) -> Fields:
+    # The start is no setting. It only says where a new subscription begins.
+    settings = {name: value for name, value in spec.settings.items() if name != "from"}
+    return settings | {"topic": spec.topic.name, "subscription": spec.name}

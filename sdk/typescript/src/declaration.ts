@@ -1,0 +1,183 @@
+// Tells the broker the settings and schedules that the code has, so that they follow it.
+//
+// The broker decides what changes. A declaration is repeated while its program runs, because that is how the broker
+// tells a rollback from an old worker during a deployment.
+
+import { now } from "./clock.js";
+import type { Connection } from "./connection.js";
+import { type Declaration, declareTopic, type Warn } from "./declare.js";
+import { messageOf, toMillpondError } from "./errors.js";
+import type { SettingsJson } from "./settings.js";
+
+/** The body of a declaration. */
+export interface DeclarationJson {
+  topics: (SettingsJson & { topic: string })[];
+  subscriptions: (SettingsJson & { topic: string; subscription: string })[];
+  schedules: (SettingsJson & { topic: string; name: string })[];
+}
+
+interface ResultJson {
+  notices: { kind: string; message: string }[];
+  complete: boolean;
+  repeat_ms: number;
+}
+
+/** Any further topics are declared only by their sends. */
+const TOPICS_MAX = 500;
+const SCHEDULES_MAX = 1000;
+const [RETRY_MS, PROBE_MS] = [5000, 60_000];
+const SENDER_TIMEOUT_MS = 1000;
+
+/** The topics and schedules of an application on one cluster. */
+export class Declared {
+  /** Is called when a schedule is added. */
+  onChange: (() => void) | undefined;
+  readonly #topics = new Map<string, SettingsJson>();
+  readonly #schedules = new Map<string, DeclarationJson["schedules"][number]>();
+
+  /** Adds a mention of a topic. Several may each state some of its settings. */
+  addTopic({ name, settings }: Declaration, warn: Warn): void {
+    if (!this.#topics.has(name) && this.#topics.size >= TOPICS_MAX) return;
+    const known = { ...settings, ...this.#topics.get(name) };
+    this.#topics.set(name, known);
+    for (const [setting, value] of Object.entries(settings)) {
+      const [first, second] = [JSON.stringify(known[setting]), JSON.stringify(value)];
+      if (first !== second) warn(`topic ${name}: the code states ${setting} as both ${first} and ${second}`);
+    }
+  }
+
+  addSchedule(schedule: DeclarationJson["schedules"][number]): void {
+    const known = this.#schedules.get(schedule.name);
+    if (known && JSON.stringify(known) !== JSON.stringify(schedule)) {
+      throw new TypeError(`the application already has a schedule "${schedule.name}"; give one of them another name`);
+    }
+    if (!known && this.#schedules.size >= SCHEDULES_MAX) {
+      throw new RangeError(`an application can declare at most ${SCHEDULES_MAX} schedules on a cluster`);
+    }
+    this.#schedules.set(schedule.name, schedule);
+    if (!known) this.onChange?.();
+  }
+
+  /** Returns the declaration of a worker with these handlers. */
+  json(handlers: { topic: Declaration; subscription: Declaration }[]): DeclarationJson {
+    const topics = new Map([...handlers.map(({ topic }) => [topic.name, topic.settings] as const), ...this.#topics]);
+    const subscriptions = new Map<string, DeclarationJson["subscriptions"][number]>();
+    for (const { topic, subscription } of handlers) {
+      // The start is no setting. It only says where a new subscription begins.
+      const item = { ...subscription.settings, from: undefined, topic: topic.name, subscription: subscription.name };
+      const path = `${topic.name}/${subscription.name}`;
+      subscriptions.set(path, { ...item, ...subscriptions.get(path) });
+    }
+    return {
+      topics: [...topics].map(([topic, settings]) => ({ ...settings, topic })),
+      subscriptions: [...subscriptions.values()],
+      schedules: [...this.#schedules.values()],
+    };
+  }
+}
+
+/** Sends one declaration again and again, and logs each warning once. */
+export class Declarer {
+  dueAt = 0;
+  readonly #connection: Connection;
+  readonly #warn: Warn;
+  #body: DeclarationJson = { topics: [], subscriptions: [], schedules: [] };
+  #isComplete = false;
+  #hasFallenBack = false;
+  #logged = new Set<string>();
+
+  constructor(connection: Connection, warn: Warn) {
+    this.#connection = connection;
+    this.#warn = warn;
+  }
+
+  replace(body: DeclarationJson): void {
+    this.#body = body;
+    this.#isComplete = this.#hasFallenBack = false;
+  }
+
+  /** Makes one attempt, and never rejects. `compare` returns the warnings for a broker that cannot declare. */
+  async send(timeoutMs: number, compare: () => string[] | Promise<string[]>): Promise<void> {
+    const body = this.#body;
+    this.dueAt = now() + RETRY_MS;
+    try {
+      const options = { retryMs: 0, timeoutMs, expects: "notices" };
+      const request = { ...body, repeat: this.#isComplete };
+      const result = await this.#connection.json<ResultJson>("POST", "/v1/declare", request, options);
+      this.#isComplete ||= result.complete && body === this.#body;
+      this.dueAt = now() + result.repeat_ms;
+      this.#log(result.notices.filter(({ kind }) => kind !== "changed").map(({ message }) => message));
+    } catch (thrown) {
+      const { code, status = 500, message } = toMillpondError(thrown);
+      // An older broker checks the size of a body before its route.
+      if (code === undefined ? status < 500 && !this.#isComplete : status === 404 || status === 413) {
+        const need = code === undefined ? "a proxy that lets POST /v1/declare through" : "Millpond 0.3.0 or later";
+        await this.#fallBack(need, compare);
+      } else if (!this.#isComplete && body.subscriptions.length > 0) {
+        this.#log([`cannot declare the settings, and will keep trying: ${message}`]);
+      }
+    }
+  }
+
+  async #fallBack(need: string, compare: () => string[] | Promise<string[]>): Promise<void> {
+    this.dueAt = now() + PROBE_MS;
+    if (this.#hasFallenBack) return;
+    this.#hasFallenBack = true;
+    const problems = this.#body.schedules.map(({ name }) => `the schedule ${name} is not declared`);
+    try {
+      problems.unshift(...(await compare()));
+    } catch (error) {
+      problems.unshift(`cannot compare the settings: ${messageOf(error)}`);
+    }
+    this.#log(problems.map((problem) => `${problem}; following the code needs ${need}`));
+  }
+
+  #log(messages: string[]): void {
+    const all = new Set(messages);
+    for (const message of all) if (!this.#logged.has(message)) this.#warn(message);
+    this.#logged = all;
+  }
+}
+
+/** Declares the settings of a topic for a program that sends to it. */
+export class TopicDeclarer {
+  readonly #connection: Connection;
+  readonly #topic: Declaration;
+  readonly #declarer: Declarer;
+  #declaredCount = 0;
+
+  constructor(connection: Connection, topic: Declaration, warn: Warn) {
+    this.#connection = connection;
+    this.#topic = topic;
+    this.#declarer = new Declarer(connection, warn);
+  }
+
+  get isDue(): boolean {
+    // A queue's topic may gain settings after the first send.
+    const count = Object.keys(this.#topic.settings).length;
+    return count > this.#declaredCount || (count > 0 && now() >= this.#declarer.dueAt);
+  }
+
+  /** Creates the topic if it is missing, and then declares it. */
+  async create(): Promise<void> {
+    const problems: string[] = [];
+    await declareTopic(this.#connection, this.#topic, (problem) => problems.push(problem));
+    if (Object.keys(this.#topic.settings).length > 0) await this.declare(() => problems);
+  }
+
+  declare(compare: () => string[] | Promise<string[]> = () => this.#compare()): Promise<void> {
+    const { name, settings } = this.#topic;
+    const count = Object.keys(settings).length;
+    if (count > this.#declaredCount) {
+      this.#declarer.replace({ topics: [{ ...settings, topic: name }], subscriptions: [], schedules: [] });
+    }
+    this.#declaredCount = count;
+    return this.#declarer.send(SENDER_TIMEOUT_MS, compare);
+  }
+
+  async #compare(): Promise<string[]> {
+    const problems: string[] = [];
+    await declareTopic(this.#connection, this.#topic, (problem) => problems.push(problem), 0);
+    return problems;
+  }
+}

@@ -1,0 +1,53 @@
+// Checks the schedule of a task, and gives it the form in which it is declared.
+
+import { type Duration, toMs } from "./duration.js";
+import { type SettingsJson, snakeCase } from "./settings.js";
+
+export interface Timing {
+  /** Runs it at the times of a cron expression, such as `"0 3 * * *"`. */
+  cron?: string | undefined;
+  /** The IANA zone of `cron`. Default: UTC. */
+  timeZone?: string | undefined;
+  /** Runs it at an interval, in place of `cron`. */
+  every?: Duration | undefined;
+}
+
+export interface ScheduleSettings<T> extends Timing {
+  /** The data of each job. Default: `{}`. */
+  data?: T | undefined;
+  /** Whether the newest slot that the broker has missed still runs. Default: `"latest"`, which it does. */
+  missed?: "latest" | "skip" | undefined;
+  /** Whether a slot runs while an earlier job is unfinished. Default: `"allow"`. */
+  overlap?: "allow" | "skip" | undefined;
+  key?: string | undefined;
+  priority?: number | undefined;
+}
+
+const NAMES: readonly string[] = [
+  "cron",
+  "timeZone",
+  "every",
+  "data",
+  "missed",
+  "overlap",
+  "key",
+  "priority",
+] satisfies (keyof ScheduleSettings<object>)[];
+
+/** Returns the fields of a schedule, apart from its name, its topic and its job. The broker checks their values. */
+export function scheduleJson(name: string, settings: Omit<ScheduleSettings<never>, "data">): SettingsJson {
+  if (typeof name !== "string" || !/^[\w.-]{1,200}$/.test(name)) {
+    const rule = "a schedule's name has 1 to 200 letters, digits, '-', '_' and '.'";
+    throw new TypeError(`${rule}, unlike ${JSON.stringify(name)}; choose one with task.schedule(name, ...)`);
+  }
+  const unknown = Object.keys(settings).find((setting) => !NAMES.includes(setting));
+  if (unknown !== undefined) {
+    throw new TypeError(`${unknown} is not a setting of a schedule, which has ${NAMES.join(", ")}`);
+  }
+  const { cron, timeZone, every } = settings;
+  if (every === undefined ? cron === undefined : cron !== undefined || timeZone !== undefined) {
+    throw new TypeError(`the schedule ${name} needs either cron, with an optional timeZone, or every`);
+  }
+  const json = Object.fromEntries(Object.entries(settings).map(([setting, value]) => [snakeCase(setting), value]));
+  return every === undefined ? json : { ...json, every: `${toMs("every", every)}ms` };
+}

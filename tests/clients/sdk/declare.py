@@ -1,0 +1,28 @@
+"""An application for test_sdk_declare.py, whose `VERSION` decides its settings. declare.js is its twin."""
+
+import os
+
+import millpond
+
+VERSION = int(os.environ["VERSION"])
+
+app = millpond.App()
+orders = app.topic("orders", max_messages=100 * VERSION)
+audit = app.topic("audit", max_messages=100 * VERSION)
+
+
+@orders.handler("billing", max_attempts=VERSION, start="earliest")
+def bill(job: millpond.Job[object]) -> None:
+    pass
+
+
+@app.task(cron=f"0 {VERSION} * * *", time_zone="Europe/Berlin")
+def clean(days: int = 7) -> None:
+    os.write(1, b'{"event": "clean", "days": %d}\n' % days)
+
+
+if VERSION == 1:
+    clean.schedule("deep-clean", every=86_400, arguments={"days": 30}, overlap="skip")
+
+if __name__ == "__main__":
+    audit.send({})

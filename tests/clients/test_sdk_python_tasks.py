@@ -115,9 +115,10 @@ async def fetch(url: str) -> bytes:
 async def use(connection: sqlite3.Connection) -> None:
     assert_type(add(1), int)
     assert_type(await fetch(""), bytes)
-    assert_type(add.send(1, b=""), millpond.Sent)
-    assert_type(await fetch.options(delay=5, key="k").asend(""), millpond.Sent)
-    assert_type(add.send_many(add.message(n) for n in range(3)), list[millpond.Sent])
+    assert_type(add.send(1, b="").result(5), int)
+    assert_type(await (await fetch.options(delay=5, key="k").asend("")).aresult(5), bytes)
+    assert_type(fetch.handle("id").result(5), bytes)
+    assert_type(add.send_many(add.message(n) for n in range(3)), list[millpond.SentJob[int]])
     add.send("1")  # type: ignore[arg-type]
     add.send(1, delay=5)  # type: ignore[call-arg]
     fetch.send()  # type: ignore[call-arg]

@@ -2,10 +2,10 @@
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, Generic, NamedTuple, TypeVar, overload
 from urllib.parse import urlencode
 
 from ._client import Client
@@ -19,6 +19,7 @@ from ._messages import Fields, Sent, stored_key
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
 
 R = TypeVar("R")
+V = TypeVar("V")
 
 _LONG_POLL_S = 20.0  # Many proxies end a request after 30 s.
 _LAST_LOOK_S = 2.0
@@ -78,11 +79,23 @@ class Handle(Generic[R]):
         """Is `wait` for async code. Cancelling it does not cancel the job."""
         return JobStatus._of(await self._wait_on_thread(timeout))
 
-    def result(self, timeout: Duration) -> R:
+    @overload
+    def result(self: "Handle[Coroutine[Any, Any, V]]", timeout: Duration) -> V: ...
+
+    @overload
+    def result(self, timeout: Duration) -> R: ...
+
+    def result(self, timeout: Duration) -> Any:
         """Waits like `wait`, and returns the task's return value. Raises a `JobError` if there is none."""
         return self._result_of(self._wait(timeout, threading.Event()))
 
-    async def aresult(self, timeout: Duration) -> R:
+    @overload
+    async def aresult(self: "Handle[Coroutine[Any, Any, V]]", timeout: Duration) -> V: ...
+
+    @overload
+    async def aresult(self, timeout: Duration) -> R: ...
+
+    async def aresult(self, timeout: Duration) -> Any:
         """Is `result` for async code. Cancelling it does not cancel the job."""
         return self._result_of(await self._wait_on_thread(timeout))
 
@@ -176,14 +189,14 @@ class Handle(Generic[R]):
             raise self._error_of(summary)
         return summary
 
-    def _result_of(self, summary: Fields) -> R:
+    def _result_of(self, summary: Fields) -> Any:
         if summary["state"] != "succeeded":
             raise self._error_of(summary)
         status = JobStatus._of(summary)
         if problem := summary.get("result_error"):
             raise ResultLost(f"{self._label} succeeded, but its result was not kept: {problem}", status)
         try:
-            return cast(R, self._scope.decode(summary.get("result")))
+            return self._scope.decode(summary.get("result"))
         except Exception as error:
             problem = "does not have the task's type" if summary.get("result") is not None else "is missing"
             raise ResultLost(f"{self._label} succeeded, but its result {problem}: {error}", status) from error

@@ -150,8 +150,8 @@ def test_a_lookup_needs_a_clear_name_and_the_right_to_read(secured: Broker) -> N
     assert "not a UUID" in api.refused(400, "GET", f"{STATE}?id=7")
     assert "1 to 200" in api.refused(400, "GET", f"{STATE}?topic=orders&idempotency_key={'k' * 201}")
     api.refused(400, "GET", f"{STATE}?id={id}&wait=2m")
-    for query in ({"id": id[:-1] + "9"}, {"id": "f" * 8 + id[8:]}, {"id": id, "topic": "other"}):
-        assert woken(start_waiting(secured, **query))["state"] == "unknown"
+    for name in ({"id": id[:-1] + "9"}, {"id": "f" * 8 + id[8:]}, {"id": id, "topic": "other"}):
+        assert woken(start_waiting(secured, **name))["state"] == "unknown"
 
     api.ok("PUT", f"{ORDERS}/subscriptions/mail")
     assert "billing and mail" in api.refused(400, "GET", f"{STATE}?id={id}")

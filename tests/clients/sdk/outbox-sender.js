@@ -19,7 +19,7 @@ function optionsOf(message) {
   return Object.fromEntries(
     entries.map(([name, value]) => [
       name.replace(/_(.)/g, (_, letter) => letter.toUpperCase()),
-      name === "delay" ? value * 1000 : value,
+      /^(delay|debounce)/.test(name) ? value * 1000 : value,
     ]),
   );
 }

@@ -97,7 +97,7 @@ class Sent:
     offset: int
     """For a duplicate, the offset of the message that claimed the key."""
     duplicate: bool
-    """Whether the idempotency key or coalesce key that the caller gave was already claimed, so that nothing was stored."""
+    """Whether the idempotency or coalesce key that the caller gave was already claimed, so that nothing was stored."""
 
     @property
     def id(self) -> str:

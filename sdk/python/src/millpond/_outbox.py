@@ -161,7 +161,7 @@ def _row(fields: Fields) -> Fields:
     idempotency_key = _text(fields.get("idempotency_key", new_idempotency_key()), "idempotency_key")
     if not 1 <= len(idempotency_key.encode()) <= IDEMPOTENCY_KEY_BYTES_MAX:
         raise ValueError(f"idempotency_key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")
-    delay_ms = int(fields.get("delay", fields.get("debounce", "0ms")).removesuffix("ms"))
+    delay_ms = int((fields.get("delay") or fields.get("debounce", "0ms")).removesuffix("ms"))
     if delay_ms > _DELAY_MS_MAX:
         raise ValueError(f"delay is {delay_ms} ms, but the limit is 366 days")
 

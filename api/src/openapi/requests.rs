@@ -327,7 +327,8 @@ impl<K: Property> Property for Required<K> {
 impl<K: Property, T: Copy + Into<u64>> Property for Or<K, T> {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
         let default: u64 = self.1.into();
-        if object.is_query {
+        // In a query, a duration has another name, and is text.
+        if object.is_query && without_ms(name) == name {
             self.0.describe(object, name, about);
             object.property(name)["default"] = default.into();
         } else {

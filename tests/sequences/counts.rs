@@ -8,7 +8,7 @@ use crate::jobs::count;
 use crate::user::User;
 
 /// The ledger's name for each cause.
-const COLUMNS: [(&str, Cause); 8] = [
+const COLUMNS: [(&str, Cause); 9] = [
     ("acked", Cause::Acked),
     ("dead_lettered", Cause::DeadLettered),
     ("cancelled", Cause::Cancelled),
@@ -17,6 +17,7 @@ const COLUMNS: [(&str, Cause); 8] = [
     ("dropped", Cause::Limit),
     ("purged", Cause::Purged),
     ("skipped", Cause::Skipped),
+    ("replaced", Cause::Replaced),
 ];
 
 /// Checks the growth of each column against the exits that only its cause explains, and those that it could explain.

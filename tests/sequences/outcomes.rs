@@ -11,7 +11,7 @@ use crate::push::PUSHER;
 use crate::user::{Messages, User};
 
 /// The outcome for each cause.
-const OUTCOMES: [(&str, Cause); 8] = [
+const OUTCOMES: [(&str, Cause); 9] = [
     ("acked", Cause::Acked),
     ("dead", Cause::DeadLettered),
     ("cancelled", Cause::Cancelled),
@@ -20,6 +20,7 @@ const OUTCOMES: [(&str, Cause); 8] = [
     ("dropped", Cause::Limit),
     ("purged", Cause::Purged),
     ("skipped", Cause::Skipped),
+    ("replaced", Cause::Replaced),
 ];
 
 /// The number of outcomes that a message keeps.
@@ -167,7 +168,7 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
         // The topic records no party for a delay that was cancelled before the subscription reached its message.
         Some("cancelled") if user.book.messages[offset as usize].is_cancelled => true,
         Some("acked" | "cancelled" | "skipped") => by.is_some(),
-        Some("filtered" | "expired") => by.is_none(),
+        Some("filtered" | "expired" | "replaced") => by.is_none(),
         _ => true,
     };
     ensure!(is_right, "an outcome names the wrong party: {by:?}");

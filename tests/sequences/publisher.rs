@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::book::{Cause, Lease, matches};
 use crate::http::Response;
 use crate::listing::DeadLetter;
+use crate::operations::coalesce;
 use crate::user::{Messages, User};
 use crate::world::Request;
 
@@ -165,6 +166,8 @@ impl User {
             // Another duplicate is the repeat of a request whose response was lost, so the book does not have it yet.
             if result.duplicate && message["unique"] == true {
                 self.book.check_repeat(&message, result.offset)?;
+            } else if result.duplicate && message["coalesce_key"].is_string() {
+                coalesce::check_repeat(&self.book, &message, result.offset)?;
             } else {
                 let offset = self.book.accept(message, self.api.now_s);
                 ensure!(
@@ -200,7 +203,7 @@ impl User {
             Write::Batch(messages) => {
                 let delay_ms = messages
                     .iter()
-                    .filter_map(|it| it["delay_ms"].as_u64())
+                    .filter_map(|it| it["delay_ms"].as_u64().or(it["debounce_ms"].as_u64()))
                     .max();
                 let ends_first = |life_ms: &Value| life_ms.is_u64() && life_ms.as_u64() <= delay_ms;
                 let is_oversized =

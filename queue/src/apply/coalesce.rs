@@ -128,10 +128,12 @@ impl Queue {
             return topic.is_unhandled(offset);
         }
         let mut queues = self.subscriptions_of(topic).filter(|sub| sub.is_queue());
+        // The ledger shows whether an operator has run or ended it, unless a stream subscription may have handled it.
+        let is_untouched =
+            topic.is_unhandled(offset) || self.subscriptions_of(topic).any(|sub| !sub.is_queue());
         let mut is_awaited = false;
         let agrees = |sub: &Subscription| match sub.is_finished(offset) {
-            // Unless a filter has excluded it, an operator has run or cancelled it.
-            true => sub.rules.filter.is_some() || !sub.is_addressed(offset),
+            true => is_untouched && sub.rules.filter.is_some() || !sub.is_addressed(offset),
             false => {
                 is_awaited = true;
                 sub.awaits_first_delivery(offset) && sub.wants(new)

@@ -8,6 +8,7 @@
 //! - the preview, the response, the listings, the ledger and the real effect agree (`operations`, `counts`);
 //! - the same holds if requests overlap or the broker is killed (`operations::overlap`), and for webhooks (`push`);
 //! - the history of each finished message has the outcomes and errors that its consumers saw (`outcomes`);
+//! - a key finds its message while that has a history, as its ID does (`lookups`);
 //! - with healthy consumers the backlog drains, and a refusal that says "try later" succeeds later (`scenario`);
 //! - the remedy that `explain` suggests works (`remedies`);
 //! - a feature keeps its own promise beside the others (`promises`).
@@ -40,6 +41,7 @@ mod features;
 mod http;
 mod jobs;
 mod listing;
+mod lookups;
 mod old_rules;
 mod operations;
 mod outcomes;
@@ -49,6 +51,7 @@ mod push;
 mod reader;
 mod receiver;
 mod remedies;
+mod reports;
 #[path = "../e2e/net/rng.rs"]
 mod rng;
 mod runner;

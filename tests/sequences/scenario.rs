@@ -96,6 +96,8 @@ async fn check_end(user: &mut User) -> Result<()> {
     reader::drain(user).await?;
     lifecycle::check_deleted(user).await?;
     outcomes::check(user).await?;
+    crate::lookups::check(user).await?;
+    crate::reports::check(user).await?;
     counts::check(user).await
 }
 

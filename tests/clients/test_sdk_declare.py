@@ -61,7 +61,7 @@ def test_a_deployment_and_a_rollback_change_the_settings_and_the_schedules(appli
         for name, days in [("tasks.clean", 7), ("deep-clean", 30)]:
             api.ok("POST", f"/v1/schedules/{name}/run-now")
             first.wait_for("clean", days=days)
-        assert first.stop() == 0 and "stays" not in first.log and "keeping" not in first.log
+        assert first.stop() == 0 and "as in the code" not in first.log and "keeping" not in first.log
 
         second = application.work(proxy, 2)
         wait_until(lambda: state() == (2, "0 2 * * *", True), 60)
@@ -71,7 +71,7 @@ def test_a_deployment_and_a_rollback_change_the_settings_and_the_schedules(appli
         assert second.stop() == 0 and second.log.count("millpond schedule delete") == 1
 
         third = application.work(proxy, 1)
-        wait_until(lambda: "max_attempts stays 2, although the code has 1" in third.log, 60)
+        wait_until(lambda: "max_attempts is 2, not 1 as in the code, until" in third.log, 60)
         advance_until(lambda: state() == (1, "0 1 * * *", True))
     finally:
         proxy.close()
@@ -93,7 +93,7 @@ def test_a_worker_whose_token_may_change_nothing_warns_and_runs(application, sec
     api.ok("POST", "/v1/topics/tasks/messages?header=millpond-task=clean", b"{}")
     worker = application.work(secured, 2, MILLPOND_TOKEN=token)
     worker.wait_for("clean")
-    for text in ["max_attempts stays 16", "max_messages stays none", "schedule tasks.clean: "]:
+    for text in ["max_attempts is 16, not 2 as", "max_messages is none, not 200", "schedule tasks.clean: "]:
         assert text in worker.log
 
 

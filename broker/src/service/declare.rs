@@ -286,7 +286,7 @@ impl Run<'_> {
                         NoticeKind::Changed => {
                             format!("{setting} follows the code from {has} to {wants}")
                         }
-                        _ => format!("{setting} stays {has}, although the code has {wants}"),
+                        _ => format!("{setting} is {has}, not {wants} as in the code"),
                     }
                 }
             };

@@ -254,8 +254,8 @@ mod tests {
         assert_eq!(values["rate"], r#"{"rate":"none"}"#);
         let backoff = r#"{"backoff-initial":"1s","backoff-max":"10m","backoff-multiplier":2}"#;
         assert_eq!(values["backoff"], backoff);
-        let values = of_schedule(&ScheduleSettings::new().cron("0 3 * * *").payload("{}"));
+        let values = of_schedule(&ScheduleSettings::new().cron("0 3 * * *"));
         assert_eq!(values[TIMING], r#"{"cron":"0 3 * * *","tz":"UTC"}"#);
-        assert_eq!(values[MESSAGE], r#"{"message":"HASH"}"#);
+        assert_eq!(values[MESSAGE], r#"{"message":"e6b1bd5935470742"}"#);
     }
 }

@@ -60,9 +60,10 @@ export class Declared {
 
   /** Returns the declaration of a worker with these handlers. */
   json(handlers: { topic: Declaration; subscription: Declaration }[]): DeclarationJson {
-    const topics = new Map([...handlers.map(({ topic }) => [topic.name, topic.settings] as const), ...this.#topics]);
+    const topics = new Map(this.#topics);
     const subscriptions = new Map<string, DeclarationJson["subscriptions"][number]>();
     for (const { topic, subscription } of handlers) {
+      topics.set(topic.name, { ...topic.settings, ...topics.get(topic.name) });
       // The start is no setting. It only says where a new subscription begins.
       const item = { ...subscription.settings, from: undefined, topic: topic.name, subscription: subscription.name };
       const path = `${topic.name}/${subscription.name}`;

@@ -1,7 +1,8 @@
 // Runs an application's handlers one job at a time, and moves a broker's manual clock from timer to timer.
 
 import { clearTimeout, setTimeout } from "../clock.js";
-import type { Connection } from "../connection.js";
+import { ATTEMPT_TIMEOUT_MS, type Connection } from "../connection.js";
+import { Declared, Declarer } from "../declaration.js";
 import { checkVersion, declareConsumed, holdsDeadLetters, subscriptionPath } from "../declare.js";
 import { type Duration, toMs } from "../duration.js";
 import type { RunningJob } from "../worker/job.js";
@@ -75,10 +76,15 @@ export async function drain(
 async function prepareNew(connection: Connection, runners: ReadonlySet<Runner>, prepared: Set<Runner>): Promise<void> {
   await checkVersion(connection);
   const rank = (runner: Runner) => Number(holdsDeadLetters(runner.config.topic));
-  for (const runner of [...runners].filter((one) => !prepared.has(one)).sort((a, b) => rank(a) - rank(b))) {
-    await declareConsumed(connection, runner.config.topic, runner.config.subscription, runner.warn);
+  const added = [...runners].filter((one) => !prepared.has(one)).sort((a, b) => rank(a) - rank(b));
+  const problems: string[] = [];
+  for (const runner of added) {
+    await declareConsumed(connection, runner.config.topic, runner.config.subscription, (text) => problems.push(text));
     prepared.add(runner);
   }
+  const declarer = new Declarer(connection, (text) => added[0]?.config.warn(text));
+  declarer.replace(new Declared().json([...runners].map(({ config }) => config)));
+  await declarer.send(ATTEMPT_TIMEOUT_MS, () => problems);
 }
 
 /** Takes, runs and settles one message, if one is ready. */

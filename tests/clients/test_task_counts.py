@@ -52,7 +52,7 @@ def test_jobs_are_counted_by_task_and_state(broker):
     assert api.ok("GET", f"{RUN}/tasks?from=8")["tasks"] == unfinished[:1]
     assert api.ok("GET", f"{RUN}/tasks?dead=true")["tasks"] == dead
     assert json.loads(broker.run("message", "tasks", "tasks", "--output", "json").stdout) == unfinished + dead
-    assert broker.run("message", "tasks", "tasks").stdout.splitlines()[2].split() == "invoice 1 0 2 0 0 1".split()
+    assert broker.run("message", "tasks", "tasks").stdout.splitlines()[2].split() == ["invoice", *"102001"]
     api.refused(404, "GET", f"{TASKS}/subscriptions/missing/tasks")
 
 

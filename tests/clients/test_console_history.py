@@ -65,6 +65,27 @@ def test_a_message_that_only_its_history_keeps_can_be_opened(broker: Broker, tab
     expect(console.main.get_by_role("button", name="Run again")).to_be_visible()
 
 
+def test_a_message_shows_its_progress_result_and_stacks_as_text(broker: Broker, tab: Tab) -> None:
+    api, markup = retaining(broker), "<img src=x onerror=alert(1)>"
+    api.publish("a", "b")
+    good, bad = api.take(count=2)
+    api.settle(bad, "reject", reason="no", stack=f"fatal {markup}")
+    api.settle(good, "nack", reason="later", stack=f"first {markup}", delay_ms=0)
+    [good] = api.take(wait="30s")
+    api.settle(good, "extend", progress={"step": markup})
+    console = tab(broker).open(f"{SUBSCRIPTION}/messages/0")
+    expect(console.section("Progress")).to_contain_text(markup)
+    expect(console.section("Details")).to_contain_text("Running for")
+    api.settle(good, "ack", result=[markup])
+    expect(console.section("Result")).to_contain_text(markup, timeout=15_000)
+    expect(console.section("Details")).to_contain_text("Ran for")
+    for offset, name in enumerate(["first", "fatal"]):
+        console = tab(broker).open(f"{SUBSCRIPTION}/messages/{offset}")
+        console.main.get_by_text("Stack trace").click()
+        expect(console.main.get_by_text(f"{name} {markup}")).to_be_visible()
+        expect(console.main.locator("img")).to_have_count(0)
+
+
 def test_a_search_shows_its_progress_and_can_be_stopped_and_continued(broker: Broker, tab: Tab) -> None:
     Api(broker).with_billing().publish(*["needle"] * 25)
     console = tab(broker)

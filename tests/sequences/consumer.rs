@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::book::{Cause, Lease};
 use crate::features::{BACKOFF_S, OUTAGE_CODE};
+use crate::reports;
 use crate::user::{Messages, User};
 
 /// The name under which messages are taken over HTTP.
@@ -62,13 +63,22 @@ impl User {
     pub async fn settle(&mut self, settlements: &[(Lease, Outcome)]) -> Result<()> {
         let mut entries = Vec::new();
         for (lease, outcome) in settlements {
+            reports::check_running(self, lease).await?;
             let (receipt, reason) = (&lease.receipt, self.record_outcome(lease, *outcome)?);
-            entries.push(match outcome {
+            let mut entry = match outcome {
                 Outcome::Ack => json!({"receipt": receipt, "outcome": "ack"}),
-                Outcome::Nack => json!({"receipt": receipt, "outcome": "nack", "code": OUTAGE_CODE, "reason": reason}),
-                Outcome::Reject => json!({"receipt": receipt, "outcome": "reject", "reason": reason}),
-                Outcome::Postpone => json!({"receipt": receipt, "outcome": "release", "delay_ms": RELEASE_DELAY_S * 1_000}),
-            });
+                Outcome::Nack => {
+                    json!({"receipt": receipt, "outcome": "nack", "code": OUTAGE_CODE, "reason": reason})
+                }
+                Outcome::Reject => {
+                    json!({"receipt": receipt, "outcome": "reject", "reason": reason})
+                }
+                Outcome::Postpone => {
+                    json!({"receipt": receipt, "outcome": "release", "delay_ms": RELEASE_DELAY_S * 1_000})
+                }
+            };
+            reports::add(self, lease, &mut entry);
+            entries.push(entry);
         }
         match (settlements.first(), &self.queue) {
             (None, _) => Ok(()),

@@ -111,6 +111,23 @@ impl Jobs {
 }
 
 #[test]
+fn the_record_has_these_bytes() {
+    let reports = [Report::Result, Report::ResultError, Report::Stack];
+    let items = reports
+        .map(|report| (lease(7, 2), report("1".to_owned())))
+        .into();
+    let subscription = SubscriptionId(3);
+    let record = Record::Reports(crate::internal::ReportsRecord {
+        subscription,
+        items,
+    });
+    let mut bytes = vec![record.kind()];
+    record.encode(&mut bytes);
+    let items = [0, 1, 2].map(|variant| [7, 2, variant, 1, b'1']);
+    assert_eq!(bytes, [&[27, 3, 3][..], items.as_flattened()].concat());
+}
+
+#[test]
 fn a_result_survives_a_restart_and_goes_with_the_history() {
     let mut jobs = Jobs::new(Rig::new(), HOUR_MS);
     let lease = jobs.start();

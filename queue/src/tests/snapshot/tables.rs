@@ -18,7 +18,9 @@ impl PageSource for Disk {
 
 impl Disk {
     pub fn write(&self, queue: &mut Queue) {
-        apply_delta(&mut self.0.lock().unwrap(), queue.snapshot());
+        // A snapshot may read pages, so it must not run under the lock.
+        let delta = queue.snapshot();
+        apply_delta(&mut self.0.lock().unwrap(), delta);
         queue.snapshot_installed(Box::new(self.clone()));
     }
 

@@ -169,13 +169,15 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
       if (this.#outputs) this.onProgress?.(state.value);
     };
     // A handler that blocks the event loop gets no timer, so the clock comes first.
-    if (now() - state.sentAt >= PROGRESS_PAUSE_MS) return send();
-    if (state.isWaiting) return;
-    state.isWaiting = true;
-    setTimeout(() => {
-      state.isWaiting = false;
+    if (now() - state.sentAt >= PROGRESS_PAUSE_MS) {
       send();
-    }, PROGRESS_PAUSE_MS).unref();
+    } else if (!state.isWaiting) {
+      state.isWaiting = true;
+      setTimeout(() => {
+        state.isWaiting = false;
+        send();
+      }, PROGRESS_PAUSE_MS).unref();
+    }
   };
 
   abort(reason: AbortReason): void {

@@ -42,6 +42,7 @@ export async function deadLetterPage({ signal, once }, topic, name, offset) {
     publishedAt: letter.published_at,
     // The dead letter may have outlived its subscription, and another one may have taken the name.
     earlier: story?.dead_letter === letter.offset ? story.earlier : [],
+    stacks: story?.dead_letter === letter.offset ? story.stacks : [],
     failures: letter.attempts,
     history: letter.history,
     last: { tone: "bad", title: ["Became a dead letter ", badge(letter.reason, "bad")], at: letter.dead_at },

@@ -4,11 +4,12 @@ import { editMessages } from "../actions/messages.js";
 import { sendCopy } from "../actions/send.js";
 import { get, optional, subscriptionPath } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { count, localTime, sentence } from "../lib/format.js";
+import { count, duration, localTime, sentence } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
 import { fate, isUnfinished } from "../ui/fate.js";
 import { bodyCard, detailsCard, headersCard } from "../ui/message-content.js";
+import { reportCards } from "../ui/reports.js";
 import { topicTrail } from "../ui/subscription-header.js";
 import { outcomeStep, timelineCard } from "../ui/timeline.js";
 import { badge, button, card, copyable, errorBox, muted, notice, pageHeader } from "../ui/widgets.js";
@@ -79,6 +80,7 @@ export async function messagePage(visit, topic, name, offset) {
           detailsCard(message || null, [
             ["Due", story.state === "scheduled" && story.due && localTime(story.due)],
             ["Finished", story.finished_at && localTime(story.finished_at)],
+            [isOpen ? "Running for" : "Ran for", story.duration_ms !== null && duration(story.duration_ms)],
             ["Failures", `${count(story.failures)} of ${count(story.max_attempts)}`],
             ["Deliveries", count(story.deliveries)],
             ["Redrives", story.redrives > 0 && count(story.redrives)],
@@ -87,6 +89,7 @@ export async function messagePage(visit, topic, name, offset) {
       h(
         "div",
         {},
+        reportCards(story),
         message
           ? [bodyCard(message), headersCard(message)]
           : card("Body", {}, muted("The topic no longer stores it, or the token may not read it.")),

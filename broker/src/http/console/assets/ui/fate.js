@@ -4,6 +4,7 @@ import { count, relative } from "../lib/format.js";
 import { DEATHS } from "./problems.js";
 
 /** @import { Attempt, Explanation, Tone } from "../types.js" */
+/** @typedef {Omit<Explanation, "result" | "result_error" | "progress" | "stacks" | "duration_ms">} Story */
 /** @typedef {NonNullable<Explanation["outcome"]>} Outcome */
 
 /** @type {Record<Outcome, {label: string, tone: Tone, phrase: string}>} */
@@ -39,10 +40,10 @@ export const consumerName = (name) => name || "an unnamed consumer";
  */
 export const byWhom = (outcome, name) => (name ? `${["acked", "dead"].includes(outcome) ? "on" : "by"} ${name}` : "");
 
-/** @param {Explanation} story */
+/** @param {Story} story */
 export const isUnfinished = ({ state }) => ["ready", "scheduled", "leased"].includes(state);
 
-/** @type {(story: Explanation) => {label: string, tone: Tone, text: string}} */
+/** @type {(story: Story) => {label: string, tone: Tone, text: string}} */
 export function fate(story) {
   const { state, outcome, failures, due } = story;
   const times = ["once", "twice"][failures - 1] ?? `${count(failures)} times`;

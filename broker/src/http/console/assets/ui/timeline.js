@@ -4,26 +4,28 @@
 import { h } from "../lib/dom.js";
 import { capitalized, duration, localTime, plural, relative } from "../lib/format.js";
 import { OUTCOMES, byWhom, consumerName, ending } from "./fate.js";
+import { stackTrace } from "./reports.js";
 import { badge, card, errorBox, muted } from "./widgets.js";
 
 /** @import { Child } from "../lib/dom.js" */
 /** @import { Outcome } from "./fate.js" */
-/** @import { Attempt, EarlierOutcome, Tone } from "../types.js" */
+/** @import { Attempt, EarlierOutcome, Explanation, Tone } from "../types.js" */
 /** @typedef {{tone: Tone | "", title: Child, at?: string | null, detail?: Child}} Step */
 
 /**
- * @param {{publishedAt?: string | null, earlier: EarlierOutcome[], failures: number, history: Attempt[], last: Step}} life
+ * @param {{publishedAt?: string | null, earlier: EarlierOutcome[], failures: number, history: Attempt[], last: Step,
+ *   stacks: Explanation["stacks"]}} life
  */
-export function timelineCard({ publishedAt, earlier, failures, history, last }) {
+export function timelineCard({ publishedAt, earlier, failures, history, last, stacks }) {
   /** @type {Step[]} */
   const steps = publishedAt ? [{ tone: "", title: "Published", at: publishedAt }] : [];
   for (const run of earlier) {
-    steps.push(...attemptSteps(run.history, 0), outcomeStep(run.outcome, run.at, run.by));
+    steps.push(...attemptSteps(run.history, 0, stacks), outcomeStep(run.outcome, run.at, run.by));
     steps.push({ tone: "info", title: "Queued again" });
   }
   const omitted = Math.max(failures - history.length, 0);
   if (omitted > 0) steps.push({ tone: "", title: muted(`${plural(omitted, "earlier failure")}, no longer recorded`) });
-  const items = [...steps, ...attemptSteps(history, omitted), last].map(({ tone, title, at, detail }) =>
+  const items = [...steps, ...attemptSteps(history, omitted, stacks), last].map(({ tone, title, at, detail }) =>
     h(`li.${tone}`, {}, h("div.step", {}, h("strong", {}, title), at && clockTime(at)), detail),
   );
   return card("Timeline", {}, h("ol.timeline", {}, items));
@@ -35,14 +37,15 @@ export function outcomeStep(outcome, at, by) {
   return { tone, title: capitalized(phrase.replace(/^was /, "")), at, detail: by && muted(byWhom(outcome, by)) };
 }
 
-/** @type {(history: Attempt[], before: number) => Step[]} */
-function attemptSteps(history, before) {
+/** @type {(history: Attempt[], before: number, stacks: Explanation["stacks"]) => Step[]} */
+function attemptSteps(history, before, stacks) {
   return history.map((attempt, at) => ({
     tone: "warn",
     title: [`Attempt ${before + at + 1} ${ending(attempt)} `, attempt.code !== 0 && badge(`code ${attempt.code}`)],
     at: attempt.at,
     detail: [
       attempt.error && errorBox(attempt.error),
+      stackTrace(stacks, attempt.at),
       muted(`after ${duration(attempt.duration_ms)}, on ${consumerName(attempt.consumer)}`),
     ],
   }));

@@ -33,7 +33,7 @@ export function delayMsOf(
   if (at === undefined) return delay === undefined ? undefined : toDelayMs("delay", delay, maxMs);
   if (delay !== undefined) throw new TypeError("give either delay or at, not both");
   // `instanceof` would refuse a date from another realm, as under Jest.
-  const ms = typeof at?.getTime === "function" ? at.getTime() : NaN;
+  const ms = Object.prototype.toString.call(at) === "[object Date]" ? at.getTime() : NaN;
   if (Number.isNaN(ms)) throw new TypeError(`at must be a valid Date, not ${String(at)}`);
   return toDelayMs("the time until at", ms - Date.now(), maxMs);
 }

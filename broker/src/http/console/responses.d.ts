@@ -137,6 +137,41 @@ export interface components {
             /** Format: uint64 */
             failed: Int;
         };
+        /** @description The messages of a subscription by state. */
+        Counts: {
+            /**
+             * Format: uint64
+             * @description The cancellations since then.
+             */
+            cancelled: Int;
+            /**
+             * Format: uint64
+             * @description The dead letters that exist now.
+             */
+            dead: Int;
+            /**
+             * Format: uint64
+             * @description Published with a delay that has not ended.
+             */
+            delayed: Int;
+            /**
+             * Format: uint64
+             * @description Due, and not leased.
+             */
+            ready: Int;
+            /**
+             * Format: uint64
+             * @description Waiting for a retry, or for the time to which it was released or rescheduled in this subscription.
+             */
+            retrying: Int;
+            /** Format: uint64 */
+            running: Int;
+            /**
+             * Format: uint64
+             * @description The acks since the subscription's ledger began.
+             */
+            succeeded: Int;
+        };
         /** @description The object that a PUT has created or found. */
         CreatedSchedule: {
             /** @description Why the due slot cannot be published. */
@@ -365,6 +400,26 @@ export interface components {
         };
         /** @enum {string} */
         DeadReason: "max_attempts" | "rejected" | "max_deliveries" | "max_age" | "expired" | "undecodable" | "damaged";
+        /** @description The response to a declaration. */
+        DeclarationResult: {
+            /** @description False if a part has failed for a reason that may pass. */
+            complete: boolean;
+            /** @description Empty if everything already is as declared. */
+            notices: components["schemas"]["Notice"][];
+            /**
+             * Format: uint64
+             * @description The wait before the declaration should be sent again.
+             */
+            repeat_ms: Int;
+        };
+        /** @description A setting that an application's code states. */
+        DeclaredSetting: {
+            name: string;
+            /** @description `in_force`, `overridden` by an operator, or `refused` by the broker. */
+            state: string;
+            /** @description The code's value, for people. */
+            value: string;
+        };
         /** @description The object is gone. */
         Deleted: {
             done: boolean;
@@ -446,7 +501,7 @@ export interface components {
         };
         /** @enum {string} */
         ErrorClass: "retriable" | "backpressure" | "ambiguous" | "handle_fatal" | "request_fatal" | "lease_lost" | "corrupt" | "version";
-        /** @description A message's failures, and its outcome or why it is waiting. */
+        /** @description A message's failures, and its outcome or why it is waiting. Result, progress and stacks need the `read` right. */
         Explanation: {
             consumer: string | null;
             /**
@@ -459,6 +514,11 @@ export interface components {
             deliveries: number;
             /** Format: date-time */
             due: string | null;
+            /**
+             * Format: uint64
+             * @description The time since the take of its current lease, or from the take to an ack that had a result.
+             */
+            duration_ms: Int | null;
             /** @description The outcomes that it had before, oldest first. */
             earlier: components["schemas"]["EarlierOutcome"][];
             /** Format: uint32 */
@@ -476,10 +536,23 @@ export interface components {
             no_history: components["schemas"]["NoHistory"] | null;
             /** @description How it was finished. Null if it is unfinished, or if `no_history` says why that is not known. */
             outcome: components["schemas"]["MessageOutcome"] | null;
+            /** @description The progress that came with the latest renewal of its current lease. Null if there is none. */
+            progress: unknown;
             /** @description Every reason why the message is waiting. */
             reasons: components["schemas"]["WaitReason"][];
             /** Format: uint32 */
             redrives: number;
+            /**
+             * Format: uint64
+             * @description If a debounce has replaced it, the offset of the newest message of its series.
+             */
+            replaced_by: Int | null;
+            /** @description The result that came with the ack which finished it last. Null if there is none. */
+            result: unknown;
+            /** @description Why an acknowledged message has no result to show, although it may have had one. */
+            result_error: string | null;
+            /** @description The stack traces of its latest failures, oldest first. */
+            stacks: components["schemas"]["Stack"][];
             state: components["schemas"]["MessageState"];
         };
         /** @description A series of failed attempts without an ack. */
@@ -730,7 +803,7 @@ export interface components {
         Key: {
             /** Format: uint64 */
             backlog: Int;
-            /** @description Whether it waits for a holder that has failed or is not due, for a dead letter, or for its limit of leases. */
+            /** @description Whether it waits for a holder that has failed or is not due, for a dead letter, for its limit of leases, or for its rate. */
             blocked: boolean;
             /**
              * Format: uint64
@@ -754,6 +827,11 @@ export interface components {
             key_base64?: string;
             /** @description True if the message from which the key is read is corrupt or has been removed. `key` is then null. */
             key_unknown: boolean;
+            /**
+             * Format: date-time
+             * @description When the rate per key next allows a delivery. Null if it allows one now.
+             */
+            rate_limited_until: string | null;
         };
         /** @description A page of keys. */
         KeyPage: {
@@ -833,6 +911,11 @@ export interface components {
              * @description Removed by a purge.
              */
             purged: Int;
+            /**
+             * Format: uint64
+             * @description Replaced by a newer debounced message before they were due.
+             */
+            replaced: Int;
             /**
              * Format: date-time
              * @description When counting began.
@@ -968,7 +1051,7 @@ export interface components {
             used: Int;
         };
         /** @enum {string} */
-        MessageOutcome: "acked" | "cancelled" | "filtered" | "expired" | "dropped" | "purged" | "skipped" | "dead";
+        MessageOutcome: "acked" | "cancelled" | "filtered" | "expired" | "dropped" | "purged" | "skipped" | "dead" | "replaced";
         /** @description A page of unfinished messages. */
         MessagePage: {
             messages: components["schemas"]["ListedMessage"][];
@@ -991,6 +1074,41 @@ export interface components {
             offset: Int;
             state: components["schemas"]["MessageState"];
         };
+        /** @description Where a message stands in one subscription. */
+        MessageSummary: {
+            dead_reason: components["schemas"]["DeadReason"] | null;
+            /**
+             * Format: date-time
+             * @description When its delay or backoff ends.
+             */
+            due: string | null;
+            /** @description The text of the last failure, at most 256 bytes. */
+            error: string | null;
+            /** Format: uint32 */
+            failures: number;
+            /** @description False for an unknown message. */
+            finished: boolean;
+            /** Format: date-time */
+            finished_at: string | null;
+            /** @description Null, like `topic` and `offset`, if no message has the ID or the key. After a debounce, that of the replacement. */
+            id: string | null;
+            /** Format: uint64 */
+            offset: Int | null;
+            outcome: components["schemas"]["MessageOutcome"] | null;
+            /** @description The progress that came with the latest renewal of its current lease. Null if there is none. */
+            progress: unknown;
+            /** @description For people: why it waits, or why it is forgotten or unknown. */
+            reason: string | null;
+            /** @description The result that came with its ack. Null if there is none. */
+            result: unknown;
+            /** @description Why a message that has succeeded has no result to show, although it may have had one. */
+            result_error: string | null;
+            /** @description `removed` covers every other outcome. A `forgotten` message is finished, but has no history that says how. */
+            state: components["schemas"]["SummaryState"];
+            /** @description Null if the subscription does not exist yet. */
+            subscription: string | null;
+            topic: string | null;
+        };
         /** @enum {string} */
         MissedSlots: "latest" | "skip";
         /** @description The reason why there is no history, and the command that keeps it from now on. */
@@ -1000,6 +1118,20 @@ export interface components {
             command: string | null;
             text: string;
         };
+        /** @description A change that a declaration has made, or a difference that remains. */
+        Notice: {
+            /** @description The command that hands the setting back to the code, or that deletes the schedule. */
+            command: string | null;
+            kind: components["schemas"]["NoticeKind"];
+            /** @description For a log. It names the object. */
+            message: string;
+            /** @description `topic NAME`, `subscription TOPIC/NAME` or `schedule NAME`. */
+            object: string;
+            /** @description Null if it concerns the whole object. */
+            setting: string | null;
+        };
+        /** @enum {string} */
+        NoticeKind: "changed" | "waiting" | "overridden" | "refused" | "invalid" | "leftover";
         /** @enum {string} */
         Overlap: "allow" | "skip";
         /** @description A broker's totals, what needs attention, and a page of subscriptions. */
@@ -1071,10 +1203,10 @@ export interface components {
         /** @enum {string} */
         PendingState: "delayed" | "retrying" | "ready" | "leased";
         /**
-         * @description A reason for an operator to look at a subscription, from the most urgent to the least. `failing` means that all recent attempts have failed. `stalled` means that deliveries are held back for another reason, which the subscription names.
+         * @description A reason for an operator to look at a subscription, from the most urgent to the least. `failing` means that all recent attempts have failed. `stalled` means that deliveries are held back for another reason, which the subscription names. `no_handler` means that workers release jobs whose task they cannot run.
          * @enum {string}
          */
-        Problem: "breaker_open" | "failing" | "new_dead_letters" | "no_consumers" | "paused" | "stalled" | "dead_letters";
+        Problem: "breaker_open" | "failing" | "new_dead_letters" | "no_consumers" | "no_handler" | "paused" | "stalled" | "dead_letters";
         /** @description A message that is durable. */
         Published: {
             /** @description The message was not stored, because its key was claimed. */
@@ -1342,6 +1474,13 @@ export interface components {
             access_key_id: string;
             secret_access_key: string;
         };
+        /** @description A stack trace that came with one or more failures. */
+        Stack: {
+            /** @description The `at` of those failures. */
+            failed_at: string[];
+            /** @description At most 16 KiB. */
+            text: string;
+        };
         /** @description Rates, backlogs and times. */
         Stats: {
             /** @description Oldest first. They differ in length, and cover only the time for which the broker has been running. */
@@ -1509,6 +1648,8 @@ export interface components {
             /** @description The first 100 HTTP and SQS consumers that hold messages, or have given their name within a minute. */
             takers: components["schemas"]["Taker"][];
             topic: string;
+            /** @description Up to 100 tasks that wait for a handler. Empty unless the token may read or consume the topic. */
+            waiting_tasks: components["schemas"]["WaitingTask"][];
         };
         SubscriptionConfig: {
             backoff: components["schemas"]["Backoff"];
@@ -1565,8 +1706,10 @@ export interface components {
              */
             kept: Int;
         };
-        /** @description A subscription with its rules. */
-        SubscriptionDetails: {
+        /** @enum {string} */
+        SubscriptionMode: "queue" | "stream";
+        /** @description A subscription, with its demand and the settings that code declares. */
+        SubscriptionReport: {
             /**
              * Format: uint64
              * @description Ready, in flight and scheduled.
@@ -1582,6 +1725,12 @@ export interface components {
             /** Format: uint64 */
             dead: Int;
             dead_letter: string;
+            declared: components["schemas"]["DeclaredSetting"][];
+            /**
+             * Format: uint64
+             * @description Runnable and in flight: the figure to scale workers by.
+             */
+            demand: Int | null;
             /**
              * Format: uint64
              * @description Every message below this offset is finished.
@@ -1604,6 +1753,11 @@ export interface components {
             /** Format: uint64 */
             ready: Int;
             rules: components["schemas"]["SubscriptionRules"];
+            /**
+             * Format: uint64
+             * @description The ready messages that could be delivered now if there were enough consumers, under the subscription's order, limits, rates and circuit breaker. Null if the broker is older than 0.3.0.
+             */
+            runnable: Int | null;
             /** Format: uint64 */
             scheduled: Int;
             /** @description Why deliveries are blocked. */
@@ -1612,8 +1766,6 @@ export interface components {
             /** @description Present if settings, or conditions of the filter, may not do what they appear to say. */
             warnings?: string[];
         };
-        /** @enum {string} */
-        SubscriptionMode: "queue" | "stream";
         /** @description A subscription and its recent activity. */
         SubscriptionRow: {
             /**
@@ -1670,6 +1822,8 @@ export interface components {
             /** @description Why deliveries are blocked. */
             stalled: string | null;
             topic: string;
+            /** @description Up to 100 tasks that wait for a handler. Empty unless the token may read or consume the topic. */
+            waiting_tasks: components["schemas"]["WaitingTask"][];
         };
         SubscriptionRules: {
             /** @description What a dead letter does to the later messages of its key, with order by key. */
@@ -1682,6 +1836,8 @@ export interface components {
             breaker_max_ms: number | null;
             /** @description The wait before an open breaker lets a probe through, at least 100ms. It doubles up to 1m. */
             breaker_probe_ms: number | null;
+            /** @description How many deliveries a key may get at once under its rate limit. */
+            burst_per_key: number | null;
             /** @description Free text for operators, such as the purpose or the owner; at most 1,024 bytes. Empty text removes it. */
             description: string | null;
             /** @description Drop a message that is past its time to live or max age, instead of dead-lettering it. */
@@ -1710,6 +1866,8 @@ export interface components {
             rate_burst: number | null;
             /** @description Limit deliveries over all consumers, retries included. */
             rate_per_hour: number | null;
+            /** @description Limit the deliveries of each key, retries included; implies fair sharing unless there is order by key. Messages without a key are not limited. */
+            rate_per_key_per_hour: number | null;
         };
         /** @description The messages of one subscription, or the reason why it cannot be taken from. */
         SubscriptionTaken: {
@@ -1735,6 +1893,8 @@ export interface components {
         };
         /** @description The changed object, or a preview. */
         SubscriptionUpdate: components["schemas"]["UpdatedSubscription"] | components["schemas"]["UpdatePreview"];
+        /** @enum {string} */
+        SummaryState: "unknown" | "delayed" | "ready" | "running" | "retrying" | "succeeded" | "dead" | "cancelled" | "removed" | "forgotten";
         /** @description The messages of a take. */
         Taken: {
             /**
@@ -1800,6 +1960,36 @@ export interface components {
             last_seen_at: string | null;
             /** @description The name that it gave, or else its token's, or else `take`. */
             name: string;
+        };
+        /** @description The messages of one task, by state. */
+        TaskCount: {
+            /** Format: uint64 */
+            dead: Int;
+            /** Format: uint64 */
+            delayed: Int;
+            /** Format: uint64 */
+            leased: Int;
+            /**
+             * Format: uint64
+             * @description The ready, delayed and retrying messages that a worker has released because it has no handler for them.
+             */
+            no_handler: Int;
+            /** Format: uint64 */
+            ready: Int;
+            /** Format: uint64 */
+            retrying: Int;
+            /** @description The value of the header `millpond-task`. Null for the messages without one, and for any task after the first 1,000. */
+            task: string | null;
+        };
+        /** @description A part of a count by task. */
+        TaskCounts: {
+            /**
+             * Format: uint64
+             * @description The `from` that continues the count, unless it is complete.
+             */
+            next: Int | null;
+            /** @description Sorted by name. */
+            tasks: components["schemas"]["TaskCount"][];
         };
         /** @description A token, without its secret. */
         Token: {
@@ -2154,6 +2344,17 @@ export interface components {
             /** Format: uint32 */
             previous_level: number;
         };
+        /** @description A task whose jobs a worker has recently released, because it cannot run them. */
+        WaitingTask: {
+            /** @description The worker's last explanation. */
+            reason: string;
+            /**
+             * Format: date-time
+             * @description The first of these releases since the broker began to serve.
+             */
+            since: string;
+            task: string;
+        };
         /** @description A reason why a message is waiting, and the command that removes it. */
         WaitReason: {
             code: string;
@@ -2184,6 +2385,7 @@ export type Cluster = components['schemas']['Cluster'];
 export type Conditions = components['schemas']['Conditions'];
 export type Content = components['schemas']['Content'];
 export type Counters = components['schemas']['Counters'];
+export type Counts = components['schemas']['Counts'];
 export type CreatedSchedule = components['schemas']['CreatedSchedule'];
 export type CreatedSecretToken = components['schemas']['CreatedSecretToken'];
 export type CreatedSubscriptionDetails = components['schemas']['CreatedSubscriptionDetails'];
@@ -2193,6 +2395,8 @@ export type DeadLetterGroup = components['schemas']['DeadLetterGroup'];
 export type DeadLetterGroups = components['schemas']['DeadLetterGroups'];
 export type DeadLetterPurgeCounts = components['schemas']['DeadLetterPurgeCounts'];
 export type DeadReason = components['schemas']['DeadReason'];
+export type DeclarationResult = components['schemas']['DeclarationResult'];
+export type DeclaredSetting = components['schemas']['DeclaredSetting'];
 export type Deleted = components['schemas']['Deleted'];
 export type DiskUsage = components['schemas']['DiskUsage'];
 export type Done = components['schemas']['Done'];
@@ -2233,8 +2437,11 @@ export type MessageOutcome = components['schemas']['MessageOutcome'];
 export type MessagePage = components['schemas']['MessagePage'];
 export type MessageState = components['schemas']['MessageState'];
 export type MessageStatus = components['schemas']['MessageStatus'];
+export type MessageSummary = components['schemas']['MessageSummary'];
 export type MissedSlots = components['schemas']['MissedSlots'];
 export type NoHistory = components['schemas']['NoHistory'];
+export type Notice = components['schemas']['Notice'];
+export type NoticeKind = components['schemas']['NoticeKind'];
 export type Overlap = components['schemas']['Overlap'];
 export type Overview = components['schemas']['Overview'];
 export type PeekedMessage = components['schemas']['PeekedMessage'];
@@ -2259,6 +2466,7 @@ export type Session = components['schemas']['Session'];
 export type Settled = components['schemas']['Settled'];
 export type SettlementResult = components['schemas']['SettlementResult'];
 export type SqsKeyPair = components['schemas']['SqsKeyPair'];
+export type Stack = components['schemas']['Stack'];
 export type Stats = components['schemas']['Stats'];
 export type StatsPoint = components['schemas']['StatsPoint'];
 export type Status = components['schemas']['Status'];
@@ -2266,15 +2474,18 @@ export type Subscription = components['schemas']['Subscription'];
 export type SubscriptionActivity = components['schemas']['SubscriptionActivity'];
 export type SubscriptionConfig = components['schemas']['SubscriptionConfig'];
 export type SubscriptionDeletionCounts = components['schemas']['SubscriptionDeletionCounts'];
-export type SubscriptionDetails = components['schemas']['SubscriptionDetails'];
 export type SubscriptionMode = components['schemas']['SubscriptionMode'];
+export type SubscriptionReport = components['schemas']['SubscriptionReport'];
 export type SubscriptionRow = components['schemas']['SubscriptionRow'];
 export type SubscriptionRules = components['schemas']['SubscriptionRules'];
 export type SubscriptionTaken = components['schemas']['SubscriptionTaken'];
 export type SubscriptionUpdate = components['schemas']['SubscriptionUpdate'];
+export type SummaryState = components['schemas']['SummaryState'];
 export type Taken = components['schemas']['Taken'];
 export type TakenMessage = components['schemas']['TakenMessage'];
 export type Taker = components['schemas']['Taker'];
+export type TaskCount = components['schemas']['TaskCount'];
+export type TaskCounts = components['schemas']['TaskCounts'];
 export type Token = components['schemas']['Token'];
 export type Topic = components['schemas']['Topic'];
 export type TopicConfig = components['schemas']['TopicConfig'];
@@ -2290,6 +2501,7 @@ export type UpdatedSubscription = components['schemas']['UpdatedSubscription'];
 export type UpdatedTopic = components['schemas']['UpdatedTopic'];
 export type UpdatePreview = components['schemas']['UpdatePreview'];
 export type Upgraded = components['schemas']['Upgraded'];
+export type WaitingTask = components['schemas']['WaitingTask'];
 export type WaitReason = components['schemas']['WaitReason'];
 export type WorkerTaken = components['schemas']['WorkerTaken'];
 export type $defs = Record<string, never>;

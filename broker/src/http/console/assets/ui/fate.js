@@ -3,8 +3,8 @@
 import { count, relative } from "../lib/format.js";
 import { DEATHS } from "./problems.js";
 
-/** @import { Attempt, Explanation, Tone } from "../types.js" */
-/** @typedef {Omit<Explanation, "result" | "result_error" | "progress" | "stacks" | "duration_ms">} Story */
+/** @import { Attempt, Explanation, FoundMessage, Tone } from "../types.js" */
+/** @typedef {Omit<FoundMessage["subscriptions"][number], "subscription">} Story */
 /** @typedef {NonNullable<Explanation["outcome"]>} Outcome */
 
 /** @type {Record<Outcome, {label: string, tone: Tone, phrase: string}>} */

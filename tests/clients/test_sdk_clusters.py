@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -21,18 +22,21 @@ CLUSTERS = ["default", "eu", "us"]
 EACH_LANGUAGE = pytest.mark.parametrize("library", ["python", "typescript"], indirect=True)
 
 
+def variable(cluster, setting):
+    return f"MILLPOND_{setting}" if cluster == "default" else f"MILLPOND_CLUSTER_{cluster.upper()}_{setting}"
+
+
 class Site:
     """Three brokers, and the programs of one library that use them."""
 
-    def __init__(self, library, programs, start_broker):
-        self.brokers = {name: start_broker(tokens=name != "us") for name in CLUSTERS}
+    def __init__(self, library, programs, start_broker, tokens=("default", "eu")):
+        self.brokers = {name: start_broker(tokens=name in tokens) for name in CLUSTERS}
         self.library = library.name
         self._programs = programs
 
     def start(self, *arguments, **env):
         for name, broker in self.brokers.items():
-            prefix = "MILLPOND" if name == "default" else f"MILLPOND_CLUSTER_{name.upper()}"
-            env = {f"{prefix}_API": broker.url} | ({f"{prefix}_TOKEN": broker.token} if broker.token else {}) | env
+            env = {variable(name, "API"): broker.url, variable(name, "TOKEN"): broker.token or ""} | env
         program = ["node", "clusters.js"] if self.library == "typescript" else [sys.executable, "clusters.py"]
         return self._programs.start([program[0], SCENARIOS / program[1], *arguments], env)
 
@@ -48,6 +52,9 @@ class Site:
         api, path = Api(self.brokers[cluster]), f"/v1/topics/jobs-{cluster}/subscriptions/run/activity"
         wait_until(lambda: api.send("GET", path).json().get("backlog") == 0)
 
+    def counters(self, cluster):
+        return Api(self.brokers[cluster]).ok("GET", f"/v1/topics/jobs-{cluster}/subscriptions/run/activity")["counters"]
+
     def signal(self, cluster, number):
         self.brokers[cluster].process.send_signal(number)
 
@@ -57,11 +64,19 @@ def site(library, programs, start_broker):
     return Site(library, programs, start_broker)
 
 
-def test_each_topic_lives_on_its_cluster_and_an_ack_publishes_only_there(site):
-    assert site.start("send", *CLUSTERS, "mail").wait() == 0
+def test_clusters_that_are_down_at_the_start_join_later_and_each_gets_only_its_own_topics(site):
+    site.brokers["default"].kill()
+    site.signal("eu", signal.SIGSTOP)
+    worker, sender = site.work(), site.start("send", *CLUSTERS, "mail")
+    worker.wait_for("end", topic="jobs-us")
+    assert [sent["to"] for sent in sender.wait_for("sent")] == ["us"]
+    site.brokers["default"].start()
+    site.signal("eu", signal.SIGCONT)
+    assert sender.wait() == 0
+    worker.wait_for("end", 3)
+
     site.publish("eu", then="us")
     site.publish("eu", then="eu")
-    worker = site.work()
     worker.wait_for("welcome")
     assert Counter(end["topic"] for end in worker.wait_for("end", 6)) == {"jobs-default": 1, "jobs-eu": 4, "jobs-us": 1}
     [refused] = worker.events("refused")
@@ -70,18 +85,6 @@ def test_each_topic_lives_on_its_cluster_and_an_ack_publishes_only_there(site):
         topics = {topic["name"] for topic in Api(broker).ok("GET", "/v1/topics")}
         assert {one for one in topics if not one.endswith(".dead")} == {f"jobs-{name}", *["mail"] * (name == "eu")}
     assert worker.stop() == 0
-
-
-def test_a_cluster_that_is_down_at_the_start_joins_later_and_holds_up_no_send(site):
-    site.brokers["default"].kill()
-    site.signal("eu", signal.SIGSTOP)
-    worker, sender = site.work(), site.start("send", *CLUSTERS)
-    worker.wait_for("end", topic="jobs-us")
-    assert [sent["to"] for sent in sender.wait_for("sent")] == ["us"]
-    site.brokers["default"].start()
-    site.signal("eu", signal.SIGCONT)
-    worker.wait_for("end", 3)
-    assert (sender.wait(), worker.stop()) == (0, 0)
 
 
 @EACH_LANGUAGE
@@ -128,14 +131,76 @@ def test_clusters_with_a_backlog_take_turns_within_the_limit(site, slots):
 
 
 @EACH_LANGUAGE
-def test_a_cluster_gets_neither_the_address_nor_the_token_of_another(site):
+def test_a_cluster_gets_neither_the_address_nor_the_token_of_another(library, programs, secured):
+    site = Site(library, programs, lambda tokens: secured)
     worker = site.work(MILLPOND_CLUSTER_EU_API="")
     assert worker.wait() != 0
     assert "the cluster eu has no address; set MILLPOND_CLUSTER_EU_API" in worker.log
-    worker = site.work(MILLPOND_CLUSTER_EU_API=site.brokers["default"].url, MILLPOND_CLUSTER_EU_TOKEN="")
-    assert worker.wait() != 0
-    assert "token" in worker.log
-    assert "cluster eu" in worker.log
+    worker = site.work(MILLPOND_CLUSTER_EU_TOKEN="")
+    wait_until(lambda: re.search("no jobs from the cluster eu .*requires a token", worker.log), 60)
+
+
+@EACH_LANGUAGE
+def test_a_refused_token_stops_only_its_cluster_until_every_cluster_refuses(library, programs, start_broker, tmp_path):
+    site, hold = Site(library, programs, start_broker, tokens=CLUSTERS), tmp_path / "hold"
+
+    def issue(cluster):
+        token = site.brokers[cluster].cli("token", "create", "worker", "--allow", "admin:*")["token"]
+        (tmp_path / cluster).write_text(token)
+
+    def revoke(cluster):
+        Api(site.brokers[cluster]).ok("DELETE", "/v1/tokens/worker")
+
+    def wait_for_complaint(cluster):
+        wait_until(lambda: f"no jobs from the cluster {cluster}" in worker.log or worker.process.poll(), 60)
+        assert worker.process.poll() is None, worker.log
+
+    for cluster in CLUSTERS:
+        issue(cluster)
+    revoke("default")
+    worker = site.work(**{variable(cluster, "TOKEN_FILE"): str(tmp_path / cluster) for cluster in CLUSTERS})
+    wait_for_complaint("default")
+    site.publish("eu", hold=str(hold))
+    site.publish("eu", hold=str(hold), then="eu")
+    worker.wait_for("start", 2, topic="jobs-eu")
+    revoke("eu")
+    hold.touch()
+    wait_for_complaint("eu")
+    wait_until(lambda: "publish" in worker.log)
+    site.publish("us")
+    site.wait_until_finished("us")
+
+    # The plain ack is kept. The job whose message could not be published runs again, and has not failed.
+    issue("eu")
+    site.wait_until_finished("eu")
+    assert (len(worker.events("start", topic="jobs-eu")), site.counters("eu")["failed"]) == (4, 0)
+    revoke("us")
+    site.publish("us")
+    wait_for_complaint("us")
+    issue("default")
+    site.publish("default")
+    site.wait_until_finished("default")
+
+    for cluster in ("default", "eu"):
+        revoke(cluster)
+        site.publish(cluster)
+    assert worker.wait() == 1
+
+
+@EACH_LANGUAGE
+def test_a_cluster_with_a_rate_gets_a_turn_beside_one_with_a_backlog(site, tmp_path):
+    worker, api = site.work(SLOTS="2"), Api(site.brokers["eu"])
+    site.publish("eu")
+    site.wait_until_finished("eu")
+    api.ok("PATCH", "/v1/topics/jobs-eu/subscriptions/run", {"rate": "1/h"})
+    site.publish("us", 100, ms=100, hold=str(tmp_path / "hold"))
+    worker.wait_for("start", 2, topic="jobs-us")
+    site.publish("eu")
+    wait_until(lambda: site.counters("eu")["delivered"] == 2)
+    (tmp_path / "hold").touch()
+    worker.wait_for("end", 2, topic="jobs-eu")
+    assert len(worker.events("start", topic="jobs-us")) < 50
+    assert max(start["running"] for start in worker.events("start")) == 2
 
 
 def test_each_cluster_has_its_own_outbox_table_and_relay(database, outbox, start_broker):
@@ -175,6 +240,9 @@ def test_python_refuses_mistakes_before_any_request():
     for name in ["shop.orders", "shop.orders.billing.dead"]:
         with pytest.raises(millpond.Error, match="set MILLPOND_CLUSTER_EU_API"):
             app.topic(name).send(1)
+    app.topic("refunds.billing.dead")
+    with pytest.raises(ValueError, match=r"refunds\.billing\.dead is already on the cluster default"):
+        app.topic("refunds", cluster="eu")
 
 
 def test_a_request_goes_to_the_cluster_that_it_names(start_broker):

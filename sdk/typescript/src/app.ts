@@ -199,6 +199,18 @@ export class Millpond extends Client {
     return this.clusters.client(cluster).declared.json(own);
   }
 
+  /** Only a cluster's workers declare its schedules. */
+  #warnOfStraySchedules(): void {
+    if (this.#configs.size === 1) return;
+    for (const cluster of this.#configs.keys()) {
+      const { subscriptions, schedules } = this.#declarationOf(cluster);
+      if (subscriptions.length > 0) continue;
+      for (const { name } of schedules) {
+        this.warn(`the schedule ${name} is not declared while no handler is on the cluster ${cluster}`);
+      }
+    }
+  }
+
   /** Passes a schedule that is added late to the workers that have started. */
   #redeclare(cluster: string): void {
     for (const [worker, { config }] of this.#workers) {
@@ -211,7 +223,9 @@ export class Millpond extends Client {
     const { cluster = DEFAULT_CLUSTER } = plan.runner.config.topic;
     const pool = { ...this.#pool, cluster, connection: this.#configOf(cluster) };
     const { onStartup, onShutdown } = this.#options;
-    const startup = (this.#startup ??= Promise.resolve().then(onStartup));
+    const startup = (this.#startup ??= Promise.resolve()
+      .then(onStartup)
+      .then(() => this.#warnOfStraySchedules()));
     this.clusters.client(cluster).declared.onChange = () => this.#redeclare(cluster);
     let hasStarted = false;
     const worker = new SupervisedWorker(plan, pool, {

@@ -20,6 +20,8 @@ export const DEFAULT_CLUSTER = "default";
 export class Clusters<Client> {
   readonly clients = new Map<string, Client>();
   readonly #homes = new Map<string, string>();
+  /** The dead-letter topics that are on the default cluster only because their source was unknown. */
+  readonly #orphans: string[] = [];
 
   client(cluster = DEFAULT_CLUSTER): Client {
     const client = this.clients.get(cluster);
@@ -31,14 +33,26 @@ export class Clusters<Client> {
   /** Returns the client of a topic. Its first mention decides the cluster, because a send may follow at once. */
   place(topic: string, given: string | undefined): Client {
     const home = this.#homes.get(topic);
-    const cluster = given ?? home ?? this.#homeOfSource(topic) ?? DEFAULT_CLUSTER;
+    const known = given ?? home ?? this.#homeOfSource(topic);
+    const cluster = known ?? DEFAULT_CLUSTER;
     const client = this.client(cluster);
     if (home !== undefined && home !== cluster) {
       const remedy = "give cluster where the application first mentions it, or use another name";
       throw new TypeError(`${topic} is already on the cluster ${home}, so it cannot be on ${cluster}; ${remedy}`);
     }
-    if (this.clients.size > 1) this.#homes.set(topic, cluster);
+    if (this.clients.size === 1 || home !== undefined) return client;
+    if (cluster !== DEFAULT_CLUSTER) this.#checkOrphans(topic, cluster);
+    else if (known === undefined && topic.endsWith(".dead")) this.#orphans.push(topic);
+    this.#homes.set(topic, cluster);
     return client;
+  }
+
+  #checkOrphans(topic: string, cluster: string): void {
+    for (const orphan of this.#orphans) {
+      if (!orphan.slice(0, -".dead".length).startsWith(`${topic}.`) || this.#homeOfSource(orphan)) continue;
+      const problem = `${orphan} is already on the cluster ${DEFAULT_CLUSTER}, but its source ${topic} is on ${cluster}`;
+      throw new TypeError(`${problem}; mention the source first, or give both the option cluster`);
+    }
   }
 
   /** Returns the cluster of TOPIC for the dead-letter topic TOPIC.SUBSCRIPTION.dead. */

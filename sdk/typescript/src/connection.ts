@@ -233,6 +233,10 @@ function classOfStatus(status: number): ErrorClass {
   return status >= 300 && status < 500 ? "retriable" : "ambiguous";
 }
 
+export function isTlsRefusal({ cause }: MillpondError): boolean {
+  return TLS_REFUSED.test(String((cause as { code?: unknown } | undefined)?.code));
+}
+
 function noResponse(api: string, error: unknown): MillpondError {
   // `fetch` wraps the system's error.
   const cause: unknown = (error as { cause?: unknown } | undefined)?.cause ?? error;

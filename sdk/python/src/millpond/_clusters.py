@@ -34,6 +34,8 @@ class Clusters:
             raise TypeError('clusters must be a dict from names to settings, such as {"eu": {}}')
         self._clients = {DEFAULT_CLUSTER: Client(config, trace, Outbox(outbox_table))}
         self._homes: dict[str, str] = {}
+        self._orphans: list[str] = []
+        """The dead-letter topics that are on the default cluster only because their source was unknown."""
         tables = {DEFAULT_CLUSTER: outbox_table}
         for name, given in further.items():
             _check(name, given)
@@ -58,6 +60,13 @@ class Clusters:
         if cluster is None:
             cluster = self._homes.get(topic) or self._home_of_source(topic)
         client = self.client(cluster)
+        if len(self._clients) == 1:
+            return client
+        if topic not in self._homes:
+            if client.cluster != DEFAULT_CLUSTER:
+                self._check_orphans(topic, client.cluster)
+            elif cluster is None and topic.endswith(".dead"):
+                self._orphans.append(topic)
         if (home := self._homes.setdefault(topic, client.cluster)) != client.cluster:
             raise ValueError(
                 f"{topic} is already on the cluster {home}, so it cannot be on {cluster}; "
@@ -70,6 +79,14 @@ class Clusters:
 
     def declared(self) -> dict[str, Declared]:
         return {name: client.declared for name, client in self._clients.items()}
+
+    def _check_orphans(self, topic: str, cluster: str) -> None:
+        for orphan in self._orphans:
+            if orphan.removesuffix(".dead").startswith(f"{topic}.") and not self._home_of_source(orphan):
+                raise ValueError(
+                    f"{orphan} is already on the cluster {DEFAULT_CLUSTER}, but its source {topic} is on {cluster}; "
+                    "mention the source first, or give both cluster="
+                )
 
     def _home_of_source(self, topic: str) -> str | None:
         """Returns the cluster of TOPIC for the dead-letter topic TOPIC.SUBSCRIPTION.dead."""

@@ -160,7 +160,8 @@ export class Consumer implements Claimant, Holder {
       if (!error) {
         this.#begin();
       } else if (preventsStart(error, this.#link.urlCount - failures - 1)) {
-        this.fail(error);
+        if (this.#events.survives(error)) await sleep(REFUSAL_PAUSE_MS);
+        else this.fail(error);
       } else {
         this.#events.onOutage(`start ${this.key}`, error);
         this.#host.advance();

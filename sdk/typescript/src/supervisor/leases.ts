@@ -60,6 +60,8 @@ export interface Queued {
 export interface RequestEvents {
   /** A request has failed, and will be repeated. */
   onOutage(action: string, error: Error): void;
+  /** Notes that the cluster refuses the whole client. Returns true if its workers should wait, as in an outage. */
+  survives(refusal: MillpondError): boolean;
   /** A request has ended. */
   onProgress(): void;
 }
@@ -168,10 +170,10 @@ export class Leases {
   conclude(batch: Queued[], outcome: SettlementResult[] | MillpondError): void {
     if (batch.length === 0) return;
     if (outcome instanceof Error) this.#shrinkIfTooLarge(outcome, batch.length);
+    const isFinal =
+      outcome instanceof Error && outcome.status === 401 && isVerdict(outcome) && !this.#events.survives(outcome);
     const repeats = batch.filter((queued, index) =>
-      outcome instanceof Error
-        ? this.#fail(queued.lease, outcome, outcome.status === 401)
-        : this.#apply(queued, outcome[index]),
+      outcome instanceof Error ? this.#fail(queued.lease, outcome, isFinal) : this.#apply(queued, outcome[index]),
     );
     for (const queued of repeats) queued.isResent = true;
     this.#queue.push(...repeats);

@@ -1,9 +1,9 @@
 // The workers of one client on one cluster, which share their takes and their connections.
 
 import { DEFAULT_CLUSTER } from "../clusters.js";
-import { errorOf } from "../connection.js";
+import { errorOf, isTlsRefusal } from "../connection.js";
 import { isVerdict, type MillpondError } from "../errors.js";
-import type { ConsumerConfig, Dispatch, PoolConfig } from "../worker/protocol.js";
+import type { ConsumerConfig, Dispatch, LogLevel, PoolConfig } from "../worker/protocol.js";
 import { Consumer, type Host, TICK_MS } from "./consumer.js";
 import { Leases } from "./leases.js";
 import { Link } from "./link.js";
@@ -26,6 +26,9 @@ export class Pool implements TakerEvents {
   readonly #leases: Leases;
   /** One for each group of slots. */
   readonly #takers: Taker[];
+  readonly #rivals = new Set<Pool>();
+  #refusedAt = -Infinity;
+  #complainedAt = -Infinity;
   #firstTakeBy: number | undefined;
   #outageWarnedAt = -Infinity;
   #grace: NodeJS.Timeout | undefined;
@@ -39,14 +42,22 @@ export class Pool implements TakerEvents {
       rivals.map(({ share }) => share),
       () => host.advance(),
     );
+    for (const rival of rivals) {
+      this.#rivals.add(rival);
+      rival.#rivals.add(this);
+    }
     this.#host = host;
-    this.#link = new Link(config, (message) => this.#warn(message));
+    this.#link = new Link(config, (message) => this.#log("warn", message));
     this.#leases = new Leases(this.#link, this);
     this.#takers = [this.share, undefined].map((share) => new Taker(this.#link, this.#leases, this, share));
   }
 
   get hasRivals(): boolean {
     return this.share.isContested;
+  }
+
+  get isRefused(): boolean {
+    return this.#refusedAt > this.#link.connection.succeededAt || this.#isForbidden;
   }
 
   add(id: number, config: ConsumerConfig): Consumer {
@@ -77,6 +88,7 @@ export class Pool implements TakerEvents {
     this.#link.declarations.close();
     this.#link.connection.close();
     this.share.close();
+    for (const rival of this.#rivals) rival.#rivals.delete(this);
   }
 
   endGrace(): void {
@@ -101,7 +113,22 @@ export class Pool implements TakerEvents {
   }
 
   onFatal(error: MillpondError): void {
+    if (this.survives(error)) return;
     for (const consumer of this.#consumers) consumer.fail(error);
+  }
+
+  survives(refusal: MillpondError): boolean {
+    this.#refusedAt = performance.now();
+    const { status } = refusal;
+    // Without a status or a failure of TLS, a file is unreadable.
+    const isMistake = status === 400 || (status === undefined && refusal.class !== "version" && !isTlsRefusal(refusal));
+    if (isMistake || [...this.#rivals].every(({ isRefused }) => isRefused)) return false;
+    if (this.#refusedAt - this.#complainedAt >= OUTAGE_WARNING_INTERVAL_MS) {
+      this.#complainedAt = this.#refusedAt;
+      const problem = `this worker gets no jobs from the cluster ${this.config.cluster} until that accepts it`;
+      this.#log("error", `${problem}: ${refusal.message}`);
+    }
+    return true;
   }
 
   onOutage(action: string, error: Error): void {
@@ -110,12 +137,12 @@ export class Pool implements TakerEvents {
     this.#outageWarnedAt = now;
     const place = this.config.cluster === DEFAULT_CLUSTER ? "" : ` on the cluster ${this.config.cluster}`;
     const message = `cannot ${action}${place}, and will keep trying: ${error.message}`;
-    this.#warn(message);
+    this.#log("warn", message);
   }
 
-  #warn(message: string): void {
+  #log(level: LogLevel, message: string): void {
     const worker = this.#consumers[0]?.id;
-    if (worker !== undefined) this.#host.post({ type: "log", worker, level: "warn", message });
+    if (worker !== undefined) this.#host.post({ type: "log", worker, level, message });
   }
 
   onProgress(): void {
@@ -124,6 +151,10 @@ export class Pool implements TakerEvents {
 
   get #consumers(): Consumer[] {
     return this.share.handlers;
+  }
+
+  get #isForbidden(): boolean {
+    return this.#consumers.every(({ isForbidden }) => isForbidden);
   }
 
   #mayOffer(): boolean {
@@ -146,8 +177,7 @@ export class Pool implements TakerEvents {
     consumer.pause(error);
     if (!isVerdict(error)) this.onOutage("take messages", error);
     // A missing subscription may be created again, but a client that may consume nothing has no use.
-    else if (error.status === 401 || this.share.allHandlers.every(({ isForbidden }) => isForbidden))
-      this.onFatal(error);
+    else if (error.status === 401 || this.#isForbidden) this.onFatal(error);
   }
 
   #tick(): void {

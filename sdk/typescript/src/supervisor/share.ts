@@ -1,8 +1,8 @@
 // Divides a client's shared slots among the clusters that fill them.
 //
 // A take that may wait reserves nothing, so an idle or unreachable cluster keeps no slot from the others. If its messages
-// then find no slot, they are given back. A cluster with a backlog instead reserves slots for a take that does not wait.
-// Such clusters take turns, the one with the fewest running jobs first.
+// then find no slot, they wait briefly for the next, and those left over are given back. A cluster with a backlog instead
+// reserves slots for a take that does not wait. Such clusters take turns, the one with the fewest running jobs first.
 
 import { busyOf, type Claimant, type Room, roomOf, sharedSlots } from "./budget.js";
 
@@ -15,6 +15,8 @@ export class Share<T extends Claimant> {
   /** The client has had workers on another cluster. Until then this one has all slots, and reserves none. */
   isContested = false;
   hasBacklog = false;
+  /** It has messages that wait for the next free slot. */
+  isHolding = false;
   readonly #limit: number | undefined;
   readonly #onExpiry: () => void;
   readonly #rivals = new Set<Share<T>>();
@@ -33,9 +35,8 @@ export class Share<T extends Claimant> {
     }
   }
 
-  /** Returns the handlers of the client on every cluster. */
-  get allHandlers(): T[] {
-    return [this, ...this.#rivals].flatMap(({ handlers }) => handlers);
+  get lacksSlot(): boolean {
+    return this.isContested && this.#busy + this.#busyElsewhere >= sharedSlots(this.#limit);
   }
 
   /** Returns a negative number if this share's turn comes before that of `other`. */
@@ -47,7 +48,7 @@ export class Share<T extends Claimant> {
   room(): [Room<T>, Room<T>] {
     if (!this.hasBacklog) return roomOf(this.handlers, this.#limit, this.#busyElsewhere);
     const backlogged = [...this.#rivals].filter(({ hasBacklog }) => hasBacklog);
-    const reserved = backlogged.reduce((sum, rival) => sum + rival.#reserved, 0);
+    const reserved = [...this.#rivals].reduce((sum, rival) => sum + (rival.#reserved || Number(rival.isHolding)), 0);
     const [shared, own] = roomOf(this.handlers, this.#limit, this.#busyElsewhere + reserved);
     shared.total = Math.min(shared.total, Math.ceil(sharedSlots(this.#limit) / (backlogged.length + 1)));
     return [shared, own];

@@ -19,6 +19,8 @@ import type { Share } from "./share.js";
 export interface TakerEvents extends RequestEvents {
   /** The client also has workers on other clusters. */
   readonly hasRivals: boolean;
+  /** The cluster has refused the client, and accepted no request since. */
+  readonly isRefused: boolean;
   /** Only `fitting` messages have a slot. */
   onTaken(entries: [Consumer, Taken][], fitting: number): void;
   /** The broker has refused the token or a setting. */
@@ -35,6 +37,8 @@ interface Flight {
   /** Set instead of `waiting` with several clusters, where a stopping worker aborts any take that does not return. */
   abandoning?: AbortController | undefined;
   stopTimer?: NodeJS.Timeout;
+  /** Ends the wait of its messages for a slot. */
+  resume?: () => void;
 }
 
 /** Below the 60 s after which proxies commonly end a request. */
@@ -46,6 +50,8 @@ const WAIT_MS_MIN = 2000;
 const WAIT_STEP_MS = 1000;
 /** The wait when there are more subscriptions than one take can list, so that they take turns. */
 const ROTATION_WAIT_MS = 200;
+/** With several clusters, messages wait this long for a slot, or a third of their lease, which is not yet renewed. */
+const HOLD_MS = 5000;
 /** With several clusters, a stopping worker waits only this long for a take, and then for its cancellation. */
 const [STOP_WAIT_MS, STOP_CANCEL_MS] = [1000, 500];
 
@@ -76,6 +82,7 @@ export class Taker {
   /** Starts a take for this room, or cancels a waiting one that no longer fits it. */
   offer(room: Room<Consumer>, suspects: number): void {
     const flight = this.#flight;
+    if (flight?.resume && (!this.#share?.lacksSlot || hasStopping(flight))) flight.resume();
     if (flight && this.#events.hasRivals && hasStopping(flight)) {
       flight.stopTimer ??= setTimeout(() => (flight.waiting ?? flight.abandoning)?.abort(), STOP_WAIT_MS);
     }
@@ -114,7 +121,8 @@ export class Taker {
   async #exchange(flight: Flight, count: number): Promise<boolean> {
     const batch = this.#leases.batchForTake();
     this.isSettling = batch.length > 0;
-    if (!this.isSettling && !this.#share?.hasBacklog) flight.waiting = new AbortController();
+    // Only a response shows that a refusal has ended.
+    if (!this.isSettling && !this.#share?.hasBacklog && !this.#events.isRefused) flight.waiting = new AbortController();
     else if (this.#events.hasRivals) flight.abandoning = new AbortController();
     if (this.#share?.hasBacklog)
       this.#share.reserve(
@@ -154,6 +162,8 @@ export class Taker {
     this.#received = this.#sequence;
     if (elapsedMs >= this.#waitMs) this.#waitMs = Math.min(this.#waitMs + WAIT_STEP_MS, this.#waitMsMax);
     const taken = response.subscriptions.reduce((sum, { messages }) => sum + messages.length, 0);
+    if (taken > 0 && this.#share?.lacksSlot && !hasStopping(flight))
+      await hold(flight, this.#share, response.subscriptions);
     const isFull = (one: Taken) => one.messages.length >= (flight.listed.get(keyOf(one))?.[1] ?? Infinity);
     this.#events.onTaken(
       response.subscriptions.map((one) => [flight.listed.get(keyOf(one))?.[0] as Consumer, one]),
@@ -169,6 +179,19 @@ export class Taker {
     if (mayBeCut) this.#waitMs = Math.max(Math.floor(waitedMs / 2), WAIT_MS_MIN);
     if (!mayBeCut || this.#failures > 0) this.#events.onOutage("take messages", error);
   }
+}
+
+/** A message that is given back has used up its turn under a rate, and the next would fare no better. */
+async function hold(flight: Flight, share: Share<Consumer>, entries: Taken[]): Promise<void> {
+  const leasesMs = entries.filter(({ messages }) => messages.length > 0).map(({ lease_ms }) => lease_ms);
+  let timer: NodeJS.Timeout | undefined;
+  share.isHolding = true;
+  await new Promise<void>((resolve) => {
+    flight.resume = resolve;
+    timer = setTimeout(resolve, Math.min(HOLD_MS, Math.min(...leasesMs) / 3));
+  });
+  clearTimeout(timer);
+  share.isHolding = false;
 }
 
 /** Chooses a consumer for each subscription: of several, the one with the most room. */

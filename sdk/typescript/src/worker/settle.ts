@@ -88,7 +88,8 @@ export async function ackAndPublish(
     const reason = `cannot publish the messages of sendOnAck: ${error.message}`;
     warn(reason);
     if (error.code === ErrorCode.LeaseLost) return "lost";
+    const isBlameless = error.isTemporary || error.status === 401;
     // If the request did take effect, the broker refuses either settlement. A plain ack could lose the messages.
-    return error.isTemporary ? { outcome: "release", delay_ms: PUBLISH_RETRY_MS } : { outcome: "nack", reason };
+    return isBlameless ? { outcome: "release", delay_ms: PUBLISH_RETRY_MS } : { outcome: "nack", reason };
   }
 }

@@ -30,6 +30,9 @@ test("mistakes are refused before any request", async () => {
   for (const name of ["shop.orders", "shop.orders.billing.dead"]) {
     await assert.rejects(app.topic(name).send(1), /set MILLPOND_CLUSTER_EU_API/);
   }
+  app.topic("refunds.billing.dead");
+  const late = () => app.topic("refunds", undefined, { cluster: "eu" });
+  assert.throws(late, /refunds\.billing\.dead is already on the cluster default/);
 });
 
 test("each cluster has its own outbox table", async () => {
@@ -75,4 +78,21 @@ test("the fetch client sends and requests where it is told", async (t) => {
   /** @type {unknown[]} */
   const topics = await app.request("GET", "/v1/topics", undefined, { cluster: "eu" });
   assert.equal(topics.length, 2);
+});
+
+test("a schedule on a cluster without a handler is reported", async () => {
+  /** @type {string[]} */
+  const warnings = [];
+  const logger = { warn: (/** @type {string} */ message) => warnings.push(message) };
+  const app = new Millpond({ api: NOWHERE, clusters: { eu: {} }, logger, stopOnSignal: false });
+  app.queue("mail", { cluster: "eu" }).task("digest").schedule("daily", { cron: "0 6 * * *" });
+  app.task("clean").schedule("nightly", { cron: "0 3 * * *" });
+  await app
+    .task("clean")
+    .work(() => undefined)
+    .stop();
+  assert.deepEqual(
+    warnings.filter((text) => text.includes("schedule")),
+    ["millpond: the schedule daily is not declared while no handler is on the cluster eu"],
+  );
 });

@@ -5,7 +5,7 @@
 A signalled job keeps its lease until its handler has stopped, so that its retry cannot overlap it. If that takes too
 long, the handler is interrupted and the lease is settled anyway. A stuck job holds no slot.
 
-Every public method takes the lock, and none but `wait_for_slots` blocks.
+Every public method takes the lock, and none but `wait_for_slots` and `accept` blocks.
 """
 
 import itertools
@@ -35,6 +35,7 @@ SHUTDOWN_GRACE_S = 3.0
 _STOP_GRACE_S = 5.0
 _LEASE_KEPT_S_MIN = 30.0  # Or one more processing timeout, if that is longer.
 _LINGER_S = 0.002
+_HOLD_S = 5.0
 _UNSETTLED_MAX = 2_000
 _CULPRITS_MAX = 1_000
 
@@ -138,6 +139,11 @@ class Dispatcher:
             self._waiting_takes.pop(demand, None)
             ordinary, share, fitting = [], demand.share, len(taken)
             if share.rivals:
+                # A message that is given back has used up its turn under a rate, and the next would fare no better.
+                if taken:
+                    share.is_holding = True
+                    self._changed.wait_for(lambda: share.budget.room() > 0 or self._placement.is_stopping, _HOLD_S)
+                    share.is_holding = False
                 fitting = share.conclude(len(taken), is_full=_is_full(demand, taken))
             for index, lease in enumerate(taken):
                 is_suspect = lease.message["suspect"]

@@ -21,6 +21,7 @@ from .._limits import within_limits
 from .._messages import Fields
 from .._outcomes import Outcome
 from .._reports import NAMES, without_reports
+from .access import RETRY_PAUSE_S
 from .budget import Subscription
 from .requests import REFUSED_RESULT, ack_and_publish, is_temporary, is_verdict, may_concern_body
 from .routes import Routes
@@ -282,6 +283,9 @@ class Leases:
                 return self._post(batch[:half], cancel) + self._post(batch[half:], {})
             if not is_verdict(error):
                 problem["class"] = "retriable"
+            elif error.status == 401 and self._routes.access.survives(error):
+                problem["class"] = "retriable"
+                self._closed.wait(RETRY_PAUSE_S)
             elif error.status == 401:
                 self._threads.error = self._threads.error or error
             return [{"settled": False, "error": problem}] * len(batch)

@@ -10,17 +10,17 @@ from .._declaration import Declared
 from .._declare import SubscriptionSpec
 from .._errors import Error, Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log
+from .access import RETRY_PAUSE_S
 from .dispatcher import Dispatcher
 from .requests import is_verdict, prepare
 from .routes import Routes
 from .shares import Share
-from .taker import Taker
+from .taker import MISSING, Taker
 from .threads import Threads
 
 _CANCEL_TIMEOUT_S = 5.0
 # With several clusters, a drain waits only this long for a take to end, and for a cluster that confirms nothing.
 _SHORT_CANCEL_TIMEOUT_S, _OUTAGE_S = 1.0, 5.0
-_RETRY_PAUSE_S = 1.0
 
 
 class Link:
@@ -30,6 +30,7 @@ class Link:
         self.cluster = routes.transport.config.cluster
         self._takers = [Taker(share, dispatcher, routes, stop) for share in shares]
         self._transport = routes.transport
+        self._access = routes.access
         self._leases = dispatcher.leases[self.cluster]
         self._is_alone = len(dispatcher.leases) == 1
         self._shares = shares
@@ -45,6 +46,8 @@ class Link:
     def tick(self) -> None:
         if not self._leases.unsettled:
             self._settled_at = now()
+        if (refusal := self._refusal_of_all()) and not self._access.survives(refusal):
+            self._threads.error = self._threads.error or refusal
 
     def is_drained(self, stopped_at: float) -> bool:
         """Returns whether a stopping worker, whose jobs have all ended, need not wait for this cluster."""
@@ -65,6 +68,11 @@ class Link:
     @property
     def _place(self) -> str:
         return "" if self._is_alone and self.cluster == DEFAULT_CLUSTER else f" on the cluster {self.cluster}"
+
+    def _refusal_of_all(self) -> Refused | None:
+        """Returns the cause if the cluster forbids every subscription. A missing one may be created again."""
+        refusals = [one.refusal for share in self._shares for one in share.subscriptions]
+        return refusals[0] if all(one and is_verdict(one) and one.code not in MISSING for one in refusals) else None
 
     def _run(self, specs: list[SubscriptionSpec], declared: Declared) -> None:
         try:
@@ -88,11 +96,12 @@ class Link:
                 return True
             except Unavailable:
                 return False
-            except Refused as error:
-                if self._is_alone or is_verdict(error):
+            except Error as error:
+                if isinstance(error, Refused) and not is_verdict(error) and not self._is_alone:
+                    log.warning("cannot start%s, and will keep trying: %s", self._place, error)
+                elif not self._access.survives(error):
                     raise
-                log.warning("cannot start%s, and will keep trying: %s", self._place, error)
-            if self._stop.wait(_RETRY_PAUSE_S):
+            if self._stop.wait(RETRY_PAUSE_S):
                 return False
 
     def _take(self, taker: Taker) -> None:

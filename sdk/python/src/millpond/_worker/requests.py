@@ -106,11 +106,12 @@ def ack_and_publish(transport: Transport, spec: SubscriptionSpec, message: Field
             for topic in {topic.name: topic for topic, _ in outcome.outputs}.values():
                 topic.declare(transport)
             post(report)
-    except Unavailable as error:
-        # If a lost attempt took effect, the broker refuses this release.
-        log.warning("%s: releasing offset %d, whose messages were not published: %s", spec, message["offset"], error)
-        return Outcome({"outcome": "release", "delay_ms": 1_000})
-    except Refused as error:
+    except (Refused, Unavailable) as error:
+        # A refused token is no fault of the job. If a lost attempt took effect, the broker refuses this release.
+        if isinstance(error, Unavailable) or error.status == 401:
+            offset = message["offset"]
+            log.warning("%s: releasing offset %d, whose messages were not published: %s", spec, offset, error)
+            return Outcome({"outcome": "release", "delay_ms": 1_000})
         log.log(
             failure_level(message), "%s: offset %d could not publish its messages: %s", spec, message["offset"], error
         )

@@ -9,6 +9,7 @@ from .._codec import to_json
 from .._errors import Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, Transport
 from .._messages import Fields
+from .access import Access
 from .single_routes import SingleRoutes
 
 _PROBE_INTERVAL_S = 60.0
@@ -17,6 +18,7 @@ _PROBE_INTERVAL_S = 60.0
 class Routes:
     def __init__(self, transport: Transport, consumer: str) -> None:
         self.transport = transport
+        self.access = Access(transport)
         self._consumer = consumer
         self._single = SingleRoutes(transport, consumer)
         self._probe_at: float | None = None

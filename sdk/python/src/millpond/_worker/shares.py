@@ -1,8 +1,8 @@
 """Divides one budget among the clusters that fill it. The dispatcher's lock guards it.
 
 A take that may wait reserves nothing, so an idle or unreachable cluster keeps no slot from the others. If its messages
-then find no slot, they are given back. A cluster with a backlog instead reserves slots for a take that does not wait.
-Such clusters take turns, the one with the fewest running jobs first.
+then find no slot, they wait briefly for the next, and those left over are given back. A cluster with a backlog instead
+reserves slots for a take that does not wait. Such clusters take turns, the one with the fewest running jobs first.
 """
 
 import math
@@ -27,6 +27,8 @@ class Share:
     has_backlog: bool = False
     is_asking: bool = False
     """Whether its taker waits for slots."""
+    is_holding: bool = False
+    """Whether it has messages that wait for the next free slot."""
     reserved: int = 0
     reserved_at: float = 0.0
     reservation_s: float = _RESERVATION_S_MIN
@@ -38,7 +40,7 @@ class Share:
         busy = [one for one in self.rivals if one.has_backlog]
         if any(one.is_asking and one._rank() < self._rank() and can_take(one) for one in busy):
             return 0
-        room = self.budget.room(reserved=sum(one.reserved for one in busy))
+        room = self.budget.room(reserved=sum(one.reserved or one.is_holding for one in self.rivals))
         return min(room, math.ceil(self.budget.slots / (len(busy) + 1)))
 
     def reserve(self, count: int) -> None:

@@ -52,7 +52,7 @@ class Taker:
         self._warn_at: float | None = None
 
     def run(self) -> None:
-        """Returns when the worker stops. Raises `Refused` if the broker refuses the whole worker."""
+        """Returns when the worker stops. Raises `Refused` if the broker refuses the worker, and that must end."""
         pause_s = _PAUSE_S_MIN
         while demand := self._dispatcher.wait_for_slots(self._share):
             if self._take(demand):
@@ -72,7 +72,8 @@ class Taker:
         """Makes one take, and returns whether the next may follow at once."""
         self._sequence += 1
         settlements, started_at = self._leases.claim(), now()
-        wait_s = 0 if settlements or self._share.has_backlog else self._wait_s
+        # Only a response shows that a refusal has ended.
+        wait_s = 0 if settlements or self._share.has_backlog or self._routes.access.is_refused else self._wait_s
         if len(demand.counts) > _SUBSCRIPTIONS_MAX:
             demand.counts = dict(random.sample(list(demand.counts.items()), _SUBSCRIPTIONS_MAX))
             wait_s = min(wait_s, _SAMPLE_WAIT_S)
@@ -84,9 +85,10 @@ class Taker:
         except (Refused, Unavailable) as error:
             self._leases.put_back(settlements)
             self._dispatcher.accept(demand, [])
-            if is_verdict(error):
+            if not is_verdict(error):
+                self._note_failure(error, now() - started_at)
+            elif not self._routes.access.survives(error):
                 raise
-            self._note_failure(error, now() - started_at)
             return False
         self._received, self._warn_at = self._sequence, None
         taken = self._read(demand, response["subscriptions"])

@@ -13,10 +13,8 @@ from .budget import plan
 from .dispatcher import SHUTDOWN_GRACE_S, Dispatcher
 from .link import Link
 from .options import Options
-from .requests import is_verdict
 from .routes import Routes
 from .shares import divide
-from .taker import MISSING
 from .threads import Threads
 
 TICK_S = 0.1
@@ -36,10 +34,9 @@ class Worker:
         options: Options,
     ) -> None:
         budgets = plan(specs, options)
-        self._subscriptions = [subscription for budget in budgets for subscription in budget.subscriptions]
         # The handlers that other workers run would miss the first messages without their subscriptions. Those of dead
         # letters are left out, because they would make this worker wait for their topics.
-        chosen = {subscription.index for subscription in self._subscriptions}
+        chosen = {subscription.index for budget in budgets for subscription in budget.subscriptions}
         needed = [spec for index, spec in enumerate(specs) if index in chosen or not spec.topic.holds_dead_letters]
         self._drain_timeout_s = options.drain_timeout_s
         self._stopped_at = self._drain_ends_at = math.inf
@@ -49,6 +46,8 @@ class Worker:
         shares = [share for budget in budgets for share in divide(budget)]
         used = {share.cluster: configs[share.cluster] for share in shares}
         routes = {cluster: Routes(Transport(config), config.consumer_name()) for cluster, config in used.items()}
+        for route in routes.values():
+            route.access.others = [other.access for other in routes.values() if other is not route]
         self.dispatcher = Dispatcher(options, routes, self._threads)
         self._links: list[Link] = []
         for cluster, route in routes.items():
@@ -79,14 +78,11 @@ class Worker:
 
     def tick(self) -> bool:
         """Enforces the deadlines, and returns whether the worker is still running."""
-        refusals = (one.refusal for one in self._subscriptions)
-        if all(refusal and is_verdict(refusal) and refusal.code not in MISSING for refusal in refusals):
-            self._threads.error = self._threads.error or self._subscriptions[0].refusal
+        for link in self._links:
+            link.tick()
         if self._threads.error:
             self.stop()
         self.dispatcher.enforce_deadlines()
-        for link in self._links:
-            link.tick()
         return not self.is_stopping or self._drain()
 
     def close(self) -> None:

@@ -131,6 +131,9 @@ class _Drain:
 
     def _post(self, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> None:
         item = {"receipt": message["receipt"], **outcome.fields}
+        if item["outcome"] == "release":
+            # Only the workers' route takes the report of a missing handler.
+            item = {name: value for name, value in item.items() if name not in ("task", "reason")}
         try:
             self._transport.request("POST", f"{spec.path}/settle", to_json([item]))
         except Refused as error:

@@ -134,7 +134,9 @@ async function settleJob(
   if (typeof result === "string") return { outcome: result === "acked" ? "ack" : "lost", reason: undefined };
 
   const settlement = withinLimits(result);
-  const results = await settle(connection, path, [{ receipt, ...settlement }]);
+  // Only the workers' route takes the report of a missing handler.
+  const unreported = settlement.outcome === "release" && { task: undefined, reason: undefined };
+  const results = await settle(connection, path, [{ receipt, ...settlement, ...unreported }]);
   const outcome = results[0]?.settled ? (settlement.outcome as Outcome) : "lost";
   return { outcome, reason: "reason" in settlement ? settlement.reason : undefined };
 }

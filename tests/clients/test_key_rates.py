@@ -1,5 +1,6 @@
 """The rate per key and the count of runnable messages, over the HTTP API and on the command line."""
 
+from harness import wait_until
 from http_support import BILLING, ORDERS, Api, metric
 
 LABELS = '{topic="orders",subscription="billing"}'
@@ -72,3 +73,29 @@ def test_the_demand_leaves_out_the_messages_behind_a_key(broker):
     assert figures() == (999, 0, 1)
     api.settle(holder, "nack", delay="1h")
     assert figures() == (999, 0, 0)
+
+
+def test_a_new_leader_keeps_the_limit_of_a_key_and_ends_its_rest(cluster):
+    api = Api(cluster.leader()).with_billing(rate_per_key="1/h", burst_per_key=2)
+    publish(api, *"aaa")
+    assert work(api) == [0, 1]
+    cluster.leader().kill()
+    api = Api(wait_until(cluster.leader))
+    publish(api, "b")
+    assert [message["offset"] for message in api.take(count=10, wait="20s")] == [3]
+    assert api.ok("GET", BILLING)["runnable"] == 0
+
+    api.ok("PATCH", BILLING, {"rate_per_key": "100/s"})
+    assert [message["offset"] for message in api.take(wait="20s")] == [2]
+
+
+def test_pushes_follow_the_rate_of_their_key(hook):
+    billing = hook(rate_per_key="1/h", burst_per_key=2)
+    billing.publish(*[{"key": key, "payload": "x"} for key in "aaaaab"])
+    billing.wait_for_acks(3)
+    assert "rate limit" in wait_until(lambda: billing.show()["stalled"])
+    assert len(billing.endpoint.calls) == 3
+
+    billing.api.ok("PATCH", billing.path, {"rate_per_key": "20/s"})
+    billing.wait_for_acks(6)
+    assert len(billing.endpoint.calls) == 6

@@ -1,0 +1,89 @@
+"""The recipe for "when all parts are done", with a real broker, worker, relay and database."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from harness import wait_until
+from http_support import Api
+from sdk_support import blocks, environment, stored
+
+PAGE = "docs/use/recipes.md"
+EXAMPLE = Path(__file__).parent / "examples/python/albums.py"
+
+# Every job of the recipe ends badly once, after its transaction has committed and before its ack.
+FAULTS = """
+import os
+from contextlib import contextmanager
+from pathlib import Path
+
+import millpond
+from albums import app
+
+@app.around
+@contextmanager
+def faults(job):
+    photo = job.data.get("photo")
+    if photo == "corrupt":
+        raise millpond.Reject("not a photo")
+    yield
+    mark = Path(f"ran-{job.id}")
+    if job.task != "publish" and not mark.exists():
+        mark.touch()
+        if photo == "last" or (job.task == "close" and job.data["batch"] == 1):
+            os._exit(1)
+        raise millpond.Release()
+"""
+
+
+def test_the_recipe_is_the_example():
+    assert EXAMPLE.read_text() in blocks(PAGE, "python")
+
+
+@pytest.mark.timeout(300)
+def test_each_batch_is_published_once_despite_repeats_crashes_and_a_dead_part(
+    start_broker, database, programs, outbox, tmp_path
+):
+    broker = start_broker(args=["--manual-clock"])
+    api = Api(broker)
+    api.ok("PUT", "/v1/topics/tasks")
+    api.ok("PUT", "/v1/topics/tasks/subscriptions/unread", {})  # This keeps every job in the topic.
+    database.execute(*blocks(PAGE, "sql"))
+    (tmp_path / "faults.py").write_text(FAULTS)
+    env = environment(broker) | {"DATABASE_URL": database.url, "PYTHONPATH": str(EXAMPLE.parent)}
+    batches = [["last"], [f"photo-{number}" for number in range(20)], [], ["good", "corrupt"]]
+    starter = programs.start([sys.executable, "-c", f"import albums; list(map(albums.start, {batches}))"], env)
+    worker = programs.start([sys.executable, "-m", "millpond", "work", "faults:app"], env | {"PYTHONUNBUFFERED": "1"})
+    outbox.relay(database, broker)
+    assert starter.wait() == 0, starter.log
+
+    def published():
+        """Returns the jobs that were sent, which a repeated delivery does not change."""
+        messages = stored(api, "tasks")
+        jobs = [json.loads(one["payload"]) for one in messages if one["headers"]["millpond-task"] == "publish"]
+        return sorted((job["batch"], job["missing"]) for job in jobs)
+
+    def settle(**expected):
+        """Moves the clock through the backoffs, until the queue has these counts and the outbox is empty."""
+
+        def is_settled():
+            counts = api.send("GET", "/v1/topics/tasks/subscriptions/run/counts").json()
+            if counts.get("retrying"):
+                api.ok("POST", "/v1/clock/advance", {"by_ms": 200})
+            wanted = {"ready": 0, "running": 0, "retrying": 0} | expected
+            return counts | wanted == counts and database.count() == 0
+
+        wait_until(is_settled, 120)
+
+    settle(delayed=3, dead=1)
+    wait_until(lambda: len(published()) >= 3, 60)
+    assert published() == [(1, []), (2, []), (3, [])]
+    assert "exited" in worker.log
+
+    api.ok("POST", "/v1/clock/advance", {"by_ms": 2 * 3_600_000})
+    settle(delayed=0, dead=1)
+    assert published() == [(1, []), (2, []), (3, []), (4, ["corrupt"])]
+    assert database.count(table="batches") == 0
+    wait_until(lambda: "['corrupt']" in worker.output, 60)

@@ -101,6 +101,35 @@ def test_an_old_worker_does_not_undo_a_deployment_but_a_rollback_does(api, manua
     assert (config(api)["max_attempts"], config(api)["rate_per_hour"]) == (7, 18_000)
 
 
+def test_an_old_worker_does_not_restore_a_removed_setting_during_a_long_canary(api):
+    old, new = Program(api, rate="5/s"), Program(api)
+    old.start()
+    new.start()
+    api.ok("POST", "/v1/clock/advance", {"by": "25h"})
+    assert run(60, new, old) == {"rate": "waiting"}
+    run(45, old)
+    assert config(api)["rate_per_hour"] == 18_000
+
+
+def test_a_token_that_may_change_nothing_has_no_say_in_a_rollback(start_broker):
+    secured = start_broker(tokens=True, args=["--manual-clock"])
+    api = Api(secured).with_billing()
+    token = secured.cli("token", "create", "worker", "--allow", "consume:orders")["token"]
+    old, new = Program(api, max_attempts=5), Program(api, max_attempts=7)
+    old.start()
+    new.start()
+    assert run(60, old, Program(Api(secured, token), max_attempts=9)) == {"max_attempts": "refused"}
+    assert config(api)["max_attempts"] == 5
+
+
+def test_a_schedule_is_not_left_over_while_a_program_declares_another_timing(api):
+    old, without = Program(api, schedule={"every": "1d"}), Program(api)
+    old.start()
+    Program(api, schedule={"every": "2d"}).start()
+    run(30, without)
+    assert run(15, old, without) == {} and run(15, without) == {}
+
+
 def test_a_repeat_logs_nothing(api, manual):
     programs = [
         Program(api, max_attempts=5, topic={"ttl": "1d"}, schedule={"cron": "0 3 1 1 *"}),
@@ -234,7 +263,19 @@ def test_a_schedule_follows_the_code_and_keeps_an_operators_pause(api, manual):
     assert Program(api, schedule={"every": "90m", "payload": {"a": 1}, "overlap": "skip"}).start() == {
         "timing": "changed"
     }
-    assert Program(api, schedule={"cron": "61 * * * *"}).start() == {None: "refused"}
+    assert Program(api, schedule={"cron": "61 * * * *"}).start() == {None: "invalid"}
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [
+        {"cron": "@daily", "time_zone": "utc", "priority": 4, "headers": {"b": "1", "a": "2"}, "key": "k"},
+        {"every": "604800000ms", "payload": '{"days": 1}', "priority": 0, "missed": "skip"},
+    ],
+)
+def test_a_new_schedule_equals_its_declaration(api, schedule):
+    program = Program(api, schedule=schedule)
+    assert (program.start(), program.start()) == ({None: "changed"}, {})
 
 
 def test_only_its_own_application_is_told_of_a_schedule_that_no_code_has(api, manual):
@@ -281,4 +322,4 @@ def test_a_malformed_declaration_is_refused(api):
     assert "subscription" in api.refused(400, "POST", "/v1/declare", {"subscriptions": [{"topic": "a"}]})
     assert "array" in api.refused(400, "POST", "/v1/declare", {"schedules": {}})
     program = Program(api, max_atempts=5)
-    assert program.start() == {None: "refused"} and "max_atempts" in program.notices[0]["message"]
+    assert program.start() == {None: "invalid"} and "max_atempts" in program.notices[0]["message"]

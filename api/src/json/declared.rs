@@ -40,6 +40,7 @@ pub enum NoticeKind {
     Waiting,
     Overridden,
     Refused,
+    Invalid,
     Leftover,
 }
 

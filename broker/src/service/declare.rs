@@ -43,6 +43,8 @@ const TRIES_MAX: usize = 5;
 const RETRY_WAIT: Duration = Duration::from_millis(20);
 /// The number of schedules that one response reports as left over.
 const LEFTOVERS_MAX: usize = 100;
+/// The contest about whether any program still has a schedule. It leads only to a notice, so it needs no `admin`.
+const EXISTENCE: &str = "existence";
 
 /// One application's declaration in progress.
 struct Run<'a> {
@@ -85,15 +87,17 @@ pub(crate) async fn run(
         for (name, wish) in some {
             running.push(run.declare(name, wish));
         }
-        for ((name, _), outcome) in some.iter().zip(join_all(running).await) {
+        for ((name, wish), outcome) in some.iter().zip(join_all(running).await) {
             match outcome {
                 Ok(notices) => result.notices.extend(notices),
                 Err(error) => {
                     result.complete &= !may_pass(&error);
                     let text = format!("the declared settings are not applied: {}", error.message);
-                    result
-                        .notices
-                        .push(notice(NoticeKind::Refused, name, None, &text));
+                    let kind = match wish {
+                        Ok(_) => NoticeKind::Refused,
+                        Err(_) => NoticeKind::Invalid,
+                    };
+                    result.notices.push(notice(kind, name, None, &text));
                 }
             }
         }
@@ -207,6 +211,8 @@ impl Run<'_> {
         now: Timestamp,
     ) -> Result<Vec<Notice>, WireError> {
         let current = seen.current.values();
+        // Without this check, each repeat by such a token would be a denial in the audit log.
+        let mut allowed = self.caller.authorize(Action::Admin, Some(name.topic()));
         let Merge {
             mut declared,
             changes,
@@ -217,11 +223,9 @@ impl Run<'_> {
             wish,
             &self.declarer,
             (&seen, &current),
-            &self.context.contests,
+            allowed.is_ok().then_some(&self.context.contests),
             now,
         );
-        // Without this check, each repeat by such a token would be a denial in the audit log.
-        let mut allowed = self.caller.authorize(Action::Admin, Some(name.topic()));
         if allowed.is_ok() && (declared != seen.declared || !changes.is_empty()) {
             let record = DeclaredRecord {
                 object: seen.object.clone(),
@@ -357,14 +361,17 @@ impl Run<'_> {
 
     /// Reports the schedules that this application once declared, and that no program has declared for a while.
     async fn leftovers(&self, names: impl Iterator<Item = Name>) -> Result<Vec<Notice>, WireError> {
+        let mut stated = BTreeSet::new();
+        for name in names {
+            if let Name::Schedule { name: schedule, .. } = &name {
+                self.context.contests.end(&name, EXISTENCE);
+                stated.insert(schedule.clone());
+            }
+        }
         let subscriptions = self.declarer.subscriptions.clone();
         if subscriptions.is_empty() {
             return Ok(Vec::new());
         }
-        let stated = BTreeSet::from_iter(names.filter_map(|name| match name {
-            Name::Schedule { name, .. } => Some(name),
-            _ => None,
-        }));
         let found = self.context.shard.inspect(move |shard| {
             let now = shard.now();
             let queue = shard.engine();
@@ -391,7 +398,7 @@ impl Run<'_> {
                 && self
                     .context
                     .contests
-                    .contest(&name, TIMING, &self.declarer, now)
+                    .contest(&name, EXISTENCE, &self.declarer, now)
             {
                 let text = format!(
                     "the code no longer has it, but it still exists; delete it with `{command}`"

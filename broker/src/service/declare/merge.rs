@@ -17,7 +17,7 @@ use crate::shard::admin::declared::{Name, Observed};
 const FINGERPRINTS_MAX: usize = 32;
 /// The number of subscriptions by which a setting remembers its application.
 const OWNERS_MAX: usize = 4;
-/// For this long after its removal from the code, a setting is protected from older programs that still state it.
+/// For this long after its removal from the code, a setting is protected from older senders that still state it.
 const REMOVAL_PROTECTED_MS: u64 = 24 * 3_600_000;
 
 /// The program behind a declaration.
@@ -58,12 +58,13 @@ impl Declarer {
     }
 }
 
+/// `contests` is `None` for a token that may change nothing, which must neither hold up nor hasten a rollback.
 pub fn merge(
     name: &Name,
     wish: &Wish,
     declarer: &Declarer,
     (seen, current): (&Observed, &Values),
-    contests: &Contests,
+    contests: Option<&Contests>,
     now: Timestamp,
 ) -> Merge {
     let mut merge = Merge {
@@ -93,16 +94,19 @@ pub fn merge(
         if let Some(before) = before.filter(|_| is_different) {
             let is_deployment = is_new_code && (declarer.is_worker() || before.owners.is_empty());
             let is_unclaimed = before.stated.is_none()
-                && ((declarer.is_worker() && !is_owner)
-                    || now > before.since.plus_ms(REMOVAL_PROTECTED_MS));
-            if !is_deployment && !is_unclaimed && !contests.contest(name, setting, declarer, now) {
+                && !is_owner
+                && (declarer.is_worker() || now > before.since.plus_ms(REMOVAL_PROTECTED_MS));
+            let is_held_up = |it: &Contests| !it.contest(name, setting, declarer, now);
+            if !is_deployment && !is_unclaimed && contests.is_some_and(is_held_up) {
                 merge
                     .waiting
                     .extend((current != wanted).then(|| setting.clone()));
                 continue;
             }
         }
-        contests.end(name, setting);
+        if let Some(contests) = contests {
+            contests.end(name, setting);
+        }
 
         let follows = match before {
             Some(before) => *current == before.expected || Some(current) == before.stated.as_ref(),

@@ -82,8 +82,16 @@ def test_a_program_that_only_sends_declares_its_topic(application, broker):
     for version in (1, 2):
         assert application.send(broker, version).log == ""
         assert api.ok("GET", "/v1/topics/audit")["config"]["max_messages"] == 100 * version
+        # This comes from a second mention, through which nothing is sent.
+        assert f"version {version}" in json.dumps(api.ok("GET", "/v1/topics/audit"))
     api.ok("PATCH", "/v1/topics/audit", {"max_messages": 7})
     assert "millpond topic update audit --max-messages=300" in application.send(broker, 3).log
+
+
+def test_a_worker_does_not_start_with_an_invalid_cron_expression(application, broker):
+    worker = application.work(broker, 25)
+    assert worker.process.wait(30) != 0
+    assert "schedule tasks.clean: " in worker.log and "hour" in worker.log
 
 
 def test_a_worker_whose_token_may_change_nothing_warns_and_runs(application, secured):

@@ -124,3 +124,5 @@ def test_the_worker_runs_the_guides_task_of_that_framework(project, programs, br
     enqueue = "from shop.tasks import remind; remind.enqueue('ada@example.com')"
     assert programs.start([sys.executable, "manage.py", "shell", "-c", enqueue], env).wait() == 0
     wait_until(lambda: "reminding ada@example.com" in worker.output, 60)
+    broker.cli("schedule", "run-now", "weekly-reminder")
+    wait_until(lambda: "reminding ops@example.com" in worker.output, 60)

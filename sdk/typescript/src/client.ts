@@ -163,7 +163,7 @@ export class Client {
   publisher(topic: Declaration): Publisher {
     let publisher = this.#publishers.get(topic.name);
     if (!publisher) {
-      publisher = new Publisher(this.connection, topic, this.warn);
+      publisher = new Publisher(this.connection, this.declared.merged(topic), this.warn);
       this.#publishers.set(topic.name, publisher);
     }
     return publisher;

@@ -6,7 +6,7 @@
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
 import { type Declaration, declareTopic, type Warn } from "./declare.js";
-import { messageOf, toMillpondError } from "./errors.js";
+import { messageOf, MillpondError, toMillpondError } from "./errors.js";
 import type { SettingsJson } from "./settings.js";
 
 /** The body of a declaration. */
@@ -17,7 +17,7 @@ export interface DeclarationJson {
 }
 
 interface ResultJson {
-  notices: { kind: string; message: string }[];
+  notices: { kind: string; object: string; message: string }[];
   complete: boolean;
   repeat_ms: number;
 }
@@ -27,6 +27,7 @@ const TOPICS_MAX = 500;
 const SCHEDULES_MAX = 1000;
 const [RETRY_MS, PROBE_MS] = [5000, 60_000];
 const SENDER_TIMEOUT_MS = 1000;
+const INVALID_POLICY = 47;
 
 /** The topics and schedules of an application on one cluster. */
 export class Declared {
@@ -38,12 +39,18 @@ export class Declared {
   /** Adds a mention of a topic. Several may each state some of its settings. */
   addTopic({ name, settings }: Declaration, warn: Warn): void {
     if (!this.#topics.has(name) && this.#topics.size >= TOPICS_MAX) return;
-    const known = { ...settings, ...this.#topics.get(name) };
-    this.#topics.set(name, known);
+    // The object stays the same, because the topic's publisher has it.
+    const known = this.#topics.get(name) ?? {};
+    this.#topics.set(name, Object.assign(known, { ...settings, ...known }));
     for (const [setting, value] of Object.entries(settings)) {
       const [first, second] = [JSON.stringify(known[setting]), JSON.stringify(value)];
       if (first !== second) warn(`topic ${name}: the code states ${setting} as both ${first} and ${second}`);
     }
+  }
+
+  /** Returns a topic with the settings of all its mentions, even later ones. */
+  merged(topic: Declaration): Declaration {
+    return { ...topic, settings: this.#topics.get(topic.name) ?? topic.settings };
   }
 
   addSchedule(schedule: DeclarationJson["schedules"][number]): void {
@@ -86,6 +93,7 @@ export class Declarer {
   #isComplete = false;
   #hasFallenBack = false;
   #logged = new Set<string>();
+  #invalid: string[] = [];
 
   constructor(connection: Connection, warn: Warn) {
     this.#connection = connection;
@@ -107,6 +115,9 @@ export class Declarer {
       const result = await this.#connection.json<ResultJson>("POST", "/v1/declare", request, options);
       this.#isComplete ||= result.complete && body === this.#body;
       this.dueAt = now() + result.repeat_ms;
+      this.#invalid = result.notices
+        .filter(({ kind, object }) => kind === "invalid" && object.startsWith("schedule "))
+        .map(({ message }) => message);
       this.#log(result.notices.filter(({ kind }) => kind !== "changed").map(({ message }) => message));
     } catch (thrown) {
       const { code, status = 500, message } = toMillpondError(thrown);
@@ -118,6 +129,12 @@ export class Declarer {
         this.#log([`cannot declare the settings, and will keep trying: ${message}`]);
       }
     }
+  }
+
+  /** Throws if the broker has found a schedule invalid, as the creation of an invalid subscription does. */
+  checkSchedules(): void {
+    if (this.#invalid.length === 0) return;
+    throw new MillpondError(this.#invalid.join("; "), { class: "request_fatal", status: 400, code: INVALID_POLICY });
   }
 
   async #fallBack(need: string, compare: () => string[] | Promise<string[]>): Promise<void> {
@@ -154,7 +171,7 @@ export class TopicDeclarer {
   }
 
   get isDue(): boolean {
-    // A queue's topic may gain settings after the first send.
+    // A later mention of the topic may add settings.
     const count = Object.keys(this.#topic.settings).length;
     return count > this.#declaredCount || (count > 0 && now() >= this.#declarer.dueAt);
   }

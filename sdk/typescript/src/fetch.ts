@@ -43,7 +43,7 @@ export class Millpond extends Client {
     return this.queue(DEFAULT_QUEUE).task(name, settings);
   }
 
-  /** Returns the queue of this name. The settings in `topic` apply only if its topic is missing. */
+  /** Returns the queue of this name. Its topic follows the settings in `topic`. */
   queue(name: string, { topic, cluster }: { topic?: TopicOptions } & Placement = {}): SendingQueue {
     const client = this.clusters.place(name, cluster);
     const queue = this.#queues.get(name) ?? new SendingQueue(client, name);
@@ -59,11 +59,9 @@ export class Millpond extends Client {
     { cluster, ...settings }: TopicOptions & Placement = {},
   ): SendingTopic<T> {
     const client = this.clusters.place(name, cluster);
-    return new SendingTopic(
-      client,
-      { name, settings: settingsJson(settings), cluster: client.cluster },
-      codecOf(format),
-    );
+    const declaration = { name, settings: settingsJson(settings), cluster: client.cluster };
+    client.declared.addTopic(declaration, client.warn);
+    return new SendingTopic(client, declaration, codecOf(format));
   }
 }
 

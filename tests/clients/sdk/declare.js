@@ -7,6 +7,7 @@ const version = Number(process.env.VERSION);
 const app = new Millpond();
 const orders = app.topic("orders", undefined, { maxMessages: 100 * version });
 const audit = app.topic("audit", undefined, { maxMessages: 100 * version });
+app.topic("audit", undefined, { description: `version ${version}` });
 const schema = z.strictObject({ days: z.int().optional() });
 const clean = app.task("clean", { schema, cron: `0 ${version} * * *`, timeZone: "Europe/Berlin" });
 if (version === 1) clean.schedule("deep-clean", { every: "1d", data: { days: 30 }, overlap: "skip" });

@@ -9,6 +9,7 @@ VERSION = int(os.environ["VERSION"])
 app = millpond.App()
 orders = app.topic("orders", max_messages=100 * VERSION)
 audit = app.topic("audit", max_messages=100 * VERSION)
+app.topic("audit", description=f"version {VERSION}")
 
 
 @orders.handler("billing", max_attempts=VERSION, start="earliest")

@@ -100,5 +100,5 @@ class Client:
         session = self._session
         if session is None or session.owner != owner:
             transport = Transport(self.config)
-            session = self._session = _Session(owner, transport, Publisher(transport))
+            session = self._session = _Session(owner, transport, Publisher(transport, self.declared))
         return session

@@ -20,6 +20,7 @@ from ._messages import Fields
 _TOPICS_MAX = 500
 _SCHEDULES_MAX = 1_000
 _RETRY_S, _PROBE_S = 5.0, 60.0
+_INVALID_POLICY = 47
 
 
 @dataclass
@@ -33,10 +34,16 @@ class Declared:
         """Adds a mention of a topic. Several may each state some of its settings."""
         if topic.name not in self.topics and len(self.topics) >= _TOPICS_MAX:
             return
-        known = self.topics.setdefault(topic.name, topic._replace(settings={})).settings
+        # This makes a new dict, because a publisher's thread may be reading the old one.
+        known = topic.settings | self.merged(topic).settings
+        self.topics[topic.name] = topic._replace(settings=known)
         for name, value in topic.settings.items():
-            if known.setdefault(name, value) != value:
+            if known[name] != value:
                 log.warning("topic %s: the code states %s as both %r and %r", topic.name, name, known[name], value)
+
+    def merged(self, topic: TopicSpec) -> TopicSpec:
+        """Returns a topic with the settings of all its mentions."""
+        return self.topics.get(topic.name, topic)
 
     def add_schedule(self, name: str, schedule: Fields) -> None:
         if name not in self.schedules and len(self.schedules) >= _SCHEDULES_MAX:
@@ -59,6 +66,7 @@ class Declarer:
         self._is_complete = False
         self._has_fallen_back = False
         self._logged: set[str] = set()
+        self._invalid: list[str] = []
         self.due_at = 0.0
 
     def send(self, timeout_s: float, compare: Callable[[], Iterable[str]] = tuple) -> None:
@@ -80,8 +88,16 @@ class Declarer:
             return
         self._is_complete |= response["complete"]
         self.due_at = now() + response["repeat_ms"] / 1000
-        levels = {"changed": logging.INFO}
-        self._log({one["message"]: levels.get(one["kind"], logging.WARNING) for one in response["notices"]})
+        notices, levels = response["notices"], {"changed": logging.INFO, "invalid": logging.ERROR}
+        self._invalid = [
+            one["message"] for one in notices if one["kind"] == "invalid" and one["object"].startswith("schedule ")
+        ]
+        self._log({one["message"]: levels.get(one["kind"], logging.WARNING) for one in notices})
+
+    def check_schedules(self) -> None:
+        """Raises if the broker has found a schedule invalid, as the creation of an invalid subscription does."""
+        if self._invalid:
+            raise Refused("; ".join(self._invalid), 400, _INVALID_POLICY)
 
     def repeat_until(self, stop: threading.Event, timeout_s: float) -> None:
         while not stop.wait(max(self.due_at - now(), 0)):

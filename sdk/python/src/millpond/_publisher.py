@@ -72,8 +72,9 @@ def batches(messages: Iterable[Outgoing]) -> Iterator[list[Outgoing]]:
 
 
 class Publisher:
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, declared: Declared) -> None:
         self._transport = transport
+        self._declared = declared
         self._lock = threading.Lock()
         self._queues: dict[str, tuple[deque[Outgoing], threading.Condition]] = {}
         self._declarers: dict[tuple[str, bytes], Declarer] = {}
@@ -158,6 +159,7 @@ class Publisher:
             message.fail(error)
 
     def _post_creating_topic(self, topic: TopicSpec, batch: list[Outgoing], deadline: float) -> list[Fields]:
+        topic = self._declared.merged(topic)
         declarer = self._declarer(topic)
         # This precedes the publish, because a changed limit may be what lets it through.
         if declarer and now() >= declarer.due_at and None not in self._outages:

@@ -61,6 +61,7 @@ export class Declarations {
         if (this.pending === 1 && this.#hasChanged) await this.#send();
         this.pending--;
       }
+      this.#declarer.checkSchedules();
     });
   }
 

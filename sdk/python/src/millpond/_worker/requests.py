@@ -46,6 +46,7 @@ def prepare(
         problems += declared.topics[name].declare(transport, deadline, stop)
     declarer = Declarer(transport, declared, specs)
     declarer.send(RESPONSE_TIMEOUT_S, lambda: problems)
+    declarer.check_schedules()
     return declarer
 
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from types import MethodType, ModuleType
-from typing import Any
+from typing import Any, Unpack
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -25,6 +25,7 @@ from django.db import connections
 from django.utils import timezone
 
 from .._durations import Duration
+from .._http import log
 from .._job import Job
 from .._messages import TaskOptions, new_idempotency_key
 from .._outcomes import Reject, Release, Stopped, verdict_of
@@ -33,10 +34,11 @@ from .._tasks import DEFAULT_QUEUE, Queue, Task
 from .._tasks.arguments import Arguments, UntypedArguments, Values
 from .._tasks.queue import checked_limits
 from .._tasks.results import Results
+from .._tasks.schedule import ScheduleSettings
 from . import app
 from ._stored import StoredJob, find_job, find_row
 
-__all__ = ["MillpondBackend"]
+__all__ = ["MillpondBackend", "schedule"]
 
 _USES_BACKPORT = "django_tasks" in settings.INSTALLED_APPS or not importlib.util.find_spec("django.tasks")
 _framework, _base, _backends, _exceptions, _signals = (
@@ -208,6 +210,24 @@ class MillpondBackend(_BaseBackend):  # type: ignore[misc]
         )
         # A result's ID must find its job without the task's name, so the key has no suffix.
         return Task(task.module_path, queue._topic(None, arguments), arguments, task.func, queue._scope)
+
+
+def schedule(
+    task: Any, name: str, *, arguments: Mapping[str, Any] | None = None, **options: Unpack[ScheduleSettings]
+) -> None:
+    """Declares a schedule that sends a task of Django's framework, like `Task.schedule`. Call it at import.
+
+    It is no method of the task, because tests often replace the backend, and with it the task's class.
+    """
+    if not isinstance(task, _BaseTask):
+        raise TypeError(f"schedule takes a function that has Django's @task, not {task!r}")
+    if not isinstance(backend := task.get_backend(), MillpondBackend):
+        log.warning("the schedule %s is not declared, because the backend %r is not Millpond's", name, task.backend)
+        return
+    if task.priority:
+        options.setdefault("priority", _priority(task.priority))
+    known = _tasks[backend._queues[task.queue_name].name, task.module_path]
+    known.schedule(name, arguments=_normalize_json(arguments or {}), **options)
 
 
 def register_tasks(modules: Iterable[ModuleType]) -> None:

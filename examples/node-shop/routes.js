@@ -1,9 +1,10 @@
 import { z } from "zod";
 import { pool, transaction } from "./database.js";
-import { charge, welcome } from "./tasks.js";
+import { charge, exportOrders, welcome } from "./tasks.js";
 
 const Whole = z.coerce.number().pipe(z.int32().nonnegative());
-const OrderForm = z.object({ email: z.email(), cents: Whole });
+const Email = z.email().max(254);
+const OrderForm = z.object({ email: Email, cents: Whole });
 
 /** @type {Record<string, (form: Record<string, string>) => Promise<[status: number, body: unknown]>>} */
 export const routes = {
@@ -27,7 +28,21 @@ export const routes = {
   },
 
   async "POST /signups"(form) {
-    await welcome.send({ email: z.email().parse(form.email) }); // A direct send waits out a restart of the broker.
+    const email = Email.parse(form.email);
+    // A direct send waits out a restart of the broker. The key limits the rate of mail to one address.
+    await welcome.send({ email }, { key: email });
     return [202, {}];
+  },
+
+  async "POST /exports"() {
+    const { id } = await exportOrders.send({});
+    return [202, { id }];
+  },
+
+  async "GET /exports"(form) {
+    const job = exportOrders.handle(z.uuid().parse(form.id));
+    const { state, progress = null } = await job.status();
+    if (state === "unknown" || state === "forgotten") return [404, { error: "no such export" }];
+    return [200, { state, progress, file: state === "succeeded" ? await job.result("5s") : null }];
   },
 };

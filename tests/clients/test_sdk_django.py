@@ -105,7 +105,7 @@ def test_the_guides_code_is_the_shops_and_its_test_passes(project, programs, pos
     for block in blocks("docs/use/django.md", "python")[:-2]:
         assert [line for line in block.splitlines() if line not in sources] == []
     tests = programs.start([sys.executable, "manage.py", "test", "shop"], {"DATABASE_URL": postgres.admin.url})
-    assert tests.wait() == 0 and "Ran 1 test" in tests.log
+    assert tests.wait() == 0 and "Ran 2 tests" in tests.log
 
 
 def test_the_backend_behaves_as_the_tasks_framework_documents(programs, database):

@@ -13,7 +13,7 @@ from sdk_support import Program, Programs
 
 SHOPS = ["django-shop", "node-shop"]
 KINDS = 47
-"""The handlers that are added to a shop's own three."""
+"""The handlers that are added to a shop's own tasks."""
 CRASH_EXIT_CODE = 70
 PROXY_ERRORS = [500, 502, 503, 504, 404, 403]
 

@@ -10,8 +10,8 @@
 //! | a member *disputes* this one's history: it contradicts its `lineage`, or expects more of its log | it gets no vote, is not followed, and nothing is learned from it |
 //! | a majority of the voters disputes it | this member stops for good |
 //! | one member expects more of its log, before this process has had a leader | this member stops for good |
-//! | a process expects more of its log, and has agreed with it before | this member stops for good |
-//! | any other member expects more of its log | it elects a leader only with those of which that member expects more too |
+//! | a process expects more of its log, has agreed with it before, and disputes no other voter | this member stops for good |
+//! | any other member expects more of its log | it elects a leader only with those of which that member expects more too, unless an agreeing member contradicts that one |
 //!
 //! Any caller may be a clone, so a request can only be refused. What this member learns, and what stops it, comes from
 //! the replies of members that it has dialled.
@@ -33,7 +33,7 @@ use tokio::time::timeout;
 
 use super::clones::{Clones, Suspicion};
 use super::node::{Node, is_majority};
-use super::peer::caller::{Caller, ProcessId, resident};
+use super::peer::caller::{Caller, resident};
 use super::peer::messages::{Append, Ballot, CopyOffer, Reply, Request, Standing};
 use super::peer::{credentials, version};
 use super::raft::Context;
@@ -52,8 +52,6 @@ pub struct Guard {
     compared: watch::Sender<BTreeMap<MemberId, Result<u64, Dispute>>>,
     /// The disputes in the members' last replies.
     disputes: Mutex<BTreeMap<MemberId, Dispute>>,
-    /// The process at each member's address that has last replied without a dispute.
-    agreeing: Mutex<BTreeMap<MemberId, ProcessId>>,
     /// The last leader whose lineage was found to agree with this member's.
     accepted: Mutex<Option<Vote>>,
     has_diverged: AtomicBool,
@@ -153,13 +151,11 @@ pub async fn take_reply(node: &Node, other: &Standing) -> io::Result<()> {
     let members = node.metrics().membership_config;
     let process = resident(&node.context.transport, other.id);
     let compared = compare(node, other);
-    {
-        // This outlasts the member's replies, because it may fail next.
-        let mut disputed = node.context.disputed_progress.lock();
-        match compared {
-            Err(Dispute::ExpectsMore { .. }) => disputed.insert(other.id, other.progress.clone()),
-            _ => disputed.remove(&other.id),
-        };
+    let witnesses = &node.context.witnesses;
+    match compared {
+        Ok(()) => witnesses.lock().note_agreement(other, process),
+        Err(Dispute::ExpectsMore { .. }) => witnesses.lock().note_claim(other),
+        Err(Dispute::Contradicts(_)) => witnesses.lock().forget_claim(other.id),
     }
     if let Err(dispute) = compared {
         let is_outvoted = {
@@ -170,9 +166,10 @@ pub async fn take_reply(node: &Node, other: &Standing) -> io::Result<()> {
         // An old copy is put back while a member is down. So one member's word is enough at startup, where waiting for
         // more could let a second old copy elect a leader with this one.
         let is_starting = node.health.borrow().elections == 0;
-        // A member that was resumed from a snapshot of its memory is not starting. But a clone would be a new process.
-        let agreeing = node.guard.agreeing.lock().get(&other.id).copied();
-        let is_believed = is_outvoted || is_starting || process.is_some() && process == agreeing;
+        // A member that was resumed from a snapshot of its memory is not starting.
+        let other_voters = members.voter_ids().filter(|&id| id != node.context.id);
+        let is_proven = witnesses.lock().is_proven(other.id, process, other_voters);
+        let is_believed = is_outvoted || is_starting || is_proven;
         match dispute {
             Dispute::Contradicts(entry) if is_outvoted => stop_diverged(node, entry),
             Dispute::ExpectsMore { found, confirmed } if is_believed => {
@@ -181,9 +178,6 @@ pub async fn take_reply(node: &Node, other: &Standing) -> io::Result<()> {
             _ => {}
         }
         return Err(io::Error::other(dispute));
-    }
-    if let Some(process) = process {
-        node.guard.agreeing.lock().insert(other.id, process);
     }
     let confirmed = {
         let mut known = node.context.progress.lock();

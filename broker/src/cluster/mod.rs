@@ -23,6 +23,7 @@
 //! | `install` | receives and installs the leader's copies of its log |
 //! | `lineage` | remembers the terms of committed entries, to recognize another history |
 //! | `guard` | keeps old copies and clones out, and stops a member whose history differs from a majority's |
+//! | `witnesses` | weighs the word of a single member that expects more of this one's log |
 //! | `clones` | remembers the brokers that call in another member's name |
 //! | `survey` | exchanges progress, lineages, clocks and health reports between all members |
 //! | `time` | derives the cluster's time from the clocks of a majority |
@@ -76,6 +77,7 @@ mod tests;
 pub mod time;
 mod tunnel;
 mod upgrade;
+mod witnesses;
 
 use std::io;
 use std::net::UdpSocket;

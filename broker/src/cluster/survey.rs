@@ -40,7 +40,9 @@ pub async fn run(node: Arc<Node>) {
     let (mut exchanges, mut asked) = (FuturesUnordered::new(), BTreeSet::new());
     loop {
         let others = others(&node);
-        node.reports.retain(|id| others.contains_key(id));
+        let is_member = |id: &MemberId| others.contains_key(id);
+        node.reports.retain(is_member);
+        node.context.witnesses.lock().retain(is_member);
         for (id, address) in others {
             if asked.insert(id) {
                 exchanges.push(exchange(&node, id, address));

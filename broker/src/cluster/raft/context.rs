@@ -16,6 +16,7 @@ use crate::cluster::Store;
 use crate::cluster::lineage::Lineage;
 use crate::cluster::peer::messages::{Append, Progress};
 use crate::cluster::peer::transport::Transport;
+use crate::cluster::witnesses::Witnesses;
 use crate::cluster_state::Arrival;
 use crate::copy_state::CopyState;
 use crate::runner::replica::{ReplicaRequest, SharedStatus};
@@ -47,8 +48,7 @@ pub struct Context {
     /// The entry at which a majority had another state, and since when this process knows that. See `divergence`.
     pub diverged: Mutex<Option<(u64, Instant)>>,
     pub progress: Mutex<Progress>,
-    /// The progress according to each member that has expected more of this one's log. See `guard`.
-    pub disputed_progress: Mutex<HashMap<MemberId, Progress>>,
+    pub witnesses: Mutex<Witnesses>,
     pub lineage: Mutex<Lineage>,
     pub reader: LogReader<Store>,
     /// Asks the scrub for a pass at once, because a peer has reported that a copy of this log was corrupt.
@@ -137,7 +137,7 @@ impl Context {
             detour: std::sync::OnceLock::new(),
             diverged: Mutex::default(),
             progress: Mutex::default(),
-            disputed_progress: Mutex::default(),
+            witnesses: Mutex::default(),
             lineage: Mutex::default(),
             recovered: (applied, state.memberships.pop()),
             shard,
@@ -255,16 +255,10 @@ impl Context {
             && self.may_elect_with(voter, last)
     }
 
-    /// Returns false if some member says that this one has forgotten entries, but not that `other` has, whose log ends
-    /// at `last`. `other` would believe that member if it could reach it. If both are said to, it is likely a clone.
+    /// Returns whether this member may exchange votes with `other`, whose log ends at `last`. See `witnesses`.
     pub fn may_elect_with(&self, other: MemberId, last: Option<EntryId>) -> bool {
-        let own = self.last_entry();
-        self.disputed_progress.lock().values().all(|progress| {
-            let is_short = |id: MemberId, last: Option<EntryId>| {
-                last.map_or(0, |id| id.index.0) < progress.get(&id).copied().unwrap_or(0)
-            };
-            !is_short(self.id, own) || is_short(other, last)
-        })
+        let own = (self.id, self.last_entry());
+        self.witnesses.lock().may_elect(own, (other, last))
     }
 
     /// Takes note that a part of an append has arrived. A large one may take longer than an election timeout.

@@ -9,6 +9,7 @@ use crate::cluster::peer::copy;
 use crate::cluster::peer::credentials::Authority;
 use crate::cluster::peer::messages::{Reply, Request};
 use crate::cluster::peer::transport::{self, Lane, Transport};
+use crate::cluster::{guard, survey};
 use crate::service::cluster::ClusterAdmin;
 use crate::shard::member::EntryId;
 
@@ -95,6 +96,61 @@ async fn a_clone_that_takes_its_members_address_does_not_stop_the_other_two() {
         );
         assert_all_restart(&mut world, &rest).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_has_followed_clones_does_not_stop_the_other_two() {
+    let mut world = World::of(3).await;
+    sleep(2 * SECOND).await;
+    let clones = run_clones(&mut world, [0, 1]).await;
+    let mut astray = Place::at(2);
+    astray.site = 1;
+    world.relocate(2, astray);
+    world.commit_on_all(&[clones[0], clones[1], 2]).await;
+    for clone in clones {
+        world.crash(clone).await;
+    }
+    world.relocate(2, Place::at(2));
+
+    sleep(10 * SECOND).await;
+    world.assert_running(&[0, 1]);
+    world.commit_on_all(&[0, 1]).await;
+    assert!(world.wait_for_failure(2).await.contains("another history"));
+    world.assert_running(&[0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_lags_votes_again_once_another_contradicts_the_clone_that_expected_more() {
+    let mut world = World::of(3).await;
+    let clones = run_clones(&mut world, [0, 1]).await;
+    world.network.partition(&[1], &[0, 2]);
+    let entry = world.commit_on_all(&[0, 2]).await;
+    world.crash(0).await;
+    world.crash(clones[1]).await;
+    world.relocate(clones[0], Place::at(0));
+    let is_withheld = || !may_elect(&world, 1, 2);
+    until(20 * SECOND, "the vote is withheld", is_withheld).await;
+
+    world.crash(clones[0]).await;
+    world.network.heal();
+    world.commit_on_all(&[1, 2]).await;
+    assert!(world.has(1, entry));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_word_of_a_removed_member_withholds_no_vote() {
+    let mut world = World::of(3).await;
+    let mut standing = survey::standing(&world.node(2));
+    standing.progress.insert(world.node(1).context.id, 1_000);
+    world.crash(2).await;
+    // Once its connection has closed, the reply is not from a known process.
+    sleep(10 * SECOND).await;
+    assert!(guard::take_reply(&world.node(1), &standing).await.is_err());
+    assert!(!may_elect(&world, 1, 0));
+
+    world.node(0).remove_member("host2", false).await.unwrap();
+    until(5 * SECOND, "it votes again", || may_elect(&world, 1, 0)).await;
+    assert_all_restart(&mut world, &[0, 1]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,8 +282,18 @@ async fn a_member_that_has_just_crashed_may_ask_for_a_copy() {
     }
 }
 
-/// Runs snapshots of the `originals` as a cluster at another site. Leaves only its leader running, and returns that.
+/// Runs clones of the `originals`. Leaves only their leader running, and returns that.
 async fn rehearse<const N: usize>(world: &mut World, originals: [usize; N]) -> usize {
+    let clones = run_clones(world, originals).await;
+    let leader = world.leader_among(&clones).await;
+    for other in clones.into_iter().filter(|&host| host != leader) {
+        world.crash(other).await;
+    }
+    leader
+}
+
+/// Runs snapshots of the `originals` as a cluster at another site, until that has committed an entry.
+async fn run_clones<const N: usize>(world: &mut World, originals: [usize; N]) -> Vec<usize> {
     let mut clones = Vec::new();
     for original in originals {
         let (data, mut place) = (world.snapshot(original), Place::at(original));
@@ -235,11 +301,7 @@ async fn rehearse<const N: usize>(world: &mut World, originals: [usize; N]) -> u
         clones.push(world.add(data, place).await);
     }
     world.commit_on_all(&clones).await;
-    let leader = world.leader_among(&clones).await;
-    for other in clones.into_iter().filter(|&host| host != leader) {
-        world.crash(other).await;
-    }
-    leader
+    clones
 }
 
 /// Cuts host 2 off, and sets the running host 1 aside as a snapshot of its memory. A stand-in for its later self confirms
@@ -255,6 +317,12 @@ async fn advance_without_the_memory_of_host_1(world: &mut World) -> EntryId {
     sleep(SECOND).await;
     world.crash(later).await;
     entry
+}
+
+fn may_elect(world: &World, voter: usize, candidate: usize) -> bool {
+    let (voter, candidate) = (world.node(voter), world.node(candidate));
+    let (id, last) = (candidate.context.id, candidate.context.last_entry());
+    voter.context.may_elect_with(id, last)
 }
 
 fn original_of(world: &World, clone: usize) -> usize {

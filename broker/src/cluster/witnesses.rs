@@ -1,0 +1,98 @@
+//! Weighs the word of a single member that expects more of this one's log, against the replies of the others.
+//!
+//! Either this member was resumed from a snapshot of its memory, or that member is a clone or has followed one. In the
+//! second case it usually disputes the history of other members too, and must not keep them from going on.
+
+use std::collections::BTreeMap;
+
+use super::lineage::Lineage;
+use super::peer::caller::ProcessId;
+use super::peer::messages::{Progress, Standing};
+use crate::shard::member::{EntryId, MemberId};
+
+/// What the other members have replied. It outlasts their replies, because a member may fail next.
+#[derive(Default)]
+pub struct Witnesses {
+    /// Each member's last reply without a dispute.
+    agreements: BTreeMap<MemberId, Agreement>,
+    /// Each member's last reply, if that expected more of this one's log.
+    claims: BTreeMap<MemberId, Claim>,
+}
+
+struct Agreement {
+    process: Option<ProcessId>,
+    last: Option<EntryId>,
+    lineage: Lineage,
+}
+
+struct Claim {
+    progress: Progress,
+    lineage: Lineage,
+}
+
+impl Witnesses {
+    pub fn note_agreement(&mut self, other: &Standing, process: Option<ProcessId>) {
+        let agreement = Agreement {
+            process,
+            last: other.last,
+            lineage: other.lineage.clone(),
+        };
+        self.agreements.insert(other.id, agreement);
+        self.forget_claim(other.id);
+    }
+
+    pub fn note_claim(&mut self, other: &Standing) {
+        let (progress, lineage) = (other.progress.clone(), other.lineage.clone());
+        self.claims.insert(other.id, Claim { progress, lineage });
+    }
+
+    pub fn forget_claim(&mut self, member: MemberId) {
+        self.claims.remove(&member);
+    }
+
+    pub fn retain(&mut self, is_member: impl Fn(&MemberId) -> bool) {
+        self.agreements.retain(|id, _| is_member(id));
+        self.claims.retain(|id, _| is_member(id));
+    }
+
+    /// Returns whether the claim of `member` is enough to stop this one: its `process` has agreed before, whereas a
+    /// clone would be a new one, and each of the `other_voters` has shown a log as long as it expects.
+    pub fn is_proven(
+        &self,
+        member: MemberId,
+        process: Option<ProcessId>,
+        mut other_voters: impl Iterator<Item = MemberId>,
+    ) -> bool {
+        let known = self.agreements.get(&member).and_then(|it| it.process);
+        let last = |id: MemberId| self.agreements.get(&id).and_then(|it| it.last);
+        known.is_some_and(|known| process == Some(known))
+            && self.claims.get(&member).is_some_and(|claim| {
+                !self.is_contradicted(claim)
+                    && other_voters.all(|id| id == member || !claim.expects_more((id, last(id))))
+            })
+    }
+
+    /// Returns false if some member expects more of this one's log, but not of the `other`'s, which would believe that
+    /// member if it could reach it. Each is given with the end of its log.
+    pub fn may_elect(
+        &self,
+        own: (MemberId, Option<EntryId>),
+        other: (MemberId, Option<EntryId>),
+    ) -> bool {
+        self.claims.values().all(|claim| {
+            !claim.expects_more(own) || claim.expects_more(other) || self.is_contradicted(claim)
+        })
+    }
+
+    /// Returns whether `claim` is from another history than that of a member which has agreed with this one.
+    fn is_contradicted(&self, claim: &Claim) -> bool {
+        let mut agreements = self.agreements.values();
+        agreements.any(|it| it.lineage.conflict_with(&claim.lineage).is_some())
+    }
+}
+
+impl Claim {
+    fn expects_more(&self, (member, last): (MemberId, Option<EntryId>)) -> bool {
+        last.map_or(0, |id| id.index.0) < self.progress.get(&member).copied().unwrap_or(0)
+    }
+}

@@ -1,4 +1,4 @@
-"""The recipe for "when all parts are done", with a real broker, worker, relay and database."""
+"""The recipes that use tasks, with a real broker."""
 
 import json
 import sys
@@ -38,7 +38,21 @@ def faults(job):
 """
 
 
-def test_the_recipe_is_the_example():
+def test_a_cancelled_reminder_does_not_run_and_the_nightly_job_does(broker, programs, tmp_path):
+    (tmp_path / "recipes.py").write_text("".join(one for one in blocks(PAGE, "python") if one != EXAMPLE.read_text()))
+    env = environment(broker) | {"PYTHONUNBUFFERED": "1"}
+    worker = programs.start([sys.executable, "-m", "millpond", "work", "recipes:app"], env)
+    script = "from recipes import *; cancel_reminder(remind_tomorrow(8)); remind_tomorrow(7)"
+    assert programs.start([sys.executable, "-c", script], env).wait() == 0
+    wait_until(lambda: Api(broker).send("GET", "/v1/schedules/nightly").ok, 60)
+    broker.cli("message", "run-now", "tasks", "run", "--all")
+    wait_until(lambda: "reminding of 7" in worker.output, 60)
+    broker.cli("schedule", "run-now", "nightly")
+    wait_until(lambda: "cleaning up for 2" in worker.output, 60)
+    assert "reminding of 8" not in worker.output
+
+
+def test_the_recipe_for_batches_is_the_example():
     assert EXAMPLE.read_text() in blocks(PAGE, "python")
 
 

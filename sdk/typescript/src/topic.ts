@@ -104,8 +104,7 @@ export class SendingTopic<T> {
   /** Creates the topic if it is missing, and declares its settings. Sends and workers do not need this call. */
   async declare(): Promise<void> {
     const client = this.#client;
-    if (client.recording) return;
-    await new TopicDeclarer(client.connection, client.declared.merged(this.declaration), client.warn).create();
+    if (!client.recording) await new TopicDeclarer(client.connection, this.declaration, client.warn).create();
   }
 
   /** Returns the handle of a message. A key names the last one that had it. `subscription` is needed if there are several. */

@@ -142,6 +142,17 @@ def test_a_wait_by_key_begins_before_the_topic_exists_and_stays_with_its_message
     assert (summary["id"], summary["state"]) == (id, "succeeded")
 
 
+def test_a_wait_by_key_follows_a_send_that_is_coalesced_into_a_waiting_message(broker: Broker) -> None:
+    api = with_history(broker)
+    id = send(api, coalesce_key="k")
+    wait = start_waiting(broker, topic="orders", idempotency_key="second")
+    assert still_wait(wait)
+    assert send(api, coalesce_key="k", idempotency_key="second") == id
+    api.settle(api.take()[0], "ack")
+    summary = woken(wait)
+    assert (summary["id"], summary["state"]) == (id, "succeeded")
+
+
 def test_a_lookup_needs_a_clear_name_and_the_right_to_read(secured: Broker) -> None:
     api = with_history(secured)
     id = send(api)

@@ -71,7 +71,8 @@ impl Waiters {
             let at = |offset| (Awaited::Finish(topic, Offset(offset)), 0);
             table.wake(at(offsets.start)..at(offsets.end));
         });
-        if !is_complete {
+        let has_all_keys = round.queue.report_coalesced_keys(|key| table.wake_for(key));
+        if !is_complete || !has_all_keys {
             table.senders.clear();
         }
         let last = table.senders.keys().next_back();
@@ -82,8 +83,7 @@ impl Waiters {
             let mut rest = &batch.messages[..];
             while let Ok((message, after)) = MessageView::split(rest) {
                 if let Some(key) = message.idempotency_key() {
-                    let arrival = Awaited::arrival(key.bytes);
-                    table.wake((arrival, 0)..=(arrival, u64::MAX));
+                    table.wake_for(key.bytes);
                 }
                 rest = after;
             }
@@ -92,6 +92,11 @@ impl Waiters {
 }
 
 impl Table {
+    fn wake_for(&mut self, key: &[u8]) {
+        let arrival = Awaited::arrival(key);
+        self.wake((arrival, 0)..=(arrival, u64::MAX));
+    }
+
     fn wake(&mut self, entries: impl RangeBounds<(Awaited, u64)> + Clone) {
         while let Some((&entry, _)) = self.senders.range(entries.clone()).next() {
             self.senders.remove(&entry);

@@ -117,6 +117,9 @@ impl Queue {
                 };
                 topic.claim(key.bytes, claim, recent)
             });
+            if let Some(key) = unclaimed.filter(|_| earlier.is_some()) {
+                self.scheduler.finishes.add_key(key.bytes);
+            }
             let claimant = in_group.or(earlier);
             has_coalescing |= coalescing.is_some();
             placed.push(Placed {

@@ -8,7 +8,7 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use super::explain::reason;
 use crate::queue::Queue;
-use crate::state::volatile::finishes::RUNS_MAX;
+use crate::state::volatile::finishes::{KEYS_MAX, RUNS_MAX};
 
 /// The unfinished messages and the dead letters of a subscription, by state.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -95,6 +95,15 @@ impl Queue {
                 dead: view.dead,
             }
         })
+    }
+
+    /// Passes on the idempotency keys that coalesced messages have claimed since the last call. Returns false if they
+    /// were too many, so that some may be missing.
+    pub fn report_coalesced_keys(&mut self, mut report: impl FnMut(&[u8])) -> bool {
+        let keys = &mut self.scheduler.finishes.keys;
+        let is_complete = keys.len() < KEYS_MAX;
+        keys.drain(..).for_each(|key| report(&key));
+        is_complete
     }
 
     /// Passes on the runs of messages that some subscription has finished since the last call. Returns false if other

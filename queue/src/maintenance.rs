@@ -223,6 +223,10 @@ impl Queue {
             for run in runs {
                 let (first, end) = (run.offset.0, run.offset.0 + u64::from(run.count));
                 topic.reclaim(first, end, &mut self.dirty);
+                // From `Level::Causes` on. Debounces would fill the set for as long as an earlier message waits.
+                if topic.ledger.is_some() {
+                    self.edits.forget(id, first..end, &mut self.dirty);
+                }
             }
             if end.0 < whole_end {
                 topic.left_to_reclaim = ranges[nth..].to_vec();

@@ -337,7 +337,7 @@ impl Queue {
             self.dirty.mark(reclaimed(first));
             topic.reclaimed.remove_below(first);
         }
-        self.edits.trim(id, first, &mut self.dirty);
+        self.edits.forget(id, 0..first, &mut self.dirty);
         let before = std::mem::replace(&mut topic.first, first);
         topic.trim_proposed = topic.trim_proposed.max(first);
         self.dirty.mark(dirty::topic(id, 0));

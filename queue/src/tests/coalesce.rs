@@ -261,6 +261,34 @@ fn replaced_messages_take_no_room_and_are_reclaimed_behind_a_waiting_one() {
 }
 
 #[test]
+fn reclaimed_messages_leave_the_set_of_replaced_ones() {
+    let (mut rig, topic, sub) = with_subscription();
+    rig.publish(topic, 1);
+    for _ in 1..=10 {
+        rig.send_coalescing(topic, debounced());
+    }
+    let replaced = |rig: &Rig| rig.queue.edits.cancelled(topic).map(|set| set.len());
+    assert_eq!(replaced(&rig), Some(9));
+    for (end, left) in [(5, Some(5)), (11, None)] {
+        let ranges = rig.queue.unneeded_between(topic, Offset(0), Offset(end), 9);
+        rig.apply(&Record::LetGo { topic, ranges });
+        assert_eq!(replaced(&rig), left);
+    }
+
+    let (subscription, to) = (sub, StartPosition::Earliest);
+    rig.apply(&Record::SubscriptionSeek { subscription, to });
+    let later = rig.sub(topic, "later");
+    rig.wait(5_000);
+    for (session, sub) in [(1, sub), (2, later)] {
+        rig.consumer(sub, session, 100);
+        let mut offsets = rig.offsets();
+        offsets.sort_unstable();
+        assert_eq!(offsets, [0, 10]);
+    }
+    rig.queue.check_invariants();
+}
+
+#[test]
 fn a_topic_without_subscriptions_keeps_one_message_for_each_key() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");

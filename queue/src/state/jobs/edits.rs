@@ -1,6 +1,7 @@
 //! The delayed messages that an operator has cancelled for a whole topic, or that a debounce has replaced.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use millpond_protocol::TopicId;
 
@@ -23,13 +24,14 @@ impl Edits {
         dirty.mark(dirty::CANCELLED);
     }
 
-    /// Forgets the cancelled offsets below a topic's new first offset.
-    pub fn trim(&mut self, topic: TopicId, first: u64, dirty: &mut Dirty) {
+    /// Forgets the cancelled offsets among these, which the topic has trimmed or reclaimed.
+    pub fn forget(&mut self, topic: TopicId, offsets: Range<u64>, dirty: &mut Dirty) {
         let Some(set) = self.cancelled.get_mut(&topic) else {
             return;
         };
-        if set.next_present(0).is_some_and(|lowest| lowest < first) {
-            set.remove_below(first);
+        let lowest = set.next_present(offsets.start);
+        if let Some(lowest) = lowest.filter(|lowest| *lowest < offsets.end) {
+            set.remove_range(lowest..offsets.end);
             dirty.mark(dirty::CANCELLED);
         }
         if set.is_empty() {

@@ -20,6 +20,8 @@ pub const OUTAGE_CODE: u32 = 500;
 pub const REJECT_CODE: u32 = 422;
 /// A schedule's interval. Its first 20 slots avoid whole seconds.
 pub const SLOT_MS: u64 = 7_370;
+/// The longest delay, and one that would end within 5 s if it were cut to 32 bits. The drain ends both early.
+const LONG_DELAYS_MS: [u64; 2] = [366 * DAY_MS, 4_294_972_000];
 
 named_enum! {
     pub enum Feature {
@@ -232,7 +234,12 @@ impl Plan {
             message["unique"] = true.into();
         }
         if self.has(Feature::Delay) && dice.pick([true, false, false]) {
-            message["delay_ms"] = json!(dice.pick([4_000, 36_000, 36_000]));
+            // An SQS queue has a max age of 4 days, which the book does not know.
+            let long_ms = match self.has(Feature::Sqs) {
+                true => 36_000,
+                false => dice.pick(LONG_DELAYS_MS),
+            };
+            message["delay_ms"] = json!(dice.pick([4_000, 36_000, 36_000, long_ms]));
         } else if self.has(Feature::Ttl) && dice.pick([true, false, false]) {
             message["ttl_ms"] = json!(dice.pick([6_000, 26_000]));
         }

@@ -68,6 +68,30 @@ pub async fn unblock_keys(user: &mut User) -> Result<bool> {
     Ok(user.remedies.len() > before)
 }
 
+/// Runs the messages that are not due for more than a day, and returns whether there were any.
+pub async fn end_long_delays(user: &mut User) -> Result<bool> {
+    let (now_s, mut has_ended) = (user.api.now_s, false);
+    for account in &mut user.book.accounts {
+        let listed = account.listing.unfinished.iter();
+        let late = listed.filter(|(_, message)| message.due_s > now_s + 86_400);
+        let offsets = Vec::from_iter(late.map(|(offset, _)| *offset));
+        if offsets.is_empty() {
+            continue;
+        }
+        let path = format!("{}/messages/edit", account.path);
+        let edit = json!({"action": "run_now", "offsets": offsets});
+        user.api.change("POST", &path, &edit).await?;
+        for offset in offsets {
+            account.debt(offset).due_s = Some(now_s);
+        }
+        (account.listing.is_outdated, has_ended) = (true, true);
+    }
+    if has_ended {
+        user.audit().await?;
+    }
+    Ok(has_ended)
+}
+
 /// Follows the remedies for one waiting message. Those of a pushed subscription would include a resume.
 pub async fn follow_any(user: &mut User) -> Result<bool> {
     if user.is_pushed() {

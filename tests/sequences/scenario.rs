@@ -127,8 +127,11 @@ async fn drain(user: &mut User) -> Result<()> {
             return report_stall(user).await;
         }
         idle_waits += 1;
-        // Only a blocked key is meant to wait for an operator.
-        if !remedies::unblock_keys(user).await? && !push::outlast_orphan(user).await? {
+        // Only a blocked key and a long delay are meant to wait for an operator.
+        if !remedies::unblock_keys(user).await?
+            && !remedies::end_long_delays(user).await?
+            && !push::outlast_orphan(user).await?
+        {
             user.sleep(IDLE_S).await?;
         }
     }

@@ -34,6 +34,7 @@ VOLUME = settings(
     deadline=None,
     suppress_health_check=list(HealthCheck),
 )
+REMEDY = "Any, or no type, keeps only plain JSON, so declare the type, as in `str | date`"
 NAMES = (f"Class{number}" for number in itertools.count())
 
 
@@ -239,6 +240,14 @@ class Export:
         (TypeAliasType("ById", dict[int, T], type_params=(T,))[Charge], {7: Charge(1)}, '{"7":{"cents":1}}'),
         (Span, Span(date(2030, 1, 2), timedelta(seconds=-90.5)), '["2030-01-02","-PT90.5S"]'),
         (datetime | date, date(2030, 1, 2), '"2030-01-02"'),
+        (str | date, "2030-01-02", '"2030-01-02"'),
+        (date | str, date(2030, 1, 2), '"2030-01-02"'),
+        (date | str | None, "2030-01-02", '{"$type":"str","$value":"2030-01-02"}'),
+        (dict[int, str | date], {1: date.min, 2: "a"}, '{"1":{"$type":"date","$value":"0001-01-01"},"2":"a"}'),
+        (Page[str | bytes], Page([b"a", "a"]), '{"items":[{"$type":"bytes","$value":"YQ=="},"a"],"next":null}'),
+        (list[str] | list[date], [date.min], '{"$type":"list[date]","$value":["0001-01-01"]}'),
+        (tuple[int, str | Decimal] | int, (1, Decimal(2)), '[1,{"$type":"Decimal","$value":"2"}]'),
+        (str | dict, {"$type": "str", "$value": ""}, '{"$type":"dict","$value":{"$type":"str","$value":""}}'),
         (float | int, 2**53 + 1, "9007199254740993"),
         (Decimal, sum([]), "0"),
         (Page[bytes], Page([b"\xff", b""]), '{"items":["/w==",""],"next":null}'),
@@ -281,9 +290,10 @@ def test_payloads_of_older_releases_other_languages_and_schedules_are_decoded(ki
         (Stamped, Stamped(), "data.number would arrive with another value"),
         (Login, Login(password="hunter2"), "data.password would arrive with another value"),
         (Address, {"city": "Oslo", "zip": 1}, "data.zip would be lost"),
-        (dict[str, Any], {"at": date.min}, "data.at would arrive as str, not date"),
-        (list[str | bytes], [b"a"], "data[0] would arrive as str, not bytes"),
-        (object, {7: 1}, "data would lose its int keys"),
+        (dict[str, Any], {"at": date.min}, f"data.at would arrive as str, not date; {REMEDY}"),
+        (list[str | date], [date.min, b"a"], "data[1] would arrive as str, not bytes"),
+        (dict[str | int, int], {7: 1}, "data would lose its int keys"),
+        (object, {7: 1}, f"data would lose its int keys; {REMEDY}"),
         (Any, {7: 1, "7": 2}, "one value would be lost"),
     ],
 )
@@ -291,6 +301,13 @@ def test_a_refusal_names_the_field(kind, value, problem):
     with pytest.raises(ValueError) as caught:
         Codec(kind).encode(value)
     assert str(caught.value).endswith(problem)
+
+
+def test_every_member_of_a_union_arrives_in_any_order():
+    values = ["0001-01-01", "1", 1, date.min, datetime.min, Decimal(1), b"a", Path("1"), [1], (1,), {1}, Size.LARGE]
+    for pair in itertools.permutations(values, 2):
+        kind: Any = Union[type(pair[0]), type(pair[1])]  # noqa: UP007
+        assert list(map(repr, carry(list[kind], list(pair)))) == list(map(repr, pair)) or pair[0] == pair[1]
 
 
 def test_a_payload_is_not_taken_for_another_class_or_made_up():

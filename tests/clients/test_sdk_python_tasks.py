@@ -5,14 +5,17 @@ import sqlite3
 import statistics
 import subprocess
 import time
-from contextlib import closing, suppress
+from collections.abc import Callable
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from unittest import mock
 
 import millpond
 import pytest
+import sqlalchemy.orm
+from django.db.backends.sqlite3.base import DatabaseWrapper
 from millpond.testing import Broker, Recorder
 from pydantic import BaseModel
 
@@ -54,6 +57,31 @@ def test_a_type_may_be_defined_after_its_task(app, millpond_recorder):
     assert millpond_recorder.calls(module["early"]) == [{"value": module["Late"](1)}]
 
 
+def test_a_default_that_cannot_be_sent_stops_only_a_send_that_passes_it(app, millpond_recorder):
+    @app.task(name="index")
+    def run(id: int, report: Callable[[str], None] | None = None, at: str | date = "") -> str:
+        return repr((id, report, at))
+
+    job = run.send(1, at=date.min)
+    with pytest.raises(ValueError, match="the parameter 'report' of the task index cannot be sent"):
+        run.send(2, print)
+    assert len(millpond_recorder.run(app)) == 1
+    assert job.result(1) == repr((1, None, date.min))
+
+
+@pytest.mark.parametrize("context", [nullcontext, Recorder])
+def test_the_outbox_refuses_sqlite_with_or_without_a_recorder(app, context):
+    @app.task
+    def run(): ...
+
+    engine = sqlalchemy.create_engine("sqlite://")
+    with context(), closing(sqlite3.connect(":memory:")) as plain, engine.connect() as core:
+        for connection in (plain, core, sqlalchemy.orm.Session(engine), DatabaseWrapper({})):
+            with pytest.raises(TypeError, match=r"needs PostgreSQL, but this connection is to sqlite; .*on_commit"):
+                run.options(outbox=connection).send()
+    engine.dispose()
+
+
 def test_mistakes_with_tasks_are_refused(app, millpond_recorder):
     @app.task
     def add(a: int, b=0): ...
@@ -78,7 +106,7 @@ def test_mistakes_with_tasks_are_refused(app, millpond_recorder):
         "no job is running": lambda: add.send_on_ack(1),
         "this task's method message": lambda: add.send_many([add.message(1), other.message(1)]),
         "already has a task 'add'": lambda: app.task(add.function),
-        "cannot be read from JSON": lambda: app.task(opaque),
+        "'lock' of the task opaque cannot be sent: .* cannot be read from JSON": lambda: app.task(opaque),
         "generator": lambda: app.task(lambda: (yield)),
         "to name it": lambda: app.task("name"),
         "printable text": lambda: app.task(name="a\nb")(add.function),
@@ -236,10 +264,9 @@ def test_a_recorder_takes_every_kind_of_send_and_applies_no_rule_of_the_queue(ap
     later = first.options(delay=60, key="k", priority=9, idempotency_key="same", headers={"tenant": "acme"})
     assert [(job.offset, job.duplicate) for job in (later.send(1), later.send(2))] == [(0, False), (1, False)]
     elsewhere.send("no handler")
-    with closing(sqlite3.connect(":memory:")) as connection:
-        assert first.options(outbox=connection).send(3) is None
-        with pytest.raises(ValueError, match="no column for ttl"):
-            first.options(outbox=connection, ttl=5).send(4)
+    assert first.options(outbox=mock.Mock()).send(3) is None
+    with pytest.raises(ValueError, match="no column for ttl"):
+        first.options(outbox=mock.Mock(), ttl=5).send(4)
     asyncio.run(first.asend_many([first.message(4)], outbox=mock.AsyncMock()))
 
     expected = "tasks", "first", {"id": 1}, "k", {"tenant": "acme"}, timedelta(minutes=1), 9, "same", False

@@ -10,6 +10,7 @@ import json
 import re
 import sys
 from collections.abc import Awaitable, Iterable
+from contextlib import suppress
 from typing import Any, Protocol, TypeAlias
 
 from ._coalesce import coalesce_headers
@@ -23,6 +24,8 @@ _ROWS_BYTES_MAX = 256 << 20
 _KEY_BYTES_MAX = 1_024
 _HEADERS_MAX, _HEADERS_BYTES_MAX, _HEADER_OVERHEAD_BYTES = 256, 64 << 10, 6
 _DELAY_MS_MAX = 366 * 24 * 3_600_000
+# Django's vendors, SQLAlchemy's dialects and the packages of drivers. An unknown one may well speak to PostgreSQL.
+_OTHER_DATABASE = re.compile("sqlite|mysql|mariadb|oracle|mssql|microsoft", re.IGNORECASE)
 
 # One text parameter means the same to every driver, whatever JSON codec the application has given it. A delay counts
 # from the statement, not from the transaction's start, and the table limits it to 30 days after `created_at`.
@@ -102,11 +105,27 @@ class Outbox:
 
 def checked_rows(connection: Any, topic: str, messages: Iterable[Fields], *, is_async: bool) -> str:
     """Returns the statement's parameter. Raises if the connection does not suit the caller, or a message the table."""
+    if other := _OTHER_DATABASE.search(_database(connection)):
+        raise TypeError(
+            f"the outbox needs PostgreSQL, but this connection is to {other[0]}; leave outbox out and send after "
+            "the commit, in Django with transaction.on_commit"
+        )
     if _is_async(connection) == is_async:
         return _rows(topic, messages)
     if is_async:
         raise TypeError("outbox is a sync connection; call send or send_many where its transaction runs")
     raise TypeError("outbox is an async connection; await asend or asend_many instead")
+
+
+def _database(connection: Any) -> str:
+    """Returns the name of the connection's database, or of its driver. It does no I/O."""
+    if _is_sqlalchemy(connection):
+        # A session that is bound table by table has no single database.
+        with suppress(Exception):
+            return str((connection if hasattr(connection, "dialect") else connection.get_bind()).dialect.name)
+    if isinstance(vendor := getattr(connection, "vendor", None), str):
+        return vendor
+    return type(connection).__module__.partition(".")[0]
 
 
 def _is_async(connection: Any) -> bool:

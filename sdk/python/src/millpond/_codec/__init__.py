@@ -7,20 +7,24 @@ a value, so the only way to be sure is to decode each new payload and compare th
 import dataclasses
 import json
 import logging
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
 from .annotations import resolve
 from .comparison import AnySequence, difference
+from .marks import mark
 from .models import Naming, is_model, model_parser
 from .reader import Reader
 from .unset import describe_unset, restore_unset
 from .writer import Writer, to_json
 
-__all__ = ["Codec", "Writer", "to_json"]
+__all__ = ["Codec", "Reader", "Writer", "to_json"]
 
 T = TypeVar("T")
+
+_LOST_TYPE = re.compile(r"would (arrive as (str|int|float|list|dict), |lose its )")
 
 
 class Codec(Generic[T]):
@@ -63,7 +67,8 @@ class _Typed:
         reader = Reader(kind)
         self.has_models = reader.has_models
         self._parse = _parser(kind, reader)
-        self._parse_to_check = _parser(kind, Reader(kind, AnySequence))
+        self._kind, self._checker = kind, Reader(kind, AnySequence)
+        self._parse_to_check = _parser(kind, self._checker)
         self._writers = [Writer(reader.tagged, naming) for naming in (Naming if reader.has_models else [Naming.USUAL])]
 
     def decode(self, payload: bytes) -> Any:
@@ -76,13 +81,21 @@ class _Typed:
         raise ValueError("the payload is empty, but the topic's type needs a value")
 
     def encode(self, data: Any) -> bytes:
-        errors = []
-        for writer in self._writers:
-            try:
-                return self._checked(data, writer.write(data))
-            except ValueError as error:
-                errors.append(error)
+        for has_marks in (False, True) if self._checker.has_unions else (False,):
+            errors = []
+            for writer in self._writers:
+                try:
+                    payload = writer.write(data)
+                    return self._checked(data, self._marked(data, payload) if has_marks else payload)
+                except ValueError as error:
+                    errors.append(error)
         raise errors[0]
+
+    def _marked(self, data: Any, payload: bytes) -> bytes:
+        try:
+            return to_json(mark(self._checker, self._kind, data, json.loads(payload)))
+        except RecursionError:
+            return payload
 
     def _checked(self, data: Any, payload: bytes) -> bytes:
         try:
@@ -90,6 +103,8 @@ class _Typed:
         except Exception as error:
             raise ValueError(f"a worker could not decode this message: {error}") from error
         if problem := difference(data, received):
+            if self._checker.has_any and _LOST_TYPE.search(problem):
+                problem += "; Any, or no type, keeps only plain JSON, so declare the type, as in `str | date`"
             raise ValueError(f"this message would not arrive as it was sent: data{problem}")
         return payload
 

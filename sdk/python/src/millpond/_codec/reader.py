@@ -31,12 +31,13 @@ class Reader:
     def __init__(self, kind: Any, sequence: type[list[Any]] = list) -> None:
         self.tagged: set[type] = set()
         """The classes that a union could mistake for each other."""
-        self.has_models = False
+        self.has_models = self.has_unions = self.has_any = False
         self._arrays = {list: list, tuple: tuple, set: set, frozenset: frozenset, Set: frozenset, Sequence: sequence}
         self._known: dict[Any, list[_Read]] = {}
-        self.read = self._reader(kind)
+        self.read = self.of(kind)
 
-    def _reader(self, kind: Any) -> _Read:
+    def of(self, kind: Any) -> _Read:
+        """Returns the reader of the annotation, or of a part of it."""
         kind = resolve(kind)
         key = _identity(kind)
         if (known := self._known.get(key)) is None:
@@ -47,12 +48,13 @@ class Reader:
 
     def _build(self, kind: Any) -> _Read:
         origin, arguments = get_origin(kind) or kind, get_args(kind)
+        self.has_any |= kind is Any or kind is object
         if is_model(kind):
             return self._model_reader(kind)
         if read_scalar := _scalar_reader(kind):
             return read_scalar
         if isinstance(kind, typing.NewType):
-            return self._reader(kind.__supertype__)
+            return self.of(kind.__supertype__)
         if origin is Literal:
             return _literal_reader(arguments)
         if origin in (typing.Union, types.UnionType):
@@ -61,20 +63,21 @@ class Reader:
             return self._record_reader(origin, fields_of(kind))
         if isinstance(origin, type) and issubclass(origin, tuple) and hasattr(origin, "_fields"):
             hints = hints_of(kind)
-            read = _tuple_reader([self._reader(hints.get(name, Any)) for name in origin._fields])
+            read = _tuple_reader([self.of(hints.get(name, Any)) for name in origin._fields])
             return lambda value, path: origin(*read(value, path))
         if origin is tuple and arguments and arguments[-1] is not ...:
-            return _tuple_reader([self._reader(one) for one in arguments])
+            return _tuple_reader([self.of(one) for one in arguments])
         if origin in self._arrays:
-            return _array_reader(self._arrays[origin], self._reader(arguments[0] if arguments else Any))
+            return _array_reader(self._arrays[origin], self.of(arguments[0] if arguments else Any))
         if origin in (dict, Mapping):
-            return _dict_reader(*map(self._reader, arguments or (Any, Any)))
+            return _dict_reader(*map(self.of, arguments or (Any, Any)))
         raise TypeError(f"{kind!r} cannot be read from JSON; use another type, or a class with model_validate_json")
 
     def _union_reader(self, kinds: list[Any]) -> _Read:
         self.tagged |= confusable(kinds)
         others = [kind for kind in kinds if kind is not types.NoneType]
-        readers = [self._reader(kind) for kind in others]
+        readers = [self.of(kind) for kind in others]
+        self.has_unions |= len(readers) > 1
         read = readers[0] if len(readers) == 1 else union_reader(others, readers)
         if types.NoneType in kinds:
             return lambda value, path: None if value is None else read(value, path)
@@ -97,7 +100,7 @@ class Reader:
 
     def _record_reader(self, kind: Any, fields: dict[str, Field]) -> _Read:
         """Unknown fields are ignored, so that producers can add some before the workers know them."""
-        readers = {name: self._reader(field.kind) for name, field in fields.items()}
+        readers = {name: self.of(field.kind) for name, field in fields.items()}
         required = [name for name, field in fields.items() if field.is_required]
         # The constructor of a Pydantic dataclass takes aliases.
         aliases = {name: field.alias for name, field in getattr(kind, "__pydantic_fields__", {}).items() if field.alias}

@@ -1,17 +1,31 @@
 """Chooses the member of a union to which a JSON value belongs.
 
 Records ignore unknown fields, so the first member that accepts a value is often the wrong one. Classes that could be
-confused are written with a tag. Any other value goes to the member that represents it best.
+confused are written with a tag. Any other value goes to the member that its mark names, or else to the one that
+represents it best.
 """
 
 import dataclasses
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Literal, get_args, get_origin
+from types import UnionType
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from .annotations import Field, fields_of, resolve
 from .models import is_pydantic
 from .writer import TAG, Writer
+
+VALUE = "$value"
+"""A mark is an object of two fields: the tag, with the name of a member, and this one."""
+
+
+def member_name(kind: Any) -> str:
+    """Returns a name without modules, such as "date" or "list[date]"."""
+    if get_origin(kind) is Annotated:
+        return member_name(get_args(kind)[0])
+    origin, arguments = get_origin(kind) or kind, ",".join(map(member_name, get_args(kind)))
+    name = "Union" if origin is UnionType else getattr(origin, "__name__", None) or repr(origin)
+    return f"{name}[{arguments}]" if arguments else name
 
 
 def confusable(members: Sequence[Any]) -> set[type]:
@@ -27,8 +41,11 @@ def confusable(members: Sequence[Any]) -> set[type]:
 def union_reader(members: Sequence[Any], readers: Sequence[Callable[[Any, str], Any]]) -> Callable[[Any, str], Any]:
     # These represent any object perfectly, but in `Order | dict` the dict is meant for values that are not orders.
     fallbacks = [(get_origin(kind) or kind) in (dict, Mapping, Any, object) for kind in members]
+    names = [member_name(kind) for kind in members]
 
     def read_union(value: Any, path: str) -> Any:
+        if type(value) is dict and value.keys() == {TAG, VALUE} and value[TAG] in names:
+            return readers[names.index(value[TAG])](value[VALUE], path)
         fits: list[tuple[tuple[int, int], Any]] = []
         problems = []
         for read, is_fallback in zip(readers, fallbacks, strict=True):

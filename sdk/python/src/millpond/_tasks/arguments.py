@@ -14,7 +14,7 @@ from inspect import Parameter
 from types import SimpleNamespace
 from typing import Any, TypeAlias
 
-from .._codec import Codec
+from .._codec import Codec, Reader
 
 Values: TypeAlias = dict[str, Any]
 """The arguments of one call, by name."""
@@ -25,8 +25,8 @@ _CODECS_MAX = 64
 class Arguments(Codec[Values]):
     """The codec of a function's arguments. Each arrives equal, or encoding it raises."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self._function = function
+    def __init__(self, function: Callable[..., Any], task: str | None = None) -> None:
+        self._function, self._task = function, task or getattr(function, "__name__", "")
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters.values()
         self._named = {one.name: one for one in parameters if one.kind is not one.VAR_KEYWORD}
@@ -77,21 +77,39 @@ class Arguments(Codec[Values]):
         try:
             return typing.get_type_hints(SimpleNamespace(__annotations__=given), names)
         except NameError as error:
-            remedy = "a task needs its parameters' types at run time, so import them outside `if TYPE_CHECKING`"
-            raise NameError(f"{error}; {remedy}") from None
+            need = f"the task {self._task} needs its parameters' types at run time"
+            raise NameError(f"{error}; {need}, so import them outside `if TYPE_CHECKING`") from None
+
+    @cached_property
+    def _unsendable(self) -> dict[str, str]:
+        """The problem of each parameter whose type no payload can hold. Raises for one that has no default."""
+        problems = {}
+        for name, hint in self._hints.items():
+            try:
+                Reader(hint)
+            except TypeError as error:
+                problems[name] = f"the parameter {name!r} of the task {self._task} cannot be sent: {error}"
+                if self._signature.parameters[name].default is Parameter.empty:
+                    raise TypeError(problems[name]) from None
+        return problems
 
     def _codec_for(self, values: Values) -> Codec[Values]:
         further = frozenset(values.keys() - self._named.keys())
         if further and not self._rest:
             # Running without it could be harmful, as with `dry_run=True`.
             raise ValueError(f"the function has no parameter {min(further)!r}")
+        if passed := values.keys() & self._unsendable.keys():
+            raise ValueError(f"{self._unsendable[min(passed)]}, or leave the argument out")
         return self._codec_with(further)
 
     def _build_codec(self, further: frozenset[str]) -> Codec[Values]:
         # The type checker cannot follow a type that is built at run time.
         forms: Any = SimpleNamespace(tuple=tuple, optional=typing.NotRequired, record=typing.TypedDict)
+        unsendable = self._unsendable
         fields = dict.fromkeys(further, self._hints.get(self._rest or "", Any))
         for name, parameter in self._named.items():
+            if name in unsendable:
+                continue
             hint = self._hints.get(name, Any)
             if parameter.kind is Parameter.VAR_POSITIONAL:
                 fields[name] = forms.optional[forms.tuple[hint, ...]]

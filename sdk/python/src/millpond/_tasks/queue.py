@@ -80,7 +80,8 @@ class Queue:
             function = function.function
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("a task cannot be a generator function, because calling it would not run it")
-        name, arguments = _checked_name(settings.get("name", getattr(function, "__name__", ""))), Arguments(function)
+        name = _checked_name(settings.get("name", getattr(function, "__name__", "")))
+        arguments = Arguments(function, name)
         results = Results(function, is_kept=settings.get("keep_result", True))
         if not settings.get("remote"):
             if name in self._router.handlers:

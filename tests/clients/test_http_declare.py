@@ -278,6 +278,39 @@ def test_a_new_schedule_equals_its_declaration(api, schedule):
     assert (program.start(), program.start()) == ({None: "changed"}, {})
 
 
+def on_and_off(api):
+    return Program(api, schedule={"every": "10s"}), Program(api, schedule={"every": "10s", "paused": True})
+
+
+def test_code_switches_a_schedule_off_and_an_old_worker_does_not_switch_it_on(api, manual):
+    on, off = on_and_off(api)
+    assert off.start() == {} and api.ok("GET", "/v1/schedules") == []
+    on.start()
+    assert off.start() == {"paused": "changed"}
+    assert on.start() == run(120, off, on) == {"paused": "waiting"}
+    assert api.ok("GET", NIGHTLY)["fired"] == 0
+
+    api.ok("POST", f"{NIGHTLY}/resume")
+    assert off.start() == {"paused": "overridden"}
+    obey(manual, off.notices[0])
+    assert off.declare() == {}
+    run(60, on)
+    assert not api.ok("GET", NIGHTLY)["paused"]
+
+
+def test_an_operators_pause_outlasts_code_that_switches_the_schedule_off_and_on(api):
+    on, off = on_and_off(api)
+    on.start()
+    api.ok("POST", f"{NIGHTLY}/pause")
+    assert on.start() == off.start() == run(30, off) == run(75, on) == on.start() == {}
+    assert api.ok("GET", NIGHTLY)["paused"]
+
+    # Once the operator's pause ends, the code decides again.
+    run(75, off)
+    api.ok("POST", f"{NIGHTLY}/resume")
+    assert off.declare() == {"paused": "changed"}
+
+
 def test_only_its_own_application_is_told_of_a_schedule_that_no_code_has(api, manual):
     api.ok("PUT", f"{ORDERS}/subscriptions/shipping")
     api.ok("PUT", "/v1/schedules/by-hand", {"topic": "orders", "every": "1d"})

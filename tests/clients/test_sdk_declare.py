@@ -58,13 +58,14 @@ def test_a_deployment_and_a_rollback_change_the_settings_and_the_schedules(appli
         first = application.work(proxy, 1)
         wait_until(lambda: state() == (1, "0 1 * * *", True), 60)
         wait_until(lambda: api.ok("GET", RUN)["config"]["max_attempts"] == 65_535)
-        for name, days in [("tasks.clean", 7), ("deep-clean", 30)]:
+        for name, days, by in [("tasks.clean", 7, ""), ("deep-clean", 30, "clock")]:
             api.ok("POST", f"/v1/schedules/{name}/run-now")
-            first.wait_for("clean", days=days)
+            first.wait_for("clean", days=days, by=by)
         assert first.stop() == 0 and "as in the code" not in first.log and "keeping" not in first.log
 
         second = application.work(proxy, 2)
         wait_until(lambda: state() == (2, "0 2 * * *", True), 60)
+        wait_until(lambda: api.ok("GET", "/v1/schedules/optional")["paused"])
         advance_until(lambda: "millpond schedule delete deep-clean" in second.log)
         seen = len(proxy.bodies("declare"))
         wait_until(lambda: len(proxy.bodies("declare")) > seen + 3)
@@ -73,6 +74,7 @@ def test_a_deployment_and_a_rollback_change_the_settings_and_the_schedules(appli
         third = application.work(proxy, 1)
         wait_until(lambda: "max_attempts is 2, not 1 as in the code, until" in third.log, 60)
         advance_until(lambda: state() == (1, "0 1 * * *", True))
+        advance_until(lambda: not api.ok("GET", "/v1/schedules/optional")["paused"])
     finally:
         proxy.close()
 
@@ -132,6 +134,8 @@ def test_python_refuses_a_mistaken_schedule_where_it_is_declared():
         ("x", {"every": 60, "cron": "@daily"}, "either cron"),
         ("x", {"time_zone": "UTC"}, "either cron"),
         ("x", {"every": 60, "delay": 1}, "not a setting"),
+        ("x", {"every": 60, "enabled": "false"}, "must be True or False"),
+        ("x", {"every": 60, "headers": {"a": 1}}, "from str to str"),
     ]:
         with pytest.raises((TypeError, ValueError), match=problem):
             report.schedule(name, **settings)

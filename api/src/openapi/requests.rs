@@ -107,8 +107,7 @@ impl Property for Declarations {
                 &["topic", "subscription"],
             ),
             Self::Schedules => {
-                let item =
-                    schema::<crate::json::request::ScheduleSettings>(object.generator, &["paused"]);
+                let item = schema::<crate::json::request::ScheduleSettings>(object.generator, &[]);
                 ("DeclaredSchedule", item, &["topic", "name"])
             }
         };

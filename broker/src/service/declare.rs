@@ -33,7 +33,7 @@ use super::ask::stopped;
 use super::auth::{Action, Caller};
 use super::{Context, admin};
 pub(crate) use crate::shard::admin::declared::Name;
-use crate::shard::admin::declared::values::{self, MESSAGE, TIMING, Values};
+use crate::shard::admin::declared::values::{self, MESSAGE, PAUSED, RUNNING, TIMING, Values};
 use crate::shard::admin::declared::{Observed, observe};
 
 /// The number of objects of one request that are in progress at once. Their records share a commit.
@@ -141,7 +141,7 @@ impl Run<'_> {
                         name: schedule,
                     },
                     Stated::Schedule(settings),
-                ) => {
+                ) if settings.paused != Some(true) => {
                     let (topic, settings) = (topic.clone(), (**settings).clone());
                     let create = CreateSchedule {
                         name: schedule.clone(),
@@ -154,13 +154,13 @@ impl Run<'_> {
                             continue;
                         }
                         Ok(false) => {
-                            let text = "it is missing, and returns when a worker starts; to stop it, pause it or remove it from the code";
+                            let text = "it is missing, and returns when a worker starts; to stop it, pause it or switch it off in the code";
                             Ok(vec![notice(NoticeKind::Overridden, name, None, text)])
                         }
                         Err(error) => Err(error),
                     }
                 }
-                // The library creates it with these settings when it is needed.
+                // It is created with these settings when it is needed, which a schedule that is off is not.
                 _ => Ok(Vec::new()),
             };
             match result {
@@ -433,6 +433,10 @@ fn command(name: &Name, setting: &str, value: &str) -> String {
     match name {
         Name::Schedule { name, .. } if setting == MESSAGE => {
             format!("millpond schedule delete {name}")
+        }
+        Name::Schedule { name, .. } if setting == PAUSED => {
+            let verb = if value == RUNNING { "resume" } else { "pause" };
+            format!("millpond schedule {verb} {name}")
         }
         _ => update_command(name, &values::arguments(value)),
     }

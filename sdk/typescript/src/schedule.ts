@@ -1,6 +1,7 @@
 // Checks the schedule of a task, and gives it the form in which it is declared.
 
 import { type Duration, toMs } from "./duration.js";
+import { checkHeaderObject } from "./message.js";
 import { type SettingsJson, snakeCase } from "./settings.js";
 
 export interface Timing {
@@ -10,6 +11,8 @@ export interface Timing {
   timeZone?: string | undefined;
   /** Runs it at an interval, in place of `cron`. */
   every?: Duration | undefined;
+  /** `false` switches the schedule off, which removing it from the code does not. Default: `true`. */
+  enabled?: boolean | undefined;
 }
 
 export interface ScheduleSettings<T> extends Timing {
@@ -19,6 +22,7 @@ export interface ScheduleSettings<T> extends Timing {
   missed?: "latest" | "skip" | undefined;
   /** Whether a slot runs while an earlier job is unfinished. Default: `"allow"`. */
   overlap?: "allow" | "skip" | undefined;
+  headers?: Readonly<Record<string, string>> | undefined;
   key?: string | undefined;
   priority?: number | undefined;
 }
@@ -27,9 +31,11 @@ const NAMES: readonly string[] = [
   "cron",
   "timeZone",
   "every",
+  "enabled",
   "data",
   "missed",
   "overlap",
+  "headers",
   "key",
   "priority",
 ] satisfies (keyof ScheduleSettings<object>)[];
@@ -48,6 +54,14 @@ export function scheduleJson(name: string, settings: Omit<ScheduleSettings<never
   if (every === undefined ? cron === undefined : cron !== undefined || timeZone !== undefined) {
     throw new TypeError(`the schedule ${name} needs either cron, with an optional timeZone, or every`);
   }
-  const json = Object.fromEntries(Object.entries(settings).map(([setting, value]) => [snakeCase(setting), value]));
-  return every === undefined ? json : { ...json, every: `${toMs("every", every)}ms` };
+  const { enabled = true, headers = {}, ...others } = settings;
+  if (typeof enabled !== "boolean") {
+    throw new TypeError(`enabled of the schedule ${name} must be true or false, not ${JSON.stringify(enabled)}`);
+  }
+  checkHeaderObject(headers);
+  if (Object.values(headers).some((value) => typeof value !== "string")) {
+    throw new TypeError(`the headers of the schedule ${name} must be strings`);
+  }
+  const json = Object.fromEntries(Object.entries(others).map(([setting, value]) => [snakeCase(setting), value]));
+  return { ...json, ...(every !== undefined && { every: `${toMs("every", every)}ms` }), paused: !enabled };
 }

@@ -57,6 +57,7 @@ const SETTING_NAMES: readonly string[] = [
   "cron",
   "timeZone",
   "every",
+  "enabled",
 ] satisfies (keyof TaskSettings<object>)[];
 /** The name is also part of each idempotency key, which has at most 200 bytes. */
 const NAME_BYTES_MAX = 128;
@@ -159,8 +160,10 @@ export class SendingTask<T, R = unknown> {
     };
     const { client, name: topic } = queue;
     this.#scope = { client, topic, subscription: SUBSCRIPTION, task: name, subscribe, decode };
-    const { cron, timeZone, every } = settings;
-    if ((cron ?? timeZone ?? every) !== undefined) this.schedule(`${queue.name}.${name}`, { cron, timeZone, every });
+    const { cron, timeZone, every, enabled } = settings;
+    if ((cron ?? timeZone ?? every ?? enabled) !== undefined) {
+      this.schedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled });
+    }
   }
 
   /** Declares a schedule that sends this task. The application's workers create it, and keep it as the code says. */
@@ -168,7 +171,7 @@ export class SendingTask<T, R = unknown> {
     const fields = scheduleJson(name, settings);
     const { payload, checked } = this.#client.encode(this.name, this.codec, data);
     checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
-    const job = { payload: toText(payload), headers: { [TASK_HEADER]: this.name } };
+    const job = { payload: toText(payload), headers: { ...settings.headers, [TASK_HEADER]: this.name } };
     this.#client.declared.addSchedule({ ...fields, ...job, name, topic: this.queue });
   }
 

@@ -19,11 +19,13 @@ def bill(job: millpond.Job[object]) -> None:
 
 @app.task(cron=f"0 {VERSION} * * *", time_zone="Europe/Berlin")
 def clean(days: int = 7) -> None:
-    os.write(1, b'{"event": "clean", "days": %d}\n' % days)
+    by = millpond.current_job().headers.get("by", "")
+    os.write(1, b'{"event": "clean", "days": %d, "by": "%s"}\n' % (days, by.encode()))
 
 
 if VERSION == 1:
-    clean.schedule("deep-clean", every=86_400, arguments={"days": 30}, overlap="skip")
+    clean.schedule("deep-clean", every=86_400, arguments={"days": 30}, overlap="skip", headers={"by": "clock"})
+clean.schedule("optional", every=86_400, enabled=VERSION == 1)
 
 if __name__ == "__main__":
     audit.send({})

@@ -10,7 +10,7 @@ use millpond_queue::internal::{Declared, DeclaredSetting};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Contests, Wish};
-use crate::shard::admin::declared::values::Values;
+use crate::shard::admin::declared::values::{PAUSED, RUNNING, Values};
 use crate::shard::admin::declared::{Name, Observed};
 
 /// The number of different declarations that an object remembers. An older one counts as new.
@@ -108,7 +108,9 @@ pub fn merge(
             contests.end(name, setting);
         }
 
+        let is_pause = setting == PAUSED;
         let follows = match before {
+            Some(before) if is_pause => *current == before.expected,
             Some(before) => *current == before.expected || Some(current) == before.stated.as_ref(),
             None => wish.is_default(setting, current),
         };
@@ -135,7 +137,10 @@ pub fn merge(
             after.owners.extend(new);
             after.owners.truncate(OWNERS_MAX);
         }
-        if current == wanted || !follows {
+        if is_pause && !follows && current != RUNNING {
+            // An operator's pause needs no warning, and outlasts code that switches the schedule off and on again.
+            RUNNING.clone_into(&mut after.expected);
+        } else if current == wanted || !follows {
             wanted.clone_into(&mut after.expected);
             merge
                 .overridden
@@ -143,7 +148,7 @@ pub fn merge(
         } else {
             after.expected.clone_from(current);
             // Otherwise it has been refused before, and its preview may read a whole backlog.
-            if is_different || !declarer.is_repeat {
+            if is_different || is_pause || !declarer.is_repeat {
                 merge.changes.insert(setting.clone(), wanted.to_owned());
             }
         }

@@ -62,10 +62,6 @@ impl Wish {
             }
             Stated::Schedule(settings) => {
                 check_schedule::<CronCalendar>(settings)?;
-                if settings.paused.is_some() {
-                    let text = "a pause cannot be declared; use `millpond schedule pause`";
-                    return Err(WireError::new(ErrorCode::InvalidPolicy, text));
-                }
                 let whole = values::of_schedule(settings);
                 (
                     whole.clone(),

@@ -20,9 +20,13 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Values by the names of their settings.
 pub type Values = BTreeMap<String, String>;
 
-/// The settings of a schedule that have several parts. A pause is no setting, because only operators decide it.
+/// The settings of a schedule that have several parts.
 pub const TIMING: &str = "timing";
 pub const MESSAGE: &str = "message";
+/// Code switches a schedule off by declaring it as paused.
+pub const PAUSED: &str = "paused";
+/// The value of [`PAUSED`] for a schedule that runs.
+pub const RUNNING: &str = r#"{"paused":false}"#;
 
 /// The settings that an object has.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +41,7 @@ impl Current {
         let (mut settings, message) =
             (ScheduleSettings::new(), details.message.unwrap_or_default());
         (settings.cron, settings.time_zone) = (details.cron, details.time_zone);
-        settings.every_ms = details.every_ms;
+        (settings.every_ms, settings.paused) = (details.every_ms, Some(details.paused));
         (settings.missed, settings.overlap) = (Some(details.missed), Some(details.overlap));
         (settings.payload, settings.key) = (Some(message.payload), Some(message.key));
         (settings.headers, settings.priority) = (Some(message.headers), Some(message.priority));
@@ -140,6 +144,7 @@ pub fn of_schedule(settings: &ScheduleSettings) -> Values {
         ),
         ("missed", json!({"missed": missed})),
         ("overlap", json!({"overlap": overlap})),
+        (PAUSED, json!({PAUSED: settings.paused == Some(true)})),
     ];
     Values::from(all.map(|(name, flags)| (name.to_owned(), flags.to_string())))
 }
@@ -163,6 +168,7 @@ pub fn schedule_change(
     }
     change.missed = is_chosen("missed").then(|| new.missed.unwrap_or(MissedSlots::Latest));
     change.overlap = is_chosen("overlap").then(|| new.overlap.unwrap_or(Overlap::Allow));
+    change.paused = is_chosen(PAUSED).then_some(new.paused == Some(true));
     change
 }
 
@@ -256,6 +262,7 @@ mod tests {
         assert_eq!(values["backoff"], backoff);
         let values = of_schedule(&ScheduleSettings::new().cron("0 3 * * *"));
         assert_eq!(values[TIMING], r#"{"cron":"0 3 * * *","tz":"UTC"}"#);
+        assert_eq!(values[PAUSED], RUNNING);
         assert_eq!(values[MESSAGE], r#"{"message":"e6b1bd5935470742"}"#);
     }
 }

@@ -18,6 +18,8 @@ class Timing(TypedDict, total=False):
     """The IANA zone of `cron`. Default: UTC."""
     every: Duration
     """Runs it at an interval, in place of `cron`."""
+    enabled: bool
+    """False switches the schedule off, which removing it from the code does not. Default: True."""
 
 
 class ScheduleSettings(Timing, total=False):
@@ -25,6 +27,7 @@ class ScheduleSettings(Timing, total=False):
     """Whether the newest slot that the broker has missed still runs. Default: "latest", which it does."""
     overlap: Literal["allow", "skip"]
     """Whether a slot runs while an earlier job is unfinished. Default: "allow"."""
+    headers: Mapping[str, str]
     key: str
     priority: int
 
@@ -46,11 +49,17 @@ def to_schedule(
         raise TypeError(f"the schedule {name} needs either cron, with an optional time_zone, or every")
     if "every" in fields:
         fields["every"] = f"{milliseconds(fields['every'], 'every')}ms"
+    if not isinstance(enabled := fields.pop("enabled", True), bool):
+        raise TypeError(f"enabled of the schedule {name} must be True or False, not {enabled!r}")
+    fields["paused"] = not enabled
+    headers = fields.get("headers", {})
+    if not isinstance(headers, Mapping) or not all(isinstance(text, str) for pair in headers.items() for text in pair):
+        raise TypeError(f"the headers of the schedule {name} must be a mapping from str to str")
     try:
         values = codec.bind((), arguments)
     except TypeError as error:
         raise TypeError(f"the schedule {name} cannot call {task}: {error}; use task.schedule(arguments=...)") from None
-    payload, headers = b"{}", {TASK_HEADER: task}
+    payload, headers = b"{}", {**headers, TASK_HEADER: task}
     if values:
         payload = codec.encode(values)
         if unset := codec.unset_header(values, payload):

@@ -34,12 +34,17 @@ pub(super) async fn prepare(
         Some((id, lease, limited(report)))
     };
     let reports: Reports = reports.into_iter().filter_map(decode).collect();
-    wait_for_memory(
-        context,
-        reports.iter().map(|(.., it)| it.text().len()).sum(),
-    )
-    .await;
+    let bytes = reports.iter().map(|(.., report)| table_bytes(report));
+    wait_for_memory(context, bytes.sum()).await;
     reports
+}
+
+/// Progress is in no table, and its renewal must not wait.
+fn table_bytes(report: &Report) -> usize {
+    match report {
+        Report::Progress(_) => 0,
+        report => report.text().len(),
+    }
 }
 
 /// Slows the senders of large reports to the pace of the snapshots that write them out.

@@ -18,6 +18,7 @@ pub struct WithRules<'a> {
 
 /// The rules of a topic or of a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "a record holds it in a box")]
 pub enum Rules {
     Topic(TopicRules),
     Subscription(SubscriptionRules),

@@ -276,14 +276,13 @@ fn limit_keys(keys: u64, budget: u64) {
         (rig.log, rig.effects) = Default::default();
         taken.len() as u64
     };
-    let started = std::time::Instant::now();
     for first in (0..keys).step_by(BATCH as usize) {
         let end = keys.min(first + BATCH);
         let batch = (2 * first..2 * end).map(|nth| message(&format!("k{}", nth / 2)));
         rig.publish_messages(topic, &Vec::from_iter(batch));
         assert_eq!(work(&mut rig), end - first);
     }
-    let (filled, work_before) = (started.elapsed(), rig.queue.work());
+    let work_before = rig.queue.work();
     assert_eq!((work(&mut rig), rig.view(sub).ready), (0, keys));
     let idle_work = rig.queue.work() - work_before;
     assert!(idle_work < 200, "waiting keys cost no work: {idle_work}");
@@ -293,10 +292,6 @@ fn limit_keys(keys: u64, budget: u64) {
     rig.wait(3_700_000);
     let batches = std::iter::repeat_with(|| work(&mut rig));
     assert_eq!(batches.take_while(|count| *count > 0).sum::<u64>(), keys);
-    println!(
-        "{keys} keys: at most {peak} of {budget} bytes in memory, {disk_bytes} bytes on disk; \
-         limited in {filled:.1?}, and drained in {:.1?}",
-        started.elapsed() - filled
-    );
+    println!("{keys} keys: at most {peak} of {budget} bytes in memory, {disk_bytes} bytes on disk");
     assert!(peak <= budget, "{peak}");
 }

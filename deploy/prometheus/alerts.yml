@@ -237,7 +237,7 @@ groups:
       - alert: MillpondNewDeadLetters
         expr: |
           max by (job, topic, subscription) (
-            increase(millpond_subscription_dead_total[15m]) > 0
+            increase(millpond_subscription_dead_total{subscription!="on_dead"}[15m]) > 0
             and on (job, instance) millpond:serving
           )
         labels: { severity: info }

@@ -2,6 +2,7 @@
 
 import json
 import sys
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -64,6 +65,23 @@ def test_tasks_share_a_queue_and_keep_their_own_attempts_and_timeouts(applicatio
     api.ok("POST", "/v1/topics/tasks/messages?header=millpond-task=crash", b"")
     wait_until(lambda: len(api.ok("GET", f"{RUN}/dead")) == 4, 60)
     assert dead("millpond-task=crash")["attempts"] == 1
+
+
+def test_a_timeout_gets_its_tasks_backoff_and_on_dead_learns_of_a_crash(application, broker):
+    api, mortal = Api(broker), "/v1/topics/mortal/subscriptions/run"
+    application.send(("linger", {}, {}))
+    worker = application.work()
+    wait_until(lambda: api.send("GET", mortal).json().get("next_due"), 60)
+    assert datetime.fromisoformat(api.ok("GET", mortal)["next_due"]) > datetime.now(UTC) + timedelta(minutes=50)
+
+    api.ok("POST", "/v1/topics/mortal/messages?header=millpond-task=die", b"")
+    wait_until(lambda: api.ok("GET", f"{mortal}/dead"), 60)
+    # Node has no supervisor that restarts it. Its last moments may have sufficed for the hook.
+    workers = [worker] if application.is_python else [worker, application.work()]
+    hook = "/v1/topics/mortal.run.dead/subscriptions/on_dead"
+    wait_until(lambda: api.send("GET", hook).json().get("floor") == 1, 90)
+    wait_until(lambda: {event["task"] for one in workers for event in one.events("dead")} == {"die"})
+    assert len(api.ok("GET", f"{mortal}/dead")) == 1
 
 
 def test_both_libraries_store_an_idempotency_key_with_its_task(application, broker):

@@ -58,7 +58,9 @@ def evaluate(directory, source, **env):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", ["client", "clusters", "fixture", "handles", "host", "payload", "tasks", "worker"])
+@pytest.mark.parametrize(
+    "name", ["client", "clusters", "failures", "fixture", "handles", "host", "payload", "tasks", "worker"]
+)
 def test_the_node_tests_pass(name):
     assert re.search(r"^# pass [1-9]", run(HERE, "node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"), re.M)
 

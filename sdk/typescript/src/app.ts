@@ -171,8 +171,9 @@ export class Millpond extends Client {
     subscription: string,
     options: WorkOptions,
     route: RunnerConfig["route"],
+    hooks: Pick<MillpondOptions, "around" | "onSettled"> = this.#options,
   ): ManagedWorker {
-    const [{ around, onSettled }, { consumer }, { warn, logError }] = [this.#options, this.#pool, this];
+    const [{ around, onSettled }, { consumer }, { warn, logError }] = [hooks, this.#pool, this];
     const plan = planWorker({ topic, subscription, options, route, around, onSettled, consumer, warn, logError });
     const isChosen = this.#selection.choose(topic.name, subscription);
     if (this.registered) {

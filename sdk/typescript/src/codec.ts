@@ -25,6 +25,9 @@ interface Issue {
 /** A schema or a function that validates parsed JSON, or a codec for another format. */
 export type Format<T> = StandardSchema<T> | ((json: unknown) => T | Promise<T>) | Codec<T>;
 
+/** The issues that a Standard Schema has found, as opposed to an error that its code threw. */
+export class Mismatch extends TypeError {}
+
 /** Payloads as they are. */
 export const bytes: Codec<Uint8Array> = { encode: (value) => value, decode: (payload) => payload };
 
@@ -144,5 +147,5 @@ function validated<T>(result: Validation<T>): T {
     const field = path.map((part) => String(typeof part === "object" ? part.key : part)).join(".");
     return field ? `${field}: ${message}` : message;
   };
-  throw new TypeError(result.issues.map(describe).join("; "));
+  throw new Mismatch(result.issues.map(describe).join("; "));
 }

@@ -80,7 +80,7 @@ export class ReceivedContent implements Content {
 
   get idempotencyKey(): string | undefined {
     const key = allHeadersOf(this.#json).find(([name]) => KEY_HEADERS.includes(name))?.[1];
-    const [text, { task }] = [key && toLossyText(key), this];
+    const [text, task] = [key && toLossyText(key), taskOf(this.#json)];
     return task !== undefined && text?.endsWith(`@${task}`) ? text.slice(0, -task.length - 1) : text;
   }
 

@@ -4,6 +4,7 @@ import type { Millpond } from "./app.js";
 import type { Client } from "./client.js";
 import type { TopicOptions } from "./settings.js";
 import { checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings, UNLIMITED } from "./task.js";
+import { DEAD_SUBSCRIPTION, type DeadJob, deadRoute } from "./worker/dead.js";
 import type { Job } from "./worker/job.js";
 import { Router } from "./worker/router.js";
 import { checkHandler, type Handler } from "./worker/runner.js";
@@ -20,6 +21,7 @@ export class Queue extends SendingQueue {
   readonly #app: Millpond;
   readonly #options: WorkOptions = {};
   #running: { router: Router; worker: ManagedWorker } | undefined;
+  #deadWorker: ManagedWorker | undefined;
 
   /** @internal */
   constructor(app: Millpond, client: Client, name: string) {
@@ -31,11 +33,26 @@ export class Queue extends SendingQueue {
     return new Task(this, name, settings);
   }
 
+  /**
+   * Starts a worker that passes `hook` each job that becomes a dead letter, for whatever reason. The hook is called at
+   * least once, and again if it throws. The dead letter stays, so it can be redriven.
+   */
+  onDead(hook: (dead: DeadJob) => unknown): Worker {
+    if (typeof hook !== "function") throw new TypeError("onDead takes a function");
+    if (this.#deadWorker?.isStopping === false)
+      throw new TypeError(`the queue ${this.name} already has an onDead hook`);
+    this.#checkDeadHookFits(this.#options);
+    const topic = { ...this.declaration, name: `${this.name}.${SUBSCRIPTION}.dead`, settings: {} };
+    // The other hooks do not see its runs, which are not jobs of the application.
+    return (this.#deadWorker = this.#app.startWorker(topic, DEAD_SUBSCRIPTION, {}, deadRoute(hook), {}));
+  }
+
   /** @internal */
   configure({ topic, ...options }: QueueOptions): void {
     if ("filter" in options) {
       throw new TypeError("a queue cannot have a filter, because the jobs that it excludes would be lost");
     }
+    if (this.#deadWorker) this.#checkDeadHookFits(options);
     checkedAttempts(options.maxAttempts);
     const given = Object.entries(options as Record<string, unknown>).filter(([, value]) => value !== undefined);
     const added = this.additions({ ...this.#options }, Object.fromEntries(given));
@@ -68,6 +85,11 @@ export class Queue extends SendingQueue {
     const { codec, resultCodec } = task;
     router.add(task.name, { codec, resultCodec, handler: handler as Handler<unknown> }, task.limits);
     return worker;
+  }
+
+  #checkDeadHookFits({ deadLetter }: WorkOptions): void {
+    if (!deadLetter) return;
+    throw new TypeError(`onDead needs the default dead-letter topic, but the queue ${this.name} has deadLetter`);
   }
 }
 

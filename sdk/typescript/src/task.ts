@@ -31,6 +31,12 @@ export interface TaskSettings<T, R = unknown> extends Timing {
   maxAttempts?: number | undefined;
   /** How long one attempt may take. Default: the queue's, which is 5 min. */
   processingTimeout?: Duration | undefined;
+  /** The wait after the first failure, which then doubles. Without it and `backoffMax`, the queue's backoff holds. */
+  backoffInitial?: Duration | undefined;
+  /** The longest wait. Default: 10 min, or `backoffInitial` if that is longer. */
+  backoffMax?: Duration | undefined;
+  /** The classes of errors to retry, besides `Retry`. Any other makes the job a dead letter at once. Default: all. */
+  retryFor?: readonly (abstract new (...args: never[]) => unknown)[] | undefined;
 }
 
 /** The options of one job. Its attempts are those of its task. */
@@ -40,6 +46,8 @@ export type TaskOptions = Omit<SendOptions, "maxAttempts">;
 export interface TaskLimits {
   maxAttempts: number | undefined;
   timeoutMs: number | undefined;
+  backoff: { initialMs: number; maxMs: number } | undefined;
+  retryFor: TaskSettings<unknown>["retryFor"];
 }
 
 export const DEFAULT_QUEUE = "tasks";
@@ -54,6 +62,9 @@ const SETTING_NAMES: readonly string[] = [
   "keepResult",
   "maxAttempts",
   "processingTimeout",
+  "backoffInitial",
+  "backoffMax",
+  "retryFor",
   "cron",
   "timeZone",
   "every",
@@ -64,6 +75,8 @@ const NAME_BYTES_MAX = 128;
 const POLL_MS = 100;
 /** The broker renews no lease beyond 12 hours. */
 const [TIMEOUT_MS_MIN, TIMEOUT_MS_MAX] = [100, 12 * 3_600_000];
+const [BACKOFF_INITIAL_MS, BACKOFF_MAX_MS] = [1000, 600_000];
+const DELAY_MS_MAX = 30 * 86_400_000;
 
 /** A topic whose jobs are run by tasks. */
 export class SendingQueue {
@@ -150,6 +163,8 @@ export class SendingTask<T, R = unknown> {
     this.limits = {
       maxAttempts: checkedAttempts(settings.maxAttempts),
       timeoutMs: timeoutMs(settings.processingTimeout),
+      backoff: backoffOf(settings.backoffInitial, settings.backoffMax),
+      retryFor: checkedClasses(settings.retryFor),
     };
     this.#client = queue.client;
     this.#topic = new SendingTopic(queue.client, queue.declaration, this.codec, name);
@@ -256,6 +271,21 @@ function timeoutMs(timeout: Duration | undefined): number | undefined {
   const ms = timeout === undefined ? undefined : toMs("processingTimeout", timeout, TIMEOUT_MS_MAX);
   if (ms === undefined || ms >= TIMEOUT_MS_MIN) return ms;
   throw new RangeError(`processingTimeout is ${ms} ms, but must be at least ${TIMEOUT_MS_MIN} ms`);
+}
+
+function backoffOf(initial: Duration | undefined, max: Duration | undefined): TaskLimits["backoff"] {
+  if (initial === undefined && max === undefined) return undefined;
+  const initialMs = toMs("backoffInitial", initial ?? BACKOFF_INITIAL_MS, DELAY_MS_MAX);
+  const maxMs = toMs("backoffMax", max ?? Math.max(initialMs, BACKOFF_MAX_MS), DELAY_MS_MAX);
+  if (initialMs <= maxMs) return { initialMs, maxMs };
+  throw new RangeError(`backoffInitial is ${initialMs} ms, but may be at most backoffMax`);
+}
+
+function checkedClasses(classes: TaskLimits["retryFor"]): TaskLimits["retryFor"] {
+  const isClass = (one: unknown) => typeof one === "function" && typeof one.prototype === "object";
+  const given: unknown = classes;
+  if (given === undefined || (Array.isArray(given) && given.every(isClass))) return classes;
+  throw new TypeError("retryFor must be an array of error classes");
 }
 
 function checkName(name: string): void {

@@ -26,6 +26,8 @@ if (process.env.DEPLOYMENT === "old") {
     stubborn: app.task("stubborn", { maxAttempts: 20 }),
     slow: app.task("slow", { maxAttempts: 1, processingTimeout: 300 }),
     crash: app.task("crash", { maxAttempts: 1 }),
+    die: app.queue("mortal").task("die", { maxAttempts: 1 }),
+    linger: app.queue("mortal").task("linger", { processingTimeout: 100, backoffInitial: "2h" }),
     patient: app.queue("hasty", { processingTimeout: 100 }).task("patient", { processingTimeout: "60s" }),
   };
   tasks.greet.work(report);
@@ -38,6 +40,9 @@ if (process.env.DEPLOYMENT === "old") {
   tasks.stubborn.work((job) => (job.attempt < 18 ? new Retry("not yet") : report(job)));
   tasks.slow.work((job) => once(job.signal, "abort"));
   tasks.crash.work(() => process.exit(7));
+  tasks.die.work(() => process.exit(7));
+  tasks.linger.work((job) => once(job.signal, "abort"));
+  app.queue("mortal").onDead(({ task }) => console.log(JSON.stringify({ event: "dead", task })));
   tasks.patient.work((job) => sleep(700).then(() => report(job)));
 
   for (const [name, data, options] of JSON.parse(process.argv[2] ?? "[]")) {

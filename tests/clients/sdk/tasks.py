@@ -57,6 +57,18 @@ else:
     def crash() -> None:
         os._exit(7)
 
+    @app.queue("mortal").task(max_attempts=1)
+    def die() -> None:
+        os.kill(os.getpid(), 9)
+
+    @app.queue("mortal").task(processing_timeout=0.1, backoff_initial=7200)
+    def linger() -> None:
+        millpond.current_job().signal.wait(100)
+
+    @app.queue("mortal").on_dead
+    def mourn(dead: millpond.DeadJob) -> None:
+        os.write(1, json.dumps({"event": "dead", "task": dead.task}).encode() + b"\n")
+
     @app.queue("hasty", processing_timeout=0.1).task(processing_timeout=60)
     async def patient() -> None:
         await asyncio.sleep(0.7)

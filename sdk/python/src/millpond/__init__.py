@@ -11,13 +11,14 @@ from ._messages import Message, SendOptions, Sent, TaskOptions
 from ._outcomes import Reject, Release, Retry, Stopped
 from ._settings import SubscriptionSettings, TopicSettings
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobState, JobStatus, JobTimeout, JobUnknown, ResultLost
-from ._tasks import OutboxSender, Queue, Sender, Task, TaskSettings
+from ._tasks import DeadJob, OutboxSender, Queue, Sender, Task, TaskSettings
 from ._topic import Topic
 
 __all__ = [
     "App",
     "ClusterSettings",
     "Counts",
+    "DeadJob",
     "DeadLetter",
     "DeadLetterConditions",
     "Duration",

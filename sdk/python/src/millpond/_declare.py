@@ -51,6 +51,8 @@ class TaskLimits(NamedTuple):
     max_attempts: int
     timeout_s: float | None
     """None for the subscription's."""
+    backoff_ms: tuple[int, int] | None = None
+    """The first and the longest wait before a retry, or None for the subscription's backoff."""
 
 
 class SubscriptionSpec(NamedTuple):

@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import json
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any, NamedTuple, Protocol, TypeAlias
@@ -68,6 +69,8 @@ def is_async_function(function: object) -> bool:
 
 
 class Handler:
+    is_task = False
+
     def __init__(
         self, spec: SubscriptionSpec, codec: Codec[Any], function: Callable[[Job[Any]], Any], hooks: Sequence[Hook]
     ) -> None:
@@ -101,13 +104,15 @@ class Handler:
                 for hook in self._hooks:
                     stack.enter_context(hook(job))
                 stack.enter_context(guard)
+                _raise_if_error(job._fault)
                 if inspect.iscoroutine(returned := self._function(job)):
                     returned.close()
                     raise TypeError("the handler returned a coroutine; declare it and its decorators with async def")
                 _raise_if_error(returned)
+                job.returned = returned
         except _FAILURES as error:
-            return _failed(job, guard.stopped or error)
-        return _failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
+            return self._failed(job, guard.stopped or error)
+        return self._failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
 
     async def run_async(
         self,
@@ -131,32 +136,63 @@ class Handler:
                 for hook in self._hooks:
                     stack.enter_context(hook(job))
                 stack.enter_context(guard)
+                _raise_if_error(job._fault)
                 try:
                     _raise_if_error(returned := await self._function(job))
                 except asyncio.CancelledError:
                     if worker and worker.cancelling():
                         signal.set("shutdown")
                     raise
+                job.returned = returned
         except _FAILURES as error:
-            return _failed(job, guard.stopped or error)
-        return _failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
+            return self._failed(job, guard.stopped or error)
+        return self._failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Job[Any] | Result:
+        content, fault = Content(message), None
         try:
             if message.get("damaged"):
                 raise ValueError("the stored message is corrupt")
-            content = Content(message)
             data = self._codec.decode(content.payload, content._unset_header)
         except Exception as error:
-            return self._undecodable(message, error)
+            if (fault := self._fault_in(error)) is None:
+                return self._undecodable(message, error)
+            data = json.loads(content.payload or b"{}")
         job = Job(data, message, self.spec.topic.name, self.spec.name, signal, extend)
         job._cluster = self.spec.topic.cluster
+        job._is_task, job._fault = self.is_task, fault
         running_job.set(job)
         return job
 
     def _succeeded(self, job: Job[Any], returned: object) -> Result:
         fields = self._result_fields(job, returned)
         return Result(Outcome(ACK.fields | fields, tuple(job._prepared)) if fields or job._prepared else ACK, None, job)
+
+    def _failed(self, job: Job[Any], error: BaseException) -> Result:
+        if isinstance(error, Stopped) and job.signal.is_set():
+            if error.reason == "timeout" and job.last_attempt:
+                log.error("%r exceeded the processing timeout in its last attempt", job, exc_info=error)
+            return Result(STOPPED, error, job)
+        verdict = verdict_of(error)
+        if not verdict:
+            if not self._retries(error):
+                log.error("%r failed with an error outside retry_for, so it becomes a dead letter", job, exc_info=error)
+                return Result(with_stack(reject(describe(error)), error), error, job)
+            consequence = ", so it becomes a dead letter" if job.last_attempt else ""
+            log.log(failure_level(job._fields), "%r failed%s", job, consequence, exc_info=error)
+            return Result(with_stack(nack(describe(error)), error), error, job)
+        if isinstance(verdict, Reject) or (isinstance(verdict, Retry) and job.last_attempt):
+            log.error("%r becomes a dead letter", job, exc_info=error)
+        else:
+            log.info("%r ended with %s", job, summarize(verdict))
+        return Result(with_stack(verdict.outcome, error), error, job)
+
+    def _retries(self, error: BaseException) -> bool:
+        return True
+
+    def _fault_in(self, error: Exception) -> Exception | None:
+        """Returns the exception that makes a failure to decode an ordinary failed attempt. Only a task has any."""
+        return None
 
     def _result_fields(self, job: Job[Any], returned: object) -> Fields:
         """Only a task has a result."""
@@ -190,20 +226,3 @@ def _raise_if_error(returned: object) -> None:
     """Keeps `return Reject(...)` from acking the message."""
     if isinstance(returned, BaseException):
         raise returned
-
-
-def _failed(job: Job[Any], error: BaseException) -> Result:
-    if isinstance(error, Stopped) and job.signal.is_set():
-        if error.reason == "timeout" and job.last_attempt:
-            log.error("%r exceeded the processing timeout in its last attempt", job, exc_info=error)
-        return Result(STOPPED, error, job)
-    verdict = verdict_of(error)
-    if not verdict:
-        consequence = ", so it becomes a dead letter" if job.last_attempt else ""
-        log.log(failure_level(job._fields), "%r failed%s", job, consequence, exc_info=error)
-        return Result(with_stack(nack(describe(error)), error), error, job)
-    if isinstance(verdict, Reject) or (isinstance(verdict, Retry) and job.last_attempt):
-        log.error("%r becomes a dead letter", job, exc_info=error)
-    else:
-        log.info("%r ended with %s", job, summarize(verdict))
-    return Result(with_stack(verdict.outcome, error), error, job)

@@ -74,12 +74,15 @@ class Job(Content, Generic[T]):
         "_cluster",
         "_codecs",
         "_extend",
+        "_fault",
         "_has_warned",
+        "_is_task",
         "_on_progress",
         "_prepared",
         "data",
         "last_progress",
         "outputs",
+        "returned",
         "signal",
         "subscription",
         "topic",
@@ -97,6 +100,11 @@ class Job(Content, Generic[T]):
         """The messages given to `send_on_ack`, for tests to inspect."""
         self.last_progress: Any = None
         """The JSON form of the last value given to `progress`, for tests to inspect."""
+        self.returned: Any = None
+        """What the task or the handler returned, for hooks. It is None until then."""
+        self._is_task = True
+        self._fault: Exception | None = None
+        """What the application's code raised while it built a task's arguments. `data` is then their JSON."""
         self._on_progress: Callable[[Any], None] | None = None
         self._has_warned = False
         self._fields = fields
@@ -132,6 +140,11 @@ class Job(Content, Generic[T]):
     def id(self) -> str:
         """The message's ID, which stays the same across retries and redrives."""
         return str(self._fields["id"])
+
+    @property
+    def task(self) -> str | None:
+        """The name of the task that is running. It is None in a topic's handler, even for a task's dead letter."""
+        return super().task if self._is_task else None
 
     @property
     def offset(self) -> int:

@@ -119,7 +119,7 @@ class _Drain:
         if isinstance(settlement, Outcome):
             self._post(spec, message, settlement := within_limits(message, settlement))
         name: Any = settlement.fields["outcome"] if isinstance(settlement, Outcome) else settlement
-        task = Content(message).task
+        task = Content(message).task if handler.is_task else None
         offset, attempt, returned = message["offset"], message["attempt"], outcome.fields.get("result")
         self.runs.append(Run(spec.topic.name, spec.name, offset, attempt, name, error, task, returned))
         if job:

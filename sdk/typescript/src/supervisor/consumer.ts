@@ -229,11 +229,11 @@ export class Consumer implements Claimant, Holder {
     if (job) this.#leases.setProgress(job.lease, value);
   }
 
-  limit(id: number, timeoutMs: number, isLastOfTask: boolean): void {
+  limit(id: number, timeoutMs: number, afterFailure: Lease["afterFailure"]): void {
     const job = this.#jobs.get(id);
     if (!job) return;
     job.timeoutMs = timeoutMs;
-    job.lease.isLastOfTask = isLastOfTask;
+    job.lease.afterFailure = afterFailure;
   }
 
   confirmAbort(id: number): void {

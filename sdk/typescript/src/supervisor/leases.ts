@@ -9,12 +9,13 @@ import { subscriptionPath } from "../declare.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import { hasReports, REFUSED_RESULT, withoutReports } from "../reports.js";
 import {
-  asLastOfTask,
+  type AfterFailure,
   type LogLevel,
   type Outcome,
   type Settlement,
   type SharedState,
   type TakenMessageJson,
+  withinLimits,
   type WorkerStats,
 } from "../worker/protocol.js";
 import { ackAndPublish, mayConcernBody, type SettlementResult } from "../worker/settle.js";
@@ -34,8 +35,7 @@ export interface Lease {
   readonly receipt: string;
   readonly offset: number;
   readonly isLastAttempt: boolean;
-  /** The job's task allows no further attempt, although the subscription does. */
-  isLastOfTask?: boolean;
+  afterFailure?: AfterFailure | undefined;
   readonly leaseMs: number;
   renewAt: number;
   state: "open" | "settling" | "ended";
@@ -307,7 +307,7 @@ export class Leases {
       this.#remove(lease, result === "acked" ? "ack" : result);
     } else {
       this.#enqueue(lease, result);
-      if (result.outcome === "nack" && (lease.isLastAttempt || lease.isLastOfTask)) {
+      if (result.outcome === "nack" && (lease.isLastAttempt || lease.afterFailure?.isLastOfTask)) {
         holder.log("error", `offset ${offset} becomes a dead letter: ${result.reason}`);
       }
     }
@@ -320,7 +320,7 @@ export class Leases {
   }
 
   #enqueue(lease: Lease, settlement: Action): void {
-    const action = lease.isLastOfTask && settlement.outcome === "nack" ? asLastOfTask(settlement) : settlement;
+    const action = settlement.outcome === "nack" ? withinLimits(settlement, lease.afterFailure) : settlement;
     const reportBytes = hasReports(action) ? Buffer.byteLength(JSON.stringify(action)) : 0;
     this.#queue.push({ lease, item: itemOf(lease, action), reportBytes, isResent: false, refusals: 0 });
   }

@@ -7,12 +7,12 @@ import { checkVersion, declareConsumed, holdsDeadLetters, subscriptionPath } fro
 import { type Duration, toMs } from "../duration.js";
 import type { RunningJob } from "../worker/job.js";
 import {
-  asLastOfTask,
   type Outcome,
   type Settlement,
   settlementOfAbort,
   type TakenJson,
   type TakenMessageJson,
+  withinLimits,
 } from "../worker/protocol.js";
 import type { JobResult, Runner } from "../worker/runner.js";
 import { ackAndPublish, settle } from "../worker/settle.js";
@@ -97,15 +97,7 @@ async function runNext(connection: Connection, runner: Runner): Promise<JobRun |
 
   const { receipt, offset, attempt } = message;
   const { job, error, settlement } = await runWithTimeout(runner, message, taken.processing_timeout_ms);
-  const isLastOfTask = job.lastAttempt && !message.last_attempt;
-  const verdict = await settleJob(
-    connection,
-    path,
-    receipt,
-    settlement,
-    isLastOfTask ? asLastOfTask : (same) => same,
-    runner,
-  );
+  const verdict = await settleJob(connection, path, receipt, settlement, job, runner);
   await runner.settled(job, verdict.outcome);
   const task = job.task === undefined ? {} : { task: job.task };
   return {
@@ -126,14 +118,14 @@ async function settleJob(
   path: string,
   receipt: string,
   chosen: Settlement,
-  withinLimits: (settlement: Settlement) => Settlement,
+  { afterFailure }: RunningJob<unknown>,
   { warn }: Runner,
 ): Promise<Pick<JobRun, "outcome" | "reason">> {
   const publishes = chosen.outcome === "ack" && chosen.outputs;
   const result = publishes ? await ackAndPublish(connection, path, receipt, chosen, warn) : chosen;
   if (typeof result === "string") return { outcome: result === "acked" ? "ack" : "lost", reason: undefined };
 
-  const settlement = withinLimits(result);
+  const settlement = withinLimits(result, afterFailure);
   // Only the workers' route takes the report of a missing handler.
   const unreported = settlement.outcome === "release" && { task: undefined, reason: undefined };
   const results = await settle(connection, path, [{ receipt, ...settlement, ...unreported }]);

@@ -10,7 +10,7 @@ import { BATCH_MAX, REQUEST_BYTES_MAX, type SendOptions } from "../message.js";
 import { toProgress } from "../reports.js";
 import type { SendingTask } from "../task.js";
 import type { Output, SendingTopic } from "../topic.js";
-import type { AbortReason, TakenMessageJson } from "./protocol.js";
+import type { AbortReason, AfterFailure, TakenMessageJson } from "./protocol.js";
 
 export type { AbortReason };
 
@@ -29,6 +29,10 @@ export interface Job<T> extends Content {
   /** True if a failure now makes the message a dead letter. */
   readonly lastAttempt: boolean;
   readonly publishedAt: Date;
+  /** The name of the task that is running. It is undefined in a topic's handler, even for a task's dead letter. */
+  readonly task?: string | undefined;
+  /** What the handler returned, for hooks. It is undefined until then. */
+  readonly returned?: unknown;
   /** Aborts with a `JobAborted` when the handler should stop. Its result is then ignored. */
   readonly signal: AbortSignal;
   /** Starts the processing timeout again. The lease is renewed without this. */
@@ -66,6 +70,8 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   /** Set once the payload is decoded, before any handler sees the job. */
   data!: T;
   isDecoded = false;
+  isTask = false;
+  afterFailure: AfterFailure | undefined;
   /** The cluster of its topic. An example job has none. */
   cluster: string | undefined;
   /** What the handler or the hook threw. */
@@ -120,6 +126,10 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
 
   get json(): TakenMessageJson {
     return this.#json;
+  }
+
+  override get task(): string | undefined {
+    return this.isTask ? super.task : undefined;
   }
 
   get publishedAt(): Date {

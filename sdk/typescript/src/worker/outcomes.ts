@@ -3,6 +3,7 @@
 import { type Duration, toDelayMs } from "../duration.js";
 import { messageOf } from "../errors.js";
 import { stackOf } from "../reports.js";
+import type { TaskLimits } from "../task.js";
 import type { Settlement } from "./protocol.js";
 
 /** A shared symbol, unlike a class, is recognized when a program loads both the ES and the CommonJS build. */
@@ -46,9 +47,11 @@ export class Release extends Error {
   }
 }
 
-export function settlementOf(thrown: unknown): Settlement {
+/** With `retryFor`, an error of any other class is a reject, unless it chooses its own outcome. */
+export function settlementOf(thrown: unknown, retryFor?: TaskLimits["retryFor"]): Settlement {
   const chosen = (thrown as { [SETTLEMENT]?: Settlement } | null | undefined)?.[SETTLEMENT];
-  const settlement = chosen ?? { outcome: "nack", reason: cut(describe(thrown)) };
+  const isRetried = retryFor?.some((kind) => thrown instanceof kind) ?? true;
+  const settlement = chosen ?? { outcome: isRetried ? "nack" : "reject", reason: cut(describe(thrown)) };
   if (settlement.outcome !== "nack" && settlement.outcome !== "reject") return settlement;
   const stack = stackOf(thrown);
   return stack === undefined ? settlement : { ...settlement, stack };

@@ -29,9 +29,17 @@ export function settlementOfAbort(reason: AbortReason, timeoutMs: number): Settl
   return { outcome: "nack", reason: `the handler exceeded the processing timeout of ${timeoutMs} ms` };
 }
 
-/** Replaces the nack of a task's last attempt with a reject, because the broker would retry it. */
-export function asLastOfTask(settlement: Settlement): Settlement {
-  if (settlement.outcome !== "nack") return settlement;
+/** What a task's own settings make of a failure of one attempt. */
+export interface AfterFailure {
+  /** The task allows no further attempt, although the subscription does. */
+  isLastOfTask: boolean;
+  retryDelayMs: number | undefined;
+}
+
+/** Gives a nack its task's backoff. That of the last attempt becomes a reject, or the broker would retry it. */
+export function withinLimits(settlement: Settlement, after: AfterFailure | undefined): Settlement {
+  if (settlement.outcome !== "nack" || !after) return settlement;
+  if (!after.isLastOfTask) return { ...settlement, delay_ms: settlement.delay_ms ?? after.retryDelayMs };
   const { reason, code, stack } = settlement;
   return { outcome: "reject", reason, code, ...(stack !== undefined && { stack }) };
 }
@@ -104,8 +112,8 @@ export type WorkerCommand =
   | { type: "start"; siblings: Declaration[] }
   | { type: "extend"; id: number }
   | { type: "progress"; id: number; value: unknown }
-  /** A job's task has a timeout of its own, or no attempt after this one. */
-  | { type: "limit"; id: number; timeoutMs: number; isLastOfTask: boolean }
+  /** A job's task has a timeout or a backoff of its own, or no attempt after this one. */
+  | { type: "limit"; id: number; timeoutMs: number; afterFailure: AfterFailure | undefined }
   /** The response to an `abort`. It shows that the event loop is not blocked. */
   | { type: "aborted"; id: number }
   | { type: "stop"; drainTimeoutMs: number };

@@ -11,6 +11,8 @@ import type { Settlement, TakenMessageJson } from "./protocol.js";
 import type { Route } from "./runner.js";
 
 const ATTEMPTS_DEFAULT = 16;
+/** They take 1 ms beyond the longest backoff. */
+const DOUBLINGS_MAX = 32;
 const WAIT_MS_MAX = 30_000;
 /** About an hour. */
 const MISMATCH_WAITS_MAX = 124;
@@ -18,10 +20,9 @@ const WARNING_INTERVAL_MS = 60_000;
 const WARNED_NAMES_MAX = 1000;
 const SHOWN_NAME_MAX = 200;
 
-export interface TaskRoute extends Route {
+export interface TaskRoute extends Route, Pick<TaskLimits, "timeoutMs" | "backoff"> {
   name: string;
   maxAttempts: number;
-  timeoutMs: number | undefined;
 }
 
 export class Router {
@@ -33,8 +34,8 @@ export class Router {
     this.#maxAttempts = maxAttempts;
   }
 
-  add(name: string, route: Route, { maxAttempts = this.#maxAttempts, timeoutMs }: TaskLimits): void {
-    this.#routes.set(name, { ...route, name, maxAttempts, timeoutMs });
+  add(name: string, route: Route, { maxAttempts = this.#maxAttempts, ...limits }: TaskLimits): void {
+    this.#routes.set(name, { ...route, ...limits, name, maxAttempts });
   }
 
   /** Releases a job for 1 s, and for twice as long each further time. */
@@ -70,6 +71,13 @@ export class Router {
     if (message.damaged || !taskOf(message)) return false;
     return !this.find(message) || waits(message) < MISMATCH_WAITS_MAX;
   }
+}
+
+/** Returns the wait that follows if an attempt fails, with jitter, or undefined for the subscription's backoff. */
+export function retryDelayMs({ backoff }: TaskRoute, attempt: number): number | undefined {
+  if (!backoff) return undefined;
+  const waitMs = Math.min(backoff.initialMs * 2 ** Math.min(attempt - 1, DOUBLINGS_MAX), backoff.maxMs);
+  return Math.round((waitMs * (1 + Math.random())) / 2);
 }
 
 /** Returns the number of earlier deliveries that were not failures. */

@@ -2,16 +2,18 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 
+import { toText } from "../bytes.js";
 import { now } from "../clock.js";
-import { type DataCodec, isPromise } from "../codec.js";
+import { type DataCodec, isPromise, Mismatch } from "../codec.js";
 import { payloadOf, type TraceContext } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
 import { messageOf } from "../errors.js";
 import { type ResultFields, toResult } from "../reports.js";
+import type { TaskLimits } from "../task.js";
 import { type Job, RunningJob } from "./job.js";
 import { cut, describe, settlementOf, undecodable } from "./outcomes.js";
 import { ACK, type Outcome, type Settlement, settlementOfAbort, type TakenMessageJson } from "./protocol.js";
-import { Router } from "./router.js";
+import { retryDelayMs, Router } from "./router.js";
 
 /** The message is acked when the handler returns or its promise resolves. An `Error` that it returns counts as thrown. */
 export type Handler<T> = (job: Job<T>) => unknown;
@@ -25,6 +27,9 @@ export interface Route {
   handler: Handler<unknown>;
   /** The codec of a task's results. Without it, what the handler returns is ignored. */
   resultCodec?: DataCodec<unknown> | undefined;
+  retryFor?: TaskLimits["retryFor"];
+  /** The settlement of a run that succeeds. Default: an ack. */
+  onSuccess?: Settlement;
 }
 
 export interface RunnerConfig {
@@ -81,39 +86,50 @@ export class Runner {
     this.config.warn(`${this.#name}: ${message}`);
   };
 
-  /** Returns the job of a taken message, with the timeout and the last attempt of its task if it has one. */
+  /** Returns the job of a taken message, with the timeout, the backoff and the last attempt of its task if it has one. */
   job(json: TakenMessageJson, timeoutMs: number, onExtend: () => void): RunningJob<unknown> {
     const { topic, subscription, route } = this.config;
     const task = route instanceof Router ? route.find(json) : undefined;
     const message = task && json.attempt >= task.maxAttempts ? { ...json, last_attempt: true } : json;
-    return new RunningJob(topic.name, subscription.name, message, task?.timeoutMs ?? timeoutMs, onExtend);
+    const job = new RunningJob(topic.name, subscription.name, message, task?.timeoutMs ?? timeoutMs, onExtend);
+    const isLastOfTask = message.last_attempt && !json.last_attempt;
+    if (task && (isLastOfTask || task.backoff))
+      job.afterFailure = { isLastOfTask, retryDelayMs: retryDelayMs(task, json.attempt) };
+    return job;
   }
 
   /** Never rejects. */
   async run(job: RunningJob<unknown>): Promise<JobResult> {
     job.cluster = this.config.topic.cluster;
     job.warn = this.warn;
-    const route = this.#route(job);
-    if ("settlement" in route) return route;
+    job.isTask = this.config.route instanceof Router;
+    const found = this.#route(job);
+    if ("settlement" in found) return found;
+    let route = found;
     try {
       const data = route.codec.decode(payloadOf(job.json));
       job.data = isPromise(data) ? await data : data;
-      job.isDecoded = true;
     } catch (error) {
-      return this.#unreadable(job, error, `its data does not fit the task ${job.task}: `);
+      // A Standard Schema returns its issues, so what it throws is a failure of its own code.
+      const isFault = job.isTask && route.codec.schema && !(error instanceof Mismatch);
+      job.data = isFault ? objectIn(job.json) : undefined;
+      if (!job.data) return this.#unreadable(job, error, `its data does not fit the task ${job.task}: `);
+      route = { ...route, handler: () => Promise.reject(error as Error) };
     }
+    job.isDecoded = true;
     try {
       const trace = job.traceContext;
       await (trace.traceparent ? jobTrace.run(trace, () => this.#call(route, job)) : this.#call(route, job));
       const outputs = job.end();
-      const { resultCodec } = route;
+      const { resultCodec, onSuccess } = route;
+      if (onSuccess) return { settlement: onSuccess };
       const hasResult = resultCodec && job.returned !== undefined && job.returned !== null;
       const result = hasResult ? await this.#resultOf(route, resultCodec, job) : undefined;
       if (outputs.length === 0 && !result) return ACKED;
       return { settlement: { outcome: "ack", ...(outputs.length > 0 && { outputs }), ...result } };
     } catch (error) {
       job.end();
-      return this.#failure(job, error);
+      return this.#failure(route, job, error);
     }
   }
 
@@ -171,10 +187,10 @@ export class Runner {
     return around ? callAround(around, handler, job) : callHandler(handler, job);
   }
 
-  #failure(job: RunningJob<unknown>, thrown: unknown): JobResult {
+  #failure({ retryFor }: Route, job: RunningJob<unknown>, thrown: unknown): JobResult {
     const aborted = job.checkAborted();
     const error = (job.error = aborted ?? thrown);
-    const settlement = aborted ? settlementOfAbort(aborted.reason, job.timeoutMs) : settlementOf(error);
+    const settlement = aborted ? settlementOfAbort(aborted.reason, job.timeoutMs) : settlementOf(error, retryFor);
     const failed = `attempt ${job.attempt} of offset ${job.offset}${job.task ? `, task ${job.task},` : ""} failed`;
     if (settlement.outcome === "reject" || (settlement.outcome === "nack" && job.lastAttempt)) {
       this.config.logError(`${this.#name}: ${failed}, so it becomes a dead letter: ${describe(error)}`, error);
@@ -182,6 +198,16 @@ export class Runner {
       this.warn(`${failed}: ${describe(error)}`);
     }
     return { settlement, error };
+  }
+}
+
+/** Returns a task's data as plain JSON, or undefined if the payload is no object. */
+function objectIn(message: TakenMessageJson): unknown {
+  try {
+    const json = toText(payloadOf(message)) || "{}";
+    return /^\s*\{/.test(json) ? JSON.parse(json) : undefined;
+  } catch {
+    return undefined;
   }
 }
 

@@ -205,10 +205,10 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     const { runner } = this.#plan;
     const job = runner.job(message, timeoutMs, () => this.#post({ type: "extend", id }));
     job.onProgress = (value) => this.#post({ type: "progress", id, value });
-    const isLastOfTask = job.lastAttempt && !message.last_attempt;
+    const { afterFailure } = job;
     // This precedes the handler, which may block the event loop or end the process.
-    if (isLastOfTask || job.timeoutMs !== timeoutMs)
-      this.#post({ type: "limit", id, timeoutMs: job.timeoutMs, isLastOfTask });
+    if (afterFailure || job.timeoutMs !== timeoutMs)
+      this.#post({ type: "limit", id, timeoutMs: job.timeoutMs, afterFailure });
     this.#running.set(id, job);
     if (runner.config.onSettled) this.#unsettled.set(id, job);
     void this.#scope

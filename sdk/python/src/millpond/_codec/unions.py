@@ -56,13 +56,13 @@ def union_reader(members: Sequence[Any], readers: Sequence[Callable[[Any, str], 
             except RecursionError:
                 raise
             except Exception as error:
-                problems.append(str(error))
+                problems.append(error)
                 continue
             if (misfit := _misfit(value, result)) == (0, 0):
                 return result
             fits.append((misfit, result))
         if not fits:
-            raise ValueError(", or ".join(problems))
+            raise ValueError(", or ".join(map(str, problems))) from ExceptionGroup("no member fits", problems)
         return min(fits, key=lambda fit: fit[0])[1]
 
     return read_union

@@ -5,7 +5,8 @@ object of the arguments. The worker, not the sender, applies a task's attempts a
 from the outbox, from a schedule or from another language.
 """
 
+from .dead import DeadJob
 from .queue import DEFAULT_QUEUE, Queue, TaskSettings
 from .task import OutboxSender, Sender, Task
 
-__all__ = ["DEFAULT_QUEUE", "OutboxSender", "Queue", "Sender", "Task", "TaskSettings"]
+__all__ = ["DEFAULT_QUEUE", "DeadJob", "OutboxSender", "Queue", "Sender", "Task", "TaskSettings"]

@@ -7,14 +7,16 @@ from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
 from .._client import Client
 from .._declare import TopicSpec, checked_concurrency
-from .._durations import Duration, seconds
+from .._durations import Duration, milliseconds, seconds
 from .._handle import Scope, count
 from .._handler import Consumer, Hook, is_async_function, register
 from .._job import Job
+from .._lifecycle import check_hook
 from .._settings import to_body
 from .._status import Counts
 from .._topic import Topic
 from .arguments import Arguments, Values
+from .dead import DeadHandler, DeadHook
 from .results import Results
 from .router import SUBSCRIPTION, Limits, Router
 from .schedule import Timing
@@ -22,6 +24,7 @@ from .task import Task
 
 P = ParamSpec("P")
 R = TypeVar("R")
+D = TypeVar("D", bound=DeadHook)
 
 DEFAULT_QUEUE = "tasks"
 
@@ -30,6 +33,8 @@ _NAME_BYTES_MAX = 128
 _ATTEMPTS_MAX = 65_535
 # The broker renews no lease beyond 12 hours.
 _TIMEOUT_S_MIN, _TIMEOUT_S_MAX = 0.1, 12 * 3600
+_BACKOFF_INITIAL_MS, _BACKOFF_MAX_MS = 1_000, 600_000
+_DELAY_MS_MAX = 30 * 24 * 3600 * 1000
 
 
 class TaskSettings(Timing, total=False):
@@ -41,6 +46,12 @@ class TaskSettings(Timing, total=False):
     """The number of failures after which a job becomes a dead letter. Default: the queue's, which is 16."""
     processing_timeout: Duration
     """How long one attempt may take. Default: the queue's, which is 5 minutes."""
+    backoff_initial: Duration
+    """The wait after the first failure, which then doubles. Without it and `backoff_max`, the queue's backoff holds."""
+    backoff_max: Duration
+    """The longest wait. Default: 10 minutes, or `backoff_initial` if that is longer."""
+    retry_for: type[BaseException] | tuple[type[BaseException], ...]
+    """The exceptions to retry, besides `Retry`. Any other makes the job a dead letter at once. Default: all."""
     keep_result: bool
     """Whether the broker keeps a return value other than None as the job's result. Default: True."""
     remote: bool
@@ -55,6 +66,7 @@ class Queue:
         self._client = client
         self._consumers = consumers
         self._router = Router(TopicSpec(name, {}, client.cluster), hooks)
+        self._has_dead_hook = False
 
     def __repr__(self) -> str:
         return f"<Queue {self.name}>"
@@ -70,7 +82,10 @@ class Queue:
         if unknown := settings.keys() - TaskSettings.__optional_keys__:
             known = ", ".join(sorted(TaskSettings.__optional_keys__))
             raise TypeError(f"{min(unknown)!r} is not a setting of a task, which has {known}; see App.queue for others")
-        limits = checked_limits(settings.get("max_attempts"), settings.get("processing_timeout"))
+        limits = checked_limits(settings.get("max_attempts"), settings.get("processing_timeout"))._replace(
+            backoff_ms=_checked_backoff(settings.get("backoff_initial"), settings.get("backoff_max")),
+            retry_for=_checked_exceptions(settings.get("retry_for")),
+        )
         if function is None:
             return lambda function: self.task(function, **settings)
         if not callable(function):
@@ -95,6 +110,19 @@ class Queue:
             task.schedule(f"{self.name}.{name}", **timing)
         return task
 
+    def on_dead(self, hook: D) -> D:
+        """Registers a sync or async function that gets each job that becomes a dead letter, for whatever reason.
+
+        A worker calls it at least once, and again if it raises. The dead letter stays, so it can be redriven.
+        """
+        check_hook(hook)
+        if self._has_dead_hook:
+            raise ValueError(f"the queue {self.name} already has an on_dead hook")
+        self._check_dead_hook_fits(self._router.settings)
+        register(self._consumers, DeadHandler(self._router.topic, hook))
+        self._has_dead_hook = True
+        return hook
+
     def counts(self) -> Counts:
         """Returns the jobs of all its tasks by state."""
         return count(self._client, self.name, SUBSCRIPTION)
@@ -111,6 +139,8 @@ class Queue:
         """Adds settings. They may come from several modules, in any order, but must not contradict each other."""
         if "filter" in subscription:
             raise TypeError("a queue cannot have a filter, because the jobs that it excludes would be lost")
+        if self._has_dead_hook:
+            self._check_dead_hook_fits(subscription)
         checked_limits(subscription.get("max_attempts"), None)
         router, concurrency = self._router, checked_concurrency(concurrency)
         topic, subscription = to_body(topic), to_body(subscription)
@@ -121,6 +151,10 @@ class Queue:
         router.topic.settings.update(topic)
         self._client.declared.add_topic(router.topic)
         router.settings.update(subscription)
+
+    def _check_dead_hook_fits(self, settings: Mapping[str, Any]) -> None:
+        if settings.get("dead_letter"):
+            raise ValueError(f"on_dead needs the default dead-letter topic, but the queue {self.name} has dead_letter=")
 
     def _check_agrees(self, known: Mapping[str, Any], given: Mapping[str, Any]) -> None:
         for name, value in given.items():
@@ -149,7 +183,26 @@ def checked_limits(max_attempts: int | None, timeout: Duration | None) -> Limits
     timeout_s = None if timeout is None else float(seconds(timeout, "processing_timeout"))
     if timeout_s is not None and not _TIMEOUT_S_MIN <= timeout_s <= _TIMEOUT_S_MAX:
         raise ValueError(f"processing_timeout must be from {_TIMEOUT_S_MIN} s to 12 hours, not {timeout!r}")
-    return max_attempts, timeout_s
+    return Limits(max_attempts, timeout_s)
+
+
+def _checked_backoff(initial: Duration | None, longest: Duration | None) -> tuple[int, int] | None:
+    if initial is None and longest is None:
+        return None
+    initial_ms = _BACKOFF_INITIAL_MS if initial is None else milliseconds(initial, "backoff_initial")
+    max_ms = max(initial_ms, _BACKOFF_MAX_MS) if longest is None else milliseconds(longest, "backoff_max")
+    if not initial_ms <= max_ms <= _DELAY_MS_MAX:
+        raise ValueError("backoff_initial, which is 1 s by default, may be at most backoff_max, and both 30 days")
+    return initial_ms, max_ms
+
+
+def _checked_exceptions(given: object) -> tuple[type[BaseException], ...] | None:
+    if given is None:
+        return None
+    kinds: tuple[Any, ...] = given if isinstance(given, tuple) else (given,)
+    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
+        raise TypeError(f"retry_for must be a class of exceptions or a tuple of them, not {given!r}")
+    return kinds
 
 
 def _checked_name(name: object) -> str:

@@ -5,7 +5,7 @@ delay, which costs no attempt, and soon reaches a newer worker.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from .._clock import now
 from .._declare import SubscriptionSpec, TaskLimits, TopicSpec
@@ -24,6 +24,8 @@ _UNLIMITED = {"max_attempts": 65_535, "max_deliveries": 1_000_000}
 _ATTEMPTS_DEFAULT = 16
 _WAIT_S_MAX = 30
 _MISMATCH_WAITS_MAX = 124  # About an hour.
+# The codec and validators raise these for data of the wrong shape.
+_MISMATCHES = (ValueError, TypeError, RecursionError)
 _WARNING_INTERVAL_S = 60.0
 _WARNED_NAMES_MAX = 1_000
 
@@ -79,11 +81,18 @@ class Router:
         return Result(wait_for_handler(name, problem, 1_000 * wait_s), error)
 
 
-Limits = tuple[int | None, float | None]
-"""The attempts and the timeout in seconds that a task states."""
+class Limits(NamedTuple):
+    """What a task states. None stands for the default."""
+
+    max_attempts: int | None
+    timeout_s: float | None
+    backoff_ms: tuple[int, int] | None = None
+    retry_for: tuple[type[BaseException], ...] | None = None
 
 
 class _TaskHandler(Handler):
+    is_task = True
+
     def __init__(self, router: Router, name: str, limits: Limits, results: Results | None, *rest: Any) -> None:
         super().__init__(*rest)
         self._router = router
@@ -93,8 +102,8 @@ class _TaskHandler(Handler):
 
     @property
     def limits(self) -> TaskLimits:
-        attempts, timeout_s = self._stated
-        return TaskLimits(attempts or self._router.settings.get("max_attempts") or _ATTEMPTS_DEFAULT, timeout_s)
+        attempts = self._stated.max_attempts or self._router.settings.get("max_attempts") or _ATTEMPTS_DEFAULT
+        return TaskLimits(attempts, self._stated.timeout_s, self._stated.backoff_ms)
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Job[Any] | Result:
         # The broker itself charges the attempt of a job that kills its whole worker.
@@ -103,6 +112,18 @@ class _TaskHandler(Handler):
             log.error("%s: offset %d becomes a dead letter: %s", self.spec, message["offset"], reason)
             return Result(reject(reason))
         return super()._open(message, signal, extend)
+
+    def _retries(self, error: BaseException) -> bool:
+        if (kinds := self._stated.retry_for) is None or isinstance(error, kinds):
+            return True
+        return isinstance(error, BaseExceptionGroup) and any(map(self._retries, error.exceptions))
+
+    def _fault_in(self, error: Exception) -> Exception | None:
+        if not isinstance(error, _MISMATCHES):
+            return error
+        # The error of a union has those of its members as its cause.
+        members = error.__cause__.exceptions if isinstance(error.__cause__, ExceptionGroup) else ()
+        return next((fault for fault in map(self._fault_in, members) if fault is not None), None)
 
     def _result_fields(self, job: Job[Any], returned: object) -> Fields:
         return self._results.fields(job, returned) if self._results else {}
@@ -116,6 +137,8 @@ class _TaskHandler(Handler):
 
 class _Stranger(Handler):
     """Settles the messages that name no task of this worker."""
+
+    is_task = True
 
     def __init__(self, router: Router, spec: SubscriptionSpec) -> None:
         self.spec = spec

@@ -1,0 +1,44 @@
+// Passes each dead letter of a queue to a hook, and leaves it in place.
+//
+// The hook has a subscription of the dead-letter topic, so it also learns of the jobs whose end no worker saw. An ack
+// there would remove the dead letter. A reject finishes it for that subscription alone, and changes nothing in it.
+
+import { bytes, codecOf } from "../codec.js";
+import { type Content, TASK_HEADER } from "../content.js";
+import type { DeadReason } from "../dead-letters.js";
+import type { Job } from "./job.js";
+import type { Route } from "./runner.js";
+
+/** A job that has become a dead letter. Its `payload` is the JSON of its data. */
+export interface DeadJob extends Content {
+  readonly id: string;
+  readonly reason: DeadReason;
+  /** The text of the last failure. */
+  readonly error: string;
+  readonly code: number;
+  readonly attempts: number;
+}
+
+export const DEAD_SUBSCRIPTION = "on_dead";
+
+export function deadRoute(hook: (dead: DeadJob) => unknown): Route {
+  return {
+    codec: codecOf(bytes),
+    handler: (job) => hook(deadJob(job)),
+    onSuccess: { outcome: "reject", reason: "the hook onDead has run" },
+  };
+}
+
+function deadJob(job: Job<unknown>): DeadJob {
+  const { id, payload, key, keyBytes, headers, headerList, idempotencyKey, traceContext } = job;
+  const content = { payload, key, keyBytes, headers, headerList, idempotencyKey, traceContext };
+  return {
+    ...content,
+    id,
+    task: headers[TASK_HEADER],
+    reason: headers["mp-dead-reason"] as DeadReason,
+    error: headers["mp-dead-error"] ?? "",
+    code: Number(headers["mp-dead-error-code"] ?? 0),
+    attempts: Number(headers["mp-dead-failures"] ?? 0),
+  };
+}

@@ -35,6 +35,20 @@ def drain(api: Api, handle: Callable[[list[Any]], object]) -> None:
         remaining_ms = advance(api, by_ms=remaining_ms, until_ready=["orders/billing"])["remaining_ms"]
 
 
+@pytest.mark.parametrize("limit", ["rate", "rate_per_key"])
+def test_a_rate_limit_passes_in_a_few_advances(manual: Broker, limit: str) -> None:
+    api = Api(manual).with_billing(**{limit: "1/min"})
+    for _ in range(2):
+        api.ok("POST", f"{ORDERS}/messages?key=a", b"x")
+    [first] = api.take()
+    assert api.settle(first, "ack")["settled"]
+    stops = [DAY_MS]
+    while not api.take():
+        assert len(stops) < 10, stops
+        stops.append(advance(api, by_ms=stops[-1], until_ready=["orders/billing"])["remaining_ms"])
+    assert 59_000 < DAY_MS - stops[-1] < 61_000
+
+
 def test_a_day_of_retries_follows_the_settings_of_the_message(manual: Broker) -> None:
     api = Api(manual).with_billing(max_attempts=9, backoff="1s", jitter="none")
     published = api.ok("POST", f"{ORDERS}/messages?delay=2h&max_attempts=3&backoff_initial=1h", b"x")

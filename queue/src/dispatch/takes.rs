@@ -309,6 +309,8 @@ impl Queue {
                 out.push(Proposal::NothingToTake { taker });
             }
         }
+        // No take is left to look at again, and a manual clock would stop for this timer after every empty take.
+        self.scheduler.timers.drop(Timer::Takers(id));
         self.note_subscription(id);
     }
 

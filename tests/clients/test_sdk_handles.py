@@ -77,13 +77,25 @@ def test_a_result_has_its_type_and_every_other_end_its_error(shop, millpond_brok
     assert later.status().due - bad.status().due > timedelta(minutes=50)
     assert shop.queue.counts() == millpond.Counts(delayed=1, retrying=1, succeeded=2)
 
+    foreign = shop.repeat.handle(later.id)
+    for call in (foreign.cancel, lambda: foreign.wait(600)):
+        with pytest.raises(millpond.JobUnknown):
+            call()
+    assert later.status().state == "delayed"
+
+    @millpond.App().task(name="bill")
+    def changed() -> str: ...
+
     millpond_broker.drain(shop.app, advance=120)
     assert (later.cancel(), later.cancel(), good.cancel(), bad.cancel()) == (True, True, False, False)
     for handle, error, text in [
         (bad, millpond.JobFailed, "is dead: ValueError: negative"),
         (later, millpond.JobCancelled, "was cancelled"),
         (large, millpond.ResultLost, "its result was not kept"),
-        (shop.repeat.handle(good.id), millpond.ResultLost, "does not have the task's type"),
+        (changed.handle(good.id), millpond.ResultLost, "does not have the task's type"),
+        (shop.repeat.handle(good.id), millpond.JobUnknown, "no job of the task repeat"),
+        (shop.repeat.handle(bad.id), millpond.JobUnknown, "no job of the task repeat"),
+        (shop.bill.handle("nonsense"), millpond.JobUnknown, "not the ID of a job"),
         (shop.bill.handle(good.id[:-2] + "ff"), millpond.JobUnknown, "is unknown"),
     ]:
         with pytest.raises(error, match=text) as raised:
@@ -91,7 +103,7 @@ def test_a_result_has_its_type_and_every_other_end_its_error(shop, millpond_brok
         assert pickle.loads(pickle.dumps(raised.value)).status == handle.status()
 
     millpond_broker.drain(shop.app, advance=timedelta(days=2))
-    with pytest.raises(millpond.JobUnknown, match="is forgotten"):
+    with pytest.raises(millpond.JobUnknown, match=r"is forgotten.*millpond topic update tasks --history"):
         good.result(600)
 
 
@@ -187,6 +199,51 @@ def test_a_recorder_gives_handles_and_results(shop, millpond_recorder):
         bad.result(600)
     with pytest.raises(millpond.JobUnknown):
         shop.repeat.handle(idempotency_key="7").result(600)
+    assert shop.repeat.handle(good.id).status().state == shop.bill.handle("nonsense").status().state == "unknown"
+
+
+def test_an_id_is_found_on_any_cluster_and_is_not_unknown_while_one_is_down(start_broker):
+    home, far = start_broker(), start_broker()
+    clusters = {"eu": {"api": far.url}}
+    app = millpond.App(home.url, clusters=clusters)
+    job = app.queue("mail", cluster="eu").task(lambda: None, name="welcome").send()
+    missing = "f" * 8 + job.id[8:]
+    assert app.handle(job.id, cluster="default").status().state == app.handle(missing).status().state == "unknown"
+    assert job.cancel() and app.handle(job.id).wait(60).state == "cancelled"
+    partial = millpond.App("http://127.0.0.1:1", clusters=clusters, send_timeout=2)
+    assert partial.handle(job.id).status().state == "cancelled"
+    with pytest.raises(millpond.Unavailable):
+        partial.handle(missing).status()
+
+
+@pytest.mark.parametrize(
+    ("settings", "history_ms"),
+    [({}, 86_400_000), ({"history": "7d"}, 604_800_000), ({"retention": "7d"}, None)],
+)
+def test_a_queue_gets_a_history_only_if_it_has_none(shop, millpond_broker, caplog, settings, history_ms):
+    shop.app.request("PUT", "/v1/topics/tasks", settings)
+    for _ in range(2):
+        millpond_broker.drain(shop.app)
+        assert shop.app.request("GET", "/v1/topics/tasks")["rules"]["history_ms"] == history_ms
+    assert "as in the code" not in caplog.text
+
+
+def test_an_operators_settings_stay_and_max_attempts_is_called_a_cap(shop, millpond_broker, caplog):
+    millpond_broker.drain(shop.app)
+    shop.app.request("PATCH", RUN, {"max_attempts": 5})
+    shop.app.request("PATCH", "/v1/topics/tasks", {"history": "0s"})
+    millpond_broker.drain(shop.app)
+    assert shop.app.request("GET", "/v1/topics/tasks")["rules"]["history_ms"] is None
+    assert "tasks/run: max_attempts is 5, which caps the attempts of its tasks" in caplog.text
+
+
+def test_mistakes_are_refused_by_name_before_any_request(shop):
+    with pytest.raises(TypeError, match="'rate_perkey' is not a setting of the queue mail"):
+        shop.app.queue("mail", rate_perkey="1/s")
+    with pytest.raises(TypeError, match="'histroy' is not a setting of the topic of the queue mail"):
+        shop.app.queue("mail", topic={"histroy": 60})
+    with pytest.raises(ValueError, match=r"^at is .* 366 days"):
+        shop.bill.options(at=datetime.now(UTC) + timedelta(367)).send(1)
 
 
 def test_the_guides_example_gets_its_result_from_a_worker(broker, programs, tmp_path):

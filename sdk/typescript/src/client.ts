@@ -109,11 +109,13 @@ export class Client {
     });
   }
 
-  /** Returns the handle of a job of any queue or topic. Its result has no type; a task's `handle` gives it one. */
+  /** Returns the handle of a job of any queue or topic, on any cluster. A task's `handle` gives its result a type. */
   handle(id: string, { subscription, cluster }: { subscription?: string } & Placement = {}): Handle {
     if (typeof id !== "string")
       throw new TypeError("this takes a job's ID; for a key, use its task's or topic's handle");
-    return new Handle({ client: this.clusters.client(cluster), subscription }, id);
+    const { clients } = this.clusters;
+    const candidates = cluster === undefined && clients.size > 1 ? [...clients.values()] : undefined;
+    return new Handle({ client: this.clusters.client(cluster), candidates, subscription }, id);
   }
 
   /** Waits for the sends in progress, and closes the connections. */

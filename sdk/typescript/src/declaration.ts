@@ -5,8 +5,9 @@
 
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
-import { type Declaration, declareTopic, type Warn } from "./declare.js";
-import { messageOf, MillpondError, toMillpondError } from "./errors.js";
+import { type Declaration, declareTopic, HISTORY_DEFAULT, topicPath, type Warn } from "./declare.js";
+import { toMs } from "./duration.js";
+import { isVerdict, messageOf, MillpondError, toMillpondError } from "./errors.js";
 import type { SettingsJson } from "./settings.js";
 
 /** The body of a declaration. */
@@ -16,8 +17,21 @@ export interface DeclarationJson {
   schedules: (SettingsJson & { topic: string; name: string })[];
 }
 
+interface NoticeJson {
+  kind: string;
+  object: string;
+  setting: string | null;
+  message: string;
+  command: string | null;
+}
+
+interface TopicJson {
+  config: { retention_ms: number | null };
+  rules?: { history_ms?: number | null };
+}
+
 interface ResultJson {
-  notices: { kind: string; object: string; message: string }[];
+  notices: NoticeJson[];
   complete: boolean;
   repeat_ms: number;
 }
@@ -28,6 +42,9 @@ const SCHEDULES_MAX = 1000;
 const [RETRY_MS, PROBE_MS] = [5000, 60_000];
 const SENDER_TIMEOUT_MS = 1000;
 const INVALID_POLICY = 47;
+const HISTORY_DEFAULT_MS = toMs("history", HISTORY_DEFAULT);
+/** What the subscription of a queue of tasks declares, because the worker counts their attempts. */
+const ATTEMPTS_UNLIMITED = 65_535;
 
 /** The topics and schedules of an application on one cluster. */
 export class Declared {
@@ -94,6 +111,9 @@ export class Declarer {
   #hasFallenBack = false;
   #logged = new Set<string>();
   #invalid: string[] = [];
+  /** The topics of the queues of tasks, and those of them whose history has not been looked at. */
+  #queues: string[] = [];
+  #unchecked: DeclarationJson["topics"] = [];
 
   constructor(connection: Connection, warn: Warn) {
     this.#connection = connection;
@@ -101,7 +121,13 @@ export class Declarer {
   }
 
   replace(body: DeclarationJson): void {
-    this.#body = body;
+    this.#body = { ...body, topics: body.topics.map((topic) => ({ ...topic })) };
+    this.#queues = body.subscriptions
+      .filter(({ subscription, max_attempts }) => subscription === "run" && max_attempts === ATTEMPTS_UNLIMITED)
+      .map(({ topic }) => topic);
+    this.#unchecked = this.#body.topics.filter(
+      (one) => this.#queues.includes(one.topic) && !("history" in one || "retention" in one),
+    );
     this.#isComplete = this.#hasFallenBack = false;
   }
 
@@ -110,6 +136,7 @@ export class Declarer {
     const body = this.#body;
     this.dueAt = now() + RETRY_MS;
     try {
+      await this.#addHistories(timeoutMs);
       const options = { retryMs: 0, timeoutMs, expects: "notices" };
       const request = { ...body, repeat: this.#isComplete };
       const result = await this.#connection.json<ResultJson>("POST", "/v1/declare", request, options);
@@ -118,7 +145,7 @@ export class Declarer {
       this.#invalid = result.notices
         .filter(({ kind, object }) => kind === "invalid" && object.startsWith("schedule "))
         .map(({ message }) => message);
-      this.#log(result.notices.filter(({ kind }) => kind !== "changed").map(({ message }) => message));
+      this.#log(result.notices.filter(({ kind }) => kind !== "changed").map((notice) => this.#textOf(notice)));
     } catch (thrown) {
       const { code, status = 500, message } = toMillpondError(thrown);
       // An older broker checks the size of a body before its route.
@@ -135,6 +162,34 @@ export class Declarer {
   checkSchedules(): void {
     if (this.#invalid.length === 0) return;
     throw new MillpondError(this.#invalid.join("; "), { class: "request_fatal", status: 400, code: INVALID_POLICY });
+  }
+
+  /** Declares the default history, which results need, for each queue that has that or none. Another is someone's choice. */
+  async #addHistories(timeoutMs: number): Promise<void> {
+    const options = { retryMs: 0, timeoutMs, expects: "config" };
+    for (const topic of this.#unchecked) {
+      try {
+        const { config, rules } = await this.#connection.json<TopicJson>(
+          "GET",
+          topicPath(topic.topic),
+          undefined,
+          options,
+        );
+        const isDefault = rules?.history_ms === null || rules?.history_ms === HISTORY_DEFAULT_MS;
+        if (isDefault && !config.retention_ms) topic.history = HISTORY_DEFAULT;
+      } catch (error) {
+        if (!isVerdict(toMillpondError(error))) throw error;
+      }
+    }
+    this.#unchecked = [];
+  }
+
+  /** The broker takes a queue's `max_attempts` for the code's, although the code has those of its tasks. */
+  #textOf({ kind, object, setting, message, command }: NoticeJson): string {
+    const isQueue = this.#queues.some((topic) => object === `subscription ${topic}/run`);
+    if (!isQueue || kind !== "overridden" || setting !== "max_attempts") return message;
+    const effect = "which caps the attempts of its tasks, but cannot raise them above their maxAttempts in the code";
+    return `${message.split(", not ")[0]}, ${effect}; to remove the cap, run \`${command}\``;
   }
 
   async #fallBack(need: string, compare: () => string[] | Promise<string[]>): Promise<void> {

@@ -18,7 +18,7 @@ export type Warn = (message: string) => void;
 /** The level of the HTTP API that workers need, and the first version of the broker that has it. */
 const API_LEVEL = 2;
 const BROKER_VERSION = "0.2.0";
-const HISTORY_DEFAULT = "1d";
+export const HISTORY_DEFAULT = "1d";
 
 export function topicPath(topic: string): string {
   return `/v1/topics/${encodeURIComponent(topic)}`;

@@ -4,6 +4,7 @@
 export type Duration = number | string;
 
 const UNIT_MS: Record<string, number> = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+const AT_MS_MAX = 366 * 86_400_000;
 const PART = /(\d+(?:\.\d+)?)(ms|s|m|h|d)/g;
 
 /** The longest delay that `setTimeout` honors. It fires at once for a longer one. */
@@ -35,6 +36,7 @@ export function delayMsOf(
   // `instanceof` would refuse a date from another realm, as under Jest.
   const ms = Object.prototype.toString.call(at) === "[object Date]" ? at.getTime() : NaN;
   if (Number.isNaN(ms)) throw new TypeError(`at must be a valid Date, not ${String(at)}`);
+  if (ms - Date.now() > AT_MS_MAX) throw new RangeError(`at is ${at.toISOString()}, but the limit is 366 days ahead`);
   return toDelayMs("the time until at", ms - Date.now(), maxMs);
 }
 

@@ -3,9 +3,10 @@
 import type { Client } from "./client.js";
 import { now, sleep } from "./clock.js";
 import { ATTEMPT_TIMEOUT_MS, backoffMs, type Call } from "./connection.js";
+import { TASK_HEADER } from "./content.js";
 import { subscriptionPath } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
-import { detailsOf, MillpondError, messageOf, toMillpondError } from "./errors.js";
+import { detailsOf, ErrorCode, MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { storedKey } from "./keys.js";
 import type { SendResult } from "./publisher.js";
 
@@ -102,12 +103,14 @@ export interface SummaryJson {
   progress?: unknown;
 }
 
-/** @internal The parameters of a lookup. */
-export type Lookup = Partial<Record<"id" | "idempotency_key" | "topic" | "subscription" | "wait", string>>;
+/** @internal The parameters of a lookup. Only a recorder gets `task`. */
+export type Lookup = Partial<Record<"id" | "idempotency_key" | "topic" | "subscription" | "task" | "wait", string>>;
 
 /** @internal Where the jobs of some handles are. */
 export interface Scope<R> {
   client: Client;
+  /** The clients of all clusters that may have the job, if there are several. */
+  candidates?: readonly Client[] | undefined;
   topic?: string;
   subscription?: string | undefined;
   task?: string | undefined;
@@ -121,6 +124,7 @@ const LONG_POLL_MS = 20_000;
 const LAST_LOOK_MS = 2000;
 const CANCEL_TRIES_MAX = 8;
 const MALFORMED = 48;
+const ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
 const TOO_OLD = "handles and counts need a broker that is newer than version 0.2.0; upgrade it";
 
 /**
@@ -128,13 +132,15 @@ const TOO_OLD = "handles and counts need a broker that is newer than version 0.2
  * and `cancel` also `admin`.
  */
 export class Handle<R = unknown> {
-  readonly #scope: Scope<R>;
+  /** It loses `candidates` once the job's cluster is known, and `task` once the job is known to be of no other. */
+  #scope: Scope<R>;
   readonly #name: Lookup;
 
   /** @internal */
   constructor(scope: Scope<R>, name: JobName) {
-    this.#scope = scope;
     this.#name = lookupOf(name, scope.task);
+    // A stored key includes its task.
+    this.#scope = this.#name.id === undefined ? { ...scope, task: undefined } : scope;
   }
 
   /** Resolves with the job's present status, whose state is `unknown` if there is no such job. */
@@ -192,19 +198,64 @@ export class Handle<R = unknown> {
   }
 
   async #lookUp(name: Lookup, options: Partial<Call> = {}): Promise<SummaryJson> {
-    const { client, topic, subscription } = this.#scope;
+    const { client, candidates, topic, subscription, task } = this.#scope;
     if (name.id === undefined && name.idempotency_key === undefined) {
       throw new MillpondError(TOO_OLD, { class: "version" });
     }
     const lookup = { topic, subscription, ...name };
-    if (client.recording) return client.recording.summary(lookup);
-    const given = Object.entries(lookup).filter((entry): entry is [string, string] => entry[1] !== undefined);
-    const path = `/v1/messages/state?${new URLSearchParams(given).toString()}`;
-    return get<SummaryJson>(client, path, { expects: "state", ...options });
+    if (client.recording) return client.recording.summary({ ...lookup, task });
+    if (name.id !== undefined && !ID.test(name.id)) return unknown("that is not the ID of a job");
+    if (candidates && !(await this.#locate(candidates, options))) {
+      return unknown("none of the application's clusters has a job with this ID");
+    }
+    if (task !== undefined && (await this.#isForeign(task, options)))
+      return unknown(`it is no job of the task ${task}`);
+    return summaryOf(this.#scope.client, lookup, options);
+  }
+
+  /** Finds the job's cluster. Resolves with false only if every cluster has denied having it. */
+  async #locate(candidates: readonly Client[], options: Partial<Call>): Promise<boolean> {
+    const lookup = { subscription: this.#scope.subscription, ...this.#name };
+    let failures = new Map<Client, unknown>(candidates.map((client) => [client, undefined]));
+    // The first round does not retry, so that a cluster that is down does not hide the jobs of the others.
+    for (const round of [{ ...options, retryMs: 0 }, options]) {
+      const asked = [...failures.keys()];
+      failures = new Map();
+      for (const client of asked) {
+        try {
+          if ((await summaryOf(client, lookup, round)).id === null) continue;
+          this.#scope = { ...this.#scope, client, candidates: undefined };
+          return true;
+        } catch (error) {
+          failures.set(client, error);
+        }
+      }
+    }
+    if (failures.size > 0) throw [...failures.values()][0];
+    return false;
+  }
+
+  /** The broker tests the job's header, so the payload of one of this task is not sent. */
+  async #isForeign(task: string, options: Partial<Call>): Promise<boolean> {
+    const { client, topic } = this.#scope;
+    const query = queryOf({ topic, id: this.#name.id, filter: `${TASK_HEADER}!==${JSON.stringify(task)}` });
+    try {
+      const found = await get<{ messages: unknown[] }>(client, `/v1/messages?${query}`, {
+        expects: "messages",
+        ...options,
+      });
+      if (found.messages.length > 0) return true;
+    } catch (error) {
+      if (error instanceof MillpondError && error.code === ErrorCode.UnknownTopic) return false;
+      throw error;
+    }
+    this.#scope = { ...this.#scope, task: undefined };
+    return false;
   }
 
   async #wait(timeout: Duration, signal: AbortSignal | undefined): Promise<SummaryJson> {
     const { client } = this.#scope;
+    if ((timeout as unknown) === undefined) throw new TypeError('a wait needs a timeout, as in result("30s")');
     const deadline = now() + toMs("timeout", timeout);
     let [name, failures, warnAt] = [this.#name, 0, now() + LONG_POLL_MS / 2];
     signal?.throwIfAborted();
@@ -252,8 +303,11 @@ export class Handle<R = unknown> {
       case "removed":
         return new JobError(`${this.#label} was ${summary.outcome}`, "cancelled", status);
       case "unknown":
-      case "forgotten":
-        return new JobError(`${this.#label} is ${status.state}${reason}`, "unknown", status);
+        return new JobError(`${this.#label} is unknown${reason}`, "unknown", status);
+      case "forgotten": {
+        const remedy = `to keep later jobs for longer, run \`millpond topic update ${summary.topic} --history DURATION\``;
+        return new JobError(`${this.#label} is forgotten${reason}; ${remedy}`, "unknown", status);
+      }
       default:
         return new JobError(`${this.#label} is still ${status.state}${reason}`, "timeout", status);
     }
@@ -280,20 +334,18 @@ export class SentJob<R = unknown> extends Handle<R> implements SendResult {
   readonly offset: number;
   /** The job was not stored, because its key was claimed. */
   readonly duplicate: boolean;
-  readonly #id: string | undefined;
+  /** Gives a handle in any process. Throws if the broker has version 0.2.0, which returns none. */
+  declare readonly id: string;
 
   /** @internal */
   constructor(scope: Scope<R>, sent: SendResult) {
-    super(scope, sent);
+    super({ ...scope, task: undefined }, sent);
     this.offset = sent.offset;
     this.duplicate = sent.duplicate;
-    this.#id = sent.id;
-  }
-
-  /** Gives a handle in any process. Throws if the broker has version 0.2.0, which returns none. */
-  get id(): string {
-    if (this.#id === undefined) throw new MillpondError(TOO_OLD, { class: "version" });
-    return this.#id;
+    const refuse = () => {
+      throw new MillpondError(TOO_OLD, { class: "version" });
+    };
+    Object.defineProperty(this, "id", sent.id === undefined ? { get: refuse } : { value: sent.id, enumerable: true });
   }
 }
 
@@ -305,6 +357,19 @@ export async function count(client: Client, topic: string, subscription: string)
   });
   const unfinished = ready + running + delayed + retrying;
   return { ready, running, delayed, retrying, unfinished, dead, succeeded, cancelled };
+}
+
+function summaryOf(client: Client, lookup: Lookup, options: Partial<Call>): Promise<SummaryJson> {
+  return get(client, `/v1/messages/state?${queryOf(lookup)}`, { expects: "state", ...options });
+}
+
+function queryOf(parameters: Record<string, string | undefined>): string {
+  const given = Object.entries(parameters).filter((entry): entry is [string, string] => entry[1] !== undefined);
+  return new URLSearchParams(given).toString();
+}
+
+function unknown(reason: string): SummaryJson {
+  return { id: null, state: "unknown", finished: false, reason };
 }
 
 async function get<T>(client: Client, path: string, options: Partial<Call>): Promise<T> {
@@ -319,7 +384,10 @@ async function get<T>(client: Client, path: string, options: Partial<Call>): Pro
 function lookupOf(name: JobName, task: string | undefined): Lookup {
   if (typeof name === "string") return { id: name };
   if (Object(name) === name) {
-    if ("offset" in name) return { id: name.id };
+    if ("offset" in name) {
+      if (Object.hasOwn(name, "id")) return { id: name.id };
+      throw new TypeError("this copy of a send's result has no ID; store its id, and pass that");
+    }
     if (typeof name.idempotencyKey === "string") return { idempotency_key: storedKey(name.idempotencyKey, task) };
   }
   throw new TypeError("a handle needs a job's ID, the result of its send, or { idempotencyKey }");

@@ -2,7 +2,7 @@
 
 import type { Millpond } from "./app.js";
 import type { Client } from "./client.js";
-import type { TopicOptions } from "./settings.js";
+import { checkSettingNames, SUBSCRIPTION_NAMES, type TopicOptions } from "./settings.js";
 import { checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings, UNLIMITED } from "./task.js";
 import { DEAD_SUBSCRIPTION, type DeadJob, deadRoute } from "./worker/dead.js";
 import type { Job } from "./worker/job.js";
@@ -16,6 +16,15 @@ export interface QueueOptions extends Omit<WorkOptions, "filter"> {
   /** The settings of the queue's topic. */
   topic?: TopicOptions;
 }
+
+const OPTION_NAMES = [
+  ...SUBSCRIPTION_NAMES.filter((name) => name !== "filter"),
+  "concurrency",
+  "drainTimeout",
+  "abortTimeout",
+  "topic",
+  "cluster",
+];
 
 export class Queue extends SendingQueue {
   readonly #app: Millpond;
@@ -52,6 +61,7 @@ export class Queue extends SendingQueue {
     if ("filter" in options) {
       throw new TypeError("a queue cannot have a filter, because the jobs that it excludes would be lost");
     }
+    checkSettingNames(options, OPTION_NAMES, `the queue ${this.name}`);
     if (this.#deadWorker) this.#checkDeadHookFits(options);
     checkedAttempts(options.maxAttempts);
     const given = Object.entries(options as Record<string, unknown>).filter(([, value]) => value !== undefined);

@@ -90,6 +90,60 @@ const DURATIONS = new Set<string>([
   "breakerMax",
 ] satisfies (keyof TopicOptions | keyof SubscriptionSettings)[]);
 
+/** @internal */
+export const TOPIC_NAMES = Object.keys({
+  description: true,
+  retention: true,
+  ttl: true,
+  maxBytes: true,
+  maxMessages: true,
+  onLimit: true,
+  idempotencyWindow: true,
+  uniqueMax: true,
+  history: true,
+} satisfies Record<keyof TopicOptions, true>);
+
+/** @internal */
+export const SUBSCRIPTION_NAMES = Object.keys({
+  description: true,
+  from: true,
+  maxAttempts: true,
+  maxDeliveries: true,
+  maxAge: true,
+  dropExpired: true,
+  deadLetter: true,
+  backoff: true,
+  backoffInitial: true,
+  backoffMultiplier: true,
+  backoffMax: true,
+  jitter: true,
+  lease: true,
+  processingTimeout: true,
+  maxInFlight: true,
+  maxRetrying: true,
+  rate: true,
+  burst: true,
+  breakerAfter: true,
+  breakerCode: true,
+  breakerProbe: true,
+  breakerMax: true,
+  order: true,
+  onKeyDead: true,
+  fair: true,
+  maxInFlightPerKey: true,
+  ratePerKey: true,
+  burstPerKey: true,
+  priorities: true,
+  filter: true,
+} satisfies Record<keyof SubscriptionSettings, true>);
+
+/** @internal A program that only sends never shows a queue's settings to the broker. */
+export function checkSettingNames(settings: object, known: readonly string[], owner: string): void {
+  const unknown = Object.keys(settings).find((name) => !known.includes(name));
+  if (unknown !== undefined)
+    throw new TypeError(`${unknown} is not a setting of ${owner}, which has ${known.join(", ")}`);
+}
+
 export function settingsJson(settings: TopicOptions | SubscriptionSettings): SettingsJson {
   const json: SettingsJson = {};
   for (const [name, value] of Object.entries(settings) as [string, unknown][]) {

@@ -16,7 +16,14 @@ import { count, type Counts, Handle, type JobName, type Scope, SentJob } from ".
 import { checkHeaderObject, type SendOptions } from "./message.js";
 import type { OutboxOptions, OutboxTarget } from "./outbox.js";
 import { scheduleJson, type ScheduleSettings, type Timing } from "./schedule.js";
-import { type SettingsJson, settingsJson, type SubscriptionSettings, type TopicOptions } from "./settings.js";
+import {
+  checkSettingNames,
+  type SettingsJson,
+  settingsJson,
+  type SubscriptionSettings,
+  TOPIC_NAMES,
+  type TopicOptions,
+} from "./settings.js";
 import { type ManyOptions, type Output, SendingTopic } from "./topic.js";
 
 /** With `cron` or `every`, the task has a schedule named `QUEUE.TASK`. */
@@ -114,6 +121,7 @@ export class SendingQueue {
 
   /** @internal */
   configureTopic(settings: TopicOptions = {}): void {
+    checkSettingNames(settings, TOPIC_NAMES, `the topic of the queue ${this.name}`);
     Object.assign(this.declaration.settings, this.additions(this.declaration.settings, settingsJson(settings)));
     this.client.declared.addTopic(this.declaration, this.client.warn);
   }
@@ -169,9 +177,16 @@ export class SendingTask<T, R = unknown> {
     this.#client = queue.client;
     this.#topic = new SendingTopic(queue.client, queue.declaration, this.codec, name);
     const subscribe = () => queue.subscribe();
-    const decode = (result: unknown) => {
+    const decode = async (result: unknown) => {
       if (!this.resultCodec) throw new TypeError("the task has keepResult: false; call wait instead");
-      return this.resultCodec.decode(result === undefined || result === null ? "" : JSON.stringify(result));
+      const json = JSON.stringify(result ?? null);
+      try {
+        return await this.resultCodec.decode(json);
+      } catch (error) {
+        // The broker says null for no result too, so the schema may want undefined.
+        if (json === "null") return this.resultCodec.decode("");
+        throw error;
+      }
     };
     const { client, name: topic } = queue;
     this.#scope = { client, topic, subscription: SUBSCRIPTION, task: name, subscribe, decode };
@@ -218,7 +233,7 @@ export class SendingTask<T, R = unknown> {
     return "outbox" in named ? undefined : sent.map((one) => new SentJob(this.#scope, one));
   }
 
-  /** Returns the handle of a job. A key names the last job of this task that had it. */
+  /** Returns the handle of a job. A key names the last job of this task that had it, and another task's job is unknown. */
   handle(job: JobName): Handle<R> {
     return new Handle(this.#scope, job);
   }

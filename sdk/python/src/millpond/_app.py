@@ -135,8 +135,11 @@ class App:
         return Topic(spec, Codec(kind), client, self._handlers, self._hooks)
 
     def handle(self, id: str, *, subscription: str | None = None, cluster: str | None = None) -> Handle[Any]:
-        """Returns the handle of a job of any queue or topic. Its result is plain JSON, unlike `Task.handle`'s."""
-        return Handle(Scope(self._clusters.client(cluster), None, subscription), job_name(id, None))
+        """Returns the handle of a job of any queue or topic, on any cluster. Its result is plain JSON."""
+        clients = self._clusters.clients()
+        candidates = clients if cluster is None and len(clients) > 1 else ()
+        scope = Scope(self._clusters.client(cluster), None, subscription, candidates=candidates)
+        return Handle(scope, job_name(id, None))
 
     def around(self, hook: H) -> H:
         """Registers a function that returns a context manager for a job. Every handler runs inside it.

@@ -74,6 +74,9 @@ class Clusters:
             )
         return client
 
+    def clients(self) -> tuple[Client, ...]:
+        return tuple(self._clients.values())
+
     def configs(self) -> dict[str, Config]:
         return {name: client.config for name, client in self._clients.items()}
 

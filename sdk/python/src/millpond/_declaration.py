@@ -7,13 +7,14 @@ a rollback from an old worker during a deployment.
 import logging
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from ._clock import now
 from ._codec import to_json
-from ._declare import SubscriptionSpec, TopicSpec
+from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec
 from ._errors import Error, Refused
-from ._http import Transport, log
+from ._http import Transport, log, topic_path
 from ._messages import Fields
 
 # Any further topics are declared only by their sends.
@@ -63,6 +64,11 @@ class Declarer:
             "subscriptions": [_subscription(spec) for spec in subscriptions],
             "schedules": [schedule | {"name": name} for name, schedule in declared.schedules.items()],
         }
+        queues = {spec.topic.name: f"subscription {spec}" for spec in subscriptions if spec.tasks is not None}
+        self._queues = set(queues.values())
+        self._unchecked = [
+            one for one in self._body["topics"] if one["topic"] in queues and not one.keys() & {"history", "retention"}
+        ]
         self._is_complete = False
         self._has_fallen_back = False
         self._logged: set[str] = set()
@@ -71,9 +77,10 @@ class Declarer:
 
     def send(self, timeout_s: float, compare: Callable[[], Iterable[str]] = tuple) -> None:
         """Makes one attempt, and raises no `Error`. `compare` returns the warnings for a broker that cannot declare."""
-        body = to_json(self._body | {"repeat": self._is_complete})
         self.due_at = now() + _RETRY_S
         try:
+            self._add_histories(timeout_s)
+            body = to_json(self._body | {"repeat": self._is_complete})
             response = self._transport.request(
                 "POST", "/v1/declare", body, timeout_s=timeout_s, retry=False, retry_proxy=False
             ).parsed
@@ -92,7 +99,7 @@ class Declarer:
         self._invalid = [
             one["message"] for one in notices if one["kind"] == "invalid" and one["object"].startswith("schedule ")
         ]
-        self._log({one["message"]: levels.get(one["kind"], logging.WARNING) for one in notices})
+        self._log({self._text_of(one): levels.get(one["kind"], logging.WARNING) for one in notices})
 
     def check_schedules(self) -> None:
         """Raises if the broker has found a schedule invalid, as the creation of an invalid subscription does."""
@@ -102,6 +109,28 @@ class Declarer:
     def repeat_until(self, stop: threading.Event, timeout_s: float) -> None:
         while not stop.wait(max(self.due_at - now(), 0)):
             self.send(timeout_s)
+
+    def _add_histories(self, timeout_s: float) -> None:
+        """Declares the default history, which results need, for each queue that has that or none."""
+        for topic in self._unchecked:
+            with suppress(Refused):
+                path = topic_path(topic["topic"])
+                shown = self._transport.request("GET", path, timeout_s=timeout_s, retry=False, expect="config").json()
+                is_default = shown.get("rules", {}).get("history_ms", 0) in (None, HISTORY_DEFAULT_MS)
+                if is_default and not shown["config"]["retention_ms"]:
+                    topic["history"] = HISTORY_DEFAULT
+        self._unchecked = []
+
+    def _text_of(self, notice: Fields) -> str:
+        """The broker takes a queue's `max_attempts` for the code's, although the code has those of its tasks."""
+        message = str(notice["message"])
+        if notice["object"] not in self._queues or (notice["kind"], notice["setting"]) != (
+            "overridden",
+            "max_attempts",
+        ):
+            return message
+        effect = "which caps the attempts of its tasks, but cannot raise them above their max_attempts in the code"
+        return f"{message.split(', not ')[0]}, {effect}; to remove the cap, run `{notice['command']}`"
 
     def _fall_back(self, error: Refused, compare: Callable[[], Iterable[str]]) -> None:
         if self._is_complete and error.code is None:

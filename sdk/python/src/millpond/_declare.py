@@ -14,7 +14,7 @@ from ._http import Transport, log, subscription_path, topic_path
 from ._messages import Fields
 
 _ALREADY_EXISTS = 42
-_HISTORY_DEFAULT = "1d"
+HISTORY_DEFAULT, HISTORY_DEFAULT_MS = "1d", 86_400_000
 _POLL_S = 1.0
 CONCURRENCY_MAX = 10_000
 
@@ -35,7 +35,7 @@ class TopicSpec(NamedTuple):
         path = topic_path(self.name)
         if not self.holds_dead_letters and not self.settings.keys() & {"history", "retention"}:
             try:
-                body = to_json(self.settings | {"history": _HISTORY_DEFAULT})
+                body = to_json(self.settings | {"history": HISTORY_DEFAULT})
                 transport.request("PUT", path, body, deadline=deadline, stop=stop)
                 return []
             except Refused as error:

@@ -7,6 +7,8 @@ from typing import TypeAlias
 Duration: TypeAlias = timedelta | float
 """A `timedelta`, or a number of seconds."""
 
+_AHEAD_MAX = timedelta(days=366)
+
 
 def seconds(duration: Duration, name: str) -> float:
     """Returns the length of `duration`. `name` is the argument that an error blames."""
@@ -29,7 +31,9 @@ def milliseconds_until(at: datetime) -> int:
         raise TypeError(f"at must be a datetime, not {at!r}")
     if at.utcoffset() is None:
         raise ValueError(f"at must have a time zone, but is {at!r}")
-    return delay_milliseconds(at - datetime.now(UTC), "at")
+    if (delay := at - datetime.now(UTC)) > _AHEAD_MAX:
+        raise ValueError(f"at is {at.isoformat()}, but the limit is 366 days ahead")
+    return delay_milliseconds(delay, "at")
 
 
 def delay_milliseconds(delay: Duration, name: str) -> int:

@@ -1,6 +1,8 @@
 """Follows one job by its ID or its key: its state, its cancellation and its result."""
 
 import asyncio
+import json
+import re
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
@@ -13,9 +15,9 @@ from ._clock import now
 from ._codec import to_json
 from ._declare import SubscriptionSpec
 from ._durations import Duration, seconds
-from ._errors import Error, Refused, Unavailable
+from ._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
 from ._http import RESPONSE_TIMEOUT_S, log, subscription_path
-from ._messages import Fields, Sent, stored_key
+from ._messages import TASK_HEADER, Fields, Sent, stored_key
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
 
 R = TypeVar("R")
@@ -26,6 +28,7 @@ _LAST_LOOK_S = 2.0
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
 _CANCEL_TRIES_MAX = 8
 _MALFORMED = 48
+_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
 class Scope(NamedTuple):
@@ -37,6 +40,10 @@ class Scope(NamedTuple):
     decode: Callable[[Any], Any] = lambda result: result
     spec: Callable[[], SubscriptionSpec] | None = None
     """Returns the subscription as a worker would create it."""
+    candidates: tuple[Client, ...] = ()
+    """The clients of all clusters that may have the job, if there are several, until its cluster is known."""
+    task: str | None = None
+    """The task that a job's ID must belong to, until the job is known to be of no other."""
 
 
 def job_name(id: str | None, idempotency_key: str | None, task: str | None = None) -> Fields:
@@ -135,10 +142,50 @@ class Handle(Generic[R]):
             raise _too_old()
         query = {parameter: value for parameter, value in query.items() if value is not None}
         if recording := client.recording:
-            return recording._summary(query)
-        with _needing_new_broker():
-            path = f"/v1/messages/state?{urlencode(query)}"
-            return dict(client.transport.request("GET", path, expect="state", **options).json())
+            return recording._summary(query | {"task": self._scope.task})
+        if "id" in query and not _ID.fullmatch(query["id"]):
+            return _unknown("that is not the ID of a job")
+        if not self._locate(query, options):
+            return _unknown("none of the application's clusters has a job with this ID")
+        if self._is_foreign(options):
+            return _unknown(f"it is no job of the task {self._scope.task}")
+        return _get(self._scope.client, "/v1/messages/state", query, "state", options)
+
+    def _locate(self, query: Fields, options: Fields) -> bool:
+        """Finds the job's cluster. Returns False only if every cluster has denied having it."""
+        if not (asked := self._scope.candidates):
+            return True
+        query = {parameter: value for parameter, value in query.items() if parameter != "wait"}
+        # The first round does not retry, so that a cluster that is down does not hide the jobs of the others.
+        for limits in (options | {"retry": False}, options):
+            failures: dict[Client, Exception] = {}
+            for client in asked:
+                try:
+                    if _get(client, "/v1/messages/state", query, "state", limits)["id"] is not None:
+                        self._scope = self._scope._replace(client=client, candidates=())
+                        return True
+                except (Error, ValueError) as error:
+                    failures[client] = error
+            asked = tuple(failures)
+        if asked:
+            raise failures[asked[0]]
+        return False
+
+    def _is_foreign(self, options: Fields) -> bool:
+        """The broker tests the job's header, so the payload of one of this task is not sent."""
+        if (scope := self._scope).task is None:
+            return False
+        condition = f"{TASK_HEADER}!=={json.dumps(scope.task, ensure_ascii=False)}"
+        query = {"topic": scope.topic, "id": self._name["id"], "filter": condition}
+        try:
+            if _get(scope.client, "/v1/messages", query, "messages", options)["messages"]:
+                return True
+        except Refused as error:
+            if error.code == UNKNOWN_TOPIC:
+                return False
+            raise
+        self._scope = scope._replace(task=None)
+        return False
 
     def _wait(self, timeout: Duration, stop: threading.Event) -> Fields:
         started = now()
@@ -209,6 +256,9 @@ class Handle(Generic[R]):
         if status.state in ("cancelled", "removed"):
             return JobCancelled(f"{self._label} was {summary['outcome']}", status)
         reason = f": {status.reason}" if status.reason else ""
+        if status.state == "forgotten":
+            command = f"millpond topic update {summary.get('topic')} --history DURATION"
+            reason += f"; to keep later jobs for longer, run `{command}`"
         if status.state in ("unknown", "forgotten"):
             return JobUnknown(text + reason, status)
         return JobTimeout(f"{self._label} is still {status.state}{reason}", status)
@@ -240,6 +290,15 @@ def count(client: Client, topic: str, subscription: str) -> Counts:
     with _needing_new_broker():
         response = client.transport.request("GET", f"{subscription_path(topic, subscription)}/counts", expect="ready")
     return Counts._of(response.json())
+
+
+def _get(client: Client, path: str, query: Fields, expect: str, options: Fields) -> Fields:
+    with _needing_new_broker():
+        return dict(client.transport.request("GET", f"{path}?{urlencode(query)}", expect=expect, **options).json())
+
+
+def _unknown(reason: str) -> Fields:
+    return {"id": None, "state": "unknown", "finished": False, "reason": reason}
 
 
 @contextmanager

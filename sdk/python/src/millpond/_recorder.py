@@ -132,6 +132,8 @@ class Recorder:
         name = "id" if "id" in query else "idempotency_key"
         for topic, message in jobs:
             if message.get(name) == query[name] and query.get("topic", topic) == topic:
+                if query["task"] not in (None, Content(message).task):
+                    continue
                 states = self._states.get(message["id"], {})
                 wanted = query.get("subscription", next(iter(states), None))
                 state = states.get(wanted) or states.get(None) or _NOT_RUN

@@ -47,6 +47,13 @@ interface ItemJson extends Omit<ContentJson, "headers">, CoalesceFields {
 /** What has become of a message in one subscription. */
 type Fate = Omit<SummaryJson, "id">;
 
+interface KnownJob {
+  topic: string;
+  task: string | undefined;
+  key: string | undefined;
+  fates: Map<string | undefined, Fate>;
+}
+
 const NOT_RUN: Fate = {
   state: "ready",
   finished: false,
@@ -70,7 +77,7 @@ export class Recorder {
   /** The last send. Each waits for the one before, so that an asynchronous schema does not change their order. */
   #last: Promise<unknown> = Promise.resolve();
   /** By ID. A fate under no subscription holds for all. */
-  readonly #jobs = new Map<string, { topic: string; key: string | undefined; fates: Map<string | undefined, Fate> }>();
+  readonly #jobs = new Map<string, KnownJob>();
   readonly #send: RecordSend = (topic, message, codec, outbox) => {
     const sent = this.#last.then(() => this.#add(topic, message, codec, outbox));
     this.#last = sent.catch(() => undefined);
@@ -161,14 +168,14 @@ export class Recorder {
     });
     this.#waiting.push({ topic, message });
     this.#offsets.set(topic, message.offset + 1);
-    this.#jobs.set(message.id, { topic, key: item.idempotency_key, fates: new Map() });
+    this.#jobs.set(message.id, { topic, task, key: item.idempotency_key, fates: new Map() });
     return sendResult(message.offset, false, message.id);
   }
 
   #summary(lookup: Lookup): SummaryJson {
-    for (const [id, { topic, key, fates }] of [...this.#jobs].reverse()) {
+    for (const [id, { topic, task, key, fates }] of [...this.#jobs].reverse()) {
       const isNamed = lookup.id === undefined ? key === lookup.idempotency_key : id === lookup.id;
-      if (!isNamed || (lookup.topic ?? topic) !== topic) continue;
+      if (!isNamed || (lookup.topic ?? topic) !== topic || (lookup.task ?? task) !== task) continue;
       const [first] = fates.keys();
       return { id, ...(fates.get(lookup.subscription ?? first) ?? fates.get(undefined) ?? NOT_RUN) };
     }

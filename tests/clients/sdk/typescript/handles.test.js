@@ -65,16 +65,26 @@ test("a result has its type, and every other end its error", async (t) => {
   assert.deepEqual([state, failures, due instanceof Date], ["retrying", 1, true]);
   assert.deepEqual(await queue.counts(), { ...NONE, delayed: 1, retrying: 1, unfinished: 2, succeeded: 2 });
 
+  await fails(repeat.handle(later.id).cancel(), "unknown", /no job of the task repeat/);
+  await fails(repeat.handle(later.id).wait("10m"), "unknown", /no job of the task repeat/);
+  for (const copy of [{ ...later }, JSON.parse(JSON.stringify(later))]) {
+    assert.equal((await bill.handle(copy).status()).state, "delayed");
+  }
+
   await broker.drain(app, { advance: "2m" });
   const cancels = [await later.cancel(), await later.cancel(), await good.cancel(), await bad.cancel()];
   assert.deepEqual(cancels, [true, true, false, false]);
   await fails(bad.result("10m"), "failed", /is dead: .*negative/);
   await fails(later.result("10m"), "cancelled", /was cancelled/);
   await fails(large.result("10m"), "result_lost", /its result was not kept/);
-  await fails(repeat.handle(good.id).result("10m"), "result_lost", /does not fit the task's schema/);
+  const changed = edge.task("bill", { result: z.string() });
+  await fails(changed.handle(good.id).result("10m"), "result_lost", /does not fit the task's schema/);
+  for (const job of [good.id, bad])
+    await fails(repeat.handle(job).result("10m"), "unknown", /no job of the task repeat/);
+  await fails(bill.handle("nonsense").result("10m"), "unknown", /not the ID of a job/);
   await fails(bill.handle(`${good.id.slice(0, -2)}ff`).result("10m"), "unknown", /is unknown/);
   await broker.drain(app, { advance: "2d" });
-  await fails(good.result("10m"), "unknown", /is forgotten/);
+  await fails(good.result("10m"), "unknown", /is forgotten.*millpond topic update tasks --history/);
 });
 
 test("a job is cancelled before any worker has started, or while it runs", async (t) => {
@@ -126,4 +136,69 @@ test("a recorder gives handles and results", async () => {
   await fails(large.result("10m"), "result_lost", /was not kept/);
   await fails(bad.result("10m"), "failed", /negative/);
   await fails(repeat.handle({ idempotencyKey: "7" }).result("10m"), "unknown", /no such job/);
+  for (const id of [good.id, "nonsense"]) assert.equal((await repeat.handle(id).status()).state, "unknown");
+});
+
+test("a result of null arrives as null, and none as the schema wants it", async (t) => {
+  const { broker, app } = await setUp(t);
+  /** @type {[z.ZodType<any> | undefined, unknown][]} */
+  const cases = [
+    [undefined, null],
+    [z.string().nullish(), null],
+    [z.string().optional(), undefined],
+  ];
+  for (const [index, [result, value]] of cases.entries()) {
+    const task = app.task(`task-${index}`, { result });
+    task.work(() => value);
+    const job = await task.send({});
+    await broker.drain(app);
+    assert.equal(await job.result(0), value);
+  }
+});
+
+test("an ID is found on any cluster, and is not unknown while one is down", async (t) => {
+  const [home, far] = [await setUp(t), await setUp(t)];
+  const clusters = { eu: { api: far.broker.api } };
+  const app = new Millpond({ api: home.broker.api, clusters });
+  const job = await app.queue("mail", { cluster: "eu" }).task("welcome").send({});
+  const missing = `ffffffff${job.id.slice(8)}`;
+  assert.equal((await app.handle(job.id, { cluster: "default" }).status()).state, "unknown");
+  assert.equal((await app.handle(missing).status()).state, "unknown");
+  await job.cancel();
+  assert.equal((await app.handle(job.id).wait("1m")).state, "cancelled");
+  const partial = new Millpond({ api: "http://127.0.0.1:1", clusters, sendTimeout: "2s", logger: { warn() {} } });
+  assert.equal((await partial.handle(job.id).status()).state, "cancelled");
+  await assert.rejects(partial.handle(missing).status(), { name: "MillpondError", message: /127.0.0.1:1/ });
+});
+
+test("a queue gets a history only if it has none, and an operator's max_attempts is called a cap", async (t) => {
+  const { broker, app, warnings } = await setUp(t);
+  const topics = { tasks: {}, long: { history: "7d" }, replayed: { retention: "7d" } };
+  for (const [name, settings] of Object.entries(topics)) {
+    await app.request("PUT", `/v1/topics/${name}`, settings);
+    app
+      .queue(name)
+      .task("five")
+      .work(() => 5);
+  }
+  for (let round = 0; round < 2; round++) {
+    await broker.drain(app);
+    /** @type {any[]} */
+    const shown = await Promise.all(Object.keys(topics).map((name) => app.request("GET", `/v1/topics/${name}`)));
+    const histories = shown.map(({ rules }) => rules.history_ms);
+    assert.deepEqual([histories, warnings], [[86_400_000, 604_800_000, null], []]);
+  }
+  await app.request("PATCH", RUN, { max_attempts: 5 });
+  await broker.drain(app);
+  assert.match(warnings.join(), /tasks\/run: max_attempts is 5, which caps the attempts of its tasks/);
+});
+
+test("mistakes are refused by name before any request", async () => {
+  const app = /** @type {any} */ (new Millpond({ api: "http://127.0.0.1:1" }));
+  const task = app.task("bill");
+  assert.throws(() => app.queue("mail", { ratePerkey: "1/s" }), /ratePerkey is not a setting of the queue mail/);
+  assert.throws(() => app.queue("mail", { topic: { histroy: 0 } }), /histroy is not a setting of the topic of/);
+  assert.throws(() => task.handle({ offset: 0, duplicate: false }), /has no ID/);
+  await assert.rejects(task.send({}, { at: new Date(Date.now() + 367 * 86_400_000) }), /: at is .* 366 days/);
+  await assert.rejects(task.handle("7").result(), /needs a timeout/);
 });

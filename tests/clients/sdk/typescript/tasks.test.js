@@ -164,7 +164,8 @@ test("a recorder takes every kind of send, and applies no rule of the queue", as
   const options = { key: "k", priority: 9, idempotencyKey: "same", headers: { tenant: "acme" } };
   const later = { ...options, delay: "1m" };
   await first.send({ id: 1 }, later);
-  assert.deepEqual({ ...(await first.send({ id: 2 }, later)) }, { offset: 1, duplicate: false });
+  const repeated = await first.send({ id: 2 }, later);
+  assert.deepEqual({ ...repeated }, { offset: 1, duplicate: false, id: repeated.id });
   await app.topic("elsewhere").send("no handler");
   const outbox = { query: () => assert.fail("the recorder has used the database") };
   await first.sendMany([{ id: 3 }], () => ({}), { outbox });

@@ -12,7 +12,7 @@ from .._handle import Scope, count
 from .._handler import Consumer, Hook, is_async_function, register
 from .._job import Job
 from .._lifecycle import check_hook
-from .._settings import to_body
+from .._settings import SubscriptionSettings, TopicSettings, to_body
 from .._status import Counts
 from .._topic import Topic
 from .arguments import Arguments, Values
@@ -139,6 +139,8 @@ class Queue:
         """Adds settings. They may come from several modules, in any order, but must not contradict each other."""
         if "filter" in subscription:
             raise TypeError("a queue cannot have a filter, because the jobs that it excludes would be lost")
+        _check_names(subscription, SubscriptionSettings.__optional_keys__ - {"filter"}, f"the queue {self.name}")
+        _check_names(topic, TopicSettings.__optional_keys__, f"the topic of the queue {self.name}")
         if self._has_dead_hook:
             self._check_dead_hook_fits(subscription)
         checked_limits(subscription.get("max_attempts"), None)
@@ -184,6 +186,12 @@ def checked_limits(max_attempts: int | None, timeout: Duration | None) -> Limits
     if timeout_s is not None and not _TIMEOUT_S_MIN <= timeout_s <= _TIMEOUT_S_MAX:
         raise ValueError(f"processing_timeout must be from {_TIMEOUT_S_MIN} s to 12 hours, not {timeout!r}")
     return Limits(max_attempts, timeout_s)
+
+
+def _check_names(settings: Mapping[str, Any], known: frozenset[str], owner: str) -> None:
+    """A program that only sends never shows a queue's settings to the broker."""
+    if unknown := settings.keys() - known:
+        raise TypeError(f"{min(unknown)!r} is not a setting of {owner}, which has {', '.join(sorted(known))}")
 
 
 def _checked_backoff(initial: Duration | None, longest: Duration | None) -> tuple[int, int] | None:

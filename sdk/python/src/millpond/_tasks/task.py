@@ -127,8 +127,13 @@ class Task(Sender[P, R]):
         return None
 
     def handle(self, id: str | None = None, *, idempotency_key: str | None = None) -> Handle[R]:
-        """Returns the handle of the job with this ID, or of the last one with this idempotency key or unique key."""
-        return Handle(self._scope, job_name(id, idempotency_key, self.name))
+        """Returns the handle of the job with this ID, or of the last one with this idempotency key or unique key.
+
+        A job of another task is unknown.
+        """
+        # A stored key includes its task.
+        scope = self._scope if id is None else self._scope._replace(task=self.name)
+        return Handle(scope, job_name(id, idempotency_key, self.name))
 
     def schedule(
         self, name: str, *, arguments: Mapping[str, Any] | None = None, **settings: Unpack[ScheduleSettings]

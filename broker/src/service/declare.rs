@@ -401,7 +401,8 @@ impl Run<'_> {
                     .contest(&name, EXISTENCE, &self.declarer, now)
             {
                 let text = format!(
-                    "the code no longer has it, but it still exists; delete it with `{command}`"
+                    "the code no longer has it, but it still exists; delete it with `{command}`, and cancel \
+                     its waiting jobs if no worker has their task"
                 );
                 let mut one = notice(NoticeKind::Leftover, &name, None, &text);
                 one.command = Some(command);

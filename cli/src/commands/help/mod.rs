@@ -81,7 +81,7 @@ fn describe_spellings(arg: Arg, takes_path: bool) -> Arg {
 /// Longer lines of prose are hard to read.
 const WIDTH_MAX: usize = 100;
 /// Wide enough for every `[possible values: ...]` list.
-const PIPE_WIDTH_MIN: usize = 80;
+const PIPE_WIDTH_MIN: usize = 90;
 
 #[cfg(test)]
 mod tests {

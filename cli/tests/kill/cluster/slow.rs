@@ -106,10 +106,15 @@ fn a_leader_with_a_slow_disk_hands_over_and_is_not_chosen_again() {
         Err(format!("{:?}", cluster.server.run("send notes slow")))
     });
 
-    let metrics = member.http_get("/metrics");
-    let mut counts = metrics.lines();
-    let count = counts.find_map(|line| line.strip_prefix("millpond_cluster_slow_handovers_total "));
-    assert_ne!(count.unwrap(), "0");
+    // The metrics follow the log by up to one round of the observer.
+    wait::until(WAIT_MAX, || {
+        let metrics = member.http_get("/metrics");
+        let name = "millpond_cluster_slow_handovers_total ";
+        match metrics.lines().find_map(|line| line.strip_prefix(name)) {
+            None | Some("0") => Err("no handover is counted".to_owned()),
+            Some(_) => Ok(()),
+        }
+    });
     let finding = format!("member {} gave up the leadership", member.address);
     let has_finding = |status: &serde_json::Value| status.to_string().contains(&finding);
     cluster.server.wait_for("status", has_finding);

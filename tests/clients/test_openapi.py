@@ -64,6 +64,13 @@ def test_every_operation_succeeds_with_exactly_the_documented_fields(cluster):
         "startDeadLetterJob": {"action": "purge", "code": 1},
         "resendDeadLetter": {"payload": "corrected"},
         "createSchedule": {"topic": "orders", "cron": "@yearly", "payload": "report"},
+        "declare": {
+            "subscriptions": [{"topic": "orders", "subscription": "mail", "max_attempts": 5}],
+            "topics": [{"topic": "orders", "history": "1d"}],
+        },
+    }
+    queries = {
+        "lookUpMessage": {"id": api.ok("POST", f"{ORDERS}/messages", b"sought")["id"], "subscription": "billing"}
     }
     operations = {result.ok().definition.raw["operationId"]: result.ok() for result in schema.get_all_operations()}
     # A cluster has no manual clock.
@@ -80,7 +87,7 @@ def test_every_operation_succeeds_with_exactly_the_documented_fields(cluster):
         operation = operations[name]
         body = {"body": bodies[name], "media_type": "application/json"} if name in bodies else {}
         path = {key: value for key, value in names.items() if f"{{{key}}}" in operation.path}
-        case = operation.Case(path_parameters=path, **body)
+        case = operation.Case(path_parameters=path, query=queries.get(name), **body)
         response = case.call(base_url=leader.url, headers=dict(api.session.headers))
         assert response.status_code in (200, 201), f"{name}: {response.text}"
         case.validate_response(response, checks=[status_code_conformance, response_schema_conformance])
@@ -123,6 +130,8 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
 
     # One long poll would outlast the whole run.
     remove_fields(document, lambda name, fields: name.startswith("wait") and "count" in fields)
+    lookup = document["paths"]["/v1/messages/state"]["get"]
+    lookup["parameters"] = [parameter for parameter in lookup["parameters"] if parameter["name"] != "wait"]
     unchanged = copy.deepcopy(document)
 
     # With names that exist, and without durations in free text, most requests get past the first checks.

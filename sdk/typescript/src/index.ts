@@ -4,7 +4,7 @@ export { type ClusterOptions, Millpond, type MillpondOptions, type Topic } from 
 export * from "./portable.js";
 export type { Queue, QueueOptions, Task } from "./queue.js";
 export type { ScheduleSettings } from "./schedule.js";
-export type { SubscriptionSettings } from "./settings.js";
+export type { SubscriptionOptions, SubscriptionSettings } from "./settings.js";
 export type { DeadJob } from "./worker/dead.js";
 export { type AbortReason, type Job, JobAborted } from "./worker/job.js";
 export { Reject, Release, Retry } from "./worker/outcomes.js";

@@ -64,11 +64,15 @@ export interface SubscriptionSettings {
   onKeyDead?: "continue" | "block";
   fair?: boolean;
   maxInFlightPerKey?: number;
+  priorities?: boolean;
+  filter?: readonly string[];
+}
+
+/** All settings of a subscription. Programs rely on `Required<SubscriptionSettings>`, so that type gains no field. */
+export interface SubscriptionOptions extends SubscriptionSettings {
   /** The deliveries of each key, written as `rate` is. Messages without a key are not limited. */
   ratePerKey?: number | string;
   burstPerKey?: number;
-  priorities?: boolean;
-  filter?: readonly string[];
 }
 
 /** Settings as the HTTP API spells them. The broker checks their names and ranges. */
@@ -88,7 +92,7 @@ const DURATIONS = new Set<string>([
   "processingTimeout",
   "breakerProbe",
   "breakerMax",
-] satisfies (keyof TopicOptions | keyof SubscriptionSettings)[]);
+] satisfies (keyof TopicOptions | keyof SubscriptionOptions)[]);
 
 /** @internal */
 export const TOPIC_NAMES = Object.keys({
@@ -135,7 +139,7 @@ export const SUBSCRIPTION_NAMES = Object.keys({
   burstPerKey: true,
   priorities: true,
   filter: true,
-} satisfies Record<keyof SubscriptionSettings, true>);
+} satisfies Record<keyof SubscriptionOptions, true>);
 
 /** @internal A program that only sends never shows a queue's settings to the broker. */
 export function checkSettingNames(settings: object, known: readonly string[], owner: string): void {
@@ -144,7 +148,7 @@ export function checkSettingNames(settings: object, known: readonly string[], ow
     throw new TypeError(`${unknown} is not a setting of ${owner}, which has ${known.join(", ")}`);
 }
 
-export function settingsJson(settings: TopicOptions | SubscriptionSettings): SettingsJson {
+export function settingsJson(settings: TopicOptions | SubscriptionOptions): SettingsJson {
   const json: SettingsJson = {};
   for (const [name, value] of Object.entries(settings) as [string, unknown][]) {
     if (value === undefined) continue;

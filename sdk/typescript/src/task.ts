@@ -20,7 +20,7 @@ import {
   checkSettingNames,
   type SettingsJson,
   settingsJson,
-  type SubscriptionSettings,
+  type SubscriptionOptions,
   TOPIC_NAMES,
   type TopicOptions,
 } from "./settings.js";
@@ -111,7 +111,7 @@ export class SendingQueue {
   }
 
   /** @internal Creates the subscription before any worker has, so that a job can be cancelled in it. */
-  subscribe(settings: SubscriptionSettings = {}): Promise<void> {
+  subscribe(settings: SubscriptionOptions = {}): Promise<void> {
     const subscription = {
       name: SUBSCRIPTION,
       settings: { from: "earliest", ...settingsJson({ ...UNLIMITED, ...settings }) },

@@ -7,7 +7,7 @@ import type { DeclarationJson } from "../declaration.js";
 import type { Declaration } from "../declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "../duration.js";
 import { MillpondError, toMillpondError } from "../errors.js";
-import { settingsJson, type SubscriptionSettings } from "../settings.js";
+import { settingsJson, type SubscriptionOptions } from "../settings.js";
 import type { RunningJob } from "./job.js";
 import {
   type Culprit,
@@ -24,7 +24,7 @@ import {
 import { Runner, type RunnerConfig } from "./runner.js";
 import { type Attached, supervisorThread } from "./thread.js";
 
-export interface WorkOptions extends SubscriptionSettings {
+export interface WorkOptions extends SubscriptionOptions {
   /** The number of jobs that run at once, from 1 to 10,000. Default: a share of the client's slots. */
   concurrency?: number;
   /** How long a stopping worker waits for its handlers before it releases their messages. Default: 25 s. */

@@ -57,7 +57,7 @@ test("every setting has a name and a form that the broker takes", async (t) => {
     ...{ description: "d", retention: "1d", ttl: "2d", maxBytes: "1GiB", maxMessages: 99, onLimit: "drop" },
     ...{ idempotencyWindow: 60_000, uniqueMax: "1.5h", history: "2d" },
   };
-  /** @type {Required<Omit<import("millpond").SubscriptionSettings, "backoff">>} */
+  /** @type {Required<Omit<import("millpond").SubscriptionOptions, "backoff">>} */
   const subscription = {
     ...{ description: "d", from: "latest", maxAttempts: 3, maxDeliveries: 9, maxAge: "1d", dropExpired: true },
     ...{ deadLetter: "failed", backoffInitial: 500, backoffMultiplier: 3, backoffMax: "1h", jitter: "full" },

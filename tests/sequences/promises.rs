@@ -116,11 +116,16 @@ async fn a_failed_push_holds_back_only_its_own_key(user: &mut User) -> Result<()
         true => Outcome::Ack,
         false => Outcome::Nack,
     };
-    let pushed = push::round(user, 100, &mut choose).await?;
-    let (down, up): (Vec<u64>, Vec<u64>) = (pushed.iter().map(|offset| offset - first))
-        .partition(|nth| batch[*nth as usize]["key"] == "down");
+    let mut pushed = push::round(user, 100, &mut choose).await?;
     // After its only delivery, a message is a dead letter, which may free its key.
     let may_be_freed = user.account().settings["max_deliveries"] == 1;
+    if may_be_freed && user.plan.has(Feature::Rate) {
+        // Five deliveries exceed the burst.
+        user.sleep(REST_S).await?;
+        pushed.extend(push::round(user, 100, &mut choose).await?);
+    }
+    let (down, up): (Vec<u64>, Vec<u64>) = (pushed.iter().map(|offset| offset - first))
+        .partition(|nth| batch[*nth as usize]["key"] == "down");
     ensure!(
         (down == [0] || may_be_freed && down == [0, 2]) && up == [1, 3, 4],
         "pushes do not follow the order of their keys: {pushed:?}, from {first}"

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::{Book, Cause, Custody};
+use super::{Book, Cause, Custody, Sent};
 use crate::counts;
 use crate::jobs::count;
 use crate::listing::{DeadLetter, Listing, Unfinished};
@@ -273,6 +273,15 @@ impl Book {
             "messages are deleted within their retention: up to {first}"
         );
         self.first = first;
+        if self.accounts.is_empty() {
+            // A TTL then overrides the retention, also behind a message with a longer one.
+            let has_expired = |sent: &Sent| {
+                let life_ms = sent.message["ttl_ms"].as_u64().or(ttl_ms);
+                life_ms.is_some_and(|ms| sent.at_s + ms / 1_000 <= now_s)
+            };
+            let last = self.messages.iter().rposition(has_expired);
+            self.retained_from = self.retained_from.max(last.map_or(0, |at| at as u64 + 1));
+        }
         // The older rules have no ledger. `counts::check` requires one at the end.
         if topic["ledger"].is_object() {
             let shown = count(topic, "unclaimed")?;

@@ -28,7 +28,7 @@ pub struct Book {
     pub first: u64,
     /// Whether a purge or a limit may have removed messages within their retention.
     pub may_have_trimmed: bool,
-    /// The limit may have shortened the retention of the messages before this one.
+    /// The limit or a TTL may have shortened the retention of the messages before this one.
     retained_from: u64,
     /// The most messages that can have counted towards the topic's limit at once, since the last audit.
     peak: usize,

@@ -19,7 +19,8 @@ pub async fn seek(user: &mut User) -> Result<bool> {
     let unfinished = user.book.unfinished();
     let is_spent = |at: &u64| !user.book.is_surely_stored(*at) && !unfinished.contains(at);
     let reclaimed = count(&preview, "replayed")?.saturating_sub(count(&told, "replayed")?);
-    let fields: &[_] = match (1..=replayable.filter(is_spent).count() as u64).contains(&reclaimed) {
+    let spent = replayable.filter(is_spent).count() as u64;
+    let fields: &[_] = match (1..=spent).contains(&reclaimed) {
         true => &["from", "to"],
         false => &["skipped", "replayed", "dead_lettered", "from", "to"],
     };
@@ -41,8 +42,10 @@ pub async fn seek(user: &mut User) -> Result<bool> {
     let effect = user.audit().await?;
     check_report("a seek", &told, "skipped", &effect, doubt)?;
     let entered = count(&user.listing().counts.ledger, "entered")? - entered_before;
+    // A seek in steps counts before it starts, so the broker may reclaim those messages after the count too.
+    let missed_max = spent * u64::from(user.api.shared.has_small_steps);
     ensure!(
-        told["replayed"] == entered,
+        (entered..=entered + missed_max).contains(&count(&told, "replayed")?),
         "a seek reports a wrong `replayed`: {entered} have entered, but {told}"
     );
     Ok(entered > 0 || !effect.lost.is_empty())

@@ -104,8 +104,9 @@ pub async fn check(user: &mut User) -> Result<()> {
                 finished_at,
             }));
         }
-        // The broker is free to reclaim a trimmed message between the listing and its explanation.
+        // The broker is free to trim and reclaim a message between the listing and its explanation.
         let later = user.api.get::<Messages<Finished>>(&path).await?.messages;
+        let first = count(&user.api.get::<Value>(&user.topic).await?, "first_offset")?;
         listed.retain(|it| it.offset >= first || expected.contains(it) || later.contains(it));
         ensure!(
             listed == expected,

@@ -147,8 +147,11 @@ impl Queue {
             .ttl_ms
             .filter(|_| topic.subscriptions.len() == 1)
         {
-            let expired_end = topic.index.older_end(now, ms, topic.next);
-            impact.dropped += self.unclaimed(topic, 0..expired_end).len();
+            let expired = 0..topic.index.older_end(now, ms, topic.next);
+            let unclaimed = self.unclaimed(topic, expired);
+            // Any other unclaimed message of that age has a longer TTL of its own, and stays.
+            let others = difference(&unclaimed, topic.dead_letters.offsets());
+            impact.dropped += unclaimed.len() - others.len();
         }
         impact.dead_letters_left = sub.dead.len();
         Some(impact)

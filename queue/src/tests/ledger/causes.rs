@@ -117,6 +117,30 @@ fn a_deleted_subscription_leaves_what_no_other_has_handled() {
 }
 
 #[test]
+fn deleting_the_last_subscription_does_not_count_a_message_that_its_own_ttl_keeps() {
+    let mut case = with_backlog(Level::Causes, "");
+    let patch = TopicPatch {
+        ttl_ms: Some(Some(1_000)),
+        ..TopicPatch::default()
+    };
+    let topic = case.topic;
+    case.rig.apply(&Record::TopicUpdate { topic, patch });
+    case.send(Message {
+        ttl_ms: 60_000,
+        ..Message::new("x")
+    });
+    case.watch_from_latest();
+    case.rig.run_for(2_000);
+    case.sub = case.rig.queue.subscription_id(topic, "monitor").unwrap();
+    let subscription = case.sub;
+    let deletion = Record::SubscriptionDelete { subscription };
+    assert_eq!(case.rig.queue.impact(&deletion, case.rig.now).dropped, 0);
+    case.unsubscribe();
+    case.rig.run_for(2_000);
+    assert_eq!(case.unclaimed(), 1);
+}
+
+#[test]
 fn redriven_messages_outlive_their_subscription() {
     for is_retained in [false, true] {
         let mut case = Case::new();

@@ -288,6 +288,12 @@ impl<C: Clock> Timestamper<C> {
         self.manual.is_some()
     }
 
+    /// Makes the time a manual one from here on.
+    #[cfg(test)]
+    pub(crate) fn stop(&mut self) {
+        self.manual = Some(self.now());
+    }
+
     /// Moves a manual time forward. Does nothing to a real one.
     pub fn advance_to(&mut self, to: Timestamp) {
         self.manual = self.manual.map(|now| now.max(to));

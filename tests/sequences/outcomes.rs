@@ -81,7 +81,7 @@ pub async fn check(user: &mut User) -> Result<()> {
     let first = count(&user.read_topic().await?, "first_offset")?;
     for account in &user.book.accounts {
         let path = format!("{}/finished?limit=1000", account.path);
-        let mut listed = user.api.get::<Messages<Finished>>(&path).await?.messages;
+        let listed = user.api.get::<Messages<Finished>>(&path).await?.messages;
         let mut expected = Vec::new();
         let has_entered = |offset: &u64| account.exits_of(*offset).next().is_some();
         for offset in (0..user.book.end()).rev().filter(has_entered) {
@@ -104,10 +104,6 @@ pub async fn check(user: &mut User) -> Result<()> {
                 finished_at,
             }));
         }
-        // The broker is free to trim and reclaim a message between the listing and its explanation.
-        let later = user.api.get::<Messages<Finished>>(&path).await?.messages;
-        let first = count(&user.api.get::<Value>(&user.topic).await?, "first_offset")?;
-        listed.retain(|it| it.offset >= first || expected.contains(it) || later.contains(it));
         ensure!(
             listed == expected,
             "the finished messages differ from their explanations: {listed:?}, not {expected:?}"

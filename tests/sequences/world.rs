@@ -41,7 +41,6 @@ pub struct Shared {
     pub receiver: Arc<Receiver>,
     /// Do not wait for the clock while holding one of these.
     pub job_slots: Semaphore,
-    pub has_small_steps: bool,
     /// The broker's time at second 0.
     epoch: Timestamp,
 }
@@ -101,7 +100,6 @@ impl World {
             waits: sender,
             receiver,
             job_slots: Semaphore::new(JOBS_AT_ONCE),
-            has_small_steps: variant.has_small_steps,
             epoch: serde_json::from_value(clock["now"].clone())?,
         });
         Ok(Self {

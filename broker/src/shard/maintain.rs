@@ -30,6 +30,7 @@ use millpond_wal::{
 
 use self::reclaim::Packing;
 use self::space::Space;
+use super::replica::ReclaimRequest;
 use super::{Fatal, Outbox, Shard, tables};
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
@@ -142,6 +143,9 @@ pub(super) struct Maintenance {
     next_us: u64,
     /// The segment at which a paused scan continues.
     scan_from: Option<millpond_wal::LogIndex>,
+    /// Under a manual clock, what the last scan would have marked as reclaimed. `step_time` logs it, because a test
+    /// must see nothing change while its time stands still.
+    pub(super) postponed_marks: Vec<ReclaimRequest>,
     /// The bodies that each lost segment may have held. They are looked for once, because no later record adds any.
     lost_bodies: BTreeMap<SegmentId, Vec<Bodies>>,
     /// The kinds of job that last failed on a full disk. They keep being retried, but are logged only once.

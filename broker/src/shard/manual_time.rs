@@ -4,6 +4,7 @@
 //! and its records are applied before the next, however the caller divides the span.
 
 use millpond_protocol::Timestamp;
+use millpond_queue::internal::Record;
 use millpond_wal::storage::Storage;
 
 use super::Shard;
@@ -40,6 +41,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         if self.needs_sorting() || self.needs_job_driver() {
             return TimeStep::Sorting;
+        }
+        if let Some((topic, ranges)) = self.maintenance.postponed_marks.pop() {
+            self.push_unawaited(&Record::LetGo { topic, ranges });
+            return TimeStep::Working;
         }
         if handlers == Handlers::Await
             && let Some((topic, subscription)) = self.queue.awaited_consumers(now)

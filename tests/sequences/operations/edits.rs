@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 
-use super::{check_preview, preview_and_send, queries};
+use super::{previewed, queries};
 use crate::book::{Cause, Custody, matches};
 use crate::jobs::{self, count};
 use crate::listing::read_unfinished;
@@ -255,14 +255,8 @@ fn pick_offsets(user: &mut User) -> Vec<u64> {
 }
 
 async fn edit(user: &User, path: String, request: Value) -> Result<Vec<(u64, String)>> {
-    let (preview, told) = preview_and_send(user, &Request::post(path, request)).await?;
-    let (promised, results) = (results_of(&preview)?, results_of(&told)?);
-    // Between the two, the broker is free to reclaim the finished messages that the topic does not retain.
-    let mut pairs = promised.iter().zip(&results);
-    if !pairs.any(|(before, after)| before != after && after.1 == "not_retained") {
-        check_preview(&preview, &told, &["changed", "results"])?;
-    }
-    Ok(results)
+    let request = Request::post(path, request);
+    results_of(&previewed(user, &request, &["changed", "results"]).await?)
 }
 
 pub fn results_of(response: &Value) -> Result<Vec<(u64, String)>> {

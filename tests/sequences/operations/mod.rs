@@ -150,11 +150,6 @@ impl Operation {
 
 /// Previews a change, makes it, and returns the response, whose `fields` must equal the preview's.
 async fn previewed(user: &User, request: &Request, fields: &[&str]) -> Result<Value> {
-    let (preview, response) = preview_and_send(user, request).await?;
-    check_preview(&preview, &response, fields).map(|()| response)
-}
-
-async fn preview_and_send(user: &User, request: &Request) -> Result<(Value, Value)> {
     let mut dry_run = request.clone();
     dry_run.path += if request.path.contains('?') {
         "&preview=true"
@@ -162,10 +157,7 @@ async fn preview_and_send(user: &User, request: &Request) -> Result<(Value, Valu
         "?preview=true"
     };
     let preview: Value = user.api.send(&dry_run).await?.json()?;
-    Ok((preview, user.api.send(request).await?.json()?))
-}
-
-fn check_preview(preview: &Value, response: &Value, fields: &[&str]) -> Result<()> {
+    let response: Value = user.api.send(request).await?.json()?;
     for field in fields {
         let (promised, told) = (&preview[field], &response[field]);
         ensure!(
@@ -173,7 +165,7 @@ fn check_preview(preview: &Value, response: &Value, fields: &[&str]) -> Result<(
             "the preview and the response differ in `{field}`: {promised} and {told}"
         );
     }
-    Ok(())
+    Ok(response)
 }
 
 /// Compares the losses that a command has reported in `field`, and its dead letters, with its effect. It may have counted

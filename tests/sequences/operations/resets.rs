@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use super::{check_preview, check_report, preview_and_send, previewed};
+use super::{check_report, previewed};
 use crate::book::{Cause, Custody};
 use crate::jobs::count;
 use crate::user::User;
@@ -13,18 +13,8 @@ pub async fn seek(user: &mut User) -> Result<bool> {
     user.read_topic().await?;
     let to = pick_position(user);
     let request = Request::post(user.route("/seek"), json!({"to": to}));
-    let (preview, told) = preview_and_send(user, &request).await?;
-    // Between the two, the broker is free to reclaim the finished messages that the topic does not retain.
-    let replayable = offset_of(user, &to)..user.book.end();
-    let unfinished = user.book.unfinished();
-    let is_spent = |at: &u64| !user.book.is_surely_stored(*at) && !unfinished.contains(at);
-    let reclaimed = count(&preview, "replayed")?.saturating_sub(count(&told, "replayed")?);
-    let spent = replayable.filter(is_spent).count() as u64;
-    let fields: &[_] = match (1..=spent).contains(&reclaimed) {
-        true => &["from", "to"],
-        false => &["skipped", "replayed", "dead_lettered", "from", "to"],
-    };
-    check_preview(&preview, &told, fields)?;
+    let fields = ["skipped", "replayed", "dead_lettered", "from", "to"];
+    let told = previewed(user, &request, &fields).await?;
     ensure!(
         told["to"] == offset_of(user, &to),
         "a seek goes elsewhere: not to {to}, but {told}"
@@ -42,10 +32,8 @@ pub async fn seek(user: &mut User) -> Result<bool> {
     let effect = user.audit().await?;
     check_report("a seek", &told, "skipped", &effect, doubt)?;
     let entered = count(&user.listing().counts.ledger, "entered")? - entered_before;
-    // A seek in steps counts before it starts, so the broker may reclaim those messages after the count too.
-    let missed_max = spent * u64::from(user.api.shared.has_small_steps);
     ensure!(
-        (entered..=entered + missed_max).contains(&count(&told, "replayed")?),
+        told["replayed"] == entered,
         "a seek reports a wrong `replayed`: {entered} have entered, but {told}"
     );
     Ok(entered > 0 || !effect.lost.is_empty())

@@ -52,6 +52,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // A member must be able to go back to the previous release until the cluster is upgraded.
         let may_pack = self.queue.has_level(Level::Causes);
         let (mut dead, mut shrinkable) = (Vec::new(), Vec::new());
+        self.maintenance.postponed_marks.clear();
         // While a full disk blocks the open group, every scan would add the same records to it again.
         let mut runs_left = match self.blocked_until_us {
             Some(_) => 0,
@@ -250,6 +251,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 *runs_left = runs_left.saturating_sub(ranges.len());
                 match &mut self.replica {
                     Some(replica) => replica.request_reclaim((topic, ranges)),
+                    None if self.timestamper.is_manual() && !self.admission.disk_low => {
+                        self.maintenance.postponed_marks.push((topic, ranges));
+                    }
                     None => self.push_unawaited(&Record::LetGo { topic, ranges }),
                 }
                 if self.group_work.is_full_of_inputs() {

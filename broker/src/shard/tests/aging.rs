@@ -143,6 +143,32 @@ type Settle = fn(StreamId, SessionId, u64) -> Input<()>;
 
 const ACK: Settle = |stream, session, offset| ack(stream, session, offset, true);
 
+/// A preview and its command, or two listings, would otherwise differ by the luck of the real time between them.
+#[test]
+fn under_a_manual_clock_finished_messages_are_reclaimed_only_when_it_is_moved() {
+    use crate::shard::manual_time::{Handlers, TimeStep};
+
+    let mut rig = Rig::new();
+    rig.shard.timestamper.stop();
+    let mut worker = rig.worker("orders");
+    let keep: Settle = |stream, session, offset| ack(stream, session, offset + 9, true);
+    rig.run_job(&mut worker, JOB_BYTES, keep);
+    let finished = Offset(rig.run_job(&mut worker, 500_000, ACK));
+    let is_reclaimed = |rig: &Rig| {
+        let queue = rig.shard.engine();
+        let topic = queue.topic_id("orders").unwrap();
+        queue.is_reclaimed(topic, finished, Offset(finished.0 + 1))
+    };
+    rig.cover();
+    assert!(!is_reclaimed(&rig));
+
+    let now = rig.shard.now();
+    while rig.shard.step_time(now, Handlers::Ignore) != TimeStep::Reached {
+        rig.round();
+    }
+    assert!(is_reclaimed(&rig));
+}
+
 /// The highest figures of a period.
 #[derive(Clone, Copy, Debug, Default)]
 struct Peaks {

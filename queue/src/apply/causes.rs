@@ -12,7 +12,6 @@ use crate::effect::Effect;
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::offsets::set::OffsetSet;
-use crate::state::pins::Pins;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
 use crate::state::topic::ledger::TopicLedger;
@@ -224,15 +223,28 @@ impl Queue {
             self.finish(sub, copy..copy + 1, Cause::NotAddressed);
         }
     }
-}
 
-/// Forgets that messages did not enter a subscription, up to the first that a search can still find. A dead letter
-/// keeps its message findable after the topic has forgotten it.
-pub(super) fn prune_foreign(sub: &mut Subscription, topic: &Topic, pins: &Pins) {
-    if let Some(first) = sub.foreign.next_present(0) {
-        let end = topic.first_remembered().max(first);
-        let pinned = pins.next_body(topic.id, Offset(first), Offset(end));
-        sub.foreign.remove_below(pinned.map_or(end, |at| at.0));
+    /// Forgets that messages did not enter a subscription, up to the first that a search can still find. A dead letter
+    /// or a redrive keeps its message findable after the topic has forgotten it.
+    pub(crate) fn prune_foreign(&mut self, id: SubscriptionId) -> Option<()> {
+        let sub = self.subscriptions.get(&id)?;
+        let first = sub.foreign.next_present(0)?;
+        let topic = self.topics.get(&sub.topic)?;
+        let mut end = topic.first_remembered().max(first);
+        let pinned = self.pins.next_body(topic.id, Offset(first), Offset(end));
+        end = pinned.map_or(end, |at| at.0);
+        // The dead letter of a copy pins the body of the original, at another offset.
+        for holder in self.subscriptions_of(topic) {
+            if end == first {
+                break;
+            }
+            let dead = holder.dead.keys(first..end).next();
+            let held = dead.into_iter().chain(holder.reopened.next_present(first));
+            end = held.fold(end, u64::min);
+        }
+        let sub = self.subscriptions.get_mut(&id)?;
+        sub.foreign.remove_below(end);
+        Some(())
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use millpond_protocol::{SubscriptionId, TopicId};
 
-use super::causes::{note_cause, prune_foreign};
+use super::causes::note_cause;
 use super::legacy::unseen::note_seen;
 use crate::queue::Queue;
 use crate::state::subscription::ledger::{Cause, Ledger};
@@ -34,6 +34,7 @@ impl Queue {
             let by = by(self).unwrap_or_default();
             self.record_ending(id, offsets.clone(), cause, by);
         }
+        self.prune_foreign(id);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -45,7 +46,6 @@ impl Queue {
             if cause != Cause::Filtered && !topic.dead_letters.unseen.is_empty() {
                 note_seen(&mut topic.dead_letters.unseen, sub, offsets.clone());
             }
-            prune_foreign(sub, topic, &self.pins);
             has_untested = note_cause(sub, topic, offsets.clone(), cause);
             topic.invalidate_usage(offsets.clone());
             if offsets.start < before && offsets.start >= topic.first && topic.ledger.is_some() {

@@ -396,6 +396,27 @@ fn a_trimmed_dead_letter_has_not_entered_a_subscription_that_came_after_it() {
 }
 
 #[test]
+fn a_trimmed_dead_copy_has_not_entered_a_subscription_that_it_was_not_meant_for() {
+    let mut case = Case::new();
+    case.publish_dead("a");
+    case.redrive(RedriveTarget::Subscription);
+    let other = case.rig.sub(case.topic, "other");
+    case.rig.consumer(other, 2, 0);
+    case.unsubscribe();
+    case.resubscribe(SubscriptionRules::new());
+    assert_eq!(case.consume(1, Some(reject())), [1]);
+    for _ in 0..2 {
+        case.publish("b");
+        case.consume(1, None);
+        case.consume_in(other, 2, 1, None);
+    }
+    let queue = &case.rig.queue;
+    assert_eq!(queue.topics[&case.topic].first, 4);
+    let (_, entered) = queue.entered_by(case.topic, Offset(1)).unwrap();
+    assert_eq!(Vec::from_iter(entered), ["s"]);
+}
+
+#[test]
 fn an_unclaimed_message_needs_room_to_run_again_where_the_limit_leaves_it_out() {
     use millpond_protocol::call::EditResult::{Changed, NoRoom};
 

@@ -3,54 +3,19 @@
 //! Recovery runs these rules again on old logs, so a released rule must never change. A rule that replaces one applies
 //! only from a new [`Level`](crate::Level) on.
 
-mod ack_and_publish;
-mod causes;
-mod claims;
-mod coalesce;
-mod dead_letters;
-mod declared;
-mod delays;
-mod edits;
-mod evict;
-pub(crate) mod excuse;
-mod expire;
+pub(crate) mod admin;
+pub(crate) mod consume;
 mod finish;
-pub(crate) mod flow;
-mod forget;
 pub(crate) mod gap_recovery;
-mod history;
 mod jobs;
-mod journal;
-pub(crate) mod lanes;
 mod legacy;
-mod level;
-mod moves;
-mod operator;
-mod own_ttls;
-mod producers;
-pub(crate) mod push;
-mod redrive;
-mod redriven;
-mod reports;
-mod reset;
-mod restored;
-mod rules;
-mod schedules;
-mod seek;
-mod sessions;
-mod settle;
-mod sort;
-mod sqs_queue;
-mod subscriptions;
-mod timed;
-mod tokens;
-mod topics;
+mod publish;
 
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::{ErrorCode, Timestamp};
 
-use self::producers::LimitCheck;
-use self::settle::SettleItem;
+use self::consume::settle::SettleItem;
+use self::publish::producers::LimitCheck;
 use crate::effect::{Effect, Outcome};
 use crate::ids::RecordId;
 use crate::queue::{Queue, RecordMeta};

@@ -3,11 +3,11 @@
 //! Every new export goes here. A type that the crate's root also exports is released; `compat` says how to change one.
 
 pub use crate::admit::reports::ReportShortage;
-pub use crate::apply::excuse::Excuse;
-pub use crate::apply::flow::needs_queue_mode;
+pub use crate::apply::admin::lanes::rule_conflict;
+pub use crate::apply::admin::push::{PushSubscription, retire_secret, rotate_secret};
+pub use crate::apply::consume::excuse::Excuse;
+pub use crate::apply::consume::flow::needs_queue_mode;
 pub use crate::apply::gap_recovery::{Loss, LostRun};
-pub use crate::apply::lanes::rule_conflict;
-pub use crate::apply::push::{PushSubscription, retire_secret, rotate_secret};
 pub use crate::effect::PROPOSED_BYTES_MAX;
 pub use crate::effect::{
     AppendedRun, Attached, DeliveryRange, Effect, Outcome, Proposal, Refusal, TakenMessage,

@@ -87,6 +87,8 @@ pub(crate) const LEASE_ENDINGS_MAX: u64 = 1_024;
 /// value.
 pub(crate) const REVOCATIONS_MAX: u64 = 4_096;
 /// The number of redriven messages that new lanes list as stragglers. Replaying a log depends on this value.
+///
+/// The rest share one offset, because turning on fair sharing or priorities would otherwise write a row for each.
 pub(crate) const STRAGGLERS_LISTED_MAX: usize = 4_096;
 /// Pause between two counts of a topic's delays that are over, in milliseconds.
 pub(crate) const DELAYS_COUNT_PAUSE_MS: u64 = 20;

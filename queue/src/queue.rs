@@ -57,7 +57,7 @@ pub struct Queue {
     pub(crate) edits: Edits,
     pub(crate) resets: Resets,
     pub(crate) history: SharedHistory,
-    /// The offset from which a topic's messages have yet to be queued for expiry again. See `apply/own_ttls.rs`.
+    /// The offset from which a topic's messages have yet to be queued for expiry again. See `apply/finish/own_ttls.rs`.
     pub(crate) expiry_rescans: BTreeMap<TopicId, u64>,
     pub(crate) tokens: Tokens,
     pub(crate) schedule_names: ScheduleNames,

@@ -273,6 +273,8 @@ pub enum Record<'a> {
     /// Changes nothing. Every member of a cluster hashes this slice of its state here. It needs `Level::Causes`.
     Digest(Box<DigestRecord>),
     /// Names the operator behind the next record, which must be in the same log entry. It needs `Level::Accounting`.
+    ///
+    /// It is a record of its own because the layouts of cancels, seeks and purges are fixed.
     Operator {
         name: &'a str,
     },

@@ -1,12 +1,22 @@
 //! Finishes messages. Every message that leaves a subscription goes through `Queue::finish`, which enters the cause in
 //! the ledger and in the history.
 
+mod causes;
+mod dead_letters;
+mod evict;
+mod expire;
+mod forget;
+mod history;
+mod operator;
+mod own_ttls;
+mod redriven;
+
 use std::ops::Range;
 use std::sync::Arc;
 
 use millpond_protocol::{SubscriptionId, TopicId};
 
-use super::causes::note_cause;
+use self::causes::note_cause;
 use super::legacy::unseen::note_seen;
 use crate::queue::Queue;
 use crate::state::subscription::ledger::{Cause, Ledger};

@@ -2,6 +2,10 @@
 //!
 //! A step changes its messages and moves the job's cursor in one record, and checks each message again.
 
+mod edits;
+mod moves;
+mod redrive;
+
 use millpond_protocol::call::EditResult;
 use millpond_protocol::{ErrorCode, Offset, Timestamp};
 

@@ -1,7 +1,7 @@
 //! Handles fired timers by proposing records: session and processing timeouts, TTL and max-age expiry, trims for
 //! retention and limits, and the removal of idle producers.
 //!
-//! Nothing here changes durable state. `apply/expire.rs` applies the expirations and trims once they are logged. A
+//! Nothing here changes durable state. `apply/finish/expire.rs` applies the expirations and trims once they are logged. A
 //! timer may fire early, so each handler checks what is really due, and re-arms the timer for the rest.
 
 use std::sync::Arc;

@@ -15,6 +15,8 @@ pub enum LaneRecord {
     },
     /// Makes the retries and delayed messages that are due ready in their lanes. Under a rate per key, also wakes the
     /// keys that have a token again, and forgets idle ones.
+    ///
+    /// The lanes are durable state, which time alone must not change. So a retry costs one more sync.
     Wake { subscription: SubscriptionId },
 }
 

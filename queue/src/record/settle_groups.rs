@@ -1,4 +1,7 @@
 //! The record of nacks, rejects and releases in which equal ones share their reason and their failure history.
+//!
+//! A storm of retries catches up only if failures are cheap. Separate allocations took a quarter to a third of their
+//! time.
 
 use millpond_protocol::control::{LeaseName, Outcome};
 use millpond_protocol::limits::SETTLE_OFFSETS_MAX;

@@ -185,6 +185,8 @@ impl DeadLetters {
     }
 
     /// Rebuilds the sets of offsets after a restore.
+    ///
+    /// They are kept in memory, so that a topic's size and its limit read no row.
     pub fn derive(&mut self) {
         self.rows.derive();
         self.unseen.derive();

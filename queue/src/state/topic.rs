@@ -80,6 +80,9 @@ pub struct Topic {
     /// Messages below this offset have exceeded the topic's TTL, unless they have a TTL of their own.
     pub ttl_floor: u64,
     /// The end of the topic when its SQS queue was last deleted. A new queue starts here.
+    ///
+    /// Other subscriptions may keep the deleted messages, and starting every queue at the end would drop an unread
+    /// backlog.
     pub sqs_floor: u64,
     pub subscriptions: BTreeMap<Arc<str>, SubscriptionId>,
     pub active_subscriptions: ActiveSubscriptions,

@@ -2,6 +2,8 @@
 //!
 //! Without consumers no record wakes the lanes, so the count includes the retries, delays and rests that have ended since
 //! the last one. It reads a bounded number of rows, and takes an upper bound for those that it has not read.
+//!
+//! A stored count would have to be rebuilt when a limit changes, and would miss what comes due without a record.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! The results of a subscription's latest ack-and-publish requests, so that a resent request gets its first result.
 //!
+//! They belong to the subscription because takes have no session, and a session may end before its request is resent.
+//!
 //! Invariants: `by_offset` and `by_time` hold the same requests, and at most `ACK_RESULTS_KEPT_MAX` of them.
 
 use millpond_protocol::ack_and_publish::OutputRun;

@@ -1,6 +1,6 @@
 //! The durable state of a subscription's rate limit and circuit breaker, and the number of deliveries that they allow.
 //!
-//! Only `apply` changes this state (`apply/flow.rs`), so a restart, a failover or a seek grants no new burst and closes
+//! Only `apply` changes this state (`apply/consume/flow.rs`), so a restart, a failover or a seek grants no new burst and closes
 //! no breaker. Snapshots store it as it is.
 
 mod delivery_order;

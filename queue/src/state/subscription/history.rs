@@ -1,7 +1,7 @@
 //! The history of a subscription's finished messages: how each ended, and the attempts that failed before.
 //!
 //! It is kept only while the topic has a retention or the rule `history`. It refers to no record of the log.
-//! Rows of messages that the topic has removed may linger until `apply/history.rs` drops them, and are never shown.
+//! Rows of messages that the topic has removed may linger until `apply/finish/history.rs` drops them, and are never shown.
 
 mod attempts;
 mod reports;

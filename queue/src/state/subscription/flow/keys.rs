@@ -1,7 +1,7 @@
 //! The outages of single keys, in a subscription with fair sharing and a circuit breaker.
 //!
 //! A key that has an outage gets only probes, one at a time, while the other keys are served as usual. The rules that
-//! begin and end an outage are in `apply/flow.rs`.
+//! begin and end an outage are in `apply/consume/flow.rs`.
 //!
 //! Invariant: at most `KEY_OUTAGES_MAX` keys have an outage, and none without fair sharing.
 

@@ -1,0 +1,14 @@
+//! The rules of administration: topics, subscriptions, tokens, seeks and the feature level.
+
+mod declared;
+pub(crate) mod lanes;
+mod level;
+pub(crate) mod push;
+mod reset;
+mod restored;
+mod rules;
+mod seek;
+mod sqs_queue;
+mod subscriptions;
+mod tokens;
+mod topics;

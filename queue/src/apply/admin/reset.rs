@@ -1,0 +1,295 @@
+//! Carries out seeks, purges and deletions in steps, so that other topics are served in between.
+//!
+//! The `Begin` record *holds* the affected subscriptions, and unless it is a seek's revokes their leases. They deliver and
+//! sort nothing until the last step. The operation is part of the state, so it also ends after a crash or a failover. Consumers
+//! therefore see it as one change, and only counts and listings show it half done.
+//!
+//! Each step names its offsets, which `plan/reset.rs` chooses. While a subscription is held, an unfinished message may be
+//! neither ready nor waiting, because a later step will finish or replay it.
+//!
+//! Very many leases also end at once, but the first steps tell their sessions, and the later ones remove their retry
+//! entries with all the others.
+
+use std::ops::Range;
+
+use millpond_protocol::control::LostReason;
+use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId};
+
+use crate::effect::{Effect, Outcome};
+use crate::limits::REVOCATIONS_MAX;
+use crate::plan::seek::Seek;
+use crate::queue::{Queue, RecordMeta};
+use crate::record::{BulkOperation, BulkRecord, Record, StartPosition};
+use crate::state::dirty;
+use crate::state::jobs::reset::{Action, Progress, RESETS_MAX, Reset};
+use crate::state::subscription::ledger::Cause;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    pub(in crate::apply) fn apply_bulk(
+        &mut self,
+        at: RecordMeta,
+        record: &BulkRecord,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        match *record {
+            BulkRecord::Begin(operation) => self.begin_reset(at, operation, out),
+            BulkRecord::Step { id, low, high } => self.step_reset(at, id, low.0..high.0, out),
+            BulkRecord::EndDelays { topic } => self.end_overdue_delays(topic),
+            BulkRecord::Trim { topic } => self.continue_trim(topic),
+            BulkRecord::RestoreExpirations { topic } => self.continue_expiry_rescan(topic),
+            BulkRecord::EndLeases(ref leases) => self.end_some_leases(at, leases, out),
+            BulkRecord::Redrive(ref redrive) => self.redrive(
+                at,
+                redrive.topic,
+                (&redrive.source_topic, &redrive.subscription),
+                &redrive.filter,
+                (redrive.rate_per_s, redrive.target),
+                Some(redrive.counts),
+            ),
+        }
+    }
+
+    /// Returns the `Begin` record that takes the place of a seek, a purge or a deletion that must wait for another.
+    #[inline]
+    pub(in crate::apply) fn behind_reset(&self, record: &Record<'_>) -> Option<Record<'static>> {
+        let operation = BulkOperation::of(record)?;
+        self.first_reset(self.topic_of_reset(operation)?)?;
+        Some(Record::Bulk(BulkRecord::Begin(operation)))
+    }
+
+    fn begin_reset(
+        &mut self,
+        at: RecordMeta,
+        operation: BulkOperation,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        let Some(topic) = self.topic_of_reset(operation) else {
+            return self.apply_record(at, &operation.record(), out);
+        };
+        if self.resets.len() >= RESETS_MAX {
+            let message = format!(
+                "the limit of {RESETS_MAX} concurrent seeks, purges and deletions is reached; wait until one has finished"
+            );
+            return Outcome::error(ErrorCode::LimitReached, message);
+        }
+        let is_first = self.first_reset(topic).is_none();
+        let reset = Reset {
+            operation,
+            topic,
+            progress: None,
+        };
+        self.resets.insert(at.timestamp, reset);
+        self.dirty.mark(dirty::RESETS);
+        match is_first {
+            true => self.step_reset(at, at.timestamp, 0..u64::MAX, out),
+            false => Outcome::Continues(at.timestamp),
+        }
+    }
+
+    /// Carries out an operation for all offsets but those that are `left`, and starts it if it has been waiting.
+    fn step_reset(
+        &mut self,
+        at: RecordMeta,
+        id: Timestamp,
+        left: Range<u64>,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        let is_first = |reset: &&Reset| self.first_reset(reset.topic) == Some(id);
+        let Some(reset) = self.resets.get(&id).filter(is_first).cloned() else {
+            return Outcome::error(ErrorCode::Malformed, "the operation is not running");
+        };
+        self.dirty.mark(dirty::RESETS);
+        let mut progress = reset
+            .progress
+            .clone()
+            .or_else(|| self.start_reset(&reset, out));
+        if let Some(progress) = &mut progress {
+            self.report_revoked(&progress.held, lost_reason(reset.operation), out);
+            self.advance_reset(at, (id, &reset), progress, left, out);
+        }
+        if progress.as_ref().is_some_and(|it| it.low < it.high) {
+            self.resets.insert(id, Reset { progress, ..reset });
+            self.scheduler.timers.arm(Timer::Reset(id), at.timestamp);
+            return Outcome::Continues(id);
+        }
+
+        self.resets.remove(&id);
+        if let Some(next) = self.first_reset(reset.topic) {
+            self.scheduler.timers.arm(Timer::Reset(next), at.timestamp);
+        }
+        for sub in progress.iter().flat_map(|progress| &progress.held) {
+            self.release_hold(*sub);
+        }
+        let outcome = match (reset.operation, progress.map(|it| (it.action, it.turn))) {
+            (_, Some((Action::Seek(sub) | Action::Rebuild(sub), target))) => {
+                self.complete_seek(sub, target)
+            }
+            (BulkOperation::Purge(_), Some((Action::Purge { count }, _))) => {
+                self.counters.purged += count;
+                Outcome::Purged { count }
+            }
+            (operation, _) => self.apply_record(at, &operation.record(), out),
+        };
+        Outcome::Completed(id, Box::new(outcome))
+    }
+
+    /// Holds an operation's subscriptions, and revokes their leases.
+    fn start_reset(&mut self, reset: &Reset, out: &mut Vec<Effect>) -> Option<Progress> {
+        let progress = self.first_progress(reset.operation)?;
+        if let Action::Seek(id) = progress.action {
+            self.begin_seek(id, progress.turn);
+            let sub = self.subscriptions.get_mut(&id)?;
+            (sub.held_from, sub.is_seeking) = (Some(progress.needed_from()), true);
+            return Some(progress);
+        }
+        let mut left = REVOCATIONS_MAX;
+        for &id in &progress.held {
+            let leases = self.subscriptions.get(&id).map(|sub| &sub.leases);
+            if let Some(leases) = leases.filter(|leases| leases.count() <= left) {
+                left -= leases.count();
+                for run in Vec::from_iter(leases.iter().map(|run| run.first..run.end)) {
+                    self.forget_retries(id, run.start, run.end);
+                }
+                self.revoke(id, 0, u64::MAX, lost_reason(reset.operation), out);
+            } else {
+                self.revoke_unreported(id);
+            }
+            self.restart_lanes(id, progress.turn);
+            if let Some(sub) = self.subscriptions.get_mut(&id) {
+                sub.held_from = Some(progress.needed_from());
+                if progress.action == Action::Rebuild(id) {
+                    sub.void_deliveries();
+                    self.dirty.mark(dirty::subscription(id, 0));
+                    self.reset_dispatch(id);
+                }
+            }
+        }
+        Some(progress)
+    }
+
+    /// Ends all of a subscription's leases without visiting them, and leaves them to `report_revoked`.
+    fn revoke_unreported(&mut self, id: SubscriptionId) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        sub.dispatch.revoked = sub.leases.cut_all();
+        for session in &sub.sessions {
+            if let Some(session) = self.sessions.get_mut(session) {
+                session.leases = 0;
+            }
+        }
+        self.dirty.mark(dirty::leases(id, 0));
+        self.wake(id);
+    }
+
+    /// Tells the sessions of up to `REVOCATIONS_MAX` leases that they have lost.
+    fn report_revoked(
+        &mut self,
+        held: &[SubscriptionId],
+        reason: LostReason,
+        out: &mut Vec<Effect>,
+    ) {
+        let mut left = REVOCATIONS_MAX;
+        for id in held {
+            let Some(sub) = self.subscriptions.get_mut(id) else {
+                continue;
+            };
+            for (session, leases) in sub.dispatch.revoked.cut_many(0..u64::MAX, left) {
+                left -= leases.len() as u64;
+                self.notify_lost(session, leases, reason, out);
+            }
+        }
+    }
+
+    fn release_hold(&mut self, id: SubscriptionId) {
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.held_from = None;
+            // Lanes were not kept up to date with the redriven messages below the ack floor.
+            if !std::mem::take(&mut sub.is_seeking)
+                && let Some(lanes) = &mut sub.lanes
+            {
+                lanes.restart();
+                for offset in sub.reopened.iter() {
+                    lanes.stragglers.insert_new(offset, ());
+                }
+            }
+            self.scheduler.to_sort.insert(id);
+            self.wake(id);
+        }
+    }
+
+    fn advance_reset(
+        &mut self,
+        at: RecordMeta,
+        (begun_at, reset): (Timestamp, &Reset),
+        progress: &mut Progress,
+        left: Range<u64>,
+        out: &mut Vec<Effect>,
+    ) {
+        let low = left.start.clamp(progress.low, progress.turn);
+        let high = left.end.clamp(progress.turn, progress.high);
+        // All but a seek start at 0, because a redrive may have returned a message below the previous step.
+        match progress.action {
+            _ if low == progress.low && low < high => {}
+            Action::Seek(sub) => {
+                let is_to_latest =
+                    reset.operation == BulkOperation::Seek(sub, StartPosition::Latest);
+                let seek = Seek {
+                    target: progress.turn,
+                    is_to_latest,
+                    begun_at,
+                };
+                self.skip(sub, progress.low..low, seek, out);
+            }
+            Action::Rebuild(sub) => self.skip_below(sub, low),
+            Action::Purge { .. } => self.purge_below(reset.topic, low, out),
+            Action::Abandon(sub) => {
+                if reset.operation == BulkOperation::DeleteSubscription(sub) {
+                    self.leave_returned(at, sub, low, out);
+                }
+                self.abandon_below(sub, low);
+            }
+        }
+        match progress.action {
+            _ if high == progress.high && low < high => {}
+            Action::Seek(sub) => self.replay(sub, high..progress.high),
+            Action::Rebuild(sub) => self.rebuild(sub, high..progress.high),
+            Action::Purge { .. } | Action::Abandon(_) => {}
+        }
+        (progress.low, progress.high) = (low, high);
+    }
+
+    fn purge_below(&mut self, topic: TopicId, end: u64, out: &mut Vec<Effect>) {
+        let subs = self.topics.get(&topic).into_iter();
+        let subs = Vec::from_iter(subs.flat_map(|topic| topic.subscriptions.values().copied()));
+        for sub in subs {
+            self.revoke(sub, 0, end, LostReason::Purged, out);
+            self.forget_retries(sub, 0, end);
+            self.finish_below(sub, end, Cause::Purged);
+            self.drop_below(sub, end, Cause::Purged, out);
+        }
+        self.book(topic, 0..end, Cause::Purged);
+        self.forget_all_finished(topic);
+        self.trim(topic, end);
+    }
+
+    /// Finishes only the messages that were redriven below the ack floor. The topic keeps the others for later
+    /// subscriptions.
+    fn abandon_below(&mut self, id: SubscriptionId, end: u64) {
+        self.forget_retries(id, 0, end);
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.arrivals.remove(0..end);
+            let end = end.min(sub.ack_floor);
+            self.finish_below(id, end, Cause::Skipped);
+        }
+    }
+}
+
+fn lost_reason(operation: BulkOperation) -> LostReason {
+    match operation {
+        BulkOperation::Seek(..) => LostReason::Seek,
+        BulkOperation::Purge(_) => LostReason::Purged,
+        _ => LostReason::Deleted,
+    }
+}

@@ -1,0 +1,210 @@
+//! Moves a subscription: skips the unfinished messages before the target, and replays finished ones from there on.
+//!
+//! A seek only removes and adds. Every other message keeps its lease, its due time, its counters and its lane.
+
+use std::ops::Range;
+
+use millpond_protocol::SubscriptionId;
+use millpond_protocol::control::LostReason;
+
+use crate::apply::unknown_subscription;
+use crate::effect::{Effect, Outcome};
+use crate::level::Level;
+use crate::limits::STEP_ROWS_MAX;
+use crate::plan::seek::Seek;
+use crate::queue::Queue;
+use crate::record::StartPosition;
+use crate::state::dirty::{self, Dirty};
+use crate::state::offsets::set::OffsetSet;
+use crate::state::subscription::Subscription;
+use crate::state::subscription::ledger::Cause;
+use crate::state::topic::Topic;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    /// Applies a whole seek at once. In stream mode, the target becomes the committed offset.
+    pub(crate) fn seek(
+        &mut self,
+        id: SubscriptionId,
+        to: StartPosition,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        if !self.has_level(Level::Causes) {
+            return self.rebuild_at(id, to, out);
+        }
+        let Some((sub, topic)) = self.subscription_and_topic(id) else {
+            return unknown_subscription();
+        };
+        let seek = Seek::new(topic, to, self.last);
+        let (passed, next) = (seek.passed(sub), topic.next);
+        self.begin_seek(id, seek.target);
+        if seek.is_to_latest
+            && let Some(lanes) = self
+                .subscriptions
+                .get_mut(&id)
+                .and_then(|sub| sub.lanes.as_mut())
+        {
+            // All members leave. On a full disk there are no steps, and there may be millions.
+            lanes.restart();
+        }
+        self.skip(id, passed, seek, out);
+        self.replay(id, seek.target..next);
+        let sub = &self.subscriptions[&id];
+        if let Some(active) = sub.active {
+            out.push(Effect::Active {
+                session: active,
+                from: sub.position(),
+            });
+            if let Some(session) = self.sessions.get_mut(&active) {
+                session.live.read = sub.ack_floor;
+            }
+        }
+        self.complete_seek(id, seek.target)
+    }
+
+    /// Voids the deliveries and the sorting that were prepared before a seek.
+    pub(super) fn begin_seek(&mut self, id: SubscriptionId, target: u64) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        // A replayed message must not get a delivery number that it has had.
+        sub.void_deliveries();
+        let untested_from = sub.untested_from();
+        if let Some(sorting) = &mut sub.sorting {
+            sorting.generation = self.last;
+            if let Some((from, filter)) = untested_from.zip(sub.rules.filter.as_ref()) {
+                sorting.filtered_to = from;
+                sub.filters.note_seek(filter, target, from);
+            }
+            self.scheduler.to_sort.insert(id);
+        }
+        for chunk in [dirty::subscription, dirty::ledger, dirty::retest] {
+            self.dirty.mark(chunk(id, 0));
+        }
+        self.reset_dispatch(id);
+    }
+
+    /// Skips the unfinished messages among `offsets`, except those that have returned too recently.
+    pub(in crate::apply) fn skip(
+        &mut self,
+        id: SubscriptionId,
+        offsets: Range<u64>,
+        seek: Seek,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some((sub, topic)) = self.subscription_and_topic(id) else {
+            return;
+        };
+        let kept = sub
+            .arrivals
+            .range(offsets.clone())
+            .filter(|(_, at)| !seek.skips_returned(topic, *at));
+        let kept = Vec::from_iter(kept.map(|(offset, _)| offset));
+        let mut first = offsets.start;
+        for end in kept.into_iter().chain([offsets.end]) {
+            self.revoke(id, first, end, LostReason::Seek, out);
+            self.forget_retries(id, first, end);
+            self.finish_within(id, first..end, Cause::Skipped);
+            first = end + 1;
+        }
+    }
+
+    /// Replays the finished messages among `offsets`. The later ones must have been replayed.
+    pub(super) fn replay(&mut self, id: SubscriptionId, offsets: Range<u64>) {
+        let lasting = self.not_replayed(id, offsets.clone());
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let Some(topic) = self
+            .topics
+            .get_mut(&sub.topic)
+            .filter(|it| offsets.end <= it.next)
+        else {
+            return;
+        };
+        let replayed = sub.replayable(offsets.clone(), &lasting);
+        let covered_from = sub.start.clamp(offsets.start, offsets.end);
+        sub.start = sub.start.min(offsets.start);
+        self.dirty.mark(dirty::subscription(id, 0));
+        if let Some(ledger) = &mut sub.ledger {
+            ledger.enter_again(replayed.len());
+            ledger.is_partial |= lasting.count_between(offsets.start, covered_from) > 0;
+        }
+        // The floor also goes below returned messages, so that no later step has to pass more than its own.
+        let firsts = [&replayed, &sub.reopened].map(|set| set.next_present(offsets.start));
+        let Some(first) = firsts.into_iter().flatten().min() else {
+            return;
+        };
+        sub.sort_again(first, &replayed, &mut self.dirty);
+        sub.mark_all_sets(&mut self.dirty);
+        let returned = sub.lower_ack_floor(first);
+        sub.make_unfinished(&replayed, topic, &mut self.dirty);
+        sub.mark_all_sets(&mut self.dirty);
+        if sub.is_queue() {
+            topic.restore_expirations(replayed.bounds());
+        }
+        topic.invalidate_usage(offsets);
+        let topic = topic.id;
+        for offset in returned.iter() {
+            self.close_reopened(topic, offset);
+        }
+    }
+
+    /// Resumes expiry and deliveries after a subscription's messages have been skipped and replayed.
+    pub(in crate::apply) fn complete_seek(&mut self, id: SubscriptionId, target: u64) -> Outcome {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return unknown_subscription();
+        };
+        let topic_id = sub.topic;
+        sub.age_floor = sub.age_floor.min(target);
+        sub.dispatch.age_proposed = sub.age_floor;
+        if let Some(topic) = self.topics.get_mut(&topic_id) {
+            topic.restart_expiry(target);
+        }
+        self.dirty.mark(dirty::topic(topic_id, 0));
+        self.dirty.mark(dirty::subscription(id, 0));
+        self.reset_dispatch(id);
+        self.note_subscription(id);
+        self.finished.insert(topic_id);
+        self.scheduler
+            .timers
+            .arm(Timer::Subscription(id), self.last);
+        self.scheduler.timers.arm(Timer::Topic(topic_id), self.last);
+        self.wake(id);
+        Outcome::Done
+    }
+}
+
+impl Subscription {
+    /// Lowers the ack floor without changing which messages are finished. Returns the unfinished ones that it has passed.
+    fn lower_ack_floor(&mut self, to: u64) -> OffsetSet {
+        let returned = self.unfinished(to..self.ack_floor);
+        self.done.insert_gaps(&returned, to..self.ack_floor);
+        self.reopened.remove_from(to);
+        self.ack_floor = self.ack_floor.min(to);
+        returned
+    }
+
+    /// Makes finished messages from the ack floor on ready for a first delivery.
+    fn make_unfinished(&mut self, offsets: &OffsetSet, topic: &Topic, dirty: &mut Dirty) {
+        self.done.remove_all(offsets);
+        self.parked.remove_all(offsets);
+        self.foreign.remove_all(offsets);
+        self.history.note_reopened();
+        let Some(first) = offsets.next_present(0).filter(|first| *first < self.cursor) else {
+            return;
+        };
+        if self.lanes.is_some() || self.retries.waiting() <= STEP_ROWS_MAX as u64 {
+            self.cursor = first;
+            self.ready_set.remove_from(first);
+            return;
+        }
+        // The cursor stays, because one lease would have to take it past all those retries again.
+        let end = offsets.end().min(self.cursor);
+        let mut delayed = OffsetSet::default();
+        delayed.extend(topic.delays.offsets(first, end));
+        self.ready_set
+            .insert_difference(offsets, &delayed, first..end);
+        dirty.mark_sets(self.id, first, end);
+    }
+}

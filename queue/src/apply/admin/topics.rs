@@ -1,0 +1,398 @@
+//! Creates, updates, purges and deletes topics, and trims their finished messages.
+
+use std::sync::Arc;
+
+use millpond_protocol::control::LostReason;
+use millpond_protocol::name::check_topic;
+use millpond_protocol::policy::TopicPatch;
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicConfig, TopicId};
+
+use crate::apply::unknown_topic;
+use crate::effect::{Effect, Outcome};
+use crate::level::Level;
+use crate::limits::{STEP_ROWS_MAX, TOPICS_MAX, TRIM_DIVISOR};
+use crate::queue::{Queue, RecordMeta};
+use crate::state::dirty::{self, ENTITY_MAX};
+use crate::state::offsets::set::OffsetSet;
+use crate::state::subscription::ledger::Cause;
+use crate::state::topic::Topic;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    pub(crate) fn topic_create(
+        &mut self,
+        at: RecordMeta,
+        name: &str,
+        config: &TopicConfig,
+    ) -> Outcome {
+        if let Err(error) = check_topic(name) {
+            return Outcome::error(ErrorCode::InvalidName, error.to_string());
+        }
+        if let Err(error) = config.check() {
+            return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
+        }
+        if self.topic_names.contains_key(name) {
+            return Outcome::error(
+                ErrorCode::AlreadyExists,
+                format!("topic {name:?} already exists; update it or choose another name"),
+            );
+        }
+        match self.new_topic(at, name, config.clone()) {
+            Some(id) => Outcome::TopicCreated(id),
+            None => too_many_topics(),
+        }
+    }
+
+    pub(in crate::apply) fn new_topic(
+        &mut self,
+        at: RecordMeta,
+        name: &str,
+        config: TopicConfig,
+    ) -> Option<TopicId> {
+        if self.topics.len() >= TOPICS_MAX || self.next_topic >= ENTITY_MAX {
+            return None;
+        }
+        let id = TopicId(self.next_topic);
+        self.next_topic += 1;
+        let name: Arc<str> = name.into();
+        self.topic_names.insert(name.clone(), id);
+        self.topics.insert(
+            id,
+            Topic::new(
+                id,
+                name,
+                config,
+                at.timestamp,
+                (&self.size_runs, &self.store),
+            ),
+        );
+        self.open_topic_ledger(id);
+        self.dirty.mark(dirty::META);
+        self.dirty.mark(dirty::topic(id, 0));
+        Some(id)
+    }
+
+    pub(crate) fn topic_update(
+        &mut self,
+        at: RecordMeta,
+        id: TopicId,
+        patch: &TopicPatch,
+    ) -> Outcome {
+        let needed = match self.has_level(Level::Causes) {
+            true => self.kept(id),
+            false => self.needed(id),
+        };
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return unknown_topic();
+        };
+        let config = topic.config.patched(patch);
+        if let Err(error) = config.check() {
+            return Outcome::error(ErrorCode::InvalidPolicy, error.to_string());
+        }
+        let ttl_ms = |config: &TopicConfig| config.ttl_ms.unwrap_or(u64::MAX);
+        if let Some(needed) = needed
+            && ttl_ms(&config) > ttl_ms(&topic.config)
+        {
+            // A message that was leased when the old TTL passed may have time left under the new one.
+            topic.ttl_floor = topic.ttl_floor.min(needed.max(topic.first));
+            topic.ttl_proposed = topic.ttl_floor;
+        }
+        topic.config = config;
+        topic.dead_letters_scanned = 0;
+        self.dirty.mark(dirty::topic(id, 0));
+        self.finished.insert(id);
+        self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
+        for id in topic.subscriptions.values() {
+            if let Some(sub) = self.subscriptions.get_mut(id) {
+                sub.dispatch.reset_scan_hints();
+                self.scheduler.runnable.insert(*id);
+                if !sub.arrivals.is_empty() {
+                    let timer = Timer::Subscription(*id);
+                    self.scheduler.timers.arm(timer, at.timestamp);
+                }
+            }
+        }
+        self.drop_unwanted_history(id);
+        Outcome::Done
+    }
+
+    /// Removes all current messages. Later messages continue with the next offset.
+    pub(crate) fn topic_purge(&mut self, id: TopicId, out: &mut Vec<Effect>) -> Outcome {
+        let Some(topic) = self.topics.get(&id) else {
+            return unknown_topic();
+        };
+        let (next, count) = (topic.next, self.topic_usage(id).messages);
+        let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
+        for sub in subscriptions {
+            self.revoke(sub, 0, next, LostReason::Purged, out);
+            self.drop_retries(sub);
+            self.restart_lanes(sub, next);
+            self.finish_below(sub, next, Cause::Purged);
+            self.drop_below(sub, next, Cause::Purged, out);
+        }
+        self.book(id, 0..next, Cause::Purged);
+        self.forget_all_finished(id);
+        self.trim(id, next);
+        self.counters.purged += count;
+        Outcome::Purged { count }
+    }
+
+    /// Deletes a topic, unless it is the dead-letter topic of a subscription.
+    pub(crate) fn topic_delete(&mut self, id: TopicId, out: &mut Vec<Effect>) -> Outcome {
+        let Some(topic) = self.topics.get(&id) else {
+            return unknown_topic();
+        };
+        if !topic.sources.is_empty() {
+            return Outcome::error(
+                ErrorCode::NotEmpty,
+                "a subscription sends its dead letters to this topic; delete that subscription or change \
+                 its dead-letter topic first",
+            );
+        }
+        self.remove_topic(id, out);
+        Outcome::Done
+    }
+
+    pub(in crate::apply) fn remove_topic(&mut self, id: TopicId, out: &mut Vec<Effect>) {
+        let Some(topic) = self.topics.get(&id) else {
+            return;
+        };
+        let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
+        let (name, next) = (topic.name.clone(), topic.next);
+        let rows = topic.index.rows.front().map_or(next, |row| row.first);
+        self.dirty
+            .mark_span(|at| dirty::rows(id, at), dirty::ROWS_SHIFT, rows, next + 1);
+        for sub in subscriptions {
+            self.remove_subscription(sub, out);
+        }
+        while self.topics[&id].finished.oldest().is_some() {
+            self.forget_all_finished(id);
+        }
+        self.trim(id, next);
+        for producer in self.producers.of_topic(id) {
+            self.forget_producer(producer);
+        }
+        self.forget_schedules(id);
+        self.forget_declared(&crate::record::DeclaredObject::Topic(id));
+        self.forget_expiry_rescan(id);
+        if let Some(topic) = self.topics.remove(&id) {
+            topic
+                .ledger_chunks()
+                .for_each(|chunk| self.dirty.mark(chunk));
+        }
+        self.drops.totals.remove(&id);
+        self.topic_names.remove(&name);
+        self.scheduler.timers.drop(Timer::Topic(id));
+        self.scheduler.timers.drop(Timer::Claims(id));
+        self.dirty.mark(dirty::topic(id, 0));
+        self.dirty.mark(dirty::sqs_floor(id, 0));
+        out.push(Effect::TopicGone { topic: id });
+    }
+
+    /// Trims the topics in which messages were finished. A topic with retention is left to its timer.
+    pub(crate) fn trim_finished(&mut self) {
+        while let Some(id) = self.finished.pop_first() {
+            match self.topics.get(&id) {
+                Some(topic) if topic.config.retention_ms == 0 => {
+                    let has_dead_letters = !topic.dead_letters.is_empty();
+                    self.trim_to_fit(id, 0, 0);
+                    if has_dead_letters {
+                        // Handled dead letters after one that must stay are reclaimed by the timer.
+                        self.scheduler.timers.arm(Timer::Topic(id), self.last);
+                    }
+                }
+                Some(_) => self.scheduler.timers.arm(Timer::Topic(id), self.last),
+                None => {}
+            }
+        }
+    }
+
+    /// Returns whether a subscription needs the topic's first message, in which case nothing can be trimmed.
+    ///
+    /// The subscription found last time is checked first. Otherwise the search runs in reverse order: if a thousand
+    /// subscriptions ack a message in turn, the last one needs it the longest.
+    fn is_first_needed(&mut self, id: TopicId) -> bool {
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return false;
+        };
+        let holds = |id: &SubscriptionId| {
+            let sub = self.subscriptions.get(id);
+            sub.is_some_and(|sub| sub.first_needed() <= topic.first)
+        };
+        if !topic.holder.as_ref().is_some_and(holds) {
+            topic.holder = topic.subscriptions.values().rev().copied().find(holds);
+        }
+        topic.holder.is_some()
+    }
+
+    /// Trims the messages that all subscriptions have finished. Those kept for replay are trimmed only as far as needed
+    /// for `count` more messages and `bytes` more bytes to fit the limit.
+    pub(crate) fn trim_to_fit(&mut self, id: TopicId, count: u64, bytes: u64) {
+        if !self.is_first_needed(id)
+            && let Some(end) = self.finished_end(id, count, bytes)
+        {
+            self.trim_in_steps(id, end);
+            if self.behind_unclaimed(id, self.last).is_some() {
+                self.scheduler.timers.arm(Timer::Topic(id), self.last);
+            }
+        }
+    }
+
+    /// Applies a `BulkRecord::Trim` record.
+    pub(super) fn continue_trim(&mut self, id: TopicId) -> Outcome {
+        if let Some(end) = self.rest_of_trim_end(id) {
+            self.trim_in_steps(id, end);
+        }
+        Outcome::Done
+    }
+
+    /// Returns the offset to which a trim that has stopped at its limit is to go on. A topic without subscriptions
+    /// trims the messages that its TTL has reclaimed.
+    pub(crate) fn rest_of_trim_end(&self, id: TopicId) -> Option<u64> {
+        let topic = self.topics.get(&id)?;
+        let expired_end = || {
+            topic
+                .ttl_floor
+                .min(topic.reclaimed.next_absent(topic.first))
+        };
+        let end = self.finished_end(id, 0, 0).unwrap_or_else(expired_end);
+        (end > topic.first).then_some(end)
+    }
+
+    /// Like `trim`. One ack or expiry can release millions of messages that each have rows, so most of those are left
+    /// to later records.
+    pub(in crate::apply) fn trim_in_steps(&mut self, id: TopicId, mut end: u64) {
+        let is_bounded = self.has_level(Level::Accounting);
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return;
+        };
+        if is_bounded
+            && end > topic.first + STEP_ROWS_MAX as u64
+            && let Some(stop) = topic.offset_after_overrides(topic.first, STEP_ROWS_MAX)
+            && stop < end
+        {
+            (end, topic.is_trim_unfinished) = (stop, true);
+            self.scheduler.timers.arm(Timer::Topic(id), self.last);
+        }
+        self.trim(id, end);
+    }
+
+    /// Returns the offset below which `trim_to_fit` is to trim, or `None` if the topic has no subscriptions.
+    pub(crate) fn finished_end(&self, id: TopicId, count: u64, bytes: u64) -> Option<u64> {
+        let (kept, topic) = (self.kept(id)?, self.topics.get(&id)?);
+        let part = |limit: Option<u64>| limit.unwrap_or(0) / TRIM_DIVISOR;
+        let count = count.max(part(topic.config.max_messages));
+        let bytes = bytes.max(part(topic.config.max_bytes));
+        let end = topic.limit_start(count, bytes);
+        Some(kept.min(end.max(topic.replay_end(self.last))))
+    }
+
+    /// Returns the earliest offset to keep: the first that a subscription needs, or that is
+    /// unhandled. Returns `None` if the topic has no subscriptions.
+    pub(crate) fn kept(&self, id: TopicId) -> Option<u64> {
+        let topic = self.topics.get(&id)?;
+        if let Some(ledger) = &topic.ledger {
+            return Some(self.needed(id)?.min(ledger.head.floor));
+        }
+        let subs = topic.subscriptions.values();
+        let starts = subs.filter_map(|id| Some(self.subscriptions.get(id)?.start));
+        let start = starts.min()?;
+        let letter = topic.dead_letters.first_in(..start);
+        let unseen = &topic.dead_letters.unseen;
+        let unseen = (!unseen.is_empty()).then(|| unseen.first_in(..));
+        let kept = [self.needed(id), letter, unseen.flatten()];
+        kept.into_iter().flatten().min()
+    }
+
+    /// Returns the earliest offset that a subscription needs, or `None` if the topic has no subscriptions.
+    pub(crate) fn needed(&self, id: TopicId) -> Option<u64> {
+        let topic = self.topics.get(&id)?;
+        let of = |id: &SubscriptionId| self.subscriptions.get(id).map(|sub| sub.first_needed());
+        topic.subscriptions.values().filter_map(of).min()
+    }
+
+    /// Advances the topic's first offset. Everything below `first` must be handled, and finished in every subscription.
+    pub(crate) fn trim(&mut self, id: TopicId, first: u64) {
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return;
+        };
+        let first = first.min(topic.next);
+        if first <= topic.first {
+            return;
+        }
+        let from = topic
+            .index
+            .rows
+            .front()
+            .map_or(topic.first, |row| row.first);
+        if !topic.reclaimed.is_empty() {
+            if !topic.finished.offsets().is_empty() {
+                let mut removed = OffsetSet::default();
+                removed.insert_within(&topic.reclaimed, topic.first..first);
+                topic.finished.remove_all(&removed);
+            }
+            let reclaimed = |at| dirty::reclaimed(id, at);
+            self.dirty.mark_below(reclaimed, &topic.reclaimed, first);
+            // The remainder of a formerly full chunk now needs a snapshot chunk of its own.
+            self.dirty.mark(reclaimed(first));
+            topic.reclaimed.remove_below(first);
+        }
+        self.edits.forget(id, 0..first, &mut self.dirty);
+        let before = std::mem::replace(&mut topic.first, first);
+        topic.trim_proposed = topic.trim_proposed.max(first);
+        self.dirty.mark(dirty::topic(id, 0));
+        let rows = |at| dirty::rows(id, at);
+        self.dirty.mark_span(rows, dirty::ROWS_SHIFT, from, first);
+        topic.index.drop_below(first);
+        topic.forget_sizes(before..first, &mut self.dirty);
+        topic.returned.trim(before..first);
+        topic.remove_overrides(0, first);
+        let head = topic.delays.head();
+        topic.delays.remove_below(first);
+        if head != topic.delays.head() {
+            head.map(|head| self.delay_heads.remove(&(head, id)));
+            topic
+                .delays
+                .head()
+                .map(|head| self.delay_heads.insert((head, id)));
+        }
+        while let Some(topic) = self.topics.get(&id)
+            && let Some(letter) = topic.dead_letters.first_in(..first)
+        {
+            match topic.remembers(letter) {
+                true => self.demote_dead_letter(id, letter),
+                false => _ = self.remove_dead_letter(id, letter),
+            }
+        }
+        self.mark_history_stale(id, before..first);
+        // Aliases below the old first offset belong to reopened or recently finished messages, and go with those.
+        let mut from = before;
+        while let Some(topic) = self.topics.get(&id)
+            && let Some(alias) = topic.aliases.first_in(from..first)
+        {
+            from = alias + 1;
+            self.release_alias(id, alias);
+        }
+    }
+
+    /// Returns the topic and offset under which this message's body was published. These differ from the arguments for
+    /// dead letters and for messages redriven to their topic.
+    #[must_use]
+    pub fn body_of(&self, topic: TopicId, offset: Offset) -> (TopicId, Offset) {
+        let Some(found) = self.topics.get(&topic) else {
+            return (topic, offset);
+        };
+        if let Some(letter) = found.dead_letters.get(offset.0) {
+            return letter.body;
+        }
+        let alias = found.aliases.get(offset.0);
+        alias.map_or((topic, offset), |body| *body)
+    }
+}
+
+pub(super) fn too_many_topics() -> Outcome {
+    Outcome::error(
+        ErrorCode::LimitReached,
+        format!("the limit of {TOPICS_MAX} topics is reached; delete one first"),
+    )
+}

@@ -1,0 +1,9 @@
+//! The rules for consumers: sessions, leases, settlements and flow control.
+
+pub(crate) mod excuse;
+pub(crate) mod flow;
+mod journal;
+mod reports;
+pub(super) mod sessions;
+pub(super) mod settle;
+mod timed;

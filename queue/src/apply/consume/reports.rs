@@ -1,0 +1,122 @@
+//! Stores the results and stack traces of a `Reports` record, as the settlements of the next record take effect.
+//!
+//! No other rule reads them, so they change no outcome.
+
+use millpond_protocol::SubscriptionId;
+use millpond_protocol::control::LeaseName;
+
+use crate::level::Level;
+use crate::queue::Queue;
+use crate::record::{Record, Report, ReportsRecord, Settlement, TakenSettlement};
+use crate::state::subscription::history::JobResult;
+
+/// A report whose settlement is about to be applied, and has not been applied before.
+pub(super) struct Reported {
+    offset: u64,
+    /// The time since the take, unless the lease has ended.
+    duration_ms: Option<u64>,
+    report: Report,
+}
+
+impl Queue {
+    /// Keeps the reports of a record that has been applied for the next one, and drops those that were meant for it.
+    #[inline]
+    pub(in crate::apply) fn pass_on_reports(&mut self, record: &Record<'_>) {
+        self.history.next_reports = match record {
+            Record::Reports(reports) if self.has_level(Level::Causes) => reports.clone(),
+            _ => ReportsRecord::default(),
+        };
+    }
+
+    /// Returns the report that goes with a settlement, unless the settlement is a repeat.
+    #[inline]
+    pub(super) fn reported_with(
+        &mut self,
+        id: SubscriptionId,
+        item: &TakenSettlement,
+    ) -> Option<Reported> {
+        match item.settlement {
+            _ if self.history.next_reports.items.is_empty() => None,
+            Settlement::Ack => self.reported_with_ack(id, item.lease),
+            Settlement::Nack { .. } | Settlement::Reject { .. } => {
+                let reported =
+                    self.take_report(id, item.lease, |it| matches!(it, Report::Stack(_)));
+                reported.filter(|it| it.duration_ms.is_some())
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the result that goes with an ack, unless the message is finished already.
+    pub(in crate::apply) fn reported_with_ack(
+        &mut self,
+        id: SubscriptionId,
+        lease: LeaseName,
+    ) -> Option<Reported> {
+        let is_result = |it: &Report| matches!(it, Report::Result(_) | Report::ResultError(_));
+        let reported = self.take_report(id, lease, is_result)?;
+        (!self.subscriptions.get(&id)?.is_finished(reported.offset)).then_some(reported)
+    }
+
+    fn take_report(
+        &mut self,
+        id: SubscriptionId,
+        lease: LeaseName,
+        is_wanted: fn(&Report) -> bool,
+    ) -> Option<Reported> {
+        let report = self.history.next_reports.take(id, lease, is_wanted)?;
+        let term = self.timed_lease(id, lease).map(|(_, term)| term);
+        Some(Reported {
+            offset: lease.offset.0,
+            duration_ms: term.map(|term| self.last.ms_since(term.taken_at)),
+            report,
+        })
+    }
+
+    /// Stores a report whose settlement has been accepted.
+    pub(in crate::apply) fn keep_report(&mut self, id: SubscriptionId, reported: Reported) {
+        let Reported {
+            offset,
+            duration_ms,
+            report,
+        } = reported;
+        let (at, keeps_history) = (self.last, self.keeps_history(id));
+        let letter = self
+            .subscriptions
+            .get(&id)
+            .and_then(|sub| self.dead_letter_of(sub, offset));
+        let has_died = letter.is_some_and(|letter| letter.dead_at == at);
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let value = match report {
+            Report::Result(json) => Ok(json.into()),
+            Report::ResultError(text) => Err(text.into()),
+            Report::Progress(_) => return,
+            Report::Stack(text) => {
+                // A failure that an outage or an excuse leaves uncounted is not listed among the attempts.
+                let is_counted = sub
+                    .retries
+                    .get(offset)
+                    .is_none_or(|retry| retry.history().any(|it| it.at == at));
+                if has_died {
+                    sub.history.reports.set_fatal_stack(offset, &text, at);
+                }
+                if keeps_history && is_counted {
+                    sub.history.reports.add_stack(offset, &text, at);
+                }
+                return;
+            }
+        };
+        if keeps_history {
+            sub.history.reports.set_result(
+                offset,
+                JobResult {
+                    value,
+                    at,
+                    duration_ms,
+                },
+            );
+        }
+    }
+}

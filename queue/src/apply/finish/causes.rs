@@ -1,0 +1,287 @@
+//! Books causes in a topic's ledger, without which no message is removed.
+//!
+//! Starting after a message, excluding it, parking it and being deleted are no causes. An unhandled message that no
+//! subscription awaits is *unclaimed*, and stays for the next one. Below `Level::Causes`, nothing here has an effect.
+
+use std::ops::Range;
+
+use millpond_protocol::control::LostReason;
+use millpond_protocol::{Offset, SubscriptionId, TopicId};
+
+use crate::effect::Effect;
+use crate::level::Level;
+use crate::queue::{Queue, RecordMeta};
+use crate::state::offsets::set::OffsetSet;
+use crate::state::subscription::Subscription;
+use crate::state::subscription::ledger::Cause;
+use crate::state::topic::ledger::TopicLedger;
+use crate::state::topic::{Overrides, Topic};
+
+impl Queue {
+    /// Starts a topic's ledger with the messages that are still needed, unless a subscription has surely handled them.
+    pub(in crate::apply) fn open_topic_ledger(&mut self, id: TopicId) {
+        let Some(topic) = self
+            .topics
+            .get(&id)
+            .filter(|_| self.has_level(Level::Causes))
+        else {
+            return;
+        };
+        let stored = topic.first..topic.next;
+        let mut unhandled = self.unclaimed(topic, stored.clone());
+        let mut handled = self.edits.cancelled(id).cloned().unwrap_or_default();
+        if topic.subscriptions.is_empty() {
+            unhandled.insert_gaps(&topic.reclaimed, stored.clone());
+        }
+        for sub in self.subscriptions_of(topic) {
+            let mut needed = sub.unfinished(stored.clone());
+            needed.insert_all(&sub.parked, topic.first);
+            unhandled.insert_all(&needed, 0);
+            if sub
+                .ledger
+                .is_some_and(|it| it.finished(Cause::Filtered) == 0)
+                && sub.rules.filter.is_none()
+            {
+                handled.insert_gaps(&needed, sub.start..topic.next);
+            }
+        }
+        unhandled.remove_all(&handled);
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.ledger = Some(TopicLedger::new(self.last, &unhandled, topic.next));
+            topic.dead_letters.unseen.clear();
+            topic.invalidate_usage(stored);
+        }
+    }
+
+    /// Books a cause that concerns the whole topic.
+    pub(in crate::apply) fn book(&mut self, id: TopicId, offsets: Range<u64>, cause: Cause) {
+        if let Some(topic) = self.topics.get_mut(&id).filter(|it| it.ledger.is_some()) {
+            topic.book(offsets, cause);
+            self.finished.insert(id);
+        }
+    }
+
+    /// Books those of `offsets` that no subscription awaits, if the filters discard them or the topic's TTL has passed.
+    pub(in crate::apply) fn discard_unclaimed(&mut self, id: TopicId, offsets: Range<u64>) {
+        let Some((topic, ledger)) = self
+            .topics
+            .get(&id)
+            .and_then(|it| Some((it, it.ledger.as_ref()?)))
+        else {
+            return;
+        };
+        if topic.subscriptions.is_empty() {
+            return;
+        }
+        let mut expired = self.unclaimed(topic, offsets);
+        if expired.is_empty() {
+            return;
+        }
+        let Range { start, end } = expired.bounds();
+
+        // A dead letter or a moved message was not published here, so it waits for a subscription that wants it.
+        let (later, mut excluded) = (
+            ledger.head.backlog_end.clamp(start, end)..end,
+            OffsetSet::default(),
+        );
+        excluded.insert_difference(&expired, topic.dead_letters.offsets(), later.clone());
+        for offset in topic.aliases.keys(later) {
+            excluded.remove(offset);
+        }
+
+        // The TTL spares dead letters while their topic has a subscription.
+        let ttl_end = topic
+            .config
+            .ttl_ms
+            .map_or(0, |ms| topic.index.older_end(self.last, ms, topic.next));
+        expired.remove_from(ttl_end.min(topic.ttl_floor));
+        let mut letters = OffsetSet::default();
+        letters.insert_within(topic.dead_letters.offsets(), expired.bounds());
+        expired.remove_all(&letters);
+        for (offset, overrides) in topic.overrides.range(expired.bounds()) {
+            if overrides.expires_at > Some(self.last) {
+                expired.remove(offset);
+            }
+        }
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.book_all(&excluded, Cause::Filtered);
+            topic.book_all(&expired, Cause::Expired);
+            self.finished.insert(id);
+        }
+    }
+
+    /// Keeps seeks from replaying a finished message.
+    pub(in crate::apply) fn close(&mut self, id: SubscriptionId, offset: u64) {
+        if let Some(sub) = self.subscriptions.get_mut(&id)
+            && sub.is_finished(offset)
+            && self
+                .topics
+                .get(&sub.topic)
+                .is_some_and(|it| it.ledger.is_some() && it.retains(offset))
+        {
+            sub.closed.insert_range(offset..offset + 1);
+        }
+    }
+
+    /// Keeps from a new queue subscription the messages that a topic without a retention is done with. It still stores
+    /// them only because an earlier one is waiting.
+    pub(in crate::apply) fn leave_out_spent(&mut self, id: SubscriptionId) {
+        let Some((sub, topic)) = self.subscription_and_topic(id) else {
+            return;
+        };
+        let Some(ledger) = topic
+            .ledger
+            .as_ref()
+            .filter(|_| sub.is_queue() && topic.config.retention_ms == 0)
+        else {
+            return;
+        };
+        let (offsets, mut spent) = (sub.start..topic.next, OffsetSet::default());
+        spent.insert_gaps(&ledger.unhandled(offsets.clone()), offsets.clone());
+        spent.remove_all(&self.not_replayed(id, offsets));
+        for other in self.subscriptions_of(topic).filter(|other| other.id != id) {
+            spent.remove_all(&other.unfinished(spent.bounds()));
+            spent.remove_all(&other.parked);
+        }
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.foreign.insert_all(&spent, 0);
+        }
+    }
+
+    /// Books the whole backlog of a subscription as purged, so that it does not outlive the subscription.
+    pub(in crate::apply) fn give_up_backlog(&mut self, id: SubscriptionId) {
+        if let Some(sub) = self.subscriptions.get(&id)
+            && let Some(topic) = self.topics.get_mut(&sub.topic)
+        {
+            let mut backlog = sub.unfinished(0..topic.next);
+            backlog.remove_all(&sub.untested(0..topic.next));
+            topic.book_all(&backlog, Cause::Purged);
+        }
+    }
+
+    /// Leaves the returned messages below `end` to the topic, because their subscription is being deleted.
+    pub(in crate::apply) fn leave_returned(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        end: u64,
+        out: &mut Vec<Effect>,
+    ) {
+        while self.has_level(Level::Causes)
+            && let Some(sub) = self.subscriptions.get(&id)
+            && let Some(topic) = self.topics.get(&sub.topic)
+            && let firsts = [sub.arrivals.offsets(), &sub.reopened].map(|set| set.next_present(0))
+            && let Some(offset) = firsts
+                .into_iter()
+                .flatten()
+                .min()
+                .filter(|offset| *offset < end)
+        {
+            // A later subscription must be able to receive it.
+            let can_stay = topic.retains(offset)
+                && !topic.has_outlived_ttl(offset, at.timestamp)
+                && self
+                    .edits
+                    .cancelled(topic.id)
+                    .is_none_or(|set| !set.contains(offset));
+            let topic = topic.id;
+            if !can_stay {
+                self.append_unclaimed_copy(at, id, offset);
+            }
+            self.revoke(id, offset, offset + 1, LostReason::Deleted, out);
+            self.forget_retries(id, offset, offset + 1);
+            self.finish(id, offset..offset + 1, Cause::Skipped);
+            if let Some(topic) = self.topics.get_mut(&topic) {
+                topic.keep_backlog();
+                if can_stay && let Some(ledger) = &mut topic.ledger {
+                    ledger.reopen(offset);
+                    topic.invalidate_usage(offset..offset + 1);
+                }
+            }
+        }
+    }
+
+    /// Appends a subscription's message to its topic again, for later subscriptions only.
+    fn append_unclaimed_copy(&mut self, at: RecordMeta, id: SubscriptionId, offset: u64) {
+        let sub = &self.subscriptions[&id];
+        let topic = &self.topics[&sub.topic];
+        let retry = sub.retries.get(offset).unwrap_or_default();
+        let overrides = Overrides {
+            expires_at: None,
+            ..self.overrides(sub, offset, &retry)
+        };
+        let (body, size) = (
+            self.body_of(topic.id, Offset(offset)),
+            topic.reference_size(offset),
+        );
+        let (copy, subs) = (
+            topic.next,
+            Vec::from_iter(topic.subscriptions.values().copied()),
+        );
+        self.append_alias(at, topic.id, body, size, overrides);
+        for sub in subs {
+            self.finish(sub, copy..copy + 1, Cause::NotAddressed);
+        }
+    }
+
+    /// Forgets that messages did not enter a subscription, up to the first that a search can still find. A dead letter
+    /// or a redrive keeps its message findable after the topic has forgotten it.
+    pub(crate) fn prune_foreign(&mut self, id: SubscriptionId) -> Option<()> {
+        let sub = self.subscriptions.get(&id)?;
+        let first = sub.foreign.next_present(0)?;
+        let topic = self.topics.get(&sub.topic)?;
+        let mut end = topic.first_remembered().max(first);
+        let pinned = self.pins.next_body(topic.id, Offset(first), Offset(end));
+        end = pinned.map_or(end, |at| at.0);
+        // The dead letter of a copy pins the body of the original, at another offset.
+        for holder in self.subscriptions_of(topic) {
+            if end == first {
+                break;
+            }
+            let dead = holder.dead.keys(first..end).next();
+            let held = dead.into_iter().chain(holder.reopened.next_present(first));
+            end = held.fold(end, u64::min);
+        }
+        let sub = self.subscriptions.get_mut(&id)?;
+        sub.foreign.remove_below(end);
+        Some(())
+    }
+}
+
+/// Notes why the unfinished ones among `offsets` are about to be finished: for the topic, and for later seeks. Returns
+/// whether an operator has passed over some that the filter had yet to test, which are therefore not handled.
+pub(super) fn note_cause(
+    sub: &mut Subscription,
+    topic: &mut Topic,
+    offsets: Range<u64>,
+    cause: Cause,
+) -> bool {
+    let Some(ledger) = &mut topic.ledger else {
+        return false;
+    };
+    sub.closed.remove_below(topic.first);
+    let is_whole = sub.done.count_between(offsets.start, offsets.end) == 0;
+    match cause {
+        Cause::Filtered => {}
+        Cause::NotAddressed if topic.reclaimed.contains(offsets.start) => {}
+        Cause::NotAddressed => _ = sub.foreign.insert_range(offsets),
+        Cause::DeadLettered if sub.parked.contains(offsets.start) => {}
+        Cause::Acked | Cause::DeadLettered if is_whole => ledger.book(offsets, cause),
+        _ => {
+            let mut ended = sub.unfinished(offsets.clone());
+            // The topic removes dropped messages at once, unless a seek is holding them.
+            if matches!(cause, Cause::Cancelled | Cause::Replaced | Cause::Expired)
+                || (cause == Cause::Dropped && sub.is_held())
+            {
+                sub.closed.insert_all(&ended, topic.first);
+            }
+            let count = ended.len();
+            if matches!(cause, Cause::Cancelled | Cause::Skipped) {
+                ended.remove_all(&sub.untested(offsets));
+            }
+            ledger.book_all(&ended, cause);
+            return ended.len() < count;
+        }
+    }
+    false
+}

@@ -1,0 +1,535 @@
+//! Creates, redrives and purges dead letters.
+//!
+//! A message moves between its subscription and the dead-letter topic within one record, so it is always in exactly one
+//! of them. Redriving, purging or reclaiming a dead letter leaves a hole in the dead-letter topic. Offsets never
+//! change, and a redrive does not move the subscription's ack floor back.
+
+use millpond_protocol::control::{DeadFilter, DeadReason, LostReason, RedriveTarget};
+use millpond_protocol::{Offset, SubscriptionId, TopicId};
+
+use crate::apply::unknown_topic;
+use crate::effect::{Effect, Outcome};
+use crate::level::Level;
+use crate::planted::{self, Bug};
+use crate::queue::{Queue, RecordMeta};
+use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
+use crate::state::dirty;
+use crate::state::subscription::Subscription;
+use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::redelivery::Retry;
+use crate::state::topic::{Overrides, ReferenceSize, Topic};
+use crate::state::volatile::journal::JournalEvent;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    /// Returns the message's overrides, from its retry entry if it was redriven and otherwise from its topic.
+    pub(crate) fn overrides(&self, sub: &Subscription, offset: u64, retry: &Retry) -> Overrides {
+        let of_topic = || {
+            self.topics
+                .get(&sub.topic)
+                .map(|topic| topic.overrides_of(offset))
+        };
+        retry.overrides().or_else(of_topic).unwrap_or_default()
+    }
+
+    /// Returns whether one more failure would use up the message's attempts.
+    pub(crate) fn is_last_attempt(&self, sub: &Subscription, offset: u64) -> bool {
+        let (retry, first) = (sub.retries.get(offset), Retry::default());
+        let retry = retry.as_deref().unwrap_or(&first);
+        retry.failures + 1 >= self.max_attempts(sub, offset, retry)
+    }
+
+    /// Returns the number of failures after which the message is dead-lettered: its override, or the subscription's
+    /// setting.
+    pub(crate) fn max_attempts(&self, sub: &Subscription, offset: u64, retry: &Retry) -> u32 {
+        match self.overrides(sub, offset, retry).max_attempts {
+            0 => sub.config.max_attempts,
+            overrides => u32::from(overrides),
+        }
+    }
+
+    /// Dead-letters a message and finishes it in its subscription. The caller must have removed its lease and retry
+    /// entry.
+    pub(in crate::apply) fn dead_letter_message(
+        &mut self,
+        at: RecordMeta,
+        sub_id: SubscriptionId,
+        offset: u64,
+        mut retry: Retry,
+        reason: DeadReason,
+    ) {
+        let Some(sub) = self.subscriptions.get(&sub_id) else {
+            return;
+        };
+        let overrides = Overrides {
+            expires_at: None,
+            ..self.overrides(sub, offset, &retry)
+        };
+        let source = self.topics.get(&sub.topic).map(|topic| topic.name.clone());
+        let letter = DeadLetter {
+            source: sub.topic,
+            source_offset: Offset(offset),
+            source_topic: source.unwrap_or_default(),
+            subscription: sub.name.clone(),
+            subscription_id: sub_id,
+            body: self.body_of(sub.topic, Offset(offset)),
+            reason,
+            place: retry.record_id().unwrap_or(at.record_id),
+            failures: retry.failures,
+            deliveries: retry.deliveries,
+            releases: retry.releases,
+            redrives: retry.redrives(),
+            first_attempt_at: retry.first_attempt_at(),
+            dead_at: at.timestamp,
+            delivery: retry.delivery,
+            session: retry.session,
+            settled: retry.settled,
+            overrides,
+            code: retry.history().last().map(|failure| failure.code),
+            errors: retry
+                .history()
+                .map(|failure| failure.error.clone())
+                .collect(),
+        };
+        if planted::is(Bug::DeadLetterLost) {
+            self.finish(sub_id, offset..offset + 1, Cause::DeadLettered);
+            return;
+        }
+        let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset));
+        let dead_topic = sub.dead_topic;
+        self.add_to_journal(sub_id, offset..offset + 1, |_| JournalEvent::DeadLettered {
+            reason,
+            failures: letter.failures,
+            body: letter.body,
+        });
+        let location = dead_topic.and_then(|dead| self.append_dead_letter(at, dead, letter, size));
+        if location.is_some() {
+            self.demote_dead_letter(topic, offset);
+        }
+        if planted::is(Bug::DeadLetterStays) {
+            if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
+                retry.set_due(Some(at.timestamp));
+                sub.schedule_retry(offset, Box::new(retry), u32::MAX, at.timestamp);
+            }
+            return;
+        }
+        *self.counters.dead.entry(reason).or_default() += 1;
+        if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
+            match location {
+                Some(location) => {
+                    sub.dead.insert(offset, location);
+                    if let Some(lanes) = &mut sub.lanes {
+                        lanes.note_death(offset);
+                    }
+                }
+                None => {
+                    sub.parked.insert(offset);
+                }
+            }
+        }
+        self.record_attempts(sub_id, offset, &retry);
+        let fatal = retry.history().last().filter(|it| it.at == at.timestamp);
+        self.finish_by(sub_id, offset..offset + 1, Cause::DeadLettered, |_| {
+            fatal.map(|failure| failure.consumer.clone())
+        });
+    }
+
+    /// Turns a dead letter into an ordinary reference, which cannot be redriven. It has failed again in a chain of
+    /// dead-letter topics, or is kept only for its history.
+    pub(in crate::apply) fn demote_dead_letter(&mut self, id: TopicId, offset: u64) {
+        if let Some(letter) = self.remove_dead_letter(id, offset)
+            && let Some(topic) = self.topics.get_mut(&id)
+        {
+            topic.aliases.insert(offset, letter.body);
+            self.pins.pin_body(letter.body);
+        }
+    }
+
+    fn append_dead_letter(
+        &mut self,
+        at: RecordMeta,
+        dead: TopicId,
+        letter: DeadLetter,
+        size: ReferenceSize,
+    ) -> Option<(TopicId, Offset)> {
+        let topic = self.topics.get_mut(&dead)?;
+        let offset = topic.append_reference(size, at.timestamp, &mut self.dirty);
+        self.pins.pin_body(letter.body);
+        self.pins.pin_record(Some(letter.place));
+        topic.dead_letters.append(offset, Box::new(letter));
+        self.arm_age_timers(dead, at.timestamp);
+        self.wake_topic(dead);
+        Some((dead, Offset(offset)))
+    }
+
+    /// Removes a dead letter and releases its pins.
+    pub(in crate::apply) fn remove_dead_letter(
+        &mut self,
+        dead: TopicId,
+        offset: u64,
+    ) -> Option<Box<DeadLetter>> {
+        let letter = self.topics.get_mut(&dead)?.dead_letters.remove(offset)?;
+        self.pins.unpin_body(letter.body);
+        self.forget_death(dead, offset, &letter);
+        Some(letter)
+    }
+
+    /// Releases the failure record of a dead letter that has been removed, and its subscription's link to it.
+    fn forget_death(&mut self, dead: TopicId, offset: u64, letter: &DeadLetter) {
+        self.pins.unpin_record(Some(letter.place));
+        let Some(sub) = self.subscriptions.get_mut(&letter.subscription_id) else {
+            return;
+        };
+        let source = letter.source_offset.0;
+        match sub.dead.remove(source) {
+            // The message has been replayed, and has died again.
+            Some(newer) if newer != (dead, Offset(offset)) => sub.dead.insert_new(source, newer),
+            Some(_) => {
+                sub.history.reports.drop_fatal_stack(source);
+                if let Some(lanes) = &mut sub.lanes {
+                    lanes.forget_death(source);
+                    self.scheduler.runnable.insert(sub.id);
+                }
+                self.close(letter.subscription_id, source);
+            }
+            None => {}
+        }
+    }
+
+    /// Unpins the body of a reopened message that is now finished, and removes its alias if nothing else needs it.
+    pub(in crate::apply) fn close_reopened(&mut self, id: TopicId, offset: u64) {
+        let body = self.body_of(id, Offset(offset));
+        self.pins.unpin_body(body);
+        let is_needed = self.is_reopened(id, offset);
+        let Some(topic) = self.topics.get_mut(&id).filter(|_| !is_needed) else {
+            return;
+        };
+        topic.returned.remove(offset, topic.first);
+        topic.invalidate_usage(offset..offset + 1);
+        self.release_alias(id, offset);
+    }
+
+    /// Returns whether this message was redriven into any subscription below that subscription's ack floor.
+    pub(crate) fn is_reopened(&self, id: TopicId, offset: u64) -> bool {
+        let subs = self.topics.get(&id).into_iter();
+        let mut subs = subs.flat_map(|topic| topic.subscriptions.values());
+        subs.any(|id| {
+            let sub = self.subscriptions.get(id);
+            sub.is_some_and(|sub| sub.reopened.contains(offset))
+        })
+    }
+
+    /// Removes a dead letter and leaves a hole.
+    pub(in crate::apply) fn withdraw(
+        &mut self,
+        dead: TopicId,
+        offset: u64,
+        cause: Cause,
+        out: &mut Vec<Effect>,
+    ) {
+        if let Some(letter) = self.remove_dead_letter(dead, offset) {
+            self.leave_hole(dead, offset, &letter, cause, out);
+        }
+    }
+
+    /// Finishes the offset of a removed dead letter for all current and future subscriptions of the dead-letter topic.
+    /// If it was the last dead letter of a deleted subscription, the unused topic is removed too.
+    fn leave_hole(
+        &mut self,
+        dead: TopicId,
+        offset: u64,
+        letter: &DeadLetter,
+        cause: Cause,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(topic) = self.topics.get_mut(&dead) else {
+            return;
+        };
+        topic.reclaimed.insert(offset);
+        topic.forget_sizes(offset..offset + 1, &mut self.dirty);
+        self.dirty.mark(dirty::reclaimed(dead, offset));
+        topic.book(offset..offset + 1, cause);
+        self.finished.insert(dead);
+        let subs: Vec<_> = topic.subscriptions.values().copied().collect();
+        for id in subs {
+            self.revoke(id, offset, offset + 1, LostReason::Purged, out);
+            let Some(sub) = self.subscriptions.get_mut(&id) else {
+                continue;
+            };
+            self.dirty.mark_sets(id, offset, offset + 1);
+            sub.parked.remove(offset);
+            sub.ready_set.remove(offset);
+            if let Some(retry) = sub.retries.take(offset) {
+                self.pins.unpin_record(retry.record_id());
+            }
+            if !sub.is_finished(offset) {
+                self.finish(id, offset..offset + 1, cause);
+            }
+        }
+        if self.is_unused_dead_topic(dead, &letter.source_topic, &letter.subscription) {
+            self.remove_topic(dead, out);
+        }
+    }
+
+    /// Returns whether a dead letter has been handled: every subscription of its topic has finished it, none has parked
+    /// it, and at least one has finished it for a cause.
+    pub(crate) fn is_handled(&self, dead: &Topic, offset: u64) -> bool {
+        let mut was_offered = false;
+        for id in dead.subscriptions.values() {
+            if let Some(sub) = self.subscriptions.get(id) {
+                if !sub.is_finished(offset) || sub.parked.contains(offset) {
+                    return false;
+                }
+                was_offered |= sub.start <= offset;
+            }
+        }
+        match &dead.ledger {
+            Some(ledger) => ledger.is_handled(offset) && !dead.subscriptions.is_empty(),
+            None => was_offered && !dead.dead_letters.unseen.contains(offset),
+        }
+    }
+
+    /// Returns whether a dead letter may be redriven: it has not been handled, or it still blocks its key.
+    pub(crate) fn is_redrivable(&self, dead: &Topic, offset: u64) -> bool {
+        let blocks = || {
+            let letter = dead.dead_letters.get(offset);
+            letter.is_some_and(|letter| self.blocks_key(&letter))
+        };
+        !self.is_handled(dead, offset) || (self.has_level(Level::Accounting) && blocks())
+    }
+
+    pub(crate) fn blocks_key(&self, letter: &DeadLetter) -> bool {
+        let sub = self.subscriptions.get(&letter.subscription_id);
+        sub.is_some_and(|sub| sub.is_blocker(letter.source_offset.0))
+    }
+
+    /// Removes the dead letters in `first..end` that have been handled and need not be kept for replay.
+    pub(crate) fn reclaim_dead_letters(&mut self, dead: TopicId, first: u64, end: u64) {
+        let Some(topic) = self.topics.get_mut(&dead) else {
+            return;
+        };
+        // `replay_end` moves back if index rows were merged since these dead letters were scanned.
+        let replay_end = topic.replay_end(self.last);
+        topic.dead_letters_scanned = topic.dead_letters_scanned.min(replay_end);
+        let end = end.min(replay_end);
+        let Some(topic) = self.topics.get(&dead).filter(|_| first < end) else {
+            return;
+        };
+        let letters = topic.dead_letters.keys(first..end);
+        // A dead letter that was read recently stays for its history, unless it blocks its key.
+        let blocks = |at| {
+            topic
+                .dead_letters
+                .get(at)
+                .is_some_and(|it| self.blocks_key(&it))
+        };
+        let goes = |at: &u64| {
+            self.is_handled(topic, *at) && (!topic.finished.offsets().contains(*at) || blocks(*at))
+        };
+        let handled: Vec<_> = letters.filter(goes).collect();
+        for offset in handled {
+            self.remove_dead_letter(dead, offset);
+            if let Some(topic) = self.topics.get_mut(&dead) {
+                topic.reclaimed.insert(offset);
+                topic.forget_sizes(offset..offset + 1, &mut self.dirty);
+            }
+            self.dirty.mark(dirty::reclaimed(dead, offset));
+        }
+    }
+
+    /// Redrives one dead letter and removes it. Returns false if the dead letter or its target no longer exists, or if
+    /// the target has no room for it.
+    pub(in crate::apply) fn redrive_one(
+        &mut self,
+        at: RecordMeta,
+        dead: TopicId,
+        offset: u64,
+        target: RedriveTarget,
+        out: &mut Vec<Effect>,
+    ) -> bool {
+        let letter = self.dead_letter_at(dead, Offset(offset));
+        let can_return =
+            letter.is_some_and(|letter| self.can_return(dead, offset, &letter, target));
+        if can_return {
+            self.return_letter(at, dead, offset, target, out);
+        }
+        can_return
+    }
+
+    /// Returns whether the target of a redrive still exists, and has room for this dead letter.
+    pub(crate) fn can_return(
+        &self,
+        dead: TopicId,
+        offset: u64,
+        letter: &DeadLetter,
+        target: RedriveTarget,
+    ) -> bool {
+        let exists = match target {
+            RedriveTarget::Subscription => {
+                let sub = self.subscriptions.get(&letter.subscription_id);
+                sub.is_some_and(|sub| sub.dead.contains(letter.source_offset.0))
+            }
+            RedriveTarget::Topic => self.topics.contains_key(&letter.source),
+        };
+        exists && self.has_room_for_letter(dead, offset, letter, target)
+    }
+
+    /// Redrives a dead letter that `can_return` has accepted.
+    pub(in crate::apply) fn return_letter(
+        &mut self,
+        at: RecordMeta,
+        dead: TopicId,
+        offset: u64,
+        target: RedriveTarget,
+        out: &mut Vec<Effect>,
+    ) {
+        let topic = self.topics.get_mut(&dead);
+        let Some(letter) = topic.and_then(|topic| topic.dead_letters.remove(offset)) else {
+            return;
+        };
+        match target {
+            RedriveTarget::Subscription if planted::is(Bug::RedriveLosesLetter) => {}
+            RedriveTarget::Subscription => self.reopen(at, dead, offset, &letter),
+            RedriveTarget::Topic => {
+                self.republish(at, dead, offset, &letter);
+                self.pins.unpin_body(letter.body);
+            }
+        }
+        // The lanes know a redriven message's key from its death, so this must come after the redrive.
+        self.forget_death(dead, offset, &letter);
+        self.leave_hole(dead, offset, &letter, Cause::Skipped, out);
+    }
+
+    /// Returns the message to the subscription in which it failed, with its counters reset.
+    fn reopen(&mut self, at: RecordMeta, dead: TopicId, location: u64, letter: &DeadLetter) {
+        let (id, offset) = (letter.subscription_id, letter.source_offset.0);
+        let size = self.reference_size(dead, location).exact;
+        let mut retry = Retry::redriven(letter.redrives + 1, Some(letter.overrides));
+        retry.delivery = letter.delivery;
+        retry.session = letter.session;
+        self.return_message(at, id, offset, (letter.body, size), retry);
+    }
+
+    /// Makes a finished message unfinished and due, with this retry entry. It takes over one pin of the body.
+    pub(in crate::apply) fn return_message(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        offset: u64,
+        (body, size): ((TopicId, Offset), u64),
+        mut retry: Retry,
+    ) {
+        let is_accounting = self.has_level(Level::Accounting);
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        if let Some(ledger) = sub.ledger.as_mut() {
+            ledger.enter_again(1);
+        }
+        sub.history.note_reopened();
+        sub.closed.remove(offset);
+        sub.foreign.remove(offset);
+        let source = sub.topic;
+        if is_accounting && let Some(topic) = self.topics.get_mut(&source) {
+            sub.arrivals.insert(offset, at.timestamp);
+            if let Some(ledger) = &mut topic.ledger {
+                ledger.head.has_return = true;
+            }
+            if let Some(ms) = sub.redriven_lifetime_ms(topic) {
+                let timer = Timer::Subscription(id);
+                self.scheduler.timers.arm(timer, at.timestamp.plus_ms(ms));
+            }
+            if offset < sub.ack_floor {
+                topic.returned.insert(offset, size, topic.first);
+            }
+        }
+        self.dirty.mark_sets(id, offset, offset + 1);
+        if offset < sub.ack_floor {
+            sub.reopened.insert(offset);
+            if let Some(topic) = self.topics.get_mut(&source)
+                && body != (source, Offset(offset))
+                && !topic.aliases.contains(offset)
+            {
+                // The message is itself a reference, and its alias was removed when the topic was trimmed. Restore it.
+                topic.aliases.insert_new(offset, body);
+                self.pins.pin_body(body);
+            }
+        } else {
+            // The topic keeps this body anyway.
+            sub.done.remove(offset);
+            self.pins.unpin_body(body);
+        }
+        retry.set_due(Some(at.timestamp));
+        sub.schedule_retry(offset, Box::new(retry), u32::MAX, at.timestamp);
+        if sub.is_unsorted(offset) {
+            self.scheduler.to_sort.insert(id);
+        }
+        self.invalidate_usage(source, offset..offset + 1);
+        self.wake(id);
+    }
+
+    pub(in crate::apply) fn reference_size(&self, topic: TopicId, offset: u64) -> ReferenceSize {
+        let topic = self.topics.get(&topic);
+        let size = topic.map(|topic| topic.reference_size(offset));
+        size.unwrap_or_default()
+    }
+
+    /// Appends the message to its source topic again, so that every subscription sees it as new. The one in which it failed
+    /// gets it whatever its filter has become.
+    fn republish(&mut self, at: RecordMeta, dead: TopicId, location: u64, letter: &DeadLetter) {
+        let size = self.reference_size(dead, location);
+        if self.has_level(Level::Accounting)
+            && let Some(topic) = self.topics.get(&letter.source)
+            && let Some(sub) = self.subscriptions.get_mut(&letter.subscription_id)
+            && sub.rules.filter.is_some()
+        {
+            sub.spared.insert(topic.next);
+            self.dirty.mark(dirty::spared(sub.id, 0));
+        }
+        self.append_alias(at, letter.source, letter.body, size, letter.overrides);
+    }
+
+    /// Appends a new message to a topic that refers to an existing body.
+    pub(in crate::apply) fn append_alias(
+        &mut self,
+        at: RecordMeta,
+        id: TopicId,
+        body: (TopicId, Offset),
+        size: ReferenceSize,
+        overrides: Overrides,
+    ) {
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return;
+        };
+        let offset = topic.append_reference(size, at.timestamp, &mut self.dirty);
+        topic.aliases.insert(offset, body);
+        if overrides != Overrides::default() {
+            topic.overrides.insert(offset, overrides);
+        }
+        self.pins.pin_body(body);
+        self.arm_age_timers(id, at.timestamp);
+        self.wake_topic(id);
+    }
+
+    pub(crate) fn dead_purge(
+        &mut self,
+        dead: TopicId,
+        (source_topic, subscription): (&str, &str),
+        filter: &DeadFilter,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        let Some(topic) = self.topics.get(&dead) else {
+            return unknown_topic();
+        };
+        let max = usize::try_from(filter.limit.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
+        let matcher = DeadLetterMatcher::new(source_topic, subscription, filter);
+        let chosen = matcher.select(&topic.dead_letters).take(max);
+        let chosen: Vec<_> = chosen.map(|(offset, _)| offset).collect();
+        for letter in &chosen {
+            self.withdraw(dead, *letter, Cause::Purged, out);
+        }
+        let count = chosen.len() as u64;
+        self.counters.purged += count;
+        Outcome::Purged { count }
+    }
+}

@@ -1,0 +1,135 @@
+//! Applies `Trim` records, for a topic's retention and for its limit.
+//!
+//! The record only bounds the work. `admit/eviction.rs` decides again what must go, because consumers or an operator
+//! may have made room since it was proposed.
+
+use millpond_protocol::control::{DeadReason, LostReason};
+use millpond_protocol::policy::OnLimit;
+use millpond_protocol::{Offset, SubscriptionId, TopicId};
+
+use crate::apply::unknown_topic;
+use crate::effect::{Effect, Outcome};
+use crate::level::Level;
+use crate::queue::{Queue, RecordMeta};
+use crate::state::subscription::ledger::Cause;
+use crate::state::topic::usage::Usage;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    /// Evicts what exceeds the topic's limit, and removes the messages below `first` that are no longer needed.
+    pub(crate) fn trim_record(
+        &mut self,
+        at: RecordMeta,
+        id: TopicId,
+        first: Offset,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        if !self.has_level(Level::Causes) {
+            return self.trim_by_offset(at, id, first, out);
+        }
+        let Some(topic) = self.topics.get(&id) else {
+            return unknown_topic();
+        };
+        let (on_limit, eviction) = (topic.config.on_limit, self.next_eviction(topic, first.0));
+        let subs = Vec::from_iter(topic.subscriptions.values().copied());
+        if eviction.end > topic.first {
+            self.count_drops(id, eviction.end);
+            for sub in &subs {
+                self.evict_below(at, *sub, eviction.end, on_limit, out);
+            }
+            self.book(id, 0..eviction.end, Cause::Dropped);
+        }
+        for (sub, offset) in eviction.returned {
+            self.evict_returned(at, sub, offset, on_limit, out);
+        }
+        let end = self.kept(id).unwrap_or(eviction.end).min(first.0);
+        self.trim(id, end);
+        if end < first.0 {
+            // Dispatch has passed over the messages that were to be evicted.
+            for id in subs {
+                if let Some(sub) = self.subscriptions.get_mut(&id) {
+                    sub.dispatch.reset_scan_hints();
+                }
+                self.wake(id);
+            }
+        }
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.trim_proposed = topic.first;
+            topic.is_eviction_proposed = false;
+        }
+        self.scheduler.timers.arm(Timer::Topic(id), at.timestamp);
+        Outcome::Done
+    }
+
+    /// Evicts a subscription's messages below `end`, except the returned ones, which are younger.
+    fn evict_below(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        end: u64,
+        on_limit: OnLimit,
+        out: &mut Vec<Effect>,
+    ) {
+        while let Some(sub) = self.subscriptions.get(&id) {
+            let returned = sub.arrivals.offsets().next_present(sub.ack_floor);
+            let stop = returned.map_or(end, |offset| offset.min(end));
+            match on_limit {
+                OnLimit::DeadLetter => self.dead_letter_below(at, id, stop, out),
+                _ => self.drop_below(id, stop, Cause::Dropped, out),
+            }
+            if stop == end {
+                return;
+            }
+            self.pass_returned(id, stop);
+        }
+    }
+
+    /// Raises the ack floor past the returned message at that floor, which stays unfinished.
+    fn pass_returned(&mut self, id: SubscriptionId, offset: u64) {
+        let topic = self.subscriptions[&id].topic;
+        self.pins.pin_body(self.body_of(topic, Offset(offset)));
+        let (Some(sub), Some(topic)) =
+            (self.subscriptions.get_mut(&id), self.topics.get_mut(&topic))
+        else {
+            return;
+        };
+        let size = topic.reference_size(offset).exact;
+        topic.returned.insert(offset, size, topic.first);
+        topic.invalidate_usage(offset..offset + 1);
+        if let Some(lanes) = &mut sub.lanes {
+            lanes.stragglers.remove(offset);
+        }
+        sub.reopened.insert(offset);
+        sub.set_ack_floor(offset + 1, &mut self.dirty);
+        self.dirty.mark_sets(id, offset, offset + 1);
+        if !sub.is_in_lane(offset)
+            && !sub.is_unsorted(offset)
+            && let Some(lanes) = &mut sub.lanes
+        {
+            lanes.stragglers.insert_new(offset, ());
+        }
+        sub.dispatch.reset_scan_hints();
+        self.wake(id);
+    }
+
+    fn evict_returned(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        offset: u64,
+        on_limit: OnLimit,
+        out: &mut Vec<Effect>,
+    ) {
+        let sub = &self.subscriptions[&id];
+        if on_limit == OnLimit::DeadLetter && sub.dead_topic.is_some() {
+            return self.dead_letter_now(at, id, offset, DeadReason::Expired, out);
+        }
+        let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset).exact);
+        self.note_drops(topic, Usage::of(1, size));
+        self.revoke(id, offset, offset + 1, LostReason::Expired, out);
+        self.forget_retries(id, offset, offset + 1);
+        self.finish(id, offset..offset + 1, Cause::Dropped);
+        self.close(id, offset);
+        self.wake(id);
+    }
+}

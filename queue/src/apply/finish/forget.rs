@@ -1,0 +1,97 @@
+//! Ends a topic's memory of recently finished messages, which frees their bodies and their history.
+
+use millpond_protocol::TopicId;
+
+use crate::apply::unknown_topic;
+use crate::effect::Outcome;
+use crate::limits::STEP_ROWS_MAX;
+use crate::queue::Queue;
+use crate::state::offsets::set::{CHUNK, OffsetSet};
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    /// Applies a `ForgetFinished` record: forgets the periods that are due, and then the oldest messages until at most
+    /// `keep` are left. It stops at a number of messages with rows, and dispatch proposes the rest.
+    pub(in crate::apply) fn forget_finished(&mut self, id: TopicId, keep: u64) -> Outcome {
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return unknown_topic();
+        };
+        topic.finished.is_forgetting_proposed = false;
+        let mut rows_left = STEP_ROWS_MAX;
+        while let Some(topic) = self.topics.get(&id).filter(|_| rows_left > 0)
+            && let Some(oldest) = topic.finished.oldest()
+        {
+            let count = match topic.forgets_at() <= Some(self.last) {
+                true => u64::MAX,
+                false => topic.finished.offsets().len().saturating_sub(keep),
+            };
+            if count == 0 {
+                break;
+            }
+            let start = oldest.offsets.bounds().start;
+            let end = end_of_first(&oldest.offsets, count);
+            let mut aliases = topic.aliases.keys(start..end);
+            let passed = Vec::from_iter(aliases.by_ref().take(rows_left));
+            let end = aliases.next().unwrap_or(end);
+            drop(aliases);
+            rows_left -= passed.len();
+            let mut forgotten = OffsetSet::default();
+            forgotten.insert_within(&oldest.offsets, start..end);
+            if let Some(topic) = self.topics.get_mut(&id) {
+                topic.finished.remove_all(&forgotten);
+                if end > topic.first {
+                    // The scans for what can be reclaimed out of order have passed over them.
+                    topic.handled_scanned = topic.handled_scanned.min(start);
+                    topic.dead_letters_scanned = topic.dead_letters_scanned.min(start);
+                }
+            }
+            for offset in passed.into_iter().filter(|at| forgotten.contains(*at)) {
+                self.release_alias(id, offset);
+            }
+            self.mark_history_stale(id, start..end);
+        }
+        self.scheduler.timers.arm(Timer::Topic(id), self.last);
+        Outcome::Done
+    }
+
+    /// Forgets all of a topic's recently finished messages. Later records may have to complete it.
+    pub(in crate::apply) fn forget_all_finished(&mut self, id: TopicId) {
+        let topic = self.topics.get_mut(&id);
+        if let Some(topic) = topic.filter(|topic| !topic.finished.offsets().is_empty()) {
+            topic.finished.expire_all();
+            self.forget_finished(id, 0);
+        }
+    }
+
+    /// Removes the alias of a trimmed message, unless it is unfinished somewhere or was finished recently.
+    pub(in crate::apply) fn release_alias(&mut self, id: TopicId, offset: u64) {
+        if !self.is_reopened(id, offset)
+            && let Some(topic) = self.topics.get_mut(&id)
+            && offset < topic.first
+            && !topic.remembers(offset)
+            && let Some(body) = topic.aliases.remove(offset)
+        {
+            self.pins.unpin_body(body);
+        }
+    }
+}
+
+/// Returns the offset after the first `count` members of a set, or after all if it has fewer. `count` must not be 0.
+fn end_of_first(set: &OffsetSet, count: u64) -> u64 {
+    if count >= set.len() {
+        return set.end();
+    }
+    let (mut at, mut left) = (0, count);
+    // Pass whole chunks, and then single offsets.
+    while let Some(start) = set.next_present(at) {
+        let end = (start + 1).next_multiple_of(CHUNK);
+        (at, left) = match set.count_between(start, end) {
+            whole if whole <= left => (end, left - whole),
+            _ => (start + 1, left - 1),
+        };
+        if left == 0 {
+            break;
+        }
+    }
+    at
+}

@@ -1,0 +1,154 @@
+//! Writes the history of finished messages, and drops it when their topic no longer remembers them.
+//!
+//! No other rule reads the history, so it changes no outcome. Dropping is put off: removing messages only marks their
+//! subscriptions, and each log entry then drops a bounded number of rows.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use millpond_protocol::{SubscriptionId, TopicId};
+
+use crate::limits::{HISTORY_DROP_COST_MIN, REMOVED_RUNS_MAX, STEP_ROWS_MAX};
+use crate::queue::{Queue, RecordMeta};
+use crate::record::Record;
+use crate::state::subscription::history::Ending;
+use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::redelivery::Retry;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    /// Returns whether a subscription keeps the history of its finished messages.
+    pub(crate) fn keeps_history(&self, id: SubscriptionId) -> bool {
+        let sub = self.subscriptions.get(&id);
+        sub.and_then(|sub| Some(sub.keeps_history(self.topics.get(&sub.topic)?))) == Some(true)
+    }
+
+    /// Records that the unfinished ones among `offsets` end now. The subscription must keep a history.
+    pub(super) fn record_ending(
+        &mut self,
+        id: SubscriptionId,
+        offsets: Range<u64>,
+        cause: Cause,
+        by: Arc<str>,
+    ) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let Some(topic) = self.topics.get_mut(&sub.topic) else {
+            return;
+        };
+        let (at, outlasts_trims) = (self.last, topic.ledger.is_some());
+        let ending = Ending { cause, at, by };
+        let is_removal = matches!(cause, Cause::Purged | Cause::Dropped)
+            || topic.reclaimed.contains(offsets.start);
+        if is_removal && outlasts_trims && offsets.start < topic.first {
+            // No trim will drop the attempts of a message that has returned below the first offset.
+            self.history.mark_stale(id, offsets.clone());
+        }
+        let remembered = topic.finished.offsets().len();
+        let (mut from, mut runs) = (offsets.start, 0);
+        while let Some(run) = sub.next_unfinished_run(from..offsets.end) {
+            (from, runs) = (run.end, runs + 1);
+            if is_removal && runs > REMOVED_RUNS_MAX {
+                break;
+            } else if is_removal {
+                sub.history.end_removed(run, &ending);
+            } else if outlasts_trims || run.start >= topic.first {
+                topic.remember(run.clone(), at);
+                sub.history.end(run, &ending);
+            }
+        }
+        if topic.finished.offsets().len() > remembered {
+            let wait_ms = match topic.may_remember_too_much() {
+                true => 0,
+                false => topic.history_ms(),
+            };
+            let timer = Timer::Topic(topic.id);
+            self.scheduler.timers.arm(timer, at.plus_ms(wait_ms));
+        }
+    }
+
+    /// Records the attempts of a message whose retry entry is being dropped.
+    pub(in crate::apply) fn record_attempts(
+        &mut self,
+        id: SubscriptionId,
+        offset: u64,
+        retry: &Retry,
+    ) {
+        if let Some(sub) = self.subscriptions.get_mut(&id)
+            && let Some(topic) = self.topics.get(&sub.topic)
+            && sub.keeps_history(topic)
+        {
+            sub.history.add_attempts(offset, retry, topic, self.last);
+        }
+    }
+
+    /// Notes that a topic has removed some of these messages.
+    pub(crate) fn mark_history_stale(&mut self, id: TopicId, offsets: Range<u64>) {
+        let topic = self.topics.get(&id).filter(|topic| {
+            let finished = topic.finished.offsets();
+            let are_remembered = finished.contains(offsets.start)
+                && finished.next_absent(offsets.start) >= offsets.end;
+            topic.history_ms() > 0 && !are_remembered
+        });
+        for id in topic.iter().flat_map(|topic| topic.subscriptions.values()) {
+            let sub = self.subscriptions.get(id);
+            if sub.is_some_and(|sub| sub.history.has_retained()) {
+                self.history.mark_stale(*id, offsets.clone());
+            }
+        }
+    }
+
+    /// Drops the whole history of a topic that is to keep none any more.
+    pub(in crate::apply) fn drop_unwanted_history(&mut self, id: TopicId) {
+        let Some(topic) = self.topics.get(&id).filter(|it| it.history_ms() == 0) else {
+            return;
+        };
+        for id in topic.subscriptions.values() {
+            if let Some(sub) = self.subscriptions.get_mut(id) {
+                sub.history.clear();
+            }
+        }
+        self.forget_all_finished(id);
+    }
+
+    /// Drops some rows of removed messages, once per log entry and after each trim. The cost is counted in rows, never in
+    /// work, so that every member drops the same ones.
+    pub(in crate::apply) fn drop_stale_history(&mut self, at: RecordMeta, record: &Record<'_>) {
+        let is_due = at.record_id.record == 0
+            || matches!(record, Record::Trim { .. } | Record::ForgetFinished { .. });
+        if !is_due || !self.history.has_stale() {
+            return;
+        }
+        // The start varies, so that subscriptions which are marked again and again cannot starve the others.
+        let first = at.timestamp.0 % u64::from(self.next_subscription.max(1));
+        let mut cost = 0;
+        while cost < STEP_ROWS_MAX as u64
+            && let Some((id, offsets)) = self.history.pop_stale(first)
+        {
+            let rows = self.drop_first_removed(id, offsets);
+            // Only the partitions at the ends of a range are read, however many rows lie between them.
+            cost += HISTORY_DROP_COST_MIN + rows.min(STEP_ROWS_MAX as u64);
+        }
+    }
+
+    /// Drops the rows of the first stretch of removed messages among `offsets`, and marks the rest of them again.
+    /// Returns the number of rows.
+    fn drop_first_removed(&mut self, id: SubscriptionId, offsets: Range<u64>) -> u64 {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return 0;
+        };
+        let Some(topic) = self.topics.get(&sub.topic) else {
+            return 0;
+        };
+        let start = topic.next_forgotten(offsets.start);
+        let Some(start) = start.filter(|start| *start < offsets.end) else {
+            return 0;
+        };
+        let end = topic.next_remembered(start);
+        if end < offsets.end {
+            self.history.mark_stale(id, end..offsets.end);
+        }
+        sub.history.drop_removed(start..end, topic)
+    }
+}

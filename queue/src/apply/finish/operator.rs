@@ -1,0 +1,78 @@
+//! Finds the operator behind a record, for the history of the messages that it finishes.
+//!
+//! An `Operator` record names the operator of the next record. If that one starts a job or an operation with steps, the
+//! name passes on to each step.
+
+use std::sync::Arc;
+
+use millpond_protocol::call::JobState;
+
+use crate::effect::Outcome;
+use crate::level::Level;
+use crate::queue::Queue;
+use crate::record::{BulkOperation, BulkRecord, Collection, EditRecord, Record};
+use crate::state::history::Task;
+
+impl Queue {
+    /// Returns the record to log directly before an operator's `record`, if that may finish messages whose history is
+    /// kept.
+    #[must_use]
+    pub fn operator_record<'a>(&self, record: &Record<'_>, name: &'a str) -> Option<Record<'a>> {
+        let of_collection = |collection: &Collection| match collection {
+            Collection::Delayed(topic) | Collection::DeadLetters { topic, .. } => Some(*topic),
+            Collection::Subscription(id) => self.subscriptions.get(id).map(|sub| sub.topic),
+        };
+        let topic = match record {
+            Record::Steer(edit) => match &**edit {
+                EditRecord::Edit { collection, .. } => of_collection(collection)?,
+                EditRecord::StartJob(plan) => of_collection(&plan.collection)?,
+                _ => return None,
+            },
+            Record::DeadPurge { topic, .. } => *topic,
+            other => self.topic_of_reset(BulkOperation::of(other)?)?,
+        };
+        let is_kept =
+            self.has_level(Level::Accounting) && self.topics.get(&topic)?.history_ms() > 0;
+        (is_kept && !name.is_empty()).then_some(Record::Operator { name })
+    }
+
+    pub(in crate::apply) fn name_operator(&mut self, name: &str) -> Outcome {
+        self.history.set_operator(Task::NextRecord, name.into());
+        Outcome::Done
+    }
+
+    /// Makes the operator behind `record` the current one.
+    #[inline]
+    pub(in crate::apply) fn begin_for_operator(&mut self, record: &Record<'_>) {
+        if !self.history.has_operators() {
+            return;
+        }
+        let task = match record {
+            Record::Bulk(BulkRecord::Step { id, .. }) => Task::Reset(*id),
+            Record::Steer(edit) => match **edit {
+                EditRecord::JobStep { job, .. }
+                | EditRecord::JobStepSkipping { job, .. }
+                | EditRecord::CancelJob { job } => Task::Job(job),
+                _ => Task::NextRecord,
+            },
+            _ => Task::NextRecord,
+        };
+        self.history.operator = self.history.take_operator(task).unwrap_or_default();
+    }
+
+    /// Passes the current operator on to the steps that remain after a record with this outcome.
+    #[inline]
+    pub(in crate::apply) fn end_for_operator(&mut self, outcome: &Outcome) {
+        if self.history.operator.is_empty() {
+            return;
+        }
+        let name: Arc<str> = std::mem::take(&mut self.history.operator);
+        match outcome {
+            Outcome::Continues(id) => self.history.set_operator(Task::Reset(*id), name),
+            Outcome::Job(status) if status.state == JobState::Running => {
+                self.history.set_operator(Task::Job(status.job), name);
+            }
+            _ => {}
+        }
+    }
+}

@@ -1,0 +1,342 @@
+//! Applies an operator's edits to single messages, and the replacement of a dead letter by an edited copy.
+//!
+//! Only `CancelRunning` changes a leased message, so the order of the log decides a race with a delivery. A new due time
+//! changes nothing else: not the counters, and not the time to live.
+
+use std::sync::Arc;
+
+use millpond_protocol::call::{EditResult, EditedMessage};
+use millpond_protocol::control::{DeadReason, LostReason, RedriveTarget};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+
+use crate::apply::unknown_topic;
+use crate::effect::{Effect, Outcome};
+use crate::level::Level;
+use crate::plan::edits::{filtered_copy, operator_failure};
+use crate::planted::{self, Bug};
+use crate::queue::{Queue, RecordMeta};
+use crate::record::{Change, Collection, EditItem, EditRecord};
+use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::redelivery::Retry;
+use crate::state::topic::Overrides;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    pub(crate) fn apply_edits(
+        &mut self,
+        at: RecordMeta,
+        record: &EditRecord,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        match record {
+            EditRecord::Edit {
+                collection,
+                change,
+                items,
+            } => {
+                let edit = |item: &EditItem| {
+                    let mut edited = EditedMessage::default();
+                    edited.offset = item.offset;
+                    edited.result = self.edit_one(at, collection, change, item.offset.0, out);
+                    edited
+                };
+                Outcome::Edited(items.iter().map(edit).collect())
+            }
+            EditRecord::StartJob(plan) => self.start_job(plan, None),
+            EditRecord::StartCounted(plan, counts) => self.start_job(plan, Some(*counts)),
+            EditRecord::JobStep { job, items, next } => self.job_step(
+                at,
+                *job,
+                items.iter().map(|item| item.offset),
+                &[],
+                *next,
+                out,
+            ),
+            EditRecord::JobStepSkipping {
+                job,
+                items,
+                expiring,
+                next,
+            } => self.job_step(
+                at,
+                *job,
+                items.iter().map(|item| item.offset),
+                expiring,
+                *next,
+                out,
+            ),
+            EditRecord::CancelJob { job } => self.cancel_job(*job),
+            EditRecord::Resent {
+                topic,
+                letter,
+                target,
+            } => self.resent(*topic, *letter, *target, out),
+        }
+    }
+
+    pub(super) fn edit_one(
+        &mut self,
+        at: RecordMeta,
+        collection: &Collection,
+        change: &Change,
+        offset: u64,
+        out: &mut Vec<Effect>,
+    ) -> EditResult {
+        let now = at.timestamp;
+        let result = self.edit_result(collection, change, offset, now);
+        if result != EditResult::Changed {
+            return result;
+        }
+        match (collection, change) {
+            (Collection::Delayed(id), Change::Cancel) => {
+                self.end_delayed(*id, offset, Cause::Cancelled)
+            }
+            (Collection::Delayed(id), Change::Reschedule(due)) => {
+                self.move_delay(*id, offset, now.max(*due))
+            }
+            (Collection::Delayed(id), Change::RunNow) => self.move_delay(*id, offset, now),
+            (Collection::Subscription(id), Change::Cancel) => {
+                self.skip_message(*id, offset, Cause::Cancelled)
+            }
+            (Collection::Subscription(id), Change::CancelRunning) => {
+                self.cancel_running(*id, offset, out)
+            }
+            (Collection::Subscription(id), Change::RunAgain) => self.run_again(at, *id, offset),
+            (Collection::Subscription(id), Change::Reschedule(_))
+                if planted::is(Bug::RescheduleIgnored) =>
+            {
+                self.set_due(*id, offset, now)
+            }
+            (Collection::Subscription(id), Change::Reschedule(due)) => {
+                self.set_due(*id, offset, now.max(*due))
+            }
+            (Collection::Subscription(id), Change::RunNow) => self.set_due(*id, offset, now),
+            (Collection::Subscription(id), Change::DeadLetter { operator }) => {
+                self.reject_by_operator(at, *id, offset, operator);
+            }
+            (Collection::DeadLetters { topic, .. }, Change::Redrive(target))
+                if self.has_level(Level::Causes) =>
+            {
+                self.return_letter(at, *topic, offset, *target, out);
+                self.counters.redriven += 1;
+            }
+            (Collection::DeadLetters { topic, .. }, Change::Redrive(target)) => {
+                self.counters.redriven +=
+                    u64::from(self.redrive_one(at, *topic, offset, *target, out));
+            }
+            (Collection::DeadLetters { topic, .. }, Change::Purge) => {
+                self.withdraw(*topic, offset, Cause::Purged, out);
+                self.counters.purged += 1;
+            }
+            // `Queue::resolve_change` allows no other pair.
+            _ => return EditResult::NotFound,
+        }
+        result
+    }
+
+    /// Finishes a delayed message for every queue subscription, present and future.
+    pub(in crate::apply) fn end_delayed(&mut self, id: TopicId, offset: u64, cause: Cause) {
+        self.replace_delay(id, offset, None);
+        self.edits.cancel(id, offset, &mut self.dirty);
+        self.book(id, offset..offset + 1, cause);
+        for sub in self.waiting_in(id, offset) {
+            if self
+                .subscriptions
+                .get(&sub)
+                .is_some_and(|sub| sub.is_queue())
+            {
+                self.skip_message(sub, offset, cause);
+            }
+        }
+    }
+
+    /// Moves a message's delay, and with it any due time that a single subscription has for the message.
+    pub(in crate::apply) fn move_delay(&mut self, id: TopicId, offset: u64, due: Timestamp) {
+        self.replace_delay(id, offset, Some(due));
+        self.scheduler.timers.arm(Timer::Topic(id), due);
+        for sub in self.waiting_in(id, offset) {
+            if self
+                .subscriptions
+                .get(&sub)
+                .is_some_and(|sub| sub.retries.contains(offset))
+            {
+                self.set_due(sub, offset, due);
+            }
+        }
+    }
+
+    fn replace_delay(&mut self, id: TopicId, offset: u64, due: Option<Timestamp>) {
+        let Some(topic) = self.topics.get_mut(&id) else {
+            return;
+        };
+        if let Some(head) = topic.delays.head() {
+            self.delay_heads.remove(&(head, id));
+        }
+        topic.delays.remove(offset);
+        if let Some(due) = due {
+            topic.delays.insert(offset, due);
+        }
+        self.delay_heads
+            .extend(topic.delays.head().map(|head| (head, id)));
+    }
+
+    /// Returns the subscriptions of a topic that have not finished this message.
+    fn waiting_in(&self, id: TopicId, offset: u64) -> Vec<SubscriptionId> {
+        let topic = self.topics.get(&id).into_iter();
+        let subs = topic.flat_map(|topic| self.subscriptions_of(topic));
+        subs.filter(|sub| !sub.is_finished(offset))
+            .map(|sub| sub.id)
+            .collect()
+    }
+
+    /// Finishes a message that is neither finished nor leased.
+    fn skip_message(&mut self, id: SubscriptionId, offset: u64, cause: Cause) {
+        self.forget_retries(id, offset, offset + 1);
+        self.finish(id, offset..offset + 1, cause);
+        self.wake(id);
+    }
+
+    /// Cancels an unfinished message, and takes it from the consumer that holds it, if any. That is no failure, so the
+    /// circuit breaker does not count it.
+    fn cancel_running(&mut self, id: SubscriptionId, offset: u64, out: &mut Vec<Effect>) {
+        if let Some(sub) = self.subscriptions.get_mut(&id)
+            && let Some(lease) = sub.leases.get(offset).map(|run| run.name_of(offset))
+        {
+            sub.cancelled_leases.insert(lease);
+            sub.await_handler(offset);
+        }
+        // Released clients can decode no new reason. They stop their handlers at once for this one.
+        self.revoke(id, offset, offset + 1, LostReason::Purged, out);
+        self.skip_message(id, offset, Cause::Cancelled);
+    }
+
+    /// Returns a finished message, which its topic still has, to a subscription.
+    fn run_again(&mut self, at: RecordMeta, id: SubscriptionId, offset: u64) {
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return;
+        };
+        let overrides = Overrides {
+            expires_at: None,
+            ..self.overrides(sub, offset, &Retry::default())
+        };
+        let mut retry = Retry::redriven(1, Some(overrides));
+        // The number of its last delivery is forgotten. A new lease must not get the name of an old one.
+        retry.delivery = sub.delivery_top;
+        let body = self.body_of(sub.topic, Offset(offset));
+        let size = self.reference_size(sub.topic, offset).exact;
+        self.pins.pin_body(body);
+        self.return_message(at, id, offset, (body, size), retry);
+    }
+
+    /// Gives a waiting message a retry entry with this due time. The entry takes precedence over the topic's delay, and
+    /// hides the message from the cursor.
+    fn set_due(&mut self, id: SubscriptionId, offset: u64, due: Timestamp) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let mut retry = sub.retries.take(offset).unwrap_or_default();
+        if sub.ready_set.remove(offset) {
+            self.dirty.mark_sets(id, offset, offset + 1);
+        }
+        retry.set_due(Some(due));
+        let max_attempts = self.max_attempts(&self.subscriptions[&id], offset, &retry);
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.schedule_retry(offset, retry, max_attempts, self.last);
+        }
+        self.scheduler.timers.arm(Timer::Subscription(id), due);
+        self.wake(id);
+    }
+
+    /// Dead-letters a waiting message. The rejection ends its history, but is not counted as a failed attempt.
+    fn reject_by_operator(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        offset: u64,
+        operator: &str,
+    ) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        let mut retry = *sub.retries.take(offset).unwrap_or_default();
+        self.pins.unpin_record(retry.record_id());
+        retry.remember(operator_failure(
+            Some(&retry),
+            &Arc::from(operator),
+            at.timestamp,
+        ));
+        retry.set_record_id(Some(at.record_id));
+        self.dead_letter_message(at, id, offset, retry, DeadReason::Rejected);
+        self.wake(id);
+    }
+
+    /// Removes a dead letter whose edited copy has just been appended, and hides the copy from the subscriptions that
+    /// are not to get it. If the dead letter or its subscription is gone by now, no one gets the copy.
+    fn resent(
+        &mut self,
+        id: TopicId,
+        (dead, letter): (TopicId, Offset),
+        target: RedriveTarget,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        let destination = self.resend_destination(dead, letter, target);
+        let Some(copy) = self.last_if_unread(id) else {
+            return unknown_topic();
+        };
+        // The filter may have changed since the copy was checked.
+        let destination = destination.and_then(|(topic, failed_in)| {
+            match target == RedriveTarget::Topic || self.waiting_in(id, copy).contains(&failed_in) {
+                true => Ok((topic, failed_in)),
+                false => Err(filtered_copy()),
+            }
+        });
+        if destination.is_err()
+            && let Some(topic) = self.topics.get_mut(&id)
+        {
+            topic.book(copy..copy + 1, Cause::NotAddressed);
+            topic.reclaim(copy, copy + 1, &mut self.dirty);
+        }
+        for sub in self.waiting_in(id, copy) {
+            let is_recipient =
+                |(_, failed_in): &(_, _)| target == RedriveTarget::Topic || *failed_in == sub;
+            if !destination.as_ref().is_ok_and(is_recipient) {
+                self.skip_message(sub, copy, Cause::NotAddressed);
+            }
+        }
+        if target == RedriveTarget::Subscription
+            && self.has_level(Level::Causes)
+            && let Some(topic) = self.topics.get(&id)
+        {
+            // Those whose filters have excluded the copy must not get it from a seek either.
+            for id in topic.subscriptions.values() {
+                if let Some(sub) = self
+                    .subscriptions
+                    .get_mut(id)
+                    .filter(|sub| sub.is_finished(copy))
+                {
+                    sub.foreign.insert_range(copy..copy + 1);
+                }
+            }
+        }
+        if let Err(error) = destination {
+            return Outcome::Error(error);
+        }
+        self.withdraw(dead, letter.0, Cause::Skipped, out);
+        self.counters.redriven += 1;
+        Outcome::Resent(Offset(copy))
+    }
+
+    /// Returns the offset of a topic's last message if it can be the one that the previous record appended: it has a
+    /// body of its own, and is not leased.
+    fn last_if_unread(&self, id: TopicId) -> Option<u64> {
+        let topic = self.topics.get(&id)?;
+        let last = topic
+            .next
+            .checked_sub(1)
+            .filter(|last| *last >= topic.first)?;
+        let is_leased = self
+            .subscriptions_of(topic)
+            .any(|sub| sub.leases.get(last).is_some());
+        (!is_leased && self.body_of(id, Offset(last)) == (id, Offset(last))).then_some(last)
+    }
+}

@@ -1,0 +1,223 @@
+//! Converts the records of move tasks, which empty an SQS queue into other topics, to jobs, and moves each message.
+//!
+//! A message leaves its subscription and arrives at its destination within one record. It keeps its body, and so its
+//! identity. Messages that are leased when the task reaches them stay where they are.
+
+use millpond_protocol::call::Selection;
+use millpond_protocol::control::RedriveTarget;
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId};
+
+use crate::apply::{unknown_subscription, unknown_topic};
+use crate::effect::{Effect, Outcome};
+use crate::level::Level;
+use crate::queue::{Queue, RecordMeta};
+use crate::record::{Change, Collection, JobPlan, JobRate};
+use crate::state::dirty;
+use crate::state::jobs::job::{Job, JobPace, MoveDetails};
+use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::sqs_queue::{MoveState, MoveTask, MoveView};
+use crate::state::topic::Overrides;
+use crate::state::topic::usage::Usage;
+
+const NO_ROOM: &str =
+    "the destination is at its limit; consume from it or raise the limit, and start another task";
+
+impl Queue {
+    pub(in crate::apply) fn start_move(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        destination: Option<TopicId>,
+        rate_per_s: Option<u32>,
+    ) -> Outcome {
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return unknown_subscription();
+        };
+        if !sub.is_queue() {
+            return Outcome::error(
+                ErrorCode::WrongMode,
+                "messages cannot be moved out of a stream subscription",
+            );
+        }
+        if self
+            .moves(id)
+            .iter()
+            .any(|task| task.state == MoveState::Running)
+        {
+            let text = "this queue already has a running move task; wait for it or cancel it";
+            return Outcome::error(ErrorCode::AlreadyExists, text);
+        }
+        if destination == Some(sub.topic) {
+            let text = "messages cannot be moved to their own queue; choose another destination";
+            return Outcome::error(ErrorCode::InvalidPolicy, text);
+        }
+        let name = match destination.map(|topic| self.topics.get(&topic)) {
+            Some(None) => return unknown_topic(),
+            found => found.flatten().map(|topic| topic.name.to_string()),
+        };
+        let end = self.topics.get(&sub.topic).map_or(0, |topic| topic.next);
+        let view = MoveView {
+            id: at.timestamp.0,
+            destination: name,
+            rate_per_s: rate_per_s.filter(|rate| *rate > 0),
+            started_at: at.timestamp,
+            total: sub.backlog(end) - sub.leases.count(),
+            moved: 0,
+            state: MoveState::Running,
+        };
+        let next = sub.next_unfinished(0);
+        let task = MoveTask {
+            view: view.clone(),
+            destination,
+            next,
+            end,
+            pace: JobPace::default(),
+        };
+        match self.has_level(Level::Causes) {
+            true => self.add_move(id, task),
+            false => self.legacy_add_move(id, task),
+        }
+        Outcome::Move(view)
+    }
+
+    /// Stores a move task as a job.
+    pub(in crate::apply) fn add_move(&mut self, id: SubscriptionId, task: MoveTask) {
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return;
+        };
+        let MoveTask {
+            view,
+            destination,
+            next,
+            end,
+            pace,
+        } = task;
+        let topic = self
+            .topics
+            .get(&sub.topic)
+            .map(|topic| topic.name.to_string());
+        let plan = JobPlan {
+            topic: topic.unwrap_or_default(),
+            subscription: Some(sub.name.to_string()),
+            collection: Collection::Subscription(id),
+            change: Change::Redrive(
+                destination.map_or(RedriveTarget::Subscription, |_| RedriveTarget::Topic),
+            ),
+            selection: Selection::all(),
+            limit: None,
+            rate: JobRate::per_second(view.rate_per_s),
+        };
+        let mut job = Job::new(plan, next.min(end)..end);
+        (job.counted, job.changed, job.pace) = (view.total, view.moved, pace);
+        job.task = Some(MoveDetails {
+            started_at: view.started_at,
+            destination: destination.zip(view.destination),
+            failure: None,
+        });
+        match view.state {
+            MoveState::Running | MoveState::Completed => {}
+            MoveState::Cancelled => job.is_cancelled = true,
+            MoveState::Failed(reason) => job.fail_move(&reason),
+        }
+        self.add_job(job);
+    }
+
+    /// Applies a `MoveStep` record. A step proposed just before the level was raised advances the task's job.
+    pub(in crate::apply) fn move_step(
+        &mut self,
+        at: RecordMeta,
+        (id, task): (SubscriptionId, u64),
+        offsets: &[Offset],
+        next: Offset,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        let Some(key) = self.job_of_move(id, task) else {
+            return self.legacy_move_step(at, (id, task), offsets, next, out);
+        };
+        self.job_step(at, key, offsets.iter().copied(), &[], next, out);
+        Outcome::Done
+    }
+
+    /// Moves one message. Returns false if it is no longer waiting, and an error if it has nowhere to go.
+    pub(in crate::apply) fn move_one(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        offset: u64,
+        destination: Option<TopicId>,
+        out: &mut Vec<Effect>,
+    ) -> Result<bool, &'static str> {
+        let Some(sub) = self.subscriptions.get(&id) else {
+            return Ok(false);
+        };
+        let topic = sub.topic;
+        let exists = self
+            .topics
+            .get(&topic)
+            .is_some_and(|topic| offset < topic.next);
+        if !exists || sub.is_finished(offset) || sub.leases.get(offset).is_some() {
+            return Ok(false);
+        }
+        let Some(destination) = destination else {
+            if self.dead_letter_at(topic, Offset(offset)).is_none() {
+                return Err(
+                    "a message was sent to this queue directly, so it has no source; name a destination",
+                );
+            }
+            if !self.can_arrive(topic, offset, RedriveTarget::Subscription) {
+                return Err(NO_ROOM);
+            }
+            // Only the subscription in which it failed gets it again, unless that no longer exists.
+            let is_moved = self.redrive_one(at, topic, offset, RedriveTarget::Subscription, out)
+                || self.redrive_one(at, topic, offset, RedriveTarget::Topic, out);
+            return is_moved
+                .then_some(true)
+                .ok_or("the source of a message has been deleted; name a destination");
+        };
+        let Some(target) = self.topics.get(&destination) else {
+            return Err("the destination has been deleted");
+        };
+        let (body, size) = (
+            self.body_of(topic, Offset(offset)),
+            self.reference_size(topic, offset),
+        );
+        if self.has_level(Level::Accounting) && !self.has_room(target, Usage::of(1, size.exact)) {
+            return Err(NO_ROOM);
+        }
+        self.append_alias(at, destination, body, size, Overrides::default());
+        self.forget_retries(id, offset, offset + 1);
+        self.finish(id, offset..offset + 1, Cause::Skipped);
+        self.close(id, offset);
+        Ok(true)
+    }
+
+    pub(in crate::apply) fn cancel_move(&mut self, id: SubscriptionId, task: u64) -> Outcome {
+        let view = match self.job_of_move(id, task) {
+            Some(key) => {
+                self.cancel_job(key);
+                self.jobs.all.get(&key).and_then(MoveView::of)
+            }
+            None => self.legacy_cancel_move(id, task),
+        };
+        let text = "no running move task has this id; list the queue's tasks to find it";
+        view.map_or_else(
+            || Outcome::error(ErrorCode::OffsetOutOfRange, text),
+            Outcome::Move,
+        )
+    }
+
+    /// Forgets the move tasks of a subscription that has been deleted.
+    pub(in crate::apply) fn forget_moves(&mut self, id: SubscriptionId) {
+        for key in Vec::from_iter(self.jobs.moves(id).map(|(key, _)| key)) {
+            self.jobs.all.remove(&key);
+            self.scheduler.jobs_to_read.remove(&key);
+            self.dirty.mark(dirty::EDIT_JOBS);
+        }
+    }
+
+    /// Returns the number of a running move task's job.
+    fn job_of_move(&self, id: SubscriptionId, task: u64) -> Option<u64> {
+        let (key, job) = self.jobs.moves(id).next()?;
+        (job.is_running() && job.task.as_ref()?.started_at.0 == task).then_some(key)
+    }
+}

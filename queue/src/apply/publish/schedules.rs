@@ -1,0 +1,173 @@
+//! Stores the results that `plan/schedule.rs` has planned. A schedule's message is appended by a record of its own.
+
+use millpond_protocol::{Offset, TopicId};
+
+use crate::apply::unknown_topic;
+use crate::effect::Outcome;
+use crate::level::Level;
+use crate::plan::schedule::unknown_schedule;
+use crate::planted::{self, Bug};
+use crate::queue::{Queue, RecordMeta};
+use crate::record::{DeclaredObject, ScheduleChange, ScheduleRecord};
+use crate::state::topic::schedule::{MessageRow, ScheduleRow};
+
+/// The number of unfinished messages that a schedule remembers apart from its last. Records depend on it.
+const EARLIER_RUNS_MAX: usize = 100;
+
+impl Queue {
+    pub(crate) fn apply_schedule(&mut self, at: RecordMeta, record: &ScheduleRecord) -> Outcome {
+        let outcome = self.store_schedule(at, record);
+        // Nothing is planned during a replay or on a follower.
+        let planned = &mut self.scheduler.schedules.planned;
+        if let Some(entry) = planned.get_mut(&record.name) {
+            entry.records -= 1;
+            if entry.records == 0 {
+                planned.remove(&record.name);
+            }
+        }
+        self.arm_schedule(&record.name);
+        outcome
+    }
+
+    fn store_schedule(&mut self, at: RecordMeta, record: &ScheduleRecord) -> Outcome {
+        let name = record.name.as_str();
+        if !self.topics.contains_key(&record.topic) {
+            return unknown_topic();
+        }
+        let found = self.schedule_names.get(name);
+        let found = found.filter(|(topic, _)| *topic == record.topic);
+        let id = match (found, &record.change) {
+            (Some((_, id)), _) => *id,
+            (None, ScheduleChange::Put { message, .. }) if message.is_some() => {
+                // Another topic has the name only if the record of a deletion was lost.
+                self.remove_schedule(name);
+                let id = at.timestamp.0;
+                self.schedule_names.insert(name.into(), (record.topic, id));
+                id
+            }
+            (None, _) => return Outcome::Error(unknown_schedule(name)),
+        };
+        let unfinished = self.unfinished_runs(record, id);
+        let topic = self.topics.get_mut(&record.topic).expect("checked above");
+        let (tables, totals) = (&mut topic.schedules, &mut self.slot_counts);
+        match &record.change {
+            ScheduleChange::Put { schedule, message } => {
+                let old = tables.rows.remove(id);
+                let before = old.as_ref().map(|row| row.schedule.progress.counts);
+                totals.add_growth(before.unwrap_or_default(), schedule.progress.counts);
+                let row = ScheduleRow {
+                    name: name.to_owned(),
+                    schedule: schedule.clone(),
+                    last_offset: old.as_ref().and_then(|row| row.last_offset),
+                    earlier_offsets: old.map(|row| row.earlier_offsets).unwrap_or_default(),
+                };
+                tables.rows.insert_new(id, row);
+                if let Some(message) = message {
+                    tables.messages.insert(id, MessageRow(message.clone()));
+                }
+            }
+            ScheduleChange::Advance {
+                progress,
+                has_published,
+            } => {
+                let offset = topic.next.checked_sub(1).filter(|_| *has_published);
+                tables.rows.edit(id, |row| {
+                    totals.add_growth(row.schedule.progress.counts, progress.counts);
+                    row.schedule.progress = *progress;
+                    row.last_offset = offset.map(Offset).or(row.last_offset);
+                    if let Some(unfinished) = unfinished {
+                        row.earlier_offsets = unfinished;
+                    }
+                });
+            }
+            ScheduleChange::Delete => self.remove_schedule(name),
+        }
+        Outcome::Done
+    }
+
+    /// Returns a schedule's unfinished messages if the record adds another, which may finish before they do.
+    fn unfinished_runs(&self, record: &ScheduleRecord, id: u64) -> Option<Vec<Offset>> {
+        let ScheduleChange::Advance {
+            has_published: true,
+            ..
+        } = record.change
+        else {
+            return None;
+        };
+        let topic = self.topics.get(&record.topic);
+        let row = topic
+            .filter(|_| self.has_level(Level::Accounting))?
+            .schedules
+            .rows
+            .get(id)?;
+        let unfinished = row
+            .offsets()
+            .filter(|at| self.is_unfinished(record.topic, *at));
+        let mut unfinished: Vec<_> = unfinished.collect();
+        if unfinished.len() > EARLIER_RUNS_MAX {
+            // The last to finish is usually the newest, or else an old one that is stuck.
+            unfinished.remove(EARLIER_RUNS_MAX / 2);
+        }
+        Some(unfinished)
+    }
+
+    fn remove_schedule(&mut self, name: &str) {
+        self.forget_declared(&DeclaredObject::Schedule(name.to_owned()));
+        if let Some((topic, id)) = self.schedule_names.remove(name)
+            && let Some(topic) = self.topics.get_mut(&topic)
+        {
+            topic.schedules.rows.remove(id);
+            topic.schedules.messages.remove(id);
+        }
+    }
+
+    /// Forgets the schedules of a topic that is being deleted. Its tables go with it.
+    pub(in crate::apply) fn forget_schedules(&mut self, id: TopicId) {
+        let topic = self.topics.get(&id);
+        if topic.is_none_or(|topic| topic.schedules.rows.is_empty()) {
+            return;
+        }
+        let (work, mut removed) = (&mut self.scheduler.schedules, Vec::new());
+        self.schedule_names.retain(|name, (topic, _)| {
+            if *topic == id {
+                work.set_wakeup(name, None);
+                work.blocked.remove(name);
+                removed.push(DeclaredObject::Schedule(name.to_string()));
+            }
+            *topic != id
+        });
+        for object in &removed {
+            self.forget_declared(object);
+        }
+    }
+
+    /// Has every schedule examined at its next slot, after a restart or a failover.
+    pub(in crate::apply) fn arm_schedules(&mut self) {
+        if planted::is(Bug::RestartForgetsSchedules) {
+            return;
+        }
+        for name in self.schedule_names.keys().cloned().collect::<Vec<_>>() {
+            self.arm_schedule(&name);
+        }
+    }
+
+    fn arm_schedule(&mut self, name: &str) {
+        let row = self.schedule_row(name).map(|(_, row)| row);
+        let running = row.filter(|row| !row.schedule.is_paused);
+        let next = running.and_then(|row| row.schedule.progress.next);
+        self.scheduler.schedules.set_wakeup(name, next);
+        self.scheduler.schedules.blocked.remove(name);
+    }
+
+    /// Rebuilds the index of names from the tables. Returns false if they contradict each other.
+    pub(crate) fn index_schedules(&mut self) -> bool {
+        self.topics.values().all(|topic| {
+            let tables = &topic.schedules;
+            tables.rows.len() == tables.messages.len()
+                && tables.rows.range(..).all(|(id, row)| {
+                    let name = row.name.as_str().into();
+                    self.schedule_names.insert(name, (topic.id, id)).is_none()
+                })
+        })
+    }
+}

@@ -3,6 +3,7 @@
 pub(crate) mod excuse;
 pub(crate) mod flow;
 mod journal;
+pub(super) mod lease_end;
 mod reports;
 pub(super) mod sessions;
 pub(super) mod settle;

@@ -15,6 +15,7 @@
 
 pub mod ack_and_publish;
 pub mod cancelled;
+pub mod dispatch;
 pub mod filters;
 pub mod flow;
 pub mod history;
@@ -29,7 +30,7 @@ pub mod stopping;
 pub mod takers;
 pub mod takes;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -43,6 +44,7 @@ use millpond_protocol::{
 
 use self::ack_and_publish::AckResults;
 use self::cancelled::CancelledLeases;
+use self::dispatch::DispatchState;
 use self::filters::FilterHistory;
 use self::flow::Flow;
 use self::history::History;
@@ -53,11 +55,9 @@ use self::redelivery::{Retries, Retry};
 use self::redriven::Arrivals;
 use self::sorting::Sorting;
 use self::sqs_queue::SqsQueue;
-use self::takers::Takers;
 use crate::level::Level;
 use crate::limits::TAKER_ACTIVE_MS;
 use crate::policy::due_by;
-use crate::record::KeyHash;
 use crate::state::dirty::{self, Dirty};
 use crate::state::offsets::saved::SavedSet;
 use crate::state::offsets::set::OffsetSet;
@@ -140,89 +140,6 @@ pub struct Subscription {
     pub dispatch: DispatchState,
     pub counters: SubscriptionCounters,
     pub(crate) tally: Tally,
-}
-
-/// A subscription's dispatch state: the deliveries that are proposed but not yet applied, and scan positions. Volatile.
-#[derive(Debug, Default)]
-pub struct DispatchState {
-    /// The next never-delivered offset to propose. At least the subscription's cursor.
-    pub cursor: u64,
-    /// The pending proposals, keyed by (first offset, delivery number).
-    pub overlay: BTreeMap<(u64, u32), Proposed>,
-    /// The number of messages in `overlay`.
-    pub count: u64,
-    /// The number of proposals in `overlay` that advanced `cursor`.
-    pub fresh: u64,
-    /// A half-open range that is known to contain nothing for the cursor, now or later.
-    pub skipped: (u64, u64),
-    /// Offsets in `ready_set` below this one have expired, or the topic's limit is about to evict them.
-    pub ready_from: u64,
-    /// The same bound for due retries, as (due time, offset). Those before it may also be in the retries' sweep.
-    pub due_from: (Timestamp, u64),
-    /// The subscription's timer has fired, and no pass has armed it for the next retry since.
-    pub is_retry_timer_off: bool,
-    /// When an odd share is split between retries and new messages, whether a new message gets the extra slot next.
-    pub new_first: bool,
-    /// The keys that get no deliveries until a time, because the pusher is slowing them.
-    pub held_keys: BTreeMap<KeyHash, Timestamp>,
-    /// The code of the last push, if that has failed with an excuse.
-    pub deferred_code: Option<u32>,
-    /// The round-robin position among the sessions.
-    pub last_served: SessionId,
-    /// The sessions that may still have credit.
-    pub sessions_with_credit: BTreeSet<SessionId>,
-    /// The session that is being drained so that it can take a message in isolation, and when that began. An inner
-    /// `None` is the pause between drain rounds. See `dispatch/ready/isolation.rs`.
-    pub draining: Option<(Option<SessionId>, Timestamp)>,
-    /// The offset up to which `max_age` expirations have been proposed.
-    pub age_proposed: u64,
-    /// The expiry of redriven messages has been proposed and not applied yet.
-    pub is_redriven_expiry_proposed: bool,
-    /// No search for an idle consumer is made before this time, because the last one found none.
-    pub idle_search_at: Timestamp,
-    pub takers: Takers,
-    /// Whether a take has the next turn, when both sessions and takes are waiting.
-    pub is_takers_turn: bool,
-    pub last_take_at: Option<Timestamp>,
-    /// When a worker's take last got messages, as a number that rises with each take.
-    pub last_dealt: u64,
-    pub stopping: stopping::StoppingHandlers,
-    pub taker_names: takers::TakerNames,
-    /// A `TimedOut` record has been proposed and not applied yet.
-    pub is_timeout_proposed: bool,
-    /// The last pass withheld first deliveries because of `max_retrying`, so a retry that stops waiting must wake the
-    /// subscription.
-    pub awaits_fewer_retries: bool,
-    /// The leases that a seek, a purge or a deletion has revoked, and whose sessions have not been told yet. After a
-    /// restart, a session learns of them when it resumes.
-    pub revoked: Leases,
-    pub lanes: LaneDispatch,
-    /// Counts the calls to `proposed_until`.
-    #[cfg(test)]
-    pub lookups: std::cell::Cell<u64>,
-}
-
-/// The dispatch state of a subscription with lanes. See `dispatch/ready/lanes.rs`.
-#[derive(Debug, Default)]
-pub struct LaneDispatch {
-    pub is_wake_proposed: bool,
-    /// A `Wake` record has been applied since the last pass that could deliver.
-    pub has_woken: bool,
-    /// The last pass may have left ready messages behind, because it had to wait for a record.
-    pub is_deferred: bool,
-    /// The lanes have been removed, but leases from them may be pending, which the cursor would propose again.
-    pub has_leftovers: bool,
-    /// The offset, session and delivery number of up to `QUANTUM` acks that are logged but perhaps not applied.
-    pub expected_acks: BTreeMap<u64, (SessionId, u32)>,
-}
-
-/// A proposed delivery whose record has not been applied yet.
-#[derive(Copy, Clone, Debug)]
-pub struct Proposed {
-    pub end: u64,
-    pub session: SessionId,
-    /// Whether it advanced the dispatch cursor.
-    pub fresh: bool,
 }
 
 impl Subscription {
@@ -645,75 +562,5 @@ impl Subscription {
 
     pub fn position(&self) -> Offset {
         Offset(self.ack_floor)
-    }
-}
-
-impl DispatchState {
-    pub fn propose(
-        &mut self,
-        first: u64,
-        end: u64,
-        delivery: u32,
-        session: SessionId,
-        fresh: bool,
-    ) {
-        self.count += end - first;
-        self.fresh += u64::from(fresh);
-        if fresh {
-            self.cursor = self.cursor.max(end);
-        }
-        let proposed = Proposed {
-            end,
-            session,
-            fresh,
-        };
-        self.overlay.insert((first, delivery), proposed);
-    }
-
-    /// Removes a proposal from the overlay when its record is applied.
-    pub fn take_proposal(&mut self, first: u64, delivery: u32) -> Option<Proposed> {
-        let proposed = self.overlay.remove(&(first, delivery))?;
-        self.count -= proposed.end - first;
-        self.fresh -= u64::from(proposed.fresh);
-        Some(proposed)
-    }
-
-    /// Returns the end of the pending proposal that contains this offset, if there is one.
-    pub fn proposed_until(&self, offset: u64) -> Option<u64> {
-        #[cfg(test)]
-        self.lookups.set(self.lookups.get() + 1);
-        let (_, proposed) = self.overlay.range(..=(offset, u32::MAX)).next_back()?;
-        (offset < proposed.end).then_some(proposed.end)
-    }
-
-    /// Returns the first offset from `cursor` on that is not known to be unavailable.
-    pub fn after_skipped(&self, cursor: u64) -> u64 {
-        let (from, to) = self.skipped;
-        if from <= cursor {
-            cursor.max(to)
-        } else {
-            cursor
-        }
-    }
-
-    pub fn is_draining(&self, id: SessionId) -> bool {
-        self.draining
-            .is_some_and(|(draining, _)| draining == Some(id))
-    }
-
-    /// Forgets which offsets were skipped as expired, because a policy change may have revived them.
-    pub fn reset_scan_hints(&mut self) {
-        self.skipped = (0, 0);
-        self.ready_from = 0;
-        self.due_from = (Timestamp(0), 0);
-    }
-
-    /// Forgets all pending proposals. Their records will be refused, or will find their messages in a different state.
-    pub fn reset(&mut self, cursor: u64) {
-        self.cursor = cursor;
-        self.reset_scan_hints();
-        self.overlay.clear();
-        self.count = 0;
-        self.fresh = 0;
     }
 }

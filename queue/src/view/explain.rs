@@ -147,7 +147,7 @@ impl Queue {
             reasons.push(reason("no_credit", text, None));
         }
         if (retry.is_none() || sub.lanes.is_some()) && self.store.holds_deliveries() {
-            reasons.push(reason("broker", super::TABLES_FULL, None));
+            reasons.push(reason("broker", super::subscriptions::TABLES_FULL, None));
         }
         if retry.is_none() && sub.is_at_max_retrying() {
             let text = format!(

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use millpond_protocol::call::Figures;
 use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
 
-use super::ScanBudget;
+use super::backlog::{ScanBudget, oldest_ready_ms};
 use crate::queue::Queue;
 
 /// A slice ends with the topic at which it has visited this many topics and subscriptions.
@@ -77,7 +77,7 @@ impl Queue {
                 && let Some(sub) = sub.and_then(|id| self.subscriptions.get(&id))
                 && let Some(topic) = self.topics.get(topic)
             {
-                figures.oldest_ready_ms = super::oldest_ready_ms(sub, topic, now, &mut budget);
+                figures.oldest_ready_ms = oldest_ready_ms(sub, topic, now, &mut budget);
             }
         }
         slice

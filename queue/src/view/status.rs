@@ -9,7 +9,7 @@ use std::sync::Arc;
 use millpond_protocol::control::{SubscriptionView, TopicView};
 use millpond_protocol::{SubscriptionId, Timestamp};
 
-use super::ScanBudget;
+use super::backlog::ScanBudget;
 use crate::queue::Queue;
 
 /// The work after which a slice ends, in table operations.

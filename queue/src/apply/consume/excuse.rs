@@ -7,7 +7,7 @@
 use millpond_protocol::Timestamp;
 use millpond_protocol::push::PUSH_BREAKER_CODES;
 
-use super::settle::{EndedLease, LeaseEnd};
+use super::lease_end::{EndedLease, LeaseEnd};
 use crate::level::Level;
 use crate::limits::PUSH_CONSUMER;
 use crate::queue::Queue;

@@ -25,7 +25,7 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{SubscriptionId, Timestamp};
 
 use super::excuse::Excuse;
-use super::settle::{EndedLease, LeaseEnd};
+use super::lease_end::{EndedLease, LeaseEnd};
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::policy::mix;

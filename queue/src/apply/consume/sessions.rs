@@ -13,7 +13,7 @@ use millpond_protocol::{
     Delivery, ErrorCode, Offset, SessionId, SubscriptionId, SubscriptionMode, Timestamp,
 };
 
-use super::settle::{EndedLease, LeaseEnd};
+use super::lease_end::{EndedLease, LeaseEnd};
 use crate::apply::unknown_subscription;
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;

@@ -21,8 +21,8 @@ use millpond_protocol::control::{LeaseName, LostReason, MessageState};
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::{ErrorCode, SessionId, SubscriptionId, Timestamp};
 
+use super::lease_end::LeaseEnd;
 use super::sessions::{names, run_of};
-use super::settle::LeaseEnd;
 use crate::apply::unknown_subscription;
 use crate::effect::{Effect, Outcome, Refusal, TakenMessage};
 use crate::level::Level;

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use millpond_protocol::control::{DeadReason, LeaseName, LostReason};
 use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 
+use crate::apply::consume::lease_end::LeaseEnd;
 use crate::apply::consume::sessions::names;
-use crate::apply::consume::settle::LeaseEnd;
 use crate::apply::{unknown_subscription, unknown_topic};
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;

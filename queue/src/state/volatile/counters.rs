@@ -1,4 +1,4 @@
-//! Monotonic counters of events since this process started. They are volatile. Gauges are in `view.rs`.
+//! Monotonic counters of events since this process started. They are volatile. Gauges are in `view/`.
 
 use std::collections::BTreeMap;
 

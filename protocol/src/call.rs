@@ -16,7 +16,6 @@ mod dry_run;
 mod edits;
 mod error_shape;
 mod explain;
-pub(crate) mod fields;
 mod find;
 mod health;
 mod history;
@@ -61,8 +60,6 @@ pub use self::edits::{
 };
 pub use self::error_shape::error_shape;
 pub use self::explain::{BreakerStatus, Explain, Explanation, FailedAttempt, Stack, WaitReason};
-pub(crate) use self::fields::tagged;
-pub use self::fields::{DecodeError, UnknownTags, Value};
 pub use self::find::{Fate, FindMessages, FoundMessage, FoundPage, MessageQuery};
 pub use self::health::{
     BrokerFigures, CheckHealth, Finding, HealthReport, STALLED_PREFIX, Severity,
@@ -92,6 +89,8 @@ pub use self::token::{
 use crate::control::{RedriveTarget, Request, Response};
 use crate::error::{ErrorCode, WireError};
 pub use crate::error_text::compared_error;
+use crate::fields::tagged;
+pub use crate::fields::{DecodeError, UnknownTags, Value};
 use crate::ids::Offset;
 use crate::limits::{CALL_BYTES_MAX, SCHEDULE_CALL_BYTES_MAX};
 

@@ -7,16 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::limits::{DELAY_MS_MAX, IDEMPOTENCY_KEY_BYTES_MAX};
+use crate::message::headers::parse_wait;
+pub use crate::message::headers::{COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER, DEBOUNCE_MS_MAX};
+use crate::message::options::millis_rounded_up;
 use crate::message::{MessageBuilder, MessageView};
-use crate::message_options::millis_rounded_up;
 
-/// The header that holds a key which is claimed until the message starts.
-pub const COALESCE_KEY_HEADER: &str = "mp-coalesce-key";
-/// The header that makes a message debounced. It holds the longest wait in decimal milliseconds, and follows the key.
-pub const DEBOUNCE_MAX_HEADER: &str = "mp-debounce-max-ms";
-/// The longest quiet time and the longest wait of a debounce, in milliseconds (30 days).
-pub const DEBOUNCE_MS_MAX: u64 = DELAY_MS_MAX;
 /// The default for the longest wait, as a multiple of the quiet time.
 const DEFAULT_MAX_FACTOR: u64 = 10;
 
@@ -98,25 +93,6 @@ impl<'a> MessageView<'a> {
             key: value_of(COALESCE_KEY_HEADER)?,
             debounce_max_ms: value_of(DEBOUNCE_MAX_HEADER).and_then(parse_wait),
         })
-    }
-}
-
-/// Returns the milliseconds in a valid value of [`DEBOUNCE_MAX_HEADER`].
-pub(crate) fn parse_wait(value: &[u8]) -> Option<u64> {
-    let ms = std::str::from_utf8(value).ok()?.parse().ok()?;
-    (1..=DEBOUNCE_MS_MAX).contains(&ms).then_some(ms)
-}
-
-/// Explains why one of the two headers was refused.
-pub(crate) fn refusal_text(name: &str) -> String {
-    match name {
-        COALESCE_KEY_HEADER => format!(
-            "the header {name:?} is invalid: a message may have one coalesce key of 1 to {IDEMPOTENCY_KEY_BYTES_MAX} \
-             bytes, and then no unique key"
-        ),
-        _ => format!(
-            "the header {name:?} is invalid: a debounce needs a coalesce key before it, and times from 1 ms to 30 days"
-        ),
     }
 }
 

@@ -8,7 +8,7 @@ mod syntax;
 mod wrapper;
 
 pub use self::batch::FilterBatch;
-use crate::call::{DecodeError, UnknownTags, Value};
+use crate::fields::{DecodeError, UnknownTags, Value};
 use crate::message::{Headers, MessageView};
 
 /// Maximum number of conditions in a filter.

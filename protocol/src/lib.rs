@@ -13,6 +13,7 @@ pub mod control;
 pub mod cron;
 pub mod error;
 pub mod error_text;
+mod fields;
 pub mod filter;
 pub mod frame;
 #[cfg(test)]
@@ -21,10 +22,8 @@ pub mod hot;
 pub mod ids;
 pub mod limits;
 pub mod message;
-mod message_headers;
 #[doc(hidden)]
 pub mod message_id;
-mod message_options;
 pub mod name;
 pub mod padding;
 pub mod policy;

@@ -13,9 +13,11 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub const HEADERS_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of headers on one message.
 pub const HEADERS_MAX: usize = 256;
+/// Size of the fixed part of an encoded message, in bytes.
+pub(crate) const MESSAGE_FIXED_BYTES: usize = 40;
 /// Maximum size of an encoded message, in bytes: fixed part, key, headers and payload.
 pub const MESSAGE_BYTES_MAX: usize =
-    crate::message::FIXED_BYTES + KEY_BYTES_MAX + HEADERS_BYTES_MAX + PAYLOAD_BYTES_MAX;
+    MESSAGE_FIXED_BYTES + KEY_BYTES_MAX + HEADERS_BYTES_MAX + PAYLOAD_BYTES_MAX;
 /// Maximum size of the headers that the broker adds to a delivery, in bytes (8 KiB).
 pub const EXTRA_BYTES_MAX: usize = 8 << 10;
 /// Maximum body size of a publish frame, in bytes. Fits the largest message plus the frame's fixed fields.

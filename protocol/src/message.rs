@@ -24,24 +24,27 @@
 //! Integers are little-endian. The broker keeps its metadata (offset, timestamp, attempt) outside these bytes, so the
 //! producer computes the checksum once and the message is passed on as an unmodified slice.
 
+pub(crate) mod headers;
+pub(crate) mod options;
+
 use std::sync::LazyLock;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use crc32fast::Hasher;
 
-use crate::ids::Sequence;
-use crate::limits::{
-    HEADERS_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LONG_DELAY_MS_MAX, MESSAGE_BYTES_MAX,
-    PAYLOAD_BYTES_MAX, TTL_MS_MAX,
-};
-use crate::message_headers::{HeaderCheck, refusal_text};
-pub use crate::message_headers::{
+use self::headers::{HeaderCheck, refusal_text};
+pub use self::headers::{
     IDEMPOTENCY_KEY_HEADER, IdempotencyKey, PRIORITY_HEADER, UNIQUE_KEY_HEADER, is_broker_header,
     numbered_key,
 };
+use crate::ids::Sequence;
+use crate::limits::{
+    HEADERS_BYTES_MAX, HEADERS_MAX, KEY_BYTES_MAX, LONG_DELAY_MS_MAX, MESSAGE_BYTES_MAX,
+    MESSAGE_FIXED_BYTES, PAYLOAD_BYTES_MAX, TTL_MS_MAX,
+};
 
 /// Size of the fixed part that precedes the key, in bytes.
-pub const FIXED_BYTES: usize = 40;
+pub const FIXED_BYTES: usize = MESSAGE_FIXED_BYTES;
 /// Size of the fixed part of a plain message, in bytes. This is also the minimum message size.
 pub const PLAIN_BYTES: usize = 16;
 /// The bit of the length field that marks the plain layout.

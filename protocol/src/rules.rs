@@ -8,7 +8,7 @@
 //! Every rule is optional. An update leaves a rule that is `None` as it is, and removes a rule that is set to its
 //! type's default value, such as an empty string.
 
-use crate::call::tagged;
+use crate::fields::tagged;
 use crate::filter::Filter;
 use crate::limits::DELAY_MS_MAX;
 use crate::policy::{PolicyError, within};

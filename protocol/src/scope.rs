@@ -6,7 +6,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::call::{DecodeError, UnknownTags, Value};
+use crate::fields::{DecodeError, UnknownTags, Value};
 use crate::limits::NAME_BYTES_MAX;
 use crate::name;
 

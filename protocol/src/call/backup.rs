@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::tagged;
+use crate::fields::tagged;
 use crate::ids::Timestamp;
 
 /// The most bytes that one [`ReadBackup`] may ask for.

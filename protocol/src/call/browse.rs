@@ -1,7 +1,7 @@
 //! Calls that inspect the messages of a queue subscription without delivering them.
 
-use super::fields::tagged;
 use crate::control::{DeadReason, MessageState, Response};
+use crate::fields::tagged;
 use crate::ids::{Offset, Timestamp};
 
 tagged! {

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::error_shape::error_shape;
-use super::fields::tagged;
 use super::selection::Selection;
 use crate::control::{DeadLetterView, DeadReason, RedriveTarget};
+use crate::fields::{postcard_values, tagged};
 use crate::ids::{Offset, Timestamp};
 
 /// The number of groups from which further error texts are counted together.
@@ -45,6 +45,8 @@ pub struct DeadLetterDetails {
     /// One per item of `letter.history`, at most 256 bytes each. A text that is not known is empty.
     pub errors: Vec<String>,
 }
+
+postcard_values!(DeadLetterDetails);
 
 tagged! {
     /// Counts the selected dead letters from an offset on, by reason, code and error text.

@@ -4,9 +4,9 @@
 
 use bytes::Bytes;
 
-use super::fields::{named, tagged};
 use super::selection::{PendingState, Selection};
 use crate::control::{RedriveTarget, RedriveView};
+use crate::fields::{named, tagged};
 use crate::ids::{Offset, Timestamp};
 
 named! {

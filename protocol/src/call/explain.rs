@@ -1,8 +1,8 @@
 //! The call that says why a message is in its state, and the status of a circuit breaker.
 
 use super::history::{EarlierOutcome, MessageOutcome};
-use super::tagged;
 use crate::control::{DeadReason, MessageState};
+use crate::fields::tagged;
 use crate::ids::{Offset, Timestamp};
 
 tagged! {

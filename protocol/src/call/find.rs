@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use super::explain::Explanation;
-use super::fields::tagged;
 use super::selection::Selection;
 use crate::error::{ErrorCode, WireError};
+use crate::fields::tagged;
 use crate::filter::Filter;
 use crate::ids::{Offset, Timestamp};
 use crate::limits::{IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX};

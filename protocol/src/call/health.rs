@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::fields::named;
-use super::tagged;
+use crate::fields::named;
+use crate::fields::tagged;
 use crate::ids::Timestamp;
 
 /// Starts the message with which a leader or a single broker refuses `Hello` while it cannot commit. The code is

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::explain::{FailedAttempt, WaitReason};
-use super::fields::{named, tagged};
+use crate::fields::{named, tagged};
 use crate::ids::{Offset, Timestamp};
 
 named! {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::tagged;
+use crate::fields::tagged;
 use crate::ids::{Offset, Timestamp};
 
 tagged! {

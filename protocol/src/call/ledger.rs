@@ -1,6 +1,6 @@
 //! The ledger of a subscription.
 
-use super::tagged;
+use crate::fields::tagged;
 use crate::ids::Timestamp;
 
 tagged! {

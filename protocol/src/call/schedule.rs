@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::fields::{named, tagged};
 use crate::cron;
+use crate::fields::{named, tagged};
 use crate::ids::{Offset, Timestamp};
 
 /// The header that holds the name of the schedule that published a message.

@@ -1,11 +1,11 @@
 //! Selections: the conditions by which messages and dead letters are listed, counted and changed.
 
 use super::error_shape::error_shape;
-use super::fields::{named, tagged};
 use super::text_search::{contains, contains_escaped, header_contains};
 use crate::control::{DeadFilter, DeadReason};
 use crate::error::{ErrorCode, WireError};
 use crate::error_text::compared_error;
+use crate::fields::{named, tagged};
 use crate::filter::Filter;
 use crate::ids::Offset;
 use crate::limits::{EDIT_OFFSETS_MAX, SEARCH_TEXT_BYTES_MAX, SEARCHED_PAYLOAD_BYTES_MAX};

@@ -1,6 +1,6 @@
 //! The call that returns the rates, backlogs and times of the last hour or day.
 
-use super::fields::{named, tagged};
+use crate::fields::{named, tagged};
 use crate::ids::Timestamp;
 
 named! {

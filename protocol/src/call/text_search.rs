@@ -2,7 +2,7 @@
 
 use crate::coalesce::COALESCE_KEY_HEADER;
 use crate::message::RESERVED_PREFIX;
-use crate::message_headers::{IDEMPOTENCY_KEY_HEADER, UNIQUE_KEY_HEADER};
+use crate::message::headers::{IDEMPOTENCY_KEY_HEADER, UNIQUE_KEY_HEADER};
 
 use super::schedule::SCHEDULE_HEADER;
 

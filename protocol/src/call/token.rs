@@ -1,6 +1,6 @@
 //! Calls that create and list API tokens together with their limits, and that show SQS key pairs.
 
-use super::tagged;
+use crate::fields::tagged;
 use crate::ids::Timestamp;
 use crate::scope::{Action, Scope};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::message::{
+use super::{
     IDEMPOTENCY_KEY_HEADER, IdempotencyKey, MessageBuilder, PRIORITY_HEADER, UNIQUE_KEY_HEADER,
 };
 

@@ -3,9 +3,8 @@
 //! They are headers so that messages keep their layout. A broker of version 0.1.0 refuses them instead of ignoring
 //! them, and its consumers see ordinary headers.
 
-use crate::coalesce::{self, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER};
-use crate::limits::{IDEMPOTENCY_KEY_BYTES_MAX, PRIORITY_MAX};
-use crate::message::{MessageError, RESERVED_PREFIX};
+use super::{MessageError, RESERVED_PREFIX};
+use crate::limits::{DELAY_MS_MAX, IDEMPOTENCY_KEY_BYTES_MAX, PRIORITY_MAX};
 
 /// The header that holds a message's priority: one digit from 0 to 9.
 pub const PRIORITY_HEADER: &str = "mp-priority";
@@ -13,6 +12,12 @@ pub const PRIORITY_HEADER: &str = "mp-priority";
 pub const IDEMPOTENCY_KEY_HEADER: &str = "mp-idempotency-key";
 /// The header that holds a key which is claimed while the message is unfinished.
 pub const UNIQUE_KEY_HEADER: &str = "mp-unique-key";
+/// The header that holds a key which is claimed until the message starts.
+pub const COALESCE_KEY_HEADER: &str = "mp-coalesce-key";
+/// The header that makes a message debounced. It holds the longest wait in decimal milliseconds, and follows the key.
+pub const DEBOUNCE_MAX_HEADER: &str = "mp-debounce-max-ms";
+/// The longest quiet time and the longest wait of a debounce, in milliseconds (30 days).
+pub const DEBOUNCE_MS_MAX: u64 = DELAY_MS_MAX;
 
 /// A message's idempotency key or unique key.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -92,7 +97,7 @@ impl HeaderCheck {
             DEBOUNCE_MAX_HEADER => {
                 is_first(&mut self.has_debounce)
                     && self.has_coalesce_key
-                    && coalesce::parse_wait(value).is_some()
+                    && parse_wait(value).is_some()
             }
             _ => false,
         };
@@ -107,6 +112,12 @@ impl HeaderCheck {
     }
 }
 
+/// Returns the milliseconds in a valid value of [`DEBOUNCE_MAX_HEADER`].
+pub(crate) fn parse_wait(value: &[u8]) -> Option<u64> {
+    let ms = std::str::from_utf8(value).ok()?.parse().ok()?;
+    (1..=DEBOUNCE_MS_MAX).contains(&ms).then_some(ms)
+}
+
 /// Explains why a header with this name was refused.
 pub(crate) fn refusal_text(name: &str) -> String {
     match name {
@@ -117,7 +128,13 @@ pub(crate) fn refusal_text(name: &str) -> String {
             "the header {name:?} is invalid: a message may have one idempotency key or one unique key, of 1 to \
              {IDEMPOTENCY_KEY_BYTES_MAX} bytes"
         ),
-        COALESCE_KEY_HEADER | DEBOUNCE_MAX_HEADER => coalesce::refusal_text(name),
+        COALESCE_KEY_HEADER => format!(
+            "the header {name:?} is invalid: a message may have one coalesce key of 1 to {IDEMPOTENCY_KEY_BYTES_MAX} \
+             bytes, and then no unique key"
+        ),
+        DEBOUNCE_MAX_HEADER => format!(
+            "the header {name:?} is invalid: a debounce needs a coalesce key before it, and times from 1 ms to 30 days"
+        ),
         _ => format!(
             "the header {name:?} is reserved: names beginning with \"mp-\" belong to the broker"
         ),

@@ -10,11 +10,14 @@
 //!
 //! Counts, tags and lengths are varints. A field that has its default value is omitted, so a client that does not use
 //! a new field can still call an older broker. Never reuse a tag, and never change a field's type or default.
+//!
+//! Derived Protobuf and CBOR decoders skip unknown fields, which would drop part of a request. They would also need a
+//! second encoding of the types of protocol 1.
 
 use bytes::Bytes;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::DeadLetterDetails;
 use crate::control::{DeadReason, MessageState, RedriveTarget, Request, Response};
 use crate::frame::FrameError;
 use crate::ids::{Offset, Timestamp};
@@ -65,27 +68,27 @@ macro_rules! tagged {
             $($(#[$field_meta])* pub $field: $type,)*
         }
 
-        const _: () = assert!($crate::call::fields::are_rising(&[$($tag),*]));
+        const _: () = assert!($crate::fields::are_rising(&[$($tag),*]));
 
-        impl $crate::call::Value for $name {
+        impl $crate::fields::Value for $name {
             fn encode(&self) -> Vec<u8> {
-                let fields = [$(($tag, $crate::call::fields::unless_default(&self.$field)),)*];
-                $crate::call::fields::encode_fields(&fields)
+                let fields = [$(($tag, $crate::fields::unless_default(&self.$field)),)*];
+                $crate::fields::encode_fields(&fields)
             }
 
             fn decode(
                 bytes: &[u8],
-                unknown: $crate::call::UnknownTags,
-            ) -> Result<Self, $crate::call::DecodeError> {
+                unknown: $crate::fields::UnknownTags,
+            ) -> Result<Self, $crate::fields::DecodeError> {
                 #[allow(unused_mut, reason = "a structure may have no fields yet")]
                 let mut this = Self::default();
-                $crate::call::fields::for_each_field(bytes, |tag, _value| {
+                $crate::fields::for_each_field(bytes, |tag, _value| {
                     match tag {
-                        $($tag => this.$field = $crate::call::Value::decode(_value, unknown)?,)*
-                        _ if unknown == $crate::call::UnknownTags::Skip => {}
+                        $($tag => this.$field = $crate::fields::Value::decode(_value, unknown)?,)*
+                        _ if unknown == $crate::fields::UnknownTags::Skip => {}
                         _ => {
                             let structure = stringify!($name);
-                            return Err($crate::call::DecodeError::UnknownTag { structure, tag });
+                            return Err($crate::fields::DecodeError::UnknownTag { structure, tag });
                         }
                     }
                     Ok(())
@@ -102,7 +105,7 @@ pub(crate) use tagged;
 /// `Unknown` so that no discriminant changes.
 macro_rules! named {
     ($(#[$meta:meta])* pub enum $name:ident $variants:tt) => {
-        $crate::call::fields::named! { $(#[$meta])* pub enum $name $variants added {} }
+        $crate::fields::named! { $(#[$meta])* pub enum $name $variants added {} }
     };
     ($(#[$meta:meta])* pub enum $name:ident {
         $($(#[$variant_meta:meta])* $variant:ident = $text:literal,)*
@@ -146,19 +149,19 @@ macro_rules! named {
             }
         }
 
-        impl $crate::call::Value for $name {
+        impl $crate::fields::Value for $name {
             fn encode(&self) -> Vec<u8> {
-                $crate::call::Value::encode(&self.as_str().to_owned())
+                $crate::fields::Value::encode(&self.as_str().to_owned())
             }
 
             fn decode(
                 bytes: &[u8],
-                unknown: $crate::call::UnknownTags,
-            ) -> Result<Self, $crate::call::DecodeError> {
-                let name: String = $crate::call::Value::decode(bytes, unknown)?;
-                let is_allowed = unknown == $crate::call::UnknownTags::Skip;
+                unknown: $crate::fields::UnknownTags,
+            ) -> Result<Self, $crate::fields::DecodeError> {
+                let name: String = $crate::fields::Value::decode(bytes, unknown)?;
+                let is_allowed = unknown == $crate::fields::UnknownTags::Skip;
                 let found = Self::from_name(&name).or(is_allowed.then_some(Self::Unknown));
-                found.ok_or($crate::call::DecodeError::Malformed)
+                found.ok_or($crate::fields::DecodeError::Malformed)
             }
         }
     };
@@ -168,23 +171,23 @@ pub(crate) use named;
 /// Makes values of types whose postcard encoding never changes: scalars, and the types of protocol 1.
 macro_rules! postcard_values {
     ($($type:ty),*) => {$(
-        impl Value for $type {
+        impl $crate::fields::Value for $type {
             fn encode(&self) -> Vec<u8> {
-                to_postcard(self)
+                $crate::fields::to_postcard(self)
             }
 
-            fn decode(mut bytes: &[u8], _: UnknownTags) -> Result<Self, DecodeError> {
-                let value = take(&mut bytes)?;
-                expect_end(bytes).map(|()| value)
+            fn decode(bytes: &[u8], _: $crate::fields::UnknownTags) -> Result<Self, $crate::fields::DecodeError> {
+                $crate::fields::from_postcard(bytes)
             }
         }
     )*};
 }
+pub(crate) use postcard_values;
 
 postcard_values!(bool, u32, u64, String);
 postcard_values!(Offset, RedriveTarget, Request, Response);
 postcard_values!(DeadReason, MessageState, Timestamp);
-postcard_values!(Bytes, (String, Bytes), DeadLetterDetails);
+postcard_values!(Bytes, (String, Bytes));
 
 impl<T: Value> Value for Vec<T> {
     fn encode(&self) -> Vec<u8> {
@@ -250,10 +253,6 @@ fn encode_list<T: Value>(items: &[T]) -> Vec<u8> {
     to_postcard(&items.iter().map(T::encode).collect::<Vec<_>>())
 }
 
-fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("postcard encodes every sequence of known length")
-}
-
 /// Decodes one postcard value and advances `bytes` past it.
 fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, DecodeError> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|_| DecodeError::Malformed)?;
@@ -263,6 +262,15 @@ fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, DecodeError> 
 
 fn expect_end(rest: &[u8]) -> Result<(), DecodeError> {
     rest.is_empty().then_some(()).ok_or(DecodeError::Malformed)
+}
+
+pub(crate) fn to_postcard<T: Serialize>(value: &T) -> Vec<u8> {
+    postcard::to_stdvec(value).expect("postcard encodes every sequence of known length")
+}
+
+pub(crate) fn from_postcard<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, DecodeError> {
+    let value = take(&mut bytes)?;
+    expect_end(bytes).map(|()| value)
 }
 
 #[cfg(test)]

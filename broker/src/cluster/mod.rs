@@ -8,76 +8,36 @@
 //! shard: apply, respond ◀── state machine ◀── openraft ◀── a majority has synced ◀────────┘
 //! ```
 //!
+//! Each row imports only from the rows below it.
+//!
 //! | module | job |
 //! |---|---|
-//! | `setup` | founds, joins and recovers a cluster, before the broker starts |
-//! | `seeds` | finds the brokers with which to form a cluster, and admits those that know its secret |
-//! | `election` | decides when this member campaigns, and when it lets another member do so |
-//! | `leadership` | begins and ends leader epochs, and passes the shard's proposals to Raft |
-//! | `latency` | measures how fast each member commits or could commit, so that a slow one does not lead |
-//! | `membership` | invites, promotes and removes members |
-//! | `monitor` | publishes routing and health, and purges the log |
-//! | `observer` | collects the facts about this member's health |
-//! | `reports` | makes this member's health report, and keeps those of the others |
-//! | `progress` | remembers how far each member's log reaches, to recognize an old copy of one |
-//! | `install` | receives and installs the leader's copies of its log |
-//! | `lineage` | remembers the terms of committed entries, to recognize another history |
-//! | `guard` | keeps old copies and clones out, and stops a member whose history differs from a majority's |
-//! | `witnesses` | weighs the word of a single member that expects more of this one's log |
-//! | `clones` | remembers the brokers that call in another member's name |
-//! | `survey` | exchanges progress, lineages, clocks and health reports between all members |
-//! | `time` | derives the cluster's time from the clocks of a majority |
-//! | `former` | stops the members of the cluster from before a recovery |
-//! | `repair` | replaces a corrupt log with a copy from another member |
-//! | `announcement` | has a repaired member call those that its shorter log does not name, which reveals a clone |
-//! | `scrub` | looks for corruption in the background |
-//! | `divergence` | compares the members' state, and has the odd one repaired |
-//! | `upgrade` | raises the feature level after a rolling upgrade |
-//! | `server` | handles the requests of other members |
-//! | `tunnel` | carries API requests from a follower to the leader |
-//! | `admission` | limits the connections that have shown no certificate |
-//! | `addresses` | keeps the other members' addresses known, whatever the name servers do |
-//! | `silence` | measures a lack of progress |
-//! | `node` | the state that these tasks share |
+//! | `server`, `admin` | handle the requests of other members, and those of the service layer |
+//! | `forming` | founds a cluster, and admits, promotes and removes its members |
+//! | `repair` | finds a corrupt log or a diverged state, and replaces it with a copy from another member |
+//! | `watching` | exchanges reports, publishes routing and health, and keeps old copies and clones out |
+//! | `leading` | elections, leader epochs, handovers and the cluster's time |
+//! | `node` | the member that all these tasks share |
+//! | `state`, `tunnel` | the parts of its state, and the streams that carry API requests from a follower to the leader |
 //! | `raft` | adapts the shard and the peer transport to openraft's traits |
 //! | `peer` | the QUIC transport between members, and its messages |
+//! | `admission` | limits the connections that have shown no certificate |
 //!
 //! Only this module names openraft, and none of its types reaches the disk or the network.
 
-mod addresses;
 mod admission;
-mod announcement;
-mod clones;
-mod divergence;
-mod election;
-pub mod former;
-mod guard;
-mod install;
-mod invitation;
-mod latency;
-mod leadership;
-mod lineage;
-mod membership;
-mod monitor;
+mod forming;
+mod leading;
 mod node;
-mod observer;
 mod peer;
-mod progress;
 mod raft;
 pub mod repair;
-mod reports;
-mod scrub;
-pub mod seeds;
 mod server;
-pub mod setup;
-mod silence;
-mod survey;
+mod state;
 #[cfg(test)]
 mod tests;
-pub mod time;
 mod tunnel;
-mod upgrade;
-mod witnesses;
+mod watching;
 
 use std::io;
 use std::net::UdpSocket;
@@ -89,11 +49,17 @@ use millpond_wal::storage::DirStorage;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use self::forming::membership;
+pub use self::forming::{former, seeds, setup};
+pub use self::leading::time;
+use self::leading::{election, leadership};
 use self::node::Node;
 pub use self::peer::copy::Receiver as CopyReceiver;
 use self::peer::credentials::Authority;
 use self::peer::transport::{Socket, Transport};
 pub use self::raft::Recovered;
+use self::repair::{announcement, divergence, install, scrub};
+use self::watching::{addresses, guard, monitor, progress, survey};
 use crate::cluster_state::MemberHealth;
 use crate::config::ClusterConfig;
 use crate::health::Health;
@@ -107,8 +73,6 @@ const HAND_OVER_TIMEOUTS: u32 = 4;
 /// How long a stopping member waits for Raft, which may be blocked on a full or hung disk.
 const STOP_WAIT: Duration = Duration::from_secs(1);
 
-type Store = DirStorage;
-
 /// A running cluster member.
 pub struct Member {
     node: Arc<Node>,
@@ -119,7 +83,7 @@ pub struct Member {
 pub struct MemberParts<S = UdpSocket> {
     pub recovered: Recovered,
     pub copies: CopyReceiver,
-    pub shard: ShardHandle<Store>,
+    pub shard: ShardHandle<DirStorage>,
     pub status: SharedStatus,
     pub socket: S,
     pub secret: Option<seeds::ClusterSecret>,

@@ -14,6 +14,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use super::admission::{Slot, Slots};
+use super::forming::{membership, seeds};
+use super::leading::election;
 use super::node::{Node, VERSION};
 use super::peer::caller::Caller;
 use super::peer::credentials;
@@ -21,7 +23,8 @@ use super::peer::messages::{Append, AppendResult, Ballot, CopyOffer, Reply, Requ
 use super::peer::transport::{self, MESSAGE_BYTES_MAX};
 use super::peer::version::Greeting;
 use super::raft::convert;
-use super::{election, guard, membership, repair, reports, seeds, survey};
+use super::repair;
+use super::watching::{guard, reports, survey};
 use crate::cluster_state::Arrival;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{EntryId, MemberError};

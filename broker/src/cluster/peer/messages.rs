@@ -16,7 +16,7 @@ use millpond_protocol::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::credentials::AuthorityPem;
-use crate::cluster::lineage::Lineage;
+use super::lineage::Lineage;
 use crate::shard::member::{Addresses, ClusterId, Corruption, EntryId, MemberId, Membership, Vote};
 use crate::shard::replica::ReclaimRequest;
 

@@ -3,6 +3,7 @@
 pub mod caller;
 pub mod copy;
 pub mod credentials;
+pub mod lineage;
 pub mod messages;
 pub mod names;
 pub mod transport;

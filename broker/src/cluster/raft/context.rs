@@ -5,18 +5,18 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use millpond_wal::storage::DirStorage;
 use millpond_wal::{LogIndex, LogReader, ReadError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::tail::Tail;
+use super::witnesses::Witnesses;
 use crate::clock::Clock;
-use crate::cluster::Store;
-use crate::cluster::lineage::Lineage;
+use crate::cluster::peer::lineage::Lineage;
 use crate::cluster::peer::messages::{Append, Progress};
 use crate::cluster::peer::transport::Transport;
-use crate::cluster::witnesses::Witnesses;
 use crate::cluster_state::Arrival;
 use crate::copy_state::CopyState;
 use crate::runner::replica::{ReplicaRequest, SharedStatus};
@@ -31,7 +31,7 @@ pub struct Recovered {
     pub state: MemberState,
     last: Option<EntryId>,
     applied: Option<EntryId>,
-    reader: LogReader<Store>,
+    reader: LogReader<DirStorage>,
 }
 
 /// See the module.
@@ -50,17 +50,17 @@ pub struct Context {
     pub progress: Mutex<Progress>,
     pub witnesses: Mutex<Witnesses>,
     pub lineage: Mutex<Lineage>,
-    pub reader: LogReader<Store>,
+    pub reader: LogReader<DirStorage>,
     /// Asks the scrub for a pass at once, because a peer has reported that a copy of this log was corrupt.
     pub scrub_now: Notify,
     /// Takes the requests to the shard, in a test that decides when they arrive.
     #[cfg(test)]
-    pub detour: std::sync::OnceLock<tokio::sync::mpsc::UnboundedSender<ReplicaRequest<Store>>>,
+    pub detour: std::sync::OnceLock<tokio::sync::mpsc::UnboundedSender<ReplicaRequest<DirStorage>>>,
     pub(super) tail: Mutex<Tail>,
     pub(super) vote: Mutex<Option<Vote>>,
     /// The last applied entry and the membership at startup.
     pub(super) recovered: (Option<EntryId>, Option<(EntryId, Membership)>),
-    shard: ShardHandle<Store>,
+    shard: ShardHandle<DirStorage>,
     peers: Mutex<HashMap<MemberId, PeerStatus>>,
     leader: Mutex<LeaderStatus>,
     arrival: Mutex<Arrival>,
@@ -94,7 +94,7 @@ struct LeaderStatus {
 
 impl Recovered {
     /// Reads the state of a shard. Returns `None` if it is a single broker's.
-    pub fn of(shard: &Shard<Store, impl Clock>) -> Result<Option<Self>, ReadError> {
+    pub fn of(shard: &Shard<DirStorage, impl Clock>) -> Result<Option<Self>, ReadError> {
         let Some(state) = shard.member_state().cloned() else {
             return Ok(None);
         };
@@ -111,7 +111,7 @@ impl Recovered {
 impl Context {
     pub fn new(
         recovered: Recovered,
-        shard: ShardHandle<Store>,
+        shard: ShardHandle<DirStorage>,
         status: SharedStatus,
         transport: Transport,
     ) -> Arc<Self> {
@@ -148,7 +148,7 @@ impl Context {
     }
 
     /// Sends a request to the shard. If the shard has stopped, the broker is stopping too, so nothing is reported.
-    pub async fn send(&self, request: ReplicaRequest<Store>) {
+    pub async fn send(&self, request: ReplicaRequest<DirStorage>) {
         #[cfg(test)]
         if let Some(detour) = self.detour.get() {
             return drop(detour.send(request));
@@ -162,7 +162,7 @@ impl Context {
     /// Sends a request to the shard and waits for its reply.
     pub async fn ask<T>(
         &self,
-        request: impl FnOnce(oneshot::Sender<T>) -> ReplicaRequest<Store>,
+        request: impl FnOnce(oneshot::Sender<T>) -> ReplicaRequest<DirStorage>,
     ) -> io::Result<T> {
         let (reply, replied) = oneshot::channel();
         self.send(request(reply)).await;
@@ -309,7 +309,7 @@ impl PeerStatus {
 
 /// Returns the ID of an entry that is on disk or is the last purged one. Blocks on the disk.
 pub(super) fn read_id(
-    reader: &LogReader<Store>,
+    reader: &LogReader<DirStorage>,
     purged: Option<EntryId>,
     index: LogIndex,
 ) -> Result<Option<EntryId>, ReadError> {

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use millpond_wal::storage::DirStorage;
 use millpond_wal::{EntryKind, Export, LogIndex, Payload};
 use openraft::type_config::alias::{
     EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
@@ -9,7 +10,6 @@ use openraft::type_config::alias::{
 use openraft::{EntryPayload, LogId, StoredMembership};
 
 use super::{Group, LogCopy, Types};
-use crate::cluster::Store;
 use crate::cluster::peer::messages::CopyHeader;
 use crate::shard::member::{self, Addresses, EntryId, MemberId, Membership, Vote};
 use crate::shard::replica::{Entry, membership_of};
@@ -96,7 +96,7 @@ pub fn snapshot_meta(meta: &SnapshotMetaOf<Types>) -> io::Result<(EntryId, (Entr
 /// Splits this member's snapshot into the header and the files to send.
 pub fn outgoing_copy(
     snapshot: SnapshotOf<Types, LogCopy>,
-) -> io::Result<(CopyHeader, Export<Store>)> {
+) -> io::Result<(CopyHeader, Export<DirStorage>)> {
     let (last, membership) = snapshot_meta(&snapshot.meta)?;
     let LogCopy::Local(export) = snapshot.snapshot else {
         return Err(io::Error::other("only a member's own snapshot can be sent"));

@@ -12,16 +12,17 @@ mod state_machine;
 #[cfg(test)]
 mod suite;
 mod tail;
+mod witnesses;
 
 use std::fmt;
 
+use millpond_wal::storage::DirStorage;
 use millpond_wal::{Export, Payload};
 
 pub use self::context::{Context, Recovered};
 pub use self::log_store::LogStore;
 pub use self::network::Network;
 pub use self::state_machine::StateMachine;
-use super::Store;
 use super::peer::copy::Received;
 use crate::shard::member::{Addresses, MemberId};
 
@@ -49,7 +50,7 @@ pub enum Group {
 /// Raft's snapshot: a copy of the log up to the shard's newest snapshot.
 pub enum LogCopy {
     /// This member's files, open for sending.
-    Local(Export<Store>),
+    Local(Export<DirStorage>),
     /// The leader's files, received and verified.
     Received(Received),
 }

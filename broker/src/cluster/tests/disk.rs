@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
+use millpond_wal::storage::DirStorage;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::{MS, SECOND};
-use crate::cluster::Store;
 use crate::runner::replica::{ReplicaRequest, SharedStatus};
 use crate::runner::thread::{ControlMessage, ShardHandle};
 use crate::shard::Fatal;
@@ -23,7 +23,7 @@ const ROUND_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// The way from a member's tasks to its shard.
 pub struct Disk {
-    shard: ShardHandle<Store>,
+    shard: ShardHandle<DirStorage>,
     status: SharedStatus,
     failed: watch::Receiver<Option<Arc<Fatal>>>,
     write_time: Mutex<Duration>,
@@ -33,7 +33,7 @@ pub struct Disk {
 
 impl Disk {
     pub fn new(
-        shard: ShardHandle<Store>,
+        shard: ShardHandle<DirStorage>,
         status: SharedStatus,
         failed: watch::Receiver<Option<Arc<Fatal>>>,
     ) -> Self {
@@ -66,7 +66,7 @@ impl Disk {
     }
 
     /// Passes the requests on in order, until the shard stops.
-    pub async fn serve(&self, mut requests: mpsc::UnboundedReceiver<ReplicaRequest<Store>>) {
+    pub async fn serve(&self, mut requests: mpsc::UnboundedReceiver<ReplicaRequest<DirStorage>>) {
         let mut last_write = Duration::ZERO;
         while self.failure().is_none()
             && let Some(request) = requests.recv().await

@@ -5,7 +5,7 @@ use tokio::time::sleep;
 use super::network::Place;
 use super::world::{EVENTUALLY, World, throughout, until};
 use super::{SECOND, T};
-use crate::cluster::divergence;
+use crate::cluster::repair::divergence;
 
 #[tokio::test(start_paused = true)]
 async fn a_diverged_member_does_not_serve_after_a_restart_and_a_clean_scrub() {

@@ -5,7 +5,7 @@ use tokio::time::sleep;
 
 use super::world::{EVENTUALLY, World, throughout, until};
 use super::{MS, SECOND, T};
-use crate::cluster::election;
+use crate::cluster::leading::election;
 use crate::cluster::peer::messages::Ballot;
 use crate::cluster::raft::convert;
 use crate::shard::member::Vote;

@@ -9,7 +9,7 @@ use crate::cluster::peer::copy;
 use crate::cluster::peer::credentials::Authority;
 use crate::cluster::peer::messages::{Reply, Request};
 use crate::cluster::peer::transport::{self, Lane, Transport};
-use crate::cluster::{guard, survey};
+use crate::cluster::watching::{guard, survey};
 use crate::service::cluster::ClusterAdmin;
 use crate::shard::member::EntryId;
 

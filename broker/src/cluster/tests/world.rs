@@ -16,9 +16,10 @@ use super::network::{Network, Place};
 use super::{MS, SECOND};
 use crate::bodies::Bodies;
 use crate::clock::SystemClock;
+use crate::cluster::forming::{membership, setup};
 use crate::cluster::node::Node;
 use crate::cluster::raft::convert;
-use crate::cluster::{CopyReceiver, Member, MemberParts, Recovered, Store, membership, setup};
+use crate::cluster::{CopyReceiver, Member, MemberParts, Recovered};
 use crate::config::{ClusterConfig, Config};
 use crate::health::Health;
 use crate::runner::thread::ShardThread;
@@ -44,7 +45,7 @@ struct Host {
 
 struct Process {
     member: Member,
-    thread: ShardThread<Store>,
+    thread: ShardThread<DirStorage>,
     disk: Arc<Disk>,
     serving: JoinHandle<()>,
 }
@@ -327,11 +328,11 @@ fn log_options() -> millpond_wal::Options {
     }
 }
 
-fn open_storage(data: &Path) -> Store {
+fn open_storage(data: &Path) -> DirStorage {
     DirStorage::open(data.join("log"), Mapping::Off).unwrap()
 }
 
-fn open_shard(data: &Path) -> (Store, Shard<Store, SystemClock>) {
+fn open_shard(data: &Path) -> (DirStorage, Shard<DirStorage, SystemClock>) {
     let options = ShardOptions {
         log: log_options(),
         snapshot_every_bytes: u64::MAX,

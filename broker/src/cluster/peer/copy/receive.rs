@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use millpond_wal::storage::{Staging, Storage, is_full};
+use millpond_wal::storage::{DirStorage, Staging, Storage, is_full};
 use millpond_wal::{Import, OpenError, Severity};
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
@@ -13,7 +13,6 @@ use tokio::time::sleep;
 
 use super::staged::{self, File, Part};
 use super::{Activity, CHUNK_BYTES, unless_stalled, write_step};
-use crate::cluster::Store;
 use crate::cluster::peer::messages::{CopyOffer, CopyStep};
 use crate::copy_state::CopyState;
 use crate::disk::space_of;
@@ -30,7 +29,7 @@ const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 /// Receives copies into one log's directory.
 #[derive(Clone)]
 pub struct Receiver {
-    staging: Staging<Store>,
+    staging: Staging<DirStorage>,
     /// Set from the first attempt until the copy is installed or no longer needed.
     pub state: watch::Sender<Option<CopyState>>,
     /// Held from the survey of the staged files until they are installed.
@@ -47,7 +46,7 @@ pub struct Plan {
 
 /// A verified copy that is ready to be installed. Its files stay if it is dropped instead.
 pub struct Received {
-    import: Option<Import<Store>>,
+    import: Option<Import<DirStorage>>,
     _in_use: OwnedMutexGuard<()>,
 }
 
@@ -71,7 +70,7 @@ struct Inflow<'a> {
 }
 
 impl Receiver {
-    pub fn new(storage: Store, state: watch::Sender<Option<CopyState>>) -> Self {
+    pub fn new(storage: DirStorage, state: watch::Sender<Option<CopyState>>) -> Self {
         Self {
             staging: Staging(storage),
             state,
@@ -319,7 +318,7 @@ impl Plan {
 
 impl Received {
     /// Hands the files over for installing. Keep `self` until that is done.
-    pub fn take(&mut self) -> Import<Store> {
+    pub fn take(&mut self) -> Import<DirStorage> {
         self.import.take().expect("a copy is installed once")
     }
 }

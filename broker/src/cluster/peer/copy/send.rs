@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use millpond_wal::Export;
-use millpond_wal::storage::read_exact_at;
+use millpond_wal::storage::{DirStorage, read_exact_at};
 use quinn::{RecvStream, SendStream};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 use super::pace::{Rate, Window};
 use super::{Activity, CHUNK_BYTES, next_reply, staged, unless_stalled};
-use crate::cluster::Store;
 use crate::cluster::peer::messages::{CopyHeader, CopyOffer, CopyStep, Reply};
 use crate::copy_state::CopyState;
 
@@ -23,12 +22,12 @@ const PIECE_BYTES: usize = 16 << 10;
 
 /// The open files of a copy. Their space cannot be reclaimed while this exists.
 pub struct Source<'a> {
-    export: Arc<Export<Store>>,
+    export: Arc<Export<DirStorage>>,
     rate: &'a Rate,
 }
 
 impl<'a> Source<'a> {
-    pub fn new(export: Export<Store>, rate: &'a Rate) -> Self {
+    pub fn new(export: Export<DirStorage>, rate: &'a Rate) -> Self {
         Self {
             export: Arc::new(export),
             rate,

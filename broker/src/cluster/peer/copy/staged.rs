@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::io;
 
 use millpond_wal::storage::{
-    BLOCK_BYTES, DirFile, Staging, Storage, StorageFile, is_full, read_exact_at, try_fallocate,
+    BLOCK_BYTES, DirFile, DirStorage, Staging, Storage, StorageFile, is_full, read_exact_at,
+    try_fallocate,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::Activity;
-use crate::cluster::Store;
 use crate::disk::space_of;
 
 /// One file of a copy.
@@ -28,7 +28,7 @@ pub(super) struct File {
 
 /// A file that is being written.
 pub(super) struct Part {
-    staging: Staging<Store>,
+    staging: Staging<DirStorage>,
     handle: DirFile,
     pub file: File,
     pub written: u64,
@@ -48,7 +48,7 @@ pub(super) fn fingerprint(file: &DirFile, bytes: u64) -> io::Result<u128> {
 
 /// Sets how much of each file is staged. Returns the names and lengths of the staged files that are of no use.
 pub(super) fn survey(
-    staging: &Staging<Store>,
+    staging: &Staging<DirStorage>,
     files: &mut [File],
     activity: &Activity,
 ) -> io::Result<Vec<(String, u64)>> {
@@ -68,7 +68,11 @@ pub(super) fn survey(
 }
 
 /// Returns the name under which `file` is staged, and how much of it. A file that cannot be read does not count.
-fn find(staging: &Staging<Store>, names: &BTreeSet<String>, file: &File) -> Option<(String, u64)> {
+fn find(
+    staging: &Staging<DirStorage>,
+    names: &BTreeSet<String>,
+    file: &File,
+) -> Option<(String, u64)> {
     let expected = file.fingerprint?;
     if names.contains(&file.name) {
         let whole = staging.open_read(&file.name).ok()?;
@@ -82,7 +86,7 @@ fn find(staging: &Staging<Store>, names: &BTreeSet<String>, file: &File) -> Opti
 }
 
 /// Returns whether `bytes` more fit into the log's directory.
-pub(super) fn has_room(storage: &Store, bytes: u64) -> bool {
+pub(super) fn has_room(storage: &DirStorage, bytes: u64) -> bool {
     // Some file systems report no size.
     let space = space_of(storage.path());
     if space.is_ok_and(|space| space.total_bytes > 0 && space.free_bytes < bytes) {
@@ -109,7 +113,7 @@ impl File {
 
 impl Part {
     /// Opens or creates a file, to continue after its synced bytes.
-    pub fn open(staging: Staging<Store>, file: File) -> io::Result<Self> {
+    pub fn open(staging: Staging<DirStorage>, file: File) -> io::Result<Self> {
         let handle = match staging.open(&file.staged_name()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 staging.create(&file.staged_name())?

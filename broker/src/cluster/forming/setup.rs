@@ -4,17 +4,18 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use millpond_wal::storage::Storage;
+use millpond_wal::storage::{DirStorage, Storage};
 use millpond_wal::{Log, LogIndex, Options};
 use tokio::task::spawn_blocking;
 
 use super::former::Former;
-use super::invitation::JoinToken;
-use super::peer::credentials::{self, Authority, AuthorityPem, random};
-use super::peer::messages::{Admission, Reply, Request};
-use super::peer::transport;
-use super::{Store, divergence, guard};
 use crate::clock::Clock;
+use crate::cluster::peer::credentials::{self, Authority, AuthorityPem, random};
+use crate::cluster::peer::messages::{Admission, Reply, Request};
+use crate::cluster::peer::transport;
+use crate::cluster::repair::divergence;
+use crate::cluster::state::invitation::JoinToken;
+use crate::cluster::watching::guard;
 use crate::shard::member::{self, Addresses, ClusterId, MemberId, MemberState};
 use crate::shard::{Shard, create_member_log};
 use crate::sqs_key::SqsKey;
@@ -22,7 +23,7 @@ use crate::sqs_key::SqsKey;
 /// Founds a cluster with a new ID and a new authority, whose only member is this shard.
 pub fn found(
     data: &Path,
-    shard: &mut Shard<Store, impl Clock>,
+    shard: &mut Shard<DirStorage, impl Clock>,
     addresses: Addresses,
 ) -> io::Result<MemberState> {
     let cluster = ClusterId(u64::from_le_bytes(random()));
@@ -42,7 +43,7 @@ pub fn found(
 /// only to join.
 pub async fn join(
     data: &Path,
-    (storage, options): (Store, Options),
+    (storage, options): (DirStorage, Options),
     token: &str,
     addresses: impl FnOnce() -> io::Result<Addresses>,
 ) -> io::Result<()> {
@@ -82,7 +83,7 @@ pub async fn join(
 /// Makes an empty data directory that of a member which a leader has just admitted.
 pub async fn save_admission(
     data: &Path,
-    (storage, options): (Store, Options),
+    (storage, options): (DirStorage, Options),
     (cluster, addresses): (ClusterId, Addresses),
     admission: Admission,
 ) -> io::Result<()> {
@@ -107,7 +108,9 @@ pub async fn save_admission(
 }
 
 /// Returns whether the log has a single broker's entries, or `None` if it is a member's or its manifest is unreadable.
-pub async fn has_single_data((storage, options): (Store, Options)) -> io::Result<Option<bool>> {
+pub async fn has_single_data(
+    (storage, options): (DirStorage, Options),
+) -> io::Result<Option<bool>> {
     let probe = move || {
         if storage.list()?.is_empty() {
             return Ok(Some(false));
@@ -162,7 +165,7 @@ pub fn advertised(configured: Option<&str>, listen: SocketAddr, flag: &str) -> i
 fn has_joined(
     cluster: ClusterId,
     former: &Former,
-    (storage, options): (Store, Options),
+    (storage, options): (DirStorage, Options),
 ) -> io::Result<bool> {
     let log = Log::open_for_repair(storage, options).map_err(io::Error::other)?;
     let Some(replica) = log.replica() else {

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use super::lineage::Lineage;
-use super::peer::caller::ProcessId;
-use super::peer::messages::{Progress, Standing};
+use crate::cluster::peer::caller::ProcessId;
+use crate::cluster::peer::lineage::Lineage;
+use crate::cluster::peer::messages::{Progress, Standing};
 use crate::shard::member::{EntryId, MemberId};
 
 /// What the other members have replied. It outlasts their replies, because a member may fail next.

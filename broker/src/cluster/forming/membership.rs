@@ -14,17 +14,17 @@ use openraft::ChangeMembers;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::election::is_leading;
-use super::invitation::{JoinToken, Secret, VALID_FOR};
-use super::latency::is_responding;
-use super::leadership::{best_successor, takes_limit};
-use super::node::{Node, STEPS_MAX, VERSION};
-use super::peer::credentials::{client_authority, random};
-use super::peer::messages::{Admission, Request};
-use super::peer::transport::Lane;
-use super::raft::Metrics;
-use super::silence::OBSERVE_INTERVAL;
 use super::upgrade::upgrade;
+use crate::cluster::leading::election::is_leading;
+use crate::cluster::leading::latency::is_responding;
+use crate::cluster::leading::leadership::{best_successor, takes_limit};
+use crate::cluster::leading::silence::OBSERVE_INTERVAL;
+use crate::cluster::node::{Node, STEPS_MAX, VERSION};
+use crate::cluster::peer::credentials::{client_authority, random};
+use crate::cluster::peer::messages::{Admission, Request};
+use crate::cluster::peer::transport::Lane;
+use crate::cluster::raft::Metrics;
+use crate::cluster::state::invitation::{JoinToken, Secret, VALID_FOR};
 use crate::cluster_state::Role;
 use crate::service::cluster::{ClusterAdmin, Tunnel};
 use crate::service::handover::TakeGate;
@@ -78,15 +78,17 @@ impl ClusterAdmin for Node {
     }
 
     fn confirm_leadership(&self) -> BoxFuture<'_, ()> {
-        Box::pin(super::leadership::wait_for_confirmation(self))
+        Box::pin(crate::cluster::leading::leadership::wait_for_confirmation(
+            self,
+        ))
     }
 
     fn refresh_reports(&self) -> BoxFuture<'_, ()> {
-        Box::pin(super::survey::refresh(self))
+        Box::pin(crate::cluster::watching::survey::refresh(self))
     }
 
     fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, std::io::Result<Tunnel>> {
-        Box::pin(super::tunnel::open(self, address))
+        Box::pin(crate::cluster::tunnel::open(self, address))
     }
 
     fn accept_tunnel(&self) -> BoxFuture<'_, Option<Tunnel>> {

@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::election::is_leading;
-use super::node::{Node, is_majority};
-use super::peer::messages::Reply;
+use crate::cluster::leading::election::is_leading;
+use crate::cluster::node::{Node, is_majority};
+use crate::cluster::peer::messages::Reply;
 use crate::cluster_state::{Contact, ELECTIONS_WINDOW, Report};
 use crate::health::Health;
 use crate::packet_loss::PacketCounts;
@@ -131,7 +131,7 @@ pub fn own(node: &Node) -> io::Result<String> {
     report.isolated_term = isolated_term(node);
     report.arrival = node.context.arrival();
     report.has_diverged = node.context.has_diverged();
-    report.latency = super::latency::own(node);
+    report.latency = crate::cluster::leading::latency::own(node);
     report.elections = node.reports.elections.lock().ages(Instant::now()).collect();
     for peer in &node.health.borrow().peers {
         let error = peer.contact.lasting_error().map(str::to_owned);

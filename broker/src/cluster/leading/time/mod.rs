@@ -22,10 +22,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use self::choice::{agree, choose, common_wall};
-use super::node::{Node, is_majority};
-use super::peer::credentials;
-use super::peer::messages::ClockReading;
 use crate::clock::{AGREEMENT_US, Clock, KeptTime, SystemClock, anchor_path};
+use crate::cluster::node::{Node, is_majority};
+use crate::cluster::peer::credentials;
+use crate::cluster::peer::messages::ClockReading;
 use crate::shard::member::MemberId;
 use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 

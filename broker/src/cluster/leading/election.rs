@@ -25,11 +25,11 @@ use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::node::{Node, is_majority};
-use super::peer::credentials::random;
-use super::peer::messages::Ballot;
-use super::raft::{Network, Types, convert};
 use super::silence::{OBSERVE_INTERVAL, Silence};
+use crate::cluster::node::{Node, is_majority};
+use crate::cluster::peer::credentials::random;
+use crate::cluster::peer::messages::Ballot;
+use crate::cluster::raft::{Network, Types, convert};
 use crate::shard::member::{MemberId, Vote};
 
 /// A leader is silent only after this many round trips. It sends one heartbeat in each, and a packet may be lost.
@@ -194,7 +194,8 @@ async fn wait_for_silence(node: &Node) -> Contact {
 
 /// Returns whether a campaign that is `overdue` should still wait, so that a far faster member begins first.
 fn gives_way(node: &Node, overdue: Duration) -> bool {
-    overdue < node.election_timeout * 3 / 4 && super::latency::should_give_way(node)
+    overdue < node.election_timeout * 3 / 4
+        && crate::cluster::leading::latency::should_give_way(node)
 }
 
 /// Asks each voter again and again, until the latest responses of a majority are grants.

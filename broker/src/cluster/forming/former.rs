@@ -16,10 +16,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::node::Node;
-use super::peer::credentials::{self, Authority, AuthorityPem};
-use super::peer::messages::{Reply, Request};
-use super::peer::transport::{Lane, Transport};
+use crate::cluster::node::Node;
+use crate::cluster::peer::credentials::{self, Authority, AuthorityPem};
+use crate::cluster::peer::messages::{Reply, Request};
+use crate::cluster::peer::transport::{Lane, Transport};
 use crate::shard::member::{self, ClusterId, MemberId, MemberState};
 use crate::small_file::{Readers, read_if_exists, replace};
 

@@ -19,10 +19,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use self::comparison::{Comparison, Peer, View};
-use super::leadership::best_successor;
-use super::node::Node;
-use super::peer::credentials;
-use super::raft::Context;
+use crate::cluster::leading::leadership::best_successor;
+use crate::cluster::node::Node;
+use crate::cluster::peer::credentials;
+use crate::cluster::raft::Context;
 use crate::cluster_state::agreement::Digests;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::MemberId;

@@ -23,12 +23,12 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::membership;
-use super::node::Node;
-use super::peer::credentials::{self, Authority, random};
-use super::peer::messages::{Admission, Reply, Request, SeedReply};
-use super::peer::transport::{self, GUEST_MESSAGE_BYTES_MAX, Transport};
-use super::peer::version;
 use crate::clock::{Clock, SystemClock};
+use crate::cluster::node::Node;
+use crate::cluster::peer::credentials::{self, Authority, random};
+use crate::cluster::peer::messages::{Admission, Reply, Request, SeedReply};
+use crate::cluster::peer::transport::{self, GUEST_MESSAGE_BYTES_MAX, Transport};
+use crate::cluster::peer::version;
 use crate::config::ConfigError;
 use crate::shard::member::{Addresses, ClusterId, MemberId};
 
@@ -75,7 +75,7 @@ impl ClusterSecret {
     }
 
     /// Returns a value by which members compare their secrets. It is no proof, which always covers keying material.
-    pub(super) fn fingerprint(&self) -> [u8; 32] {
+    pub fn fingerprint(&self) -> [u8; 32] {
         let tag = hmac::sign(&self.0, b"fingerprint");
         tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
@@ -303,7 +303,7 @@ fn wall_clock() -> Timestamp {
 }
 
 /// Responds to a newcomer as a member. The leader admits one that is `joining` with these addresses.
-pub(super) async fn respond_as_member(
+pub async fn respond_as_member(
     node: &Node,
     connection: &Connection,
     proof: &[u8],

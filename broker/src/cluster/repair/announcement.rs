@@ -14,11 +14,11 @@ use futures_util::future::join_all;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::node::Node;
-use super::peer::credentials;
-use super::peer::messages::{Reply, Request};
-use super::peer::transport::Lane;
-use super::survey;
+use crate::cluster::node::Node;
+use crate::cluster::peer::credentials;
+use crate::cluster::peer::messages::{Reply, Request};
+use crate::cluster::peer::transport::Lane;
+use crate::cluster::watching::survey;
 use crate::shard::member::{MemberId, MemberState};
 use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::node::Node;
-use super::peer::credentials;
-use super::peer::names::Table;
+use crate::cluster::node::Node;
+use crate::cluster::peer::credentials;
+use crate::cluster::peer::names::Table;
 use crate::small_file::{Readers, read_if_exists, replace};
 
 /// How often the members and their known addresses are checked for a change.

@@ -13,11 +13,11 @@ use quinn::{RecvStream, SendStream};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::node::Node;
-use super::peer::copy::ReceiveError;
-use super::peer::messages::{CopyOffer, CopyStep, Reply};
-use super::peer::transport;
-use super::raft::{LogCopy, convert};
+use crate::cluster::node::Node;
+use crate::cluster::peer::copy::ReceiveError;
+use crate::cluster::peer::messages::{CopyOffer, CopyStep, Reply};
+use crate::cluster::peer::transport;
+use crate::cluster::raft::{LogCopy, convert};
 use crate::shard::member::Vote;
 
 /// How often the task checks whether an unfinished copy is still needed.

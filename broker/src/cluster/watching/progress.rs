@@ -16,12 +16,12 @@ use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::lineage::Lineage;
-use super::membership::confirmed;
-use super::node::Node;
-use super::peer::credentials;
-use super::peer::messages::Progress;
-use super::raft::{Context, Metrics};
+use crate::cluster::forming::membership::confirmed;
+use crate::cluster::node::Node;
+use crate::cluster::peer::credentials;
+use crate::cluster::peer::lineage::Lineage;
+use crate::cluster::peer::messages::Progress;
+use crate::cluster::raft::{Context, Metrics};
 use crate::shard::member::{self, MemberId};
 use crate::small_file::{Readers, read_if_exists, replace};
 

@@ -25,10 +25,11 @@ use openraft::impls::ProgressResponder;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::node::{Node, STEPS_MAX, is_majority};
-use super::raft::Group;
 use super::silence::{OBSERVE_INTERVAL, Silence};
-use super::{divergence, latency, time};
+use super::{latency, time};
+use crate::cluster::node::{Node, STEPS_MAX, is_majority};
+use crate::cluster::raft::Group;
+use crate::cluster::repair::divergence;
 use crate::runner::replica::{LeaderEvent, ReplicaRequest};
 use crate::shard::member::MemberId;
 use crate::shard::replica::Proposal;

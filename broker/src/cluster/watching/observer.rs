@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use super::membership::{self, confirmed};
-use super::node::Node;
-use super::raft::Metrics;
+use crate::cluster::forming::membership::{self, confirmed};
+use crate::cluster::node::Node;
+use crate::cluster::raft::Metrics;
 use crate::cluster_state::{Arrival, MemberHealth, PeerHealth, Replication};
 use crate::shard::member::MemberId;
 

@@ -8,7 +8,7 @@ use millpond_wal::{LogIndex, ReadError};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::node::Node;
+use crate::cluster::node::Node;
 
 /// The delay before the first pass, and between two passes.
 const INTERVAL: Duration = Duration::from_secs(600);

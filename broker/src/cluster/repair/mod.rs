@@ -14,19 +14,25 @@
 //! Its ID, its vote and the end of its log are known without a snapshot, so it is repaired even if none is readable.
 //! A member whose manifest is lost has lost its vote, and cannot be repaired. It must join as a new member.
 
+pub mod announcement;
+pub mod divergence;
+pub mod install;
+pub mod scrub;
+
 use std::io;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use millpond_wal::storage::DirStorage;
 use millpond_wal::{Log, LogIndex, Options, ReadError};
 use openraft::ReadPolicy;
 use quinn::{RecvStream, SendStream};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::leadership::best_successor;
+use super::leading::leadership::best_successor;
 use super::node::Node;
 use super::peer::copy::{self, Activity, ReceiveError, Received, Receiver, Source};
 use super::peer::credentials::Authority;
@@ -34,7 +40,6 @@ use super::peer::messages::{CopyHeader, CopyOffer, CopyStep, Reply, Request};
 use super::peer::transport::{self, Lane, MESSAGE_BYTES_MAX, Transport};
 use super::peer::version;
 use super::raft::convert;
-use super::{Store, announcement};
 use crate::copy_state::CopyState;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{self, Corruption, EntryId, MemberError, MemberId, MemberState};
@@ -81,7 +86,7 @@ enum Accept {
 /// Replaces a member's log with a peer's copy. `local_ip` is the address from which it reaches its peers.
 pub async fn repair(
     data: &Path,
-    (storage, options): (Store, Options),
+    (storage, options): (DirStorage, Options),
     local_ip: IpAddr,
     copies: &Receiver,
 ) -> io::Result<Repair> {
@@ -365,7 +370,7 @@ async fn fetch(
 }
 
 /// Returns the ID of the log's last entry, or a later one if that entry cannot be read.
-fn last_entry(log: &Log<Store>, state: &MemberState) -> EntryId {
+fn last_entry(log: &Log<DirStorage>, state: &MemberState) -> EntryId {
     let index = log.durable();
     let term = match log.reader().entry(index) {
         Ok((term, _)) => term,

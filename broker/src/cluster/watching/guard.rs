@@ -31,12 +31,12 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::clones::{Clones, Suspicion};
-use super::node::{Node, is_majority};
-use super::peer::caller::{Caller, resident};
-use super::peer::messages::{Append, Ballot, CopyOffer, Reply, Request, Standing};
-use super::peer::{credentials, version};
-use super::raft::Context;
+use crate::cluster::node::{Node, is_majority};
+use crate::cluster::peer::caller::{Caller, resident};
+use crate::cluster::peer::messages::{Append, Ballot, CopyOffer, Reply, Request, Standing};
+use crate::cluster::peer::{credentials, version};
+use crate::cluster::raft::Context;
+use crate::cluster::state::clones::{Clones, Suspicion};
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{EntryId, MemberError, MemberId, Vote};
 use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};

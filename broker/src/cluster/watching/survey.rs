@@ -16,12 +16,13 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::node::Node;
-use super::peer::messages::{Reply, Request, Standing};
-use super::peer::transport::Lane;
 use super::reports::Heard;
-use super::{election, guard, reports, time};
+use super::{guard, reports};
 use crate::clock::{Clock, SystemClock};
+use crate::cluster::leading::{election, time};
+use crate::cluster::node::Node;
+use crate::cluster::peer::messages::{Reply, Request, Standing};
+use crate::cluster::peer::transport::Lane;
 use crate::health::PROBE_WAIT;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{MemberError, MemberId};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::peer::caller::{Caller, ProcessId};
+use crate::cluster::peer::caller::{Caller, ProcessId};
 use crate::shard::member::MemberId;
 
 /// A process that is displaced for this long is a clone, because a connection to a crashed one closes sooner. It is

@@ -11,7 +11,7 @@ use millpond_protocol::{ErrorCode, WireError};
 use tokio::time::{sleep, timeout};
 
 use super::membership::view;
-use super::node::Node;
+use crate::cluster::node::Node;
 use crate::runner::replica::ReplicaRequest;
 
 /// The time limit for committing the new level in a fast cluster.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use self::choice::{Leader, SLOW_MIN, Voter};
 use self::window::Window;
-use super::node::Node;
+use crate::cluster::node::Node;
 use crate::cluster_state::{Latency, SlowHandover};
 use crate::shard::member::MemberId;
 

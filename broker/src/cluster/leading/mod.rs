@@ -1,0 +1,15 @@
+//! Decides which member leads, and does the leader's work.
+//!
+//! | module | job |
+//! |---|---|
+//! | `election` | decides when this member campaigns, and when it lets another member do so |
+//! | `leadership` | begins and ends leader epochs, and passes the shard's proposals to Raft |
+//! | `latency` | compares how fast the members commit or could commit, so that a slow one does not lead |
+//! | `time` | derives the cluster's time from the clocks of a majority |
+//! | `silence` | measures a lack of progress |
+
+pub mod election;
+pub mod latency;
+pub mod leadership;
+pub mod silence;
+pub mod time;

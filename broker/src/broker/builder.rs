@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Serialize;
 
 use super::Broker;
-use crate::cluster::seeds::ClusterSecret;
+use crate::cluster::ClusterSecret;
 use crate::cluster_state::Settings;
 use crate::config::{
     self, ApiConfig, BackupConfig, ClusterConfig, Config, ConfigError, ExtendedConfig, Extension,

@@ -7,8 +7,8 @@ use tokio::task::spawn_blocking;
 
 use super::founding::{self, Origin};
 use super::{Store, member, shard_options};
-use crate::cluster::seeds::{ClusterSecret, Formed, Newcomer};
-use crate::cluster::setup;
+use crate::cluster::seeds::{Formed, Newcomer};
+use crate::cluster::{ClusterSecret, setup};
 use crate::config::{ClusterConfig, Config};
 use crate::health::{Health, Stage};
 use crate::start_error::StartError;

@@ -25,6 +25,7 @@
 //!
 //! Only this module names openraft, and none of its types reaches the disk or the network.
 
+mod admin;
 mod admission;
 mod forming;
 mod leading;
@@ -50,15 +51,16 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::forming::membership;
-pub use self::forming::{former, seeds, setup};
-pub use self::leading::time;
+pub use self::forming::{seeds, setup};
 use self::leading::{election, leadership};
 use self::node::Node;
 pub use self::peer::copy::Receiver as CopyReceiver;
 use self::peer::credentials::Authority;
+pub use self::peer::secret::ClusterSecret;
 use self::peer::transport::{Socket, Transport};
 pub use self::raft::Recovered;
 use self::repair::{announcement, divergence, install, scrub};
+pub use self::state::{former, time};
 use self::watching::{addresses, guard, monitor, progress, survey};
 use crate::cluster_state::MemberHealth;
 use crate::config::ClusterConfig;
@@ -86,7 +88,7 @@ pub struct MemberParts<S = UdpSocket> {
     pub shard: ShardHandle<DirStorage>,
     pub status: SharedStatus,
     pub socket: S,
-    pub secret: Option<seeds::ClusterSecret>,
+    pub secret: Option<ClusterSecret>,
     pub health: Health,
 }
 
@@ -125,8 +127,8 @@ impl Member {
         tasks.spawn(install::run(node.clone()));
         tasks.spawn(survey::run(node.clone()));
         tasks.spawn(announcement::run(node.clone()));
-        tasks.spawn(time::maintain(node.clone()));
-        tasks.spawn(former::stop_returning_members(node.clone()));
+        tasks.spawn(leading::time::maintain(node.clone()));
+        tasks.spawn(forming::former::stop_returning_members(node.clone()));
         tasks.spawn(scrub::run(node.clone()));
         tasks.spawn(divergence::run(node.clone()));
         tasks.spawn(repair::stop_when_allowed(node.clone()));

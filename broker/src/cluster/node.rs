@@ -11,20 +11,20 @@ use openraft::{ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::forming::former::Former;
-use super::forming::seeds::ClusterSecret;
-use super::leading::election::Elections;
-use super::leading::latency::Latencies;
-use super::leading::time::Time;
 use super::peer::copy::{Rate, Receiver};
 use super::peer::credentials::Authority;
+use super::peer::secret::ClusterSecret;
 use super::raft::{Context, LogStore, Metrics, Network, Raft, StateMachine, Types};
-use super::repair::install::Offers;
+use super::state::elections::Elections;
+use super::state::former::Former;
+use super::state::guard::Guard;
 use super::state::invitation::Invitations;
+use super::state::latency::Latencies;
+use super::state::offers::Offers;
+use super::state::reports::Reports;
+use super::state::time::Time;
 use super::tunnel;
-use super::watching::guard::Guard;
-use super::watching::reports::Reports;
-use crate::cluster_state::{MemberHealth, Routing};
+use crate::cluster_state::{MemberHealth, Role, Routing};
 use crate::config::ClusterConfig;
 use crate::health::Health;
 use crate::service::handover::TakeGate;
@@ -192,6 +192,26 @@ pub fn is_majority(
 ) -> bool {
     let mut sets = members.get_joint_config().iter();
     sets.all(|voters| voters.iter().filter(|&&id| is_counted(id)).count() > voters.len() / 2)
+}
+
+pub fn role(metrics: &Metrics, id: MemberId) -> Role {
+    if metrics.current_leader == Some(id) {
+        Role::Leader
+    } else if metrics
+        .membership_config
+        .voter_ids()
+        .any(|voter| voter == id)
+    {
+        Role::Follower
+    } else {
+        Role::Learner
+    }
+}
+
+/// Returns the last entry that a member has confirmed to this leader, or 0.
+pub fn confirmed(metrics: &Metrics, id: MemberId) -> u64 {
+    let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
+    matched.map_or(0, |id| id.index)
 }
 
 fn raft_config(election_timeout_ms: u64) -> io::Result<openraft::Config> {

@@ -8,9 +8,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{Mutex, mpsc};
 
-use super::node::Node;
 use super::peer::messages::Request;
 use super::peer::transport::{self, Lane};
+use super::raft::{Context, Raft};
 use crate::service::cluster::Tunnel;
 
 /// The number of incoming tunnels that wait for the API. Further ones wait in their own tasks.
@@ -42,16 +42,16 @@ impl Incoming {
 }
 
 /// Opens a tunnel to the member that clients know as `address`.
-pub async fn open(node: &Node, address: &str) -> io::Result<Tunnel> {
+pub async fn open(raft: &Raft, context: &Context, address: &str) -> io::Result<Tunnel> {
     let member = {
-        let metrics = node.raft.server_metrics();
+        let metrics = raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let mut members = metrics.membership_config.nodes();
         let found = members.find(|(_, at)| at.client == address);
         found.map(|(&id, at)| (id, at.peer.clone()))
     };
     let (id, peer) = member.ok_or(io::ErrorKind::NotFound)?;
-    let (mut send, recv) = node.context.transport.open(id, &peer, Lane::Api).await?;
+    let (mut send, recv) = context.transport.open(id, &peer, Lane::Api).await?;
     transport::write_message(&mut send, &Request::Tunnel, &[]).await?;
     Ok(Box::new(tokio::io::join(recv, send)))
 }

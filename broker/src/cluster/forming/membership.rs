@@ -7,27 +7,23 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::BoxFuture;
 use millpond_protocol::call::{ClusterView, Invitation, MemberView};
 use millpond_protocol::{ErrorCode, WireError};
 use openraft::ChangeMembers;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::upgrade::upgrade;
 use crate::cluster::leading::election::is_leading;
 use crate::cluster::leading::latency::is_responding;
 use crate::cluster::leading::leadership::{best_successor, takes_limit};
 use crate::cluster::leading::silence::OBSERVE_INTERVAL;
-use crate::cluster::node::{Node, STEPS_MAX, VERSION};
+use crate::cluster::node::{Node, STEPS_MAX, VERSION, confirmed, role};
 use crate::cluster::peer::credentials::{client_authority, random};
 use crate::cluster::peer::messages::{Admission, Request};
 use crate::cluster::peer::transport::Lane;
 use crate::cluster::raft::Metrics;
 use crate::cluster::state::invitation::{JoinToken, Secret, VALID_FOR};
 use crate::cluster_state::Role;
-use crate::service::cluster::{ClusterAdmin, Tunnel};
-use crate::service::handover::TakeGate;
 use crate::shard::member::{Addresses, MemberId};
 use crate::sqs_key::SqsKey;
 
@@ -43,58 +39,6 @@ const REPLY_WAIT: Duration = Duration::from_millis(100);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time in which a leader stops serving once its takes have finished.
 const STEP_DOWN_WAIT: Duration = Duration::from_secs(1);
-
-impl ClusterAdmin for Node {
-    fn show_cluster(&self) -> ClusterView {
-        view(self, &self.metrics())
-    }
-
-    fn invite_member(&self) -> Invitation {
-        invite(self)
-    }
-
-    fn transfer_leader(&self, to: Option<&str>) -> Result<MemberView, WireError> {
-        transfer(self, to)
-    }
-
-    fn delay_handover(&self) -> watch::Receiver<()> {
-        self.pending_replies.subscribe()
-    }
-
-    fn take_gate(&self) -> &TakeGate {
-        &self.take_gate
-    }
-
-    fn remove_member<'a>(
-        &'a self,
-        member: &'a str,
-        is_preview: bool,
-    ) -> BoxFuture<'a, Result<MemberView, WireError>> {
-        Box::pin(remove(self, member, is_preview))
-    }
-
-    fn upgrade_cluster(&self, is_preview: bool) -> BoxFuture<'_, Result<ClusterView, WireError>> {
-        Box::pin(upgrade(self, is_preview))
-    }
-
-    fn confirm_leadership(&self) -> BoxFuture<'_, ()> {
-        Box::pin(crate::cluster::leading::leadership::wait_for_confirmation(
-            self,
-        ))
-    }
-
-    fn refresh_reports(&self) -> BoxFuture<'_, ()> {
-        Box::pin(crate::cluster::watching::survey::refresh(self))
-    }
-
-    fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, std::io::Result<Tunnel>> {
-        Box::pin(crate::cluster::tunnel::open(self, address))
-    }
-
-    fn accept_tunnel(&self) -> BoxFuture<'_, Option<Tunnel>> {
-        Box::pin(self.tunnels.accept())
-    }
-}
 
 /// Describes the cluster. The lags and silences are meaningful only on the leader.
 pub fn view(node: &Node, metrics: &Metrics) -> ClusterView {
@@ -203,7 +147,7 @@ fn promoted(voters: &BTreeSet<MemberId>, learners: Vec<MemberId>) -> Option<BTre
     Some(voters.iter().copied().chain(learners).take(count).collect())
 }
 
-fn invite(node: &Node) -> Invitation {
+pub fn invite(node: &Node) -> Invitation {
     let token = JoinToken {
         cluster: node.context.cluster,
         issuer: node.context.addresses.peer.clone(),
@@ -218,7 +162,7 @@ fn invite(node: &Node) -> Invitation {
 }
 
 /// Schedules a handover, and returns the next leader.
-fn transfer(node: &Node, to: Option<&str>) -> Result<MemberView, WireError> {
+pub fn transfer(node: &Node, to: Option<&str>) -> Result<MemberView, WireError> {
     let metrics = node.metrics();
     let successor = match to {
         Some(name) => find(&metrics, name)?,
@@ -285,7 +229,7 @@ async fn count_responding(node: &Node, voters: &BTreeSet<MemberId>) -> usize {
     }
 }
 
-async fn remove(node: &Node, name: &str, is_preview: bool) -> Result<MemberView, WireError> {
+pub async fn remove(node: &Node, name: &str, is_preview: bool) -> Result<MemberView, WireError> {
     let _changing = node.changing_members.lock().await;
     let metrics = node.metrics();
     let id = find(&metrics, name)?;
@@ -382,26 +326,6 @@ fn member_view(node: &Node, metrics: &Metrics, id: MemberId) -> MemberView {
         (view.version, view.level_max) = (peer.version, peer.level_max);
     }
     view
-}
-
-pub fn role(metrics: &Metrics, id: MemberId) -> Role {
-    if metrics.current_leader == Some(id) {
-        Role::Leader
-    } else if metrics
-        .membership_config
-        .voter_ids()
-        .any(|voter| voter == id)
-    {
-        Role::Follower
-    } else {
-        Role::Learner
-    }
-}
-
-/// Returns the last entry that a member has confirmed to this leader, or 0.
-pub fn confirmed(metrics: &Metrics, id: MemberId) -> u64 {
-    let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
-    matched.map_or(0, |id| id.index)
 }
 
 fn refusal(text: impl Into<String>) -> WireError {

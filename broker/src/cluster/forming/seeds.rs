@@ -5,20 +5,16 @@
 //! a first seed that has lost its disk starts no second cluster, even while the others are down. Members that are not
 //! seeds cannot be asked, but they keep dialling the lost member's address, and that prevents the founding too.
 //!
-//! The asking broker knows no authority yet, so it accepts any certificate. Instead, both ends prove that they know the
-//! secret, with a MAC of keying material from their own TLS session. A party in the middle has two different sessions,
-//! and so cannot pass a proof on.
+//! Both ends prove that they know the secret, as `peer/secret.rs` describes.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millpond_protocol::Timestamp;
 use parking_lot::Mutex;
 use quinn::Connection;
-use ring::hmac;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -27,13 +23,11 @@ use crate::clock::{Clock, SystemClock};
 use crate::cluster::node::Node;
 use crate::cluster::peer::credentials::{self, Authority, random};
 use crate::cluster::peer::messages::{Admission, Reply, Request, SeedReply};
+use crate::cluster::peer::secret::{ASKER, ClusterSecret, SEED};
 use crate::cluster::peer::transport::{self, GUEST_MESSAGE_BYTES_MAX, Transport};
 use crate::cluster::peer::version;
-use crate::config::ConfigError;
 use crate::shard::member::{Addresses, ClusterId, MemberId};
 
-/// The minimum length of the secret, in characters.
-const SECRET_CHARS_MIN: usize = 32;
 /// The pause between two rounds of questions.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);
 /// How often a waiting broker logs what it waits for.
@@ -50,71 +44,6 @@ const REDIAL_TIME: Duration = Duration::from_secs(6);
 const CLOCK_DIFFERENCE_MAX_US: u64 = 30_000_000;
 /// The maximum number of questions that a waiting broker handles at once.
 const VISITS_MAX: usize = 32;
-/// The labels of the keying material for each end's proof.
-const ASKER: &[u8] = b"EXPORTER-millpond-seed-request";
-const SEED: &[u8] = b"EXPORTER-millpond-seed-reply";
-
-/// The secret that all members are given.
-#[derive(Clone)]
-pub struct ClusterSecret(hmac::Key);
-
-impl ClusterSecret {
-    pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let unusable = |problem: &dyn std::fmt::Display| {
-            ConfigError::file("cluster.secret_file", path, problem)
-        };
-        let bytes = millpond_credentials::read_file(path).map_err(|error| unusable(&error))?;
-        let text = millpond_credentials::token::from_file(&bytes).unwrap_or_default();
-        if text.len() < SECRET_CHARS_MIN {
-            return Err(unusable(&format!(
-                "it must hold one word of at least {SECRET_CHARS_MIN} random characters; create it with `openssl rand \
-                 -hex 32`"
-            )));
-        }
-        Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes())))
-    }
-
-    /// Returns a value by which members compare their secrets. It is no proof, which always covers keying material.
-    pub fn fingerprint(&self) -> [u8; 32] {
-        let tag = hmac::sign(&self.0, b"fingerprint");
-        tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
-    }
-
-    fn prove(&self, connection: &Connection, label: &[u8]) -> io::Result<Vec<u8>> {
-        let material = keying_material(connection, label)?;
-        Ok(hmac::sign(&self.0, &material).as_ref().to_vec())
-    }
-
-    fn accepts(&self, connection: &Connection, label: &[u8], proof: &[u8]) -> bool {
-        let material = keying_material(connection, label);
-        material.is_ok_and(|material| hmac::verify(&self.0, &material, proof).is_ok())
-    }
-
-    /// Sends `reply` to a broker that has proven the secret, and a refusal to any other. `reply` runs only then.
-    async fn respond(
-        &self,
-        connection: &Connection,
-        proof: &[u8],
-        reply: impl Future<Output = SeedReply>,
-    ) -> io::Result<Reply> {
-        if !self.accepts(connection, ASKER, proof) {
-            return Ok(Reply::Refused(
-                "its `cluster.secret_file` differs".to_owned(),
-            ));
-        }
-        Ok(Reply::Seed {
-            proof: self.prove(connection, SEED)?,
-            reply: reply.await,
-        })
-    }
-}
-
-fn keying_material(connection: &Connection, label: &[u8]) -> io::Result<[u8; 32]> {
-    let mut material = [0; 32];
-    let exported = connection.export_keying_material(&mut material, label, b"");
-    exported.map_err(|_| io::Error::other("the TLS session has no keying material"))?;
-    Ok(material)
-}
 
 /// How a broker gets its cluster.
 pub enum Formed {
@@ -331,6 +260,7 @@ pub async fn respond_as_member(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::peer::secret::SECRET_CHARS_MIN;
 
     /// Returns a newcomer whose secret repeats `letter`, and which is the first seed.
     fn newcomer(letter: &str, socket: &UdpSocket) -> Newcomer {

@@ -8,12 +8,12 @@ use millpond_wal::storage::{DirStorage, Storage};
 use millpond_wal::{Log, LogIndex, Options};
 use tokio::task::spawn_blocking;
 
-use super::former::Former;
 use crate::clock::Clock;
 use crate::cluster::peer::credentials::{self, Authority, AuthorityPem, random};
 use crate::cluster::peer::messages::{Admission, Reply, Request};
 use crate::cluster::peer::transport;
 use crate::cluster::repair::divergence;
+use crate::cluster::state::former::Former;
 use crate::cluster::state::invitation::JoinToken;
 use crate::cluster::watching::guard;
 use crate::shard::member::{self, Addresses, ClusterId, MemberId, MemberState};

@@ -22,9 +22,9 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::network::RPCOption;
 use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::latency;
 use super::silence::{OBSERVE_INTERVAL, Silence};
 use crate::cluster::node::{Node, is_majority};
 use crate::cluster::peer::credentials::random;
@@ -37,43 +37,8 @@ const ROUND_TRIPS_MIN: u32 = 5;
 /// The number of this member's writes that a candidate gets, after its vote, to save its victory and announce it.
 const VICTORY_WRITES: u32 = 2;
 
-/// The state behind this member's decisions.
-pub struct Elections(Mutex<State>);
-
-struct State {
-    /// The saved vote that was last seen, and since when.
-    vote: Option<Vote>,
-    voted_at: Instant,
-    /// The round-trip time of the connection on which the last heartbeat arrived.
-    round_trip: Duration,
-    /// When this member last granted a pre-vote to a candidate that takes precedence over it.
-    rival_at: Option<Instant>,
-    abandoned_term: Option<u64>,
-}
-
 /// When this member last heard a leader, and when its vote last changed.
 type Contact = (Option<Instant>, Instant);
-
-impl Elections {
-    pub fn new(vote: Option<Vote>) -> Self {
-        Self(Mutex::new(State {
-            vote,
-            voted_at: Instant::now(),
-            round_trip: Duration::ZERO,
-            rival_at: None,
-            abandoned_term: None,
-        }))
-    }
-
-    pub fn set_round_trip(&self, round_trip: Duration) {
-        self.0.lock().round_trip = round_trip;
-    }
-
-    /// Sets the term in which this member wants to be replaced, although Raft still calls it the leader.
-    pub fn set_abandoned_term(&self, term: Option<u64>) {
-        self.0.lock().abandoned_term = term;
-    }
-}
 
 /// Campaigns whenever the leader is silent and a majority agrees that it is.
 pub async fn run(node: Arc<Node>) {
@@ -98,12 +63,12 @@ pub async fn run(node: Arc<Node>) {
         }
         // Two polls that cross on a long link both succeed, and their elections would split the vote. So the lesser
         // candidate waits, but only once: its rival may be unable to win.
-        let rival_at = node.elections.0.lock().rival_at;
+        let rival_at = node.elections.rival_at();
         let has_rival = rival_at.is_some_and(|at| at.elapsed() < silence_min(&node));
         if has_rival && yielded_after.replace(last) != Some(last) {
             continue;
         }
-        node.elections.0.lock().voted_at = Instant::now();
+        node.elections.note_campaign();
         if node.raft.trigger().elect(false).await.is_err() {
             return;
         }
@@ -125,7 +90,7 @@ pub async fn respond(node: &Node, ballot: &Ballot) -> io::Result<VoteResponse<Ty
     if ballot.is_pre_vote {
         let last = node.context.last_entry();
         if is_open && (ballot.last, ballot.vote.candidate) > (last, node.context.id) {
-            node.elections.0.lock().rival_at = Some(Instant::now());
+            node.elections.note_rival();
         }
         let is_granted = is_open && ballot.last >= last;
         let last = last.map(convert::log_id);
@@ -147,7 +112,7 @@ pub async fn respond(node: &Node, ballot: &Ballot) -> io::Result<VoteResponse<Ty
 /// Returns whether this member leads, and has neither lost its majority nor begun to hand over.
 pub fn is_leading(node: &Node) -> bool {
     let term = node.leading_term();
-    term.is_some() && term != node.elections.0.lock().abandoned_term
+    term.is_some() && term != node.elections.abandoned_term()
 }
 
 /// Returns whether another member has recently contacted this one as its leader.
@@ -158,7 +123,7 @@ pub fn hears_leader(node: &Node) -> bool {
 
 /// Returns the silence after which this member accepts other candidates. Its own campaign begins later.
 fn silence_min(node: &Node) -> Duration {
-    let round_trip = node.elections.0.lock().round_trip;
+    let round_trip = node.elections.round_trip();
     node.election_timeout.max(ROUND_TRIPS_MIN * round_trip)
 }
 
@@ -194,8 +159,7 @@ async fn wait_for_silence(node: &Node) -> Contact {
 
 /// Returns whether a campaign that is `overdue` should still wait, so that a far faster member begins first.
 fn gives_way(node: &Node, overdue: Duration) -> bool {
-    overdue < node.election_timeout * 3 / 4
-        && crate::cluster::leading::latency::should_give_way(node)
+    overdue < node.election_timeout * 3 / 4 && latency::should_give_way(node)
 }
 
 /// Asks each voter again and again, until the latest responses of a majority are grants.
@@ -235,12 +199,7 @@ async fn poll_voters(node: &Node) {
 
 fn contact(node: &Node) -> Contact {
     let heard_at = node.context.leader_heard_at();
-    let mut state = node.elections.0.lock();
-    let vote = node.context.vote();
-    if state.vote != vote {
-        (state.vote, state.voted_at) = (vote, Instant::now());
-    }
-    (heard_at, state.voted_at)
+    (heard_at, node.elections.voted_at(&node.context))
 }
 
 /// Returns whether this member votes, does not lead, and has not been told to stop campaigning.

@@ -29,7 +29,6 @@ use super::silence::{OBSERVE_INTERVAL, Silence};
 use super::{latency, time};
 use crate::cluster::node::{Node, STEPS_MAX, is_majority};
 use crate::cluster::raft::Group;
-use crate::cluster::repair::divergence;
 use crate::runner::replica::{LeaderEvent, ReplicaRequest};
 use crate::shard::member::MemberId;
 use crate::shard::replica::Proposal;
@@ -39,6 +38,8 @@ use crate::shard::replica::Proposal;
 const MAJORITY_TIMEOUTS: u32 = 4;
 /// The delay before a failed step is tried again.
 const RETRY: Duration = Duration::from_millis(10);
+/// How often a leader that has diverged tries to hand over.
+const DIVERGED_INTERVAL: Duration = Duration::from_millis(500);
 /// A shard thread that has not begun a round for this long, plus the time of several of its writes, is blocked by its
 /// disk. An idle one begins one each second.
 const SHARD_STALL: Duration = Duration::from_secs(3);
@@ -167,13 +168,20 @@ pub async fn resign(node: &Node, limit: Duration) {
     }
 }
 
+/// Asks for a handover, if this member leads and another can.
+pub fn hand_over(node: &Node) {
+    if let Some(successor) = node.leading_term().and_then(|_| best_successor(node)) {
+        node.successor.send_replace(Some(successor));
+    }
+}
+
 /// Returns the living voter that is best placed to lead next: one whose data is intact, then one with disk space,
 /// then one that is not known to be slow, then the one with the longest log. One that has diverged would not serve.
 pub fn best_successor(node: &Node) -> Option<MemberId> {
     let metrics = node.metrics();
     let voters = metrics.membership_config.voter_ids();
     let others = voters.filter(|&id| id != node.context.id && latency::is_responding(node, id));
-    let others = others.filter(|&id| !divergence::is_reported(node, id));
+    let others = others.filter(|&id| !has_diverged(node, id));
     let slow = latency::slow_voters(node);
     others.max_by_key(|&id| {
         let peer = node.context.peer(id);
@@ -186,6 +194,12 @@ pub fn best_successor(node: &Node) -> Option<MemberId> {
     })
 }
 
+/// Returns whether another member's last report says that it has diverged.
+fn has_diverged(node: &Node, member: MemberId) -> bool {
+    let contact = node.reports.contact(member);
+    contact.current().is_some_and(|report| report.has_diverged)
+}
+
 /// Runs one leader epoch, until Raft refuses a write or the shard learns of a later term.
 async fn serve(node: &Node, term: u64) -> End {
     // Without a majority, each attempt would add another blank entry.
@@ -195,7 +209,7 @@ async fn serve(node: &Node, term: u64) -> End {
         Ok(written) if written.log_id.leader_id.term == term => {}
         _ => return End::WriteRefused,
     }
-    divergence::wait_until_fit_to_serve(node).await;
+    wait_until_fit_to_serve(node).await;
     let (sender, mut events) = mpsc::unbounded_channel();
     let lead = ReplicaRequest::Lead(term, time::at_start_of_epoch(node).await, sender);
     node.context.send(lead).await;
@@ -236,6 +250,16 @@ async fn serve(node: &Node, term: u64) -> End {
                 false => return End::WriteRefused,
             },
         }
+    }
+}
+
+/// Keeps a member that has diverged from serving, and hands its leadership over.
+///
+/// It may still win an election, because it may be the only one that can: its log is as good as any other.
+async fn wait_until_fit_to_serve(node: &Node) {
+    while node.context.has_diverged() {
+        hand_over(node);
+        sleep(DIVERGED_INTERVAL).await;
     }
 }
 

@@ -6,5 +6,6 @@ pub mod credentials;
 pub mod lineage;
 pub mod messages;
 pub mod names;
+pub mod secret;
 pub mod transport;
 pub mod version;

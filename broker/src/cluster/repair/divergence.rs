@@ -19,13 +19,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use self::comparison::{Comparison, Peer, View};
-use crate::cluster::leading::leadership::best_successor;
+use crate::cluster::leading::leadership::hand_over;
 use crate::cluster::node::Node;
 use crate::cluster::peer::credentials;
 use crate::cluster::raft::Context;
 use crate::cluster_state::agreement::Digests;
 use crate::runner::replica::ReplicaRequest;
-use crate::shard::member::MemberId;
 use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 use crate::sqs_key::SqsKey;
 
@@ -94,28 +93,12 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// Keeps a member that has diverged from serving, and hands its leadership over.
-///
-/// It may still win an election, because it may be the only one that can: its log is as good as any other.
-pub async fn wait_until_fit_to_serve(node: &Node) {
-    while node.context.has_diverged() {
-        hand_over(node);
-        sleep(INTERVAL).await;
-    }
-}
-
 /// Marks this member as one whose state differed from a majority's at `entry`.
 pub async fn mark(node: &Node, entry: u64) {
     let context = &node.context;
     let diverged = (entry, Instant::now());
     context.diverged.lock().get_or_insert(diverged);
     context.set_corrupt(true).await;
-}
-
-/// Returns whether another member's last report says that it has diverged.
-pub fn is_reported(node: &Node, member: MemberId) -> bool {
-    let contact = node.reports.contact(member);
-    contact.current().is_some_and(|report| report.has_diverged)
 }
 
 fn diverged_at(node: &Node) -> Option<u64> {
@@ -133,12 +116,6 @@ async fn save(node: &Node, diverged_at: Option<u64>) -> io::Result<()> {
 
 fn path(data: &Path) -> PathBuf {
     credentials::directory(data).join("outvoted")
-}
-
-fn hand_over(node: &Node) {
-    if let Some(successor) = node.leading_term().and_then(|_| best_successor(node)) {
-        node.successor.send_replace(Some(successor));
-    }
 }
 
 /// Returns whether a member has passed the last slice without hashing it, as after a restart or a copy.

@@ -8,17 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Snapshot, SnapshotMeta};
-use parking_lot::Mutex;
-use quinn::{RecvStream, SendStream};
-use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::cluster::node::Node;
 use crate::cluster::peer::copy::ReceiveError;
-use crate::cluster::peer::messages::{CopyOffer, CopyStep, Reply};
+use crate::cluster::peer::messages::{CopyStep, Reply};
 use crate::cluster::peer::transport;
 use crate::cluster::raft::{LogCopy, convert};
-use crate::shard::member::Vote;
+use crate::cluster::state::offers::Offered;
 
 /// How often the task checks whether an unfinished copy is still needed.
 const TIDY_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,33 +25,6 @@ const REFUSAL_DELAY: Duration = Duration::from_secs(20);
 /// How long the disk's monitor takes to notice that the old log is gone.
 const DISK_NOTICE: Duration = Duration::from_secs(1);
 
-/// The offer that waits for the task. A newer one replaces it.
-#[derive(Default)]
-pub struct Offers {
-    waiting: Mutex<Option<Offered>>,
-    arrived: Notify,
-}
-
-struct Offered {
-    vote: Vote,
-    offer: CopyOffer,
-    send: SendStream,
-    recv: RecvStream,
-}
-
-impl Offers {
-    /// Passes a leader's offer and its streams to the task.
-    pub fn submit(&self, vote: Vote, offer: CopyOffer, (send, recv): (SendStream, RecvStream)) {
-        *self.waiting.lock() = Some(Offered {
-            vote,
-            offer,
-            send,
-            recv,
-        });
-        self.arrived.notify_one();
-    }
-}
-
 /// Handles the offers, one at a time.
 pub async fn run(node: Arc<Node>) {
     let is_corrupt = || node.context.corruption.lock().is_some();
@@ -62,9 +32,7 @@ pub async fn run(node: Arc<Node>) {
     let mut staged_at = Some(node.context.last_entry());
     let mut was_corrupt = is_corrupt();
     loop {
-        let _ = timeout(TIDY_INTERVAL, node.offers.arrived.notified()).await;
-        let offered = node.offers.waiting.lock().take();
-        if let Some(mut offered) = offered {
+        if let Some(mut offered) = node.offers.take(TIDY_INTERVAL).await {
             let reply = Box::pin(install_copy(&node, &mut offered)).await;
             let reply = reply.unwrap_or_else(|error| {
                 tracing::warn!(%error, "the copy could not be received");

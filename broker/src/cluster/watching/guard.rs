@@ -18,16 +18,13 @@
 //!
 //! No history is disputed in a cluster whose members have forgotten nothing.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use millpond_wal::LogIndex;
 use openraft::async_runtime::watch::WatchReceiver;
-use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -36,54 +33,14 @@ use crate::cluster::peer::caller::{Caller, resident};
 use crate::cluster::peer::messages::{Append, Ballot, CopyOffer, Reply, Request, Standing};
 use crate::cluster::peer::{credentials, version};
 use crate::cluster::raft::Context;
-use crate::cluster::state::clones::{Clones, Suspicion};
+use crate::cluster::state::clones::Suspicion;
+use crate::cluster::state::guard::Dispute;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{EntryId, MemberError, MemberId, Vote};
 use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 
 /// How long a leader's request waits for the comparison of the lineages. The leader then repeats it.
 const COMPARISON_WAIT: Duration = Duration::from_secs(2);
-
-/// The state of the checks.
-#[derive(Default)]
-pub struct Guard {
-    pub clones: Clones,
-    /// The last comparison with each member, whichever end has dialled: its term at that time, or its dispute.
-    compared: watch::Sender<BTreeMap<MemberId, Result<u64, Dispute>>>,
-    /// The disputes in the members' last replies.
-    disputes: Mutex<BTreeMap<MemberId, Dispute>>,
-    /// The last leader whose lineage was found to agree with this member's.
-    accepted: Mutex<Option<Vote>>,
-    has_diverged: AtomicBool,
-}
-
-/// The way in which another member's history cannot be this one's. It does not show which of them is at fault.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Dispute {
-    /// It lacks or contradicts this committed entry.
-    #[error("the two have different histories at entry {}", .0.index)]
-    Contradicts(EntryId),
-    /// It says that this member has confirmed an entry past the end of its log.
-    #[error(
-        "one of the two is a clone or an old copy: a log that should reach entry {confirmed} ends at {found}"
-    )]
-    ExpectsMore { found: u64, confirmed: u64 },
-}
-
-impl Guard {
-    /// Drops the dispute of a member that is about to reply anew, or has failed to.
-    pub fn forget_reply(&self, member: MemberId) {
-        self.disputes.lock().remove(&member);
-    }
-
-    /// Fails if `member` disputed this one's history when they were last compared.
-    fn check_undisputed(&self, member: MemberId) -> io::Result<()> {
-        match self.compared.borrow().get(&member) {
-            Some(&Err(dispute)) => Err(io::Error::other(dispute)),
-            _ => Ok(()),
-        }
-    }
-}
 
 /// Fails if the data directory is that of a member which has stopped over a second history.
 pub fn check_startup(data: &Path) -> io::Result<()> {

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use crate::cluster::forming::membership::{self, confirmed};
-use crate::cluster::node::Node;
+use crate::cluster::node::{Node, confirmed, role};
 use crate::cluster::raft::Metrics;
 use crate::cluster_state::{Arrival, MemberHealth, PeerHealth, Replication};
 use crate::shard::member::MemberId;
@@ -94,7 +93,7 @@ impl Observer {
         MemberHealth {
             address: context.addresses.client.clone(),
             leader: leader.and_then(|id| Some(members.get_node(&id)?.client.clone())),
-            role: membership::role(metrics, context.id),
+            role: role(metrics, context.id),
             is_serving,
             is_rejoining: is_forgetful || members.get_node(&context.id).is_none(),
             is_corrupt,

@@ -16,8 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::forming::membership::confirmed;
-use crate::cluster::node::Node;
+use crate::cluster::node::{Node, confirmed};
 use crate::cluster::peer::credentials;
 use crate::cluster::peer::lineage::Lineage;
 use crate::cluster::peer::messages::Progress;

@@ -16,13 +16,13 @@ use futures_util::stream::FuturesUnordered;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::reports::Heard;
 use super::{guard, reports};
 use crate::clock::{Clock, SystemClock};
 use crate::cluster::leading::{election, time};
 use crate::cluster::node::Node;
 use crate::cluster::peer::messages::{Reply, Request, Standing};
 use crate::cluster::peer::transport::Lane;
+use crate::cluster::state::reports::{Heard, ahead_ms};
 use crate::health::PROBE_WAIT;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{MemberError, MemberId};
@@ -107,7 +107,7 @@ async fn exchange(node: &Node, id: MemberId, address: String) -> MemberId {
             let heard = Heard {
                 report,
                 round_trip: sent_at.elapsed(),
-                clock_ahead_ms: reports::ahead_ms(other.clock.wall.0, sent_us, clock.wall_us()),
+                clock_ahead_ms: ahead_ms(other.clock.wall.0, sent_us, clock.wall_us()),
             };
             // The clock and the report of another history say nothing about this one.
             guard::take_reply(node, &other).await.map(|()| {

@@ -9,109 +9,27 @@
 
 mod choice;
 
-use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::Timestamp;
-use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use self::choice::{agree, choose, common_wall};
-use crate::clock::{AGREEMENT_US, Clock, KeptTime, SystemClock, anchor_path};
+use crate::clock::{AGREEMENT_US, Clock, KeptTime};
 use crate::cluster::node::{Node, is_majority};
-use crate::cluster::peer::credentials;
 use crate::cluster::peer::messages::ClockReading;
+use crate::cluster::state::time::{Support, path};
 use crate::shard::member::MemberId;
-use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
+use crate::small_file::{Readers, replace};
 
 /// How long another member's reading is used.
 const READING_AGE_MAX_US: u64 = 15_000_000;
-/// A reading is out of date by up to its round trip, so one that took longer is ignored.
-const ROUND_TRIP_MAX: Duration = Duration::from_micros(AGREEMENT_US * 4 / 5);
 /// How often the readings are evaluated.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The kept time is saved again when the saved one is off by more than this.
 const SAVED_ERROR_MAX_US: u64 = 1_000_000;
-
-/// A member's knowledge of the time.
-pub struct Time {
-    clock: SystemClock,
-    state: Mutex<State>,
-    /// The amount by which the members' median wall clock is ahead of this machine's, or 0 if they agree.
-    pub wall_offset_us: watch::Sender<i64>,
-}
-
-struct State {
-    kept: Option<KeptTime>,
-    /// The other members' readings, each with the boot time at which it arrived. A member of version 1 has none to give.
-    heard: BTreeMap<MemberId, (Option<ClockReading>, u64)>,
-    /// The status of the time in this member's latest leader epoch.
-    support: Support,
-}
-
-#[derive(Copy, Clone, PartialEq, Eq)]
-enum Support {
-    Unchecked,
-    Provisional,
-    Confirmed,
-}
-
-impl Time {
-    /// Resumes the kept time, unless the machine has rebooted.
-    pub fn load(data: &Path) -> Self {
-        let clock = SystemClock::new();
-        let saved = read_if_exists(&path(data)).ok().flatten();
-        let state = State {
-            kept: saved.and_then(|saved| KeptTime::resume(&saved, &clock)),
-            heard: BTreeMap::new(),
-            support: Support::Unchecked,
-        };
-        Self {
-            clock,
-            state: Mutex::new(state),
-            wall_offset_us: watch::Sender::new(0),
-        }
-    }
-
-    /// Takes note of another member's reading, which arrived `round_trip` after it was asked for.
-    pub fn note(&self, member: MemberId, reading: Option<ClockReading>, round_trip: Duration) {
-        if round_trip > ROUND_TRIP_MAX {
-            return;
-        }
-        let mut state = self.state.lock();
-        let heard = (reading, self.clock.boottime_us());
-        state.heard.insert(member, heard);
-        if let Some(now) = reading.and_then(|it| it.kept.filter(|_| it.is_confirmed)) {
-            state.kept = Some(KeptTime::new(now, &self.clock));
-        }
-    }
-
-    /// Returns a warning if this member, as the leader, runs on a provisional time.
-    pub fn warning(&self) -> Option<String> {
-        let text = "the members' clocks disagree, so the cluster's time may be behind; start all members, and correct \
-                    their system clocks";
-        (self.state.lock().support == Support::Provisional).then(|| text.to_owned())
-    }
-
-    fn keep(&self, now: Option<Timestamp>) {
-        if let Some(now) = now {
-            self.state.lock().kept = Some(KeptTime::new(now, &self.clock));
-        }
-    }
-}
-
-/// Forgets the kept time if the clock's anchor is missing. An operator deletes that to have the wall clock trusted.
-pub fn forget_without_anchor(data: &Path) -> io::Result<()> {
-    match anchor_path(data).exists() {
-        true => Ok(()),
-        false => remove_if_exists(&path(data)),
-    }
-}
 
 /// Reads this member's clocks.
 pub fn reading(node: &Node) -> ClockReading {
@@ -247,8 +165,4 @@ fn cluster_time(node: &Node) -> Option<Timestamp> {
 
 fn is_serving(node: &Node) -> bool {
     node.routing.borrow().serving.is_some()
-}
-
-fn path(data: &Path) -> PathBuf {
-    credentials::directory(data).join("clock")
 }

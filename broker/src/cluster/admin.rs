@@ -1,0 +1,67 @@
+//! The operations that the service layer may ask of a member.
+
+use std::io;
+
+use futures_util::future::BoxFuture;
+use millpond_protocol::WireError;
+use millpond_protocol::call::{ClusterView, Invitation, MemberView};
+use tokio::sync::watch;
+
+use super::forming::membership;
+use super::forming::upgrade::upgrade;
+use super::leading::leadership;
+use super::node::Node;
+use super::tunnel;
+use super::watching::survey;
+use crate::service::cluster::{ClusterAdmin, Tunnel};
+use crate::service::handover::TakeGate;
+
+impl ClusterAdmin for Node {
+    fn show_cluster(&self) -> ClusterView {
+        membership::view(self, &self.metrics())
+    }
+
+    fn invite_member(&self) -> Invitation {
+        membership::invite(self)
+    }
+
+    fn transfer_leader(&self, to: Option<&str>) -> Result<MemberView, WireError> {
+        membership::transfer(self, to)
+    }
+
+    fn delay_handover(&self) -> watch::Receiver<()> {
+        self.pending_replies.subscribe()
+    }
+
+    fn take_gate(&self) -> &TakeGate {
+        &self.take_gate
+    }
+
+    fn remove_member<'a>(
+        &'a self,
+        member: &'a str,
+        is_preview: bool,
+    ) -> BoxFuture<'a, Result<MemberView, WireError>> {
+        Box::pin(membership::remove(self, member, is_preview))
+    }
+
+    fn upgrade_cluster(&self, is_preview: bool) -> BoxFuture<'_, Result<ClusterView, WireError>> {
+        Box::pin(upgrade(self, is_preview))
+    }
+
+    fn confirm_leadership(&self) -> BoxFuture<'_, ()> {
+        Box::pin(leadership::wait_for_confirmation(self))
+    }
+
+    fn refresh_reports(&self) -> BoxFuture<'_, ()> {
+        Box::pin(survey::refresh(self))
+    }
+
+    fn open_tunnel<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Tunnel>> {
+        Box::pin(tunnel::open(&self.raft, &self.context, address))
+    }
+
+    fn accept_tunnel(&self) -> BoxFuture<'_, Option<Tunnel>> {
+        Box::pin(self.tunnels.accept())
+    }
+}

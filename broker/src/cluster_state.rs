@@ -22,7 +22,7 @@ pub const ELECTIONS_WINDOW: Duration = Duration::from_secs(15 * 60);
 /// This many exchanges of reports with the same outcome are no accident.
 const STREAK_MIN: u32 = 3;
 
-/// The highest feature level that this version supports. See `cluster/upgrade.rs`.
+/// The highest feature level that this version supports. See `cluster/forming/upgrade.rs`.
 pub const LEVEL_MAX: u32 = millpond_queue::internal::Level::NEWEST.number();
 
 /// Tells the client APIs whether to serve, and where to send clients otherwise.

@@ -2,7 +2,7 @@
 //!
 //! The slices follow each other in *passes* over the whole state. A record normally joins a group that is committed
 //! anyway. It gets an entry of its own only rarely, and never once a whole pass has seen no other record, so an idle
-//! cluster's log does not grow. `cluster/divergence.rs` compares the hashes.
+//! cluster's log does not grow. `cluster/repair/divergence.rs` compares the hashes.
 
 use std::collections::VecDeque;
 

@@ -3,10 +3,10 @@
 //! An epoch begins when a blank entry of this leader has been applied. Every earlier entry that will ever commit has
 //! then been applied too, so the shard's state is current and its timestamps can continue from the last one.
 //!
-//! An epoch ends on any doubt: a new term, a refused write, a silent majority, a corrected time or a handover. Raft may
-//! refuse one write and accept the next in the same term, which would leave the shard with a gap that it knows nothing
-//! about. A term can therefore have several epochs. One task does all of this in sequence, so no proposal of an ended
-//! epoch can reach Raft after the next epoch's blank entry.
+//! An epoch ends whenever there is doubt: after a new term, a refused write, a silent majority, a corrected time or a
+//! handover. Raft may refuse one write and accept the next in the same term, which would leave the shard with a gap that
+//! it knows nothing about. A term can therefore have several epochs. One task does all of this in sequence, so no
+//! proposal of an ended epoch can reach Raft after the next epoch's blank entry.
 //!
 //! Slow commits end an epoch only if `latency` finds a far faster voter. No response leaves without a commit or a
 //! confirmation, so the limit on a majority's silence only decides how soon the clients are sent elsewhere.
@@ -41,11 +41,11 @@ const RETRY: Duration = Duration::from_millis(10);
 /// How often a leader that has diverged tries to hand over.
 const DIVERGED_INTERVAL: Duration = Duration::from_millis(500);
 /// A shard thread that has not begun a round for this long, plus the time of several of its writes, is blocked by its
-/// disk. An idle one begins one each second.
+/// disk. An idle thread begins a round every second.
 const SHARD_STALL: Duration = Duration::from_secs(3);
 /// The longest wait of a handover for the takes in progress, besides the time of several commits.
 const TAKES_TIMEOUT: Duration = Duration::from_secs(2);
-/// The reason for the only handover that does not wait for them, because they cannot finish.
+/// The reason given when the disk hangs. Only this handover does not wait for the takes, because they cannot finish.
 const DISK_HUNG: &str = "the disk does not respond";
 
 /// Why a leader epoch ended.
@@ -138,8 +138,8 @@ pub fn takes_limit(node: &Node) -> Duration {
 
 /// Pauses the heartbeats, so that the members which still get them accept another candidate.
 ///
-/// The pause is limited, because this member may be the only one that can lead. And if its disk hangs, Raft cannot save
-/// the next vote and goes on calling it the leader.
+/// The pause has a time limit, for two reasons. This member may be the only one that can lead. And if its disk hangs,
+/// Raft cannot save the next vote, and still considers it the leader.
 async fn make_way(node: &Node, term: u64) {
     node.raft.runtime_config().heartbeat(false);
     let wait = node.raft.wait(Some(node.silence_max()));
@@ -149,7 +149,7 @@ async fn make_way(node: &Node, term: u64) {
     node.raft.runtime_config().heartbeat(true);
 }
 
-/// Stops campaigning, and hands leadership over if there is a successor. Waits for the election at most `limit`.
+/// Stops campaigning, and hands leadership over if there is a successor. Allows `limit` for the election.
 pub async fn resign(node: &Node, limit: Duration) {
     node.raft.runtime_config().elect(false);
     let Some(successor) = node.leading_term().and_then(|_| best_successor(node)) else {
@@ -175,8 +175,9 @@ pub fn hand_over(node: &Node) {
     }
 }
 
-/// Returns the living voter that is best placed to lead next: one whose data is intact, then one with disk space,
-/// then one that is not known to be slow, then the one with the longest log. One that has diverged would not serve.
+/// Returns the responding voter that is best placed to lead next: one whose data is intact, then one with disk space,
+/// then one that is not known to be slow, then the one with the longest log. Voters that have diverged are left out,
+/// because they would not serve.
 pub fn best_successor(node: &Node) -> Option<MemberId> {
     let metrics = node.metrics();
     let voters = metrics.membership_config.voter_ids();
@@ -253,7 +254,7 @@ async fn serve(node: &Node, term: u64) -> End {
     }
 }
 
-/// Keeps a member that has diverged from serving, and hands its leadership over.
+/// Waits while this member's state has diverged, and tries to hand its leadership over.
 ///
 /// It may still win an election, because it may be the only one that can: its log is as good as any other.
 async fn wait_until_fit_to_serve(node: &Node) {
@@ -273,7 +274,8 @@ async fn commit(node: &Node, term: u64, payload: Payload) -> bool {
             return false;
         }
         match result.await {
-            // Raft has appended nothing, because no majority has replied for long. `watch_leadership` judges that.
+            // Raft has appended nothing, because no majority has replied for a long time. `watch_leadership` decides
+            // whether that ends the epoch.
             Ok(Err(ClientWriteError::ForwardToLeader(refusal)))
                 if refusal.reason == ForwardReason::LeaseExpired => {}
             result => return matches!(result, Ok(Ok(_))),
@@ -289,7 +291,7 @@ async fn confirm(node: &Node) -> bool {
     true
 }
 
-/// Confirms leadership with a round of heartbeats. It does not rely on the leader's lease, and so on no clock.
+/// Confirms leadership with a round of heartbeats. It does not use the leader's lease, so it needs no clock.
 pub async fn wait_for_confirmation(node: &Node) {
     while node
         .raft
@@ -341,7 +343,7 @@ fn check_commits(node: &Node) -> Option<End> {
 }
 
 impl Silences {
-    /// Returns whether a majority is running and reachable. A voter that waits for its disk or a slow link still is.
+    /// Returns whether a majority is running and reachable. Voters that wait for a disk or a slow link count.
     fn hears_majority(&mut self, node: &Node) -> bool {
         let changes = node.raft.server_metrics();
         let members = changes.borrow_watched().membership_config.clone();

@@ -1,7 +1,8 @@
-//! Weighs the word of a single member that expects more of this one's log, against the replies of the others.
+//! Decides whether to believe a single member which claims that this member's log should be longer.
 //!
-//! Either this member was resumed from a snapshot of its memory, or that member is a clone or has followed one. In the
-//! second case it usually disputes the history of other members too, and must not keep them from going on.
+//! Either this member was resumed from a snapshot of its memory, or the claimant is a clone or has followed one. In the
+//! second case the claimant usually disputes the history of other members too, and must not block them. So its claim is
+//! compared with the replies of the others.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,12 @@ use crate::cluster::peer::lineage::Lineage;
 use crate::cluster::peer::messages::{Progress, Standing};
 use crate::shard::member::{EntryId, MemberId};
 
-/// What the other members have replied. It outlasts their replies, because a member may fail next.
+/// What the other members have replied. It is kept when an exchange fails, because a member may crash after replying.
 #[derive(Default)]
 pub struct Witnesses {
     /// Each member's last reply without a dispute.
     agreements: BTreeMap<MemberId, Agreement>,
-    /// Each member's last reply, if that expected more of this one's log.
+    /// Each member's last reply, if it claimed that this member's log should be longer.
     claims: BTreeMap<MemberId, Claim>,
 }
 
@@ -55,8 +56,8 @@ impl Witnesses {
         self.claims.retain(|id, _| is_member(id));
     }
 
-    /// Returns whether the claim of `member` is enough to stop this one: its `process` has agreed before, whereas a
-    /// clone would be a new one, and each of the `other_voters` has shown a log as long as it expects.
+    /// Returns whether the claim of `member` is enough to stop this member. The same `process` must have agreed before,
+    /// which a clone cannot have done. And each of the `other_voters` must have shown a log as long as the claim expects.
     pub fn is_proven(
         &self,
         member: MemberId,
@@ -72,8 +73,10 @@ impl Witnesses {
             })
     }
 
-    /// Returns false if some member expects more of this one's log, but not of the `other`'s, which would believe that
-    /// member if it could reach it. Each is given with the end of its log.
+    /// Returns whether this member may elect a leader together with `other`. Each is given with the end of its log.
+    ///
+    /// It may not if a claim says that its own log is too short, but not the other's. The other member would believe
+    /// that claim if it could reach the claimant.
     pub fn may_elect(
         &self,
         own: (MemberId, Option<EntryId>),
@@ -84,7 +87,7 @@ impl Witnesses {
         })
     }
 
-    /// Returns whether `claim` is from another history than that of a member which has agreed with this one.
+    /// Returns whether the history in `claim` conflicts with that of a member which has agreed with this one.
     fn is_contradicted(&self, claim: &Claim) -> bool {
         let mut agreements = self.agreements.values();
         agreements.any(|it| it.lineage.conflict_with(&claim.lineage).is_some())

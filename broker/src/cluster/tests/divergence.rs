@@ -1,4 +1,5 @@
-//! A member whose state was outvoted spreads it to nobody, until it is repaired or an operator accepts that state.
+//! A member whose state differs from the majority's neither serves nor sends copies, until it is repaired or an operator
+//! accepts its state.
 
 use tokio::time::sleep;
 
@@ -88,7 +89,7 @@ async fn two_diverged_and_one_down() -> World {
     world
 }
 
-/// Does to each host what a majority with another digest does, and waits until the others know.
+/// Marks each host as diverged, as if a majority had a different digest, and waits until the other members know.
 async fn outvote(world: &World, hosts: &[usize]) {
     for &host in hosts {
         divergence::mark(&world.node(host), 1).await;

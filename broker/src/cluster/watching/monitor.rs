@@ -42,7 +42,7 @@ pub async fn publish_state(node: Arc<Node>) {
         }
         let members = &metrics.membership_config;
         node.routing.send_if_modified(|routing| {
-            // This member names itself only while it serves, so that clients wait for it and are not redirected to it.
+            // This member names itself as the leader only while it serves. Until then clients wait, and are not redirected.
             let leader = leader.filter(|&id| id != node.context.id || routing.serving.is_some());
             let members = Members {
                 leader: leader
@@ -66,7 +66,7 @@ pub async fn publish_state(node: Arc<Node>) {
 /// Entries are kept for the slowest member up to `cluster.catch_up_bytes`, or until the disk is low. A member that
 /// needs older ones gets a copy of the log instead. Followers keep them too, because any of them may lead next.
 ///
-/// The regular request to the shard also measures how promptly that responds.
+/// The regular request to the shard also measures how quickly the shard responds.
 pub async fn reclaim_space(node: Arc<Node>) {
     loop {
         save_adopted_time(&node).await;
@@ -91,7 +91,7 @@ pub async fn reclaim_space(node: Arc<Node>) {
         };
         let upto = report.purgeable.0.min(not_needed).max(report.purged.0);
         if upto > metrics.purged.map_or(0, |id| id.index) {
-            // Raft purges only what it knows a snapshot to cover. Asking for one makes it see the shard's newest.
+            // Raft purges only up to the last snapshot that it knows of. Asking for a snapshot shows it the shard's newest.
             let _ = match upto > metrics.snapshot.map_or(0, |id| id.index) {
                 true => node.raft.trigger().snapshot().await,
                 false => node.raft.trigger().purge_log(upto).await,
@@ -161,10 +161,9 @@ async fn forward_reclaim_requests(node: &Node, metrics: &Metrics, requests: Vec<
     }
 }
 
-/// Returns the leader, unless it is another member and has fallen silent, or reports that it has lost its majority or
-/// has diverged.
+/// Returns the leader. Another member does not count if it is silent, or reports that it has lost its majority or diverged.
 ///
-/// Such a leader serves nobody, but goes on sending heartbeats to the members that it reaches.
+/// A leader that reports either serves no clients, but still sends heartbeats to the members that it can reach.
 fn living_leader(node: &Node, metrics: &Metrics) -> Option<MemberId> {
     let is_useless = |id| {
         let contact = node.reports.contact(id);

@@ -1,8 +1,8 @@
 //! Tells a rollback from an old worker during a deployment.
 //!
-//! Running programs repeat their declarations. One that differs from the remembered declaration begins a *contest*, and
-//! one that agrees ends it. A contest that lasts is won. Nothing here is logged: a restart or a failover begins every
-//! contest afresh, which can delay a rollback but never undo a deployment.
+//! Running programs repeat their declarations. A declaration that differs from the remembered one begins a *contest*, and
+//! one that agrees with it ends the contest. If a contest lasts for `QUIET_MS`, the differing declaration wins. Nothing
+//! here is logged: a restart or a failover restarts every contest, which can delay a rollback but never undo a deployment.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -15,14 +15,14 @@ use crate::shard::admin::declared::Name;
 
 /// The interval at which programs repeat their declarations.
 pub const REPEAT_MS: u64 = 15_000;
-/// The length of a contest. The other side may miss two repeats.
+/// The length of a contest. It allows the programs with the remembered declaration to miss two repeats.
 pub const QUIET_MS: u64 = 3 * REPEAT_MS;
-/// The number of contests at once, each of 24 bytes. At the limit, all begin afresh.
+/// The maximum number of open contests, each of which takes 24 bytes. At the limit, they all restart.
 const CONTESTS_MAX: usize = 16_384;
 
 #[derive(Default)]
 pub struct Contests {
-    /// By the hash of the object's name and the setting.
+    /// The open contests, keyed by the hash of the object's name and the setting.
     open: Mutex<HashMap<u64, Contest>>,
     hasher: RandomState,
 }
@@ -33,7 +33,7 @@ struct Contest {
 }
 
 impl Contests {
-    /// Begins or continues the contest for a setting, and returns whether it is won.
+    /// Begins or continues the contest for a setting, and returns whether the declarer has won it.
     pub(super) fn contest(
         &self,
         name: &Name,
@@ -50,7 +50,8 @@ impl Contests {
             began: now,
             last: now,
         });
-        // If this worker could not reach the broker, the others may not have either. A sender repeats only as it sends.
+        // If this worker could not reach the broker, the others may have been cut off too, so the contest restarts. A gap
+        // means nothing for a program that only sends, because it repeats its declaration only when it sends.
         if declarer.is_worker() && now > contest.last.plus_ms(2 * REPEAT_MS) {
             contest.began = now;
         }

@@ -1,7 +1,7 @@
 //! The three-way merge of one object: its current settings, what code declared before, and what it declares now.
 //!
-//! Each setting passes two questions. Whose declaration counts, this one or the remembered one? And has an operator
-//! changed the setting, which then stays?
+//! Two rules decide each setting. The first chooses between this declaration and the remembered one. The second keeps
+//! the current value if an operator has changed it.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,14 @@ use crate::shard::admin::declared::{Name, Observed};
 
 /// The number of different declarations that an object remembers. An older one counts as new.
 const FINGERPRINTS_MAX: usize = 32;
-/// The number of subscriptions by which a setting remembers its application.
+/// The number of subscriptions that are stored with a setting to identify the application that declared it.
 const OWNERS_MAX: usize = 4;
 /// For this long after its removal from the code, a setting is protected from older senders that still state it.
 const REMOVAL_PROTECTED_MS: u64 = 24 * 3_600_000;
 
 /// The program behind a declaration.
 pub struct Declarer {
-    /// Those of its application, as `TOPIC/NAME`. Empty if it only sends.
+    /// The subscriptions of its application, as `TOPIC/NAME`. Empty if the program only sends.
     pub subscriptions: BTreeSet<String>,
     pub is_repeat: bool,
 }
@@ -41,7 +41,7 @@ impl Declarer {
         !self.subscriptions.is_empty()
     }
 
-    /// Returns the subscriptions by which an object should recognize this application, the closest first.
+    /// Returns the subscriptions that identify this application to an object. Those of the object's topic come first.
     fn owners_of(&self, name: &Name) -> Vec<String> {
         let prefix = format!("{}/", name.topic());
         let (mut near, far): (Vec<_>, Vec<_>) = self
@@ -58,7 +58,9 @@ impl Declarer {
     }
 }
 
-/// `contests` is `None` for a token that may change nothing, which must neither hold up nor hasten a rollback.
+/// Merges a declaration with an object's settings.
+///
+/// `contests` is `None` if the caller's token may change nothing. Such a caller must not delay or speed up a rollback.
 pub fn merge(
     name: &Name,
     wish: &Wish,
@@ -89,7 +91,7 @@ pub fn merge(
         }
 
         // Code that the broker has never seen is a new deployment. Code that it has seen is either an old worker during
-        // a deployment or a rollback, and only time tells them apart.
+        // a deployment or a rollback, and only waiting can tell them apart.
         let is_different = before.is_none_or(|before| before.stated.as_ref() != stated);
         if let Some(before) = before.filter(|_| is_different) {
             let is_deployment = is_new_code && (declarer.is_worker() || before.owners.is_empty());
@@ -126,7 +128,7 @@ pub fn merge(
         if seen.ownerless.contains(setting) && declarer.is_worker() {
             after.owners.clear();
         }
-        // The list only grows, so that workers with different handlers do not take turns to rewrite it.
+        // The list only grows, so that workers with different handlers do not keep rewriting it.
         if is_owner || after.owners.is_empty() {
             let new = Vec::from_iter(
                 owners
@@ -138,7 +140,7 @@ pub fn merge(
             after.owners.truncate(OWNERS_MAX);
         }
         if is_pause && !follows && current != RUNNING {
-            // An operator's pause needs no warning, and outlasts code that switches the schedule off and on again.
+            // An operator's pause needs no warning, and stays even if the code switches the schedule off and on again.
             RUNNING.clone_into(&mut after.expected);
         } else if current == wanted || !follows {
             wanted.clone_into(&mut after.expected);
@@ -147,7 +149,7 @@ pub fn merge(
                 .extend((current != wanted && stated.is_some()).then(|| setting.clone()));
         } else {
             after.expected.clone_from(current);
-            // Otherwise it has been refused before, and its preview may read a whole backlog.
+            // Skip a repeat of a change that was refused before, because its preview may read a whole backlog.
             if is_different || is_pause || !declarer.is_repeat {
                 merge.changes.insert(setting.clone(), wanted.to_owned());
             }
@@ -160,7 +162,7 @@ pub fn merge(
 /// Adds the fingerprint of a declaration, and returns whether it is new.
 fn remember(fingerprints: &mut Vec<u64>, stated: &Values, declarer: &Declarer) -> bool {
     let mut text = String::from_iter(stated.values().map(String::as_str));
-    // A web process that is deployed first must not make its workers' declaration an old one.
+    // Senders have their own fingerprints. Otherwise deploying a web process first would make its workers' code look old.
     text.extend((!declarer.is_worker()).then_some("sender"));
     let fingerprint = xxh3_64(text.as_bytes());
     let is_new = !fingerprints.contains(&fingerprint);

@@ -357,7 +357,7 @@ impl World {
 
 /// Reclaiming space.
 impl World {
-    /// Purges a member's log, and passes its reclaim requests to a leader, as `cluster/monitor.rs` does.
+    /// Purges a member's log, and passes its reclaim requests to a leader, as `cluster/watching/monitor.rs` does.
     fn reclaim_space(&mut self, no: MachineNo) {
         let requests = self.on_member(no, |world, shard| {
             world.purge(shard)?;

@@ -1,4 +1,4 @@
-//! Sends a copy of the leader's log to a member that needs purged entries, as `cluster/peer/copy.rs` does. Both members
+//! Sends a copy of the leader's log to a member that needs purged entries, as `cluster/peer/copy/` does. Both members
 //! keep running between the export, the transfer and the installation.
 
 use std::io;

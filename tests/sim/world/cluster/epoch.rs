@@ -1,4 +1,4 @@
-//! Begins and ends leader epochs and passes on the shard's proposals, as `cluster/leadership.rs` does. Also keeps each
+//! Begins and ends leader epochs and passes on the shard's proposals, as `cluster/leading/leadership.rs` does. Also keeps each
 //! epoch's events together in the history.
 
 use millpond_broker::shard::member::{self, Addresses, Membership};

@@ -17,7 +17,7 @@ use crate::world::World;
 const INTERRUPTIONS_MAX: usize = 3;
 
 impl World {
-    /// Stops the selected member and replaces its log with a peer's copy, as `cluster/repair.rs` does.
+    /// Stops the selected member and replaces its log with a peer's copy, as `cluster/repair/` does.
     pub(super) fn repair(&mut self) {
         let no = self.machine.selected;
         let donor = self.rng.below(self.cluster.members.len() as u64) as usize;

@@ -46,7 +46,7 @@ impl Excuse {
     }
 
     /// Separates the end of a lease from its excuse.
-    pub(in crate::apply) fn split(
+    pub(super) fn split(
         mut ending: LeaseEnd,
         ended: &EndedLease<'_>,
         sub: Option<&Subscription>,

@@ -11,7 +11,7 @@ use crate::record::{Record, Report, ReportsRecord, Settlement, TakenSettlement};
 use crate::state::subscription::history::JobResult;
 
 /// A report whose settlement is about to be applied, and has not been applied before.
-pub(super) struct Reported {
+pub(in crate::apply) struct Reported {
     offset: u64,
     /// The time since the take, unless the lease has ended.
     duration_ms: Option<u64>,

@@ -8,6 +8,9 @@
 //! | any other | has its slot at the end of the gap | has one, the first |
 //!
 //! The zones are compiled in. They do not depend on the machine's files, so all members of a cluster agree on them.
+//!
+//! croner does not map local times to instants here, because version 5.1 drops a skipped time if the gap ends on a day
+//! that does not match, as in Greenland. Its mapping also needs a second major version of jiff.
 
 #[cfg(test)]
 mod tests;

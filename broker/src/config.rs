@@ -204,6 +204,9 @@ pub struct QuicConfig {
     pub idle_timeout_ms: u64,
     /// How long a connection may be silent before a keep-alive is sent, in milliseconds. Range: 100 ms to a third of
     /// `idle_timeout_ms`. Default: 2 s.
+    ///
+    /// A longer interval would hide a restart for longer. At the default, 10,000 idle connections take about 14% of a
+    /// core.
     #[serde(deserialize_with = "values::ms")]
     pub keep_alive_ms: u64,
     /// The time limit from a connection's first packet to its authentication, in milliseconds. Range: 100 ms to 1 min.

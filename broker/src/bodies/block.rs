@@ -2,6 +2,9 @@
 //!
 //! If the topic fills most of that part of the log, the block is a single direct I/O read. Otherwise, or if anything
 //! unexpected happens, it is read record by record.
+//!
+//! Direct I/O saves CPU, because frames are slices of a reused buffer. But each reader of a backlog reads it from disk
+//! again.
 
 use std::sync::Arc;
 

@@ -6,6 +6,9 @@
 //!
 //! A body never changes and a topic's ID is never reused, so no fingerprint can become wrong. When the index is full,
 //! the blocks with the oldest messages are dropped, and that also removes those whose messages are gone.
+//!
+//! A filter for each segment would rule out nothing for a frequent key, and a stored index would cost every publish a
+//! write.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,8 @@
 //! A record holds a batch of up to thousands of messages under one checksum. Its *layout* divides it into blocks of
 //! whole messages, which the log can read and verify alone. A layout takes 12 bytes per block, about 1% of the record.
 //!
+//! A message's own checksum would not do, because it does not show that it is the right message.
+//!
 //! Layouts borrow their memory from the body cache, up to a quarter of it. When that is full, idle layouts are dropped,
 //! then the blocks of the others are merged, and only then are layouts in use dropped. So a growing number of retries
 //! makes each read gradually longer.

@@ -176,6 +176,7 @@ pub async fn exchange(
             .map_err(|error| forbidden.push((target.clone(), Err(error))))
             .is_ok()
     });
+    // A take with settlements does not wait, because the worker needs their results at once.
     let would_wait = forbidden.is_empty()
         && request.settlements.is_empty()
         && request.wants.iter().any(|want| want.options.wait_ms > 0);

@@ -21,6 +21,9 @@ pub const GROUP_OFFSETS_MAX: u64 = 4 * SETTLE_OFFSETS_MAX;
 pub const LEASE_COMMIT_US: u64 = 5_000;
 /// Maximum commit delay for a batch that much more data follows, in microseconds. That data usually fills the group
 /// sooner.
+///
+/// Larger groups need fewer syncs. The batch itself must say that more follows, because a producer with a small window
+/// would stall if the broker guessed.
 pub const PUBLISH_COMMIT_US: u64 = 2_500;
 
 /// The metadata of one record in the open group.

@@ -38,6 +38,9 @@ impl GroupWork {
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Estimates the work that an input would add to the open group. Returns `None` if that is not known before the
     /// input is handled.
+    ///
+    /// A publish is expected to cost as much per message as the last one to its topic. That covers delays, keys,
+    /// filters and lanes without reading the batch, but sizes the first group after a change wrongly.
     pub(crate) fn expected_work<K>(&self, input: &Input<K>) -> Option<u64> {
         match input {
             Input::Publish { topic, count, .. } => Some(self.queue.publish_work(*topic, *count)),

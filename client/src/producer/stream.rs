@@ -4,6 +4,9 @@
 //! one bounded frame from each producer in turn. `stream/responses.rs` routes the responses. Each producer's pipeline
 //! decides what to send, and its driver decides when to reopen. A failure of one producer does not affect the others.
 //!
+//! With a stream for each producer, every packet would wake a different task. The cost of sharing is head-of-line
+//! blocking behind a lost packet, or behind a frame that waits for memory.
+//!
 //! A response can arrive after its producer has left. Handles are never reused, so such a response is simply ignored.
 
 mod responses;

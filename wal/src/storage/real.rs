@@ -349,6 +349,8 @@ impl StorageFile for DirFile {
 impl DirFile {
     /// Copies data that spans many small pages into one huge page. Each discontiguous page is a separate part of the
     /// disk request, and a virtual disk can take 6 us for each, which is far longer than the copy.
+    ///
+    /// Groups are not built in huge pages to begin with, because one cached body would then pin 2 MiB.
     fn coalesced(&self, data: &[u8]) -> Option<AlignedBuf> {
         let is_scattered = !data.as_ptr().addr().is_multiple_of(HUGE_PAGE_BYTES);
         (is_scattered && (COALESCE_BYTES_MIN..=HUGE_PAGE_BYTES).contains(&data.len())).then(|| {

@@ -2,6 +2,8 @@
 //!
 //! hyper polls a request's handler in the connection's task and keeps reading meanwhile. So when the client
 //! disconnects, the handler's future is dropped at once.
+//!
+//! This module drives hyper itself, because `axum::serve` offers no limits on buffers, no deadlines and no TLS.
 
 use std::convert::Infallible;
 use std::future::poll_fn;

@@ -63,6 +63,8 @@ const _: () = assert!(LEASE_MS < SESSION_GRACE_MS);
 /// The time after the grace period in which the leases of unfinished requests are given back.
 const GIVE_BACK_WAIT: Duration = Duration::from_millis(500);
 /// The least time that running requests get before planned maintenance, because a timeout may have just been shortened.
+///
+/// A follower cannot settle them, so without this wait they would be sent twice.
 const GRACE_MIN: Duration = Duration::from_secs(30);
 
 /// Has the end of the grace period while the requests are drained.

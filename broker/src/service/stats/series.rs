@@ -2,6 +2,9 @@
 //!
 //! Invariants: intervals are in order and do not overlap, and together they have at most `rows_max` rows. To keep to
 //! that, the shortest neighbors are merged, so a busy broker covers the whole period in fewer steps.
+//!
+//! In an incident, a coarse view of the whole hour is worth more than a fine view of its last minutes. Times are a
+//! count, a sum and a maximum, which add up exactly where percentiles would not.
 
 use std::collections::VecDeque;
 

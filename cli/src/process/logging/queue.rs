@@ -2,6 +2,8 @@
 //!
 //! A full queue drops its oldest lines, because the last ones before an exit say why it happened. Every line is either
 //! written, in order, or counted as dropped, and the writer reports that number in place of the missing lines.
+//!
+//! `tracing-appender` drops the newest lines instead, and its guard can block on standard output.
 
 use std::io::{self, Write};
 use std::sync::Arc;

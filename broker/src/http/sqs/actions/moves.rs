@@ -1,5 +1,8 @@
 //! StartMessageMoveTask, ListMessageMoveTasks and CancelMessageMoveTask. A task handle holds the move's ID and its
 //! source queue.
+//!
+//! Without a destination, a dead letter returns to its subscription and not to its topic, where native subscriptions
+//! would get it twice.
 
 use millpond_protocol::ErrorCode;
 use millpond_protocol::name::check_topic;

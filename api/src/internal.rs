@@ -1,5 +1,6 @@
 //! The types and rules that only the broker and the command line use. Anything here may change in any release.
 
+pub use crate::__http_routes as http_routes;
 pub use crate::json::attention::{
     Failing, Overview, Problem, SubscriptionActivity, SubscriptionRow,
 };

@@ -8,6 +8,7 @@ pub mod internal;
 pub mod json;
 #[cfg(feature = "openapi")]
 pub mod openapi;
+mod routes;
 pub mod settings;
 pub mod timestamp;
 mod written;

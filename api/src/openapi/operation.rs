@@ -27,11 +27,14 @@ impl<'a> Paths<'a> {
         }
     }
 
-    /// Adds an operation. `route` is a method and a path below `/v1`, as in `GET /topics`.
-    pub(super) fn add(&mut self, id: &str, route: &str, summary: &str) -> Operation<'_> {
-        let (method, path) = route
-            .split_once(' ')
-            .expect("a route has a method and a path");
+    /// Adds an operation. `path` is below `/v1`.
+    pub(super) fn add(
+        &mut self,
+        id: &str,
+        method: &str,
+        path: &str,
+        summary: &str,
+    ) -> Operation<'_> {
         let item = self.items.entry(format!("/v1{path}")).or_insert(json!({}));
         let names = path
             .split('/')
@@ -43,7 +46,7 @@ impl<'a> Paths<'a> {
             item["parameters"] = parameters.into();
         }
         let object = &mut item[method.to_lowercase()];
-        assert!(object.is_null(), "{route} is described twice");
+        assert!(object.is_null(), "{method} {path} is described twice");
         let error = json!({"$ref": "#/components/responses/Error"});
         *object = json!({
             "operationId": id,

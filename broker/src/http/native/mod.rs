@@ -1,8 +1,7 @@
 //! The HTTP API under `/v1`. It translates between JSON and the service layer, which checks the caller's rights.
 //!
-//! `routes` lists every route. The requests and responses are the types of `millpond_api::json`, from which
-//! `openapi.json` is generated. A test keeps the document's routes equal to these, and `tests/clients/test_openapi.py`
-//! checks the real responses against it.
+//! `api/src/routes.rs` lists every route. The requests and responses are the types of `millpond_api::json`.
+//! `openapi.json` is generated from both, and `tests/clients/test_openapi.py` checks the real responses against it.
 
 mod ack_and_publish;
 mod body;

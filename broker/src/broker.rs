@@ -689,7 +689,7 @@ mod tests {
     }
 
     async fn status(broker: &Broker) -> StatusView {
-        let summary = |shard: &mut dyn crate::runner::thread::ShardView| {
+        let summary = |shard: &mut dyn crate::runner::view::ShardView| {
             shard.status_summary(&Default::default())
         };
         let mut status = broker.context.shard.inspect(summary).await.unwrap();

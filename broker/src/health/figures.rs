@@ -6,7 +6,7 @@ use millpond_queue::internal::SubscriptionCounters;
 
 use crate::clock;
 use crate::metrics::{self, Sample};
-use crate::runner::thread::ShardView;
+use crate::runner::view::ShardView;
 use crate::shard::admin::status::StatusSlice;
 
 #[derive(Default)]

@@ -8,4 +8,5 @@ mod status;
 pub mod thread;
 pub mod time;
 pub mod tokens;
+pub mod view;
 pub(crate) mod waiters;

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use millpond_protocol::SessionId;
 use millpond_wal::storage::Storage;
 
-use super::thread::{EventLoop, Message};
+use super::thread::{EventLoop, Message, Question};
 use crate::clock::Clock;
 use crate::shard::GROUP_WORK_MAX;
 use crate::shard::io::{Input, StreamId};
@@ -39,8 +39,8 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 self.received.extend(self.messages.try_recv());
             }
             let input = match self.received.get(at) {
-                Some(Message::Input(input) | Message::Ask(.., input)) => input,
-                Some(Message::Exchange(..) | Message::AckWithResult(..)) => {
+                Some(Message::Input(input) | Message::Ask(.., Question::Input(input))) => input,
+                Some(Message::Ask(..)) => {
                     at += 1;
                     continue;
                 }

@@ -6,7 +6,8 @@ use millpond_protocol::control::StatusView;
 use millpond_wal::storage::Storage;
 use tokio::time::timeout;
 
-use super::thread::{ShardHandle, ShardView, Stopped};
+use super::thread::{ShardHandle, Stopped};
+use super::view::ShardView;
 use crate::shard::admin::status::{StatusScan, StatusSlice};
 
 impl<S: Storage> ShardHandle<S> {

@@ -15,16 +15,14 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, TrySendError, bounded};
-use millpond_protocol::SubscriptionId;
-use millpond_protocol::call::{LaneCounts, TokenLimits};
+use millpond_queue::internal::Report;
+use millpond_wal::CaptureJob;
 use millpond_wal::storage::Storage;
-use millpond_wal::{CaptureJob, LogIndex};
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::bodies::Cache;
 use crate::clock::{ANCHOR_BYTES, Clock};
-use crate::finding::Finding;
 use crate::mailbox;
 use crate::memory::Permit;
 use crate::metrics::BrokerMetrics;
@@ -33,12 +31,12 @@ use crate::runner::replica::{ReplicaRequest, ReplicaWork, SharedStatus};
 use crate::runner::router::Router;
 use crate::runner::time::RoundTime;
 use crate::runner::tokens::{TokenMirror, TokenTable};
+use crate::runner::view::ShardView;
 use crate::runner::waiters::Waiters;
 use crate::shard::admin::Submission;
 use crate::shard::exchange::{Exchange, Respond};
 use crate::shard::io::{Input, Output, StreamId};
-use crate::shard::manual_time::{Handlers, TimeStep};
-use crate::shard::operation::{AckAndPublish, Operation};
+use crate::shard::operation::AckAndPublish;
 use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Outbox, Shard};
 use crate::trace::Recorder;
 
@@ -66,19 +64,23 @@ pub enum Message {
     Register(StreamId, mailbox::Sender<Output>),
     Unregister(StreamId),
     Input(Input<Option<Permit>>),
-    /// An input that has exactly one output, and the place to send it. The stream needs no registration.
-    Ask(StreamId, oneshot::Sender<Output>, Input<Option<Permit>>),
-    /// Like `Ask`, for a take and settlements.
-    Exchange(StreamId, oneshot::Sender<Output>, Box<Exchange>, Respond),
-    /// Like `Ask`, for an ack-and-publish request with a result.
-    AckWithResult(
-        StreamId,
-        oneshot::Sender<Output>,
-        Box<AckAndPublish>,
-        millpond_queue::internal::Report,
-    ),
+    /// A question, and the place to send its output. The stream needs no registration.
+    Ask(StreamId, oneshot::Sender<Output>, Question),
     /// A command, and the place to send its output if its stream has no registration.
     Command(Box<Submission>, Option<oneshot::Sender<Output>>),
+}
+
+/// A request that has exactly one output. `Input` and its operations are public and closed, so they cannot hold them all.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "a slot of the inbox must hold an input anyway"
+)]
+pub enum Question {
+    Input(Input<Option<Permit>>),
+    /// A take and settlements.
+    Exchange(Box<Exchange>, Respond),
+    /// An ack-and-publish request, with the result of its ack, if any.
+    AckAndPublish(Box<AckAndPublish>, Option<Report>),
 }
 
 /// An out-of-band message. These are handled at the start of every round, even while the inbox is blocked.
@@ -104,13 +106,12 @@ impl Message {
     fn publish_bytes(&self) -> usize {
         match self {
             Self::Input(Input::Publish { messages, .. })
-            | Self::Ask(.., Input::Append { messages, .. }) => {
+            | Self::Ask(.., Question::Input(Input::Append { messages, .. })) => {
                 messages.len() + PUBLISH_OVERHEAD_BYTES
             }
-            Self::Ask(.., Input::Operation { operation, .. }) => match &**operation {
-                Operation::Step(request) => request.messages.len() + PUBLISH_OVERHEAD_BYTES,
-                _ => 0,
-            },
+            Self::Ask(.., Question::AckAndPublish(request, _)) => {
+                request.messages.len() + PUBLISH_OVERHEAD_BYTES
+            }
             _ => 0,
         }
     }
@@ -121,81 +122,6 @@ type CaptureReply<S> =
 
 /// A closure that reads state on the shard thread and sends the result to its caller.
 type Query = Box<dyn FnOnce(&mut dyn ShardView) + Send>;
-
-/// The access to the shard that a query gets between rounds.
-pub trait ShardView {
-    fn engine(&self) -> &millpond_queue::internal::Queue;
-    fn status_summary(&self, limits: &TokenLimits) -> millpond_protocol::control::StatusView;
-    fn log_space(&self) -> millpond_protocol::call::LogSpace;
-    fn findings(&self) -> Vec<Finding>;
-    fn is_blocked_on_disk(&self) -> bool;
-    fn set_disk_short(&mut self, is_short: bool);
-    /// Returns the last applied entry, and the last one in the newest snapshot.
-    fn log_position(&self) -> (LogIndex, Option<LogIndex>);
-    fn now(&mut self) -> millpond_protocol::Timestamp;
-    fn step_time(&mut self, limit: millpond_protocol::Timestamp, handlers: Handlers) -> TimeStep;
-    fn sort_step(&mut self) -> Option<millpond_queue::internal::SortStep>;
-    fn lane_counts(&self, id: SubscriptionId) -> Option<LaneCounts>;
-    fn collect_stats(
-        &mut self,
-        from: Option<millpond_protocol::TopicId>,
-        now: millpond_protocol::Timestamp,
-    ) -> millpond_queue::internal::StatsSlice;
-}
-
-impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
-    fn engine(&self) -> &millpond_queue::internal::Queue {
-        Shard::engine(self)
-    }
-
-    fn status_summary(&self, limits: &TokenLimits) -> millpond_protocol::control::StatusView {
-        Shard::status_summary(self, limits)
-    }
-
-    fn log_space(&self) -> millpond_protocol::call::LogSpace {
-        Shard::log_space(self)
-    }
-
-    fn findings(&self) -> Vec<Finding> {
-        Shard::findings(self)
-    }
-
-    fn set_disk_short(&mut self, is_short: bool) {
-        Shard::set_disk_short(self, is_short);
-    }
-
-    fn is_blocked_on_disk(&self) -> bool {
-        Shard::is_blocked_on_disk(self)
-    }
-
-    fn log_position(&self) -> (LogIndex, Option<LogIndex>) {
-        (self.log().applied(), self.log().snapshot_index())
-    }
-
-    fn now(&mut self) -> millpond_protocol::Timestamp {
-        Shard::now(self)
-    }
-
-    fn step_time(&mut self, limit: millpond_protocol::Timestamp, handlers: Handlers) -> TimeStep {
-        Shard::step_time(self, limit, handlers)
-    }
-
-    fn sort_step(&mut self) -> Option<millpond_queue::internal::SortStep> {
-        Shard::sort_step(self)
-    }
-
-    fn lane_counts(&self, id: SubscriptionId) -> Option<LaneCounts> {
-        crate::shard::lanes::counts(Shard::engine(self), id)
-    }
-
-    fn collect_stats(
-        &mut self,
-        from: Option<millpond_protocol::TopicId>,
-        now: millpond_protocol::Timestamp,
-    ) -> millpond_queue::internal::StatsSlice {
-        Shard::collect_stats(self, from, now)
-    }
-}
 
 /// A handle for sending to the shard thread. Cheap to clone.
 pub struct ShardHandle<S: Storage> {
@@ -648,19 +574,18 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
     pub(super) fn handle(&mut self, message: Message) {
         match message {
             Message::Input(input) => self.shard.input(input, &mut self.out),
-            Message::Ask(stream, reply, input) => {
+            Message::Ask(stream, reply, question) => {
                 self.router.add_once(stream, reply);
-                self.shard.input(input, &mut self.out);
-            }
-            Message::Exchange(stream, reply, exchange, respond) => {
-                self.router.add_once(stream, reply);
-                self.shard
-                    .exchange(stream, *exchange, respond, &mut self.out);
-            }
-            Message::AckWithResult(stream, reply, request, report) => {
-                self.router.add_once(stream, reply);
-                self.shard
-                    .ack_with_result(stream, request, report, &mut self.out);
+                let (shard, out) = (&mut self.shard, &mut self.out);
+                match question {
+                    Question::Input(input) => shard.input(input, out),
+                    Question::Exchange(exchange, respond) => {
+                        shard.exchange(stream, *exchange, respond, out)
+                    }
+                    Question::AckAndPublish(request, report) => {
+                        shard.ack_and_publish(stream, request, report, out)
+                    }
+                }
             }
             Message::Command(submission, reply) => {
                 if let Some(reply) = reply {

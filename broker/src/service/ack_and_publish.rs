@@ -11,7 +11,7 @@ use super::ask::{Ask, unexpected};
 use super::auth::{Action, Caller};
 use super::publish::validate_batch;
 use super::take::{receipt, reports};
-use crate::shard::operation::{AckAndPublish, Done, Holder, Operation, Target};
+use crate::shard::operation::{AckAndPublish, Done, Holder, Target};
 
 /// The way in which a client names the lease of a request.
 pub enum AckLease {
@@ -62,14 +62,10 @@ pub async fn ack_and_publish(
         topics,
         messages,
     };
-    let done = match report {
-        Some(report) => {
-            reports::wait_for_memory(context, report.text().len()).await;
-            ask.ack_with_result(Box::new(request), report).await
-        }
-        None => ask.operate(Operation::Step(Box::new(request))).await,
-    };
-    match done? {
+    if let Some(report) = &report {
+        reports::wait_for_memory(context, report.text().len()).await;
+    }
+    match ask.ack_and_publish(request, report).await? {
         Done::Step(result) => Ok(result),
         other => Err(unexpected(&other)),
     }

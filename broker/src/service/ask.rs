@@ -10,7 +10,7 @@ use super::Context;
 use super::cluster::Cluster;
 use crate::cluster_state::Serving;
 use crate::memory::Permit;
-use crate::runner::thread::Message;
+use crate::runner::thread::{Message, Question};
 use crate::shard::admin::Submission;
 use crate::shard::exchange::{Exchange, Exchanged};
 use crate::shard::io::{Input, Output, StreamId};
@@ -40,21 +40,16 @@ impl<'a> Ask<'a> {
     }
 
     pub async fn send(&self, input: Input<Option<Permit>>) -> Result<Done, WireError> {
-        done(
-            self.round_trip(|reply| Message::Ask(self.stream, reply, input))
-                .await?,
-        )
+        done(self.ask(Question::Input(input)).await?)
     }
 
-    pub async fn ack_with_result(
+    pub async fn ack_and_publish(
         &self,
-        request: Box<AckAndPublish>,
-        report: Report,
+        request: AckAndPublish,
+        report: Option<Report>,
     ) -> Result<Done, WireError> {
-        done(
-            self.round_trip(|reply| Message::AckWithResult(self.stream, reply, request, report))
-                .await?,
-        )
+        let question = Question::AckAndPublish(Box::new(request), report);
+        done(self.ask(question).await?)
     }
 
     pub async fn exchange(&self, exchange: Exchange) -> Result<Exchanged, WireError> {
@@ -64,7 +59,7 @@ impl<'a> Ask<'a> {
             let _ = sender.send(exchanged);
             Output::Done(Box::new(Ok(Done::Nothing)))
         });
-        self.round_trip(|reply| Message::Exchange(self.stream, reply, Box::new(exchange), respond))
+        self.ask(Question::Exchange(Box::new(exchange), respond))
             .await?;
         result.try_recv().map_err(|_| outcome_unknown())?
     }
@@ -73,6 +68,10 @@ impl<'a> Ask<'a> {
     pub async fn command(&self, submission: Box<Submission>) -> Result<(), WireError> {
         let output = self.round_trip(|reply| Message::Command(submission, Some(reply)));
         output.await.map(drop)
+    }
+
+    fn ask(&self, question: Question) -> impl Future<Output = Result<Output, WireError>> {
+        self.round_trip(|reply| Message::Ask(self.stream, reply, question))
     }
 
     /// Sends the message during this call, so that the future need not store it.

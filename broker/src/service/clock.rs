@@ -10,7 +10,7 @@ use super::admin;
 use super::admin::command::{ShowSubscription, Target};
 use super::ask::stopped;
 use super::auth::{Action, Caller};
-use crate::runner::thread::ShardView;
+use crate::runner::view::ShardView;
 use crate::shard::manual_time::{Handlers, TimeStep};
 
 const POLL: Duration = Duration::from_millis(1);

@@ -49,17 +49,17 @@ impl GroupAcks {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Handles a request whose ack has a result, like an input.
-    pub(crate) fn ack_with_result(
+    /// Handles a request like an input. `report` is the result of its ack.
+    pub(crate) fn ack_and_publish(
         &mut self,
         stream: StreamId,
         request: Box<AckAndPublish>,
-        report: Report,
+        report: Option<Report>,
         out: &mut Outbox<S>,
     ) {
         if !self.is_follower() {
             let responses = out.replies.len();
-            self.try_ack_and_publish((stream, request, Some(report)), out);
+            self.try_ack_and_publish((stream, request, report), out);
             self.note_local_responses(responses, out);
         }
     }

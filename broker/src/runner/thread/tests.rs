@@ -7,6 +7,7 @@ use millpond_wal::sim::SimStorage;
 use super::*;
 use crate::bodies::Bodies;
 use crate::clock::ManualClock;
+use crate::finding::Finding;
 use crate::shard::ShardOptions;
 use crate::shard::io::ResolvedRequest;
 

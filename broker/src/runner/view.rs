@@ -1,0 +1,80 @@
+//! The part of the shard that other threads may query, without its type parameters.
+
+use millpond_protocol::call::{LaneCounts, LogSpace, TokenLimits};
+use millpond_protocol::control::StatusView;
+use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
+use millpond_queue::internal::{Queue, SortStep, StatsSlice};
+use millpond_wal::LogIndex;
+use millpond_wal::storage::Storage;
+
+use crate::clock::Clock;
+use crate::finding::Finding;
+use crate::shard::manual_time::{Handlers, TimeStep};
+use crate::shard::{Shard, lanes};
+
+/// The access to the shard that a query gets between rounds.
+pub trait ShardView {
+    fn engine(&self) -> &Queue;
+    fn status_summary(&self, limits: &TokenLimits) -> StatusView;
+    fn log_space(&self) -> LogSpace;
+    fn findings(&self) -> Vec<Finding>;
+    fn is_blocked_on_disk(&self) -> bool;
+    fn set_disk_short(&mut self, is_short: bool);
+    /// Returns the last applied entry, and the last one in the newest snapshot.
+    fn log_position(&self) -> (LogIndex, Option<LogIndex>);
+    fn now(&mut self) -> Timestamp;
+    fn step_time(&mut self, limit: Timestamp, handlers: Handlers) -> TimeStep;
+    fn sort_step(&mut self) -> Option<SortStep>;
+    fn lane_counts(&self, id: SubscriptionId) -> Option<LaneCounts>;
+    fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice;
+}
+
+impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
+    fn engine(&self) -> &Queue {
+        Shard::engine(self)
+    }
+
+    fn status_summary(&self, limits: &TokenLimits) -> StatusView {
+        Shard::status_summary(self, limits)
+    }
+
+    fn log_space(&self) -> LogSpace {
+        Shard::log_space(self)
+    }
+
+    fn findings(&self) -> Vec<Finding> {
+        Shard::findings(self)
+    }
+
+    fn set_disk_short(&mut self, is_short: bool) {
+        Shard::set_disk_short(self, is_short);
+    }
+
+    fn is_blocked_on_disk(&self) -> bool {
+        Shard::is_blocked_on_disk(self)
+    }
+
+    fn log_position(&self) -> (LogIndex, Option<LogIndex>) {
+        (self.log().applied(), self.log().snapshot_index())
+    }
+
+    fn now(&mut self) -> Timestamp {
+        Shard::now(self)
+    }
+
+    fn step_time(&mut self, limit: Timestamp, handlers: Handlers) -> TimeStep {
+        Shard::step_time(self, limit, handlers)
+    }
+
+    fn sort_step(&mut self) -> Option<SortStep> {
+        Shard::sort_step(self)
+    }
+
+    fn lane_counts(&self, id: SubscriptionId) -> Option<LaneCounts> {
+        lanes::counts(Shard::engine(self), id)
+    }
+
+    fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice {
+        Shard::collect_stats(self, from, now)
+    }
+}

@@ -6,12 +6,12 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{ErrorCode, StartAt, WireError};
 
 use super::admin::command::Target;
-use super::admin::properties::Properties;
 use super::admin::subscriptions::resolve_time;
 use super::admin::wire::new_subscription;
 use super::auth::{Action, Caller};
 use super::rights::{self, Need};
 use super::{Context, Registration, ServiceError};
+use crate::shard::admin::properties::HasProperties;
 use crate::shard::admin::subscriptions::position;
 use crate::shard::io::{Input, Output};
 
@@ -55,7 +55,7 @@ pub async fn open_session(
         create.start,
     );
     create.config = new.change.on_defaults().config;
-    let properties = Properties::of_new_subscription(&new);
+    let properties = new.properties();
     let (need, audit) = (properties.need, properties.audit(caller));
     let result = match rights::check(context, caller, need).await {
         Ok(()) => open_checked(context, registration, open).await,

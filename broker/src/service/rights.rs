@@ -9,59 +9,12 @@ use millpond_protocol::call::{ScheduleName, TokenLimits};
 use millpond_protocol::name::default_dead_letter;
 use millpond_protocol::{SessionId, WireError};
 
-pub(super) use self::default_topic::DefaultLink;
 use self::default_topic::authorize_default_link;
 use super::auth::{Action, Caller};
 use super::{Context, ServiceError};
 use crate::runner::thread::Stopped;
-use crate::shard::admin::command::{Command, Kind, Mutation, Query, Target};
-
-/// The rights that an operation needs, besides a valid token.
-#[derive(Copy, Clone)]
-pub(super) enum Need<'a> {
-    Nothing,
-    /// Any scope that covers the topic.
-    See(&'a str),
-    On(Action, &'a str),
-    /// `read` on at least one topic.
-    ReadAny,
-    /// `read` or `consume` on the topic.
-    Messages(&'a str),
-    /// `action` on the topic, and `admin` on the dead-letter topic that the operation chooses. `link` says when
-    /// it uses the default one, if it chooses no other.
-    Subscription {
-        action: Action,
-        topic: &'a str,
-        name: &'a str,
-        dead_letter: Option<&'a str>,
-        link: Option<DefaultLink>,
-    },
-    /// `action` on an SQS queue, `admin` on the dead-letter topic that the operation chooses, and the rights for `link`.
-    Queue {
-        action: Action,
-        at: &'a Target,
-        chosen: Option<&'a str>,
-        link: Option<DefaultLink>,
-    },
-    /// `admin` on an SQS queue and on the destination of its messages, or without one on all topics that they came from.
-    Move(&'a str, Option<&'a str>),
-    /// The action on a topic, and on the topic that holds the dead letters of its subscription.
-    DeadLetters(Action, &'a str, &'a str),
-    /// The action on the topic whose messages or dead letters a job changes.
-    Job(Action, u64),
-    /// The action on the topic that [`pin_schedule`] has found.
-    Schedule(Action, &'a ScheduleName),
-    /// `admin` on the topic, and no publish rate, which a schedule's messages would escape.
-    Publishing(&'a str),
-    /// The same for the topic of a schedule.
-    SchedulePublishing(&'a ScheduleName),
-    /// `consume` on the topic of a consumer session.
-    Session(SessionId),
-    /// The action on all topics.
-    Broker(Action),
-    /// `admin` on all topics, with neither an expiry nor a publish rate.
-    Unlimited,
-}
+use crate::shard::admin::command::{Command, Kind, Mutation, Query};
+pub(super) use crate::shard::admin::properties::Need;
 
 /// Checks that `caller` has the rights in `need`. Cancel-safe.
 pub(super) async fn check(

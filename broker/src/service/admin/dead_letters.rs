@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use millpond_protocol::call::{
     DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, FindDeadLetters,
-    GroupCounter, GroupDeadLetters, ResendDeadLetter, Selection, compared_error,
+    GroupCounter, GroupDeadLetterShapes, GroupDeadLetters, ResendDeadLetter, Selection,
+    compared_error,
 };
 use millpond_protocol::control::DeadLetterView;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
@@ -11,88 +12,112 @@ use millpond_protocol::message::is_broker_header;
 use millpond_protocol::{ErrorCode, Message, MessageView, Offset, Sequence, WireError};
 use millpond_queue::internal::{CandidateRow, Collection, DeadPage, Search};
 
-use super::command::{ListDeadLetters, Page, StoreCopy};
+use super::command::{ListDeadLetters, Page, StoreCopy, Typed};
 use super::messages::read_one;
 use super::scan::{Scan, search_from};
-use super::{PAGE_BYTES, query};
+use super::tasks::{Handler, Prepare};
+use super::{PAGE_BYTES, Prepared, query};
+use crate::service::auth::Caller;
 use crate::service::{Context, dead_letter, publish};
+use crate::shard::admin::properties::properties;
 use crate::shard::admin::{dead_letters, messages};
 
-/// Reads a page of dead letters with their bodies and histories. It ends early if they do not all fit.
-pub(super) async fn list(
-    context: &Context,
-    list: ListDeadLetters,
-) -> Result<Page<DeadLetterView>, WireError> {
-    let page = query(context, move |queue, _| dead_letters::page(queue, &list));
-    let DeadPage {
-        letters,
-        mut next,
-        mut more,
-    } = page.await?;
-    let bodies = &context.bodies;
-    let (mut views, mut bytes) = (Vec::new(), 0);
-    let mut failures = dead_letter::FailureReader::new(bodies);
-    for (nth, (offset, letter)) in letters.iter().enumerate() {
-        if bytes >= PAGE_BYTES {
-            (next, more) = (*offset, true);
-            break;
-        }
-        let (topic, at) = letter.body;
-        let body = read_one(bodies, topic, at).await.ok();
-        let following = |ahead: usize| Some(&letters.get(nth + 1 + ahead)?.1);
-        let failure = failures.read(letter, following).await;
-        let run = body.as_ref().and_then(|runs| runs.first());
-        let view = dead_letter::view(*offset, letter, failure, run);
-        bytes += dead_letter::view_bytes(&view);
-        if bytes > PAGE_BYTES && !views.is_empty() {
-            (next, more) = (*offset, true);
-            break;
-        }
-        views.push(view);
-    }
-    Ok(Page {
-        items: views,
-        next,
-        more,
-    })
+properties! {
+    ListDeadLetters(c) => dead_letter_listing(c.at.topic.as_str(), c.at.subscription.as_str());
+    FindDeadLetters(c) => dead_letter_listing(&c.topic, &c.subscription);
+    GroupDeadLetters(c) => dead_letter_listing(&c.topic, &c.subscription);
+    GroupDeadLetterShapes(c) => dead_letter_listing(&c.of.topic, &c.of.subscription);
+    // The new contents are left out: they are the user's data.
+    ResendDeadLetter(c) => action("dead_letters.resend", &[&c.topic, &c.subscription], DeadLetters(Admin, &c.topic, &c.subscription))
+        .with(json!({"offset": c.offset, "target": c.target})).reads_log().previews();
 }
 
-pub(super) async fn find(
-    context: &Context,
-    call: FindDeadLetters,
-) -> Result<DeadLettersFound, WireError> {
-    let search = search_dead(
-        context,
-        (call.topic, call.subscription),
-        call.selection,
-        call.from,
-    );
-    let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
-    let mut scan = Scan::new(context, search.await?, limit);
-    let (mut page, mut bytes) = (DeadLettersFound::default(), 0);
-    while page.letters.len() < limit
-        && let Some(candidate) = scan.next_match().await?
-    {
-        let CandidateRow::Dead(letter) = &candidate.row else {
-            continue;
-        };
-        let failure = scan.failure(letter).await;
-        let errors = dead_letter::attempt_errors(letter, &failure);
-        let body = scan.body(&candidate).await?;
-        let mut letter = dead_letter::view(candidate.offset, letter, failure, body.as_ref());
-        bytes += dead_letter::view_bytes(&letter) + errors.iter().map(String::len).sum::<usize>();
-        if bytes > PAGE_BYTES && !page.letters.is_empty() {
-            page.next = Some(candidate.offset);
-            return Ok(page);
+impl Handler for ListDeadLetters {
+    /// Reads a page of dead letters with their bodies and histories. It ends early if they do not all fit.
+    async fn run(self, context: &Context, _: &Caller) -> Result<Page<DeadLetterView>, WireError> {
+        let page = query(context, move |queue, _| dead_letters::page(queue, &self));
+        let DeadPage {
+            letters,
+            mut next,
+            mut more,
+        } = page.await?;
+        let bodies = &context.bodies;
+        let (mut views, mut bytes) = (Vec::new(), 0);
+        let mut failures = dead_letter::FailureReader::new(bodies);
+        for (nth, (offset, letter)) in letters.iter().enumerate() {
+            if bytes >= PAGE_BYTES {
+                (next, more) = (*offset, true);
+                break;
+            }
+            let (topic, at) = letter.body;
+            let body = read_one(bodies, topic, at).await.ok();
+            let following = |ahead: usize| Some(&letters.get(nth + 1 + ahead)?.1);
+            let failure = failures.read(letter, following).await;
+            let run = body.as_ref().and_then(|runs| runs.first());
+            let view = dead_letter::view(*offset, letter, failure, run);
+            bytes += dead_letter::view_bytes(&view);
+            if bytes > PAGE_BYTES && !views.is_empty() {
+                (next, more) = (*offset, true);
+                break;
+            }
+            views.push(view);
         }
-        letter.message = Bytes::copy_from_slice(&letter.message);
-        page.letters.push(DeadLetterDetails { letter, errors });
+        Ok(Page {
+            items: views,
+            next,
+            more,
+        })
     }
-    page.next = scan.remainder();
-    Ok(page)
 }
 
-pub(super) async fn group(
+impl Handler for FindDeadLetters {
+    async fn run(self, context: &Context, _: &Caller) -> Result<DeadLettersFound, WireError> {
+        let search = search_dead(
+            context,
+            (self.topic, self.subscription),
+            self.selection,
+            self.from,
+        );
+        let limit = self.limit.clamp(1, PAGE_ROWS_MAX) as usize;
+        let mut scan = Scan::new(context, search.await?, limit);
+        let (mut page, mut bytes) = (DeadLettersFound::default(), 0);
+        while page.letters.len() < limit
+            && let Some(candidate) = scan.next_match().await?
+        {
+            let CandidateRow::Dead(letter) = &candidate.row else {
+                continue;
+            };
+            let failure = scan.failure(letter).await;
+            let errors = dead_letter::attempt_errors(letter, &failure);
+            let body = scan.body(&candidate).await?;
+            let mut letter = dead_letter::view(candidate.offset, letter, failure, body.as_ref());
+            bytes +=
+                dead_letter::view_bytes(&letter) + errors.iter().map(String::len).sum::<usize>();
+            if bytes > PAGE_BYTES && !page.letters.is_empty() {
+                page.next = Some(candidate.offset);
+                return Ok(page);
+            }
+            letter.message = Bytes::copy_from_slice(&letter.message);
+            page.letters.push(DeadLetterDetails { letter, errors });
+        }
+        page.next = scan.remainder();
+        Ok(page)
+    }
+}
+
+impl Handler for GroupDeadLetters {
+    async fn run(self, context: &Context, _: &Caller) -> Result<DeadLetterGroups, WireError> {
+        group(context, self, GroupCounter::default()).await
+    }
+}
+
+impl Handler for GroupDeadLetterShapes {
+    async fn run(self, context: &Context, _: &Caller) -> Result<DeadLetterGroups, WireError> {
+        group(context, self.of, GroupCounter::by_shape()).await
+    }
+}
+
+async fn group(
     context: &Context,
     call: GroupDeadLetters,
     mut counter: GroupCounter,
@@ -122,12 +147,25 @@ pub(super) async fn group(
     })
 }
 
+impl Prepare for ResendDeadLetter {
+    async fn prepare(
+        self,
+        context: &Context,
+        caller: &Caller,
+        is_preview: bool,
+    ) -> Result<Prepared, WireError> {
+        let store = edited_copy(context, self).await?.into_command();
+        if is_preview {
+            return Ok((store.previewed(), None));
+        }
+        caller.charge_publish(1)?;
+        Ok((store, None))
+    }
+}
+
 /// Reads a dead letter's message and replaces parts of it. Like a redriven message, the copy keeps its own limit of
 /// attempts and backoff, but neither its delay nor its own time to live.
-pub(super) async fn edited_copy(
-    context: &Context,
-    call: ResendDeadLetter,
-) -> Result<StoreCopy, WireError> {
+async fn edited_copy(context: &Context, call: ResendDeadLetter) -> Result<StoreCopy, WireError> {
     let ResendDeadLetter {
         topic,
         subscription,

@@ -26,6 +26,7 @@ use millpond_protocol::{ErrorCode, MessageView, Offset, Timestamp, TopicId, Wire
 use millpond_queue::internal::{STORED_SLICE_MAX, StoredSlice, Unsearched};
 
 use super::scan::SCAN_TIME;
+use super::tasks::Handler;
 use super::{PAGE_BYTES, messages, query};
 use crate::bodies::BodyError;
 use crate::bodies::keys::{Fingerprints, MessageKeys};
@@ -34,7 +35,16 @@ use crate::service::auth::Caller;
 use crate::service::body_reader::BodyReader;
 use crate::service::cluster::Cluster;
 use crate::service::message_id::MessageId;
+use crate::shard::admin::properties::properties;
 use crate::shard::admin::topics;
+
+properties! {
+    // Without a topic, it searches those that the caller may read.
+    FindMessages(c) => {
+        let topic = c.query.topic.as_deref();
+        query("message.find", topic.as_slice(), topic.map_or(ReadAny, |topic| On(Read, topic))).reads_log()
+    };
+}
 
 /// The length of a topic's first slice in each page. The next page reads again what this one has read below its cursor,
 /// so slices start short and then double.
@@ -81,17 +91,15 @@ struct Search<'a> {
     bodies_read: u64,
 }
 
-pub(super) async fn find(
-    context: &Context,
-    caller: &Caller,
-    call: FindMessages,
-) -> Result<FoundPage, WireError> {
-    let mut search = Search::start(context, caller, call).await?;
-    let mut page = search.fill_page().await?;
-    // A lookup by ID has no slices that would count its message.
-    page.examined += u64::from(search.query.id.is_some());
-    tracing::debug!(page.examined, search.bodies_read, "searched messages");
-    Ok(page)
+impl Handler for FindMessages {
+    async fn run(self, context: &Context, caller: &Caller) -> Result<FoundPage, WireError> {
+        let mut search = Search::start(context, caller, self).await?;
+        let mut page = search.fill_page().await?;
+        // A lookup by ID has no slices that would count its message.
+        page.examined += u64::from(search.query.id.is_some());
+        tracing::debug!(page.examined, search.bodies_read, "searched messages");
+        Ok(page)
+    }
 }
 
 impl<'a> Search<'a> {

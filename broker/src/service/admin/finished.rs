@@ -8,56 +8,65 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{Offset, WireError};
 use millpond_queue::internal::{Collection, FinishedWindow};
 
+use super::tasks::Handler;
 use super::{PAGE_BYTES, query};
 use crate::service::Context;
+use crate::service::auth::Caller;
 use crate::service::body_reader::BodyReader;
+use crate::shard::admin::properties::properties;
 use crate::shard::admin::{messages, topics};
+
+properties! {
+    ListFinished(c) => query("message.finished", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log();
+}
 
 /// An upper bound on the fields of a finished message, apart from its bytes and its texts.
 const ROW_BYTES: usize = 128;
 
-pub(super) async fn list(context: &Context, call: ListFinished) -> Result<FinishedPage, WireError> {
-    let window = FinishedWindow {
-        outcome: call.outcome,
-        before: call.before.unwrap_or(Offset(u64::MAX)),
-        messages_max: call.limit.clamp(1, PAGE_ROWS_MAX) as usize,
-        bytes_max: PAGE_BYTES as u64,
-    };
-    let selected = query(context, move |queue, _| {
-        let page = match messages::collection(queue, &call.topic, Some(&call.subscription))? {
-            Collection::Subscription(id) => queue.finished_messages(id, window),
-            _ => None,
+impl Handler for ListFinished {
+    async fn run(self, context: &Context, _: &Caller) -> Result<FinishedPage, WireError> {
+        let window = FinishedWindow {
+            outcome: self.outcome,
+            before: self.before.unwrap_or(Offset(u64::MAX)),
+            messages_max: self.limit.clamp(1, PAGE_ROWS_MAX) as usize,
+            bytes_max: PAGE_BYTES as u64,
         };
-        let (page, topic) = (page.unwrap_or_default(), topics::id(queue, &call.topic)?);
-        let rising = page.messages.iter().rev();
-        let bodies: Vec<_> = rising.map(|one| queue.body_of(topic, one.offset)).collect();
-        Ok((page, bodies))
-    });
-    let (mut page, bodies) = selected.await?;
+        let selected = query(context, move |queue, _| {
+            let page = match messages::collection(queue, &self.topic, Some(&self.subscription))? {
+                Collection::Subscription(id) => queue.finished_messages(id, window),
+                _ => None,
+            };
+            let (page, topic) = (page.unwrap_or_default(), topics::id(queue, &self.topic)?);
+            let rising = page.messages.iter().rev();
+            let bodies: Vec<_> = rising.map(|one| queue.body_of(topic, one.offset)).collect();
+            Ok((page, bodies))
+        });
+        let (mut page, bodies) = selected.await?;
 
-    // The log is read forward. If the page turns out too large, its lowest offsets are left to the next one.
-    let mut reader = BodyReader::new(&context.bodies);
-    let (mut kept, mut bytes) = (VecDeque::new(), 0);
-    let rising = std::mem::take(&mut page.messages).into_iter().rev();
-    for (nth, mut message) in rising.enumerate() {
-        let following = bodies[nth + 1..].iter().copied();
-        if let Some(run) = reader.read(bodies[nth], following).await? {
-            // Copied, so that the page does not keep whole records in memory.
-            (message.published_at, message.message) =
-                (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
+        // The log is read forward. If the page turns out too large, its lowest offsets are left to the next one.
+        let mut reader = BodyReader::new(&context.bodies);
+        let (mut kept, mut bytes) = (VecDeque::new(), 0);
+        let rising = std::mem::take(&mut page.messages).into_iter().rev();
+        for (nth, mut message) in rising.enumerate() {
+            let following = bodies[nth + 1..].iter().copied();
+            if let Some(run) = reader.read(bodies[nth], following).await? {
+                // Copied, so that the page does not keep whole records in memory.
+                (message.published_at, message.message) =
+                    (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
+            }
+            bytes += bytes_of(&message);
+            kept.push_front(message);
+            while bytes > PAGE_BYTES
+                && kept.len() > 1
+                && let Some(lowest) = kept.pop_back()
+            {
+                bytes -= bytes_of(&lowest);
+                page.next = Some(lowest.offset.next());
+            }
         }
-        bytes += bytes_of(&message);
-        kept.push_front(message);
-        while bytes > PAGE_BYTES
-            && kept.len() > 1
-            && let Some(lowest) = kept.pop_back()
-        {
-            bytes -= bytes_of(&lowest);
-            page.next = Some(lowest.offset.next());
-        }
+        page.messages = kept.into();
+        Ok(page)
     }
-    page.messages = kept.into();
-    Ok(page)
 }
 
 fn bytes_of(message: &FinishedMessage) -> usize {

@@ -9,51 +9,57 @@ use millpond_queue::internal::{Change, Collection, Queue};
 pub use self::driver::drive_jobs;
 use super::query;
 use super::scan::{Scan, search_from};
+use super::tasks::Handler;
 use crate::service::Context;
+use crate::service::auth::Caller;
 use crate::shard::admin::jobs::plan_job;
+use crate::shard::admin::properties::properties;
+
+properties! {
+    CountMatches(c) => Properties { is_action: false, ..bulk_edit(&c.job).reads_log() };
+}
 
 /// The number of matches by whose sizes the preview of a redrive judges how many fit. It bounds the shard's work.
 const ROOM_SAMPLE_MAX: usize = 10_000;
 
-pub(super) async fn count_matches(
-    context: &Context,
-    call: CountMatches,
-) -> Result<MatchCount, WireError> {
-    let limit = call.job.limit.unwrap_or(u64::MAX);
-    let search = query(context, move |queue, now| {
-        let plan = plan_job(queue, call.job, "", now)?;
-        search_from(
-            queue,
-            plan.collection,
-            plan.selection,
-            Some(plan.change),
-            call.from,
-        )
-    });
-    let search = search.await?;
-    let redrive = match (&search.collection, &search.change) {
-        (Collection::DeadLetters { topic, .. }, Some(Change::Redrive(target))) => {
-            Some((*topic, *target))
+impl Handler for CountMatches {
+    async fn run(self, context: &Context, _: &Caller) -> Result<MatchCount, WireError> {
+        let limit = self.job.limit.unwrap_or(u64::MAX);
+        let search = query(context, move |queue, now| {
+            let plan = plan_job(queue, self.job, "", now)?;
+            search_from(
+                queue,
+                plan.collection,
+                plan.selection,
+                Some(plan.change),
+                self.from,
+            )
+        });
+        let search = search.await?;
+        let redrive = match (&search.collection, &search.change) {
+            (Collection::DeadLetters { topic, .. }, Some(Change::Redrive(target))) => {
+                Some((*topic, *target))
+            }
+            _ => None,
+        };
+        let mut scan = Scan::new(context, search, usize::MAX);
+        let (mut count, mut first_matches) = (MatchCount::default(), Vec::new());
+        while let Some(mut candidate) = scan.next_match().await? {
+            candidate.is_blocked |= scan.would_be_discarded(&candidate).await?;
+            count.matched += u64::from(!candidate.is_blocked);
+            count.skipped += u64::from(candidate.is_blocked);
+            if !candidate.is_blocked && first_matches.len() < ROOM_SAMPLE_MAX {
+                first_matches.push(candidate.offset);
+            }
         }
-        _ => None,
-    };
-    let mut scan = Scan::new(context, search, usize::MAX);
-    let (mut count, mut first_matches) = (MatchCount::default(), Vec::new());
-    while let Some(mut candidate) = scan.next_match().await? {
-        candidate.is_blocked |= scan.would_be_discarded(&candidate).await?;
-        count.matched += u64::from(!candidate.is_blocked);
-        count.skipped += u64::from(candidate.is_blocked);
-        if !candidate.is_blocked && first_matches.len() < ROOM_SAMPLE_MAX {
-            first_matches.push(candidate.offset);
+        count.next = scan.remainder();
+        // Each match fits into the topic by itself, but together they may not.
+        if let Some((dead, target)) = redrive {
+            let room = move |queue: &Queue, _| Ok(queue.redrive_room(dead, &first_matches, target));
+            count.room = query(context, room).await?.filter(|room| *room < limit);
+            let excess = count.matched.saturating_sub(count.room.unwrap_or(u64::MAX));
+            (count.matched, count.skipped) = (count.matched - excess, count.skipped + excess);
         }
+        Ok(count)
     }
-    count.next = scan.remainder();
-    // Each match fits into the topic by itself, but together they may not.
-    if let Some((dead, target)) = redrive {
-        let room = move |queue: &Queue, _| Ok(queue.redrive_room(dead, &first_matches, target));
-        count.room = query(context, room).await?.filter(|room| *room < limit);
-        let excess = count.matched.saturating_sub(count.room.unwrap_or(u64::MAX));
-        (count.matched, count.skipped) = (count.matched - excess, count.skipped + excess);
-    }
-    Ok(count)
 }

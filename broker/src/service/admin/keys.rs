@@ -8,10 +8,17 @@ use millpond_protocol::limits::{KEY_BYTES_MAX, PAGE_ROWS_MAX};
 use millpond_protocol::{ErrorCode, MessageView, Timestamp, WireError};
 use millpond_queue::internal::{Collection, KeyPage, KeyView, Queue};
 
+use super::tasks::Handler;
 use super::{PAGE_BYTES, query};
 use crate::service::Context;
+use crate::service::auth::Caller;
 use crate::service::body_reader::BodyReader;
 use crate::shard::admin::messages;
+use crate::shard::admin::properties::properties;
+
+properties! {
+    ListKeys(c) => query("subscription.keys", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log();
+}
 
 /// The number of keys that the shard selects at once.
 const SLICE_KEYS_MAX: usize = 32;
@@ -20,30 +27,31 @@ const PAGE_TIME: Duration = Duration::from_millis(500);
 
 const _: () = assert!(PAGE_ROWS_MAX as usize * (KEY_BYTES_MAX + 128) <= PAGE_BYTES);
 
-/// Returns one page of keys. The caller must have reserved memory for a message of any size.
-pub(super) async fn list(context: &Context, call: ListKeys) -> Result<KeyList, WireError> {
-    let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
-    let deadline = Instant::now() + PAGE_TIME;
-    let mut reader = BodyReader::new(&context.bodies);
-    let mut list = KeyList::default();
-    list.next = Some(call.from);
-    while let Some(from) = list.next {
-        let max = (limit - list.keys.len()).min(SLICE_KEYS_MAX);
-        let call = ListKeys {
-            from,
-            ..call.clone()
-        };
-        let slice = query(context, move |queue, now| select(queue, &call, max, now)).await?;
-        for view in slice.keys {
-            list.keys
-                .push(status(&view, read_key(&mut reader, &view).await?));
+impl Handler for ListKeys {
+    async fn run(self, context: &Context, _: &Caller) -> Result<KeyList, WireError> {
+        let limit = self.limit.clamp(1, PAGE_ROWS_MAX) as usize;
+        let deadline = Instant::now() + PAGE_TIME;
+        let mut reader = BodyReader::new(&context.bodies);
+        let mut list = KeyList::default();
+        list.next = Some(self.from);
+        while let Some(from) = list.next {
+            let max = (limit - list.keys.len()).min(SLICE_KEYS_MAX);
+            let call = ListKeys {
+                from,
+                ..self.clone()
+            };
+            let slice = query(context, move |queue, now| select(queue, &call, max, now)).await?;
+            for view in slice.keys {
+                list.keys
+                    .push(status(&view, read_key(&mut reader, &view).await?));
+            }
+            list.next = slice.next;
+            if list.keys.len() >= limit || Instant::now() >= deadline {
+                break;
+            }
         }
-        list.next = slice.next;
-        if list.keys.len() >= limit || Instant::now() >= deadline {
-            break;
-        }
+        Ok(list)
     }
-    Ok(list)
 }
 
 fn select(

@@ -15,65 +15,78 @@ use millpond_wal::storage::DirStorage;
 
 use super::command::{Page, Peek};
 use super::scan::{Scan, search_from};
+use super::tasks::Handler;
 use super::{PAGE_BYTES, push, query, task_counts};
 use crate::bodies::{Bodies, BodyError, Run};
 use crate::service::auth::{Action, Caller};
 use crate::service::{Context, dead_letter};
 use crate::shard::admin::messages::{self, PEEK_HOLES_MAX};
+use crate::shard::admin::properties::properties;
 use crate::shard::admin::push::refusal;
 use crate::shard::admin::topics;
 use crate::shard::io::{BodyRef, PeekPage};
 
+properties! {
+    Peek(c) => query("topic.peek", &[&c.topic], On(Read, &c.topic)).reads_log();
+    ReadMessages(c) => query("topic.browse", &[&c.topic], Messages(&c.topic)).reads_log();
+    ListMessages(c) => query("message.list", &names(&c.topic, &c.subscription), Messages(&c.topic)).reads_log();
+    Explain(c) => query("message.explain", &[&c.topic, &c.subscription], Messages(&c.topic));
+}
+
 /// An upper bound on the fields of a listed message, apart from its bytes and its error text.
 const ROW_BYTES: usize = 128;
 
-pub(super) async fn peek(context: &Context, peek: Peek) -> Result<Page<PeekedMessage>, WireError> {
-    let page = query(context, move |queue, _| {
-        messages::peek(queue, &peek.topic, peek.from, peek.limit)
-    });
-    read_page(&context.bodies, page.await?).await
-}
-
-pub(super) async fn read(
-    context: &Context,
-    read: ReadMessages,
-) -> Result<Page<PeekedMessage>, WireError> {
-    let page = query(context, move |queue, _| {
-        messages::peek_redriven(queue, &read)
-    });
-    read_page(&context.bodies, page.await?).await
-}
-
-pub(super) async fn list(context: &Context, call: ListMessages) -> Result<MessagePage, WireError> {
-    let search = query(context, move |queue, _| {
-        let collection = messages::collection(queue, &call.topic, call.subscription.as_deref())?;
-        search_from(queue, collection, call.selection, None, call.from)
-    });
-    let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
-    let mut scan = Scan::new(context, search.await?, limit);
-    let (mut page, mut bytes) = (MessagePage::default(), 0);
-    while page.messages.len() < limit
-        && let Some(candidate) = scan.next_match().await?
-    {
-        let body = scan.body(&candidate).await?;
-        let CandidateRow::Pending(mut message) = candidate.row else {
-            continue;
-        };
-        bytes +=
-            ROW_BYTES + message.error.len() + body.as_ref().map_or(0, |run| run.messages.len());
-        if bytes > PAGE_BYTES && !page.messages.is_empty() {
-            page.next = Some(candidate.offset);
-            return Ok(page);
-        }
-        if let Some(run) = body {
-            // Copied, so that the page does not keep whole records in memory.
-            (message.published_at, message.message) =
-                (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
-        }
-        page.messages.push(message);
+impl Handler for Peek {
+    async fn run(self, context: &Context, _: &Caller) -> Result<Page<PeekedMessage>, WireError> {
+        let page = query(context, move |queue, _| {
+            messages::peek(queue, &self.topic, self.from, self.limit)
+        });
+        read_page(&context.bodies, page.await?).await
     }
-    page.next = scan.remainder();
-    Ok(page)
+}
+
+impl Handler for ReadMessages {
+    async fn run(self, context: &Context, _: &Caller) -> Result<Page<PeekedMessage>, WireError> {
+        let page = query(context, move |queue, _| {
+            messages::peek_redriven(queue, &self)
+        });
+        read_page(&context.bodies, page.await?).await
+    }
+}
+
+impl Handler for ListMessages {
+    async fn run(self, context: &Context, _: &Caller) -> Result<MessagePage, WireError> {
+        let search = query(context, move |queue, _| {
+            let collection =
+                messages::collection(queue, &self.topic, self.subscription.as_deref())?;
+            search_from(queue, collection, self.selection, None, self.from)
+        });
+        let limit = self.limit.clamp(1, PAGE_ROWS_MAX) as usize;
+        let mut scan = Scan::new(context, search.await?, limit);
+        let (mut page, mut bytes) = (MessagePage::default(), 0);
+        while page.messages.len() < limit
+            && let Some(candidate) = scan.next_match().await?
+        {
+            let body = scan.body(&candidate).await?;
+            let CandidateRow::Pending(mut message) = candidate.row else {
+                continue;
+            };
+            bytes +=
+                ROW_BYTES + message.error.len() + body.as_ref().map_or(0, |run| run.messages.len());
+            if bytes > PAGE_BYTES && !page.messages.is_empty() {
+                page.next = Some(candidate.offset);
+                return Ok(page);
+            }
+            if let Some(run) = body {
+                // Copied, so that the page does not keep whole records in memory.
+                (message.published_at, message.message) =
+                    (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
+            }
+            page.messages.push(message);
+        }
+        page.next = scan.remainder();
+        Ok(page)
+    }
 }
 
 /// Whether an explanation includes the result, the progress and the stacks, which may be large.
@@ -83,25 +96,24 @@ enum Reports {
     LeftOut,
 }
 
-/// Explains a message, with what its handlers have reported if `caller` may read the topic.
-pub(super) async fn explain_with_reports(
-    context: &Context,
-    caller: &Caller,
-    call: Explain,
-) -> Result<Explanation, WireError> {
-    let denied = (!caller
-        .limits()
-        .is_none_or(|it| it.allows(Action::Read, Some(&call.topic))))
-    .then(|| call.topic.clone());
-    let mut explanation = explain_as(context, call, Reports::Included).await?;
-    if let Some(topic) = denied {
-        let has_result = explanation.result.take().is_some() || explanation.result_error.is_some();
-        let text =
-            || format!("the token lacks the scope read:{topic}, which reading a result needs");
-        explanation.result_error = has_result.then(text);
-        (explanation.progress, explanation.stacks) = (None, Vec::new());
+impl Handler for Explain {
+    /// Explains a message, with what its handlers have reported if `caller` may read the topic.
+    async fn run(self, context: &Context, caller: &Caller) -> Result<Explanation, WireError> {
+        let denied = (!caller
+            .limits()
+            .is_none_or(|it| it.allows(Action::Read, Some(&self.topic))))
+        .then(|| self.topic.clone());
+        let mut explanation = explain_as(context, self, Reports::Included).await?;
+        if let Some(topic) = denied {
+            let has_result =
+                explanation.result.take().is_some() || explanation.result_error.is_some();
+            let text =
+                || format!("the token lacks the scope read:{topic}, which reading a result needs");
+            explanation.result_error = has_result.then(text);
+            (explanation.progress, explanation.stacks) = (None, Vec::new());
+        }
+        Ok(explanation)
     }
-    Ok(explanation)
 }
 
 /// Explains a message, for a list.

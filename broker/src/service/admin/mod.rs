@@ -1,6 +1,6 @@
 //! Runs administrative commands, for every API.
 //!
-//! Every command takes the same steps, and `properties` says what each step means for it.
+//! Every command takes the same steps, and its `Properties` say what each step means for it.
 //!
 //! 1. Its caller's rights are checked, and its entry in the audit log is begun.
 //! 2. Memory for a large reply is reserved. It stays reserved until the API has sent the reply.
@@ -12,14 +12,16 @@
 //!
 //! [`run`] takes all steps for one command. `session` has several in flight, and `wire` converts those of the wire protocol.
 
+mod backups;
 mod dead_letters;
 mod find;
 mod finished;
+mod health;
 pub(crate) mod jobs;
 mod keys;
 pub(crate) mod lookup;
+mod members;
 mod messages;
-pub(super) mod properties;
 mod push;
 pub mod queues;
 mod scan;
@@ -42,14 +44,15 @@ use tokio::sync::{oneshot, watch};
 
 use self::command::{
     AnyReply, Command, Effects, Kind, Mutation, Ping, Query, ShowStatus, Task, Typed,
+    match_mutation, match_query, match_task,
 };
-use self::properties::Properties;
 use super::ask::{Ask, outcome_unknown, stopped};
-use super::audit::PendingEntry;
+use super::audit::{self, PendingEntry};
 use super::auth::{Caller, is_forbidden};
 use super::{Context, ServiceError, backup, rights};
 use crate::memory::{Class, Permit};
 pub(crate) use crate::shard::admin::command;
+use crate::shard::admin::properties::{HasProperties, Properties};
 use crate::shard::admin::status::StatusScan;
 use crate::shard::admin::{Operator, Respond, Submission};
 use crate::shard::io::{Output, ShardResponse, StreamId};
@@ -79,6 +82,23 @@ impl Reply<AnyReply> {
             effects: self.effects,
             permit: self.permit,
         }
+    }
+}
+
+impl HasProperties for Command {
+    fn properties(&self) -> Properties<'_> {
+        match &self.kind {
+            Kind::Mutation(mutation) => match_mutation!(mutation, it => it.properties()),
+            Kind::Query(query) => match_query!(query, it => it.properties()),
+            Kind::Task(task) => match_task!(task, it => it.properties()),
+        }
+    }
+}
+
+impl Properties<'_> {
+    /// Starts the command's entry in the audit log.
+    pub(super) fn audit(self, caller: &Caller) -> PendingEntry {
+        audit::begin(caller, self.name, self.target).detail(self.detail)
     }
 }
 
@@ -229,19 +249,14 @@ impl Started {
     ) -> Result<Prepared, ServiceError> {
         rights::pin_schedule(context, caller, &mut command).await?;
         backup::add_configured_keys(context, caller, &mut command).await;
-        let properties = Properties::of(&command);
+        let properties = command.properties();
         let (has_preview, reply_bytes) = (properties.has_preview, properties.reply_bytes);
         self.authorize(context, caller, properties, command.is_preview)
             .await?;
         if let Kind::Mutation(Mutation::CreateSubscriptions(together)) = &mut command.kind {
             for new in &mut together.all {
-                self.authorize(
-                    context,
-                    caller,
-                    Properties::of_new_subscription(new),
-                    command.is_preview,
-                )
-                .await?;
+                self.authorize(context, caller, new.properties(), command.is_preview)
+                    .await?;
                 new.start = subscriptions::resolve_time(context, &new.at.topic, new.start).await?;
             }
         }

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::properties::Properties;
 use super::wire::{Encode, WireRequest, WireResponse};
 use super::{Started, start};
 use crate::memory::Permit;
 use crate::runner::thread::{Message, Stopped};
 use crate::service::Context;
 use crate::service::auth::Caller;
+use crate::shard::admin::properties::HasProperties;
 use crate::shard::io::StreamId;
 
 /// The maximum number of requests in flight per session.
@@ -75,7 +75,7 @@ impl<'a> AdminSession<'a> {
 
     /// Waits until `request` may be submitted.
     pub async fn admit(&self, request: &WireRequest) -> Slot {
-        let is_large = Properties::of(&request.command).reply_bytes > 0;
+        let is_large = request.command.properties().reply_bytes > 0;
         let request = Arc::clone(&self.requests).acquire_owned().await;
         let large_reply = Arc::clone(&self.large_reply).acquire_many_owned(is_large.into());
         Slot {

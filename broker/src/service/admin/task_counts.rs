@@ -11,42 +11,54 @@ use millpond_queue::internal::{CandidateRow, Collection};
 use super::dead_letters::search_dead;
 use super::query;
 use super::scan::{Scan, search_from};
+use super::tasks::Handler;
 use crate::service::Context;
+use crate::service::auth::Caller;
 use crate::service::body_reader::BodyReader;
 use crate::service::waiting_tasks::{Waits, was_released};
 use crate::shard::admin::messages;
+use crate::shard::admin::properties::properties;
 
-pub(super) async fn count(context: &Context, call: CountTasks) -> Result<TaskCounts, WireError> {
-    let (topic, name, from) = (call.topic, call.subscription, call.from);
-    let (search, waits) = if call.dead {
-        let search = search_dead(context, (topic, name), Selection::all(), from);
-        (search.await?, Waits::new())
-    } else {
-        let found = query(context, move |queue, now| {
-            let collection = messages::collection(queue, &topic, Some(&name))?;
-            let search = search_from(queue, collection, Selection::all(), None, from)?;
-            Ok((search, now))
-        });
-        let (search, now) = found.await?;
-        let waits = match search.collection {
-            Collection::Subscription(id) => context.waiting_tasks.of(id, now),
-            _ => Waits::new(),
-        };
-        (search, waits)
+properties! {
+    CountTasks(c) => match c.dead {
+        true => dead_letter_listing(&c.topic, &c.subscription),
+        false => query("message.tasks", &[&c.topic, &c.subscription], Messages(&c.topic)).reads_log(),
     };
-    let mut scan = Scan::new(context, search, usize::MAX);
-    let mut counter = TaskCounter::default();
-    while let Some(candidate) = scan.next_match().await? {
-        let body = scan.body(&candidate).await?;
-        let task = body.as_ref().and_then(|body| task_of(&body.messages));
-        let has_no_handler = task.is_some_and(|task| waits.contains_key(task));
-        let mut one = count_of(&candidate.row, has_no_handler);
-        one.task = task.map(str::to_owned);
-        counter.add(one);
+}
+
+impl Handler for CountTasks {
+    async fn run(self, context: &Context, _: &Caller) -> Result<TaskCounts, WireError> {
+        let (topic, name, from) = (self.topic, self.subscription, self.from);
+        let (search, waits) = if self.dead {
+            let search = search_dead(context, (topic, name), Selection::all(), from);
+            (search.await?, Waits::new())
+        } else {
+            let found = query(context, move |queue, now| {
+                let collection = messages::collection(queue, &topic, Some(&name))?;
+                let search = search_from(queue, collection, Selection::all(), None, from)?;
+                Ok((search, now))
+            });
+            let (search, now) = found.await?;
+            let waits = match search.collection {
+                Collection::Subscription(id) => context.waiting_tasks.of(id, now),
+                _ => Waits::new(),
+            };
+            (search, waits)
+        };
+        let mut scan = Scan::new(context, search, usize::MAX);
+        let mut counter = TaskCounter::default();
+        while let Some(candidate) = scan.next_match().await? {
+            let body = scan.body(&candidate).await?;
+            let task = body.as_ref().and_then(|body| task_of(&body.messages));
+            let has_no_handler = task.is_some_and(|task| waits.contains_key(task));
+            let mut one = count_of(&candidate.row, has_no_handler);
+            one.task = task.map(str::to_owned);
+            counter.add(one);
+        }
+        let mut counts = TaskCounts::default();
+        (counts.tasks, counts.next) = (counter.finish(), scan.remainder());
+        Ok(counts)
     }
-    let mut counts = TaskCounts::default();
-    (counts.tasks, counts.next) = (counter.finish(), scan.remainder());
-    Ok(counts)
 }
 
 /// Adds the reason `no_handler` if the message, whose body is at `body`, is a released job of a waiting task.

@@ -3,17 +3,39 @@
 //! Only a token with `admin:*` gets here to create one, so the new scopes cannot be wider than its own. It must not
 //! escape its expiry or its publish rate either.
 
-use millpond_protocol::call::{CreatedToken, NewToken, SqsKeyPair, TokenLimits};
+use millpond_protocol::call::{CreatedToken, NewToken, ShowSqsKey, SqsKeyPair, TokenLimits};
 use millpond_protocol::limits::{TOKEN_LIFETIME_MS_MAX, TOKEN_SCOPES_MAX};
 use millpond_protocol::{ErrorCode, WireError};
+use serde_json::{Value, json};
 
-use super::command::StoreToken;
-use super::query;
+use super::command::{AnyReply, StoreToken, Typed};
+use super::tasks::{Handler, Prepare};
+use super::{Prepared, query};
 use crate::service::auth::Caller;
-use crate::service::{Context, token};
+use crate::service::{Context, audit, token};
+use crate::shard::admin::properties::properties;
+
+properties! {
+    // `mint` also checks that the new token is no wider than the caller's.
+    NewToken(c) => action("token.create", &[&c.name], Broker(Admin)).with(token_limits(c));
+    ShowSqsKey(_) => action(audit::SHOW_SQS_KEY, &[], Nothing);
+}
+
+impl Prepare for NewToken {
+    async fn prepare(
+        self,
+        context: &Context,
+        caller: &Caller,
+        _: bool,
+    ) -> Result<Prepared, WireError> {
+        // The secret is released only once its hash is durable.
+        let (store, created) = mint(context, caller, self).await?;
+        Ok((store.into_command(), Some(AnyReply::to::<Self>(created))))
+    }
+}
 
 /// Generates a token, and returns it with the command that stores its hash. Its text never reaches the shard.
-pub(super) async fn mint(
+async fn mint(
     context: &Context,
     caller: &Caller,
     new: NewToken,
@@ -37,17 +59,19 @@ pub(super) async fn mint(
     Ok((StoreToken { name, hash, limits }, created))
 }
 
-/// Returns the SQS key pair of the caller's own token.
-pub(super) fn own_sqs_key(context: &Context, caller: &Caller) -> Result<SqsKeyPair, WireError> {
-    let live = caller.live.as_ref().ok_or_else(|| {
+impl Handler for ShowSqsKey {
+    /// Returns the SQS key pair of the caller's own token.
+    async fn run(self, context: &Context, caller: &Caller) -> Result<SqsKeyPair, WireError> {
+        let live = caller.live.as_ref().ok_or_else(|| {
         let text = "an SQS key pair belongs to a token, but none was given; give one with --token or MILLPOND_TOKEN. \
                     A broker that requires no token accepts any key pair";
         WireError::new(ErrorCode::WrongMode, text)
     })?;
-    context.sqs_keys.pair(&live.hash).ok_or_else(|| {
+        context.sqs_keys.pair(&live.hash).ok_or_else(|| {
         let text = "the broker has no SQS key, because its disk was full when it started; free space and restart it";
         WireError::new(ErrorCode::DiskLow, text)
     })
+    }
 }
 
 fn validate(new: &NewToken) -> Result<(), WireError> {
@@ -85,4 +109,9 @@ fn check_no_wider(caller: &Caller, new: &TokenLimits) -> Result<(), WireError> {
         )),
         _ => Ok(()),
     }
+}
+
+fn token_limits(new: &NewToken) -> Value {
+    let allow: Vec<_> = new.allow.iter().map(ToString::to_string).collect();
+    json!({"allow": allow, "expires_in_ms": new.expires_in_ms, "publish_rate_per_s": new.publish_rate_per_s})
 }

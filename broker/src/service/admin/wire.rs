@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_protocol::call::{
-    AnyCall as Call, BulkEdit, Configure, CountTasks, CreateTogether, DecodeError, Describe,
-    Description, DryRun, EditAction, Execute, Executed, Impact, JobStatus, MessagesRead, Method,
-    NewToken, Preview, PreviewConfigure, Selection, ShowLogSpace, UnknownTags, Value, has_impact,
+    AnyCall as Call, BulkEdit, Configure, CreateTogether, DecodeError, Describe, Description,
+    DryRun, EditAction, Execute, Executed, Impact, JobStatus, MessagesRead, Method, NewToken,
+    Preview, PreviewConfigure, Selection, UnknownTags, Value, has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
 use millpond_protocol::filter::Filter;
@@ -171,7 +171,7 @@ pub fn new_subscription(
 }
 
 fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError> {
-    match method {
+    match_method!(method, decode_same(fields), {
         PreviewConfigure::NUMBER | CreateTogether::NUMBER if fields.len() > CALL_BYTES_MAX => {
             Err(DecodeError::Malformed.into())
         }
@@ -180,8 +180,6 @@ fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError
             Ok(previewed(configured(preview.update)?))
         }
         CreateTogether::NUMBER => together(CreateTogether::decode(fields, UnknownTags::Refuse)?),
-        CountTasks::NUMBER => Ok(same(CountTasks::decode(fields, UnknownTags::Refuse)?)),
-        ShowLogSpace::NUMBER => Ok(same(ShowLogSpace::decode(fields, UnknownTags::Refuse)?)),
         DryRun::NUMBER => {
             let dry_run = DryRun::decode(fields, UnknownTags::Refuse)?;
             Ok(match dry_run.request {
@@ -193,7 +191,7 @@ fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError
             })
         }
         _ => convert_call(Call::decode(method, fields)?),
-    }
+    })
 }
 
 fn redrive_progress(status: JobStatus) -> Response {
@@ -206,7 +204,7 @@ fn convert_call(mut call: Call) -> Result<Converted<Bytes>, WireError> {
         *filter = filter.unwrapped();
     }
     let job = |status| fields(wrapped(status));
-    Ok(match call {
+    Ok(match_call!(call, same, {
         Call::Preview(Preview { request }) => previewed(carried(request)?),
         Call::Execute(Execute { request }) => executed(carried(request)?),
         Call::Configure(call) => executed(configured(call)?),
@@ -222,48 +220,18 @@ fn convert_call(mut call: Call) -> Result<Converted<Bytes>, WireError> {
             list.jobs = list.jobs.into_iter().map(wrapped).collect();
             fields(list)
         }),
-        Call::ListRedrives(call) => same(call),
-        Call::ShowPushSecrets(call) => same(call),
-        Call::RotatePushSecret(call) => same(call),
-        Call::RetirePushSecret(call) => same(call),
-        Call::ListReady(call) => same(call),
-        Call::ShowMessage(call) => same(call),
-        Call::Explain(call) => same(call),
-        Call::ListFinished(call) => same(call),
-        Call::ListKeys(call) => same(call),
-        Call::ListMessages(call) => same(call),
-        Call::FindMessages(call) => same(call),
-        Call::EditMessages(call) => same(call),
-        Call::CountMatches(call) => same(call),
-        Call::FindDeadLetters(call) => same(call),
-        Call::GroupDeadLetters(call) => same(call),
-        Call::GroupDeadLetterShapes(call) => same(call),
-        Call::ResendDeadLetter(call) => same(call),
-        Call::CreateSchedule(call) => same(call),
-        Call::UpdateSchedule(call) => same(call),
-        Call::ShowSchedule(call) => same(call),
-        Call::ListSchedules(call) => same(call),
-        Call::RunSchedule(call) => same(call),
-        Call::DeleteSchedule(call) => same(call),
-        Call::NewToken(call) => same(call),
-        Call::ListTokens(call) => same(call),
-        Call::ShowSqsKey(call) => same(call),
-        Call::CheckHealth(call) => same(call),
-        Call::ShowStats(call) => same(call),
-        Call::ShowCluster(call) => same(call),
-        Call::InviteMember(call) => same(call),
-        Call::TransferLeader(call) => same(call),
-        Call::RemoveMember(call) => same(call),
-        Call::UpgradeCluster(call) => same(call),
-        Call::BeginBackup(call) => same(call),
-        Call::ReadBackup(call) => same(call),
-        Call::EndBackup(call) => same(call),
-    })
+    }))
 }
 
 /// Converts a call that is a command itself, with the same reply.
 fn same<C: Method + Typed<Reply = <C as Method>::Reply>>(call: C) -> Converted<Bytes> {
     convert(call, fields)
+}
+
+fn decode_same<C: Method + Typed<Reply = <C as Method>::Reply>>(
+    fields: &[u8],
+) -> Result<Converted<Bytes>, WireError> {
+    Ok(same(C::decode(fields, UnknownTags::Refuse)?))
 }
 
 fn fields(reply: impl Value) -> Bytes {

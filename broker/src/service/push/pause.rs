@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use super::Source;
 use crate::service::admin::command::{PauseSubscription, Typed};
-use crate::service::admin::properties::Properties;
 use crate::service::ask::{Ask, outcome_unknown};
+use crate::shard::admin::properties::HasProperties;
 use crate::shard::admin::{Operator, Submission};
 use crate::shard::io::Output;
 use crate::shard::operation::Done;
@@ -37,7 +37,7 @@ pub(super) async fn pause_gone(source: Arc<Source>) {
 async fn pause(source: &Source) -> Result<(), WireError> {
     let at = source.target.clone();
     let command = PauseSubscription { at }.into_command();
-    let entry = Properties::of(&command).audit(&source.shared.caller);
+    let entry = command.properties().audit(&source.shared.caller);
     let entry = entry.detail(Some(json!({"push_status": 410})));
     let ask = Ask::new(source.context()).await?;
     let (reply, result) = oneshot::channel();

@@ -11,17 +11,7 @@ use millpond_queue::internal::Queue;
 use crate::service::Context;
 use crate::service::ask::stopped;
 use crate::service::auth::{Action, Caller};
-
-/// The case in which a request links a subscription to its default dead-letter topic.
-#[derive(Copy, Clone, Debug)]
-pub enum DefaultLink {
-    /// If the subscription does not exist yet.
-    IfNew,
-    /// If the subscription has no dead-letter topic.
-    IfUnlinked,
-    /// In place of any other dead-letter topic.
-    Always,
-}
+use crate::shard::admin::properties::DefaultLink;
 
 /// Checks that the caller may make this link. Cancel-safe.
 pub async fn authorize_default_link(

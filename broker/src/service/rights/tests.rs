@@ -15,7 +15,7 @@ use millpond_protocol::{ErrorCode, Offset};
 use super::*;
 use crate::EmbeddedBroker;
 use crate::service::admin;
-use crate::service::admin::command::{CreateQueue, ShowStatus, StartMove, UpdateQueue};
+use crate::service::admin::command::{CreateQueue, ShowStatus, StartMove, Target, UpdateQueue};
 use crate::service::admin::queues::{DeadLetterLink, QueueChange};
 use crate::service::admin::session::AdminSession;
 use crate::service::admin::wire::{WireRequest, WireResponse};

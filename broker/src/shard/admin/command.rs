@@ -1,8 +1,8 @@
 //! Commands: everything that an operator can ask of a broker, each with the type of its reply.
 //!
 //! Every API builds the structures below. An entry without fields in braces is a call of the wire protocol, whose
-//! structure serves as the command. A new command needs an entry here, a row in `service/admin/properties.rs`, and a
-//! handler. The matches that lead to those are exhaustive.
+//! structure serves as the command. A new command needs an entry here, and a handler with its `properties!` beside it.
+//! It does not compile without them.
 
 use std::any::Any;
 
@@ -36,10 +36,37 @@ pub trait Typed: 'static {
 }
 
 /// Defines the kinds of commands, and their commands as `NAME { FIELDS } -> REPLY;`.
+///
+/// The wire protocol serves a call without further code if its entry says how it is decoded: `in AnyCall` if that closed
+/// enum has it, or else `by NUMBER`. `service/admin/wire.rs` converts the other calls by hand.
+///
+/// `$d` is a dollar sign, with which this macro defines others.
 macro_rules! commands {
-    ($($(#[$kind_doc:meta])* $kind:ident {
-        $($(#[$doc:meta])* $name:ident $({ $($field:ident: $type:ty),* })? -> $reply:ty;)*
-    })*) => {
+    ($d:tt $($(#[$kind_doc:meta])* $kind:ident, $match_kind:ident {$(
+        $(#[$doc:meta])*
+        $name:ident $({ $($field:ident: $type:ty),* })? -> $reply:ty $(, in $calls:ident)? $(, by $number:ident)?;
+    )*})*) => {
+        /// Matches a decoded call. Those `in AnyCall` are passed to `$forward`, and the others need one of the `$arms`.
+        macro_rules! match_call {
+            ($d call:expr, $d forward:ident, { $d($d arms:tt)* }) => {
+                match $d call {
+                    $($($(millpond_protocol::call::$calls::$name(call) => $d forward(call),)?)*)*
+                    $d($d arms)*
+                }
+            };
+        }
+
+        /// Likewise, for the number of a call that is decoded `by NUMBER`.
+        macro_rules! match_method {
+            ($d method:expr, $d forward:ident($d fields:expr), { $d($d arms:tt)* }) => {
+                match $d method {
+                    $($($(millpond_protocol::call::$name::$number => $d forward::<millpond_protocol::call::$name>($d fields),)?)*)*
+                    $d($d arms)*
+                }
+            };
+        }
+        pub(crate) use {match_call, match_method};
+
         #[derive(Debug)]
         #[allow(clippy::large_enum_variant, reason = "a command is boxed as a whole while it waits")]
         pub enum Kind {
@@ -53,6 +80,16 @@ macro_rules! commands {
             pub enum $kind {
                 $($(#[$doc])* $name($name),)*
             }
+
+            /// Evaluates `$body` for a command of this kind, with the command in its own type.
+            macro_rules! $match_kind {
+                ($d value:expr, $d command:ident => $d body:expr) => {
+                    match $d value {
+                        $($crate::shard::admin::command::$kind::$name($d command) => $d body,)*
+                    }
+                };
+            }
+            pub(crate) use $match_kind;
 
             $(
                 $(
@@ -74,9 +111,9 @@ macro_rules! commands {
     };
 }
 
-commands! {
+commands! { $
     /// A command that the shard turns into a record. Its reply follows the commit.
-    Mutation {
+    Mutation, match_mutation {
         CreateTopic { name: String, change: TopicChange } -> TopicDetails;
         UpdateTopic { name: String, change: TopicChange } -> TopicDetails;
         /// Replies with the number of messages that it has removed.
@@ -91,10 +128,10 @@ commands! {
         ResumeSubscription { at: Target } -> SubscriptionDetails;
         SeekSubscription { at: Target, to: StartAt } -> SubscriptionDetails;
         DeleteSubscription { at: Target } -> ();
-        RotatePushSecret -> PushSecrets;
-        RetirePushSecret -> PushSecrets;
+        RotatePushSecret -> PushSecrets, in AnyCall;
+        RetirePushSecret -> PushSecrets, in AnyCall;
 
-        EditMessages -> Edited;
+        EditMessages -> Edited, in AnyCall;
         BulkEdit -> JobStatus;
         CancelJob -> JobStatus;
         /// Logs a step whose messages the job driver has tested. It counts the matches in `excluded` as skipped.
@@ -110,10 +147,10 @@ commands! {
         /// The logged part of `ResendDeadLetter`. The message has been verified, and has sequence 1.
         StoreCopy { letter: (TopicId, Offset), target: RedriveTarget, message: Bytes } -> Resent;
 
-        CreateSchedule -> ScheduleDetails;
-        UpdateSchedule -> ScheduleDetails;
-        RunSchedule -> ScheduleDetails;
-        DeleteSchedule -> ScheduleDeleted;
+        CreateSchedule -> ScheduleDetails, in AnyCall;
+        UpdateSchedule -> ScheduleDetails, in AnyCall;
+        RunSchedule -> ScheduleDetails, in AnyCall;
+        DeleteSchedule -> ScheduleDeleted, in AnyCall;
 
         /// Logs what code has declared for an object that is still as it was `seen`, together with the update that follows.
         Declare { name: Name, seen: Observed, declared: Declared, update: Option<Box<Mutation>> } -> ();
@@ -138,24 +175,24 @@ commands! {
     }
 
     /// A command that the shard serves from the applied state. A listing has only the rows that its sender may see.
-    Query {
+    Query, match_query {
         Ping {} -> ();
         ShowStatus {} -> StatusView;
-        ShowLogSpace -> LogSpace;
+        ShowLogSpace -> LogSpace, by NUMBER;
         ListTopics { after: Option<String>, limit: u32 } -> TopicPage;
         ShowTopic { name: String } -> TopicDetails;
         ListSubscriptions { topic: String } -> Vec<SubscriptionView>;
         ShowSubscription { at: Target } -> SubscriptionDetails;
-        ShowPushSecrets -> PushSecrets;
-        ListReady -> ReadyList;
-        ShowMessage -> MessageStatus;
+        ShowPushSecrets -> PushSecrets, in AnyCall;
+        ListReady -> ReadyList, in AnyCall;
+        ShowMessage -> MessageStatus, in AnyCall;
         ListJobs -> JobList;
         ShowJob -> JobStatus;
-        ListRedrives -> RedriveList;
+        ListRedrives -> RedriveList, in AnyCall;
         ShowRedrive { job: u64 } -> JobStatus;
-        ListSchedules -> SchedulePage;
-        ShowSchedule -> ScheduleDetails;
-        ListTokens -> TokenPage;
+        ListSchedules -> SchedulePage, in AnyCall;
+        ShowSchedule -> ScheduleDetails, in AnyCall;
+        ListTokens -> TokenPage, in AnyCall;
         ListTokenNames {} -> Vec<TokenView>;
         /// A denial is audited under the name of the action that wanted the description.
         DescribeQueue { at: Target, audited_as: &'static str } -> (QueueInfo, SubscriptionConfig);
@@ -166,33 +203,33 @@ commands! {
     }
 
     /// A command that the service layer carries out, because it needs the log, a secret or the other members.
-    Task {
+    Task, match_task {
         Peek { topic: String, from: Offset, limit: u32 } -> Page<PeekedMessage>;
         ReadMessages -> Page<PeekedMessage>;
-        FindMessages -> FoundPage;
-        ListMessages -> MessagePage;
-        Explain -> Explanation;
-        ListFinished -> FinishedPage;
-        ListKeys -> KeyList;
-        CountMatches -> MatchCount;
-        CountTasks -> TaskCounts;
+        FindMessages -> FoundPage, in AnyCall;
+        ListMessages -> MessagePage, in AnyCall;
+        Explain -> Explanation, in AnyCall;
+        ListFinished -> FinishedPage, in AnyCall;
+        ListKeys -> KeyList, in AnyCall;
+        CountMatches -> MatchCount, in AnyCall;
+        CountTasks -> TaskCounts, by NUMBER;
         ListDeadLetters { at: Target, from: Offset, limit: u32 } -> Page<DeadLetterView>;
-        FindDeadLetters -> DeadLettersFound;
-        GroupDeadLetters -> DeadLetterGroups;
-        GroupDeadLetterShapes -> DeadLetterGroups;
-        ResendDeadLetter -> Resent;
-        NewToken -> CreatedToken;
-        ShowSqsKey -> SqsKeyPair;
-        CheckHealth -> HealthReport;
-        ShowStats -> Stats;
-        ShowCluster -> ClusterView;
-        InviteMember -> Invitation;
-        TransferLeader -> MemberView;
-        RemoveMember -> MemberView;
-        UpgradeCluster -> ClusterView;
-        BeginBackup -> BackupPlan;
-        ReadBackup -> BackupBytes;
-        EndBackup -> BackupEnded;
+        FindDeadLetters -> DeadLettersFound, in AnyCall;
+        GroupDeadLetters -> DeadLetterGroups, in AnyCall;
+        GroupDeadLetterShapes -> DeadLetterGroups, in AnyCall;
+        ResendDeadLetter -> Resent, in AnyCall;
+        NewToken -> CreatedToken, in AnyCall;
+        ShowSqsKey -> SqsKeyPair, in AnyCall;
+        CheckHealth -> HealthReport, in AnyCall;
+        ShowStats -> Stats, in AnyCall;
+        ShowCluster -> ClusterView, in AnyCall;
+        InviteMember -> Invitation, in AnyCall;
+        TransferLeader -> MemberView, in AnyCall;
+        RemoveMember -> MemberView, in AnyCall;
+        UpgradeCluster -> ClusterView, in AnyCall;
+        BeginBackup -> BackupPlan, in AnyCall;
+        ReadBackup -> BackupBytes, in AnyCall;
+        EndBackup -> BackupEnded, in AnyCall;
     }
 }
 

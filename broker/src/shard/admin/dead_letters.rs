@@ -10,10 +10,20 @@ use millpond_queue::internal::{
 use millpond_wal::storage::Storage;
 
 use super::command::{ListDeadLetters, PurgeDeadLetters, StoreCopy, Target};
+use super::properties::properties;
 use super::{Plan, Planned, jobs, purged, subscriptions, unexpected};
 use crate::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::respond::Origin;
+
+properties! {
+    Redrive(c) => bulk_edit(&c.job);
+    PurgeMatches(c) => bulk_edit(&c.job);
+    PurgeDeadLetters(c) => action("dead_letters.purge", &path(&c.at), DeadLetters(Admin, &c.at.topic, &c.at.subscription))
+        .with(json!({"filter": c.filter})).previews();
+    // No API sends this, which would skip the checks of its task.
+    StoreCopy(_) => action("dead_letters.resend", &[], Unlimited);
+}
 
 /// Selects one page of dead letters.
 pub fn page(queue: &Queue, list: &ListDeadLetters) -> Result<DeadPage, WireError> {

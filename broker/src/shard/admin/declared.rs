@@ -12,10 +12,22 @@ use millpond_wal::storage::Storage;
 
 use self::values::Current;
 use super::command::{Declare, Target};
+use super::properties::properties;
 use super::{Operator, Plan, Planned, schedules, subscriptions};
 use crate::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::respond::Origin;
+
+properties! {
+    Declare(c) => match &c.update {
+        Some(update) => {
+            let mut row = match_mutation!(&**update, update => update.properties());
+            row.detail.get_or_insert_default()["declared"] = true.into();
+            Properties { has_preview: false, ..row }
+        }
+        None => query("declare", &[c.name.topic()], On(Admin, c.name.topic())),
+    };
+}
 
 /// The name of something that code can declare.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

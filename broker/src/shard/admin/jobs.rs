@@ -14,12 +14,24 @@ use millpond_queue::internal::{
 use millpond_wal::storage::Storage;
 
 use super::command::StepJob;
+use super::properties::properties;
 use super::{PendingCommand, Plan, Planned, messages, unexpected};
 use crate::clock::Clock;
 use crate::shard::io::StreamId;
 use crate::shard::operate::{disk_full, done};
 use crate::shard::operation::Done;
 use crate::shard::{Outbox, Shard};
+
+properties! {
+    BulkEdit(c) => bulk_edit(c);
+    StepJob(c) => action("job.step", &[&c.job.to_string()], Job(Admin, c.job));
+    CancelJob(c) => action("job.cancel", &[&c.job.to_string()], Job(Admin, c.job)).previews();
+    CancelRedrive(c) => action("redrive.cancel", &[&c.job.to_string()], Job(Admin, c.job)).previews();
+    ListJobs(_) => query("job.list", &[], Nothing).lists();
+    ShowJob(c) => query("job.show", &[&c.job.to_string()], Job(Read, c.job));
+    ListRedrives(_) => query("redrive.list", &[], Nothing);
+    ShowRedrive(c) => query("redrive.show", &[&c.job.to_string()], Job(Read, c.job));
+}
 
 /// The parties that wait for jobs. Volatile.
 #[derive(Debug, Default)]

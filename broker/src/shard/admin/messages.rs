@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use millpond_api::timestamp::rfc3339;
 use millpond_protocol::call::{
     Edit, EditMessages, Edited, ListReady, MessageStatus, ReadMessages, ReadyList, ShowMessage,
 };
@@ -10,8 +11,18 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionMode, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{Change, Collection, Level, Outcome, Queue};
 
+use super::properties::properties;
 use super::{Plan, Planned, dead_letters, subscriptions, topics, unexpected};
 use crate::shard::io::{BodyRef, PeekPage};
+
+properties! {
+    EditMessages(c) => {
+        let detail = json!({"offsets": c.offsets, "at": c.edit.at.map(rfc3339), "delay_ms": c.edit.delay_ms});
+        Properties { is_action: !c.dry_run, ..edit(&c.edit, &c.topic, &c.subscription).with(detail) }
+    };
+    ListReady(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic));
+    ShowMessage(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic));
+}
 
 /// Maximum number of empty offsets that one page of a peek skips. Checking an empty offset costs as much as reading a
 /// message.

@@ -14,6 +14,7 @@ pub(crate) mod declared;
 mod doubts;
 pub(crate) mod jobs;
 pub(crate) mod messages;
+pub(crate) mod properties;
 pub(crate) mod push;
 mod queues;
 mod schedules;

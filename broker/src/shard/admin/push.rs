@@ -11,8 +11,15 @@ use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, SubscriptionId, SubscriptionMode, WireError, push};
 use millpond_queue::internal::{Queue, Record};
 
+use super::properties::properties;
 use super::{Plan, Planned, subscriptions};
 use crate::outbound::push::Origins;
+
+properties! {
+    RotatePushSecret(c) => action("subscription.rotate_secret", &[&c.topic, &c.subscription], On(Admin, &c.topic)).previews();
+    RetirePushSecret(c) => action("subscription.retire_secret", &[&c.topic, &c.subscription], On(Admin, &c.topic)).previews();
+    ShowPushSecrets(c) => action("subscription.push_secret", &[&c.topic, &c.subscription], On(Admin, &c.topic));
+}
 
 /// Starts the reason for which a subscription with a forbidden URL is stalled.
 const NOT_PUSHED: &str = "its messages are not pushed: ";

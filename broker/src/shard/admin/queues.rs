@@ -1,17 +1,43 @@
 //! Administers SQS queues: a topic with one subscription, which the SQS API treats as a unit.
 
 use millpond_protocol::call::TokenLimits;
+use millpond_protocol::scope::Action;
 use millpond_protocol::{SubscriptionConfig, Timestamp, WireError};
 use millpond_queue::internal::{
-    ClaimRecord, MoveView, Outcome, Queue, QueueInfo, QueueRules, Record, SqsQueueRecord,
+    ClaimRecord, MoveView, Outcome, Queue, QueueChange, QueueInfo, QueueRules, Record,
+    SqsQueueRecord,
 };
+use serde_json::{Value, json};
 
 use super::command::{
     CancelMove, CreateQueue, ListQueues, ShareFairly, StartMove, Target, UpdateQueue,
 };
+use super::properties::{DefaultLink, Need, given, properties};
 use super::{Plan, Planned, subscriptions, topics, unexpected};
 use crate::shard::input::unknown_subscription;
 use crate::shard::operate::disk_full;
+
+properties! {
+    // A new queue starts with its default dead-letter topic, even if it is given another at once.
+    CreateQueue(c) => {
+        action("queue.create", &[&c.at.topic], queue_need(Admin, &c.at, &c.change, true)).with(queue_change(&c.change))
+    };
+    UpdateQueue(c) => {
+        action("queue.update", &[&c.at.topic], queue_need(Admin, &c.at, &c.change, false)).with(queue_change(&c.change))
+    };
+    ShareFairly(c) => {
+        action("queue.update", &[&c.at.topic], queue_need(Publish, &c.at, &c.change, false)).with(json!({"fair": true}))
+    };
+    DeleteQueue(c) => action("queue.delete", &[&c.at.topic], On(Admin, &c.at.topic));
+    ClearClaims(c) => action("queue.clear_keys", &[&c.topic], On(Admin, &c.topic));
+    StartMove(c) => action("queue.move", &[&c.at.topic], Need::Move(&c.at.topic, c.destination.as_deref()))
+        .with(json!({"destination": c.destination, "rate_per_s": c.rate_per_s}));
+    CancelMove(c) => action("queue.cancel_move", &[&c.at.topic], On(Admin, &c.at.topic)).with(json!({"task": c.task}));
+    // The SQS API has reserved the memory for its whole response, and must not wait for more.
+    DescribeQueue(c) => query(c.audited_as, &[&c.at.topic], See(&c.at.topic));
+    ListQueues(_) => query("queue.list", &[], Nothing);
+    ListMoves(c) => query("queue.show", &[&c.at.topic], See(&c.at.topic));
+}
 
 pub(super) fn describe(
     queue: &Queue,
@@ -118,4 +144,42 @@ fn move_progress(_: &Queue, _: Timestamp, outcome: Outcome) -> Result<MoveView, 
         Outcome::Move(view) => Ok(view),
         other => Err(unexpected(&other)),
     }
+}
+
+fn queue_need<'a>(
+    action: Action,
+    at: &'a Target,
+    change: &'a QueueChange,
+    is_new: bool,
+) -> Need<'a> {
+    let (chosen, link) = match &change.dead_letter {
+        None => (None, Some(DefaultLink::IfUnlinked)),
+        Some(None) => (None, Some(DefaultLink::Always)),
+        Some(Some(chosen)) => (Some(chosen.topic.as_str()), None),
+    };
+    let link = is_new.then_some(DefaultLink::IfNew).or(link);
+    Need::Queue {
+        action,
+        at,
+        chosen,
+        link,
+    }
+}
+
+/// Returns the parts of a change that are given. The values of labels are left out: they are the user's text.
+fn queue_change(change: &QueueChange) -> Value {
+    let labels = |is_set| {
+        let labels = change
+            .labels
+            .iter()
+            .filter(|(_, value)| value.is_some() == is_set);
+        Some(labels.map(|(key, _)| key).collect::<Vec<_>>()).filter(|keys| !keys.is_empty())
+    };
+    let mut detail = given(
+        json!({"max_age_ms": change.max_age_ms, "set": labels(true), "unset": labels(false)}),
+    );
+    if let Some(link) = &change.dead_letter {
+        detail["dead_letter"] = json!(link);
+    }
+    detail
 }

@@ -2,18 +2,41 @@
 
 use millpond_protocol::call::{
     CreateSchedule, ListSchedules, ScheduleDeleted, ScheduleDetails, ScheduleName, SchedulePage,
-    TokenLimits, UpdateSchedule,
+    ScheduleSettings, TokenLimits, UpdateSchedule,
 };
 use millpond_protocol::scope::Action;
 use millpond_protocol::{Timestamp, WireError};
 use millpond_queue::internal::{Queue, Record, SchedulePlan};
 use millpond_wal::storage::Storage;
+use serde_json::{Value, json};
 
+use super::properties::{given, properties};
 use super::{Plan, Planned, topics};
 use crate::calendar::CronCalendar;
 use crate::clock::Clock;
 use crate::shard::respond::Origin;
 use crate::shard::{GROUP_BYTES_TARGET, Shard};
+
+properties! {
+    CreateSchedule(c) => {
+        action("schedule.create", &[&c.name], Need::Publishing(&c.topic)).with(schedule_settings(Some(&c.topic), &c.settings))
+    };
+    UpdateSchedule(UpdateSchedule { schedule, settings }) => {
+        let (name, need) = match settings.paused {
+            Some(true) if *settings == ScheduleSettings::new().paused(true) => ("schedule.pause", Need::Schedule(Admin, schedule)),
+            Some(false) if *settings == ScheduleSettings::new().paused(false) => ("schedule.resume", Need::SchedulePublishing(schedule)),
+            _ => ("schedule.update", Need::SchedulePublishing(schedule)),
+        };
+        action(name, &[&schedule.name], need).with(schedule_settings(None, settings))
+    };
+    RunSchedule(c) => action("schedule.run_now", &[&c.schedule.name], Need::SchedulePublishing(&c.schedule));
+    DeleteSchedule(c) => action("schedule.delete", &[&c.schedule.name], Need::Schedule(Admin, &c.schedule)).previews();
+    ListSchedules(c) => {
+        let topic = c.topic.as_deref();
+        query("schedule.list", topic.as_slice(), topic.map_or(Nothing, |topic| On(Read, topic))).lists()
+    };
+    ShowSchedule(c) => query("schedule.show", &[&c.schedule.name], Need::Schedule(Read, &c.schedule)).lists();
+}
 
 /// Maximum number of schedules that one dispatch examines.
 const EXAMINED_MAX: usize = 256;
@@ -137,4 +160,18 @@ pub(super) fn list(
         only.is_none_or(|only| only == topic) && limits.allows(Action::Read, Some(topic))
     };
     Ok(queue.schedules::<CronCalendar>(list.after.as_deref(), is_listed, now))
+}
+
+/// Returns the settings that are given. The message is left out: it is the user's data.
+fn schedule_settings(topic: Option<&str>, settings: &ScheduleSettings) -> Value {
+    given(json!({
+        "topic": topic,
+        "cron": settings.cron,
+        "time_zone": settings.time_zone,
+        "every_ms": settings.every_ms,
+        "missed": settings.missed.map(|missed| missed.as_str()),
+        "overlap": settings.overlap.map(|overlap| overlap.as_str()),
+        "paused": settings.paused,
+        "message_changed": Queue::changes_message(settings).then_some(true),
+    }))
 }

@@ -1,6 +1,8 @@
 //! The shard's part of the status, and the findings that follow from its state.
 //!
 //! Thousands of rows would make a round too long, so a [`StatusScan`] collects them in slices.
+//!
+//! Unlike a cache, this shows a client its own last change. The cost is that slices are from different moments.
 
 use millpond_protocol::call::TokenLimits;
 use millpond_protocol::control::{StatusView, SubscriptionView, TopicView};
@@ -9,12 +11,19 @@ use millpond_queue::internal::{Queue, StatsSlice, StatusRows};
 use millpond_wal::storage::Storage;
 
 use super::doubts::Doubts;
+use super::properties::properties;
 use super::push;
 use crate::clock::Clock;
 use crate::cluster_state::LEVEL_MAX;
 use crate::finding::{Finding, Kind, is_critical};
 use crate::outbound::push::Origins;
 use crate::shard::{Shard, lanes};
+
+properties! {
+    Ping(_) => query("ping", &[], Nothing);
+    ShowStatus(_) => query("status", &[], Nothing).lists();
+    ShowLogSpace(_) => query("status", &[], Nothing);
+}
 
 /// Maximum number of topics, and of subscriptions, in a status. A truncated status carries a warning.
 const STATUS_ROWS_MAX: usize = 5_000;

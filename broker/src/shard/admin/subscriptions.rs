@@ -1,24 +1,52 @@
 //! Creates, shows, updates, pauses, seeks and deletes subscriptions.
 
 use millpond_api::json::unclaimed_warning;
-use millpond_api::settings::{Spelling, SubscriptionSettings, resolve};
+use millpond_api::settings::{
+    Edit as SettingEdit, Spelling, SubscriptionChange, SubscriptionSettings, Value as SettingValue,
+    resolve,
+};
 use millpond_protocol::call::{BreakerStatus, TokenLimits};
 use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::scope::Action;
-use millpond_protocol::{ErrorCode, StartAt, SubscriptionId, Timestamp, WireError};
+use millpond_protocol::{
+    ErrorCode, StartAt, SubscriptionId, SubscriptionMode, Timestamp, WireError,
+};
 use millpond_queue::internal::{Queue, Record, Rules, StartPosition};
 use millpond_wal::storage::Storage;
 
 use super::command::{
     CreateSubscription, SeekSubscription, SubscriptionDetails, Target, UpdateSubscription,
 };
+use super::properties::{DefaultLink, Need, path, properties};
 use super::{Operator, Plan, Planned, declared, messages, push, topics};
 use crate::clock::Clock;
 use crate::outbound::push::Origins;
 use crate::shard::input::unknown_subscription;
 use crate::shard::respond::Origin;
 use crate::shard::{PendingSeek, Shard, lanes};
+
+properties! {
+    CreateSubscription(c) => {
+        let is_queue = c.change.on_defaults().config.mode == SubscriptionMode::Queue;
+        // Consuming must not be enough to make the broker send requests.
+        let right = if c.change.sets_push() { Admin } else { Consume };
+        let need = subscription_need(right, &c.at, &c.change, is_queue.then_some(DefaultLink::IfNew));
+        action("subscription.create", &path(&c.at), need).with(settings(&c.change, true))
+    };
+    // Each of its creations is checked and audited as a command of its own.
+    CreateSubscriptions(_) => query("subscription.create", &[], Nothing);
+    UpdateSubscription(c) => {
+        let need = subscription_need(Admin, &c.at, &c.change, c.change.gives("dead_letter").then_some(DefaultLink::Always));
+        action("subscription.update", &path(&c.at), need).with(settings(&c.change, false)).previews()
+    };
+    PauseSubscription(c) => action("subscription.pause", &path(&c.at), On(Admin, &c.at.topic));
+    ResumeSubscription(c) => action("subscription.resume", &path(&c.at), On(Admin, &c.at.topic));
+    SeekSubscription(c) => action("subscription.seek", &path(&c.at), On(Admin, &c.at.topic)).with(json!({"to": c.to})).previews();
+    DeleteSubscription(c) => action("subscription.delete", &path(&c.at), On(Admin, &c.at.topic)).previews();
+    ListSubscriptions(c) => query("subscription.list", &[&c.topic], See(&c.topic)).lists();
+    ShowSubscription(c) => query("subscription.show", &path(&c.at), See(&c.at.topic));
+}
 
 pub(in crate::shard) fn id(queue: &Queue, at: &Target) -> Result<SubscriptionId, WireError> {
     find(queue, &at.topic, &at.subscription)
@@ -275,5 +303,25 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             story: None,
         };
         self.push(&end, Origin::Own);
+    }
+}
+
+fn subscription_need<'a>(
+    action: Action,
+    at: &'a Target,
+    change: &'a SubscriptionChange,
+    link: Option<DefaultLink>,
+) -> Need<'a> {
+    let dead_letter = match change.edit("dead_letter") {
+        Some(SettingEdit::Set(SettingValue::Text(name))) => Some(name.as_str()),
+        _ => None,
+    };
+    let [topic, name] = path(at);
+    Need::Subscription {
+        action,
+        topic,
+        name,
+        dead_letter,
+        link,
     }
 }

@@ -5,7 +5,16 @@ use millpond_protocol::{ErrorCode, Timestamp, WireError, name};
 use millpond_queue::internal::{Queue, Record};
 
 use super::command::StoreToken;
+use super::properties::properties;
 use super::{Plan, Planned};
+
+properties! {
+    // No API sends this, which would skip the checks of its task.
+    StoreToken(c) => action("token.create", &[&c.name], Unlimited);
+    RevokeToken(c) => action("token.revoke", &[&c.name], Broker(Admin)).previews();
+    ListTokens(_) => query("token.list", &[], Broker(Admin)).lists();
+    ListTokenNames(_) => query("token.list", &[], Broker(Admin)).lists();
+}
 
 /// The number of tokens in a page. With the maximum number of scopes each, it takes 700 KB.
 const PAGE_TOKENS_MAX: usize = 100;

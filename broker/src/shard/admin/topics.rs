@@ -9,8 +9,18 @@ use millpond_protocol::{ErrorCode, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{Queue, Record, Rules};
 
 use super::command::{CreateTopic, DeleteTopic, ListTopics, TopicDetails, TopicPage, UpdateTopic};
+use super::properties::properties;
 use super::{Plan, Planned, purged};
 use crate::shard::input::unknown_topic;
+
+properties! {
+    CreateTopic(c) => action("topic.create", &[&c.name], On(Admin, &c.name)).with(settings(&c.change, true));
+    UpdateTopic(c) => action("topic.update", &[&c.name], On(Admin, &c.name)).with(settings(&c.change, false)).previews();
+    PurgeTopic(c) => action("topic.purge", &[&c.name], On(Admin, &c.name)).previews();
+    DeleteTopic(c) => action("topic.delete", &[&c.name], On(Admin, &c.name)).with(json!({"force": c.force})).previews();
+    ListTopics(_) => query("topic.list", &[], Nothing).lists();
+    ShowTopic(c) => query("topic.show", &[&c.name], See(&c.name));
+}
 
 pub fn id(queue: &Queue, name: &str) -> Result<TopicId, WireError> {
     queue.topic_id(name).ok_or_else(|| unknown_topic(name))

@@ -1,0 +1,267 @@
+//! The properties of a command: the rights that it needs, its entry in the audit log, the memory for its reply, and
+//! whether it has a preview.
+//!
+//! Each command states them beside its handler, with `properties!`, and does not compile without them. The service layer
+//! enforces them. A listing that needs `Nothing` has only the rows that the caller may see.
+
+use millpond_api::json::Conditions;
+use millpond_api::settings::{
+    Change, Kind as SettingKind, Settings, Storage, Value as SettingValue,
+};
+use millpond_api::timestamp::rfc3339;
+use millpond_protocol::call::{BulkEdit, Edit, EditAction, ScheduleName};
+use millpond_protocol::limits::FRAME_BYTES_MAX;
+use millpond_protocol::scope::Action::{self, Admin, Read};
+use millpond_protocol::{SessionId, push};
+use serde_json::{Value, json};
+
+use self::Need::{DeadLetters, On};
+use super::command::Target;
+
+/// The memory reserved for a listing: enough for a thousand topics with one subscription each. A longer listing is only
+/// partly accounted for.
+const LISTING_BYTES: u64 = 1 << 20;
+
+/// What the service layer must know about a command before it runs.
+pub struct Properties<'a> {
+    pub need: Need<'a>,
+    /// Whether it is audited even when it is allowed. Queries and previews are audited only when they are denied.
+    pub is_action: bool,
+    /// Whether it can be planned and checked without any effect.
+    pub has_preview: bool,
+    /// The memory to reserve before the reply is built, or 0 for a small reply.
+    pub reply_bytes: u64,
+    /// This and the next two are the fields of its entry in the audit log.
+    pub name: &'static str,
+    pub target: String,
+    pub detail: Option<Value>,
+}
+
+/// The rights that an operation needs, besides a valid token.
+#[derive(Copy, Clone)]
+pub enum Need<'a> {
+    Nothing,
+    /// Any scope that covers the topic.
+    See(&'a str),
+    On(Action, &'a str),
+    /// `read` on at least one topic.
+    ReadAny,
+    /// `read` or `consume` on the topic.
+    Messages(&'a str),
+    /// `action` on the topic, and `admin` on the dead-letter topic that the operation chooses. `link` says when
+    /// it uses the default one, if it chooses no other.
+    Subscription {
+        action: Action,
+        topic: &'a str,
+        name: &'a str,
+        dead_letter: Option<&'a str>,
+        link: Option<DefaultLink>,
+    },
+    /// `action` on an SQS queue, `admin` on the dead-letter topic that the operation chooses, and the rights for `link`.
+    Queue {
+        action: Action,
+        at: &'a Target,
+        chosen: Option<&'a str>,
+        link: Option<DefaultLink>,
+    },
+    /// `admin` on an SQS queue and on the destination of its messages, or without one on all topics that they came from.
+    Move(&'a str, Option<&'a str>),
+    /// The action on a topic, and on the topic that holds the dead letters of its subscription.
+    DeadLetters(Action, &'a str, &'a str),
+    /// The action on the topic whose messages or dead letters a job changes.
+    Job(Action, u64),
+    /// The action on the topic that `rights::pin_schedule` has found.
+    Schedule(Action, &'a ScheduleName),
+    /// `admin` on the topic, and no publish rate, which a schedule's messages would escape.
+    Publishing(&'a str),
+    /// The same for the topic of a schedule.
+    SchedulePublishing(&'a ScheduleName),
+    /// `consume` on the topic of a consumer session.
+    Session(SessionId),
+    /// The action on all topics.
+    Broker(Action),
+    /// `admin` on all topics, with neither an expiry nor a publish rate.
+    Unlimited,
+}
+
+/// The case in which a request links a subscription to its default dead-letter topic.
+#[derive(Copy, Clone, Debug)]
+pub enum DefaultLink {
+    /// If the subscription does not exist yet.
+    IfNew,
+    /// If the subscription has no dead-letter topic.
+    IfUnlinked,
+    /// In place of any other dead-letter topic.
+    Always,
+}
+
+pub trait HasProperties {
+    fn properties(&self) -> Properties<'_>;
+}
+
+/// Implements [`HasProperties`] from rows of the form `COMMAND(PATTERN) => PROPERTIES;`.
+///
+/// A row may use the functions of this module, the variants of [`Need`] and [`Action`], and `json!` without an import.
+macro_rules! properties {
+    ($($name:ident($command:pat) => $properties:expr;)*) => {
+        #[allow(unused_imports, reason = "each set of rows uses only some of them")]
+        const _: () = {
+            use millpond_protocol::call::*;
+            use millpond_protocol::scope::Action::*;
+            use serde_json::json;
+            use $crate::shard::admin::command::*;
+            use $crate::shard::admin::properties::{Need::*, *};
+
+            $(impl HasProperties for $name {
+                fn properties(&self) -> Properties<'_> {
+                    let $command = self;
+                    $properties
+                }
+            })*
+        };
+    };
+}
+pub(crate) use properties;
+
+/// Returns the properties of a command that is audited only when it is denied.
+pub fn query<'a>(name: &'static str, target: &[&str], need: Need<'a>) -> Properties<'a> {
+    Properties {
+        need,
+        is_action: false,
+        has_preview: false,
+        reply_bytes: 0,
+        name,
+        target: target.join("/"),
+        detail: None,
+    }
+}
+
+/// Returns the properties of a command that is always audited.
+pub fn action<'a>(name: &'static str, target: &[&str], need: Need<'a>) -> Properties<'a> {
+    Properties {
+        is_action: true,
+        ..query(name, target, need)
+    }
+}
+
+impl<'a> Properties<'a> {
+    pub fn with(mut self, detail: Value) -> Self {
+        self.detail = Some(detail);
+        self
+    }
+
+    pub fn previews(mut self) -> Self {
+        self.has_preview = true;
+        self
+    }
+
+    pub fn lists(mut self) -> Self {
+        self.reply_bytes = LISTING_BYTES;
+        self
+    }
+
+    /// Reserves enough for a message of the maximum size.
+    pub fn reads_log(mut self) -> Self {
+        self.reply_bytes = FRAME_BYTES_MAX as u64;
+        self
+    }
+}
+
+pub fn path(at: &Target) -> [&str; 2] {
+    [&at.topic, &at.subscription]
+}
+
+pub fn names<'a>(topic: &'a str, subscription: &'a Option<String>) -> Vec<&'a str> {
+    [topic].into_iter().chain(subscription.as_deref()).collect()
+}
+
+pub fn dead_letter_listing<'a>(topic: &'a str, name: &'a str) -> Properties<'a> {
+    query(
+        "dead_letters.list",
+        &[topic, name],
+        DeadLetters(Read, topic, name),
+    )
+    .reads_log()
+}
+
+pub fn edit<'a>(edit: &Edit, topic: &'a str, subscription: &'a Option<String>) -> Properties<'a> {
+    let name = match edit.action {
+        EditAction::Cancel if edit.running => "message.cancel_running",
+        EditAction::Cancel => "message.cancel",
+        EditAction::RunAgain => "message.run_again",
+        EditAction::Reschedule => "message.reschedule",
+        EditAction::RunNow => "message.run_now",
+        EditAction::DeadLetter => "message.dead_letter",
+        EditAction::Redrive | EditAction::RedriveToTopic => "dead_letters.redrive",
+        EditAction::Purge => "dead_letters.purge",
+        _ => "message.edit",
+    };
+    let need = match subscription {
+        Some(name) if edit.action.is_for_dead_letters() => DeadLetters(Admin, topic, name),
+        _ => On(Admin, topic),
+    };
+    action(name, &names(topic, subscription), need)
+}
+
+pub fn bulk_edit(job: &BulkEdit) -> Properties<'_> {
+    let mut detail = json!({
+        "action": job.edit.action.as_str(),
+        "selection": Conditions::from(&job.selection),
+        "at": job.edit.at.map(rfc3339),
+        "delay_ms": job.edit.delay_ms,
+        "limit": job.limit,
+        "rate_per_s": job.rate_per_s,
+        "rate_per_hour": job.rate_per_hour,
+    });
+    if !job.selection.offsets.is_empty() {
+        detail["selection"]["offsets"] = json!(job.selection.offsets);
+    }
+    if let Some(target) = job.edit.action.redrive_target() {
+        // These are the fields that a plain redrive has always had.
+        detail["target"] = json!(target);
+        detail["filter"] = json!(job.selection.to_dead_filter(job.limit));
+    }
+    edit(&job.edit, &job.topic, &job.subscription).with(detail)
+}
+
+/// Returns the settings that a change gives, in their stored form. A creation also has the rest of its configuration.
+pub fn settings<S: Settings>(change: &Change<S>, is_creation: bool) -> Value {
+    let stored = json!(change.on_defaults());
+    let config = stored["config"].as_object().filter(|_| is_creation);
+    let mut detail = config.cloned().unwrap_or_default();
+    let parts = change
+        .edits()
+        .filter(|(setting, _)| setting.storage == Storage::Backoff);
+    let parts = parts.count();
+    for (setting, edit) in change.edits() {
+        let (name, value) = match (setting.storage, edit.value()) {
+            // A path or a query may hold a credential.
+            (_, Some(SettingValue::Text(url))) if setting.kind == SettingKind::Url => {
+                (setting.field, push::hidden(url).into())
+            }
+            (Storage::Rule, _) => (setting.field, stored["rules"][setting.field].clone()),
+            // An update may give some of the three parts of an exponential backoff. The others are not known here.
+            (Storage::Backoff, part)
+                if !is_creation
+                    && parts < 3
+                    && stored["config"]["backoff"]["exponential"].is_object() =>
+            {
+                (
+                    setting.name,
+                    json!(part.map(|part| setting.kind.format(part))),
+                )
+            }
+            _ => (setting.field, stored["config"][setting.field].clone()),
+        };
+        detail.insert(name.to_owned(), value);
+    }
+    detail.into()
+}
+
+/// Removes the fields that are null.
+pub fn given(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    object
+}

@@ -1,0 +1,176 @@
+"""Fills the templates beside this file with a run's figures."""
+
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, replace
+from pathlib import Path
+from string import Template
+from typing import Any
+
+import chart
+import comparisons
+from context import Context
+from parts import PARTS
+from processes import MeasurementError
+from tables import Comparison, Spread, listed, number, peers_ahead, side_by_side, table
+
+PAGE, CHART, README = Path("docs/reference/performance.md"), Path("docs/reference/comparison.svg"), Path("README.md")
+WRITTEN = [PAGE, CHART, README]
+# The README's two places for figures: one item of its limits, and the body of one section.
+README_LIMIT = re.compile(r"^- .*performance\.md#the-cost-of-features.*\n(?:  .*\n)*", re.MULTILINE)
+README_SECTION = re.compile(r"(?<=^## Performance\n\n).*?(?=\n^## )", re.MULTILINE | re.DOTALL)
+FEATURES = {
+    "cost_retries": ("a retry", "a delivery, its nack, the retry and its ack"),
+    "cost_idempotency": ("idempotency keys", "publishing with a new key each time, and consuming"),
+    "cost_fair": ("fair sharing", "publishing and consuming over 10,000 keys"),
+    "cost_order": ("key order", "publishing and consuming over 10,000 keys"),
+}
+FAULTS = {"kill": "the leader is killed", "stop": "the leader freezes", "transfer": "a planned transfer"}
+
+
+def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[Path, str]:
+    """Returns the text of each of the `WRITTEN` files."""
+    reports = {name: part["report"] for name, part in measured.items()}
+    requests = comparisons.requests(reports["requests"])
+    workers, recovery = comparisons.workers(reports["workers"]), comparisons.recovery(reports["workers"])
+    retries = comparisons.servers("retries", reports["servers"], comparisons.RETRIES)
+    batches = comparisons.servers("batches", reports["servers"], comparisons.RATES)
+    latency = comparisons.servers("a steady load", reports["servers"], comparisons.LATENCY)
+    clusters = comparisons.servers("clusters", reports["clusters"], comparisons.RATES)
+    compared = [requests, *workers, *recovery, retries, batches, latency, clusters]
+    headlines = [
+        _headline("one job per request, jobs a second", requests, 0),
+        _headline("one job per request, server CPU per job in µs", requests, 1),
+        _headline("every job fails once, jobs a second", retries, 0),
+        _headline("batches of 1 KiB messages, published a second", batches, 0),
+        _headline("the same with three replicas", clusters, 0),
+    ]
+    values = {
+        "requests": side_by_side(requests),
+        "workers": side_by_side(*workers),
+        # Both libraries have the same peer, which is listed once.
+        "recovery": side_by_side(*(replace(one, peers=[]) for one in recovery[:-1]), recovery[-1]),
+        "retries": side_by_side(retries),
+        "batches": side_by_side(batches),
+        "latency": side_by_side(latency),
+        "clusters": side_by_side(clusters),
+        "headlines": table(["workload", "Millpond", "the best peer that also syncs"], headlines),
+        **_ahead(compared),
+        **_context(context, measured),
+        **_application(reports["requests"], reports["workers"]),
+        **_rates(reports["rates"]),
+        **_costs(reports["costs"]),
+        **_outage(reports["outage"]),
+        **_faults(reports["clusters"]["cluster"]),
+        **_outbox_and_push(reports["outbox"], reports["push"]),
+    }
+
+    def fill(name: str) -> str:
+        return Template((Path(__file__).parent / name).read_text()).substitute(values)
+
+    return {
+        PAGE: fill("performance.md.in"),
+        CHART: chart.draw([requests, retries, batches]),
+        README: update_readme(readme, fill("readme-limit.md.in"), fill("readme-section.md.in")),
+    }
+
+
+def update_readme(readme: str, limit: str, section: str) -> str:
+    for name, pattern, text in [("limit about retries", README_LIMIT, limit), ("Performance", README_SECTION, section)]:
+        if not (found := pattern.search(readme)):
+            raise MeasurementError(f"the README has no {name} that matches {pattern.pattern}")
+        readme = readme[: found.start()] + text + readme[found.end() :]
+    return readme
+
+
+def _headline(name: str, comparison: Comparison, column: int) -> list[str]:
+    best = listed(comparison.ranked(column, syncs=True)[:1])
+    return [name, number(comparison.own_value(column).median), best or "not measured"]
+
+
+def _ahead(compared: list[Comparison]) -> dict[str, str]:
+    lines = peers_ahead(compared)
+    return {
+        "ahead": table(["measure", "Millpond", "ahead, and synced", "ahead, but not synced"], lines),
+        "measures": str(sum(len(comparison.measures) for comparison in compared)),
+        "measures_behind": str(len(lines)),
+        "measures_behind_synced": str(sum(bool(synced) for _, _, synced, _ in lines)),
+    }
+
+
+def _context(context: Context, measured: Mapping[str, Any]) -> dict[str, str]:
+    remarks = []
+    if stolen := math.ceil(max(part["stolen_percent"] for part in measured.values())):
+        remarks.append(f"The host withheld up to {stolen}% of the CPU time during a part of the run.")
+    for part in PARTS:
+        subject = "a cluster" if part.name == "clusters" else "a single server"
+        remarks += comparisons.gaps(measured[part.name]["report"], part.peers, subject)
+    machine = "a virtual machine" if context.is_virtual else "a machine"
+    values = {name: str(value) for name, value in asdict(context).items()}
+    return values | {"machine": machine, "remarks": "".join(f"\n- {remark}" for remark in remarks)}
+
+
+def _application(requests: Any, workers: Any) -> dict[str, str]:
+    idle = workers["idle"]
+    return {
+        "syncs_to_delivery": str(requests["syncs_to_delivery"]),
+        "kept_bytes": number(requests["kept_bytes_per_job"]["directory"]),
+        "idle_workers": number(idle[0]["workers"]),
+        "idle_connections": number(max(library["connections"] for library in idle)),
+        "idle_core_percent": number(max(library["core_percent"] for library in idle)),
+    }
+
+
+def _rates(report: Any) -> dict[str, str]:
+    summaries = {line["name"]: line["summary"] for line in report["floors"] + report["scenarios"]}
+    rates = {name: str(Spread(**summary["per_second"])) for name, summary in summaries.items()}
+    return rates | {
+        f"{name}_ms": number(summaries[name]["p50_us"]["median"] / 1000) for name in ("sync_4k", "ack_alone")
+    }
+
+
+def _costs(report: Any) -> dict[str, str]:
+    costs = report["workloads"]
+    ratios = {name: costs[name]["ratio"]["median"] for name in FEATURES if name in costs}
+    lines = [[*FEATURES[name], str(Spread(**costs[name]["value"])), number(ratio)] for name, ratio in ratios.items()]
+    highest = max(ratios, key=lambda name: ratios[name])
+    return {
+        "costs": table(["feature", "work", "CPU, µs", "in plain messages"], lines),
+        "plain_us": number(costs["cost_retries"]["floor"]["median"]),
+        "retry_cost": number(ratios["cost_retries"]),
+        "costliest_feature": FEATURES[highest][0],
+        "highest_cost": number(ratios[highest]),
+    }
+
+
+def _outage(report: Any) -> dict[str, str]:
+    figures = report["scenarios"][0]["summary"]["figures"]
+    names = ["messages", "peak_mib", "tenth_peak_mib", "restart_ms"]
+    return {f"outage_{name}": number(figures[name]["median"]) for name in names}
+
+
+def _faults(cluster: Any) -> dict[str, str]:
+    outages = {row["fault"]: Spread(**row["summary_ms"]) for row in cluster["failovers"]}
+    memory = cluster["memory"]
+    peaks = (broker[name] or 0 for broker in memory["brokers"] for name in ("under_load_mib", "during_catch_up_mib"))
+    lines = [[FAULTS[fault], number(ms.median), number(ms.max)] for fault, ms in outages.items()]
+    return {
+        "failovers": table(["fault", "median, ms", "worst, ms"], lines),
+        "failover_rounds": str(len(cluster["failovers"][0]["rounds_ms"])),
+        "failover_s": number(outages["kill"].median / 1000),
+        "missed_mib": number(memory["missed_mib"]),
+        "catch_up_s": number(memory["catch_up_s"]),
+        "member_peak_mib": number(max(peaks)),
+    }
+
+
+def _outbox_and_push(outbox: Any, push: Any) -> dict[str, str]:
+    rates = ["wrk_per_s", "alone_per_s", "beside_hanging_per_s"]
+    return {
+        **{f"outbox_{name}": number(value) for name, value in outbox["backlogs"][0].items()},
+        "outbox_postgres": outbox["postgres"],
+        "outbox_one_key_per_s": number(outbox["one_key"]["one_key_per_s"]),
+        **{f"push_{name}": str(Spread.of(one[name] for one in push["rounds"])) for name in rates},
+        "push_hanging": str(push["hanging"]),
+    }

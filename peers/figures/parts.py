@@ -1,0 +1,76 @@
+"""The parts of a run. Each is one call of a bench, whose JSON output is kept."""
+
+import json
+from collections.abc import Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from processes import MeasurementError
+
+
+@dataclass(frozen=True)
+class Part:
+    name: str
+    # `load` is the load bench, `peers` is millpond-peers, and any other name is a directory in peers/.
+    program: str
+    # An estimate for two quiet cores.
+    minutes: float
+    options: str
+    # The sizes of a published run, and those of `--quick`.
+    full: str
+    quick: str
+    # The servers that millpond-peers measures beside Millpond.
+    peers: tuple[str, ...] = ()
+
+    def arguments(self, binary: Path, directory: Path, without: Collection[str], *, is_quick: bool) -> list[str]:
+        arguments = f"--output json {self.options} {self.quick if is_quick else self.full}".split()
+        arguments += ["--broker" if self.program == "load" else "--millpond", str(binary)]
+        arguments += ["--dir" if self.program in ("load", "peers") else "--directory", str(directory)]
+        if self.peers:
+            arguments += ["--only", ",".join(["millpond", *(peer for peer in self.peers if peer not in without)])]
+        return arguments
+
+    def parse(self, status: int, output: str) -> Any:
+        """Returns the report. A peer's failed round does not fail the part, because the page can report it."""
+        if status and not (self.peers and status == 1 and output):
+            raise MeasurementError(f"the bench exited with {status}")
+        report = json.loads(output)
+        if self.peers:
+            failures = [error for row in report["results"] if row["server"] == "millpond" for error in row["failures"]]
+            # A failure outside the workloads starts with the name of its peer or of its measurement.
+            failures += [
+                error for error in report.get("cluster", {}).get("failures", []) if not error.startswith(self.peers)
+            ]
+            if failures:
+                raise MeasurementError(f"Millpond failed: {failures[0]}")
+        return report
+
+
+RATES = "sync_4k,publish_1k_deep,consume_ack_1k,ack_alone,http_publish,http_take_ack,http_take_ack_single"
+COSTS = "cost_retries,cost_idempotency,cost_fair,cost_order"
+
+PARTS = [
+    Part("requests", "workers", 4, "--per-request", "--rounds 3 --jobs 8000", "--rounds 1 --jobs 1000"),
+    Part(
+        "workers", "workers", 3, "--application", "--rounds 3 --jobs 10000", "--rounds 1 --jobs 1000 --idle-workers 2"
+    ),
+    # RabbitMQ is measured only as a cluster. Here it would be restarted 36 times, which takes about five minutes.
+    Part("servers", "peers", 9, "--quick", "--rounds 3", "--rounds 1", ("redis", "nats", "beanstalkd", "postgres")),
+    Part(
+        "clusters",
+        "peers",
+        4,
+        "--quick --clusters",
+        "--rounds 3 --failovers 5",
+        "--rounds 1 --failovers 1",
+        ("nats", "rabbitmq"),
+    ),
+    Part("rates", "load", 1, f"--quick --only {RATES}", "--rounds 3", "--rounds 1"),
+    Part("costs", "load", 2, "--quick", f"--rounds 3 --only {COSTS}", "--rounds 1 --only cost_retries"),
+    Part(
+        "outage", "load", 1, "--rounds 1 --only outage_retries", "--outage-messages 10000000", "--outage-messages 1000"
+    ),
+    Part("outbox", "outbox", 0.5, "", "--rows 100000", "--rows 1000 --seconds 1"),
+    Part("push", "push", 0.5, "", "--rounds 3 --messages 50000", "--rounds 1 --messages 1000 --hanging 2 --seconds 1"),
+]

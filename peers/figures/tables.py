@@ -1,0 +1,106 @@
+"""Figures, comparisons of Millpond with its peers, and their Markdown."""
+
+import statistics
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal, Self
+
+
+@dataclass(frozen=True)
+class Spread:
+    """A figure over the rounds."""
+
+    median: float
+    min: float
+    max: float
+
+    @classmethod
+    def of(cls, rounds: Iterable[float]) -> Self:
+        values = list(rounds)
+        return cls(statistics.median(values), min(values), max(values))
+
+    def per(self, unit: float) -> Self:
+        return type(self)(self.median / unit, self.min / unit, self.max / unit)
+
+    def __str__(self) -> str:
+        low, high = number(self.min), number(self.max)
+        return number(self.median) + (f" ({low}-{high})" if low != high else "")
+
+
+@dataclass(frozen=True)
+class Measure:
+    heading: str
+    better: Literal["higher", "lower"]
+
+
+@dataclass(frozen=True)
+class Row:
+    name: str
+    # Whether the server syncs before it acknowledges.
+    syncs: bool
+    # One for each measure. `None` stands for a workload that failed in every round.
+    values: Sequence[Spread | None]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    title: str
+    measures: Sequence[Measure]
+    own: Row
+    peers: Sequence[Row]
+
+    def own_value(self, column: int) -> Spread:
+        value = self.own.values[column]
+        assert value, "a part is kept only if Millpond never failed in it"
+        return value
+
+    def ranked(self, column: int, *, syncs: bool) -> list[tuple[str, float]]:
+        """Returns the names and medians of the peers that sync, or of those that do not, with the best first."""
+        found = [(row.name, value.median) for row in self.peers if row.syncs == syncs and (value := row.values[column])]
+        return sorted(found, key=lambda peer: peer[1], reverse=self.measures[column].better == "higher")
+
+    def ahead(self, column: int, *, syncs: bool) -> list[tuple[str, float]]:
+        """Returns those of `ranked` whose median is better than Millpond's, as both are printed."""
+        own, sign = rounded(self.own_value(column).median), 1 if self.measures[column].better == "higher" else -1
+        return [peer for peer in self.ranked(column, syncs=syncs) if sign * (rounded(peer[1]) - own) > 0]
+
+
+def side_by_side(*comparisons: Comparison) -> str:
+    """Returns one table for comparisons that have the same measures."""
+    lines = []
+    for comparison in comparisons:
+        for row in (comparison.own, *comparison.peers):
+            name = f"**{row.name}**" if row is comparison.own else row.name
+            lines.append([name, "yes" if row.syncs else "no", *(str(value or "failed") for value in row.values)])
+    return table(["system", "synced", *(measure.heading for measure in comparisons[0].measures)], lines)
+
+
+def peers_ahead(comparisons: Iterable[Comparison]) -> list[list[str]]:
+    """Returns a line for each measure in which a peer is ahead: its name, Millpond, the synced peers and the others."""
+    lines = []
+    for comparison in comparisons:
+        for column, measure in enumerate(comparison.measures):
+            peers = [listed(comparison.ahead(column, syncs=syncs)) for syncs in (True, False)]
+            if any(peers):
+                own = number(comparison.own_value(column).median)
+                lines.append([f"{comparison.title}: {measure.heading}", own, *peers])
+    return lines
+
+
+def listed(peers: Iterable[tuple[str, float]]) -> str:
+    return ", ".join(f"{number(value)} ({name})" for name, value in peers)
+
+
+def table(headings: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
+    head, *body = (f"| {' | '.join(cells)} |" for cells in (headings, *lines))
+    return "\n".join([head, "|" + "---|" * len(headings), *body])
+
+
+def rounded(value: float) -> float:
+    """Keeps three significant digits, or two of a value below 10."""
+    return float(f"{value:.{2 if value < 10 else 3}g}")
+
+
+def number(value: float) -> str:
+    value = rounded(value)
+    return f"{value:,.0f}" if value >= 100 else f"{value:g}"

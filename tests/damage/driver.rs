@@ -1,9 +1,12 @@
 //! Drives a real shard synchronously: passes it inputs, commits them, runs its jobs and collects its outputs.
 
+use std::sync::mpsc;
+
 use millpond_broker::clock::ManualClock;
-use millpond_broker::shard::io::{
-    AppendedBatch, DeliveryRun, Input, Output, ResolvedRequest, ShardResponse, StreamId,
-};
+use millpond_broker::internal::command::{AnyReply, Command, Typed};
+use millpond_broker::internal::submit;
+use millpond_broker::shard::io::{AppendedBatch, DeliveryRun, Input, Output, StreamId};
+use millpond_broker::shard::operation::Done;
 use millpond_broker::shard::{OpenShardError, Outbox, Recovered, Shard, ShardOptions};
 use millpond_protocol::control::{LeaseName, OpenConsumer, OpenProducer, SettleItem};
 use millpond_protocol::hot::{AckRun, Behind, ConsumerCredit, Credit};
@@ -19,6 +22,8 @@ pub type TestShard = Shard<Disk, ManualClock>;
 /// The wall clock at minute 0: 2026-01-01. Each run starts at a later minute.
 const WALL_US: u64 = 1_767_225_600_000_000;
 const MINUTE_US: u64 = 60_000_000;
+/// The stream of commands and operations.
+pub const STREAM: StreamId = StreamId(1);
 /// All producers can share one handle, because their responses are matched by order.
 const HANDLE: ProducerHandle = ProducerHandle(1);
 
@@ -119,20 +124,28 @@ impl Driver {
         self.run_until_idle(Vec::new());
     }
 
-    /// Sends several requests that commit as one log entry, and checks that all succeed.
-    pub fn request(&mut self, requests: Vec<ResolvedRequest>) {
-        let requested = requests.len();
-        let inputs = requests.into_iter().map(|request| Input::Request {
-            stream: StreamId(1),
-            id: 1,
-            request,
+    /// Runs a command that must succeed, and returns its reply.
+    pub fn run<C: Typed>(&mut self, command: C) -> C::Reply {
+        let mut replies = self.run_together(vec![command.into_command()]);
+        replies.remove(0).into_value::<C>()
+    }
+
+    /// Runs commands that commit as one log entry, and checks that all succeed.
+    pub fn run_together(&mut self, commands: Vec<Command>) -> Vec<AnyReply> {
+        let (count, (sender, results)) = (commands.len(), mpsc::channel());
+        self.run_after(|shard, out| {
+            for command in commands {
+                let sender = sender.clone();
+                let respond = move |result| {
+                    sender.send(result).expect("the driver is waiting");
+                    Output::Done(Box::new(Ok(Done::Nothing)))
+                };
+                submit(shard, STREAM, command, "", respond, out);
+            }
         });
-        let outputs = self.run_until_idle(inputs.collect());
-        let done = outputs.iter().filter(|(_, output)| {
-            matches!(output, Output::Response { answer, .. }
-                if matches!(&**answer, ShardResponse::Ready(result) if result.is_ok()))
-        });
-        assert_eq!(done.count(), requested, "{outputs:?}");
+        let replies = Vec::from_iter(results.try_iter().map(|it| it.expect("it succeeds")));
+        assert_eq!(replies.len(), count);
+        replies
     }
 
     pub fn producers<const N: usize>(&mut self, of: [(&str, &str); N]) -> [Producer; N] {
@@ -279,13 +292,19 @@ impl Driver {
     }
 
     /// Runs rounds of the shard's loop, the first with these inputs, until it is idle.
-    pub fn run_until_idle(&mut self, mut inputs: Vec<Input<()>>) -> Vec<(StreamId, Output)> {
-        let mut outputs = Vec::new();
+    pub fn run_until_idle(&mut self, inputs: Vec<Input<()>>) -> Vec<(StreamId, Output)> {
+        self.run_after(|shard, out| inputs.into_iter().for_each(|it| shard.input(it, out)))
+    }
+
+    /// Like `run_until_idle`, with the inputs that `feed` passes to the shard.
+    pub fn run_after(
+        &mut self,
+        feed: impl FnOnce(&mut TestShard, &mut Outbox<Disk>),
+    ) -> Vec<(StreamId, Output)> {
+        let (mut outputs, mut first) = (Vec::new(), Outbox::default());
+        feed(&mut self.shard, &mut first);
         loop {
-            let mut out = Outbox::default();
-            for input in inputs.drain(..) {
-                self.shard.input(input, &mut out);
-            }
+            let mut out = std::mem::take(&mut first);
             self.shard
                 .commit(&mut out)
                 .expect("the in-memory disk never fails");

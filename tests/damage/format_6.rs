@@ -3,21 +3,21 @@
 //! `MILLPOND_BLESS=1` regenerates the newest store.
 
 use bytes::BytesMut;
-use millpond_broker::shard::io::{Input, Output, ResolvedRequest, StreamId};
-use millpond_broker::shard::operation::{Done, Operation, TakeOptions, Target};
-use millpond_protocol::call::{Call, Configure, TokenLimits};
-use millpond_protocol::control::Request;
+use millpond_broker::internal::command::{CreateQueue, DescribeQueue, StartMove, StoreToken};
+use millpond_broker::shard::io::{Input, Output};
+use millpond_broker::shard::operation::{Done, Operation, TakeOptions};
+use millpond_protocol::call::TokenLimits;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Message, Sequence};
 use millpond_queue::internal::{
     DeadLetterLink, LeaseKind, Level, MoveState, QueueChange, Settlement,
 };
 
+use crate::commands::{set_rules, target};
 use crate::disk::{Contents, Disk};
-use crate::driver::Driver;
+use crate::driver::{Driver, STREAM};
 use crate::released::{pin, read};
 
-const STREAM: StreamId = StreamId(1);
 /// The same store as the newest format writes it.
 const NEWEST: &str = "9-queues";
 const HOUR_MS: u64 = 3_600_000;
@@ -59,9 +59,8 @@ fn check(store: &Contents) {
     // The leases end at their deadlines.
     driver.advance(31 * 60_000_000);
     for name in NAMES {
-        let Done::Queue(info) = operate(&mut driver, Operation::DescribeQueue(target(name))) else {
-            panic!("a description was expected");
-        };
+        let (at, audited_as) = (target(name), "queue.show");
+        let (info, _) = driver.run(DescribeQueue { at, audited_as });
         assert_eq!(info.not_visible, 0);
     }
 }
@@ -81,10 +80,12 @@ pub fn make(level: Level) -> Contents {
 /// has opened the breaker.
 fn fill(driver: &mut Driver, name: &str) {
     let dead = dead_name(name);
-    operate(
-        driver,
-        Operation::CreateQueue(target(&dead), QueueChange::default()),
-    );
+    let create = |topic, change| CreateQueue {
+        at: target(topic),
+        change,
+        rules: Default::default(),
+    };
+    driver.run(create(&dead, QueueChange::default()));
     let link = DeadLetterLink {
         topic: dead.clone(),
         max_deliveries: 1,
@@ -95,7 +96,7 @@ fn fill(driver: &mut Driver, name: &str) {
         dead_letter: Some(Some(link)),
         is_setting: true,
     };
-    operate(driver, Operation::CreateQueue(target(name), change));
+    driver.run(create(name, change));
     let mut messages = BytesMut::new();
     (1..=3).for_each(|n| Message::new("x").encode(Sequence(n), &mut messages));
     let append = Input::Append {
@@ -113,7 +114,8 @@ fn fill(driver: &mut Driver, name: &str) {
     let Done::Taken(Some(leased)) = take(driver, name, LeaseKind::Native, HOUR_MS) else {
         panic!("a message was ready");
     };
-    set_rules(driver, name);
+    let rules = SubscriptionRules::new().breaker_codes([503]);
+    driver.run(set_rules(name, rules.rate_per_second(10)));
     let nack = Settlement::Nack {
         delay_ms: None,
         code: 503,
@@ -121,40 +123,18 @@ fn fill(driver: &mut Driver, name: &str) {
     };
     let item = (leased.subscription, leased.messages[0].0.lease, nack);
     operate(driver, Operation::Settle(target(name), vec![item]));
-    let start = Operation::StartMove {
-        target: target(&dead),
+    driver.run(StartMove {
+        at: target(&dead),
         destination: None,
         rate_per_s: None,
-    };
-    operate(driver, start);
+    });
     let mut limits = TokenLimits::default();
     limits.publish_rate_per_s = Some(5);
-    driver.request(vec![ResolvedRequest::TokenAddLimited {
+    driver.run(StoreToken {
         name: name.to_owned(),
         hash: [name.len() as u8; 32],
         limits,
-    }]);
-}
-
-fn set_rules(driver: &mut Driver, topic: &str) {
-    let call = Configure {
-        request: Some(Request::SubscriptionUpdate {
-            topic: topic.to_owned(),
-            name: "q".to_owned(),
-            patch: Default::default(),
-        }),
-        subscription_rules: SubscriptionRules::new()
-            .breaker_codes([503])
-            .rate_per_second(10),
-        ..Configure::default()
-    };
-    let request = ResolvedRequest::Call(Box::new(Call::Configure(call)), None);
-    let (stream, id) = (STREAM, 1);
-    driver.run_until_idle(vec![Input::Request {
-        stream,
-        id,
-        request,
-    }]);
+    });
 }
 
 pub fn take(driver: &mut Driver, topic: &str, kind: LeaseKind, lease_ms: u64) -> Done {
@@ -176,13 +156,6 @@ pub fn operate(driver: &mut Driver, operation: Operation) -> Done {
     {
         Some((_, Output::Done(result))) => result.expect("the operation succeeds"),
         other => panic!("{other:?}"),
-    }
-}
-
-pub fn target(topic: &str) -> Target {
-    Target {
-        topic: topic.to_owned(),
-        subscription: "q".to_owned(),
     }
 }
 

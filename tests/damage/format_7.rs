@@ -6,20 +6,21 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use millpond_broker::shard::io::{Input, Output, ResolvedRequest, StreamId};
-use millpond_broker::shard::operation::{AckAndPublish, Done, Holder, Operation, TakeOptions};
-use millpond_protocol::call::{Call, Configure, CreateSchedule, ScheduleSettings};
-use millpond_protocol::control::Request;
+use millpond_broker::shard::io::{Input, Output};
+use millpond_broker::shard::operation::{
+    AckAndPublish, Done, Holder, Operation, Stored, TakeOptions,
+};
+use millpond_protocol::call::{CreateSchedule, ScheduleSettings};
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{Message, Sequence, StartAt};
-use millpond_queue::internal::{LeaseKind, Level, Settlement, StartPosition};
+use millpond_protocol::{Message, Sequence};
+use millpond_queue::internal::{LeaseKind, Level, Settlement};
 
+use crate::commands::{new_subscription, new_topic, target};
 use crate::disk::{Contents, Disk};
-use crate::driver::Driver;
-use crate::format_6::{operate, take, target};
+use crate::driver::{Driver, STREAM};
+use crate::format_6::{operate, take};
 use crate::released::{pin, read};
 
-const STREAM: StreamId = StreamId(1);
 /// The same store as the newest format writes it.
 const NEWEST: &str = "9-keys";
 const HOUR_MS: u64 = 3_600_000;
@@ -65,32 +66,9 @@ pub fn make(level: Level) -> Contents {
 
 /// Leaves a subscription in key order, in which message 1 waits behind the retry of 0, and 2 has been replaced by 3.
 fn fill(driver: &mut Driver, name: &str) {
-    let (topic, config) = (name.to_owned(), Default::default());
-    let create = Request::TopicCreate {
-        name: topic.clone(),
-        config,
-    };
-    call(
-        driver,
-        Call::Configure(Configure {
-            request: Some(create),
-            ..Configure::default()
-        }),
-    );
-    let create = Request::SubscriptionCreate {
-        topic: topic.clone(),
-        name: "q".to_owned(),
-        config: Default::default(),
-        start: StartAt::Earliest,
-    };
-    call(
-        driver,
-        Call::Configure(Configure {
-            request: Some(create),
-            subscription_rules: SubscriptionRules::new().order_by_key(true),
-            ..Configure::default()
-        }),
-    );
+    let (topic, rules) = (name.to_owned(), SubscriptionRules::new().order_by_key(true));
+    driver.run(new_topic(name));
+    driver.run(new_subscription(target(name), Default::default(), rules));
     append(
         driver,
         name,
@@ -125,14 +103,11 @@ fn fill(driver: &mut Driver, name: &str) {
     let settings = ScheduleSettings::new()
         .every(Duration::from_millis(HOUR_MS))
         .payload("tick");
-    call(
-        driver,
-        Call::CreateSchedule(CreateSchedule {
-            name: topic.clone(),
-            topic,
-            settings,
-        }),
-    );
+    driver.run(CreateSchedule {
+        name: topic.clone(),
+        topic,
+        settings,
+    });
 }
 
 pub fn keyed(key: &'static str) -> Message {
@@ -150,31 +125,21 @@ pub fn encode(messages: &[Message]) -> Bytes {
     bytes.freeze()
 }
 
-pub fn append(driver: &mut Driver, topic: &str, messages: &[Message]) {
-    driver.run_until_idle(vec![Input::Append {
+pub fn append(driver: &mut Driver, topic: &str, messages: &[Message]) -> Vec<Stored> {
+    let mut outputs = driver.run_until_idle(vec![Input::Append {
         stream: STREAM,
         topic: topic.to_owned(),
         count: messages.len() as u32,
         messages: encode(messages),
         keep: (),
     }]);
-}
-
-pub fn call(driver: &mut Driver, call: Call) {
-    let has_start = matches!(
-        &call,
-        Call::Configure(Configure {
-            request: Some(Request::SubscriptionCreate { .. }),
-            ..
-        })
-    );
-    let start = has_start.then_some(StartPosition::Earliest);
-    let (stream, id, request) = (STREAM, 1, ResolvedRequest::Call(Box::new(call), start));
-    driver.run_until_idle(vec![Input::Request {
-        stream,
-        id,
-        request,
-    }]);
+    let Some((_, Output::Done(result))) = outputs.pop() else {
+        panic!("the publish to {topic} did not end");
+    };
+    match *result {
+        Ok(Done::Appended { messages, .. }) => messages,
+        other => panic!("{other:?}"),
+    }
 }
 
 /// Leases every message that can be delivered for two hours, and returns their offsets.

@@ -5,21 +5,19 @@
 
 use std::time::Duration;
 
-use millpond_broker::shard::io::ResolvedRequest;
 use millpond_broker::shard::operation::{Done, Operation};
-use millpond_protocol::call::{
-    Call, Configure, CreateSchedule, RunSchedule, ScheduleName, ScheduleSettings,
-};
-use millpond_protocol::control::{DeadFilter, RedriveTarget, RejectKind, Request};
+use millpond_protocol::call::{CreateSchedule, RunSchedule, ScheduleName, ScheduleSettings};
+use millpond_protocol::control::RejectKind;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{MessageView, StartAt, SubscriptionConfig, SubscriptionId};
-use millpond_queue::internal::{LeaseKind, Level, Settlement, StartPosition};
+use millpond_protocol::{MessageView, SubscriptionConfig, SubscriptionId};
+use millpond_queue::internal::{LeaseKind, Level, Settlement};
 
+use crate::commands::{new_subscription, new_topic, redrive, rewind, set_rules, target};
 use crate::disk::{Contents, Disk};
 use crate::driver::Driver;
-use crate::format_6::{operate, take, target};
-use crate::format_7::{append, call, encode, keyed};
+use crate::format_6::{operate, take};
+use crate::format_7::{append, encode, keyed};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
@@ -70,13 +68,8 @@ pub fn make(level: Level) -> Contents {
         fill_behind_filter(&mut driver, &format!("{name}-updated"));
         let topic = format!("{name}-sought");
         fill_behind_filter(&mut driver, &topic);
-        let seek = Request::SubscriptionSeek {
-            topic,
-            name: "q".to_owned(),
-            to: StartAt::Earliest,
-        };
         // The last message is sorted only after the seek, which therefore does not spare it.
-        driver.request(vec![ResolvedRequest::At(seek, StartPosition::Earliest)]);
+        driver.run(rewind(&topic));
         if name == NAMES[0] {
             driver.snapshot();
         }
@@ -88,7 +81,7 @@ pub fn make(level: Level) -> Contents {
 
 /// Leaves one message acked, one redriven below the ack floor, and one as a dead letter that a filter has excluded.
 fn fill_with_dead_letters(driver: &mut Driver, name: &str) {
-    create_topic(driver, name);
+    driver.run(new_topic(name));
     subscribe(driver, name, SubscriptionRules::new());
     subscribe(driver, &dead_name(name), only_key_b());
     append(driver, name, &[keyed("a"), keyed("a"), keyed("a")]);
@@ -101,35 +94,21 @@ fn fill_with_dead_letters(driver: &mut Driver, name: &str) {
         settle_next(driver, name, settlement);
     }
     sort(driver);
-    driver.request(vec![ResolvedRequest::Plain(Request::DeadRedrive {
-        topic: name.to_owned(),
-        subscription: "q".to_owned(),
-        filter: DeadFilter {
-            limit: Some(1),
-            ..DeadFilter::default()
-        },
-        rate_per_s: None,
-        target: RedriveTarget::Subscription,
-    })]);
+    driver.run(redrive(&target(name), Some(1)));
 }
 
 /// Leaves three unsorted messages that the filter does not match. The first two were published before it was set.
 fn fill_behind_filter(driver: &mut Driver, topic: &str) {
-    create_topic(driver, topic);
+    driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
     append(driver, topic, &[keyed("a"), keyed("a")]);
-    let update = Request::SubscriptionUpdate {
-        topic: topic.to_owned(),
-        name: "q".to_owned(),
-        patch: Default::default(),
-    };
-    configure(driver, update, only_key_b().priorities(true));
+    driver.run(set_rules(topic, only_key_b().priorities(true)));
     append(driver, topic, &[keyed("a")]);
 }
 
 /// Leaves a breaker that is open for the key `a`, and a message of another key leased.
 fn fill_with_key_outage(driver: &mut Driver, topic: &str) {
-    create_topic(driver, topic);
+    driver.run(new_topic(topic));
     let rules = SubscriptionRules::new().fair(true).breaker_after(5);
     subscribe(driver, topic, rules.breaker_codes([503]));
     append(driver, topic, &[keyed("b"), keyed("a")]);
@@ -144,7 +123,7 @@ fn fill_with_key_outage(driver: &mut Driver, topic: &str) {
 
 /// Leaves a schedule with two unfinished messages.
 fn fill_by_schedule(driver: &mut Driver, topic: &str) {
-    create_topic(driver, topic);
+    driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
     let every = Duration::from_millis(24 * HOUR_MS);
     let create = CreateSchedule {
@@ -152,40 +131,20 @@ fn fill_by_schedule(driver: &mut Driver, topic: &str) {
         topic: topic.to_owned(),
         settings: ScheduleSettings::new().every(every).payload("tick"),
     };
-    call(driver, Call::CreateSchedule(create));
+    driver.run(create);
     for _ in 0..2 {
         let (name, topic) = (topic.to_owned(), None);
         let schedule = ScheduleName { name, topic };
-        call(driver, Call::RunSchedule(RunSchedule { schedule }));
+        driver.run(RunSchedule { schedule });
     }
 }
 
-pub fn create_topic(driver: &mut Driver, name: &str) {
-    let (name, config) = (name.to_owned(), Default::default());
-    let create = Request::TopicCreate { name, config };
-    configure(driver, create, SubscriptionRules::new());
-}
-
 pub fn subscribe(driver: &mut Driver, topic: &str, rules: SubscriptionRules) {
-    let create = Request::SubscriptionCreate {
-        topic: topic.to_owned(),
-        name: "q".to_owned(),
-        config: SubscriptionConfig {
-            max_age_ms: Some(HOUR_MS),
-            ..SubscriptionConfig::default()
-        },
-        start: StartAt::Earliest,
+    let config = SubscriptionConfig {
+        max_age_ms: Some(HOUR_MS),
+        ..SubscriptionConfig::default()
     };
-    configure(driver, create, rules);
-}
-
-fn configure(driver: &mut Driver, request: Request, subscription_rules: SubscriptionRules) {
-    let configure = Configure {
-        request: Some(request),
-        subscription_rules,
-        ..Configure::default()
-    };
-    call(driver, Call::Configure(configure));
+    driver.run(new_subscription(target(topic), config, rules));
 }
 
 pub fn settle_next(driver: &mut Driver, topic: &str, settlement: Settlement) {
@@ -224,7 +183,7 @@ pub fn counts(driver: &Driver, topic: &str) -> [u64; 5] {
     ]
 }
 
-fn subscription(driver: &Driver, topic: &str) -> SubscriptionId {
+pub fn subscription(driver: &Driver, topic: &str) -> SubscriptionId {
     let queue = driver.shard.engine();
     let id = queue
         .topic_id(topic)

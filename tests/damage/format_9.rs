@@ -3,16 +3,16 @@
 //!
 //! `MILLPOND_BLESS=1` regenerates it.
 
-use millpond_broker::shard::io::ResolvedRequest;
-use millpond_protocol::StartAt;
-use millpond_protocol::control::{DeadFilter, RedriveTarget, RejectKind, Request};
+use millpond_broker::internal::command::DeleteSubscription;
+use millpond_protocol::control::RejectKind;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::{Settlement, StartPosition};
+use millpond_queue::internal::Settlement;
 
+use crate::commands::{new_topic, redrive, rewind, target};
 use crate::disk::{Contents, Disk};
 use crate::driver::Driver;
 use crate::format_7::{append, keyed, take_all};
-use crate::format_8::{counts, create_topic, settle_next, subscribe};
+use crate::format_8::{counts, settle_next, subscribe};
 use crate::released::pin;
 
 const NEWEST: &str = "9-causes";
@@ -51,26 +51,11 @@ fn make() -> Contents {
     for name in NAMES {
         let topic = format!("{name}-left");
         fill(&mut driver, &topic);
-        let delete = Request::SubscriptionDelete {
-            topic,
-            name: "q".to_owned(),
-        };
-        driver.request(vec![ResolvedRequest::Plain(delete)]);
+        driver.run(DeleteSubscription { at: target(&topic) });
 
         fill(&mut driver, name);
-        driver.request(vec![ResolvedRequest::Plain(Request::DeadRedrive {
-            topic: name.to_owned(),
-            subscription: "q".to_owned(),
-            filter: DeadFilter::default(),
-            rate_per_s: None,
-            target: RedriveTarget::Subscription,
-        })]);
-        let seek = Request::SubscriptionSeek {
-            topic: name.to_owned(),
-            name: "q".to_owned(),
-            to: StartAt::Earliest,
-        };
-        driver.request(vec![ResolvedRequest::At(seek, StartPosition::Earliest)]);
+        driver.run(redrive(&target(name), None));
+        driver.run(rewind(name));
         if name == NAMES[0] {
             driver.snapshot();
         }
@@ -82,7 +67,7 @@ fn make() -> Contents {
 
 /// Leaves four messages: one that waits half an hour for its retry, one acked, one dead and one ready.
 fn fill(driver: &mut Driver, topic: &str) {
-    create_topic(driver, topic);
+    driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
     append(driver, topic, &["a"; 4].map(keyed));
     let nack = Settlement::Nack {

@@ -7,14 +7,14 @@
 //! - finished, unfinished and delayed messages, pending retries, dead letters, a redrive, the deduplication state of
 //!   two producers, a token and a stream subscription.
 
-use millpond_broker::shard::io::ResolvedRequest;
-use millpond_protocol::control::{
-    DeadFilter, LeaseName, Outcome, RedriveTarget, RejectKind, Request, SettleItem,
-};
-use millpond_protocol::policy::{Backoff, Jitter, StartAt};
-use millpond_protocol::{Message, Sequence, SubscriptionConfig, SubscriptionMode, TopicConfig};
-use millpond_queue::internal::{Level, StartPosition};
+use millpond_broker::internal::command::{StoreToken, Typed};
+use millpond_protocol::control::{LeaseName, Outcome, RejectKind, SettleItem};
+use millpond_protocol::policy::{Backoff, Jitter};
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::{Message, Sequence, SubscriptionConfig, SubscriptionMode};
+use millpond_queue::internal::Level;
 
+use crate::commands::{named, new_subscription, new_topic, redrive};
 use crate::disk::{Contents, Disk};
 use crate::driver::{Consumer, Driver};
 
@@ -69,16 +69,7 @@ pub fn make_at(level: Level) -> Golden {
             ..Message::new("later")
         }],
     );
-    driver.request(vec![ResolvedRequest::Plain(Request::DeadRedrive {
-        topic: "orders".to_owned(),
-        subscription: "billing".to_owned(),
-        filter: DeadFilter {
-            limit: Some(1),
-            ..DeadFilter::default()
-        },
-        rate_per_s: None,
-        target: RedriveTarget::Subscription,
-    })]);
+    driver.run(redrive(&named("orders", "billing"), Some(1)));
     let mut accepted = std::mem::take(&mut driver.accepted);
     drop(driver);
 
@@ -99,25 +90,15 @@ pub fn make_at(level: Level) -> Golden {
 }
 
 fn set_up(driver: &mut Driver) {
-    let topic = |name: &str| {
-        ResolvedRequest::Plain(Request::TopicCreate {
-            name: name.to_owned(),
-            config: TopicConfig::default(),
-        })
-    };
-    let token = ResolvedRequest::TokenAdd {
+    let topic = |name| new_topic(name).into_command();
+    let token = StoreToken {
         name: "ops".to_owned(),
         hash: [7; 32],
+        limits: Default::default(),
     };
-    driver.request(vec![topic("orders"), topic("audit"), token]);
-    let subscription = |topic: &str, name: &str, config| {
-        let request = Request::SubscriptionCreate {
-            topic: topic.to_owned(),
-            name: name.to_owned(),
-            config,
-            start: StartAt::Earliest,
-        };
-        ResolvedRequest::At(request, StartPosition::Earliest)
+    driver.run_together(vec![topic("orders"), topic("audit"), token.into_command()]);
+    let subscription = |topic, name, config| {
+        new_subscription(named(topic, name), config, SubscriptionRules::new()).into_command()
     };
     let billing = SubscriptionConfig {
         backoff: Backoff::Fixed { wait_ms: 3_600_000 },
@@ -128,7 +109,7 @@ fn set_up(driver: &mut Driver) {
         mode: SubscriptionMode::Stream,
         ..SubscriptionConfig::default()
     };
-    driver.request(vec![
+    driver.run_together(vec![
         subscription("orders", "billing", billing),
         subscription("audit", "reader", reader),
     ]);

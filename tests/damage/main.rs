@@ -11,6 +11,7 @@
 
 mod checker;
 mod checker_tests;
+mod commands;
 mod cut;
 mod disk;
 mod driver;
@@ -18,6 +19,7 @@ mod format_6;
 mod format_7;
 mod format_8;
 mod format_9;
+mod format_9_jobs;
 mod golden;
 mod member;
 mod mutation;

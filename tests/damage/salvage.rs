@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use millpond_broker::bodies::{BodyError, read_log};
+use millpond_broker::internal::command::Typed;
 use millpond_broker::shard::Outbox;
-use millpond_broker::shard::io::ResolvedRequest;
-use millpond_protocol::control::Request;
-use millpond_protocol::{Message, Offset, TopicConfig, TopicId};
+use millpond_protocol::{Message, Offset, TopicId};
 
+use crate::commands::new_topic;
 use crate::disk::{Contents, Disk};
 use crate::driver::{self, Driver, Producer, TestShard};
 use crate::oracle::{self, AckedMessage, EntryAt, State};
@@ -32,12 +32,13 @@ enum Shutdown {
 fn fixture(shutdown: Shutdown) -> Fixture {
     let disk = Disk::default();
     let mut driver = Driver::begin(&disk, 0);
-    driver.request(vec![topic("orders"), topic("audit")]);
+    let topics = ["orders", "audit"].map(|name| new_topic(name).into_command());
+    driver.run_together(topics.into());
     let [mut shop, mut web] = driver.producers([("orders", "shop"), ("audit", "web")]);
     driver.publish(&mut shop, &messages("first", 3));
     driver.publish(&mut web, &messages("seen", 2));
     driver.publish(&mut shop, &messages("second", 2));
-    driver.request(vec![topic("late")]);
+    driver.run(new_topic("late"));
     let [mut late, mut again] = driver.producers([("late", "night"), ("orders", "shop")]);
     driver.publish(&mut late, &messages("late", 4));
     again.last = shop.last;
@@ -57,13 +58,6 @@ fn fixture(shutdown: Shutdown) -> Fixture {
         messages,
         entries,
     }
-}
-
-fn topic(name: &str) -> ResolvedRequest {
-    ResolvedRequest::Plain(Request::TopicCreate {
-        name: name.to_owned(),
-        config: TopicConfig::default(),
-    })
 }
 
 fn messages(name: &str, count: u64) -> Vec<Message> {

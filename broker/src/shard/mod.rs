@@ -25,6 +25,7 @@
 //! - `digest` hashes the state, which the members of a cluster compare.
 //! - `work` bounds a group by the work of applying it.
 //! - `tables` lets the queue read the pages of its tables from the snapshots.
+//! - `direct` gives tests the inputs that otherwise come from the service layer.
 
 mod ack_and_publish;
 pub(crate) mod admin;
@@ -34,6 +35,7 @@ mod backup;
 mod commit;
 pub(crate) mod cut;
 mod digest;
+pub(crate) mod direct;
 mod drops;
 pub(crate) mod exchange;
 mod group;
@@ -149,6 +151,8 @@ pub struct CommitStats {
 ///
 /// Commits for messages from before the seek may still be in flight. They are refused until the client commits the new
 /// position.
+///
+/// Clamping them instead could leave the subscription behind a commit that had been acknowledged.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum PendingSeek {
     /// The seek is in the open group, so its target is not known yet.

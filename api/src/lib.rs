@@ -3,6 +3,8 @@
 //! This crate is a part of Millpond's own programs; new programs should use `millpond-client`. The API of earlier
 //! releases keeps working. New exports go in a hidden module `internal`, which may change in any release.
 
+mod compat;
+mod grammar;
 #[doc(hidden)]
 pub mod internal;
 pub mod json;

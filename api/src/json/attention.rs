@@ -1,5 +1,5 @@
-//! The summaries that say which subscriptions need attention. They replace the released types of the same names, whose
-//! list of problems cannot grow.
+//! The summaries that say which subscriptions need attention. They replace the types of the same names in `compat.rs`,
+//! whose list of problems cannot grow.
 
 use serde::Serialize;
 

@@ -55,6 +55,7 @@ pub use self::tokens::*;
 pub use self::topics::*;
 use self::values::named;
 pub use self::values::{Base64, Named, Time, Word};
+pub use crate::compat::{Overview, Problem, SubscriptionActivity, SubscriptionRow};
 
 /// Converts a response to a JSON value. Its objects list their fields by name, whatever the order in Rust.
 #[must_use]

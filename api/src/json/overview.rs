@@ -3,7 +3,7 @@
 use millpond_protocol::control::StatusView;
 use serde::Serialize;
 
-use super::{Breaker, Lanes, Ledger, Subscription, Time, Topic};
+use super::{Subscription, Time, Topic};
 
 /// A broker with its topics and subscriptions.
 #[derive(Serialize)]
@@ -60,21 +60,6 @@ pub struct DiskUsage {
     pub total: u64,
 }
 
-/// A broker's totals, what needs attention, and a page of subscriptions.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct Overview<'a> {
-    #[serde(flatten)]
-    pub broker: Broker<'a>,
-    pub totals: Totals,
-    /// The 20 subscriptions with the most urgent problems.
-    pub attention: Vec<SubscriptionRow<'a>>,
-    pub attention_total: usize,
-    pub subscriptions: Vec<SubscriptionRow<'a>>,
-    /// The number of subscriptions that match `search`.
-    pub matches: usize,
-}
-
 /// Sums over all topics and subscriptions.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
@@ -101,58 +86,6 @@ pub struct Counters {
     pub acked: u64,
     pub failed: u64,
     pub dead: u64,
-}
-
-/// A subscription and its recent activity.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct SubscriptionRow<'a> {
-    #[serde(flatten)]
-    pub subscription: Subscription<'a>,
-    /// Why it needs attention, most urgent first. A dead letter is new for an hour.
-    pub problems: &'a [Problem],
-    pub counters: Counters,
-    /// When the last message of the dead-letter topic died, if it is still there and came from here.
-    pub last_dead_at: Option<Time>,
-    /// Whether a consumer is connected, or an HTTP or SQS client has been at work within the last minute.
-    pub consumed: bool,
-    /// When an HTTP or SQS client last took messages.
-    pub last_take_at: Option<Time>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schemars(with = "Breaker<'a>"))]
-    pub breaker: Option<Breaker<'a>>,
-}
-
-/// A reason for an operator to look at a subscription, from the most urgent to the least. `stalled` means that
-/// deliveries are held back for another reason, which the subscription names.
-#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum Problem {
-    BreakerOpen,
-    NewDeadLetters,
-    NoConsumers,
-    Paused,
-    Stalled,
-    DeadLetters,
-}
-
-/// A subscription with its counters, problems and consumers.
-#[derive(Serialize)]
-#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
-pub struct SubscriptionActivity<'a> {
-    #[serde(flatten)]
-    pub row: SubscriptionRow<'a>,
-    pub now: Time,
-    /// The first 100 QUIC consumers.
-    pub sessions: Vec<Session<'a>>,
-    /// The first 100 HTTP and SQS consumers that hold messages, or have given their name within a minute.
-    pub takers: Vec<Taker<'a>>,
-    /// Null in a cluster at feature level 1.
-    pub ledger: Option<Ledger>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "openapi", schemars(with = "Lanes<'a>"))]
-    pub lanes: Option<Lanes<'a>>,
 }
 
 /// A QUIC consumer.

@@ -1,10 +1,12 @@
 //! The schemas of request bodies and query parameters, from the kinds of their fields.
 
 use millpond_protocol::filter::FILTER_CONDITIONS_MAX;
-use millpond_protocol::limits::{CONSUMER_NAME_BYTES_MAX, TOKEN_SCOPES_MAX};
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
+use crate::grammar::kind::Kind as Basic;
+pub(super) use crate::grammar::schema::nullable;
+use crate::grammar::schema::{choice, number, with};
 use crate::json::request::declare::Declarations;
 use crate::json::request::kinds::*;
 use crate::json::request::reports::{JsonText, ProgressField, ResultFields, StackField};
@@ -181,30 +183,13 @@ fn settlement_forms(generator: &mut SchemaGenerator, family: Family) -> Value {
     )
 }
 
-pub(super) fn position() -> Value {
+pub(crate) fn position() -> Value {
     json!({
         "type": ["string", "integer"],
         "minimum": 0,
         "examples": ["earliest", "latest", 0, "10m ago"],
         "description": "`earliest`, `latest`, an offset, or a time such as `2026-01-31T09:30:00Z` or `10m ago`.",
     })
-}
-
-/// Lets a field also be null, which counts as leaving it out.
-pub(super) fn nullable(mut schema: Value) -> Value {
-    if let Some(reference) = schema.as_object_mut().and_then(|all| all.remove("$ref")) {
-        schema["anyOf"] = json!([{"$ref": reference}, {"type": "null"}]);
-        return schema;
-    }
-    match schema.get_mut("type") {
-        Some(Value::Array(types)) => types.push("null".into()),
-        Some(one) => *one = json!([one, "null"]),
-        None => {}
-    }
-    if let Some(Value::Array(words)) = schema.get_mut("enum") {
-        words.push(Value::Null);
-    }
-    schema
 }
 
 impl<'a> Object<'a> {
@@ -238,10 +223,11 @@ impl<'a> Object<'a> {
 
     /// Adds keywords to the schema of a field. A null removes one.
     pub(crate) fn extend(&mut self, name: &str, keywords: Value) {
-        merge(self.property(name), keywords);
+        let schema = self.property(name);
+        *schema = with(schema.take(), keywords);
     }
 
-    fn add(&mut self, name: &str, about: &str, mut schema: Value) {
+    pub(crate) fn add(&mut self, name: &str, about: &str, mut schema: Value) {
         if !about.is_empty() {
             schema["description"] = about.into();
         }
@@ -261,7 +247,7 @@ impl<'a> Object<'a> {
         if !self.required.is_empty() {
             schema["required"] = self.required.into();
         }
-        merge(&mut schema, self.keywords);
+        schema = with(schema, self.keywords);
         let required = schema["required"].as_array().cloned().unwrap_or_default();
         let property = |(name, one): (String, Value)| match required.contains(&json!(name)) {
             true => (name, one),
@@ -277,43 +263,10 @@ impl<'a> Object<'a> {
     }
 }
 
-fn merge(schema: &mut Value, keywords: Value) {
-    if let (Value::Object(schema), Value::Object(keywords)) = (schema, keywords) {
-        schema.extend(keywords);
-        schema.retain(|_, value| !value.is_null());
+impl Property for JsonText {
+    fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
+        object.add(name, about, json!({}));
     }
-}
-
-/// Implements [`Property`] for the kinds that have one spelling.
-macro_rules! properties {
-    ($($kind:ty => $schema:expr,)*) => {$(
-        impl Property for $kind {
-            fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
-                let schema: fn(&Self) -> Value = $schema;
-                object.add(name, about, schema(self));
-            }
-        }
-    )*};
-}
-
-properties! {
-    Count => |Count(min, max)| json!({"type": "integer", "minimum": min, "maximum": max}),
-    AtLeast => |AtLeast(min)| json!({"type": "integer", "minimum": min}),
-    Flag => |_| json!({"type": "boolean"}),
-    Switch => |_| json!({"type": "boolean"}),
-    Text => |_| json!({"type": "string"}),
-    JsonText => |_| json!({}),
-    ConsumerName => |_| json!({"type": "string", "minLength": 1, "maxLength": CONSUMER_NAME_BYTES_MAX}),
-    Texts => |_| json!({"type": "array", "items": {"type": "string"}}),
-    Offsets => |_| json!({"type": "array", "items": {"type": "integer", "minimum": 0}, "minItems": 1}),
-    Instant => |_| json!({"type": "string", "examples": ["2026-01-31T09:30:00Z"]}),
-    Position => |_| position(),
-    Scopes => |_| json!({
-        "type": "array",
-        "items": {"type": "string", "pattern": r"^(publish|consume|read|admin):([A-Za-z0-9._-]{1,200}\*?|\*)$"},
-        "minItems": 1,
-        "maxItems": TOKEN_SCOPES_MAX,
-    }),
 }
 
 impl<K: Property> Property for Required<K> {
@@ -361,17 +314,12 @@ impl<K: Property> Property for Quotable<K> {
 
 impl Property for Conditions {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
-        let mut schema = json!({"type": "array", "items": {"type": "string"}, "maxItems": FILTER_CONDITIONS_MAX});
-        if !object.is_query {
-            schema["type"] = json!(["array", "string"]);
-        }
-        object.add(name, about, schema);
-    }
-}
-
-impl Property for Removable {
-    fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
-        self.0.describe(object, name, about);
+        let schema = match object.is_query {
+            true => Basic::Filter.stored_schema(),
+            false => Basic::Filter.written_schema(),
+        };
+        let keywords = json!({"maxItems": FILTER_CONDITIONS_MAX, "examples": null});
+        object.add(name, about, with(schema, keywords));
     }
 }
 
@@ -383,10 +331,9 @@ impl<T: Described> Property for Inline<T> {
 
 impl<T: Named> Property for OneOf<T> {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
-        let names: Vec<_> = self.0.iter().map(|variant| variant.name()).collect();
         let schema = match self.0 == T::VARIANTS {
             true => object.generator.subschema_for::<Word<T>>().to_value(),
-            false => json!({"type": "string", "enum": names}),
+            false => choice(self.0.iter().map(|variant| variant.name())),
         };
         object.add(name, about, schema);
     }
@@ -394,23 +341,13 @@ impl<T: Named> Property for OneOf<T> {
 
 impl Property for Duration {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
+        let example = |kind: Basic| with(kind.written_schema(), json!({"examples": ["20s"]}));
         if object.is_query {
-            let written = json!({"type": "string", "examples": ["20s"]});
-            return object.add(without_ms(name), about, written);
+            return object.add(without_ms(name), about, example(Basic::Text));
         }
-        // The number 0 needs no unit.
-        let written =
-            json!({"type": ["string", "integer"], "minimum": 0, "maximum": 0, "examples": ["20s"]});
-        object.add(
-            without_ms(name),
-            &format!("Like {name}, with a unit."),
-            written,
-        );
-        object.add(
-            name,
-            about,
-            json!({"type": "integer", "minimum": 0, "maximum": self.0}),
-        );
+        let like = format!("Like {name}, with a unit.");
+        object.add(without_ms(name), &like, example(Basic::Duration));
+        object.add(name, about, number(0, self.0));
     }
 }
 

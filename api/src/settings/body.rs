@@ -3,16 +3,15 @@
 //! Each setting is accepted in its written form under its name (`"lease": "1m"`), or in its stored form under its field
 //! (`"lease_ms": 60000`). A null counts as absent, except that it removes a limit.
 
-use millpond_protocol::Backoff;
 use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::name::check_topic;
 use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::SubscriptionRules;
-use serde::Deserialize;
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Map, Value as Json};
 
 use super::kind::{Kind, Value, waits};
 use super::{Change, Edit, Setting, Settings, Storage, SubscriptionChange};
+use crate::grammar::read::{self, not_valid, together_with};
 
 /// A field with an invalid value. `problem` continues a sentence that starts with the field.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,42 +74,28 @@ impl<S: Settings> Change<S> {
     }
 
     fn give_written(&mut self, setting: &Setting<S>, json: &Json) -> Result<(), String> {
-        match (setting.kind, whole_number(json)) {
-            // In JSON a bare number could be meant in the stored unit.
-            (Kind::Duration, Some(0)) => self.give_stored(setting, json),
-            (Kind::Duration, _) if json.is_number() => {
-                let example = "a duration such as \"20s\"";
-                Err(match setting.storage {
-                    Storage::Backoff => format!("must be {example}"),
-                    _ => format!(
-                        "must be {example}; for milliseconds, use {:?}",
-                        setting.field
-                    ),
-                })
+        let ms_name = (setting.storage != Storage::Backoff).then_some(setting.field);
+        let value = match setting.kind {
+            Kind::Duration if !json.is_string() => Value::Number(read::duration(json, ms_name)?),
+            Kind::Topic | Kind::Url if !json.is_string() => Value::Text(read::text(json.clone())?),
+            Kind::Count | Kind::LargeCount | Kind::Size if json.is_number() => {
+                return self.give_stored(setting, json);
             }
-            (Kind::Count | Kind::LargeCount | Kind::Size, _) if json.is_number() => {
-                self.give_stored(setting, json)
+            Kind::Durations | Kind::Codes if json.is_number() => {
+                return Err("must be a list".to_owned());
             }
-            (Kind::Durations | Kind::Codes, _) if json.is_number() => {
-                Err("must be a list".to_owned())
-            }
-            (Kind::Topic | Kind::Url, _) if !json.is_string() => Err("must be a string".to_owned()),
-            _ => self.give(setting, json).map_err(not_valid),
-        }
+            _ => return self.give(setting, json).map_err(not_valid),
+        };
+        self.put(setting, Some(value));
+        Ok(())
     }
 
     fn give_stored(&mut self, setting: &Setting<S>, json: &Json) -> Result<(), String> {
         let value = match (setting.kind, setting.kind.number_max()) {
-            (_, Some(max)) => {
-                let number = whole_number(json).filter(|number| *number <= max);
-                Value::Number(number.ok_or_else(|| match max {
-                    u64::MAX => "must be a whole number of at least 0".to_owned(),
-                    _ => format!("must be a whole number from 0 to {max}"),
-                })?)
-            }
-            (Kind::Either(_), _) => Value::Flag(json.as_bool().ok_or("must be true or false")?),
+            (_, Some(max)) => Value::Number(read::number(json, 0..=max)?),
+            (Kind::Either(_), _) => Value::Flag(read::flag(json)?),
             (Kind::Url, _) => return self.give_written(setting, json),
-            _ if json.is_array() => return self.give(setting, json).map_err(not_valid),
+            _ if json.is_array() => return self.give_written(setting, json),
             _ => return Err("must be an array".to_owned()),
         };
         self.put(setting, Some(value));
@@ -132,16 +117,8 @@ impl<S: Settings> Change<S> {
             };
             return self.give_written(row(name), json);
         }
-        let backoff = Backoff::deserialize(json).map_err(not_valid)?;
-        // The derived code skips unknown fields, and takes an array for a structure.
-        let understood = json!(backoff);
-        if understood != *json {
-            return Err(format!(
-                "has unknown parts; the known ones are {understood}"
-            ));
-        }
         let patch = SubscriptionPatch {
-            backoff: Some(backoff),
+            backoff: Some(read::as_reported(json)?),
             ..SubscriptionPatch::default()
         };
         for (part, edit) in SubscriptionChange::of_update(&patch, SubscriptionRules::new()).edits()
@@ -155,8 +132,8 @@ impl<S: Settings> Change<S> {
 /// Describes a value that the HTTP API has always refused as malformed. The resolver would refuse it with another code.
 fn malformed<S>(setting: &Setting<S>, value: &Value) -> Option<String> {
     match (setting.kind, value) {
-        (Kind::Count | Kind::LargeCount | Kind::Size, Value::Number(0)) => {
-            Some("must be a whole number of at least 1".to_owned())
+        (Kind::Count | Kind::LargeCount | Kind::Size, Value::Number(number)) => {
+            read::number(&(*number).into(), 1..=u64::MAX).err()
         }
         (Kind::Topic, Value::Text(name)) => check_topic(name).err().map(not_valid),
         (Kind::Duration, Value::Number(ms))
@@ -167,22 +144,6 @@ fn malformed<S>(setting: &Setting<S>, value: &Value) -> Option<String> {
         }
         _ => None,
     }
-}
-
-/// Accepts `5.0` too. A float above 2^53 may have been rounded, so it is refused.
-#[must_use]
-pub fn whole_number(json: &Json) -> Option<u64> {
-    let is_exact = |number: &f64| number.fract() == 0.0 && (0.0..2f64.powi(53)).contains(number);
-    let float = || json.as_f64().filter(is_exact).map(|number| number as u64);
-    json.as_u64().or_else(float)
-}
-
-fn not_valid(error: impl std::fmt::Display) -> String {
-    format!("is not valid: {error}")
-}
-
-fn together_with(other: &str) -> String {
-    format!("cannot be given together with {other:?}")
 }
 
 const BACKOFF: &str = "backoff";

@@ -9,7 +9,6 @@
 
 mod body;
 mod change;
-pub mod kind;
 mod resolve;
 pub mod schema;
 mod setting;
@@ -22,7 +21,7 @@ mod warnings;
 
 use serde::Serialize;
 
-pub use self::body::{FieldError, whole_number};
+pub use self::body::FieldError;
 pub use self::change::{Change, Edit};
 pub use self::kind::{Kind, Value};
 pub use self::resolve::{Resolved, SettingsError, resolve};
@@ -30,6 +29,8 @@ pub use self::setting::{Setting, Storage};
 pub use self::subscription::SubscriptionSettings;
 pub use self::topic::TopicSettings;
 pub use self::warnings::{SQS_SUBSCRIPTION, Spelling, stored_warning};
+pub use crate::grammar::kind;
+pub use crate::grammar::read::whole_number;
 
 pub type TopicChange = Change<TopicSettings>;
 pub type SubscriptionChange = Change<SubscriptionSettings>;

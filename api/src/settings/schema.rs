@@ -3,8 +3,8 @@
 use millpond_protocol::limits::{BACKOFF_LIST_MAX, DELAY_MS_MAX};
 use serde_json::{Map, Value as Json, json};
 
-use super::kind::{Kind, Value};
-use super::{Setting, Settings, SettingsError, Storage};
+use super::{Kind, Setting, Settings, SettingsError, Storage, Value};
+use crate::grammar::schema::{FLOAT_EXACT_END, list, nullable, number, with};
 
 /// Returns the schema of a request that creates or updates a topic or a subscription.
 #[must_use]
@@ -18,30 +18,24 @@ pub fn request<S: Settings>() -> Json {
         if setting.is_limit {
             help += " Null removes the limit.";
         }
-        let mut stored = stored(setting);
-        if let Some((min, max)) = range(setting) {
-            stored["minimum"] = min.into();
-            // Many tools read numbers as floats, which would round a larger bound.
-            if max < 1 << 53 {
-                stored["maximum"] = max.into();
-            }
-        }
-        let mut add = |name: &str, mut schema: Json, help: String| {
-            schema["description"] = help.into();
-            properties.insert(name.to_owned(), schema);
+        let stored = range(setting).map_or_else(|| stored(setting), |(min, max)| number(min, max));
+        let written = setting.kind.written_schema();
+        let mut add = |name: &str, schema: Json, help: &str| {
+            properties.insert(name.to_owned(), with(schema, json!({"description": help})));
         };
         if setting.storage == Storage::Backoff {
-            let whole = json!({"anyOf": [stored, {"type": "string"}, waits(), {"type": "null"}]});
-            add(setting.field, whole, WHOLE_BACKOFF.to_owned());
-            add(setting.name, nullable(written(setting.kind)), help);
+            let waits = list(Kind::Duration.written_schema());
+            let whole = json!({"anyOf": [stored, {"type": "string"}, waits, {"type": "null"}]});
+            add(setting.field, whole, WHOLE_BACKOFF);
+            add(setting.name, nullable(written), &help);
         } else if setting.name != setting.field {
             let like = format!("Like `{}`, in the form of the command line.", setting.field);
-            add(setting.name, nullable(written(setting.kind)), like);
-            add(setting.field, nullable(stored), help);
+            add(setting.name, nullable(written), &like);
+            add(setting.field, nullable(stored), &help);
         } else {
             // One field takes both forms.
-            stored["type"] = written(setting.kind)["type"].take();
-            add(setting.field, nullable(stored), help);
+            let both = with(stored, json!({"type": written["type"]}));
+            add(setting.field, nullable(both), &help);
         }
     }
     json!({"type": "object", "additionalProperties": false, "properties": properties})
@@ -62,7 +56,7 @@ pub fn rules<S: Settings>() -> Json {
 /// Returns the schema of a backoff.
 #[must_use]
 pub fn backoff() -> Json {
-    let wait = |min: u64| json!({"type": "integer", "minimum": min, "maximum": DELAY_MS_MAX});
+    let wait = |min| number(min, DELAY_MS_MAX);
     let multiplier = json!({
         "type": "integer", "minimum": 1_000, "maximum": 100_000, "description": "2,000 doubles the wait.",
     });
@@ -90,7 +84,7 @@ fn response<S: Settings>(includes: fn(&Setting<S>) -> bool) -> Json {
         if setting.storage != Storage::Backoff {
             schema["description"] = setting.help.into();
             // This tells clients which numbers may not fit a float.
-            if range(setting).is_some_and(|(_, max)| max >= 1 << 53) {
+            if range(setting).is_some_and(|(_, max)| max >= FLOAT_EXACT_END) {
                 schema["format"] = "uint64".into();
             }
             if setting.value(&S::default()).is_none() {
@@ -111,69 +105,10 @@ fn object(properties: impl IntoIterator<Item = (&'static str, Json)>) -> Json {
 }
 
 fn stored<S>(setting: &Setting<S>) -> Json {
-    match setting.kind {
-        _ if setting.storage == Storage::Backoff => json!({"$ref": "#/components/schemas/Backoff"}),
-        Kind::Text | Kind::Topic | Kind::Url => json!({"type": "string"}),
-        Kind::Flag | Kind::Either(_) => json!({"type": "boolean"}),
-        Kind::Count
-        | Kind::LargeCount
-        | Kind::Duration
-        | Kind::Size
-        | Kind::Rate
-        | Kind::Multiplier => {
-            json!({"type": "integer"})
-        }
-        Kind::Durations => json!({"type": "array", "items": {"type": "integer"}}),
-        Kind::Codes => {
-            json!({"type": "array", "items": {"type": "integer", "minimum": 1, "maximum": u32::MAX}})
-        }
-        Kind::Choice(words) => {
-            let names = words.iter().map(|(word, _)| word.replace('-', "_"));
-            json!({"type": "string", "enum": names.collect::<Json>()})
-        }
-        Kind::Filter => json!({"type": "array", "items": {"type": "string"}}),
+    match setting.storage {
+        Storage::Backoff => json!({"$ref": "#/components/schemas/Backoff"}),
+        _ => setting.kind.stored_schema(),
     }
-}
-
-/// Returns the schema of the written form, which can always be the string that a flag takes.
-fn written(kind: Kind) -> Json {
-    let mut schema = match kind {
-        Kind::Text | Kind::Topic | Kind::Url => json!({"type": "string"}),
-        Kind::Rate => json!({"type": ["string", "number"]}),
-        Kind::Flag => json!({"type": ["boolean", "string"]}),
-        Kind::Count | Kind::LargeCount | Kind::Size => {
-            json!({"type": ["integer", "string"], "minimum": 0})
-        }
-        // The number 0 needs no unit.
-        Kind::Duration => json!({"type": ["string", "integer"], "minimum": 0, "maximum": 0}),
-        Kind::Durations => json!({"type": ["array", "string"], "items": waits()["items"]}),
-        Kind::Multiplier => json!({"type": ["number", "string"], "minimum": 1, "maximum": 100}),
-        Kind::Codes => json!({"type": ["array", "string"], "items": {"type": "integer"}}),
-        Kind::Choice(_) | Kind::Either(_) => {
-            let words = kind.words().iter().map(|(word, _)| *word);
-            json!({"type": "string", "enum": words.collect::<Json>()})
-        }
-        Kind::Filter => json!({"type": ["array", "string"], "items": {"type": "string"}}),
-    };
-    schema["examples"] = json!([kind.example()]);
-    schema
-}
-
-fn waits() -> Json {
-    json!({"type": "array", "items": written(Kind::Duration)})
-}
-
-fn nullable(mut schema: Json) -> Json {
-    let mut types = match schema["type"].take() {
-        Json::Array(types) => types,
-        one => vec![one],
-    };
-    types.push("null".into());
-    schema["type"] = types.into();
-    if let Some(Json::Array(words)) = schema.get_mut("enum") {
-        words.push(Json::Null);
-    }
-    schema
 }
 
 /// Returns the range of a number. The protocol's checks own the ranges, so this asks them about the extreme values.

@@ -4,7 +4,7 @@ use millpond_protocol::WireError;
 use serde_json::Value;
 
 use super::kinds::*;
-use super::{BATCH_MAX, Fields, request};
+use super::{Fields, request};
 
 request! {
     /// A worker lists all that its application has. A program that only sends lists no subscriptions.
@@ -29,13 +29,6 @@ impl Kind for Declarations {
     type Value = Vec<Value>;
 
     fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        match fields.take(name) {
-            None => Ok(Vec::new()),
-            Some(Value::Array(items)) if items.len() <= BATCH_MAX as usize => Ok(items),
-            Some(_) => Err(fields.invalid(
-                name,
-                format!("must be an array of at most {BATCH_MAX} objects"),
-            )),
-        }
+        batch(fields, name)
     }
 }

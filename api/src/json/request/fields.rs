@@ -14,9 +14,11 @@ use millpond_parse::duration;
 use millpond_protocol::{ErrorCode, WireError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
-use crate::settings::{Change, Settings, whole_number};
+use crate::grammar::read::{self, together_with};
+use crate::settings::{Change, Settings};
+use crate::written::field_number;
 
 /// The maximum number of characters of a client's text that an error repeats.
 const QUOTED_CHARS_MAX: usize = 200;
@@ -66,6 +68,27 @@ impl Fields {
         self.values.remove(name).filter(|value| !value.is_null())
     }
 
+    /// Takes a field by a rule of the grammar, whose error continues the sentence that refuses it.
+    pub(super) fn read<T>(
+        &mut self,
+        name: &str,
+        rule: impl FnOnce(Value) -> Result<T, String>,
+    ) -> Result<Option<T>, WireError> {
+        let value = self.take(name).map(rule).transpose();
+        value.map_err(|problem| self.invalid(name, problem))
+    }
+
+    /// Takes the spelling of a field that has a unit, or returns the `number` that its `other` spelling gave.
+    pub(super) fn read_or<T: Copy>(
+        &mut self,
+        name: &str,
+        (other, number): (&str, Option<T>),
+        rule: impl FnOnce(Value) -> Result<T, String>,
+    ) -> Result<Option<T>, WireError> {
+        let alone = |value| number.map_or_else(|| rule(value), |_| Err(together_with(other)));
+        Ok(self.read(name, alone)?.or(number))
+    }
+
     /// Replaces a field's value with its usual spelling, if `usual` knows one.
     pub(super) fn respell(&mut self, name: &str, usual: impl FnOnce(&Value) -> Option<Value>) {
         if let Some(value) = self.values.get_mut(name)
@@ -81,18 +104,14 @@ impl Fields {
     }
 
     pub fn text(&mut self, name: &str) -> Result<Option<String>, WireError> {
-        match self.take(name) {
-            None => Ok(None),
-            Some(Value::String(text)) => Ok(Some(text)),
-            Some(_) => Err(self.invalid(name, "must be a string")),
-        }
+        self.read(name, read::text)
     }
 
     /// Takes the text `name`, or the base64 `name_base64`.
     pub fn bytes(&mut self, name: &str) -> Result<Option<Bytes>, WireError> {
         let encoded_name = format!("{name}_base64");
         match (self.text(name)?, self.text(&encoded_name)?) {
-            (Some(_), Some(_)) => Err(self.both(name, &encoded_name)),
+            (Some(_), Some(_)) => Err(self.invalid(name, together_with(&encoded_name))),
             (text, None) => Ok(text.map(Bytes::from)),
             (None, Some(encoded)) => self.decode_base64(&encoded_name, &encoded).map(Some),
         }
@@ -109,15 +128,11 @@ impl Fields {
     }
 
     pub fn flag(&mut self, name: &str) -> Result<bool, WireError> {
-        match self.take(name) {
-            None => Ok(false),
-            Some(Value::Bool(flag)) => Ok(flag),
-            Some(Value::String(text)) if self.source == Source::Url => {
-                let flag = text.to_ascii_lowercase().parse();
-                flag.map_err(|_| self.invalid(name, "must be true or false"))
-            }
-            Some(_) => Err(self.invalid(name, "must be true or false")),
+        if self.source == Source::Url {
+            let parse = |text: &str| text.to_ascii_lowercase().parse().ok().map(Value::Bool);
+            self.respell(name, |value| value.as_str().and_then(parse));
         }
+        Ok(self.read(name, |value| read::flag(&value))? == Some(true))
     }
 
     pub fn number(
@@ -125,22 +140,10 @@ impl Fields {
         name: &str,
         range: RangeInclusive<u64>,
     ) -> Result<Option<u64>, WireError> {
-        let Some(value) = self.take(name) else {
-            return Ok(None);
-        };
-        let number = match &value {
-            Value::String(text) if self.source == Source::Url => text.parse().ok(),
-            _ => whole_number(&value),
-        };
-        let (min, max) = (range.start(), range.end());
-        let problem = || match *max {
-            u64::MAX => format!("must be a whole number of at least {min}"),
-            _ => format!("must be a whole number from {min} to {max}"),
-        };
-        let number = number.filter(|number| range.contains(number));
-        number
-            .map(Some)
-            .ok_or_else(|| self.invalid(name, problem()))
+        if self.source == Source::Url {
+            self.respell(name, |value| field_number(value).map(Value::from));
+        }
+        self.read(name, |value| read::number(&value, range))
     }
 
     /// Takes a number from `min` to `max`.
@@ -153,26 +156,13 @@ impl Fields {
     pub fn ms(&mut self, name: &str, max_ms: u64) -> Result<Option<u64>, WireError> {
         let ms_name = format!("{name}_ms");
         let ms = self.number(&ms_name, 0..=max_ms)?;
-        let text = match (self.take(name), ms) {
-            (None, ms) => return Ok(ms),
-            (Some(_), Some(_)) => return Err(self.both(name, &ms_name)),
-            (Some(Value::String(text)), None) => text,
-            (Some(value), None) if whole_number(&value) == Some(0) => return Ok(Some(0)),
-            (Some(_), None) => {
-                let problem = format!(
-                    "must be a duration such as \"20s\"; for milliseconds, use {ms_name:?}"
-                );
-                return Err(self.invalid(name, problem));
-            }
-        };
-        match duration::parse_ms(&text) {
-            Ok(ms) if ms <= max_ms => Ok(Some(ms)),
-            Ok(ms) => {
+        self.read_or(name, (&ms_name, ms), |value| {
+            let ms = read::duration(&value, Some(&ms_name))?;
+            (ms <= max_ms).then_some(ms).ok_or_else(|| {
                 let [found, limit] = [ms, max_ms].map(duration::format_exact);
-                Err(self.invalid(name, format!("is {found}, but the limit is {limit}")))
-            }
-            Err(error) => Err(self.invalid(name, format!("is not valid: {error}"))),
-        }
+                format!("is {found}, but the limit is {limit}")
+            })
+        })
     }
 
     /// Takes a value in the form in which responses show it, such as the name of a variant.
@@ -180,20 +170,7 @@ impl Fields {
         &mut self,
         name: &str,
     ) -> Result<Option<T>, WireError> {
-        let Some(value) = self.take(name) else {
-            return Ok(None);
-        };
-        let decoded = T::deserialize(&value);
-        let decoded =
-            decoded.map_err(|error| self.invalid(name, format!("is not valid: {error}")))?;
-        // The derived code skips unknown fields, and takes an array for a structure.
-        match json!(decoded) {
-            understood if understood == value => Ok(Some(decoded)),
-            understood => Err(self.invalid(
-                name,
-                format!("has unknown parts; the known ones are {understood}"),
-            )),
-        }
+        self.read(name, |value| read::as_reported(&value))
     }
 
     /// Fails if a field has not been taken.
@@ -213,10 +190,6 @@ impl Fields {
             Source::Url => format!("the parameter {name:?} {problem}"),
         })
     }
-
-    fn both(&self, name: &str, other: &str) -> WireError {
-        self.invalid(name, format!("cannot be given together with {other:?}"))
-    }
 }
 
 fn malformed(text: impl Into<String>) -> WireError {
@@ -232,6 +205,8 @@ fn shortened(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn fields(value: Value) -> Fields {
@@ -259,6 +234,19 @@ mod tests {
             let message = wait(value).unwrap_err();
             assert!(message.contains(expected), "{message}");
         }
+    }
+
+    #[test]
+    fn a_choice_is_spelled_as_in_a_setting() {
+        use millpond_protocol::call::EditAction;
+
+        use crate::json::request::kinds::{Kind, word};
+        let action = |text| word::<EditAction>().read(&mut fields(json!({"do": text})), "do");
+        for text in ["run_now", "run-now", " Run-Now "] {
+            assert_eq!(action(text).unwrap(), Some(EditAction::RunNow), "{text}");
+        }
+        let message = action("run now").unwrap_err().message;
+        assert!(message.contains("must be one of "), "{message}");
     }
 
     #[test]

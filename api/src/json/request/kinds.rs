@@ -1,5 +1,5 @@
 //! The kinds of value that a request's field can have. Most kinds read an `Option`, which [`Required`] and [`Or`]
-//! unwrap.
+//! unwrap. The rules for the values themselves are in `grammar`.
 
 use std::marker::PhantomData;
 
@@ -10,10 +10,16 @@ use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
 use millpond_protocol::scope::Scope;
 use millpond_protocol::{Offset, StartAt, Timestamp, WireError};
 use serde_json::Value;
+#[cfg(feature = "openapi")]
+use {
+    crate::grammar::{kind::Kind as Basic, schema},
+    serde_json::json,
+};
 
-use super::{Fields, Request, Source};
+use super::{BATCH_MAX, Fields, Request, Source};
+use crate::grammar::kind::{filter, spells};
+use crate::grammar::read::{self, not_valid, whole_number};
 use crate::json::Named;
-use crate::settings::whole_number;
 use crate::timestamp;
 use crate::written::{exact_text, field_number};
 
@@ -40,50 +46,157 @@ pub struct Or<K, T>(pub K, pub T);
 pub(crate) struct Scalar<K>(pub K);
 /// A number that may also be given in quotes.
 pub(crate) struct Quotable<K>(pub K);
-/// A number that a null removes.
-pub struct Removable(pub Count);
 /// The fields of another request, in the same object.
 pub struct Inline<T>(PhantomData<T>);
 /// The name of one of these variants.
 pub struct OneOf<T: 'static>(pub &'static [T]);
-/// A 32-bit number in this range.
-pub struct Count(pub u32, pub u32);
-/// A 64-bit number of at least this.
-pub struct AtLeast(pub u64);
-/// A duration of at most this many milliseconds. The field `x_ms` may instead be given as `x`, with a unit.
-pub struct Duration(pub u64);
-/// A duration from 1 ms to [`LEASE_MS_MAX`].
-pub struct Lease;
-/// A whole number per second. The field `x_per_s` may instead be given as `x`, with a unit.
-pub struct PerSecond;
-/// Any rate, which is read per hour. The field `x` has a unit, and may instead be given as the number `x_per_s`.
-pub struct PerHour;
-/// A boolean that is false unless it is given.
-pub struct Flag;
-/// A boolean.
-pub struct Switch;
-/// A string.
-pub struct Text;
-/// The name of a consumer.
-pub struct ConsumerName;
-/// An array of strings, or a repeated parameter.
-pub struct Texts;
-/// Bytes. The field `x` is text, and may instead be given as `x_base64`.
-pub struct Data;
-/// The fields `headers` and `header_list`. The broker accepts this many headers.
-pub struct Headers(pub usize);
-/// An array of offsets.
-pub struct Offsets;
-/// The conditions of a filter.
-pub struct Conditions;
-/// The scopes of a token.
-pub struct Scopes;
-/// A point in time.
-pub struct Instant;
-/// `earliest`, `latest`, an offset or a time.
-pub struct Position;
 /// An array of at most this many requests. They stay unread, so that the caller can convert one at a time.
 pub struct Items<T>(pub u32, pub PhantomData<T>);
+
+/// Declares the kinds that have no type parameter, each with its reading. A kind that has one spelling also has its
+/// schema here. The others implement `Property`, to add each spelling.
+macro_rules! kinds {
+    ($($(#[doc = $doc:literal])* pub struct $name:ident $(($(pub $part:ty),+))? -> $value:ty {
+        read: $read:expr,
+        $(schema: $schema:expr,)?
+    })*) => {$(
+        $(#[doc = $doc])*
+        pub struct $name $(($(pub $part),+))?;
+
+        impl Kind for $name {
+            type Value = $value;
+
+            fn read(&self, fields: &mut Fields, name: &str) -> Result<$value, WireError> {
+                let read: fn(&Self, &mut Fields, &str) -> Result<Self::Value, WireError> = $read;
+                read(self, fields, name)
+            }
+        }
+
+        $(#[cfg(feature = "openapi")]
+        impl crate::openapi::requests::Property for $name {
+            fn describe(&self, object: &mut crate::openapi::requests::Object<'_>, name: &str, about: &str) {
+                let schema: fn(&Self) -> Value = $schema;
+                object.add(name, about, schema(self));
+            }
+        })?
+    )*};
+}
+
+kinds! {
+    /// A 32-bit number in this range.
+    pub struct Count(pub u32, pub u32) -> Option<u32> {
+        read: |Count(min, max), fields, name| fields.count(name, *min, *max),
+        schema: |Count(min, max)| schema::number((*min).into(), (*max).into()),
+    }
+    /// A 64-bit number of at least this.
+    pub struct AtLeast(pub u64) -> Option<u64> {
+        read: |AtLeast(min), fields, name| fields.number(name, *min..=u64::MAX),
+        schema: |AtLeast(min)| schema::number(*min, u64::MAX),
+    }
+    /// A number that a null removes.
+    pub struct Removable(pub Count) -> Option<Option<u32>> {
+        read: |Removable(count), fields, name| fields.has(name).then(|| count.read(fields, name)).transpose(),
+        schema: |Removable(Count(min, max))| schema::number((*min).into(), (*max).into()),
+    }
+    /// A duration of at most this many milliseconds. The field `x_ms` may instead be given as `x`, with a unit.
+    pub struct Duration(pub u64) -> Option<u64> {
+        read: |Duration(max_ms), fields, name| fields.ms(without_ms(name), *max_ms),
+    }
+    /// A duration from 1 ms to [`LEASE_MS_MAX`].
+    pub struct Lease -> Option<u64> {
+        read: |_, fields, name| match Duration(LEASE_MS_MAX).read(fields, name)? {
+            // It would count as a failed attempt before the client has seen the message.
+            Some(0) => Err(fields.invalid(without_ms(name), "must be at least 1ms")),
+            lease_ms => Ok(lease_ms),
+        },
+    }
+    /// A whole number per second. The field `x_per_s` may instead be given as `x`, with a unit.
+    pub struct PerSecond -> Option<u32> {
+        read: |_, fields, name| read_rate(fields, name, rate::parse_per_second, |per_s| per_s),
+    }
+    /// Any rate, which is read per hour. The field `x` has a unit, and may instead be given as the number `x_per_s`.
+    pub struct PerHour -> Option<u64> {
+        read: |_, fields, name| {
+            read_rate(fields, &format!("{name}_per_s"), rate::parse_per_hour, |per_s| u64::from(per_s) * 3_600)
+        },
+    }
+    /// A boolean that is false unless it is given.
+    pub struct Flag -> bool {
+        read: |_, fields, name| fields.flag(name),
+        schema: |_| Basic::Flag.stored_schema(),
+    }
+    /// A boolean.
+    pub struct Switch -> Option<bool> {
+        read: |_, fields, name| fields.read(name, |value| read::flag(&value)),
+        schema: |_| Basic::Flag.stored_schema(),
+    }
+    /// A string.
+    pub struct Text -> Option<String> {
+        read: |_, fields, name| fields.text(name),
+        schema: |_| Basic::Text.stored_schema(),
+    }
+    /// The name of a consumer.
+    pub struct ConsumerName -> Option<String> {
+        read: |_, fields, name| fields.read(name, |value| match read::text(value)? {
+            text if (1..=CONSUMER_NAME_BYTES_MAX).contains(&text.len()) => Ok(text),
+            _ => Err(format!("must have 1 to {CONSUMER_NAME_BYTES_MAX} bytes")),
+        }),
+        schema: |_| json!({"type": "string", "minLength": 1, "maxLength": CONSUMER_NAME_BYTES_MAX}),
+    }
+    /// An array of strings, or a repeated parameter.
+    pub struct Texts -> Option<Vec<String>> {
+        read: |_, fields, name| fields.read(name, texts),
+        schema: |_| schema::list(Basic::Text.stored_schema()),
+    }
+    /// Bytes. The field `x` is text, and may instead be given as `x_base64`.
+    pub struct Data -> Option<Bytes> {
+        read: |_, fields, name| fields.bytes(name),
+    }
+    /// The fields `headers` and `header_list`. The broker accepts this many headers.
+    pub struct Headers(pub usize) -> Option<Vec<(String, Bytes)>> {
+        read: |_, fields, _| match (headers_by_name(fields)?, fields.read("header_list", header_list)?) {
+            (Some(by_name), Some(list)) if list.len() < by_name.len() => {
+                Err(fields.invalid("header_list", "replaces \"headers\", so it must list those too"))
+            }
+            (by_name, list) => Ok(list.or(by_name)),
+        },
+    }
+    /// An array of offsets.
+    pub struct Offsets -> Option<Vec<Offset>> {
+        read: |_, fields, name| fields.decode(name),
+        schema: |_| json!({"type": "array", "items": schema::number(0, u64::MAX), "minItems": 1}),
+    }
+    /// The conditions of a filter.
+    pub struct Conditions -> Filter {
+        read: |_, fields, name| Ok(fields.read(name, |value| filter(&value).map_err(not_valid))?.unwrap_or_default()),
+    }
+    /// The scopes of a token.
+    pub struct Scopes -> Vec<Scope> {
+        read: |_, fields, name| Ok(fields.read(name, scopes)?.unwrap_or_default()),
+        schema: |_| json!({
+            "type": "array",
+            "items": {"type": "string", "pattern": r"^(publish|consume|read|admin):([A-Za-z0-9._-]{1,200}\*?|\*)$"},
+            "minItems": 1,
+            "maxItems": millpond_protocol::limits::TOKEN_SCOPES_MAX,
+        }),
+    }
+    /// A point in time.
+    pub struct Instant -> Option<Timestamp> {
+        read: |_, fields, name| fields.read(name, |value| {
+            timestamp::parse(&read::text(value)?, jiff::Timestamp::now()).map_err(not_valid)
+        }),
+        schema: |_| json!({"type": "string", "examples": ["2026-01-31T09:30:00Z"]}),
+    }
+    /// `earliest`, `latest`, an offset or a time.
+    pub struct Position -> Option<StartAt> {
+        read: |_, fields, name| fields.read(name, |value| match (value.as_str(), whole_number(&value)) {
+            (Some(text), _) => timestamp::parse_start(text).map_err(not_valid),
+            (_, Some(offset)) => Ok(StartAt::Offset(Offset(offset))),
+            _ => Err("must be \"earliest\", \"latest\", an offset or a time".to_owned()),
+        }),
+        schema: |_| crate::openapi::requests::position(),
+    }
+}
 
 #[must_use]
 pub const fn inline<T>() -> Inline<T> {
@@ -134,15 +247,6 @@ impl<K: Kind> Kind for Quotable<K> {
     }
 }
 
-impl Kind for Removable {
-    type Value = Option<Option<u32>>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        let is_given = fields.has(name);
-        Ok(is_given.then_some(self.0.read(fields, name)?))
-    }
-}
-
 impl<T: Request> Kind for Inline<T> {
     type Value = T;
 
@@ -155,19 +259,11 @@ impl<T: Named> Kind for OneOf<T> {
     type Value = Option<T>;
 
     fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        let Some(value) = fields.take(name) else {
-            return Ok(None);
-        };
-        // The command line spells these words with hyphens.
-        let word = value.as_str().unwrap_or_default().replace('-', "_");
-        match self
-            .0
-            .iter()
-            .find(|variant| value == variant.name() || word == variant.name())
-        {
-            Some(variant) => Ok(Some(*variant)),
-            None => Err(fields.invalid(name, self.missing())),
-        }
+        fields.read(name, |value| {
+            let (text, mut variants) = (value.as_str().unwrap_or_default(), self.0.iter());
+            let found = variants.find(|variant| spells(text, variant.name()));
+            found.copied().ok_or_else(|| self.missing())
+        })
     }
 
     fn missing(&self) -> String {
@@ -176,40 +272,19 @@ impl<T: Named> Kind for OneOf<T> {
     }
 }
 
-impl Kind for Count {
-    type Value = Option<u32>;
+impl<T> Kind for Items<T> {
+    type Value = Vec<Value>;
 
     fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.count(name, self.0, self.1)
+        let items = read::objects(fields.take(name).unwrap_or_default(), self.0);
+        items.map_err(|problem| fields.invalid(name, problem))
     }
 }
 
-impl Kind for AtLeast {
-    type Value = Option<u64>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.number(name, self.0..=u64::MAX)
-    }
-}
-
-impl Kind for Duration {
-    type Value = Option<u64>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.ms(without_ms(name), self.0)
-    }
-}
-
-impl Kind for Lease {
-    type Value = Option<u64>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        match Duration(LEASE_MS_MAX).read(fields, name)? {
-            // It would count as a failed attempt before the client has seen the message.
-            Some(0) => Err(fields.invalid(without_ms(name), "must be at least 1ms")),
-            lease_ms => Ok(lease_ms),
-        }
-    }
+/// Reads an optional array of objects, which stay unread.
+pub(super) fn batch(fields: &mut Fields, name: &str) -> Result<Vec<Value>, WireError> {
+    let items = fields.read(name, |value| read::objects(value, BATCH_MAX))?;
+    Ok(items.unwrap_or_default())
 }
 
 /// Returns the name under which a duration is given with a unit.
@@ -218,121 +293,37 @@ pub fn without_ms(name: &str) -> &str {
     name.strip_suffix("_ms").unwrap_or(name)
 }
 
-impl Kind for PerSecond {
-    type Value = Option<u32>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        read_rate(fields, name, rate::parse_per_second, |per_s| per_s)
-    }
-}
-
-impl Kind for PerHour {
-    type Value = Option<u64>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        read_rate(
-            fields,
-            &format!("{name}_per_s"),
-            rate::parse_per_hour,
-            |per_s| u64::from(per_s) * 3_600,
-        )
-    }
-}
-
-fn read_rate<T>(
-    fields: &mut Fields,
-    name: &str,
-    parse: fn(&str) -> Result<T, RateError>,
-    from_per_s: fn(u32) -> T,
-) -> Result<Option<T>, WireError> {
-    let written = without_per_s(name);
-    let rate = match (fields.take(written), fields.count(name, 1, u32::MAX)?) {
-        (None, per_s) => return Ok(per_s.map(from_per_s)),
-        (Some(_), Some(_)) => Err(format!("cannot be given together with {name:?}")),
-        (Some(Value::String(text)), None) => {
-            parse(&text).map_err(|error| format!("is not valid: {error}"))
-        }
-        (Some(_), None) => Err(format!(
-            "must be a rate such as \"100/s\"; for a number, use {name:?}"
-        )),
-    };
-    rate.map(Some)
-        .map_err(|problem| fields.invalid(written, problem))
-}
-
 /// Returns the name under which a rate is given with a unit.
 #[must_use]
 pub fn without_per_s(name: &str) -> &str {
     name.strip_suffix("_per_s").unwrap_or(name)
 }
 
-impl Kind for Flag {
-    type Value = bool;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<bool, WireError> {
-        fields.flag(name)
-    }
+fn read_rate<T: Copy>(
+    fields: &mut Fields,
+    name: &str,
+    parse: fn(&str) -> Result<T, RateError>,
+    from_per_s: fn(u32) -> T,
+) -> Result<Option<T>, WireError> {
+    let number = fields.count(name, 1, u32::MAX)?.map(from_per_s);
+    fields.read_or(without_per_s(name), (name, number), |value| {
+        let problem = || format!("must be a rate such as \"100/s\"; for a number, use {name:?}");
+        parse(value.as_str().ok_or_else(problem)?).map_err(not_valid)
+    })
 }
 
-impl Kind for Switch {
-    type Value = Option<bool>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.decode(name)
-    }
+fn texts(value: Value) -> Result<Vec<String>, String> {
+    serde_json::from_value(value).map_err(|_| "must be an array of strings".to_owned())
 }
 
-impl Kind for Text {
-    type Value = Option<String>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.text(name)
+fn scopes(value: Value) -> Result<Vec<Scope>, String> {
+    let texts = texts(value)?;
+    if texts.is_empty() {
+        // To the queue, an empty list means full rights.
+        return Err("is empty; leave it out to give full rights".to_owned());
     }
-}
-
-impl Kind for ConsumerName {
-    type Value = Option<String>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        match fields.text(name)? {
-            Some(text) if !(1..=CONSUMER_NAME_BYTES_MAX).contains(&text.len()) => {
-                let problem = format!("must have 1 to {CONSUMER_NAME_BYTES_MAX} bytes");
-                Err(fields.invalid(name, problem))
-            }
-            text => Ok(text),
-        }
-    }
-}
-
-impl Kind for Texts {
-    type Value = Option<Vec<String>>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        let texts = fields.take(name).map(serde_json::from_value).transpose();
-        texts.map_err(|_| fields.invalid(name, "must be an array of strings"))
-    }
-}
-
-impl Kind for Data {
-    type Value = Option<Bytes>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.bytes(name)
-    }
-}
-
-impl Kind for Headers {
-    type Value = Option<Vec<(String, Bytes)>>;
-
-    fn read(&self, fields: &mut Fields, _: &str) -> Result<Self::Value, WireError> {
-        match (headers_by_name(fields)?, header_list(fields)?) {
-            (Some(by_name), Some(list)) if list.len() < by_name.len() => {
-                let problem = "replaces \"headers\", so it must list those too";
-                Err(fields.invalid("header_list", problem))
-            }
-            (by_name, list) => Ok(list.or(by_name)),
-        }
-    }
+    let scope = |text: &String| text.parse::<Scope>().map_err(not_valid);
+    texts.iter().map(scope).collect()
 }
 
 fn headers_by_name(fields: &mut Fields) -> Result<Option<Vec<(String, Bytes)>>, WireError> {
@@ -362,100 +353,17 @@ fn headers_by_name(fields: &mut Fields) -> Result<Option<Vec<(String, Bytes)>>, 
     }
 }
 
-fn header_list(fields: &mut Fields) -> Result<Option<Vec<(String, Bytes)>>, WireError> {
+fn header_list(value: Value) -> Result<Vec<(String, Bytes)>, String> {
     let header = |item| {
         let item = Fields::of(item, Source::Body)
             .and_then(super::NewHeader::read_all)
             .ok()?;
         Some((item.name, item.value?))
     };
-    let headers = match fields.take("header_list") {
-        None => return Ok(None),
-        Some(Value::Array(items)) => items.into_iter().map(header).collect(),
-        Some(_) => None,
+    let headers: Option<Vec<_>> = match value {
+        Value::Array(items) => items.into_iter().map(header).collect(),
+        _ => None,
     };
     let problem = "must be an array of objects with \"name\", and \"value\" or \"value_base64\"";
-    headers
-        .map(Some)
-        .ok_or_else(|| fields.invalid("header_list", problem))
-}
-
-impl Kind for Offsets {
-    type Value = Option<Vec<Offset>>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        fields.decode(name)
-    }
-}
-
-impl Kind for Conditions {
-    type Value = Filter;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Filter, WireError> {
-        // As in a subscription's settings, a single condition needs no array.
-        fields.respell(name, |one| {
-            one.is_string().then(|| Value::Array(vec![one.clone()]))
-        });
-        let filter = Filter::new(Texts.read(fields, name)?.unwrap_or_default());
-        filter.map_err(|error| fields.invalid(name, format!("is not valid: {error}")))
-    }
-}
-
-impl Kind for Scopes {
-    type Value = Vec<Scope>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        let Some(texts) = Texts.read(fields, name)? else {
-            return Ok(Vec::new());
-        };
-        if texts.is_empty() {
-            // To the queue, an empty list means full rights.
-            return Err(fields.invalid(name, "is empty; leave it out to give full rights"));
-        }
-        let scopes: Result<_, _> = texts.iter().map(|text| text.parse::<Scope>()).collect();
-        scopes.map_err(|error| fields.invalid(name, format!("is not valid: {error}")))
-    }
-}
-
-impl Kind for Instant {
-    type Value = Option<Timestamp>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        let parse = |text: String| timestamp::parse(&text, jiff::Timestamp::now());
-        let time = fields.text(name)?.map(parse).transpose();
-        time.map_err(|error| fields.invalid(name, format!("is not valid: {error}")))
-    }
-}
-
-impl Kind for Position {
-    type Value = Option<StartAt>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        let position = match fields.take(name) {
-            None => return Ok(None),
-            Some(Value::String(text)) => {
-                timestamp::parse_start(&text).map_err(|error| format!("is not valid: {error}"))
-            }
-            Some(value) => whole_number(&value)
-                .map(|offset| StartAt::Offset(Offset(offset)))
-                .ok_or_else(|| "must be \"earliest\", \"latest\", an offset or a time".to_owned()),
-        };
-        position
-            .map(Some)
-            .map_err(|problem| fields.invalid(name, problem))
-    }
-}
-
-impl<T> Kind for Items<T> {
-    type Value = Vec<Value>;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        match fields.take(name) {
-            Some(Value::Array(items)) if items.len() <= self.0 as usize => Ok(items),
-            _ => Err(fields.invalid(
-                name,
-                format!("must be an array of at most {} objects", self.0),
-            )),
-        }
-    }
+    headers.ok_or_else(|| problem.to_owned())
 }

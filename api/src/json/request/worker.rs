@@ -67,13 +67,6 @@ impl Kind for Settlements {
     type Value = Vec<Value>;
 
     fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
-        match fields.take(name) {
-            None => Ok(Vec::new()),
-            Some(Value::Array(items)) if items.len() <= BATCH_MAX as usize => Ok(items),
-            Some(_) => Err(fields.invalid(
-                name,
-                format!("must be an array of at most {BATCH_MAX} objects"),
-            )),
-        }
+        batch(fields, name)
     }
 }

@@ -1,4 +1,4 @@
-//! The kinds of values that settings have, each with one grammar for flags, topic files, HTTP and the console.
+//! The kinds of values, each with one grammar for flags, topic files, HTTP and the console.
 //!
 //! A value has two forms in JSON. The *written* form is what people type, such as `"1h"`. The *stored* form is what the
 //! broker reports, such as `3600000`. Every kind parses the written form that it formats back to the same value.
@@ -147,7 +147,7 @@ impl Kind {
 
 impl Value {
     /// Returns whether this is the value that removes a rule: false, 0 or empty.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         match self {
             Self::Flag(flag) => !flag,
             Self::Number(number) => *number == 0,
@@ -215,8 +215,7 @@ fn multiplier(text: &str) -> Result<u64, &'static str> {
 /// Returns the position of a word.
 fn word(json: &Json, words: &[Word]) -> Result<usize, String> {
     with_text(json, |text| {
-        let wanted = text.to_lowercase().replace('_', "-");
-        let found = words.iter().position(|(word, _)| *word == wanted);
+        let found = words.iter().position(|(word, _)| spells(text, word));
         found.ok_or_else(|| {
             let words: Vec<_> = words.iter().map(|(word, _)| format!("`{word}`")).collect();
             format!("expected one of {}, found {text:?}", words.join(", "))
@@ -224,8 +223,14 @@ fn word(json: &Json, words: &[Word]) -> Result<usize, String> {
     })
 }
 
+/// Returns whether a text is this word of a choice, in any letter case, and with hyphens or underscores.
+pub(crate) fn spells(text: &str, word: &str) -> bool {
+    let plain = |text: &str| text.trim().to_lowercase().replace('_', "-");
+    plain(text) == plain(word)
+}
+
 /// Parses an array of conditions, or a single one. Commas belong to a condition, so a string is not split.
-fn filter(json: &Json) -> Result<Filter, String> {
+pub(crate) fn filter(json: &Json) -> Result<Filter, String> {
     let items = json
         .as_array()
         .map_or(std::slice::from_ref(json), Vec::as_slice);
@@ -234,7 +239,7 @@ fn filter(json: &Json) -> Result<Filter, String> {
 }
 
 /// Returns the waits that a list has, each in its written form.
-pub(super) fn waits(json: &Json) -> Vec<Json> {
+pub(crate) fn waits(json: &Json) -> Vec<Json> {
     items(json, duration::split)
 }
 

@@ -6,7 +6,14 @@
 //! The broker and the client decide what to trust, and [`chain`] checks a server's certificate against that.
 
 pub mod chain;
+#[doc(hidden)]
+pub mod internal {
+    //! Anything here may change in any release.
+
+    pub use crate::roots::Roots;
+}
 pub mod pem;
+mod roots;
 pub mod token;
 
 use std::fs::File;

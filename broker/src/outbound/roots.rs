@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use millpond_credentials::chain;
+use millpond_credentials::{chain, internal};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WantsClientCert, verify_server_name};
 use rustls::crypto::{
@@ -12,34 +12,27 @@ use rustls::crypto::{
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
-    SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme,
 };
 
-/// A set of trusted certificates.
+/// A verifier that trusts a set of certificates.
 #[derive(Debug)]
 pub(crate) struct Roots {
-    certificates: Vec<CertificateDer<'static>>,
-    anchors: RootCertStore,
+    trusted: internal::Roots,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Roots {
     /// Trusts these certificates, or the system's if there is no list.
     pub fn new(certificates: Option<Vec<CertificateDer<'static>>>) -> Self {
-        let certificates =
-            certificates.unwrap_or_else(|| rustls_native_certs::load_native_certs().certs);
-        let mut anchors = RootCertStore::empty();
-        anchors.add_parsable_certificates(certificates.iter().cloned());
         Self {
-            certificates,
-            anchors,
+            trusted: certificates.map_or_else(internal::Roots::system, internal::Roots::new),
             algorithms: ring::default_provider().signature_verification_algorithms,
         }
     }
 
     pub fn is_empty(&self) -> bool {
-        self.anchors.is_empty()
+        self.trusted.is_empty()
     }
 
     /// Returns the settings for TLS 1.2 and 1.3, which lack only the choice of a client certificate.
@@ -61,8 +54,8 @@ impl ServerCertVerifier for Roots {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let trusted = (&self.anchors, &self.certificates[..]);
-        let verified = chain::verify((certificate, intermediates), trusted, &self.algorithms, now);
+        let presented = (certificate, intermediates);
+        let verified = self.trusted.verify(presented, &self.algorithms, now);
         let parsed = verified.map_err(|error| match chain::is_marked_as_ca(&error) {
             true => CertificateError::UnknownIssuer.into(),
             false => error,

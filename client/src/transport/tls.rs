@@ -8,10 +8,10 @@ mod verifier;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use millpond_credentials::internal::Roots;
 use millpond_credentials::{pem, read_file};
 use quinn::crypto::rustls::QuicClientConfig;
-use rustls::{CipherSuite, ClientConfig, RootCertStore};
-use rustls_pki_types::CertificateDer;
+use rustls::{CipherSuite, ClientConfig};
 
 use self::verifier::Verifier;
 use crate::error::Error;
@@ -31,8 +31,7 @@ pub enum Ca {
 
 /// The certificates that a [`Trust`] named when it was loaded.
 pub struct Trusted {
-    roots: Arc<RootCertStore>,
-    given: Vec<CertificateDer<'static>>,
+    roots: Arc<Roots>,
     system_roots: bool,
 }
 
@@ -46,17 +45,15 @@ impl Trust {
                     .to_owned(),
             ));
         }
-        let mut roots = RootCertStore::empty();
-        let given = match &self.ca {
-            Some(ca) => ca.add_to(&mut roots)?,
-            None => Vec::new(),
-        };
+        let mut roots = Roots::new(Vec::new());
+        if let Some(ca) = &self.ca {
+            ca.add_to(&mut roots)?;
+        }
         if self.system_roots {
             add_system_roots(&mut roots)?;
         }
         Ok(Trusted {
             roots: Arc::new(roots),
-            given,
             system_roots: self.system_roots,
         })
     }
@@ -77,7 +74,6 @@ impl Trusted {
             .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
         let verifier = Verifier {
             roots: Arc::clone(&self.roots),
-            given: self.given.clone(),
             system_roots: self.system_roots,
             host: host.to_owned(),
             algorithms: provider.signature_verification_algorithms,
@@ -95,8 +91,7 @@ impl Trusted {
 }
 
 impl Ca {
-    /// Adds the certificates to `roots`, and returns them.
-    fn add_to(&self, roots: &mut RootCertStore) -> Result<Vec<CertificateDer<'static>>, Error> {
+    fn add_to(&self, roots: &mut Roots) -> Result<(), Error> {
         let (source, found) = match self {
             Self::Pem(bytes) => ("the CA given".to_owned(), pem::certificates(bytes)),
             Self::File(path) => {
@@ -112,24 +107,23 @@ impl Ca {
             ))
         };
         let certificates = found.map_err(|error| unusable(error.to_string()))?;
-        for (number, certificate) in (1..).zip(&certificates) {
-            roots.add(certificate.clone()).map_err(|_| {
+        for (number, certificate) in (1..).zip(certificates) {
+            roots.add(certificate).map_err(|_| {
                 unusable(format!(
                     "certificate {number} in it is corrupt; copy the file again"
                 ))
             })?;
         }
-        Ok(certificates)
+        Ok(())
     }
 }
 
-fn add_system_roots(roots: &mut RootCertStore) -> Result<(), Error> {
-    let found = rustls_native_certs::load_native_certs();
-    roots.add_parsable_certificates(found.certs);
+fn add_system_roots(roots: &mut Roots) -> Result<(), Error> {
+    let problem = roots.add_system_issuers();
     if !roots.is_empty() {
         return Ok(());
     }
-    let cause = found.errors.first().map(|error| format!(" ({error})"));
+    let cause = problem.map(|problem| format!(" ({problem})"));
     Err(Error::Tls(format!(
         "this system has no root certificates{}; install its ca-certificates package, \
          set SSL_CERT_FILE, or pass the certificate of the broker's CA",

@@ -7,16 +7,15 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use millpond_credentials::{chain, pem, read_file};
+use millpond_credentials::internal::Roots;
+use millpond_credentials::{pem, read_file};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{
     WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 use x509_cert::Certificate;
@@ -99,7 +98,7 @@ impl Tls {
     pub fn connector(&self) -> Result<MakeRustlsConnect, Error> {
         let provider = Arc::new(ring::default_provider());
         let verifier = Verifier {
-            roots: self.roots.as_deref().map(Roots::read).transpose()?,
+            roots: self.roots.as_deref().map(read_roots).transpose()?,
             mode: self.mode,
             algorithms: provider.signature_verification_algorithms,
         };
@@ -123,36 +122,13 @@ impl Tls {
     }
 }
 
-#[derive(Debug)]
-struct Roots {
-    anchors: RootCertStore,
-    certificates: Vec<CertificateDer<'static>>,
-}
-
-impl Roots {
-    fn read(path: &Path) -> Result<Self, Error> {
-        let roots = Self::new(match path == Path::new(SYSTEM) {
-            true => rustls_native_certs::load_native_certs().certs,
-            false => read("sslrootcert", path, pem::certificates)?,
-        });
-        match roots.anchors.is_empty() {
-            true => Err(unusable(
-                "sslrootcert",
-                path,
-                "it has no usable certificate",
-            )),
-            false => Ok(roots),
-        }
-    }
-
-    fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
-        let mut anchors = RootCertStore::empty();
-        anchors.add_parsable_certificates(certificates.iter().cloned());
-        Self {
-            anchors,
-            certificates,
-        }
-    }
+fn read_roots(path: &Path) -> Result<Roots, Error> {
+    let roots = match path == Path::new(SYSTEM) {
+        true => Roots::system(),
+        false => Roots::new(read("sslrootcert", path, pem::certificates)?),
+    };
+    let empty = || unusable("sslrootcert", path, "it has no usable certificate");
+    (!roots.is_empty()).then_some(roots).ok_or_else(empty)
 }
 
 #[derive(Debug)]
@@ -174,8 +150,7 @@ impl ServerCertVerifier for Verifier {
         let Some(roots) = &self.roots else {
             return Ok(ServerCertVerified::assertion());
         };
-        let trusted = (&roots.anchors, &roots.certificates[..]);
-        let parsed = chain::verify((certificate, intermediates), trusted, &self.algorithms, now)?;
+        let parsed = roots.verify((certificate, intermediates), &self.algorithms, now)?;
         if self.mode == Mode::VerifyFull {
             match verify_server_name(&parsed, name) {
                 // PostgreSQL's manual makes certificates that have only a common name.

@@ -7,17 +7,17 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use millpond_credentials::chain;
+use millpond_credentials::internal::Roots;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 #[derive(Debug)]
 pub struct Verifier {
-    pub roots: Arc<RootCertStore>,
-    /// The certificates that the user gave. They are among `roots`.
-    pub given: Vec<CertificateDer<'static>>,
+    /// Its `certificates` are those that the user gave.
+    pub roots: Arc<Roots>,
     pub system_roots: bool,
     /// The host as the user wrote it. For a loopback address, the handshake's server name is `localhost`.
     pub host: String,
@@ -32,8 +32,8 @@ impl Verifier {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let trusted = (&*self.roots, &self.given[..]);
-        let parsed = chain::verify((certificate, intermediates), trusted, &self.algorithms, now)?;
+        let presented = (certificate, intermediates);
+        let parsed = self.roots.verify(presented, &self.algorithms, now)?;
         let is_valid_for = |alias: &str| {
             ServerName::try_from(alias)
                 .is_ok_and(|alias| verify_server_name(&parsed, &alias).is_ok())
@@ -94,12 +94,13 @@ impl Verifier {
     }
 
     fn unknown_issuer(&self, certificate: &CertificateDer<'_>) -> String {
-        if self.given.contains(certificate) {
+        let given = self.roots.certificates();
+        if given.contains(certificate) {
             return "was given as the CA, but is not self-signed; \
                     pass the certificate of the CA that signed it (ca.pem, not server.pem)"
                 .to_owned();
         }
-        let trusted = match (self.given.is_empty(), self.system_roots) {
+        let trusted = match (given.is_empty(), self.system_roots) {
             (true, _) => "any of the system's root CAs",
             (false, true) => "the CA that was given or any of the system's root CAs",
             (false, false) => "the CA that was given",

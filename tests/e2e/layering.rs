@@ -1,10 +1,10 @@
-//! Checks the layering of `broker`, `queue` and `client` by reading the `crate::` paths in their sources. Comments and
-//! test code are ignored.
+//! Checks the layering of four crates, and of the broker's `cluster`, by reading the `crate::` and `super::` paths in
+//! their sources. Comments and test code are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// A crate's layers, from the top. A module may import only from lower layers. All other modules form the bottom layer,
+/// A directory's layers, from the top. A module may import only from lower layers. All others form the bottom layer,
 /// within which any import is allowed that creates no cycle.
 type Layers = &'static [&'static [&'static str]];
 
@@ -15,6 +15,18 @@ const BROKER: Layers = &[
     &["service"],
     &["health"],
     &["runner"],
+];
+
+const CLUSTER: Layers = &[
+    &["server", "admin"],
+    &["forming"],
+    &["repair"],
+    &["watching"],
+    &["leading"],
+    &["node"],
+    &["state", "tunnel"],
+    &["raft"],
+    &["peer"],
 ];
 
 const QUEUE: Layers = &[
@@ -42,9 +54,35 @@ const CLIENT: Layers = &[
     &["transport"],
 ];
 
+const PROTOCOL: Layers = &[
+    &["call"],
+    &["rules", "scope"],
+    &["filter"],
+    &["fields", "ack_and_publish"],
+    &["control"],
+    &["hot"],
+    &["frame", "coalesce", "trace"],
+    &["message"],
+];
+
+const CHECKED: &[(&str, Layers)] = &[
+    ("broker", BROKER),
+    ("broker::cluster", CLUSTER),
+    ("broker::cluster::forming", &[]),
+    ("broker::cluster::repair", &[]),
+    ("broker::cluster::watching", &[]),
+    ("broker::cluster::leading", &[]),
+    ("broker::cluster::state", &[]),
+    ("broker::cluster::raft", &[]),
+    ("broker::cluster::peer", &[]),
+    ("queue", QUEUE),
+    ("client", CLIENT),
+    ("protocol", PROTOCOL),
+];
+
 #[test]
 fn imports_point_down_and_form_no_cycle() {
-    for (name, layers) in [("broker", BROKER), ("queue", QUEUE), ("client", CLIENT)] {
+    for &(name, layers) in CHECKED {
         let sources = Sources::read(name);
         for module in layers.concat() {
             let exists = sources.modules.contains_key(module);
@@ -70,7 +108,7 @@ fn upward_imports_and_cycles_are_detected() {
             "service",
             "use crate::{\n    shard::{a, b},\n    http::serve,\n};",
         ),
-        ("http", ""),
+        ("http", "use crate::*;"),
         ("health", "use crate::{Foreign, Server};"),
         ("runner", "use crate::OldName;"),
         ("shard", "fn f() { crate::disk::g() }"),
@@ -83,6 +121,7 @@ fn upward_imports_and_cycles_are_detected() {
     let expected = [
         "`disk` is part of an import cycle",
         "`health` must not import `http`",
+        "`http` must import `*` from its module",
         "`quic` must not import `http`",
         "`runner` must import `OldName` from its module",
         "`service` must not import `http`",
@@ -91,10 +130,18 @@ fn upward_imports_and_cycles_are_detected() {
     assert_eq!(sources.violations(BROKER), expected);
 }
 
-/// The code of one crate.
+#[test]
+fn paths_are_read_relative_to_the_checked_module() {
+    let code =
+        "super::a super::super::b super::super::super::c crate::cluster::d crate::cluster_state::e";
+    let names = ["b", "d"].into();
+    assert_eq!(crate_names(&rebase(code, "crate::cluster::", 2)), names);
+}
+
+/// The code of a crate, or of a module with a directory. Its paths begin with `crate::` at that module.
 #[derive(Default)]
 struct Sources {
-    /// The code of `lib.rs`.
+    /// The code of `lib.rs` or `mod.rs`.
     root: String,
     /// The code of each top-level module, by name.
     modules: BTreeMap<String, String>,
@@ -102,17 +149,21 @@ struct Sources {
 
 impl Sources {
     fn read(name: &str) -> Self {
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(name).join("src");
+        let mut parts = name.split("::");
+        let mut directory = Path::new(env!("CARGO_MANIFEST_DIR")).to_owned();
+        directory.extend([parts.next().unwrap(), "src"]);
+        directory.extend(parts.clone());
+        let base = parts.fold("crate::".to_owned(), |base, part| base + part + "::");
         let mut sources = Self::default();
         for entry in directory.read_dir().unwrap() {
             let path = entry.unwrap().path();
             let code = match path.file_stem().unwrap().to_str().unwrap() {
-                // `compat` only provides old names, for modules of every layer.
-                "compat" | "reference_tests" => continue,
-                "lib" => &mut sources.root,
+                // `compat` only provides old names, for modules of every layer. The others are tests.
+                "compat" | "reference_tests" | "golden" | "suite" => continue,
+                "lib" | "mod" => &mut sources.root,
                 module => sources.modules.entry(module.to_owned()).or_default(),
             };
-            append_code(&path, 1, code);
+            append_code(&path, &base, 1, code);
         }
         sources
     }
@@ -160,7 +211,7 @@ impl Sources {
             .collect()
     }
 
-    /// Returns the module or other crate that `crate::name` stands for, or `None` if only a glob can export the name.
+    /// Returns the module or other crate that `crate::name` stands for, or `None` if the root does not import it by name.
     fn resolve<'a>(&'a self, name: &'a str) -> Option<&'a str> {
         if name == "compat" || self.modules.contains_key(name) {
             return Some(name);
@@ -177,6 +228,7 @@ fn crate_names(code: &str) -> BTreeSet<&str> {
     let mut names = BTreeSet::new();
     for path in code.split("crate::").skip(1) {
         names.extend(words(path).next());
+        names.extend(path.starts_with('*').then_some("*"));
         let mut depth = 0;
         for (at, character) in path.char_indices() {
             depth += i32::from(character == '{') - i32::from(character == '}');
@@ -197,20 +249,34 @@ fn words(path: &str) -> impl Iterator<Item = &str> {
         .split(|c: char| !c.is_alphanumeric() && c != '_')
 }
 
-/// Appends the code in a file or directory to `code`, without comments and tests. The module is `depth` levels below
-/// the crate's root, so that many `super::` are replaced with `crate::`.
-fn append_code(path: &Path, depth: usize, code: &mut String) {
+/// Rewrites the paths in a module that is `depth` levels below `base`, so that exactly those which pass through `base`
+/// begin with `crate::`.
+fn rebase(text: &str, base: &str, depth: usize) -> String {
+    text.replace(base, "\0")
+        .replace("crate::", "outside::")
+        .replace(&"super::".repeat(depth + 1), "outside::")
+        .replace(&"super::".repeat(depth), "crate::")
+        .replace('\0', "crate::")
+}
+
+/// Appends the code in a file or directory to `code`, without comments and tests. See `rebase` for `base` and `depth`.
+fn append_code(path: &Path, base: &str, depth: usize, code: &mut String) {
     if path.file_stem().is_some_and(|name| name == "tests") {
         return;
     }
     if path.is_dir() {
         for entry in path.read_dir().unwrap() {
             let path = entry.unwrap().path();
-            append_code(&path, depth + usize::from(!path.ends_with("mod.rs")), code);
+            append_code(
+                &path,
+                base,
+                depth + usize::from(!path.ends_with("mod.rs")),
+                code,
+            );
         }
     } else if path.extension().is_some_and(|extension| extension == "rs") {
         let text = std::fs::read_to_string(path).unwrap();
-        let text = text.replace(&"super::".repeat(depth), "crate::");
+        let text = rebase(&text, base, depth);
         let lines = text
             .lines()
             .take_while(|line| !line.ends_with("mod tests {"));

@@ -29,6 +29,8 @@ mod baselines;
 #[path = "../common/mod.rs"]
 mod common;
 mod harness;
+#[path = "../../tests/common/http.rs"]
+mod http;
 mod report;
 mod runner;
 mod server;

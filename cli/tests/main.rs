@@ -9,6 +9,8 @@ mod bad_record;
 mod common;
 mod errors;
 mod host;
+#[path = "../../tests/common/http.rs"]
+mod http;
 mod input;
 mod kill;
 mod machine;

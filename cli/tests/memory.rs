@@ -4,8 +4,7 @@
 //! The broker runs in its own process, so the measurement is the one that an operator would see. The raw clients share
 //! one UDP socket, so the test needs few descriptors itself, whatever `ulimit -n` allows.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -28,6 +27,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::common::{Broker, port, wait};
+use crate::http;
 
 const LOAD: Duration = Duration::from_secs(3);
 
@@ -429,18 +429,12 @@ fn with_api() -> (Broker, SocketAddr) {
 
 /// Posts to a path below the topic `t`, and returns the response unless the request is refused.
 fn post(api: SocketAddr, path: &str, body: &[u8]) -> Option<Value> {
-    let mut stream = TcpStream::connect(api).unwrap();
-    let length = body.len();
-    let head = format!(
-        "POST /v1/topics/t/{path} HTTP/1.0\r\nHost: {api}\r\nContent-Length: {length}\r\n\r\n"
-    );
-    stream.write_all(head.as_bytes()).ok()?;
-    stream.write_all(body).ok()?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).ok()?;
-    let (head, body) = response.split_once("\r\n\r\n")?;
-    head.starts_with("HTTP/1.0 2")
-        .then(|| serde_json::from_str(body).unwrap())
+    let request = http::request("POST", api, &format!("/v1/topics/t/{path}"));
+    let response = http::send_blocking(request.body(body.to_vec()));
+    let response = response
+        .inspect_err(|error| assert!(!error.is_connect(), "{error:?}"))
+        .ok()?;
+    response.status.is_success().then(|| response.json())
 }
 
 #[test]

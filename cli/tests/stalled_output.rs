@@ -1,17 +1,18 @@
 //! Runs the broker with a reader of its output that has stalled.
 
-use std::io::{PipeReader, PipeWriter, Read, Write};
-use std::net::TcpStream;
-use std::process::{Child, Command};
+use std::io::{PipeReader, PipeWriter, Write};
+use std::process::Command;
 
+use millpond_drill::internal::{Process, Signal};
 use rustix::fs::{OFlags, fcntl_setfl};
 use serde_json::Value;
 
-use crate::common::{Server, WAIT_MAX, millpond, port, serve_command, signal, wait};
+use crate::common::{Server, WAIT_MAX, millpond, port, serve_command, wait};
+use crate::http;
 
 /// A broker whose standard output and standard error are one pipe, which is full from the start.
 struct Stalled {
-    child: Child,
+    child: Process,
     server: Server,
     http: String,
     reader: PipeReader,
@@ -38,7 +39,7 @@ impl Stalled {
             .stderr(writer);
         adjust(&mut command);
         let stalled = Self {
-            child: command.spawn().unwrap(),
+            child: Process::spawn(&mut command).unwrap(),
             server,
             http,
             reader,
@@ -51,15 +52,10 @@ impl Stalled {
         stalled
     }
 
-    /// Returns the response, or as much of it as arrives.
+    /// Returns the whole response, or why there is none.
     fn get(&self, path: &str) -> String {
-        let mut response = String::new();
-        if let Ok(mut stream) = TcpStream::connect(&self.http) {
-            stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
-            let _ = write!(stream, "GET {path} HTTP/1.0\r\n\r\n");
-            let _ = stream.read_to_string(&mut response);
-        }
-        response
+        let response = http::send_blocking(http::get(&self.http, path).timeout(WAIT_MAX));
+        response.map_or_else(|error| format!("{error:?}"), |it| it.to_string())
     }
 
     fn dropped_lines(&self) -> u64 {
@@ -67,14 +63,6 @@ impl Stalled {
         let mut lines = metrics.lines();
         let value = lines.find_map(|line| line.strip_prefix("millpond_log_lines_dropped_total "));
         value.unwrap().parse().unwrap()
-    }
-}
-
-impl Drop for Stalled {
-    fn drop(&mut self) {
-        // It may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -88,18 +76,12 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
     (reader, writer)
 }
 
-fn exit_code(child: &mut Child) -> Option<i32> {
-    let exited = || child.try_wait().unwrap().ok_or("it runs on".to_owned());
-    wait::until(WAIT_MAX, exited).code()
-}
-
 #[test]
 fn a_broker_serves_and_exits_although_its_output_is_never_read() {
     let mut broker = Stalled::start(|_| ());
     broker.server.good("topic create orders");
     broker.server.good("send orders a");
-    signal(broker.child.id(), "TERM");
-    assert_eq!(exit_code(&mut broker.child), Some(0));
+    assert_eq!(broker.child.end_with(Signal::TERM, WAIT_MAX).code, Some(0));
 }
 
 #[test]
@@ -114,8 +96,7 @@ fn a_reader_that_returns_gets_the_number_of_dropped_lines_and_the_last_lines() {
     });
     let mut reader = broker.reader.try_clone().unwrap();
     let reading = std::thread::spawn(move || std::io::read_to_string(&mut reader).unwrap());
-    signal(broker.child.id(), "TERM");
-    assert_eq!(exit_code(&mut broker.child), Some(0));
+    assert_eq!(broker.child.end_with(Signal::TERM, WAIT_MAX).code, Some(0));
 
     let text = reading.join().unwrap();
     let lines = text.lines().filter(|line| !line.is_empty());
@@ -137,7 +118,7 @@ fn a_fatal_error_follows_the_log_and_a_stalled_reader_does_not_prevent_the_exit(
         // This is logged as a warning before the data directory is opened.
         command.env("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc");
         command.env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1");
-        (command.stderr(writer).spawn().unwrap(), reader)
+        (Process::spawn(command.stderr(writer)).unwrap(), reader)
     };
     let (mut unread, _stalled) = start();
     let (mut read, reader) = start();
@@ -148,7 +129,7 @@ fn a_fatal_error_follows_the_log_and_a_stalled_reader_does_not_prevent_the_exit(
         lines[lines.len() - 1].starts_with(r#"{"error""#),
         "{lines:?}"
     );
-    let code = exit_code(&mut read);
+    let code = read.expect_exit(WAIT_MAX).code;
     assert!(matches!(code, Some(1..)), "{code:?}");
-    assert_eq!(exit_code(&mut unread), code);
+    assert_eq!(unread.expect_exit(WAIT_MAX).code, code);
 }

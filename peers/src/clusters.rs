@@ -11,9 +11,7 @@ mod rabbitmq;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use anyhow::{Result, anyhow};
 use tokio::time::sleep;
 
 use self::failover::Fault;
@@ -21,6 +19,7 @@ use self::millpond::MillpondCluster;
 use self::nats::NatsCluster;
 use self::rabbitmq::RabbitMqCluster;
 use crate::args::Args;
+use crate::http;
 use crate::load::{Workload, within};
 use crate::measure::Sample;
 use crate::peer::{Durability, Peer};
@@ -178,19 +177,9 @@ fn node_dir(dir: &Path, number: usize) -> Result<PathBuf> {
 
 /// Returns the body of a successful response from a node's monitoring port.
 async fn http_get(port: u16, path: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
-    let request = format!("GET {path} HTTP/1.0\r\n\r\n");
-    stream.write_all(request.as_bytes()).await?;
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await?;
-    let (head, body) = response
-        .split_once("\r\n\r\n")
-        .context("malformed HTTP response")?;
-    anyhow::ensure!(
-        head.split(' ').nth(1) == Some("200"),
-        "{path} failed: {body}"
-    );
-    Ok(body.to_owned())
+    let response = http::send(http::get(format!("127.0.0.1:{port}"), path)).await?;
+    anyhow::ensure!(response.status == 200, "{path} failed: {}", response.body);
+    Ok(response.body)
 }
 
 pub const NODES: usize = 3;

@@ -17,6 +17,8 @@ mod child;
 mod clusters;
 #[path = "../../benches/common/mod.rs"]
 mod common;
+#[path = "../../tests/common/http.rs"]
+mod http;
 mod load;
 mod measure;
 mod peer;

@@ -11,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::common::{TIMEOUT, broker_with, next, producer, publish, quick_retries, subscribe};
+use crate::http;
 use crate::raw::{self, Peer};
 
 /// The broker's limit on concurrent HTTP connections.
@@ -26,15 +27,10 @@ pub async fn broker() -> (EmbeddedBroker, Client, SocketAddr) {
 
 /// Sends a GET request and returns the status and the body.
 pub async fn get(at: SocketAddr, path: &str) -> (u16, String) {
-    let mut stream = TcpStream::connect(at).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {at}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    let read = stream.read_to_string(&mut response);
-    timeout(TIMEOUT, read).await.unwrap().unwrap();
-    let (headers, body) = response.split_once("\r\n\r\n").unwrap();
-    let status = headers.split(' ').nth(1).unwrap().parse().unwrap();
-    (status, body.to_owned())
+    let response = http::send(http::get(at, path).timeout(TIMEOUT))
+        .await
+        .unwrap();
+    (response.status.as_u16(), response.body)
 }
 
 #[tokio::test]
@@ -87,8 +83,13 @@ async fn every_metric_family_is_present_and_counts() {
     producer(&client).await.send(later).await.unwrap();
     assert!(old.send(Message::new("fenced")).await.is_err());
 
-    let (status, text) = get(http, "/metrics").await;
-    assert_eq!(status, 200);
+    // Without `Accept`, which a client library always sends, the format is the one that old scripts expect.
+    let (mut stream, mut text) = (TcpStream::connect(http).await.unwrap(), String::new());
+    let request = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+    let read = timeout(TIMEOUT, stream.read_to_string(&mut text));
+    read.await.unwrap().unwrap();
+    assert!(text.starts_with("HTTP/1.1 200 "), "{text}");
     for family in [
         "messages",
         "oldest_ready_age_seconds",

@@ -36,6 +36,8 @@ mod exactly_once;
 mod fairness;
 mod find;
 mod health;
+#[path = "../common/http.rs"]
+mod http;
 mod lanes;
 mod layering;
 mod leases;

@@ -3,22 +3,19 @@
 use std::net::SocketAddr;
 
 use millpond_client::{Nack, Offset, StartAt, SubscriptionConfig, SubscriptionMode};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::common::{TIMEOUT, next, publish, quick_retries, subscribe, wall_us};
 use crate::health::broker;
+use crate::http;
 
 /// Returns the whole response, including its headers.
-async fn scrape(http: SocketAddr, accept: &str) -> String {
-    let mut stream = TcpStream::connect(http).await.unwrap();
-    let request = format!("GET /metrics HTTP/1.1\r\nHost: {http}\r\nAccept: {accept}\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    let read = stream.read_to_string(&mut response);
-    timeout(TIMEOUT, read).await.unwrap().unwrap();
-    response
+async fn scrape(at: SocketAddr, accept: &str) -> String {
+    let request = http::get(at, "/metrics").header("Accept", accept);
+    http::send(request.timeout(TIMEOUT))
+        .await
+        .unwrap()
+        .to_string()
 }
 
 fn value(text: &str, series: &str) -> Option<f64> {

@@ -56,15 +56,8 @@ impl Api {
             .listen
             .api
             .context("the broker serves no API")?;
-        // reqwest needs TLS settings even for plain HTTP.
-        let provider = rustls::crypto::ring::default_provider().into();
-        let tls = rustls::ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()?
-            .with_root_certificates(rustls::RootCertStore::empty())
-            .with_no_client_auth();
-        let client = reqwest::Client::builder().tls_backend_preconfigured(tls);
         let api = Self {
-            client: client.no_proxy().build()?,
+            client: crate::http::client(),
             topic_url: format!("http://{address}/v1/topics/http"),
         };
         for path in ["", "/subscriptions/load"] {

@@ -1,13 +1,11 @@
 //! `millpond apply` and `millpond export`.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
 use serde_json::{Value, json};
 
 use crate::admin::{backlog, dead_letter, with_backlog};
 use crate::common::terminal::{PROMPT, on_terminal};
 use crate::common::{Broker, Run, Server, port, run};
+use crate::http;
 
 const EVERYTHING: &str = include_str!("everything.toml");
 /// A broker that requires no token accepts any key pair.
@@ -188,7 +186,7 @@ fn pruning_asks_first_and_spares_dead_letters_without_force() {
     assert_says(
         &screen,
         &[
-            "4 unfinished messages will be dropped",
+            "4 unfinished messages will be left in the topic",
             PROMPT,
             "nothing was changed",
         ],
@@ -305,18 +303,13 @@ fn sqs_queues_export_without_a_change_and_are_pruned_only_on_request() {
         let attributes =
             policy.map_or_else(|| json!({}), |policy| json!({"RedrivePolicy": policy}));
         let body = json!({"QueueName": name, "Attributes": attributes}).to_string();
-        let mut stream = TcpStream::connect(api).unwrap();
-        write!(
-            stream,
-            "POST / HTTP/1.0\r\nHost: {api}\r\nX-Amz-Target: AmazonSQS.CreateQueue\r\n\
-             X-Amz-Date: 20260101T000000Z\r\nAuthorization: {SIGNATURE}\r\n\
-             Content-Type: application/x-amz-json-1.0\r\nContent-Length: {}\r\n\r\n{body}",
-            body.len()
-        )
-        .unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        assert_says(&response, &["200 OK"]);
+        let request = http::request("POST", api, "/")
+            .header("X-Amz-Target", "AmazonSQS.CreateQueue")
+            .header("X-Amz-Date", "20260101T000000Z")
+            .header("Authorization", SIGNATURE)
+            .header("Content-Type", "application/x-amz-json-1.0");
+        let response = http::send_blocking(request.body(body)).unwrap();
+        assert_eq!(response.status, 200, "{response}");
     }
     let exported = broker.good("export");
     assert_says(&exported.err, &["3 SQS queues"]);

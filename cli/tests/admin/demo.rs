@@ -1,11 +1,12 @@
 //! `millpond demo`.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::io::ErrorKind;
+use std::net::TcpListener;
 
 use serde_json::Value;
 
 use crate::common::{Running, WAIT_MAX, millpond, run, signal, text, wait};
+use crate::http;
 
 /// A running demo with its own temporary directory.
 struct Demo {
@@ -65,22 +66,15 @@ impl Demo {
         self.wait_for(&line, |out| is_expected(serde_json::from_str(out).unwrap()));
     }
 
-    /// Returns the status line of an HTTP request to the console's address.
-    fn status(&self, request: &str, token: &str) -> String {
+    /// Returns the status of an HTTP request to the console's address.
+    fn status(&self, method: &str, path: &str, token: &str) -> u16 {
         let console = text(&self.ready["console"]);
         let address = console
             .strip_prefix("http://")
             .unwrap()
             .trim_end_matches('/');
-        let mut stream = TcpStream::connect(address).unwrap();
-        write!(
-            stream,
-            "{request} HTTP/1.0\r\nAuthorization: Bearer {token}\r\n\r\n"
-        )
-        .unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response.lines().next().unwrap().to_owned()
+        let request = http::request(method, address, path).bearer_auth(token);
+        http::send_blocking(request).unwrap().status.as_u16()
     }
 
     fn interrupt(self) {
@@ -96,13 +90,10 @@ impl Demo {
 fn the_demo_shows_each_kind_of_trouble_and_leaves_nothing_behind() {
     let demo = Demo::start(&[]);
     let viewer = text(&demo.ready["read_only_token"]);
-    assert!(demo.status("GET /", "").contains("200"));
-    assert!(demo.status("GET /v1/topics", &viewer).contains("200"));
-    assert!(
-        demo.status("DELETE /v1/topics/orders", &viewer)
-            .contains("403")
-    );
-    assert!(demo.status("GET /v1/topics", "wrong").contains("401"));
+    assert_eq!(demo.status("GET", "/", ""), 200);
+    assert_eq!(demo.status("GET", "/v1/topics", &viewer), 200);
+    assert_eq!(demo.status("DELETE", "/v1/topics/orders", &viewer), 403);
+    assert_eq!(demo.status("GET", "/v1/topics", "wrong"), 401);
 
     demo.wait_for("dead-letters list orders billing", |out| {
         let errors = ["insufficient funds", "tax service", "undecodable"];
@@ -132,9 +123,11 @@ fn the_demo_shows_each_kind_of_trouble_and_leaves_nothing_behind() {
 fn the_demo_runs_on_a_cluster() {
     let demo = Demo::start(&["--cluster"]);
     let viewer = text(&demo.ready["read_only_token"]);
-    wait::until(WAIT_MAX, || match demo.status("GET /v1/cluster", &viewer) {
-        status if status.contains("200") => Ok(()),
-        status => Err(status),
+    wait::until(WAIT_MAX, || {
+        match demo.status("GET", "/v1/cluster", &viewer) {
+            200 => Ok(()),
+            status => Err(format!("the status is {status}")),
+        }
     });
     demo.wait_for_view("orders billing", |view| view["dead"] != 0);
     demo.interrupt();

@@ -1,8 +1,7 @@
 //! Sends every row of the table of settings through flags, a topic file, HTTP and the Rust client, and compares what the
 //! broker stores.
 
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 
 use millpond_api::settings::{
     Change, Kind, Resolved, Settings, SubscriptionSettings, TopicSettings, resolve,
@@ -11,6 +10,7 @@ use millpond_client::{Client, StartAt};
 use serde_json::{Value, json};
 
 use crate::common::{Broker, port};
+use crate::http;
 
 const FRONT_ENDS: [&str; 4] = ["flags", "file", "http", "rust"];
 
@@ -402,21 +402,9 @@ impl Rig {
     /// Returns whether a request succeeds, and its response. `path` is relative to `/v1/topics/`.
     fn send(&self, method: &str, path: &str, body: &Value) -> (bool, Value) {
         let path = format!("/v1/topics/{path}").replace("topics/../", "");
-        let (api, body) = (self.api, body.to_string());
-        let mut stream = TcpStream::connect(api).unwrap();
-        let head = format!(
-            "{method} {path} HTTP/1.0\r\nHost: {api}\r\nContent-Length: {}",
-            body.len()
-        );
-        stream
-            .write_all(format!("{head}\r\n\r\n{body}").as_bytes())
-            .unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        (
-            head.starts_with("HTTP/1.0 2"),
-            serde_json::from_str(body).unwrap(),
-        )
+        // Proxies such as nginx speak HTTP/1.0 by default.
+        let request = http::request(method, self.api, &path).version(reqwest::Version::HTTP_10);
+        let response = http::send_blocking(request.body(body.to_string())).unwrap();
+        (response.status.is_success(), response.json())
     }
 }

@@ -7,12 +7,11 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::TcpStream;
 
 use serde_json::Value;
 
 use crate::common::Broker;
+use crate::http;
 
 type Facts = BTreeSet<String>;
 
@@ -167,21 +166,12 @@ fn add_fields(path: &str, value: &Value, facts: &mut Facts) {
 
 /// Adds the routes, and each metric series with each of its label names.
 fn add_http(broker: &Broker, facts: &mut Facts) {
-    let get = |route: &str| {
-        let mut stream = TcpStream::connect(&broker.http).unwrap();
-        write!(stream, "GET {route} HTTP/1.0\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
-    };
+    let get = |route: &str| http::send_blocking(http::get(&broker.http, route)).unwrap();
     for route in ["/healthz", "/ready", "/metrics"] {
-        let response = get(route);
-        facts.insert(format!(
-            "route {route} {}",
-            response.split(' ').nth(1).unwrap()
-        ));
+        facts.insert(format!("route {route} {}", get(route).status.as_u16()));
     }
     for sample in get("/metrics")
+        .body
         .lines()
         .filter(|line| line.starts_with("millpond_"))
     {

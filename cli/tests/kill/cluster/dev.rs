@@ -3,12 +3,15 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, UdpSocket};
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
+use millpond_drill::internal::Process;
 use serde_json::Value;
 
 use super::harness::{SMALL, assert_says, note, notes, server, wait_for_three_voters};
-use crate::common::{CONFIG, Server, WAIT_MAX, millpond, port, run, signal, text, wait};
+use crate::common::{
+    COMMAND_MAX, CONFIG, Server, WAIT_MAX, millpond, port, run, signal, text, wait,
+};
 
 /// The span of the ports that a development cluster uses.
 pub const PORTS: u16 = 23;
@@ -27,6 +30,7 @@ fn a_dev_cluster_survives_a_kill_keeps_its_data_and_leaves_no_process() {
     assert!(!status.to_string().contains("learner"), "{status}");
     note(&dev.server(), 1, "before");
     for member in dev.members() {
+        // An HTTP/1.0 request may lack the `Host` header, which a client library always sends.
         let mut api = TcpStream::connect(text(&member["api"])).unwrap();
         api.write_all(b"GET /v1/cluster HTTP/1.0\r\n\r\n").unwrap();
         let mut response = String::new();
@@ -110,7 +114,7 @@ fn the_export_line_of_a_dev_cluster_names_every_api() {
     ]);
     command.current_dir(dir.path()).env("TMPDIR", dir.path());
     let mut dev = Dev {
-        child: command.spawn().unwrap(),
+        child: Process::spawn(&mut command).unwrap(),
         ready: serde_json::json!({"members": []}),
     };
     let mut lines = BufReader::new(dev.child.stdout.take().unwrap()).lines();
@@ -140,19 +144,20 @@ pub fn command(dir: &Path, flags: &str) -> Command {
 
 /// A running `cluster dev`. It is killed when dropped.
 pub struct Dev {
-    child: Child,
+    child: Process,
     ready: Value,
 }
 
 impl Dev {
     pub fn start(mut command: Command) -> Self {
-        let mut child = command.spawn().unwrap();
-        let mut line = String::new();
-        let mut stdout = BufReader::new(child.stdout.take().unwrap());
-        stdout.read_line(&mut line).unwrap();
+        let mut child = Process::spawn(&mut command).unwrap();
+        let line = child.expect_first_line(COMMAND_MAX).unwrap_or_default();
         match serde_json::from_str(&line) {
             Ok(ready) => Self { child, ready },
-            Err(_) => panic!("no ready line: {line:?}, {:?}", child.wait_with_output()),
+            Err(_) => panic!(
+                "no ready line: {line:?}, {:?}",
+                child.stderr.take().map(std::io::read_to_string)
+            ),
         }
     }
 
@@ -184,14 +189,6 @@ impl Dev {
     /// Sends a signal, and returns the exit code.
     fn end(&mut self, name: &str) -> Option<i32> {
         signal(self.child.id(), name);
-        self.child.wait().unwrap().code()
-    }
-}
-
-impl Drop for Dev {
-    fn drop(&mut self) {
-        // It may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.child.expect_exit(COMMAND_MAX).code
     }
 }

@@ -1,17 +1,17 @@
 //! Starts, stops and observes the members of a cluster.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 
+use millpond_drill::internal::{BrokerFlags, Process, Ready};
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::common::{
-    CONFIG, Run, Server, WAIT_MAX, millpond, port, run, serve_command, signal, text, wait,
+    COMMAND_MAX, CONFIG, Run, Server, WAIT_MAX, millpond, run, serve_with, signal, text, wait,
 };
+use crate::http;
 
 /// Settings that keep each member's directory small.
 pub const SMALL: &str =
@@ -21,11 +21,9 @@ pub const ELECTION: &[i32] = &[3, 6];
 
 /// A data directory with two addresses, and the broker that may be running on it. It is killed when dropped.
 pub struct Member {
-    pub address: String,
-    pub peer: String,
-    pub data: PathBuf,
+    flags: BrokerFlags,
     http: String,
-    child: Option<Child>,
+    process: Option<Process>,
     dir: TempDir,
 }
 
@@ -33,13 +31,13 @@ impl Member {
     /// Picks the addresses and the directory, without starting a broker.
     pub fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(CONFIG), SMALL).unwrap();
+        let mut flags = BrokerFlags::member(dir.path().join("data"), dir.path().join(CONFIG));
+        flags.http = "127.0.0.1:0".to_owned();
+        std::fs::write(&flags.config, SMALL).unwrap();
         Self {
-            address: port::stable_address().to_string(),
-            peer: port::stable_address().to_string(),
-            data: dir.path().join("data"),
+            flags,
             http: String::new(),
-            child: None,
+            process: None,
             dir,
         }
     }
@@ -48,52 +46,47 @@ impl Member {
     pub fn offline(&self, line: &str) -> Command {
         let mut command = millpond();
         command.args(line.split(' ')).arg("--data").arg(&self.data);
-        command.arg("--config").arg(self.dir.path().join(CONFIG));
+        command.arg("--config").arg(&self.config);
         command
     }
 
     /// Runs `cluster init` with this member's addresses, followed by `flags`.
     pub fn init(&self, flags: &str) -> Run {
-        let (address, peer) = (&self.address, &self.peer);
-        let line = format!("cluster init --advertise {address} --peer-advertise {peer} {flags}");
-        run(self.offline(line.trim_end()))
+        let mut command = millpond();
+        command
+            .args(self.init_arguments(&self.peer))
+            .args(flags.split_whitespace());
+        run(command)
     }
 
     /// Returns the command that runs a single broker on this directory.
     pub fn serve_alone(&self) -> Command {
-        let mut command = serve_command(&self.data, &self.address);
-        command.arg("--config").arg(self.dir.path().join(CONFIG));
-        command
+        let mut flags = self.flags.clone();
+        flags.peer.clear();
+        serve_with(&flags)
     }
 
     /// Returns the command that runs this member.
     pub fn serve(&self) -> Command {
-        let mut command = self.serve_alone();
-        command.args(["--peer-listen", &self.peer]);
+        let mut command = serve_with(&self.flags);
         // On two cores a broker has one worker, which hides races between its tasks.
         command.env("TOKIO_WORKER_THREADS", "8");
         command
     }
 
     /// Runs `command` as this member's broker, and does not wait for it.
-    pub fn spawn(&mut self, mut command: Command) -> &mut Child {
-        assert!(self.child.is_none(), "{} is running", self.address);
-        let mut log = std::fs::File::options();
-        let log = log.create(true).append(true).open(self.log_path()).unwrap();
-        command.env("RUST_LOG", "info").stderr(log);
-        self.child.insert(command.spawn().unwrap())
+    pub fn spawn(&mut self, mut command: Command) -> &mut Process {
+        assert!(self.process.is_none(), "{} is running", self.address);
+        let process = Process::spawn_logging(command.env("RUST_LOG", "info"), &self.log_path());
+        self.process.insert(process.unwrap())
     }
 
     /// Runs `command` as this member's broker. Returns its ready line, or its last words if it exits instead.
     pub fn launch(&mut self, command: Command) -> Result<String, String> {
-        let child = self.spawn(command);
-        let mut line = String::new();
-        let mut out = BufReader::new(child.stdout.take().unwrap());
-        if out.read_line(&mut line).unwrap() == 0 {
-            return Err(self.wait_for_failure());
-        }
-        if let Ok(ready) = serde_json::from_str::<Value>(&line) {
-            self.http = text(&ready["http"]);
+        let line = self.spawn(command).expect_first_line(COMMAND_MAX);
+        let line = line.ok_or_else(|| self.wait_for_failure())?;
+        if let Ok(ready) = Ready::parse(&line) {
+            self.http = ready.http.unwrap().to_string();
         }
         Ok(line)
     }
@@ -109,13 +102,11 @@ impl Member {
     }
 
     pub fn signal(&self, name: &str) {
-        signal(self.child.as_ref().unwrap().id(), name);
+        signal(self.process.as_ref().unwrap().id(), name);
     }
 
     pub fn kill(&mut self) {
-        let mut child = self.child.take().unwrap();
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.process.take().unwrap().kill_blocking();
     }
 
     /// Sends SIGTERM, and asserts that the broker exits with 0.
@@ -125,8 +116,7 @@ impl Member {
     }
 
     pub fn has_exited(&mut self) -> bool {
-        let child = self.child.as_mut();
-        child.is_none_or(|child| child.try_wait().unwrap().is_some())
+        self.process.as_mut().is_none_or(Process::has_exited)
     }
 
     /// Waits until the broker exits with 1, and returns its error.
@@ -138,11 +128,7 @@ impl Member {
     }
 
     pub fn wait_for_exit(&mut self) -> Option<i32> {
-        let child = self.child.as_mut().unwrap();
-        let running = || format!("{} keeps running", self.address);
-        let status = wait::until(WAIT_MAX, || child.try_wait().unwrap().ok_or_else(running));
-        self.child = None;
-        status.code()
+        self.process.take().unwrap().expect_exit(WAIT_MAX).code
     }
 
     pub fn wipe(&self) {
@@ -160,11 +146,9 @@ impl Member {
 
     /// Returns the whole HTTP response from `path`.
     pub fn http_get(&self, path: &str) -> String {
-        let mut stream = TcpStream::connect(&self.http).unwrap();
-        write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
+        http::send_blocking(http::get(&self.http, path))
+            .unwrap()
+            .to_string()
     }
 
     /// Waits until an HTTP response from `path` contains `expected`.
@@ -188,13 +172,23 @@ impl Member {
     }
 }
 
+impl Deref for Member {
+    type Target = BrokerFlags;
+
+    fn deref(&self) -> &BrokerFlags {
+        &self.flags
+    }
+}
+
+impl DerefMut for Member {
+    fn deref_mut(&mut self) -> &mut BrokerFlags {
+        &mut self.flags
+    }
+}
+
 impl Drop for Member {
     fn drop(&mut self) {
-        if let Some(child) = &mut self.child {
-            // It may have exited already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.process = None;
         if std::thread::panicking() {
             let log = self.log();
             let lines: Vec<_> = log.lines().collect();
@@ -221,8 +215,7 @@ impl Cluster {
         // Clients get a copy of the CA, because a test may wipe any member.
         let ca = tempfile::tempdir().unwrap();
         std::fs::create_dir(ca.path().join("tls")).unwrap();
-        let pem = "tls/ca.pem";
-        std::fs::copy(members[0].data.join(pem), ca.path().join(pem)).unwrap();
+        std::fs::copy(members[0].ca_path(), ca.path().join("tls/ca.pem")).unwrap();
         let addresses = members.each_ref().map(|member| member.address.clone());
         let mut cluster = Self {
             members,

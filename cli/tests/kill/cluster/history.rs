@@ -1,7 +1,5 @@
 //! A cluster keeps one history and one time, despite old disk snapshots, wrong clocks and a recovery.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
@@ -10,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::harness::{Cluster, Member, assert_says, invite, note, notes};
 use crate::common::{Server, WAIT_MAX, port, run, text, wait};
+use crate::http;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -250,11 +249,7 @@ fn take(api: &str) -> Value {
 }
 
 fn post(api: &str, operation: &str, body: &Value) -> Value {
-    let (mut stream, body) = (TcpStream::connect(api).unwrap(), body.to_string());
     let path = format!("/v1/topics/notes/subscriptions/s/{operation}");
-    let headers = format!("Host: {api}\r\nContent-Length: {}", body.len());
-    write!(stream, "POST {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
+    let request = http::request("POST", api, &path).body(body.to_string());
+    http::send_blocking(request).unwrap().json()
 }

@@ -4,11 +4,13 @@ import asyncio
 import dataclasses
 import json
 import pickle
+import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from pathlib import Path
 
 import millpond
 import pytest
@@ -120,6 +122,26 @@ def test_a_job_is_cancelled_before_any_worker_has_started_or_while_it_runs(broke
     for mistake in ({}, {"id": 7}, {"id": early.id, "idempotency_key": "7"}):
         with pytest.raises(TypeError):
             shop.bill.handle(**mistake)
+
+
+def test_a_cancel_that_may_not_create_the_subscription_names_the_scope(secured):
+    api = Api(secured)
+    api.ok("PUT", "/v1/topics/tasks")
+    token = api.ok("PUT", "/v1/tokens/web", {"allow": ["publish:tasks", "read:tasks"]})["token"]
+
+    @millpond.App(api=secured.url, token=token).task
+    def remind() -> None: ...
+
+    with pytest.raises(millpond.Error, match="scope admin"):
+        remind.send().cancel()
+
+    script = """
+        import { Millpond } from "millpond";
+        const [api, token] = process.argv.slice(1);
+        await (await new Millpond({ api, token, startWorkers: false }).task("remind").send({})).cancel();
+    """
+    command = ["node", "--input-type=module", "-e", script, secured.url, token]
+    assert "scope admin" in subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True).stderr
 
 
 def test_waits_and_cancels_outlast_faults_and_name_an_old_broker(broker, proxy):

@@ -187,6 +187,10 @@ export class Handle<R = unknown> {
       const result = await this.#edit(summary, running);
       if (result === "changed" || result === "leased") return result === "changed";
       summary = await this.#lookUp({ id: summary.id as string });
+      if (result === "subscribed" && !summary.subscription && !summary.finished) {
+        const cause = "its subscription is missing, and could not be created; the token needs the scope admin";
+        throw new MillpondError(`${this.#label} was not cancelled, because ${cause}`, { class: "request_fatal" });
+      }
     }
     const problem = `${this.#label} was not cancelled, because it changed ${CANCEL_TRIES_MAX} times meanwhile`;
     throw new MillpondError(problem, { class: "retriable" });
@@ -320,7 +324,7 @@ export class Handle<R = unknown> {
     if (!topic || !subscription) {
       const problem = `${this.#label} cannot be cancelled until its subscription exists; start a worker first`;
       if (!subscribe) throw new MillpondError(problem, { class: "request_fatal" });
-      return subscribe().then(() => undefined);
+      return subscribe().then(() => "subscribed");
     }
     const [path, body] = [subscriptionPath(topic, subscription), { action: "cancel", offsets: [offset], running }];
     type Edited = { results: { result: string }[] };

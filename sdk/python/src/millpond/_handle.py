@@ -124,6 +124,9 @@ class Handle(Generic[R]):
             if (result := self._edit(summary, running)) in ("changed", "leased"):
                 return result == "changed"
             summary = self._look_up({"id": summary["id"]})
+            if result == "subscribed" and summary["subscription"] is None and not summary["finished"]:
+                problem = "its subscription is missing, and could not be created; the token needs the scope admin"
+                raise Error(f"{self._label} was not cancelled, because {problem}")
         raise Error(f"{self._label} was not cancelled, because it changed {_CANCEL_TRIES_MAX} times meanwhile")
 
     async def acancel(self, *, running: bool = False) -> bool:

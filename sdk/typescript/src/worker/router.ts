@@ -61,8 +61,9 @@ export class Router {
   /** Returns why no task of this worker matches a message. */
   explainMiss(message: TakenMessageJson): string {
     const name = taskOf(message);
+    const hint = "if its code has one, import the task's module";
     return name
-      ? `this worker has no task ${JSON.stringify(name.slice(0, SHOWN_NAME_MAX))}`
+      ? `this worker has no task ${JSON.stringify(name.slice(0, SHOWN_NAME_MAX))}; ${hint}`
       : `the header ${TASK_HEADER} is missing`;
   }
 

@@ -147,7 +147,7 @@ class _Stranger(Handler):
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Result:
         if name := Content(message).task:
-            problem = f"this worker has no task {name[:200]!r}"
+            problem = f"this worker has no task {name[:200]!r}; if its code has one, import the task's module"
             return self._router.postpone(name[:200], message, problem, LookupError(problem))
         problem = "the stored message is corrupt" if message.get("damaged") else f"the header {TASK_HEADER} is missing"
         return self._undecodable(message, ValueError(problem))

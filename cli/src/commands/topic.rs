@@ -180,7 +180,9 @@ async fn update(
         subscriptions => subscriptions?,
     };
     let configs = subscriptions.iter().map(|one| (&*one.name, &one.config));
-    for text in resolved.warnings(old.dead_letters, configs, Spelling::Flags) {
+    let mut warnings = resolved.warnings(old.dead_letters, configs, Spelling::Flags);
+    warnings.extend(crate::admin::replay::lost_history(&resolved));
+    for text in warnings {
         output::warn(format, text);
     }
     let request = Request::TopicUpdate {

@@ -17,7 +17,7 @@ fn every_destructive_command_prompts_and_declining_changes_nothing() {
         ),
         (
             "subscription delete orders work",
-            "4 unfinished messages will be dropped",
+            "4 unfinished messages will be left in the topic",
             "yes please\n",
         ),
         (

@@ -26,6 +26,9 @@ pub struct TopicDetails {
     pub ledger: Option<Ledger>,
     /// The unhandled messages that no subscription awaits.
     pub unclaimed: u64,
+    /// The settings that an application's code states through the Python or TypeScript library. A schedule that it declares
+    /// has a row with the name `schedules.NAME` and no value.
+    pub declared: Vec<DeclaredSetting>,
 }
 
 /// A subscription's settings, rules and current state.
@@ -101,6 +104,7 @@ impl Client {
             rules: described.topic_rules,
             ledger: described.ledger,
             unclaimed: described.unclaimed,
+            declared: described.declared,
         })
     }
 

@@ -1,12 +1,20 @@
 //! Reports the health and the statistics of the broker.
 
+use std::time::Duration;
+
 use millpond_protocol::WireError;
 use millpond_protocol::call::{CheckHealth, HealthReport, ShowStats, Stats};
 
 use super::tasks::Handler;
+use crate::finding::{Finding, is_critical};
+use crate::runner::view::ShardView;
 use crate::service::auth::Caller;
 use crate::service::{Context, stats};
 use crate::shard::admin::properties::properties;
+use crate::shard::admin::status::{StatusScan, StatusSlice};
+
+/// How long a health check waits for one slice of the topics.
+const SLICE_WAIT: Duration = Duration::from_secs(1);
 
 properties! {
     CheckHealth(_) => query("health.check", &[], Broker(Read));
@@ -15,7 +23,12 @@ properties! {
 
 impl Handler for CheckHealth {
     async fn run(self, context: &Context, _: &Caller) -> Result<HealthReport, WireError> {
-        Ok(context.cluster.check_health(&context.health).await)
+        let mut report = context.cluster.check_health(&context.health).await;
+        // A broker that is not ready may have a stale state, or a shard that does not respond.
+        if !report.findings.iter().any(is_critical) {
+            report.findings.extend(unclaimed(context).await);
+        }
+        Ok(report)
     }
 }
 
@@ -23,4 +36,13 @@ impl Handler for ShowStats {
     async fn run(self, context: &Context, caller: &Caller) -> Result<Stats, WireError> {
         stats::show(context, caller, self).await
     }
+}
+
+/// Finds the topics with unclaimed messages. This takes a scan of all topics, so the regular checks leave it out.
+async fn unclaimed(context: &Context) -> Vec<Finding> {
+    let collect: fn(&mut Vec<Finding>, &dyn ShardView, StatusSlice<'_>) =
+        |found, shard, slice| slice.find_unclaimed(shard.engine(), found);
+    let scan = StatusScan::for_metrics();
+    let scanned = context.shard.status(scan, collect, SLICE_WAIT).await;
+    scanned.map(|(_, found)| found).unwrap_or_default()
 }

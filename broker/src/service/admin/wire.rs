@@ -323,6 +323,7 @@ fn describe_topic(details: TopicDetails) -> Bytes {
     described.response = Some(Response::Topic(details.view));
     described.topic_rules = details.rules;
     (described.ledger, described.unclaimed) = (details.ledger, details.unclaimed);
+    described.declared = details.declared;
     fields(described)
 }
 

@@ -299,6 +299,7 @@ pub struct TopicDetails {
     pub rules: TopicRules,
     pub ledger: Option<Ledger>,
     pub unclaimed: u64,
+    pub declared: Vec<DeclaredSetting>,
 }
 
 #[derive(Debug)]

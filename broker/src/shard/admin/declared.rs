@@ -11,12 +11,15 @@ use millpond_queue::internal::{Declared, DeclaredObject, DeclaredRecord, Queue, 
 use millpond_wal::storage::Storage;
 
 use self::values::Current;
-use super::command::{Declare, Target};
+use super::command::Declare;
 use super::properties::properties;
 use super::{Operator, Plan, Planned, schedules, subscriptions};
 use crate::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::respond::Origin;
+
+/// The number of declared schedules that the description of a topic names.
+const REPORTED_SCHEDULES_MAX: usize = 1_000;
 
 properties! {
     Declare(c) => match &c.update {
@@ -111,10 +114,21 @@ pub fn observe(queue: &Queue, name: &Name, now: Timestamp) -> Option<Observed> {
     })
 }
 
-/// Returns the settings of a subscription that code states.
-pub(super) fn report(queue: &Queue, at: &Target, now: Timestamp) -> Vec<call::DeclaredSetting> {
-    let (topic, name) = (at.topic.clone(), at.subscription.clone());
-    let observed = observe(queue, &Name::Subscription { topic, name }, now);
+/// Returns a row `schedules.NAME` for each schedule of a topic that code declares.
+pub(super) fn report_schedules(queue: &Queue, topic: &str) -> Vec<call::DeclaredSetting> {
+    let names = queue.declared_schedules().map(|(name, _)| name);
+    let own = names.filter(|name| queue.schedule_topic(name) == Some(topic));
+    let row = |name| {
+        let mut row = call::DeclaredSetting::default();
+        (row.name, row.state) = (format!("schedules.{name}"), "in_force".to_owned());
+        row
+    };
+    own.take(REPORTED_SCHEDULES_MAX).map(row).collect()
+}
+
+/// Returns the settings of an object that code states.
+pub(super) fn report(queue: &Queue, name: &Name, now: Timestamp) -> Vec<call::DeclaredSetting> {
+    let observed = observe(queue, name, now);
     let Some(observed) = observed.filter(|it| !it.declared.settings.is_empty()) else {
         return Vec::new();
     };

@@ -3,12 +3,16 @@
 use std::collections::BTreeMap;
 
 use millpond_protocol::control::{SubscriptionView, TopicView};
-use millpond_protocol::cron;
 use millpond_protocol::name::default_dead_letter;
-use millpond_queue::internal::Queue;
+use millpond_protocol::{Offset, Timestamp, cron};
+use millpond_queue::internal::{Queue, StartPosition};
+
+use crate::finding::{Finding, Severity};
 
 /// The number of warnings of one kind that the status spells out.
-const LISTED_MAX: usize = 10;
+pub(super) const LISTED_MAX: usize = 10;
+/// How long the messages of a new topic may wait for its first subscription without a warning.
+const FIRST_SUBSCRIPTION_WAIT_US: u64 = 600_000_000;
 /// The number of schedules that one slice of a status checks.
 const SLICE_SCHEDULES_MAX: usize = 128;
 
@@ -35,12 +39,13 @@ impl Doubts {
         queue: &Queue,
         topics: &[TopicView],
         subscriptions: &[SubscriptionView],
+        now: Timestamp,
     ) {
         let filters = subscriptions.iter();
         self.filters
             .add(filters.filter_map(|view| doubtful_filter(queue, view)));
-        self.backlogs
-            .add(topics.iter().filter_map(|view| unclaimed(queue, view)));
+        let found = topics.iter().filter_map(|view| unclaimed(queue, view, now));
+        self.backlogs.add(found.map(|finding| finding.to_string()));
     }
 
     /// Checks the next schedules, if `is_visible` holds for their topics. Returns true once none is left.
@@ -112,17 +117,38 @@ fn shared_defaults(subscriptions: &[SubscriptionView]) -> impl Iterator<Item = S
     })
 }
 
-/// Returns the warning for a topic whose subscriptions leave out some of its messages, so that no backlog shows them. Dead
-/// letters have a count of their own.
-fn unclaimed(queue: &Queue, topic: &TopicView) -> Option<String> {
-    if topic.subscriptions == 0 || topic.dead_letters.is_some() {
+/// Reports a topic with messages that no backlog shows. Dead letters have a count of their own.
+pub(super) fn unclaimed(queue: &Queue, topic: &TopicView, now: Timestamp) -> Option<Finding> {
+    if topic.dead_letters.is_some() {
         return None;
     }
     let (name, count) = (&topic.name, queue.unclaimed_count(topic.id));
-    (count > 0).then(|| {
-        format!(
-            "topic {name} has messages that no subscription awaits ({count} unclaimed); to get them, start or seek \
-             a subscription at `earliest`"
-        )
-    })
+    let (severity, problem, remedy) = match (count, topic.subscriptions) {
+        (0, _) => return None,
+        (_, 0) if is_new(queue, topic, now) => return None,
+        (_, 0) => (
+            Severity::Warning,
+            "has no subscription, so nothing handles its messages",
+            format!("restart its workers, or run `millpond subscription create {name} NAME`"),
+        ),
+        // A subscription may have been meant to start after them.
+        _ => (
+            Severity::Notice,
+            "has messages that no subscription awaits",
+            "to get them, start or seek a subscription at `earliest`".to_owned(),
+        ),
+    };
+    let problem = format!("topic {name} {problem} ({count} unclaimed)");
+    Some(Finding::new("unclaimed", severity, &problem, &remedy))
+}
+
+/// Returns whether a topic may still be waiting for its first worker: none has finished a message, and none is old.
+fn is_new(queue: &Queue, topic: &TopicView, now: Timestamp) -> bool {
+    let ledger = queue.topic_ledger(topic.id).unwrap_or_default();
+    let limit = Timestamp(now.0.saturating_sub(FIRST_SUBSCRIPTION_WAIT_US));
+    let has_old = queue.stored_by(topic.id, limit).is_some_and(|old| {
+        let end = StartPosition::At(Offset(old.last.0 + 1));
+        queue.unclaimed_before(topic.id, end) > 0
+    });
+    ledger.acked + ledger.dead_lettered == 0 && !has_old
 }

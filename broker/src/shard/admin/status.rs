@@ -10,7 +10,7 @@ use millpond_protocol::{Timestamp, TopicId};
 use millpond_queue::internal::{Queue, StatsSlice, StatusRows};
 use millpond_wal::storage::Storage;
 
-use super::doubts::Doubts;
+use super::doubts::{self, Doubts};
 use super::properties::properties;
 use super::push;
 use crate::clock::Clock;
@@ -51,6 +51,19 @@ pub(crate) struct StatusSlice<'a> {
     pub now: Timestamp,
 }
 
+impl StatusSlice<'_> {
+    /// Adds the topics with unclaimed messages to `found`, which keeps only the first few of each severity.
+    pub fn find_unclaimed(&self, queue: &Queue, found: &mut Vec<Finding>) {
+        let topics = self.topics.iter();
+        for finding in topics.filter_map(|view| doubts::unclaimed(queue, view, self.now)) {
+            let alike = found.iter().filter(|it| it.severity == finding.severity);
+            if alike.count() < doubts::LISTED_MAX {
+                found.push(finding);
+            }
+        }
+    }
+}
+
 impl StatusScan {
     pub fn for_metrics() -> Self {
         Self {
@@ -85,7 +98,7 @@ impl StatusScan {
         let mut is_last = self.has_all_rows;
         if let Some((doubts, origins)) = &mut self.checks {
             push::mark_forbidden(queue, subscriptions, origins);
-            doubts.check_rows(queue, topics, subscriptions);
+            doubts.check_rows(queue, topics, subscriptions, now);
             is_last = is_last && doubts.check_schedules(queue, is_visible);
         }
         StatusSlice {

@@ -10,7 +10,7 @@ use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{
-    ErrorCode, StartAt, SubscriptionId, SubscriptionMode, Timestamp, WireError,
+    ErrorCode, StartAt, SubscriptionId, SubscriptionMode, Timestamp, TopicId, WireError,
 };
 use millpond_queue::internal::{Queue, Record, Rules, StartPosition};
 use millpond_wal::storage::Storage;
@@ -88,7 +88,8 @@ pub(super) fn show_to(
     now: Timestamp,
 ) -> Result<SubscriptionDetails, WireError> {
     let mut details = show(queue, at, now)?;
-    details.declared = declared::report(queue, at, now);
+    let (topic, name) = (at.topic.clone(), at.subscription.clone());
+    details.declared = declared::report(queue, &declared::Name::Subscription { topic, name }, now);
     hide_error(&mut details.breaker, &at.topic, &operator.limits);
     push::hide_url(&mut details.rules, &at.topic, &operator.limits);
     let view = std::slice::from_mut(&mut details.view);
@@ -142,6 +143,9 @@ pub(super) fn create<'a>(
     let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
     warnings.extend(unclaimed_warning(queue.unclaimed_before(topic.id, start)));
     let SubscriptionSettings { config, rules } = resolved.settings;
+    if create.start == StartAt::Earliest && config.mode == SubscriptionMode::Queue {
+        warnings.extend(finished_warning(queue, topic.id));
+    }
     let record = Record::SubscriptionCreate {
         topic: topic.id,
         name,
@@ -149,6 +153,19 @@ pub(super) fn create<'a>(
         start,
     };
     Ok(then_show(with_rules(queue, record, rules)?, &create.at).warn(warnings))
+}
+
+/// Returns the warning for a new subscription at the start of a topic that still stores finished messages.
+fn finished_warning(queue: &Queue, topic: TopicId) -> Option<String> {
+    let backlog = queue.state_counts(topic, None, queue.last_applied_at());
+    let unhandled = queue.topic_ledger(topic)?.unfinished;
+    let count = (backlog.ready + backlog.delayed).saturating_sub(unhandled);
+    (count > 0).then(|| {
+        format!(
+            "the backlog includes messages that the topic still stores although they were handled ({count} already \
+             finished); `from` sets a later start, and a seek skips them"
+        )
+    })
 }
 
 pub(super) fn create_all<'a>(

@@ -5,12 +5,13 @@ use millpond_protocol::call::{HistorySize, LogSpace, TokenLimits};
 use millpond_protocol::control::TopicView;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::rules::TopicRules;
+use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{Queue, Record, Rules};
 
 use super::command::{CreateTopic, DeleteTopic, ListTopics, TopicDetails, TopicPage, UpdateTopic};
 use super::properties::properties;
-use super::{Plan, Planned, purged};
+use super::{Plan, Planned, declared, purged};
 use crate::shard::input::unknown_topic;
 
 properties! {
@@ -38,9 +39,26 @@ pub(super) fn show(queue: &Queue, name: &str) -> Result<TopicDetails, WireError>
     Ok(TopicDetails {
         ledger: queue.topic_ledger(view.id),
         unclaimed: queue.unclaimed_count(view.id),
+        declared: Vec::new(),
         view,
         rules,
     })
+}
+
+/// Returns the details that a token may see, with the settings and schedules that code declares.
+pub(super) fn show_to(
+    queue: &Queue,
+    name: &str,
+    limits: &TokenLimits,
+    now: Timestamp,
+) -> Result<TopicDetails, WireError> {
+    let mut details = show(queue, name)?;
+    details.declared = declared::report(queue, &declared::Name::Topic(name.to_owned()), now);
+    if limits.allows(Action::Read, Some(name)) {
+        let schedules = declared::report_schedules(queue, name);
+        details.declared.extend(schedules);
+    }
+    Ok(details)
 }
 
 /// Selects the rows before it cuts the page, so that hidden ones leave neither gaps nor names behind.

@@ -231,7 +231,11 @@ fn sentence(request: &Request, counts: &Counts, tense: Tense) -> String {
         .impact()
         .and_then(|impact| impact.from.zip(impact.to))
     {
-        object += &format!(" from offset {from} to {to}");
+        // The position is the first unfinished offset, so a seek to it can still replay later messages.
+        object += &match from == to {
+            true => format!(" to offset {to}"),
+            false => format!(" from offset {from} to {to}"),
+        };
     }
     match (tense, request, counts) {
         (Tense::Conditional, ..) => format!("{} {object}: {effects}", imperative.to_lowercase()),
@@ -313,13 +317,18 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
             );
         }
         Request::SubscriptionDelete { .. } => {
-            let effect = match impact.kept {
-                0 => dropped,
-                kept => format!(
-                    "{dropped} from this subscription, but the topic keeps {kept} of them for others"
+            let lost = impact.dropped.saturating_sub(impact.kept);
+            add_if(
+                lost > 0 || impact.kept == 0,
+                format!("{} {be}dropped", counted(lost, "unfinished message")),
+            );
+            let kept = counted(impact.kept, "unfinished message");
+            add_if(
+                impact.kept > 0,
+                format!(
+                    "{kept} {be}left in the topic for the next subscription, without this one's attempts and postponements"
                 ),
-            };
-            add_if(true, effect);
+            );
         }
         Request::DeadPurge { .. } => add_if(
             true,
@@ -369,9 +378,6 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
     add_if(impact.dead_letters_left > 0, format!("{left} {be}kept"));
     if effects.is_empty() {
         effects.push("no messages affected".to_owned());
-    }
-    if matches!(request, Request::TopicUpdate { patch, .. } if patch.retention_ms == Some(0)) {
-        effects.push(format!("any history of finished messages {be}deleted"));
     }
     effects
 }

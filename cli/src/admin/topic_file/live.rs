@@ -6,10 +6,12 @@ use std::collections::BTreeMap;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_api::settings::{SubscriptionSettings, TopicSettings};
-use millpond_client::{Client, Error, ErrorCode, ScheduleSettings, SubscriptionView, TopicView};
+use millpond_client::{
+    Client, DeclaredSetting, Error, ErrorCode, ScheduleSettings, SubscriptionRules,
+    SubscriptionView, TopicRules, TopicView,
+};
 
 use super::{normalized, schedules};
-use crate::admin::details;
 use crate::output::{Format, progress};
 
 /// The number of topics that are read at once.
@@ -23,11 +25,17 @@ pub struct LiveTopic {
     pub settings: TopicSettings,
     pub subscriptions: BTreeMap<String, LiveSubscription>,
     pub schedules: BTreeMap<String, ScheduleSettings>,
+    /// The number of messages that no subscription has finished, unless the broker is too old to say.
+    pub unhandled: Option<u64>,
+    /// The settings and schedules that an application's code declares.
+    pub declared: Vec<DeclaredSetting>,
 }
 
 pub struct LiveSubscription {
     pub view: SubscriptionView,
     pub settings: SubscriptionSettings,
+    /// The settings that an application's code declares.
+    pub declared: Vec<DeclaredSetting>,
 }
 
 impl LiveSubscription {
@@ -55,29 +63,56 @@ pub async fn read(client: &Client, format: Format) -> Result<Live, Error> {
 }
 
 async fn topic(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
-    let (view, topic_rules) = details::topic(client, topic).await?;
-    let listed = match view.subscriptions {
+    let mut live = topic_alone(client, topic).await?;
+    let listed = match live.view.subscriptions {
         0 => Vec::new(),
         _ => client.subscriptions(topic).await?,
     };
-    let mut subscriptions = BTreeMap::new();
     for SubscriptionView { name, .. } in listed {
-        if let Some((view, rules)) =
-            unless_deleted(details::subscription(client, topic, &name).await)?
-        {
-            let config = view.config.clone();
-            let settings = normalized(SubscriptionSettings { config, rules }, topic, &name);
-            subscriptions.insert(name, LiveSubscription { view, settings });
+        if let Some(found) = unless_deleted(subscription(client, topic, &name).await)? {
+            live.subscriptions.insert(name, found);
         }
     }
+    Ok(live)
+}
+
+/// Reads a topic without its subscriptions and schedules.
+pub async fn topic_alone(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
+    let (view, rules, ledger, declared) = match client.topic_details(topic).await {
+        Ok(all) => (all.view, all.rules, all.ledger, all.declared),
+        Err(Error::Version(_)) => (
+            client.topic(topic).await?,
+            TopicRules::new(),
+            None,
+            Vec::new(),
+        ),
+        Err(error) => return Err(error),
+    };
+    let config = view.config.clone();
     Ok(LiveTopic {
-        settings: TopicSettings {
-            config: view.config.clone(),
-            rules: topic_rules,
-        },
         view,
-        subscriptions,
+        settings: TopicSettings { config, rules },
+        subscriptions: BTreeMap::new(),
         schedules: BTreeMap::new(),
+        unhandled: ledger.map(|ledger| ledger.unfinished),
+        declared,
+    })
+}
+
+async fn subscription(client: &Client, topic: &str, name: &str) -> Result<LiveSubscription, Error> {
+    let (view, rules, declared) = match client.subscription_details(topic, name).await {
+        Ok(all) => (all.view, all.rules, all.declared),
+        Err(Error::Version(_)) => {
+            let view = client.subscription(topic, name).await?;
+            (view, SubscriptionRules::new(), Vec::new())
+        }
+        Err(error) => return Err(error),
+    };
+    let config = view.config.clone();
+    Ok(LiveSubscription {
+        view,
+        settings: normalized(SubscriptionSettings { config, rules }, topic, name),
+        declared,
     })
 }
 

@@ -3,6 +3,7 @@
 //! It reads the file and the broker, plans every step, and refuses the plan if it can tell that a step would fail. Only
 //! then does it change anything. Each step is atomic, but the plan is not: after a failure, another run does the rest.
 
+mod cautions;
 mod order;
 mod origins;
 mod plan;

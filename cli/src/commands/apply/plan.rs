@@ -17,9 +17,11 @@ use millpond_client::{StartAt, SubscriptionConfig, SubscriptionMode};
 use millpond_protocol::name::{check_topic, default_dead_letter};
 use millpond_protocol::push;
 
+use super::cautions;
 use super::prune::{Kept, PruneArgs, Pruning};
 use super::step::Step;
 use crate::admin::change::counted;
+use crate::admin::replay;
 use crate::admin::topic_file::live::{Live, LiveSubscription, LiveTopic};
 use crate::admin::topic_file::read::{DeclaredSubscription, DeclaredTopic, TopicFile};
 use crate::failure::{Problem, Problems};
@@ -114,6 +116,8 @@ impl Plan {
             plan.prunable = pruning.steps.len();
         }
         Problems::refuse(&file.name, problems)?;
+        let cautions = plan.steps.iter().flat_map(|step| cautions::of(step, live));
+        plan.warnings.extend(cautions);
         Ok(plan)
     }
 
@@ -142,7 +146,8 @@ impl Plan {
             })
             .map(|(name, one)| (name.as_str(), &one.settings.config));
         let dead_letters = current.and_then(|topic| topic.view.dead_letters);
-        let warnings = resolved.warnings(dead_letters, unchanged, Spelling::Keys);
+        let mut warnings = resolved.warnings(dead_letters, unchanged, Spelling::Keys);
+        warnings.extend(replay::lost_history(&resolved));
         self.warn(file, wanted.line, warnings);
         self.steps
             .push(Step::set_topic(name, &resolved, wanted.line));

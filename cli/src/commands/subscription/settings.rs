@@ -12,7 +12,8 @@ use super::details_json;
 use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::settings::{self, SETTINGS, SettingsArgs};
-use crate::admin::{details, existence, position};
+use crate::admin::topic_file::live;
+use crate::admin::{details, existence, position, replay};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -59,7 +60,7 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
         }
     }
     position::check(client, topic, args.from, format).await?;
-    let topic_config = client.topic(topic).await?.config;
+    let before = live::topic_alone(client, topic).await?;
     let view = match settings::create_subscription(client, (topic, name), wanted, args.from).await {
         Err(error) if args.if_not_exists && error.code() == Some(ErrorCode::AlreadyExists) => {
             let existing = details::subscription(client, topic, name).await?;
@@ -67,7 +68,20 @@ pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Resul
         }
         created => created?,
     };
-    for text in resolved.warnings(&topic_config, Spelling::Flags) {
+    for text in resolved.warnings(&before.view.config, Spelling::Flags) {
+        output::warn(format, text);
+    }
+    if let Some(unhandled) = before.unhandled
+        && let bound =
+            replay::finished_in_backlog(&before.view, unhandled, &wanted.config, args.from)
+        && let finished @ 1.. = bound.min(view.backlog.saturating_sub(unhandled))
+    {
+        let text = format!(
+            "its backlog of {} includes {} that the topic still stores; --from sets a later start, and `millpond \
+             subscription seek` skips messages",
+            view.backlog,
+            change::counted(finished, "already finished message")
+        );
         output::warn(format, text);
     }
     // The subscription exists by now, so a failure to count must not fail the command.

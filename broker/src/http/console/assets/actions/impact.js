@@ -8,7 +8,8 @@ import { plural } from "../lib/format.js";
 const EFFECTS = {
   removed: (some) => `Removes ${some("stored message")}.`,
   dropped: (some) => `Loses ${some("unfinished message")}.`,
-  kept: (some) => `Leaves ${some("unfinished message")} in the topic for other subscriptions.`,
+  kept: (some) =>
+    `Leaves ${some("unfinished message")} for the next subscription, without this one's attempts and postponements.`,
   skipped: (some) => `Skips ${some("unfinished message")}.`,
   replayed: (some) => `Delivers ${some("finished message")} again.`,
   returned_kept: (some) => `Keeps ${some("redriven or rerun message")} from before the target.`,

@@ -97,7 +97,8 @@ export function seek(sub) {
     async preview({ to }, { signal }) {
       const counts = await call("POST", path, { query: { preview: true }, body: { to }, signal });
       const { text, isHarmful } = impact(counts);
-      return { text: `Moves from offset ${counts.from} to ${counts.to}. ${text}`, isHarmful };
+      const from = counts.from === counts.to ? "to offset" : `from offset ${counts.from} to`;
+      return { text: `Moves ${from} ${counts.to}. ${text}`, isHarmful };
     },
     run: ({ to }) => call("POST", path, { body: { to } }).then((done) => `Moved to offset ${done.to}.`),
   });

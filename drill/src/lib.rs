@@ -1,5 +1,5 @@
 //! Load generators and checkers, shared by `millpond bench`, `millpond chaos`, the simulator, the machine tests and the
-//! load bench. Nothing here starts a broker.
+//! load bench. They start their brokers with `local/`.
 //!
 //! ```text
 //! load ──▶ clients ──▶ recorder ──▶ history ──▶ oracle ──▶ violations, by invariant
@@ -16,7 +16,16 @@ pub mod census;
 pub mod clients;
 pub mod history;
 pub mod load;
+mod local;
 pub mod network;
 pub mod oracle;
 pub mod port;
 pub mod recorder;
+
+/// Exports for Millpond's own crates and tests. They may change in any release.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::local::*;
+    pub use crate::network::conditions::{Counts, Faults, Speed};
+    pub use crate::network::relays::Relays;
+}

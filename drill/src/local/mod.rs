@@ -1,0 +1,12 @@
+//! Runs brokers as child processes on this machine, for `millpond cluster dev`, the tests and the benchmarks.
+//!
+//! [`BrokerFlags`] makes a broker's command line, [`Process`] runs it, and [`Ready`] has the addresses that it reports.
+//! What to do about a failure, and how long to wait, is up to the caller.
+
+mod broker;
+mod process;
+
+pub use rustix::process::Signal;
+
+pub use self::broker::{BrokerFlags, Ready, millpond};
+pub use self::process::{Exit, Process, append_to, signal, signal_group};

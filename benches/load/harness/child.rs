@@ -5,16 +5,14 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
-use rustix::process::{Pid, Signal, kill_process};
+use millpond_drill::internal::{BrokerFlags, Process, Ready};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child as Process, Command};
 use tokio::time::{sleep, timeout};
 
 use crate::harness::proc_stat;
@@ -47,13 +45,6 @@ pub struct ListenInfo {
     pub api: Option<SocketAddr>,
 }
 
-/// The line that `millpond serve --output json` prints when it is ready.
-#[derive(Deserialize)]
-struct ReadyLine {
-    listen: SocketAddr,
-    api: Option<SocketAddr>,
-}
-
 pub struct Child {
     process: Process,
     /// The `millpond` binary that runs, unless it is this executable.
@@ -79,59 +70,42 @@ impl Child {
         mtu: u16,
     ) -> Result<Self> {
         let name = role.to_possible_value().context("every role has a name")?;
+        let name = name.get_name();
         let mut command = match binary {
             Some(binary) => serve_command(binary, role, dir, mtu)?,
             None => {
                 let mut command = Command::new(std::env::current_exe()?);
-                command.args(["--child", name.get_name(), "--mtu", &mtu.to_string()]);
+                command.args(["--child", name, "--mtu", &mtu.to_string()]);
                 command.arg("--dir").arg(dir);
                 command
             }
         };
-        let mut process = command
+        command
             .env_remove(TUNABLES)
             .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .context("cannot start a child process")?;
-        let pid = process
-            .id()
-            .context("the child process exited immediately")?;
-        let output = process
-            .stdout
-            .take()
-            .context("the child's output is piped")?;
-        let mut line = String::new();
-        let mut output = BufReader::new(output);
-        match timeout(START_MAX, output.read_line(&mut line)).await {
-            Ok(read) => read?,
-            Err(_) => bail!(
-                "the {} did not start listening within {START_MAX:?}",
-                name.get_name()
-            ),
+            .stdout(Stdio::piped());
+        let mut process = Process::spawn(&mut command).context("cannot start a child process")?;
+        let Ok(line) = timeout(START_MAX, process.first_line()).await else {
+            bail!("the {name} did not start listening within {START_MAX:?}");
         };
+        let line = line.unwrap_or_default();
         let listen = match binary {
-            Some(_) => serde_json::from_str(&line).map(|ReadyLine { listen, api }| ListenInfo {
-                address: listen,
+            Some(_) => Ready::parse(&line).map(|ready| ListenInfo {
+                address: ready.listen,
                 ca: dir.join("data/tls/ca.pem"),
-                api,
+                api: ready.api,
             }),
             None => serde_json::from_str(&line),
         };
-        let listen = listen.with_context(|| {
-            format!(
-                "the {} did not start; its output was {line:?}",
-                name.get_name()
-            )
-        })?;
+        let listen =
+            listen.with_context(|| format!("the {name} did not start; its output was {line:?}"))?;
         Ok(Self {
+            pid: process.id(),
             process,
             binary: binary.map(Path::to_owned),
             role,
             dir: dir.to_owned(),
             mtu,
-            pid,
             listen,
         })
     }
@@ -173,18 +147,15 @@ impl Child {
     /// Shuts the child down gracefully.
     pub async fn stop(mut self) -> Result<()> {
         drop(self.process.stdin.take());
-        let running = self.process.id().filter(|_| self.binary.is_some());
-        if let Some(pid) = running.and_then(|pid| Pid::from_raw(pid.cast_signed())) {
-            kill_process(pid, Signal::TERM).context("cannot signal the broker")?;
-        }
-        match timeout(STOP_MAX, self.process.wait()).await {
-            Ok(status) => {
-                let status = status?;
-                anyhow::ensure!(status.success(), "the child process exited with {status}");
-                Ok(())
-            }
-            Err(_) => bail!("the child process did not exit within {STOP_MAX:?}, and was killed"),
-        }
+        let status = match self.binary {
+            Some(_) => self.process.stop(STOP_MAX).await?,
+            None => self.process.exit_or_kill(STOP_MAX).await?,
+        };
+        let Some(status) = status else {
+            bail!("the child process did not exit within {STOP_MAX:?}, and was killed");
+        };
+        anyhow::ensure!(status.success(), "the child process exited with {status}");
+        Ok(())
     }
 }
 
@@ -196,20 +167,19 @@ fn serve_command(binary: &Path, role: Role, dir: &Path, mtu: u16) -> Result<Comm
     }
     let path = dir.join("millpond.toml");
     std::fs::write(&path, config).with_context(|| format!("cannot write {}", path.display()))?;
+    let flags = BrokerFlags {
+        data: dir.join("data"),
+        config: path,
+        address: "127.0.0.1:0".to_owned(),
+        http: "off".to_owned(),
+        ..BrokerFlags::default()
+    };
     let mut command = Command::new(binary);
     command
-        .args([
-            "serve",
-            "--output=json",
-            "--listen=127.0.0.1:0",
-            "--http=off",
-        ])
+        .args(flags.serve_arguments())
+        .arg("--output=json")
         .args((role == Role::ApiBroker).then_some("--api=127.0.0.1:0"))
         .args(die_with_parent(binary))
-        .arg("--config")
-        .arg(path)
-        .arg("--data")
-        .arg(dir.join("data"))
         .env_clear()
         .env("RUST_LOG", "warn");
     Ok(command)
@@ -221,7 +191,7 @@ fn die_with_parent(binary: &Path) -> Option<String> {
     static FLAG: OnceLock<Option<String>> = OnceLock::new();
     let ask = || {
         let flag = format!("--die-with-parent={}", std::process::id());
-        let mut probe = std::process::Command::new(binary);
+        let mut probe = Command::new(binary);
         let output = probe.args(["serve", &flag, "--help"]).output().ok()?;
         output.status.success().then_some(flag)
     };

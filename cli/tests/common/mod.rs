@@ -10,14 +10,15 @@ use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use millpond_drill::internal::{self as local, BrokerFlags, Process, Ready, Signal};
 pub use millpond_drill::port;
 use serde_json::Value;
 use tempfile::TempDir;
 
 /// Returns the binary under test: `MILLPOND_BINARY` if it is set, otherwise the debug build.
-fn binary() -> PathBuf {
+pub fn binary() -> PathBuf {
     match std::env::var_os("MILLPOND_BINARY") {
-        Some(path) => path.into(),
+        Some(path) => std::path::absolute(path).unwrap(),
         None => env!("CARGO_BIN_EXE_millpond").into(),
     }
 }
@@ -26,24 +27,12 @@ fn binary() -> PathBuf {
 pub const CONFIG: &str = "millpond.toml";
 /// The timeout for anything that a test expects to happen.
 pub const WAIT_MAX: Duration = Duration::from_secs(30);
-/// The timeout for one command.
-const COMMAND_MAX: Duration = Duration::from_secs(240);
+/// The timeout for one command, and for a broker to start.
+pub const COMMAND_MAX: Duration = Duration::from_secs(240);
 
-/// Returns a `millpond` command that does not inherit the caller's connection settings.
+/// Returns a `millpond` command that does not inherit the caller's settings.
 pub fn millpond() -> Command {
-    let mut command = Command::new(binary());
-    for name in [
-        "SERVER",
-        "DATA",
-        "CA",
-        "TOKEN",
-        "TOKEN_FILE",
-        "CONNECT_TIMEOUT",
-        "JOIN",
-        "PUSH_ALLOW",
-    ] {
-        command.env_remove(format!("MILLPOND_{name}"));
-    }
+    let mut command = local::millpond(binary());
     command
         .env("RUST_LOG", "warn")
         .stdin(Stdio::null())
@@ -177,7 +166,7 @@ impl Server {
 
 /// A broker in its own process; killed when dropped.
 pub struct Broker {
-    child: Child,
+    process: Process,
     server: Server,
     pub http: String,
     _dir: Option<TempDir>,
@@ -213,40 +202,38 @@ impl Broker {
 
     fn started(dir: TempDir, command: Command) -> Self {
         let data = dir.path().join("data");
-        let (child, ready) = serve(command);
+        let (process, ready) = serve(command);
         Self {
-            child,
+            process,
             server: Server {
-                listen: text(&ready["listen"]),
+                listen: ready.listen.to_string(),
                 data,
                 retry_on: &[],
             },
-            http: text(&ready["http"]),
+            http: ready.http.unwrap().to_string(),
             _dir: Some(dir),
         }
     }
 
     /// Kills the broker with SIGKILL.
     pub fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
+        self.process.kill_blocking();
     }
 
     /// Restarts the broker on the same data directory and address.
     pub fn restart(&mut self) {
-        let (child, ready) = serve(configured(&self.data, &self.listen));
-        self.child = child;
-        self.http = text(&ready["http"]);
+        let (process, ready) = serve(configured(&self.data, &self.listen));
+        self.process = process;
+        self.http = ready.http.unwrap().to_string();
     }
 
     /// Sends SIGTERM, waits for the broker to exit, and returns its exit code.
     pub fn terminate(&mut self) -> Option<i32> {
-        signal(self.child.id(), "TERM");
-        self.child.wait().unwrap().code()
+        self.process.end_with(Signal::TERM, COMMAND_MAX).code
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.id()
     }
 }
 
@@ -258,22 +245,21 @@ impl Deref for Broker {
     }
 }
 
-impl Drop for Broker {
-    fn drop(&mut self) {
-        // It may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 /// Returns a `serve` command for a data directory, with HTTP on a free port.
 pub fn serve_command(data: &Path, listen: &str) -> Command {
+    serve_with(&BrokerFlags {
+        data: data.to_owned(),
+        address: listen.to_owned(),
+        http: "127.0.0.1:0".to_owned(),
+        ..BrokerFlags::default()
+    })
+}
+
+pub fn serve_with(flags: &BrokerFlags) -> Command {
     let mut command = millpond();
     command
-        .args(["serve", "--output", "json", "--http", "127.0.0.1:0"])
-        .args(["--listen", listen])
-        .arg("--data")
-        .arg(data);
+        .args(flags.serve_arguments())
+        .args(["--output", "json"]);
     command
 }
 
@@ -288,22 +274,26 @@ fn configured(data: &Path, listen: &str) -> Command {
     command
 }
 
-fn serve(mut command: Command) -> (Child, Value) {
-    let mut child = command.spawn().unwrap();
-    let mut line = String::new();
-    let mut out = BufReader::new(child.stdout.take().unwrap());
-    out.read_line(&mut line).unwrap();
-    let ready = serde_json::from_str(&line)
+fn serve(mut command: Command) -> (Process, Ready) {
+    let mut process = Process::spawn(&mut command).unwrap();
+    let line = process.expect_first_line(COMMAND_MAX).unwrap_or_default();
+    let ready = Ready::parse(&line)
         .unwrap_or_else(|e| panic!("{e}: expected the broker's ready line, got {line:?}"));
-    (child, ready)
+    (process, ready)
 }
 
 /// Sends a signal. A process that gets STOP has stopped when this returns.
 pub fn signal(pid: u32, name: &str) {
-    let status = Command::new("kill")
-        .args(["-s", name, &pid.to_string()])
-        .status();
-    assert!(status.unwrap().success());
+    let signal = match name {
+        "CONT" => Signal::CONT,
+        "HUP" => Signal::HUP,
+        "INT" => Signal::INT,
+        "KILL" => Signal::KILL,
+        "STOP" => Signal::STOP,
+        "TERM" => Signal::TERM,
+        _ => panic!("unknown signal {name}"),
+    };
+    local::signal(pid, signal).unwrap();
     if name == "STOP" {
         wait::until_stopped(pid);
     }

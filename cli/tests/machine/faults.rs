@@ -5,7 +5,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::machine::broker::ProcessExit;
+use millpond_drill::internal::Exit;
+
 use crate::machine::disk::LoopDisk;
 use crate::machine::strace::Strace;
 use crate::machine::sync_order::without_direct_io;
@@ -142,7 +143,7 @@ impl Trial {
 
     /// Runs one broker process under a fault, then cuts the power. Returns whether the fault was triggered, and how the
     /// process exited. Most of these processes start by recovering from the previous one's crash.
-    fn run_with_fault(&mut self, call: &str, strace: Strace) -> (bool, ProcessExit) {
+    fn run_with_fault(&mut self, call: &str, strace: Strace) -> (bool, Exit) {
         self.runs += 1;
         if self.runs.is_multiple_of(CLEAN_RUN_EVERY) {
             self.world.start_without_faults();
@@ -196,7 +197,7 @@ impl FaultCounts {
 }
 
 /// Asserts that the broker exited with a clear error, or kept running until it was killed.
-fn assert_clean_failure(what: &str, ended: &ProcessExit) {
+fn assert_clean_failure(what: &str, ended: &Exit) {
     let output = ended.stderr.lines().last().unwrap_or_default();
     let is_reported = DISK_ERRORS.iter().any(|sentence| output.contains(sentence));
     let is_right = match ended.code {

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use millpond_client::{
     Backoff, Client, Message, Nack, StartAt, Subscription, SubscriptionConfig, TopicConfig,
 };
+use millpond_drill::internal::Exit;
 use tokio::time::timeout;
 
 use crate::common::wait;
-use crate::machine::broker::{Launch, ProcessExit, write_config};
+use crate::machine::broker::Launch;
 use crate::machine::disk::SmallDisk;
 use crate::machine::world::World;
 
@@ -77,16 +78,8 @@ fn a_broker_that_cannot_write_prints_one_error_and_loses_nothing() {
 
     disk.fill(0);
     let scratch = tempfile::tempdir().expect("a temporary directory");
-    let config = scratch.path().join("config.toml");
-    write_config(&config);
-    let fresh = Launch {
-        data: disk.path().join("fresh"),
-        config,
-        listen: SocketAddr::from(([127, 0, 0, 1], 0)),
-        stderr: scratch.path().join("stderr"),
-        member_arguments: Vec::new(),
-        host: Vec::new(),
-    };
+    let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+    let fresh = Launch::single(disk.path().join("fresh"), any_port, scratch.path());
     let ended = fresh.start(&[]).err().expect("there is no space");
     assert_single_error(&ended, "is full; free some space");
     disk.free();
@@ -98,7 +91,7 @@ fn a_broker_that_cannot_write_prints_one_error_and_loses_nothing() {
 }
 
 /// Asserts exit code 1 and a single error line.
-fn assert_single_error(ended: &ProcessExit, sentence: &str) {
+fn assert_single_error(ended: &Exit, sentence: &str) {
     assert_eq!(ended.code, Some(1), "{ended:?}");
     assert!(ended.stderr.contains(sentence), "{ended:?}");
     let errors = ended.stderr.lines().filter(|line| line.contains("error"));

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use millpond_client::{Message, TopicConfig};
 
-use crate::machine::broker::{Launch, write_config};
+use crate::machine::broker::Launch;
 use crate::machine::clients::connect;
 use crate::machine::disk::LoopDisk;
 use crate::machine::load::runtime;
@@ -88,16 +88,7 @@ fn a_power_cut_shows_a_missing_sync() {
 
 /// Creates a data directory with one topic, and stops its broker.
 fn prepared(data: std::path::PathBuf, scratch: &Path) -> Launch {
-    let config = scratch.join("config.toml");
-    write_config(&config);
-    let launch = Launch {
-        data,
-        config,
-        listen: SocketAddr::from(([127, 0, 0, 1], 0)),
-        stderr: scratch.join("stderr"),
-        member_arguments: Vec::new(),
-        host: Vec::new(),
-    };
+    let launch = Launch::single(data, SocketAddr::from(([127, 0, 0, 1], 0)), scratch);
     let process = launch
         .start(&[])
         .unwrap_or_else(|ended| panic!("{ended:?}"));

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use millpond_client::Client;
-use rustix::process::Signal;
+use millpond_drill::internal::{Exit, Signal};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use crate::machine::broker::{Launch, Process, ProcessExit, binary, write_config};
+use crate::common::binary;
+use crate::machine::broker::{Launch, Process};
 use crate::machine::load::{Load, Rng, WAIT_MAX};
 use crate::machine::recorder::Recorder;
 use crate::machine::verdict;
@@ -32,20 +33,11 @@ impl World {
     /// Starts a broker on a new store in `data`, and starts all clients.
     pub fn new(data: PathBuf, seed: u64) -> Self {
         let scratch = tempfile::tempdir().expect("a temporary directory");
-        let config = scratch.path().join("config.toml");
-        write_config(&config);
-        let launch = Launch {
-            data,
-            config,
-            listen: crate::machine::port::stable_address(),
-            stderr: scratch.path().join("stderr"),
-            member_arguments: Vec::new(),
-            host: Vec::new(),
-        };
+        let launch = Launch::single(data, crate::machine::port::stable_address(), scratch.path());
         let process = launch.start(&[]);
         let process =
             process.unwrap_or_else(|ended| panic!("the broker does not start: {ended:?}"));
-        let url = format!("millpond://{}", launch.listen);
+        let url = format!("millpond://{}", launch.flags.address);
         let load = Load::start(url, launch.ca(), BURST_PAUSE, seed).expect("the load");
         Self {
             recorder: load.recorder.clone(),
@@ -58,7 +50,7 @@ impl World {
     }
 
     /// Starts the broker, prefixed by the `wrapper` command line, and records its recovered state.
-    pub fn start(&mut self, wrapper: &[String]) -> Result<(), ProcessExit> {
+    pub fn start(&mut self, wrapper: &[String]) -> Result<(), Exit> {
         let mut process = self.launch.start(wrapper)?;
         let checked = self.load.check_recovered_state(gone(&mut process));
         self.process = Some(process);
@@ -94,7 +86,7 @@ impl World {
     }
 
     /// Kills the broker with SIGKILL.
-    pub fn kill(&mut self) -> ProcessExit {
+    pub fn kill(&mut self) -> Exit {
         let process = self.process.take().expect("a running broker");
         let ended = process.kill();
         self.stopped();
@@ -102,7 +94,7 @@ impl World {
     }
 
     /// Sends SIGTERM and waits for the broker to exit.
-    pub fn terminate(&mut self) -> ProcessExit {
+    pub fn terminate(&mut self) -> Exit {
         let process = self.process.take().expect("a running broker");
         let ended = process.terminate();
         self.stopped();
@@ -110,7 +102,7 @@ impl World {
     }
 
     /// Waits for the broker to exit.
-    pub fn ended(&mut self) -> ProcessExit {
+    pub fn ended(&mut self) -> Exit {
         let mut process = self.process.take().expect("a running broker");
         let ended = process.ended();
         self.stopped();
@@ -118,7 +110,7 @@ impl World {
     }
 
     /// Kills the broker unless it has already exited.
-    pub fn kill_if_running(&mut self) -> ProcessExit {
+    pub fn kill_if_running(&mut self) -> Exit {
         if self.has_exited() {
             self.ended()
         } else {
@@ -156,9 +148,9 @@ impl World {
         let output = std::process::Command::new(binary())
             .args(words)
             .arg("--server")
-            .arg(format!("millpond://{}", self.launch.listen))
+            .arg(format!("millpond://{}", self.launch.flags.address))
             .arg("--data")
-            .arg(&self.launch.data)
+            .arg(&self.launch.flags.data)
             .output()
             .expect("the command");
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use millpond_client::Error;
+use millpond_drill::internal::Signal;
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -86,8 +87,8 @@ pub async fn measure(cluster: &mut MillpondCluster, fault: Fault) -> Result<Dura
 async fn depose(cluster: &MillpondCluster, leader: usize, fault: Fault) -> Result<()> {
     let old = &cluster.members[leader];
     match fault {
-        Fault::Kill => old.signal("KILL").await?,
-        Fault::Stop => old.signal("STOP").await?,
+        Fault::Kill => old.signal(Signal::KILL)?,
+        Fault::Stop => old.signal(Signal::STOP)?,
         Fault::Transfer => match cluster.admin.transfer_leader(None).await {
             // The leader may close the connection before its reply arrives. The status below shows the outcome.
             Ok(_) | Err(Error::Ambiguous) => {}
@@ -96,7 +97,11 @@ async fn depose(cluster: &MillpondCluster, leader: usize, fault: Fault) -> Resul
     }
     eventually(async || {
         let status = cluster.admin.cluster_status().await?;
-        ensure!(status.leader != old.address, "{} still leads", old.address);
+        ensure!(
+            status.leader != old.flags.address,
+            "{} still leads",
+            status.leader
+        );
         Ok(())
     })
     .await

@@ -1,14 +1,17 @@
 //! Three brokers that a `millpond` executable runs, with its default settings.
 
+use std::ffi::OsString;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
 use millpond_client::{Client, ClusterView, MemberView};
+use millpond_drill::internal::{BrokerFlags, Signal, millpond};
 use tokio::process::Command;
 
 use super::{Cluster, NODES, eventually, http_get, node_dir};
-use crate::child::{Child, free_port};
+use crate::child::Child;
 use crate::peer::{Durability, Peer};
 use crate::servers::millpond::{Publisher, Receiver, TOPIC, create_queue};
 
@@ -89,7 +92,7 @@ impl MillpondCluster {
                 http_get(member.http, "/ready").await?;
             }
             let mut members = self.members.iter();
-            let leader = members.position(|member| member.address == status.leader);
+            let leader = members.position(|member| member.flags.address == status.leader);
             leader.context("the leader is not a member")
         })
         .await
@@ -103,15 +106,17 @@ fn is_caught_up(status: &ClusterView) -> bool {
 
 /// Connects to the leader, which is the only member that serves clients. `members` starts with the founder.
 async fn connect(members: &[Member]) -> Result<Client> {
-    let addresses: Vec<_> = members.iter().map(|member| &*member.address).collect();
-    let builder = Client::builder().ca_file(members[0].dir.join("data/tls/ca.pem"));
+    let addresses: Vec<_> = members
+        .iter()
+        .map(|member| &*member.flags.address)
+        .collect();
+    let builder = Client::builder().ca_file(members[0].flags.ca_path());
     Ok(builder.connect(&addresses.join(",")).await?)
 }
 
 /// A member's directory and addresses, and its broker while that runs.
 pub struct Member {
-    pub address: String,
-    peer_address: String,
+    pub flags: BrokerFlags,
     http: u16,
     dir: PathBuf,
     child: Option<Child>,
@@ -119,26 +124,18 @@ pub struct Member {
 
 impl Member {
     fn new(dir: PathBuf) -> Result<Self> {
+        let flags = BrokerFlags::member(dir.join("data"), PathBuf::new());
         Ok(Self {
-            address: format!("127.0.0.1:{}", free_port()?),
-            peer_address: format!("127.0.0.1:{}", free_port()?),
-            http: free_port()?,
+            http: flags.http.parse::<SocketAddr>()?.port(),
+            flags,
             dir,
             child: None,
         })
     }
 
     pub async fn start(&mut self, join_token: Option<&str>) -> Result<()> {
-        let mut command = self.command(&["serve"])?;
-        command
-            .args([
-                "--listen",
-                &self.address,
-                "--peer-listen",
-                &self.peer_address,
-            ])
-            .args(["--http", &format!("127.0.0.1:{}", self.http)])
-            .envs(join_token.map(|token| ("MILLPOND_JOIN", token)));
+        let mut command = command(self.flags.serve_arguments())?;
+        command.envs(join_token.map(|token| ("MILLPOND_JOIN", token)));
         self.child = Some(Child::start(command, &self.dir, self.http).await?);
         Ok(())
     }
@@ -151,9 +148,9 @@ impl Member {
         }
     }
 
-    pub async fn signal(&self, name: &str) -> Result<()> {
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         let child = self.child.as_ref().context("the broker is not running")?;
-        child.signal(name).await
+        child.signal(signal)
     }
 
     pub fn pid(&self) -> Option<u32> {
@@ -171,32 +168,16 @@ impl Member {
     }
 
     async fn found(&self) -> Result<()> {
-        let mut command = self.command(&["cluster", "init"])?;
-        command.args([
-            "--advertise",
-            &self.address,
-            "--peer-advertise",
-            &self.peer_address,
-        ]);
+        let mut command = command(self.flags.init_arguments(&self.flags.peer))?;
         let output = command.kill_on_drop(true).output().await?;
         let error = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "cluster init failed: {error}");
         Ok(())
     }
+}
 
-    /// Returns a command for this member's data directory that takes no setting from the user's environment.
-    fn command(&self, subcommand: &[&str]) -> Result<Command> {
-        let program = PROGRAM.get().context("no millpond executable was chosen")?;
-        let mut command = Command::new(program);
-        command
-            .args(subcommand)
-            .arg("--data")
-            .arg(self.dir.join("data"));
-        for (name, _) in std::env::vars_os() {
-            if name.to_string_lossy().starts_with("MILLPOND_") {
-                command.env_remove(name);
-            }
-        }
-        Ok(command)
-    }
+fn command(arguments: Vec<OsString>) -> Result<Command> {
+    let mut command = millpond(PROGRAM.get().context("no millpond executable was chosen")?);
+    command.args(arguments);
+    Ok(command.into())
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -11,15 +11,14 @@ use millpond_broker::{Broker, Config};
 use millpond_client::{
     Client, Delivery, Message, Nack, StartAt, Subscription, SubscriptionConfig, TopicConfig,
 };
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, stdin};
-use tokio::process::{Child, Command};
+use millpond_drill::internal::Process;
+use tokio::io::{AsyncReadExt, stdin};
 use tokio::time::timeout;
 
 use crate::peer::{Answer, Consumer, Durability, Peer, Producer};
 
 pub struct Millpond {
-    process: Child,
-    pid: u32,
+    process: Process,
     address: SocketAddr,
     ca: PathBuf,
 }
@@ -29,21 +28,11 @@ impl Peer for Millpond {
     type Consumer = Receiver;
 
     async fn start(_durability: Durability, dir: &Path) -> Result<Self> {
-        let mut process = Command::new(std::env::current_exe()?)
-            .arg("--serve")
-            .arg(dir)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()?;
-        let output = process
-            .stdout
-            .take()
-            .context("the broker's output is piped")?;
-        let mut address = String::new();
-        BufReader::new(output).read_line(&mut address).await?;
+        let mut command = Command::new(std::env::current_exe()?);
+        command.arg("--serve").arg(dir);
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
+        let address = process.first_line().await.unwrap_or_default();
         let server = Self {
-            pid: process.id().context("the server exited immediately")?,
             process,
             address: address.trim().parse().context("the broker did not start")?,
             ca: dir.join("peer-ca.pem"),
@@ -55,7 +44,7 @@ impl Peer for Millpond {
     }
 
     fn pids(&self) -> Vec<u32> {
-        vec![self.pid]
+        vec![self.process.id()]
     }
 
     async fn producer(&self) -> Result<Publisher> {
@@ -68,7 +57,7 @@ impl Peer for Millpond {
 
     async fn stop(mut self) -> Result<()> {
         drop(self.process.stdin.take());
-        timeout(STOP_MAX, self.process.wait()).await??;
+        timeout(STOP_MAX, self.process.exited()).await??;
         Ok(())
     }
 }

@@ -88,7 +88,7 @@ fn start_without_space(cluster: &mut Cluster) {
 
 /// Returns the paths of a member's segments, oldest first.
 fn segments(cluster: &Cluster, number: usize) -> Vec<PathBuf> {
-    let files = fs::read_dir(cluster.members[number].launch.data.join("log"));
+    let files = fs::read_dir(cluster.members[number].launch.flags.data.join("log"));
     let paths = files
         .expect("the log")
         .map(|file| file.expect("a file").path());

@@ -126,7 +126,7 @@ fn restart_and_read(world: &mut ClusterWorld, numbers: &[usize]) {
 }
 
 fn files(world: &ClusterWorld, number: usize, prefix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(world.cluster.members[number].launch.data.join("log"));
+    let entries = fs::read_dir(world.cluster.members[number].launch.flags.data.join("log"));
     let entries = entries
         .expect("the log")
         .map(|entry| entry.expect("a file"));

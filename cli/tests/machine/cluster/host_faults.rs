@@ -8,6 +8,8 @@ use jiff::Timestamp;
 use millpond_client::{Client, Message, TopicConfig};
 use tokio::time::timeout;
 
+use millpond_drill::internal as local;
+
 use super::hosts::SYNC_DELAY;
 use super::members::{MEMBERS, WAIT_MAX, log};
 use super::progress::{expect_explanation, expect_service, mark_logs, readiness};
@@ -153,7 +155,7 @@ fn restart_without_name_servers(world: &mut ClusterWorld, leader: usize, count: 
     });
 }
 
-fn return_empty(world: &mut ClusterWorld, number: usize) -> Process {
+fn return_empty(world: &mut ClusterWorld, number: usize) -> local::Process {
     world.cluster.kill(number);
     world.load.kill_per_process_client();
     world.cluster.wipe(number);
@@ -168,10 +170,10 @@ fn return_empty(world: &mut ClusterWorld, number: usize) -> Process {
 }
 
 /// Removes the member that has lost its disk, so that the waiting `process` can join in its place.
-fn replace(world: &mut ClusterWorld, number: usize, id: &str, process: Process) {
+fn replace(world: &mut ClusterWorld, number: usize, id: &str, process: local::Process) {
     expect_service(world);
     world.cluster.remove(id);
-    let joined = process.wait_until_ready();
+    let joined = Process::once_ready(process);
     world.cluster.members[number].process = Some(joined.expect("the member joins"));
     world.cluster.wait_until_healthy();
     assert_ne!(world.cluster.id_of(number), id, "it has kept its ID");

@@ -6,14 +6,14 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use jiff::Timestamp;
+use millpond_drill::internal::{BrokerFlags, Exit, Signal};
 use millpond_drill::network::Network;
-use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::hosts::Hosts;
-use crate::common::wait;
-use crate::machine::broker::{Launch, Process, ProcessExit, binary, get, write_config};
+use crate::common::{binary, wait};
+use crate::machine::broker::{Launch, Process, get, write_config};
 use crate::machine::disk::LoopDisk;
 use crate::machine::port::stable_address;
 use crate::machine::report;
@@ -77,18 +77,14 @@ impl Cluster {
         }
         let network = Network::default();
         let member = |number| {
-            let (disk, peer_listen) = (LoopDisk::new(DISK_MIB), stable_address());
-            let (relay, http) = (stable_address(), stable_address());
+            let (disk, relay) = (LoopDisk::new(DISK_MIB), stable_address());
+            let flags = BrokerFlags::member(disk.path().join("data"), config.clone());
+            let [peer_listen, http] = [&flags.peer, &flags.http].map(|it| it.parse().unwrap());
             network.relay(relay, peer_listen).expect("a relay");
             let launch = Launch {
-                data: disk.path().join("data"),
-                config: config.clone(),
-                listen: stable_address(),
+                flags,
                 stderr: scratch.path().join(format!("member-{number}.log")),
-                member_arguments: vec![
-                    format!("--peer-listen={peer_listen}"),
-                    format!("--http={http}"),
-                ],
+                member_arguments: Vec::new(),
                 host: hosts.iter().flat_map(Hosts::command_line).collect(),
             };
             Member {
@@ -125,21 +121,9 @@ impl Cluster {
 
     /// Returns the command that founds the cluster on the first member's directory.
     pub fn init_command(&self) -> Command {
-        let Member {
-            launch,
-            peer_advertise,
-            ..
-        } = &self.members[0];
-        let mut command = millpond(&["cluster", "init"]);
-        command
-            .arg("--data")
-            .arg(&launch.data)
-            .arg("--config")
-            .arg(&launch.config);
-        command.args([
-            format!("--advertise={}", launch.listen),
-            format!("--peer-advertise={peer_advertise}"),
-        ]);
+        let founder = &self.members[0];
+        let mut command = millpond(&[]);
+        command.args(founder.launch.flags.init_arguments(&founder.peer_advertise));
         command
     }
 
@@ -181,7 +165,7 @@ impl Cluster {
     }
 
     /// Does what the error of a failed join advises, apart from getting a new invitation. Panics if it advises nothing.
-    pub fn follow_advice(&self, ended: &ProcessExit) {
+    pub fn follow_advice(&self, ended: &Exit) {
         let error = ended.stderr.lines().last().unwrap_or_default();
         log(&format!("cannot join: {error}"));
         if let Some((_, advice)) = error.split_once("`millpond cluster remove ") {
@@ -274,7 +258,7 @@ impl Cluster {
     }
 
     pub fn address(&self, number: usize) -> String {
-        self.members[number].launch.listen.to_string()
+        self.members[number].launch.flags.address.clone()
     }
 
     pub fn url(&self) -> String {
@@ -338,7 +322,7 @@ impl Cluster {
 
     /// Runs `log verify` on a stopped member.
     pub fn verify(&self, number: usize) -> Result<Value, String> {
-        json_of(millpond(&["log", "verify"]).arg(&self.members[number].launch.data))
+        json_of(millpond(&["log", "verify"]).arg(&self.members[number].launch.flags.data))
     }
 
     /// Returns what all members have logged.
@@ -379,7 +363,8 @@ impl Cluster {
 
     /// Deletes a stopped member's data directory.
     pub fn wipe(&self, number: usize) {
-        std::fs::remove_dir_all(&self.members[number].launch.data).expect("the data directory");
+        std::fs::remove_dir_all(&self.members[number].launch.flags.data)
+            .expect("the data directory");
     }
 
     fn run(&self, words: &[&str]) -> Result<Value, String> {

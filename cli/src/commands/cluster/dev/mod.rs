@@ -102,7 +102,7 @@ impl LocalCluster {
             vec![
                 address,
                 member.map(|one| one.role.clone()).unwrap_or_default(),
-                broker.pid.to_string(),
+                broker.process.id().to_string(),
                 broker.slot.http.to_string(),
                 broker.slot.api.to_string(),
                 broker.slot.log.display().to_string(),
@@ -135,6 +135,6 @@ fn broker_json(broker: &BrokerProcess) -> Value {
         "api": broker.slot.api,
         "data": broker.slot.data.display().to_string(),
         "log": broker.slot.log.display().to_string(),
-        "pid": broker.pid,
+        "pid": broker.process.id(),
     })
 }

@@ -2,13 +2,12 @@
 
 use std::ffi::OsString;
 use std::io;
+use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use millpond_drill::internal::{BrokerFlags, Process, Signal};
 
 use super::directory::Slot;
 use crate::failure::{ClusterError, CommandExit, Failure};
@@ -20,8 +19,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A running broker. Dropping it kills the process.
 pub struct BrokerProcess {
     pub slot: Slot,
-    pub pid: u32,
-    child: Child,
+    pub process: Process,
 }
 
 impl BrokerProcess {
@@ -33,14 +31,12 @@ impl BrokerProcess {
         config: Option<&Path>,
         join_token: Option<&str>,
     ) -> Result<Self, Failure> {
-        let mut child = spawn(&slot, config, join_token).map_err(|error| Failure::System {
+        let process = spawn(&slot, config, join_token).map_err(|error| Failure::System {
             what: "cannot start a broker",
             error,
         })?;
-        let stdout = child.stdout.take().expect("standard output is piped");
-        let pid = child.id().expect("the child has not been awaited");
-        let mut broker = Self { slot, pid, child };
-        if let Ok(Some(_)) = BufReader::new(stdout).lines().next_line().await {
+        let mut broker = Self { slot, process };
+        if broker.process.first_line().await.is_some() {
             return Ok(broker);
         }
         broker.exited().await;
@@ -52,7 +48,7 @@ impl BrokerProcess {
 
     /// Waits until the broker has exited, and describes how. Cancel-safe.
     pub async fn exited(&mut self) -> String {
-        match self.child.wait().await.map(CommandExit::of) {
+        match self.process.exited().await.map(CommandExit::of) {
             Ok(exit @ CommandExit::Code(1..)) => format!("{exit}: {}", self.slot.last_logged()),
             Ok(exit) => exit.to_string(),
             Err(error) => error.to_string(),
@@ -61,27 +57,17 @@ impl BrokerProcess {
 
     /// Shuts the broker down, or kills it if that takes too long.
     pub async fn stop(&mut self) {
-        self.signal(Signal::TERM);
-        // The user may have paused it.
-        self.signal(Signal::CONT);
-        let exit = tokio::time::timeout(STOP_TIMEOUT, self.child.wait());
-        if exit.await.is_err() {
-            self.kill().await;
-        }
+        let _ = self.process.stop(STOP_TIMEOUT).await;
     }
 
     /// Kills the broker, and waits until it is gone.
     pub async fn kill(&mut self) {
-        // It may have exited already.
-        let _ = self.child.kill().await;
+        let _ = self.process.kill().await;
     }
 
     pub fn signal(&self, signal: Signal) {
-        // There is no ID once the child has been reaped, so the signal cannot reach another process.
-        let pid = self.child.id().and_then(|id| id.try_into().ok());
-        if let Some(pid) = pid.and_then(Pid::from_raw) {
-            let _ = kill_process(pid, signal);
-        }
+        // It may have exited already.
+        let _ = self.process.signal(signal);
     }
 }
 
@@ -93,10 +79,9 @@ pub fn command_line(slot: &Slot, config: Option<&Path>) -> String {
     format!("millpond {}", words.join(" "))
 }
 
-fn spawn(slot: &Slot, config: Option<&Path>, join_token: Option<&str>) -> io::Result<Child> {
-    let mut log = std::fs::File::options();
-    let log = log.create(true).append(true).open(&slot.log)?;
-    Command::new(std::env::current_exe()?)
+fn spawn(slot: &Slot, config: Option<&Path>, join_token: Option<&str>) -> io::Result<Process> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command
         .args(serve_arguments(slot, config))
         .args(["--advertise", &slot.address.to_string()])
         .args(["--peer-advertise", &slot.peer_advertise.to_string()])
@@ -107,25 +92,19 @@ fn spawn(slot: &Slot, config: Option<&Path>, join_token: Option<&str>) -> io::Re
         .envs((!slot.may_export_spans).then_some(("OTEL_SDK_DISABLED", "true")))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(log)
         // A Ctrl-C on the terminal must reach only this process, because a broker exits at once on a second signal.
-        .process_group(0)
-        .kill_on_drop(true)
-        .spawn()
+        .process_group(0);
+    Process::spawn_logging(&mut command, &slot.log)
 }
 
 fn serve_arguments(slot: &Slot, config: Option<&Path>) -> Vec<OsString> {
-    let mut words = vec!["serve".into(), "--data".into(), slot.data.clone().into()];
-    for (flag, address) in [
-        ("--listen", slot.address),
-        ("--peer-listen", slot.peer_address),
-        ("--http", slot.http),
-        ("--api", slot.api),
-    ] {
-        words.extend([flag.into(), address.to_string().into()]);
-    }
-    if let Some(file) = config {
-        words.extend(["--config".into(), file.into()]);
-    }
-    words
+    let flags = BrokerFlags {
+        data: slot.data.clone(),
+        config: config.map(Path::to_owned).unwrap_or_default(),
+        address: slot.address.to_string(),
+        peer: slot.peer_address.to_string(),
+        http: slot.http.to_string(),
+        api: slot.api.to_string(),
+    };
+    flags.serve_arguments()
 }

@@ -1,8 +1,9 @@
 //! Tables, `peek --last`, `peek --follow`, `status --watch`, completions and man pages.
 
-use std::io::{BufReader, Write};
-use std::process::{Command, Stdio};
+use std::io::BufReader;
+use std::process::Command;
 
+use crate::common::terminal::Terminal;
 use crate::common::{Broker, Running, WAIT_MAX, millpond, run, signal, wait};
 use serde_json::Value;
 
@@ -24,19 +25,8 @@ fn piped(broker: &Broker, line: &str) -> String {
     run(command).out
 }
 
-/// Wraps `command` in a pseudo-terminal of this width, using `script` from util-linux.
-fn on_terminal(command: &Command, columns: usize) -> Command {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    let line = shlex::try_join(words.map(|word| word.to_str().unwrap())).unwrap();
-    let line = format!("stty cols {columns} rows 40; exec {line}");
-    let mut script = Command::new("script");
-    script.args(["-qec", &line, "/dev/null"]);
-    script
-        .env_remove("COLUMNS")
-        .env("TERM", "xterm")
-        .env("SHELL", "/bin/sh");
-    script.stdin(Stdio::null()).stdout(Stdio::piped());
-    script
+fn on_terminal(mut command: Command, columns: u16) -> Terminal {
+    Terminal::start(command.env("TERM", "xterm"), columns)
 }
 
 fn widest(text: &str) -> usize {
@@ -77,12 +67,12 @@ fn tables_follow_the_terminal_and_give_a_pipe_one_line_per_row() {
     assert!(table.contains(&format!("orders/{name}")), "{table}");
 
     for columns in [70, 200] {
-        let table = run(on_terminal(&broker.command(&list), columns)).out;
-        assert_eq!(widest(&table), columns, "{table}");
+        let table = on_terminal(broker.command(&list), columns).end().1;
+        assert_eq!(widest(&table), usize::from(columns), "{table}");
     }
-    let mut overridden = on_terminal(&broker.command(&list), 200);
+    let mut overridden = broker.command(&list);
     overridden.env("COLUMNS", "90");
-    assert_eq!(widest(&run(overridden).out), 90);
+    assert_eq!(widest(&on_terminal(overridden, 200).end().1), 90);
 }
 
 #[test]
@@ -216,19 +206,15 @@ fn an_idle_follow_or_watch_ends_when_its_pipe_closes() {
 fn watch_redraws_only_a_terminal() {
     let broker = broker();
     let line = "status --watch --interval 100ms";
-    let mut command = on_terminal(&broker.command(line), 80);
-    command.stdin(Stdio::piped());
-    let mut watch = Running::start(command);
-    for _ in 0..2 {
-        while !watch.line().unwrap().starts_with("\x1b[H\x1b[J") {}
-    }
-    watch
-        .child
-        .stdin
-        .as_mut()
-        .unwrap()
-        .write_all(b"\x03")
-        .unwrap();
+    let mut watch = on_terminal(broker.command(line), 80);
+    let frames = |screen: String| {
+        screen
+            .lines()
+            .filter(|line| line.starts_with("\x1b[H\x1b[J"))
+            .count()
+    };
+    while frames(watch.read().unwrap()) < 2 {}
+    watch.press("\x03");
     assert_eq!(watch.end().0, 130);
 
     let mut watch = Running::start(broker.command(line));

@@ -1,23 +1,24 @@
 //! The random choices of one sequence.
 
-use crate::rng::Rng;
+use millpond_drill::load::Rng;
 
 pub struct Dice(Rng);
 
 impl Dice {
     /// Returns dice that depend only on the seed and the name of their purpose, so that a replay rolls the same.
     pub fn new(seed: u64, name: &str) -> Self {
-        Self(Rng::new(
-            Rng::new(seed).next() ^ u64::from(crc32fast::hash(name.as_bytes())),
+        Self(Rng(
+            Rng(seed).below(u64::MAX) ^ u64::from(crc32fast::hash(name.as_bytes()))
         ))
     }
 
     pub fn coin(&mut self) -> bool {
-        self.0.permille(500)
+        self.0.below(1_000) < 500
     }
 
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: usize) -> usize {
-        self.0.below(bound as u64) as usize
+        self.0.below(bound.max(1) as u64) as usize
     }
 
     pub fn pick<T>(&mut self, choices: impl IntoIterator<Item = T>) -> T {
@@ -26,8 +27,8 @@ impl Dice {
 
     pub fn pick_any<T>(&mut self, choices: impl IntoIterator<Item = T>) -> Option<T> {
         let choices: Vec<T> = choices.into_iter().collect();
-        let nth = self.0.below(choices.len() as u64);
-        choices.into_iter().nth(nth as usize)
+        let nth = self.below(choices.len());
+        choices.into_iter().nth(nth)
     }
 
     pub fn shuffle<T>(&mut self, items: &mut [T]) {

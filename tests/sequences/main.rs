@@ -52,8 +52,6 @@ mod reader;
 mod receiver;
 mod remedies;
 mod reports;
-#[path = "../e2e/net/rng.rs"]
-mod rng;
 mod runner;
 mod scenario;
 mod sequence;

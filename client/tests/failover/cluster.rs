@@ -1,11 +1,13 @@
 //! Three scripted members. A member responds to a connection only while the test runs one of its methods.
 
+use std::net::SocketAddr;
+
 use millpond_client::{Client, ClientBuilder, ErrorCode, Welcome, WireError};
+use millpond_drill::internal::{Faults, Relays};
 use millpond_protocol::call::{Members, Value};
 use millpond_protocol::frame::FrameType;
 use rcgen::SanType;
 
-use super::relay::Relay;
 use crate::fake::{FakeBroker, FakeConnection, with_timeout};
 
 pub const STORE: [u8; 16] = [7; 16];
@@ -55,7 +57,9 @@ impl Cluster {
 
 pub struct Member {
     broker: FakeBroker,
-    pub relay: Relay,
+    /// Has one relay, at `address`.
+    pub relays: Relays,
+    address: SocketAddr,
 }
 
 impl Member {
@@ -67,12 +71,31 @@ impl Member {
     pub async fn at(ip: &str, certified: &str) -> Self {
         let name = SanType::IpAddress(certified.parse().unwrap());
         let broker = FakeBroker::with_certificate(|shown| shown.subject_alt_names = vec![name]);
-        let relay = Relay::start(ip, broker.address).await;
-        Self { broker, relay }
+        let relays = Relays::new(0);
+        let address = relays.add_at(SocketAddr::new(ip.parse().unwrap(), 0), broker.address);
+        let address = address.unwrap();
+        Self {
+            broker,
+            relays,
+            address,
+        }
+    }
+
+    /// Drops all its packets, so that it seems to be killed.
+    pub fn mute(&self) {
+        self.relays.set_faults(Faults {
+            cut_up: true,
+            cut_down: true,
+            ..Faults::default()
+        });
+    }
+
+    pub fn unmute(&self) {
+        self.relays.set_faults(Faults::default());
     }
 
     pub fn address(&self) -> String {
-        self.relay.address.to_string()
+        self.address.to_string()
     }
 
     /// Welcomes the next connection as the leader.

@@ -1,7 +1,6 @@
 //! Tests finding and following a cluster's leader against scripted members.
 
 mod cluster;
-mod relay;
 
 use std::time::Duration;
 
@@ -42,7 +41,7 @@ fn epoch(client: &Client) -> u32 {
 async fn silent_and_untrusted_seeds_do_not_hide_the_leader() {
     let (cluster, stranger) = (Cluster::start().await, Member::start().await);
     let ([silent, leader, _], named) = (&cluster.members, cluster.led_by(1));
-    silent.relay.mute();
+    silent.mute();
     let (a, b, c) = (silent.address(), stranger.address(), leader.address());
     let url = format!("millpond://{a}, {b} ,{c}");
     let connecting = cluster.client().connect_timeout(HOUR).connect(&url);
@@ -58,7 +57,7 @@ async fn a_client_with_one_seed_follows_the_hint_and_survives_the_seeds_loss() {
     let (url, named) = (seed.address(), cluster.led_by(1));
     let connected = async { tokio::join!(cluster.client().connect(&url), first.lead(1, &named)) };
     let (client, connection) = seed.while_following(&named, connected).await;
-    seed.relay.mute();
+    seed.mute();
     depose(&connection);
     let mut connection = second.lead(2, &cluster.led_by(2)).await;
     assert_uses(&client.unwrap(), &mut connection).await;
@@ -80,7 +79,7 @@ async fn a_member_that_joins_later_is_remembered() {
     fields.extend([9, 1, 0]);
     connection.control.write(FrameType::Members, &fields).await;
     assert_uses(&client, &mut connection).await;
-    founder.relay.mute();
+    founder.mute();
     let named = cluster.led_by(1);
     let (mut connection, response) = tokio::join!(
         async {
@@ -249,7 +248,7 @@ async fn work_in_flight_survives_a_leader_that_steps_down() {
 /// The scripted members' idle timeout is 30 s, so only the detection of silence can pass this test in time.
 #[tokio::test]
 async fn work_in_flight_survives_a_leader_that_goes_silent() {
-    work_in_flight_survives(|leader, _| leader.relay.mute()).await;
+    work_in_flight_survives(|leader, _| leader.mute()).await;
 }
 
 #[tokio::test]
@@ -264,7 +263,7 @@ async fn an_idle_consumer_resumes_its_session_after_the_leader_goes_silent() {
     deliveries.deliver(1, [4]).await;
     let _held = with_timeout(subscription.next()).await.unwrap().unwrap();
     assert_uses(&client, &mut old).await;
-    cluster.members[0].relay.mute();
+    cluster.members[0].mute();
 
     let new = cluster.members[2].lead(2, &cluster.led_by(2)).await;
     let resumed = ConsumerOpened {
@@ -287,13 +286,13 @@ async fn a_silent_leader_is_kept_until_a_newer_one_of_the_same_store_responds() 
     let cluster = Cluster::start().await;
     let [leader, other, _] = &cluster.members;
     let (client, mut connection) = cluster.connected(cluster.client(), 5).await;
-    leader.relay.mute();
+    leader.mute();
     let script = async {
         for (store_id, epoch) in [(STORE, 4), (STORE, 5), ([8; 16], 6)] {
             let offered = other.welcome(store_id, epoch, &cluster.led_by(1)).await;
             with_timeout(offered.connection.closed()).await;
         }
-        leader.relay.unmute();
+        leader.unmute();
     };
     tokio::join!(assert_uses(&client, &mut connection), script);
     assert_eq!(epoch(&client), 5);
@@ -331,11 +330,12 @@ async fn an_idle_client_of_a_healthy_cluster_dials_no_other_member() {
     assert_uses(&client, &mut connection).await;
     // On a slow machine, the first connection may have dialled the others too.
     tokio::time::sleep(Duration::from_millis(500)).await;
+    // Every dial uses a new socket.
     let dials = || {
         cluster
             .members
             .each_ref()
-            .map(|member| member.relay.clients())
+            .map(|member| member.relays.senders())
     };
     let before = dials();
     let closed = timeout(

@@ -1,34 +1,24 @@
 //! Runs the members of a cluster in this process, with a network between them that a test can cut or slow down.
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use millpond_broker::{Broker, BrokerBuilder, Config};
 use millpond_client::{Client, ClusterView, Error};
+use millpond_drill::internal::{Relays, Speed};
 use tempfile::TempDir;
-use tokio::net::UdpSocket;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::link::{Link, Speed};
 use crate::port::stable_address;
 
 /// The timeout for anything that must happen eventually. A debug build on a busy machine needs several elections.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The directed links, as (from, to) peer sockets, on which all packets are dropped.
-type Cuts = Arc<Mutex<BTreeSet<(SocketAddr, SocketAddr)>>>;
-
 pub struct Cluster {
     directory: TempDir,
     members: Vec<Member>,
-    cuts: Cuts,
-    speed: Arc<Mutex<Speed>>,
-    relays: JoinSet<()>,
+    relays: Relays,
     /// How much log the members keep for one that is behind.
     pub catch_up_bytes: u64,
     /// The highest feature level that the members claim when they are next started.
@@ -49,13 +39,11 @@ impl Cluster {
         let mut cluster = Self {
             directory: TempDir::new().unwrap(),
             members: Vec::new(),
-            cuts: Cuts::default(),
-            speed: Arc::default(),
-            relays: JoinSet::new(),
+            relays: Relays::new(0),
             catch_up_bytes: 1 << 30,
             level_max: millpond_queue::internal::Level::NEWEST.number(),
         };
-        cluster.add_addresses().await;
+        cluster.add_addresses();
         cluster
     }
 
@@ -78,7 +66,7 @@ impl Cluster {
 
     /// Joins a new member and returns its number.
     pub async fn add_member(&mut self) -> usize {
-        let number = self.add_addresses().await;
+        let number = self.add_addresses();
         // An election between the invitation and its use makes it invalid.
         let broker = eventually("a member joins", async || {
             let token = self
@@ -222,8 +210,8 @@ impl Cluster {
 
     /// Drops every packet from one member to another.
     pub fn cut(&self, from: usize, to: usize) {
-        let link = (self.members[from].peer_listen, self.members[to].peer_listen);
-        self.cuts.lock().unwrap().insert(link);
+        self.relays
+            .cut(self.members[from].peer_listen, self.members[to].peer_listen);
     }
 
     /// Cuts a member off from all others. Its clients still reach it.
@@ -236,28 +224,21 @@ impl Cluster {
 
     /// Sets the speed of every link between two members.
     pub fn set_speed(&self, speed: Speed) {
-        *self.speed.lock().unwrap() = speed;
+        self.relays.set_speed(speed);
     }
 
     pub fn heal(&self) {
-        self.cuts.lock().unwrap().clear();
+        self.relays.heal();
     }
 
-    async fn add_addresses(&mut self) -> usize {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let member = Member {
+    fn add_addresses(&mut self) -> usize {
+        let peer_listen = stable_address();
+        self.members.push(Member {
             listen: stable_address(),
-            peer_listen: stable_address(),
-            relay: socket.local_addr().unwrap(),
+            peer_listen,
+            relay: self.relays.add(peer_listen).unwrap(),
             broker: None,
-        };
-        self.relays.spawn(relay(
-            socket,
-            member.peer_listen,
-            self.cuts.clone(),
-            self.speed.clone(),
-        ));
-        self.members.push(member);
+        });
         self.members.len() - 1
     }
 }
@@ -279,31 +260,4 @@ pub async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> Result<
 
 pub fn text(error: impl ToString) -> String {
     error.to_string()
-}
-
-/// Forwards packets to `target` and back, with a socket for each sender, unless their link is cut.
-async fn relay(socket: UdpSocket, target: SocketAddr, cuts: Cuts, speed: Arc<Mutex<Speed>>) {
-    let socket = Arc::new(socket);
-    let (mut upstreams, mut returns) = (HashMap::new(), JoinSet::new());
-    let mut packet = vec![0; 1 << 16];
-    while let Ok((length, sender)) = socket.recv_from(&mut packet).await {
-        if let Entry::Vacant(vacant) = upstreams.entry(sender) {
-            let upstream = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
-            vacant.insert(Link::new(upstream.clone(), target));
-            let mut back = Link::new(socket.clone(), sender);
-            let (cuts, speed) = (cuts.clone(), speed.clone());
-            returns.spawn(async move {
-                let mut packet = vec![0; 1 << 16];
-                while let Ok(length) = upstream.recv(&mut packet).await {
-                    if !cuts.lock().unwrap().contains(&(target, sender)) {
-                        back.send(&packet[..length], *speed.lock().unwrap());
-                    }
-                }
-            });
-        }
-        if !cuts.lock().unwrap().contains(&(sender, target)) {
-            let link = upstreams.get_mut(&sender).unwrap();
-            link.send(&packet[..length], *speed.lock().unwrap());
-        }
-    }
 }

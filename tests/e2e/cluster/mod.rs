@@ -8,7 +8,6 @@ mod find;
 mod harness;
 mod jobs;
 mod lanes;
-mod link;
 mod partitions;
 mod repair;
 mod schedules;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use millpond_client::{Client, Message, Offset, SubscriptionConfig};
+use millpond_drill::internal::Speed;
 use tokio::time::sleep;
 
 use super::harness::{Cluster, eventually, text};
-use super::link::Speed;
 use super::{consume, create_orders, publish};
 use crate::health::get;
 

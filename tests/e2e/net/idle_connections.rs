@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::try_join_all;
 use millpond_broker::EmbeddedBroker;
 use millpond_client::{Client, Message, StartAt, SubscriptionConfig, TopicConfig};
-
-use crate::net::proxy::{Faults, Proxy};
+use millpond_drill::internal::{Faults, Relays};
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const MESSAGES: usize = 512;
@@ -49,13 +48,14 @@ async fn idle_connections_do_not_starve_a_distant_client() {
         idle.push((client, producer, consumer));
     }
 
-    let proxy = Proxy::start(broker.broker().listen_addr(), 1).await;
+    let relays = Relays::new(1);
+    let relay = relays.add(broker.broker().listen_addr()).unwrap();
     let one_way_ms = ROUND_TRIP.as_millis() as u64 / 2;
-    proxy.set(Faults {
+    relays.set_faults(Faults {
         delay_ms: (one_way_ms, one_way_ms),
         ..Faults::default()
     });
-    let distant = connect(&format!("millpond://{}", proxy.address)).await;
+    let distant = connect(&format!("millpond://{relay}")).await;
     let producer = producer(&distant, "busy").await;
     let start = Instant::now();
     let sends = (0..MESSAGES).map(|_| producer.send(message.clone()));

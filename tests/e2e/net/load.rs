@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use millpond_client::{
     Backoff, Client, Delivery, Error, Jitter, Message, Nack, StartAt, SubscriptionConfig,
 };
+use millpond_drill::load::Rng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::net::oracle::{Event, Id};
-use crate::net::rng::Rng;
 
 pub const TOPIC: &str = "orders";
 pub const QUEUE: &str = "billing";
@@ -114,7 +114,7 @@ pub async fn produce(
         .open()
         .await
         .expect("the network is healthy at first");
-    let mut rng = Rng::new(u64::from(number));
+    let mut rng = Rng(u64::from(number));
     let mut outcomes = JoinSet::new();
     for sequence in 1.. {
         if *stop.borrow() {
@@ -125,7 +125,7 @@ pub async fn produce(
             sequence,
         };
         // Most messages are small, and some span several packets.
-        let filler = if rng.permille(50) { 6_000 } else { 40 };
+        let filler = if rng.below(1_000) < 50 { 6_000 } else { 40 };
         let sent = tokio::select! {
             sent = producer.enqueue(Message::new(payload(id, filler))) => sent,
             // Cancelling the enqueue leaves it unknown whether the message was sent, so record nothing.
@@ -159,7 +159,7 @@ pub async fn produce(
 
 /// Receives and settles messages until stopped. Opens a new session whenever one ends.
 pub async fn consume(client: Client, number: u64, observed: Observed, stop: Stop) {
-    let mut rng = Rng::new(number ^ 0xC0);
+    let mut rng = Rng(number ^ 0xC0);
     let mut settling = JoinSet::new();
     while !*stop.borrow() {
         let subscribe = client.subscribe(TOPIC, QUEUE).prefetch(200);
@@ -246,7 +246,7 @@ pub async fn read_stream(client: Client, observed: Observed, stop: Stop) {
     }
 }
 
-/// Creates the topic and its subscriptions. `client` must bypass the proxy.
+/// Creates the topic and its subscriptions. `client` must bypass the relay.
 pub async fn prepare(client: &Client) {
     client
         .create_topic(TOPIC, Default::default())

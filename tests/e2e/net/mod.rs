@@ -2,7 +2,7 @@
 //!
 //! # How it works
 //!
-//! Producers and consumers (`load`) reach an embedded broker through a UDP proxy on loopback (`proxy`) that drops,
+//! Producers and consumers (`load`) reach an embedded broker through a UDP relay on loopback that drops,
 //! duplicates, reorders, delays and corrupts packets, partitions the network, and changes client addresses. Each test
 //! applies one kind of fault for a few seconds. `world` then heals the network and requires every publish to resolve
 //! and every backlog to drain in time. Finally, `oracle` compares what the clients observed with the topic's contents:
@@ -10,7 +10,7 @@
 //!
 //! # Replaying a failure
 //!
-//! Each run prints a command with its seed. The seed fixes the proxy's decisions but not the timing of real threads, so
+//! Each run prints a command with its seed. The seed fixes the relay's decisions but not the timing of real threads, so
 //! a failure may take several runs to reproduce.
 //!
 //! ```text
@@ -25,14 +25,14 @@
 mod idle_connections;
 mod load;
 mod oracle;
-mod proxy;
-pub mod rng;
+mod relays;
 mod world;
 
 use std::time::Duration;
 
-use crate::net::proxy::Faults;
-use crate::net::rng::Rng;
+use millpond_drill::internal::Faults;
+use millpond_drill::load::Rng;
+
 use crate::net::world::{Step, run, seed};
 
 const HEALTHY: Faults = Faults {
@@ -163,7 +163,7 @@ async fn clients_whose_address_changes() {
 /// The seed decides the order and the rates of the faults.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_faults_at_once() {
-    let mut rng = Rng::new(seed());
+    let mut rng = Rng(seed());
     let mut plan = Vec::new();
     let mut left_ms = 3 * fault_duration().as_millis() as u64;
     while left_ms > 0 {
@@ -177,11 +177,11 @@ async fn all_faults_at_once() {
             reordered: rng.below(200) as u32,
             reorder_ms: rng.below(50),
             delay_ms: (min, min + rng.below(30)),
-            cut_up: rng.permille(150),
-            cut_down: rng.permille(150),
+            cut_up: rng.below(1_000) < 150,
+            cut_down: rng.below(1_000) < 150,
         };
         plan.push(Step::For(Duration::from_millis(ms), faults));
-        if rng.permille(300) {
+        if rng.below(1_000) < 300 {
             plan.push(Step::Move);
         }
     }

@@ -1,17 +1,17 @@
-//! Runs one scenario: starts a broker and clients behind the proxy, applies a plan of faults, heals the network, and
+//! Runs one scenario: starts a broker and clients behind the relay, applies a plan of faults, heals the network, and
 //! checks the result.
 
 use std::time::{Duration, Instant};
 
 use millpond_broker::EmbeddedBroker;
 use millpond_client::{Client, Offset};
+use millpond_drill::internal::{Counts, Faults, Relays};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::net::load::{self, BACKOFF, KEEP, Observed, QUEUE, STREAM, TOPIC, id_of};
 use crate::net::oracle::{Event, FinalState, check_history};
-use crate::net::proxy::{Counts, Faults, Proxy};
 
 /// One step in a plan of faults.
 #[derive(Clone, Copy)]
@@ -39,10 +39,11 @@ pub async fn run(name: &str, plan: &[Step]) {
     println!("net {name}: replay with {}", replay_command(seed));
     let broker = EmbeddedBroker::start_with(|config| config.shutdown_grace_ms = 300);
     let broker = broker.await.unwrap();
-    let proxy = Proxy::start(broker.broker().listen_addr(), seed).await;
+    let relays = Relays::new(seed);
+    let relay = relays.add(broker.broker().listen_addr()).unwrap();
     let direct = connect(&broker, &broker.url()).await;
     load::prepare(&direct).await;
-    let url = format!("millpond://{}", proxy.address);
+    let url = format!("millpond://{relay}");
     let observed = Observed::new();
     let (stop_sending, sending_ends) = watch::channel(false);
     let (stop_consuming, consuming_ends) = watch::channel(false);
@@ -69,8 +70,8 @@ pub async fn run(name: &str, plan: &[Step]) {
     let client = connect(&broker, &url).await;
     consumers.spawn(load::read_stream(client, observed.clone(), consuming_ends));
 
-    apply_faults(&proxy, plan).await;
-    proxy.set(Faults::default());
+    apply_faults(&relays, plan).await;
+    relays.set_faults(Faults::default());
     stop_sending.send_replace(true);
     let healed = Instant::now();
     finish(&mut producers, RESOLVE_MAX, "every publish must resolve").await;
@@ -88,7 +89,7 @@ pub async fn run(name: &str, plan: &[Step]) {
         "net {name}, seed {seed}, of {} messages: {violations:#?}",
         final_state.topic.len()
     );
-    print_figures(name, &observed, proxy.counts().await, answered, drained);
+    print_figures(name, &observed, relays.counts(), answered, drained);
     broker.shutdown().await.unwrap();
 }
 
@@ -116,14 +117,14 @@ async fn connect(broker: &EmbeddedBroker, url: &str) -> Client {
     builder.connect(url).await.unwrap()
 }
 
-async fn apply_faults(proxy: &Proxy, plan: &[Step]) {
+async fn apply_faults(relays: &Relays, plan: &[Step]) {
     for step in plan {
         match *step {
             Step::For(time, faults) => {
-                proxy.set(faults);
+                relays.set_faults(faults);
                 sleep(time).await;
             }
-            Step::Move => proxy.move_clients(),
+            Step::Move => relays.move_senders().unwrap(),
         }
     }
 }

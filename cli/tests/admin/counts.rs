@@ -92,7 +92,7 @@ fn updates_report_the_messages_that_they_drop_or_dead_letter() {
         refusing.out.contains("no messages affected"),
         "{refusing:?}"
     );
-    assert!(refusing.out.contains("history"), "{refusing:?}");
+    assert!(refusing.err.contains("history"), "{refusing:?}");
     assert!(
         refusing.err.contains("publishes are refused"),
         "{refusing:?}"

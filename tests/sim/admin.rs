@@ -3,19 +3,21 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use millpond_broker::shard::io::{Output, ResolvedRequest, ShardResponse};
-use millpond_broker::shard::operation::{Operation, Target};
-use millpond_protocol::call::{self, Configure};
-use millpond_protocol::control::{DeadFilter, RedriveTarget, Request};
+use millpond_api::settings::{SubscriptionChange, TopicChange};
+use millpond_broker::internal::command::{
+    CreateQueue, CreateSubscription, CreateTopic, PauseSubscription, PurgeDeadLetters, PurgeTopic,
+    ResumeSubscription, SeekSubscription, StartMove, Target,
+};
+use millpond_broker::shard::io::{Output, ShardResponse};
 use millpond_protocol::{ErrorCode, Offset, StartAt};
-use millpond_queue::internal::{DeadLetterLink, QueueChange, StartPosition};
+use millpond_queue::internal::{DeadLetterLink, QueueChange};
 
 use crate::client::ClientContext;
 use crate::flow;
 use crate::history::{Event, SubNo};
 use crate::network::{ConnId, ToBroker, ToClient};
-use crate::operations::Call;
 use crate::plan::Plan;
+use crate::requests::Request;
 
 /// Typical delay between ticks, in microseconds.
 const TICK_US: u64 = 30_000;
@@ -77,13 +79,8 @@ impl Admin {
             if let Task::Resume(sub) = *task {
                 cx.record(Event::Resuming { sub });
             }
-            let up = match task.operation(cx.plan) {
-                Some(operation) => ToBroker::Call(Call::Admin(Box::new(operation))),
-                None => ToBroker::Request {
-                    id,
-                    request: Box::new(task.request(cx.plan)),
-                },
-            };
+            let request = task.request(cx.plan);
+            let up = ToBroker::Request { id, request };
             match self.conn {
                 Some(conn) => cx.send(conn, 0, up),
                 None => self.conn = Some(cx.open(up)),
@@ -110,21 +107,16 @@ impl Admin {
         if self.conn != Some(conn) {
             return;
         }
-        let result = match down {
-            ToClient::Output(Output::Response { id, answer }) if self.waiting == Some(id) => {
-                match *answer {
-                    ShardResponse::Ready(result) => Some(result.map(drop)),
-                    ShardResponse::Reply(result) => Some(result.map(drop)),
-                    _ => None,
-                }
-            }
-            ToClient::Output(Output::Done(result)) => Some(result.map(drop)),
-            _ => return,
-        };
-        self.waiting = None;
-        let Some(result) = result else {
+        let ToClient::Output(Output::Response { id, answer }) = down else {
             return;
         };
+        if self.waiting.take_if(|waiting| *waiting == id).is_none() {
+            return;
+        }
+        let ShardResponse::Ready(result) = *answer else {
+            panic!("{answer:?} is not the response to a task");
+        };
+        let result = *result;
         // A full disk refuses changes to SQS queues, and a full topic can refuse a subscription until its backlog
         // shrinks. The task stays first in line, and is sent again.
         let is_postponed = |code| match code {
@@ -156,6 +148,9 @@ impl Admin {
             }
             Some(Task::Resume(sub)) => {
                 self.paused.remove(&sub);
+            }
+            Some(Task::Redrive(..)) if cx.plan.is_sqs_queue && result.is_ok() => {
+                cx.stats.counts.moves += 1;
             }
             _ => {}
         }
@@ -191,16 +186,25 @@ impl Admin {
 }
 
 impl Task {
-    /// Returns the operation by which the task is done to an SQS queue, if it has one.
-    fn operation(self, plan: &Plan) -> Option<Operation> {
+    fn request(self, plan: &Plan) -> Box<Request> {
         let dead_queue = || Target {
             topic: DEAD_QUEUE.to_owned(),
             ..plan.target(0)
         };
-        Some(match self {
-            _ if !plan.is_sqs_queue => return None,
-            Self::DeadQueue => Operation::CreateQueue(dead_queue(), QueueChange::default()),
-            Self::Subscription(sub) => {
+        let create_queue = |at, change| {
+            let rules = Default::default();
+            Request::new(CreateQueue { at, change, rules })
+        };
+        match self {
+            Self::Topic(topic) => {
+                let topic = &plan.topics[topic];
+                Request::new(CreateTopic {
+                    name: topic.name.clone(),
+                    change: TopicChange::of_creation(topic.config.clone(), Default::default()),
+                })
+            }
+            Self::DeadQueue => create_queue(dead_queue(), QueueChange::default()),
+            Self::Subscription(sub) if plan.is_sqs_queue => {
                 let link = DeadLetterLink {
                     topic: DEAD_QUEUE.to_owned(),
                     max_deliveries: plan.subs[sub].config.max_deliveries,
@@ -210,89 +214,42 @@ impl Task {
                     dead_letter: Some(Some(link)),
                     ..QueueChange::default()
                 };
-                Operation::CreateQueue(plan.target(sub), change)
+                create_queue(plan.target(sub), change)
             }
-            Self::Redrive(_, rate_per_s) => Operation::StartMove {
-                target: dead_queue(),
-                destination: None,
-                rate_per_s,
-            },
-            _ => return None,
-        })
-    }
-
-    fn request(self, plan: &Plan) -> ResolvedRequest {
-        let names = |sub: SubNo| {
-            let sub = &plan.subs[sub];
-            (plan.topics[sub.topic].name.clone(), sub.name.clone())
-        };
-        ResolvedRequest::Plain(match self {
-            Self::DeadQueue => unreachable!("it has an operation"),
-            Self::Topic(topic) => Request::TopicCreate {
-                name: plan.topics[topic].name.clone(),
-                config: plan.topics[topic].config.clone(),
-            },
             Self::Subscription(sub) => {
-                let (topic, name) = names(sub);
-                let create = Request::SubscriptionCreate {
-                    topic,
-                    name,
-                    config: plan.subs[sub].config.clone(),
-                    start: StartAt::Earliest,
-                };
-                let start = StartPosition::Earliest;
                 let flow = plan.flow.iter().map(|flow| flow.rules.clone());
                 let lanes = plan.lanes.iter().map(|lanes| lanes.rules.clone());
                 let rules = flow.chain(lanes).reduce(|all, more| all.updated(&more));
-                let Some(subscription_rules) = rules.filter(|_| sub == flow::SUB) else {
-                    return ResolvedRequest::At(create, start);
-                };
-                let configure = call::Call::Configure(Configure {
-                    request: Some(create),
-                    subscription_rules,
-                    ..Configure::default()
-                });
-                return ResolvedRequest::Call(Box::new(configure), Some(start));
+                let rules = rules.filter(|_| sub == flow::SUB).unwrap_or_default();
+                Request::new(CreateSubscription {
+                    at: plan.target(sub),
+                    change: SubscriptionChange::of_creation(plan.subs[sub].config.clone(), rules),
+                    start: StartAt::Earliest,
+                })
             }
-            Self::Seek(sub, to) => {
-                let (topic, name) = names(sub);
-                let to = Offset(to);
-                let seek = Request::SubscriptionSeek {
-                    topic,
-                    name,
-                    to: StartAt::Offset(to),
-                };
-                return ResolvedRequest::At(seek, StartPosition::At(to));
-            }
-            Self::Pause(sub) => {
-                let (topic, name) = names(sub);
-                Request::SubscriptionPause { topic, name }
-            }
-            Self::Resume(sub) => {
-                let (topic, name) = names(sub);
-                Request::SubscriptionResume { topic, name }
-            }
-            Self::Redrive(sub, rate_per_s) => {
-                let (topic, subscription) = names(sub);
-                Request::DeadRedrive {
-                    topic,
-                    subscription,
-                    filter: DeadFilter::default(),
-                    rate_per_s,
-                    target: RedriveTarget::Subscription,
-                }
-            }
-            Self::DeadPurge(sub) => {
-                let (topic, subscription) = names(sub);
-                Request::DeadPurge {
-                    topic,
-                    subscription,
-                    filter: DeadFilter::default(),
-                }
-            }
-            Self::Purge(topic) => Request::TopicPurge {
+            Self::Seek(sub, to) => Request::new(SeekSubscription {
+                at: plan.target(sub),
+                to: StartAt::Offset(Offset(to)),
+            }),
+            Self::Pause(sub) => Request::new(PauseSubscription {
+                at: plan.target(sub),
+            }),
+            Self::Resume(sub) => Request::new(ResumeSubscription {
+                at: plan.target(sub),
+            }),
+            Self::Redrive(_, rate_per_s) if plan.is_sqs_queue => Request::new(StartMove {
+                at: dead_queue(),
+                destination: None,
+                rate_per_s,
+            }),
+            Self::Redrive(sub, rate_per_s) => Request::redrive(&plan.target(sub), rate_per_s),
+            Self::DeadPurge(sub) => Request::new(PurgeDeadLetters {
+                at: plan.target(sub),
+                filter: Default::default(),
+            }),
+            Self::Purge(topic) => Request::new(PurgeTopic {
                 name: plan.topics[topic].name.clone(),
-            },
-        })
+            }),
+        }
     }
 }

@@ -1,8 +1,8 @@
 //! The broker's side of the operator's requests. It selects the steps of jobs as the service layer does, and records
 //! edits, their results and the progress of jobs in the history.
 
-use millpond_broker::shard::EditRequest;
-use millpond_broker::shard::io::{Input, Output, ResolvedRequest, ShardResponse, StreamId};
+use millpond_broker::internal::command::{Command, Kind, Mutation};
+use millpond_broker::shard::io::{Input, Output, ShardResponse, StreamId};
 use millpond_broker::shard::operation::Operation;
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
@@ -38,14 +38,12 @@ pub struct OpenEdit {
 }
 
 impl EditNote {
-    pub fn of(request: &ResolvedRequest) -> Option<Self> {
-        let ResolvedRequest::Steer(request) = request else {
-            return None;
-        };
-        Some(match &**request {
-            EditRequest::Edit { call, .. } => Self::Edit(call.clone()),
-            _ => Self::StartJob,
-        })
+    pub fn of(command: &Command) -> Option<Self> {
+        match &command.kind {
+            Kind::Mutation(Mutation::EditMessages(call)) => Some(Self::Edit(call.clone())),
+            Kind::Mutation(Mutation::BulkEdit(_)) => Some(Self::StartJob),
+            _ => None,
+        }
     }
 }
 

@@ -1,9 +1,11 @@
 //! The worlds whose first subscription has a filter, order by key, fair sharing or priorities: their plan, a stand-in
 //! for the broker's sorter task, and the samples of the queue's state from which the oracle checks I21 to I24.
 
-use millpond_broker::shard::io::{Input, ResolvedRequest, StreamId};
+use millpond_api::settings::TopicChange;
+use millpond_broker::internal::command::UpdateTopic;
+use millpond_broker::shard::io::{Input, StreamId};
 use millpond_broker::shard::operation::Operation;
-use millpond_protocol::control::{DeadFilter, MessageState, RedriveTarget, Request};
+use millpond_protocol::control::MessageState;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::policy::{OnLimit, TopicPatch};
 use millpond_protocol::rules::SubscriptionRules;
@@ -16,6 +18,7 @@ use crate::flow::SUB;
 use crate::history::{Admin, Event, LaneEvent, LaneLabel, LaneMessage, LaneRules, LaneState};
 use crate::observe::{self, SimShard};
 use crate::plan::Plan;
+use crate::requests::{Request, ShardInput};
 use crate::rng::Rng;
 use crate::sessions::InputNote;
 use crate::world::World;
@@ -274,21 +277,9 @@ impl World {
             if let Some((topic, _)) = id {
                 self.make_room(queue, topic);
             }
-            let target = self.plan.target(SUB);
-            let request = ResolvedRequest::Plain(Request::DeadRedrive {
-                topic: target.topic,
-                subscription: target.subscription,
-                filter: DeadFilter::default(),
-                rate_per_s: None,
-                target: RedriveTarget::Subscription,
-            });
-            let (stream, id) = (OWN_STREAM, 0);
-            self.enqueue(
-                Input::Request {
-                    stream,
-                    id,
-                    request,
-                },
+            let request = Request::redrive(&self.plan.target(SUB), None);
+            self.enqueue_any(
+                ShardInput::Request(OWN_STREAM, 0, request),
                 InputNote::Admin(Admin::Redrive { sub: SUB }),
             );
         }
@@ -305,20 +296,16 @@ impl World {
         if !is_full {
             return;
         }
-        let request = ResolvedRequest::Plain(Request::TopicUpdate {
-            name: self.plan.target(SUB).topic,
-            patch: TopicPatch {
-                max_messages: Some(None),
-                ..TopicPatch::default()
-            },
-        });
-        let (stream, id) = (OWN_STREAM, 0);
-        let input = Input::Request {
-            stream,
-            id,
-            request,
+        let patch = TopicPatch {
+            max_messages: Some(None),
+            ..TopicPatch::default()
         };
-        self.enqueue(input, InputNote::Nothing);
+        let request = Request::new(UpdateTopic {
+            name: self.plan.target(SUB).topic,
+            change: TopicChange::of_update(&patch, Default::default()),
+        });
+        let input = ShardInput::Request(OWN_STREAM, 0, request);
+        self.enqueue_any(input, InputNote::Nothing);
     }
 }
 

@@ -84,6 +84,7 @@ mod operator;
 mod oracle_tests;
 mod plan;
 mod producer;
+mod requests;
 mod rng;
 mod schedules;
 mod sessionless;

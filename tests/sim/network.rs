@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use millpond_broker::shard::io::{Output, ResolvedRequest, StreamId};
+use millpond_broker::shard::io::{Output, StreamId};
 use millpond_protocol::control::{OpenConsumer, OpenProducer, SettleItem};
 use millpond_protocol::hot::{AckRun, ConsumerCredit};
 use millpond_protocol::{Epoch, Offset, ProducerHandle, ProducerKey, Sequence, SessionId, TopicId};
 
 use crate::history::{ProducerIdentity, Sent, Settlement, TopicNo};
 use crate::operations::Call;
+use crate::requests::Request;
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConnId(pub u64);
@@ -83,7 +84,7 @@ pub enum ToBroker {
     CloseSession(SessionId),
     Request {
         id: u64,
-        request: Box<ResolvedRequest>,
+        request: Box<Request>,
     },
     Call(Call),
     /// Asks for the next step of a running job.

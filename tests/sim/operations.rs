@@ -12,7 +12,7 @@ use millpond_protocol::{Offset, SubscriptionId};
 use millpond_queue::internal::{LeaseKind, Settlement};
 
 use crate::history::{
-    Admin, Delivery, Event, ProducerIdentity, PublishAck, Receipt, ReceiptUse, Sent, Take,
+    Delivery, Event, ProducerIdentity, PublishAck, Receipt, ReceiptUse, Sent, Take,
 };
 use crate::network::{ConnId, ToClient};
 use crate::observe::{Bodies, SimShard};
@@ -32,7 +32,6 @@ pub enum Call {
     Cancel,
     Settle(SubscriptionId, Vec<Receipt>),
     AckAndPublish(Box<SentAckAndPublish>),
-    Admin(Box<Operation>),
 }
 
 /// A request that acks a native take, and publishes to the same topic.
@@ -125,14 +124,6 @@ impl World {
                     operate(Operation::Step(Box::new(publishing_ack))),
                     CallNote::AckAndPublish(sent),
                 )
-            }
-            Call::Admin(operation) => {
-                let note = match *operation {
-                    // Moving dead letters back is a redrive.
-                    Operation::StartMove { .. } => InputNote::Admin(Admin::Redrive { sub: 0 }),
-                    _ => InputNote::Nothing,
-                };
-                return self.enqueue(operate(*operation), note);
             }
         };
         self.enqueue(input, InputNote::Call(stream, note));
@@ -239,7 +230,6 @@ impl World {
                     self.give_back(stream, leased);
                 }
             }
-            (None, Ok(Done::Moves(_))) => self.stats.counts.moves += 1,
             (_, Err(error)) => self.trace_line(|| format!("refused: {error}")),
             (None, Ok(_)) => {}
         }

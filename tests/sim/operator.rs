@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use millpond_broker::shard::EditRequest;
-use millpond_broker::shard::io::{Output, ResolvedRequest};
+use millpond_broker::shard::io::Output;
 use millpond_protocol::call::{BulkEdit, Edit, EditAction, EditMessages, PendingState, Selection};
 use millpond_protocol::filter::Filter;
 use millpond_protocol::{Offset, SubscriptionMode};
@@ -12,6 +11,7 @@ use millpond_protocol::{Offset, SubscriptionMode};
 use crate::client::ClientContext;
 use crate::network::{ConnId, ToBroker, ToClient};
 use crate::plan::Plan;
+use crate::requests::Request;
 use crate::rng::Rng;
 
 /// Percentage of worlds that have an operator.
@@ -88,8 +88,7 @@ impl Operator {
             3..5 => EditAction::RunNow.into(),
             _ => Edit::reschedule_in(Duration::from_millis(cx.rng.below(POSTPONE_MS_MAX))),
         };
-        let operator = "operator".to_owned();
-        let request = if self.jobs < JOBS_MAX && cx.rng.percent(10) {
+        let mut request = if self.jobs < JOBS_MAX && cx.rng.percent(10) {
             self.jobs += 1;
             // Every message passes this filter. It makes the steps wait for the simulator, which must record their offsets.
             let any = Filter::new(["!absent"]).expect("the condition is valid");
@@ -102,7 +101,7 @@ impl Operator {
                 ]);
             }
             let call = BulkEdit::new(&topic, subscription.as_deref(), edit, selection);
-            EditRequest::StartJob { call, operator }
+            Request::with_reply(call)
         } else {
             let publishers = plan.producers.iter().chain(&plan.appenders);
             let messages: u64 = publishers
@@ -122,12 +121,10 @@ impl Operator {
                 offsets,
                 dry_run: false,
             };
-            EditRequest::Edit { call, operator }
+            Request::with_reply(call)
         };
-        let (id, request) = (
-            cx.new_id(),
-            Box::new(ResolvedRequest::Steer(Box::new(request))),
-        );
+        request.operator = "operator";
+        let id = cx.new_id();
         Some(ToBroker::Request { id, request })
     }
 }

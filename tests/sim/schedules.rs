@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use millpond_broker::calendar::CronCalendar;
-use millpond_broker::shard::io::{Output, ResolvedRequest, ShardResponse};
+use millpond_broker::internal::command::CreateTopic;
+use millpond_broker::shard::io::{Output, ShardResponse};
 use millpond_protocol::call::{
-    Call, CreateSchedule, MissedSlots, Overlap, RunSchedule, ScheduleDetails, ScheduleName,
+    CreateSchedule, MissedSlots, Overlap, RunSchedule, ScheduleDetails, ScheduleName,
     ScheduleSettings, ShowSchedule, UnknownTags, UpdateSchedule, Value,
 };
-use millpond_protocol::control::Request;
-use millpond_protocol::{ErrorCode, MessageView, TopicConfig};
+use millpond_protocol::{ErrorCode, MessageView};
 use millpond_queue::internal::PUBLISH_FIXED_BYTES;
 
 use crate::client::ClientContext;
@@ -20,6 +20,7 @@ use crate::network::{ConnId, ToBroker, ToClient};
 use crate::observe::SimShard;
 use crate::oracle::{Invariant, Violation};
 use crate::plan::Plan;
+use crate::requests::Request;
 use crate::rng::Rng;
 
 /// Percentage of worlds that have schedules.
@@ -69,7 +70,7 @@ impl Timekeeper {
         }
         let number = cx.rng.below(2) as usize;
         if cx.is_up && self.waiting.is_none() && !self.schedules[number].is_done() {
-            let (id, request) = (cx.new_id(), Box::new(self.choose_request(number, cx)));
+            let (id, request) = (cx.new_id(), self.choose_request(number, cx));
             self.waiting = Some(number);
             match self.conn {
                 Some(conn) => cx.send(conn, 0, ToBroker::Request { id, request }),
@@ -84,21 +85,21 @@ impl Timekeeper {
         cx.tick_after(wait.max(1));
     }
 
-    fn choose_request(&mut self, number: usize, cx: &mut ClientContext<'_>) -> ResolvedRequest {
+    fn choose_request(&mut self, number: usize, cx: &mut ClientContext<'_>) -> Box<Request> {
         if std::mem::take(&mut self.lacks_topic) {
-            let (name, config) = (TOPIC.to_owned(), TopicConfig::default());
-            return ResolvedRequest::Plain(Request::TopicCreate { name, config });
+            let (name, change) = (TOPIC.to_owned(), Default::default());
+            return Request::new(CreateTopic { name, change });
         }
         let (known, (name, every_ms)) = (&self.schedules[number], SCHEDULES[number]);
         let (schedule, settings) = (target(name), ScheduleSettings::new());
         let update = |settings| {
-            Call::UpdateSchedule(UpdateSchedule {
+            Request::with_reply(UpdateSchedule {
                 schedule: target(name),
                 settings,
             })
         };
-        let call = match &known.details {
-            None => Call::CreateSchedule(CreateSchedule {
+        match &known.details {
+            None => Request::with_reply(CreateSchedule {
                 name: name.to_owned(),
                 topic: TOPIC.to_owned(),
                 settings: settings.every(Duration::from_millis(every_ms)),
@@ -107,11 +108,11 @@ impl Timekeeper {
                 (None, _) => update(settings.paused(false)),
                 (Some(next), Some(awaited)) if next.0 > awaited => update(settings.paused(true)),
                 // A change would arm a schedule that a restart has forgotten.
-                _ => Call::ShowSchedule(ShowSchedule { schedule }),
+                _ => Request::with_reply(ShowSchedule { schedule }),
             },
             Some(_) => {
                 match cx.rng.below(20) {
-                    0 => Call::RunSchedule(RunSchedule { schedule }),
+                    0 => Request::with_reply(RunSchedule { schedule }),
                     1..4 => update(settings.paused(cx.rng.percent(20))),
                     4 => update(
                         settings.missed(*cx.rng.pick(&[MissedSlots::Latest, MissedSlots::Skip])),
@@ -124,8 +125,7 @@ impl Timekeeper {
                     _ => update(settings.payload(vec![b'x'; cx.rng.below(100) as usize])),
                 }
             }
-        };
-        ResolvedRequest::Call(Box::new(call), None)
+        }
     }
 
     pub fn receive(&mut self, conn: ConnId, down: &ToClient, cx: &ClientContext<'_>) {

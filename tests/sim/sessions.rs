@@ -1,9 +1,10 @@
 //! The broker's side of the simulated connections. It does the work of the QUIC sessions, without encoding anything:
 //! packets become shard inputs, and shard outputs become packets. Both are recorded in the history.
 
-use millpond_broker::shard::io::{DeliveryRun, Input, Output, ResolvedRequest, StreamId};
+use millpond_broker::internal::command::{Command, Kind, Mutation};
+use millpond_broker::shard::io::{DeliveryRun, Input, Output, StreamId};
 use millpond_protocol::Offset;
-use millpond_protocol::control::{ConsumerNotice, Request};
+use millpond_protocol::control::ConsumerNotice;
 use millpond_protocol::hot::{AckKind, Behind};
 use millpond_queue::internal::StartPosition;
 
@@ -17,6 +18,7 @@ use crate::network::{
 use crate::observe::{Bodies, SimShard};
 use crate::operations::{Call, CallNote};
 use crate::plan::Plan;
+use crate::requests::ShardInput;
 use crate::world::World;
 
 /// The details to record in the history when the shard receives an input.
@@ -177,21 +179,12 @@ impl World {
                 (Input::CloseSession { stream, session }, InputNote::Nothing)
             }
             ToBroker::Request { id, request } => {
-                let note = match EditNote::of(&request) {
+                let command = &request.command;
+                let note = match EditNote::of(command) {
                     Some(note) => InputNote::Edit(stream, note),
-                    None => {
-                        admin(&self.plan, &request).map_or(InputNote::Nothing, InputNote::Admin)
-                    }
+                    None => admin(&self.plan, command).map_or(InputNote::Nothing, InputNote::Admin),
                 };
-                let request = *request;
-                (
-                    Input::Request {
-                        stream,
-                        id,
-                        request,
-                    },
-                    note,
-                )
+                return self.enqueue_any(ShardInput::Request(stream, id, request), note);
             }
         };
         self.enqueue(input, note);
@@ -479,32 +472,29 @@ impl World {
 }
 
 /// Returns the history entry for a request, if it is one that the oracle tracks.
-fn admin(plan: &Plan, request: &ResolvedRequest) -> Option<Admin> {
+fn admin(plan: &Plan, command: &Command) -> Option<Admin> {
+    let Kind::Mutation(mutation) = &command.kind else {
+        return None;
+    };
     let sub_named = |topic: &str, name: &str| {
         let is_it =
             |sub: &crate::plan::SubPlan| sub.name == name && plan.topics[sub.topic].name == topic;
         plan.subs.iter().position(is_it)
     };
-    Some(match request {
-        ResolvedRequest::At(Request::SubscriptionSeek { topic, name, .. }, _) => Admin::Seek {
-            sub: sub_named(topic, name)?,
+    Some(match mutation {
+        Mutation::SeekSubscription(seek) => Admin::Seek {
+            sub: sub_named(&seek.at.topic, &seek.at.subscription)?,
         },
-        ResolvedRequest::Plain(Request::DeadRedrive {
-            topic,
-            subscription,
-            ..
-        }) => Admin::Redrive {
-            sub: sub_named(topic, subscription)?,
+        Mutation::Redrive(redrive) => Admin::Redrive {
+            sub: sub_named(&redrive.job.topic, redrive.job.subscription.as_ref()?)?,
         },
-        ResolvedRequest::Plain(Request::DeadPurge {
-            topic,
-            subscription,
-            ..
-        }) => Admin::DeadPurge {
-            sub: sub_named(topic, subscription)?,
+        // Moving dead letters back is a redrive.
+        Mutation::StartMove(_) => Admin::Redrive { sub: 0 },
+        Mutation::PurgeDeadLetters(purge) => Admin::DeadPurge {
+            sub: sub_named(&purge.at.topic, &purge.at.subscription)?,
         },
-        ResolvedRequest::Plain(Request::TopicPurge { name }) => Admin::Purge {
-            topic: plan.topics.iter().position(|topic| topic.name == *name)?,
+        Mutation::PurgeTopic(purge) => Admin::Purge {
+            topic: plan.topics.iter().position(|it| it.name == purge.name)?,
         },
         _ => return None,
     })

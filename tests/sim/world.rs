@@ -35,6 +35,7 @@ use crate::operator::Operator;
 use crate::oracle::Violation;
 use crate::plan::{Plan, Topology};
 use crate::producer::Producer;
+use crate::requests::ShardInput;
 use crate::rng::Rng;
 use crate::schedules::Timekeeper;
 use crate::sessionless::{Appender, Taker};
@@ -113,7 +114,7 @@ pub struct World {
 
 /// An entry in the shard's inbox.
 pub enum InboxEntry {
-    Input(Box<Input<()>>, InputNote),
+    Input(ShardInput, InputNote),
     /// A finished background job, and whether a sync failed during it.
     JobDone(bool, Box<JobResult<Disk>>),
 }
@@ -289,9 +290,11 @@ impl World {
     }
 
     pub(crate) fn enqueue(&mut self, input: Input<()>, note: InputNote) {
-        self.machine
-            .inbox
-            .push_back(InboxEntry::Input(Box::new(input), note));
+        self.enqueue_any(ShardInput::Input(Box::new(input)), note);
+    }
+
+    pub(crate) fn enqueue_any(&mut self, input: ShardInput, note: InputNote) {
+        self.machine.inbox.push_back(InboxEntry::Input(input, note));
         self.schedule_round();
     }
 
@@ -516,7 +519,7 @@ impl World {
             match message {
                 InboxEntry::Input(input, note) => {
                     self.record_input(note, shard);
-                    shard.input(*input, &mut self.machine.out);
+                    input.pass_to(shard, &mut self.machine.out);
                 }
                 InboxEntry::JobDone(failed, done) => {
                     if failed {

@@ -3,6 +3,7 @@
 use millpond_protocol::Timestamp;
 
 use crate::observe::SimShard;
+use crate::requests::ShardInput;
 use crate::world::crash::Abort;
 use crate::world::{InboxEntry, World};
 
@@ -130,10 +131,12 @@ impl World {
         while let Some(InboxEntry::Input(input, note)) = self.machine.inbox.pop_front() {
             if self.is_serving(shard) {
                 self.note_input(shard);
-                self.check_admission(shard, &input)?;
+                if let ShardInput::Input(input) = &input {
+                    self.check_admission(shard, input)?;
+                }
                 self.record_input(note, shard);
             }
-            shard.input(*input, &mut self.machine.out);
+            input.pass_to(shard, &mut self.machine.out);
             if shard.is_group_full() {
                 break;
             }

@@ -1,0 +1,76 @@
+//! Administrative commands on their way to the shard, and the responses that they get.
+
+use millpond_broker::internal::command::{AnyReply, Command, Redrive, Target, Typed};
+use millpond_broker::internal::submit;
+use millpond_broker::shard::Outbox;
+use millpond_broker::shard::io::{Input, Output, ShardResponse, StreamId};
+use millpond_protocol::WireError;
+use millpond_protocol::call::{BulkEdit, EditAction, Selection, Value};
+use millpond_protocol::control::{RedriveTarget, Response};
+
+use crate::disk::Disk;
+use crate::observe::SimShard;
+
+/// A command, and the form of its response.
+#[derive(Debug)]
+pub struct Request {
+    pub command: Command,
+    /// The name that the log gets for its sender, if not empty.
+    pub operator: &'static str,
+    respond: fn(Result<AnyReply, WireError>) -> ShardResponse,
+}
+
+/// Anything that a round passes to the shard.
+pub enum ShardInput {
+    Input(Box<Input<()>>),
+    /// A request with its ID.
+    Request(StreamId, u64, Box<Request>),
+}
+
+impl Request {
+    /// Returns a request whose response is `Ready`, and says only whether it has succeeded.
+    pub fn new(command: impl Typed) -> Box<Self> {
+        Box::new(Self {
+            command: command.into_command(),
+            operator: "",
+            respond: |result| ShardResponse::Ready(Box::new(result.map(|_| Response::Done))),
+        })
+    }
+
+    /// Returns a request whose response is its encoded `Reply`.
+    pub fn with_reply<C: Typed<Reply: Value>>(command: C) -> Box<Self> {
+        let mut request = Self::new(command);
+        request.respond = |result| {
+            ShardResponse::Reply(result.map(|reply| reply.into_value::<C>().encode().into()))
+        };
+        request
+    }
+
+    /// Returns a request to redrive all dead letters of a subscription.
+    pub fn redrive(at: &Target, rate_per_s: Option<u32>) -> Box<Self> {
+        let action = EditAction::redrive_to(RedriveTarget::Subscription);
+        let mut job = BulkEdit::new(&at.topic, Some(&at.subscription), action, Selection::all());
+        job.rate_per_s = rate_per_s;
+        Self::new(Redrive { job })
+    }
+}
+
+impl ShardInput {
+    pub fn pass_to(self, shard: &mut SimShard, out: &mut Outbox<Disk>) {
+        match self {
+            Self::Input(input) => shard.input(*input, out),
+            Self::Request(stream, id, request) => {
+                let Request {
+                    command,
+                    operator,
+                    respond,
+                } = *request;
+                let respond = move |result| Output::Response {
+                    id,
+                    answer: Box::new(respond(result)),
+                };
+                submit(shard, stream, command, operator, respond, out);
+            }
+        }
+    }
+}

@@ -11,6 +11,7 @@ mod group;
 mod history;
 mod maintenance;
 mod producers;
+mod released;
 mod resume;
 mod seek;
 mod sessions;
@@ -18,26 +19,29 @@ mod tables;
 mod takes;
 mod work;
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use bytes::{Bytes, BytesMut};
+use millpond_api::settings::TopicChange;
+use millpond_protocol::call::{BulkEdit, EditAction, Selection};
 use millpond_protocol::control::{
-    ConsumerNotice, ConsumerOpened, CreateSubscription, DeadFilter, LeaseName, OpenConsumer,
-    OpenProducer, Outcome as Verdict, ProducerResume, RedriveTarget, RejectKind, Request,
-    SessionResume, SettleItem, SubscriptionView,
+    ConsumerNotice, ConsumerOpened, CreateSubscription, LeaseName, OpenConsumer, OpenProducer,
+    Outcome as Verdict, ProducerResume, RedriveTarget, RejectKind, SessionResume, SettleItem,
+    SubscriptionView,
 };
 use millpond_protocol::hot::{AckRun, Behind, ConsumerCredit, Credit};
 use millpond_protocol::{
     Backoff, Delivery, Epoch, ErrorCode, Message, Offset, ProducerHandle, ProducerKey, Sequence,
-    StartAt, SubscriptionConfig, SubscriptionMode, TopicConfig,
+    StartAt, SubscriptionConfig, SubscriptionMode, TopicConfig, WireError,
 };
 use millpond_queue::internal::StartPosition;
 use millpond_wal::sim::SimStorage;
 use millpond_wal::storage::Storage as _;
 use parking_lot::Mutex;
 
+use super::admin::command::{self, AnyReply, Target, Typed};
 use super::commit::DISK_FULL_RETRY_US;
-use super::io::{Input, ResolvedRequest, ShardResponse};
+use super::io::Input;
 use super::sleep::STALL_US;
 use super::*;
 use crate::bodies::Bodies;
@@ -47,6 +51,9 @@ use crate::runner::thread::ShardThread;
 
 const WALL_US: u64 = 1_767_225_600_000_000;
 const SECOND_US: u64 = 1_000_000;
+
+/// The place where a command's result arrives.
+type Reply<C> = mpsc::Receiver<Result<<C as Typed>::Reply, WireError>>;
 
 struct Rig {
     storage: SimStorage,
@@ -65,20 +72,39 @@ impl Rig {
             clock,
             streams: 0,
         };
-        let (name, config) = ("orders".to_owned(), TopicConfig::default());
-        let request = ResolvedRequest::Plain(Request::TopicCreate { name, config });
-        rig.ask(Input::Request {
-            stream: StreamId(0),
-            id: 1,
-            request,
-        });
+        rig.command(new_topic("orders", TopicConfig::default()));
         rig
     }
 
     fn ask(&mut self, input: Input<()>) -> Vec<(StreamId, Output)> {
         let mut out = Outbox::default();
         self.shard.input(input, &mut out);
-        // A subscription that is created for a consumer needs a second commit.
+        self.commit_twice(out)
+    }
+
+    /// Like `ask`, for a command.
+    fn command<C: Typed>(&mut self, command: C) -> Reply<C> {
+        let mut out = Outbox::default();
+        let reply = self.submit(command, &mut out);
+        self.commit_twice(out);
+        reply
+    }
+
+    /// Passes a command to the shard, and commits nothing.
+    fn submit<C: Typed>(&mut self, command: C, out: &mut Outbox<SimStorage>) -> Reply<C> {
+        let (sender, reply) = mpsc::channel();
+        let respond = move |result: Result<AnyReply, WireError>| {
+            // Most tests do not keep the receiver.
+            let _ = sender.send(result.map(AnyReply::into_value::<C>));
+            operate::done(Ok(operation::Done::Nothing))
+        };
+        let (stream, command) = (StreamId(0), command.into_command());
+        direct::submit(&mut self.shard, stream, command, "", respond, out);
+        reply
+    }
+
+    /// A subscription that is created for a consumer needs the second commit.
+    fn commit_twice(&mut self, mut out: Outbox<SimStorage>) -> Vec<(StreamId, Output)> {
         self.shard.commit(&mut out).unwrap();
         self.shard.commit(&mut out).unwrap();
         out.replies
@@ -312,20 +338,18 @@ fn cumulative_credit(
     }
 }
 
-/// Returns a request to redrive all dead letters of `billing`.
-fn redrive(target: RedriveTarget) -> Input<()> {
-    let redrive = Request::DeadRedrive {
+fn billing_target() -> Target {
+    Target {
         topic: "orders".to_owned(),
         subscription: "billing".to_owned(),
-        filter: DeadFilter::default(),
-        rate_per_s: None,
-        target,
-    };
-    Input::Request {
-        stream: StreamId(0),
-        id: 3,
-        request: ResolvedRequest::Plain(redrive),
     }
+}
+
+/// Returns a command to redrive all dead letters of `billing`.
+fn redrive(target: RedriveTarget) -> command::Redrive {
+    let action = EditAction::redrive_to(target);
+    let job = BulkEdit::new("orders", Some("billing"), action, Selection::all());
+    command::Redrive { job }
 }
 
 fn deliveries(out: &Outbox<SimStorage>) -> usize {
@@ -335,38 +359,29 @@ fn deliveries(out: &Outbox<SimStorage>) -> usize {
         .count()
 }
 
-/// Returns a request to create the topic with this number.
-fn create(number: u64) -> Input<()> {
-    let name = format!("topic-{number}");
-    let config = TopicConfig::default();
-    let request = ResolvedRequest::Plain(Request::TopicCreate { name, config });
-    Input::Request {
-        stream: StreamId(0),
-        id: number,
-        request,
-    }
+fn new_topic(name: &str, config: TopicConfig) -> command::CreateTopic {
+    let change = TopicChange::of_creation(config, Default::default());
+    let name = name.to_owned();
+    command::CreateTopic { name, change }
+}
+
+/// Returns a command to create the topic with this number.
+fn create(number: u64) -> command::CreateTopic {
+    new_topic(&format!("topic-{number}"), TopicConfig::default())
 }
 
 /// Creates a topic the way the shard thread would. Returns whether it succeeded.
 fn creates(rig: &mut Rig, number: u64) -> bool {
-    let mut out = Outbox::default();
-    rig.shard.input(create(number), &mut out);
-    rig.shard.commit_if_due(&mut out).unwrap();
-    made(&out).any(|id| id == number)
+    start_creating(rig, number)
+        .try_recv()
+        .is_ok_and(|it| it.is_ok())
 }
 
-/// Returns the IDs of the requests that succeeded.
-fn made(out: &Outbox<SimStorage>) -> impl Iterator<Item = u64> {
-    let made = |output: &Output| match output {
-        Output::Response { id, answer } => match &**answer {
-            ShardResponse::Ready(result) => result.is_ok().then_some(*id),
-            _ => None,
-        },
-        _ => None,
-    };
-    out.replies
-        .iter()
-        .filter_map(move |(_, output)| made(output))
+fn start_creating(rig: &mut Rig, number: u64) -> Reply<command::CreateTopic> {
+    let mut out = Outbox::default();
+    let reply = rig.submit(create(number), &mut out);
+    rig.shard.commit_if_due(&mut out).unwrap();
+    reply
 }
 
 /// A tracing subscriber that collects log lines.
@@ -505,7 +520,7 @@ fn reject(stream: StreamId, session: SessionId, offset: u64) -> Input<()> {
 fn a_truncated_status_is_still_ready() {
     let mut rig = Rig::new();
     let mut out = Outbox::default();
-    (1..=5_000).for_each(|number| rig.shard.input(create(number), &mut out));
+    (1..=5_000).for_each(|number| drop(rig.submit(create(number), &mut out)));
     rig.shard.commit(&mut out).unwrap();
     let status = rig.shard.status();
     assert_eq!(status.topics.len(), 5_000, "one topic is omitted");
@@ -522,7 +537,7 @@ fn a_redriven_message_after_a_corrupt_one_is_intact() {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     assert!(rig.grant(session, stream) > 0);
     rig.ask(reject(stream, session, 1));
-    rig.ask(redrive(RedriveTarget::Topic));
+    rig.command(redrive(RedriveTarget::Topic));
     rig.rest(SECOND_US / 10);
     let queue = rig.shard.engine();
     let topic = queue.topic_id("orders").unwrap();
@@ -548,22 +563,7 @@ fn a_peek_of_dead_letters_scans_only_one_page() {
     rig.ask(reject(stream, session, 0));
     let topic = "orders.billing.dead".to_owned();
     rig.publish_to(&topic, 2_000);
-    let request = ResolvedRequest::Plain(Request::Peek {
-        topic,
-        from: Offset(0),
-        limit: 10,
-    });
-    let replies = rig.ask(Input::Request {
-        stream,
-        id: 1,
-        request,
-    });
-    let Some((_, Output::Response { answer, .. })) = replies.into_iter().next() else {
-        panic!("the peek gets a response");
-    };
-    let ShardResponse::Peek(page) = *answer else {
-        panic!("the response is a page");
-    };
+    let page = admin::messages::peek(rig.shard.engine(), &topic, Offset(0), 10).unwrap();
     assert_eq!(page.elsewhere.len(), 1, "the dead letter");
     assert_eq!((page.end, page.next), (Offset(1_010), Offset(2_001)));
 }

@@ -1,7 +1,6 @@
 //! Tests of the shard's event loop.
 
-use millpond_protocol::control::Request;
-use millpond_protocol::{SessionId, TopicConfig};
+use millpond_protocol::SessionId;
 use millpond_wal::sim::SimStorage;
 
 use super::*;
@@ -9,7 +8,8 @@ use crate::bodies::Bodies;
 use crate::clock::ManualClock;
 use crate::finding::Finding;
 use crate::shard::ShardOptions;
-use crate::shard::io::ResolvedRequest;
+use crate::shard::admin::command::{CreateTopic, Typed};
+use crate::shard::operation::Done;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,16 +32,16 @@ fn start(storage: &SimStorage) -> ShardThread<SimStorage> {
     ShardThread::start(shard, cache, Arc::new(BrokerMetrics::new())).unwrap()
 }
 
-/// Returns a request to create the topic with this number.
+/// Returns a command to create the topic with this number.
 fn create(number: u64) -> Message {
-    let name = format!("topic-{number}");
-    let config = TopicConfig::default();
-    let request = ResolvedRequest::Plain(Request::TopicCreate { name, config });
-    Message::Input(Input::Request {
+    let (name, change) = (format!("topic-{number}"), Default::default());
+    let submission = Submission {
+        command: CreateTopic { name, change }.into_command(),
+        operator: Default::default(),
         stream: StreamId(0),
-        id: number,
-        request,
-    })
+        respond: Box::new(|result| Output::Done(Box::new(result.map(|_| Done::Nothing)))),
+    };
+    Message::Command(Box::new(submission), None)
 }
 
 async fn warnings(thread: &ShardThread<SimStorage>) -> String {

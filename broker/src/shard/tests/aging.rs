@@ -23,12 +23,7 @@ impl Rig {
             retention_ms,
             ..TopicConfig::default()
         };
-        let name = name.to_owned();
-        self.ask(Input::Request {
-            stream: StreamId(0),
-            id: 1,
-            request: ResolvedRequest::Plain(Request::TopicCreate { name, config }),
-        });
+        self.command(new_topic(name, config));
     }
 
     fn worker(&mut self, topic: &'static str) -> Worker {

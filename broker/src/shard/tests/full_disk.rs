@@ -3,18 +3,19 @@
 use millpond_queue::internal::{LeaseKind, QueueChange};
 
 use super::*;
-use crate::shard::operation::{Operation, TakeOptions, Target};
+use crate::shard::operation::{Operation, TakeOptions};
 
-/// Fills the disk and creates topics until a group is blocked. Returns the disk's previous capacity and the number of
-/// the topic in the blocked group.
-fn fill_disk(rig: &mut Rig) -> (u64, u64) {
+/// Fills the disk and creates topics until a group is blocked. Returns the disk's previous capacity, and the number and
+/// the awaited reply of the topic in the blocked group.
+fn fill_disk(rig: &mut Rig) -> (u64, u64, Reply<command::CreateTopic>) {
     let capacity = rig.storage.fill();
-    let mut number = 2;
-    while creates(rig, number) {
-        number += 1;
-        assert!(number < 300, "the segment should be full by now");
+    for number in 2..300 {
+        let reply = start_creating(rig, number);
+        if !reply.try_recv().is_ok_and(|it| it.is_ok()) {
+            return (capacity, number, reply);
+        }
     }
-    (capacity, number)
+    panic!("the segment should be full by now");
 }
 
 #[test]
@@ -35,10 +36,7 @@ fn a_full_disk_refuses_a_publish_at_once() {
 fn a_full_disk_refuses_the_takes_that_are_waiting() {
     let mut rig = Rig::new();
     rig.consume(None);
-    let target = Target {
-        topic: "orders".to_owned(),
-        subscription: "billing".to_owned(),
-    };
+    let target = billing_target();
     let options = TakeOptions {
         count: 1,
         bytes: u64::MAX,
@@ -53,7 +51,7 @@ fn a_full_disk_refuses_the_takes_that_are_waiting() {
     let mut out = Outbox::default();
     for number in 2..300 {
         if !rig.shard.is_blocked_on_disk() {
-            rig.shard.input(create(number), &mut out);
+            rig.submit(create(number), &mut out);
             rig.shard.commit_if_due(&mut out).unwrap();
         }
     }
@@ -69,31 +67,28 @@ fn a_full_disk_refuses_settlements_and_queue_changes_at_once() {
     let mut rig = Rig::new();
     rig.consume(None);
     fill_disk(&mut rig);
-    let target = || Target {
-        topic: "orders".to_owned(),
-        subscription: "billing".to_owned(),
+    let mut out = Outbox::default();
+    let operation = Box::new(Operation::Settle(billing_target(), Vec::new()));
+    let stream = StreamId(99);
+    rig.shard
+        .input(Input::<()>::Operation { stream, operation }, &mut out);
+    let Some((_, Output::Done(settled))) = out.replies.pop() else {
+        panic!("the settlement gets its result");
     };
-    for operation in [
-        Operation::Settle(target(), Vec::new()),
-        Operation::UpdateQueue(target(), QueueChange::default()),
-        Operation::DeleteQueue(target()),
-    ] {
-        let (stream, operation) = (StreamId(99), Box::new(operation));
-        let mut out = Outbox::default();
-        rig.shard
-            .input(Input::<()>::Operation { stream, operation }, &mut out);
-        let refused = out.replies.iter().find_map(|(_, output)| match output {
-            Output::Done(result) => Some(result.as_ref().as_ref().err()?.code),
-            _ => None,
-        });
-        assert_eq!(refused, Some(ErrorCode::DiskLow));
+    let (at, change) = (billing_target(), QueueChange::default());
+    let updated = rig.submit(command::UpdateQueue { at, change }, &mut out);
+    let at = billing_target();
+    let deleted = rig.submit(command::DeleteQueue { at }, &mut out);
+    let changed = [updated, deleted].map(|reply| reply.try_recv().unwrap());
+    for result in changed.into_iter().chain([settled.map(drop)]) {
+        assert_eq!(result.unwrap_err().code, ErrorCode::DiskLow);
     }
 }
 
 #[test]
 fn a_full_disk_blocks_a_commit_until_there_is_space() {
     let mut rig = Rig::new();
-    let (capacity, number) = fill_disk(&mut rig);
+    let (capacity, number, reply) = fill_disk(&mut rig);
     assert!(number > 2, "commits continue while the segment has space");
     assert!(rig.shard.wait_us() > 0, "it does not spin");
     assert!(!rig.shard.warnings().is_empty(), "it reports the full disk");
@@ -103,7 +98,7 @@ fn a_full_disk_blocks_a_commit_until_there_is_space() {
     let mut out = Outbox::default();
     rig.shard.commit_if_due(&mut out).unwrap();
     assert!(
-        made(&out).any(|id| id == number),
+        reply.try_recv().is_ok_and(|it| it.is_ok()),
         "the blocked group is committed"
     );
     assert!(rig.shard.warnings().is_empty());
@@ -121,7 +116,7 @@ fn block_full_group(
     (stream, session): (StreamId, SessionId),
     with: Option<Input<()>>,
 ) -> Outbox<SimStorage> {
-    let (capacity, _) = fill_disk(rig);
+    let (capacity, ..) = fill_disk(rig);
     let mut out = Outbox::default();
     if let Some(input) = with {
         rig.shard.input(input, &mut out);
@@ -179,7 +174,7 @@ fn prefetched_messages_are_not_recalled_because_of_a_full_disk() {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     assert!(rig.grant(session, stream) > 0);
     rig.round();
-    let (capacity, _) = fill_disk(&mut rig);
+    let (capacity, ..) = fill_disk(&mut rig);
     let mut out = Outbox::default();
     // Longer than the subscription's `hold_max_ms`.
     let until = rig.clock.boottime_us() + 70 * SECOND_US;

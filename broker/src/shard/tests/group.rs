@@ -1,6 +1,6 @@
 //! Tests of when the open group is committed, and which deliveries may precede the commit.
 
-use millpond_protocol::call::{Call, Configure};
+use millpond_api::settings::SubscriptionChange;
 use millpond_protocol::limits::BATCH_BYTES_TARGET;
 use millpond_protocol::rules::SubscriptionRules;
 
@@ -47,20 +47,11 @@ fn an_ack_that_the_next_message_waits_for_is_committed_at_once() {
 #[test]
 fn an_ack_and_the_next_lease_of_its_key_share_a_commit() {
     let mut rig = Rig::new();
-    let create = Call::Configure(Configure {
-        request: Some(Request::SubscriptionCreate {
-            topic: "orders".to_owned(),
-            name: "billing".to_owned(),
-            config: SubscriptionConfig::default(),
-            start: StartAt::Earliest,
-        }),
-        subscription_rules: SubscriptionRules::new().order_by_key(true),
-        ..Configure::default()
-    });
-    rig.ask(Input::Request {
-        stream: StreamId(0),
-        id: 2,
-        request: ResolvedRequest::Call(Box::new(create), Some(StartPosition::Earliest)),
+    let rules = SubscriptionRules::new().order_by_key(true);
+    rig.command(command::CreateSubscription {
+        at: billing_target(),
+        change: SubscriptionChange::of_creation(SubscriptionConfig::default(), rules),
+        start: StartAt::Earliest,
     });
     let mut messages = BytesMut::new();
     for sequence in 1..=2 {

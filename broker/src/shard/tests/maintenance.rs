@@ -313,12 +313,8 @@ fn file_deletion_pauses_between_steps() {
     let mut rig = Rig::new();
     rig.publish_bodies("orders", 1, vec![1; 9 << 20]);
     let (name, force) = ("orders".to_owned(), true);
-    rig.ask(Input::Request {
-        stream: StreamId(0),
-        id: 2,
-        request: ResolvedRequest::Plain(Request::TopicDelete { name, force }),
-    });
-    rig.ask(create(3));
+    rig.command(command::DeleteTopic { name, force });
+    rig.command(create(3));
     let mut ended = Vec::new();
     for _ in 0..100 {
         if ended.len() == 3 {

@@ -69,12 +69,7 @@ fn a_long_list_takes_several_rounds_and_precedes_the_notices_of_those_rounds() {
     rig.shard.input(resume(session, stream, 7), &mut out);
     assert!(out.replies.is_empty());
     let name = "orders".to_owned();
-    let purge = Input::<()>::Request {
-        stream: StreamId(9),
-        id: 9,
-        request: ResolvedRequest::Plain(Request::TopicPurge { name }),
-    };
-    rig.shard.input(purge, &mut out);
+    rig.submit(command::PurgeTopic { name }, &mut out);
     assert!(run_busy(&mut rig, &mut out) > 1);
 
     let mut outputs = out.replies.into_iter().filter(|(to, _)| *to == stream);

@@ -10,18 +10,10 @@ fn stream_mode() -> SubscriptionConfig {
     }
 }
 
-/// Returns a request to seek `billing`.
-fn seek(to: StartPosition) -> Input<()> {
-    let seek = Request::SubscriptionSeek {
-        topic: "orders".to_owned(),
-        name: "billing".to_owned(),
-        to: StartAt::Earliest,
-    };
-    Input::Request {
-        stream: StreamId(0),
-        id: 2,
-        request: ResolvedRequest::At(seek, to),
-    }
+/// Returns a command to seek `billing`.
+fn seek(to: StartAt) -> command::SeekSubscription {
+    let at = billing_target();
+    command::SeekSubscription { at, to }
 }
 
 /// The stale commit may arrive in the seek's group or later, and another seek may follow.
@@ -39,8 +31,8 @@ fn a_commit_in_flight_does_not_undo_a_seek() {
     let floor = |rig: &Rig| rig.billing().floor.0;
 
     let mut out = Outbox::default();
-    for to in [2, 4].map(|to| StartPosition::At(Offset(to))) {
-        rig.shard.input(seek(to), &mut out);
+    for to in [2, 4].map(|to| StartAt::Offset(Offset(to))) {
+        rig.submit(seek(to), &mut out);
     }
     rig.ask(commit(5));
     assert_eq!(floor(&rig), 4);
@@ -71,7 +63,7 @@ fn a_seek_ends_the_session_of_a_disconnected_stream_consumer() {
     let (stream, ConsumerOpened { session, .. }) = rig.consume_by(stream_mode(), None);
     assert_eq!(rig.grant(session, stream), 1, "one run of five messages");
     rig.ask(Input::Detach { session, stream });
-    rig.ask(seek(StartPosition::At(Offset(2))));
+    rig.command(seek(StartAt::Offset(Offset(2))));
     let resume = SessionResume { session, token: 7 };
     let (_, opened) = rig.consume_by(stream_mode(), Some(resume));
     assert_eq!((opened.resumed, opened.position), (false, Offset(2)));
@@ -85,7 +77,7 @@ fn a_missed_seek_notice_is_repeated_on_resume() {
         rig.publish_to("orders", 5);
         let (stream, ConsumerOpened { session, .. }) = rig.consume_by(stream_mode(), None);
         assert_eq!(rig.grant(session, stream), 1, "one run of five messages");
-        rig.ask(seek(StartPosition::At(Offset(2))));
+        rig.command(seek(StartAt::Offset(Offset(2))));
         if is_noticed {
             rig.ask(Input::Detach { session, stream });
         }
@@ -127,9 +119,9 @@ fn a_seek_right_after_a_redrive_step_drops_nothing() {
     let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
     assert_eq!(rig.grant(session, stream), 1);
     rig.ask(reject(stream, session, 0));
-    rig.ask(redrive(RedriveTarget::Subscription));
+    rig.command(redrive(RedriveTarget::Subscription));
     rig.shard.dispatch(&mut Outbox::default());
-    rig.ask(seek(StartPosition::Earliest));
+    rig.command(seek(StartAt::Earliest));
     let billing = rig.billing();
     assert_eq!((billing.backlog, billing.dead), (1, 0));
 }

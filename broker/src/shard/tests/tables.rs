@@ -67,8 +67,7 @@ fn a_corrupt_page_without_a_copy_stops_the_shard_and_a_restart_recovers_its_rows
     let mut rig = rig_with_dead_letter(1);
     corrupt_newest_snapshot(&rig);
     let mut out = Outbox::default();
-    rig.shard
-        .input(redrive(RedriveTarget::Subscription), &mut out);
+    rig.submit(redrive(RedriveTarget::Subscription), &mut out);
     let failed = rig
         .shard
         .commit(&mut out)

@@ -1,6 +1,5 @@
 //! Tests that rounds are bounded by their work, and that work triggers snapshots.
 
-use millpond_protocol::control::Response;
 use millpond_protocol::policy::TopicPatch;
 
 use super::maintenance::run_maintenance_for;
@@ -23,16 +22,8 @@ fn delayed(count: u32) -> Input<()> {
     }
 }
 
-fn request(request: Request) -> Input<()> {
-    Input::Request {
-        stream: StreamId(9),
-        id: 9,
-        request: ResolvedRequest::Plain(request),
-    }
-}
-
-/// Runs rounds as long as the shard would not sleep. Returns the work of each, and the responses to requests.
-fn run_busy(rig: &mut Rig) -> (Vec<u64>, Vec<Response>) {
+/// Runs rounds as long as the shard would not sleep. Returns the work of each.
+fn run_busy(rig: &mut Rig) -> Vec<u64> {
     let (mut rounds, mut out) = (Vec::new(), Outbox::default());
     while rig.shard.wait_us() == 0 {
         let before = rig.shard.engine().work();
@@ -40,15 +31,7 @@ fn run_busy(rig: &mut Rig) -> (Vec<u64>, Vec<Response>) {
         rig.shard.dispatch(&mut out);
         rounds.push(rig.shard.engine().work() - before);
     }
-    let response = |(_, output)| match output {
-        Output::Response { answer, .. } => match *answer {
-            ShardResponse::Ready(result) => Some(result.unwrap()),
-            _ => None,
-        },
-        _ => None,
-    };
-    let responses = out.replies.into_iter().filter_map(response);
-    (rounds, responses.collect())
+    rounds
 }
 
 #[test]
@@ -82,11 +65,9 @@ fn a_large_purge_takes_many_short_rounds_and_responds_with_its_count() {
     let mut rig = Rig::new();
     (0..8).for_each(|_| drop(rig.ask(delayed(4_000))));
     let name = "orders".to_owned();
-    let mut out = Outbox::default();
-    rig.shard
-        .input(request(Request::TopicPurge { name }), &mut out);
-    let (rounds, responses) = run_busy(&mut rig);
-    assert_eq!(responses, [Response::Purged { count: 32_000 }]);
+    let purged = rig.submit(command::PurgeTopic { name }, &mut Outbox::default());
+    let rounds = run_busy(&mut rig);
+    assert_eq!(purged.try_recv().unwrap().unwrap(), 32_000);
     assert!(rounds.len() > 7, "{rounds:?}");
     assert!(rounds.iter().all(|work| *work < 5 * GROUP_WORK_MAX));
 }
@@ -101,20 +82,15 @@ fn a_count_over_many_rows_takes_many_short_rounds_and_holds_up_no_other_command(
     };
     let name = "orders".to_owned();
     let before = rig.shard.engine().work();
-    let replies = rig.ask(request(Request::TopicUpdate { name, patch }));
-    assert!(replies.is_empty() && rig.shard.engine().work() - before < 2 * GROUP_WORK_MAX);
-    let (name, config) = ("other".to_owned(), TopicConfig::default());
-    assert_eq!(
-        rig.ask(request(Request::TopicCreate { name, config }))
-            .len(),
-        1
-    );
-    let (rounds, responses) = run_busy(&mut rig);
+    let change = TopicChange::of_update(&patch, Default::default());
+    let updated = rig.command(command::UpdateTopic { name, change });
+    assert!(updated.try_recv().is_err());
+    assert!(rig.shard.engine().work() - before < 2 * GROUP_WORK_MAX);
+    rig.command(create(1)).try_recv().unwrap().unwrap();
+    let rounds = run_busy(&mut rig);
     assert!(rounds.len() >= 7 && rounds.iter().all(|work| *work < 2 * GROUP_WORK_MAX));
-    assert!(
-        matches!(&responses[..], [Response::Topic(view)] if view.config.ttl_ms == Some(60_000)),
-        "{responses:?}"
-    );
+    let view = updated.try_recv().unwrap().unwrap().view;
+    assert_eq!(view.config.ttl_ms, Some(60_000));
 }
 
 #[test]
@@ -150,8 +126,7 @@ fn a_redrive_does_not_sleep_between_its_steps() {
     rig.round();
     (0..600).for_each(|offset| drop(rig.ask(reject(stream, session, offset))));
     assert_eq!(rig.billing().dead, 600);
-    rig.shard
-        .input(redrive(RedriveTarget::Subscription), &mut Outbox::default());
+    rig.submit(redrive(RedriveTarget::Subscription), &mut Outbox::default());
     run_busy(&mut rig);
     assert_eq!(rig.billing().dead, 0);
 }

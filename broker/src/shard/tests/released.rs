@@ -1,0 +1,128 @@
+//! Tests the adapter for the inputs by which programs of earlier releases administer a shard.
+
+use millpond_protocol::call::{
+    Call, Configure, EditMessages, Edited, JobStatus, UnknownTags, Value,
+};
+use millpond_protocol::control::{Request, Response};
+use millpond_protocol::rules::SubscriptionRules;
+use millpond_queue::internal::QueueChange;
+
+use super::*;
+use crate::shard::io::{ResolvedRequest, ShardResponse};
+use crate::shard::operation::{Done, Operation};
+
+fn request(rig: &mut Rig, request: ResolvedRequest) -> ShardResponse {
+    let (stream, id) = (StreamId(3), 8);
+    let input = Input::Request {
+        stream,
+        id,
+        request,
+    };
+    match rig.ask(input).pop() {
+        Some((StreamId(3), Output::Response { id: 8, answer })) => *answer,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn ready(rig: &mut Rig, resolved: ResolvedRequest) -> Result<Response, WireError> {
+    match request(rig, resolved) {
+        ShardResponse::Ready(result) => *result,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn steer<R: Value>(rig: &mut Rig, edit: EditRequest) -> R {
+    match request(rig, ResolvedRequest::Steer(Box::new(edit))) {
+        ShardResponse::Reply(Ok(fields)) => R::decode(&fields, UnknownTags::Refuse).unwrap(),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn run(rig: &mut Rig, operation: Operation) -> Result<Done, WireError> {
+    let (stream, operation) = (StreamId(3), Box::new(operation));
+    match rig.ask(Input::Operation { stream, operation }).pop() {
+        Some((_, Output::Done(result))) => *result,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn released_requests_and_operations_run_as_commands() {
+    let rig = &mut Rig::new();
+    let (orders, billing) = (|| "orders".to_owned(), || "billing".to_owned());
+    let (name, config) = (orders(), TopicConfig::default());
+    let again = ResolvedRequest::Plain(Request::TopicCreate { name, config });
+    assert_eq!(
+        ready(rig, again).unwrap_err().code,
+        ErrorCode::AlreadyExists
+    );
+
+    // The resolved position takes the place of the request's own.
+    let create = Call::Configure(Configure {
+        request: Some(Request::SubscriptionCreate {
+            topic: orders(),
+            name: billing(),
+            config: SubscriptionConfig::default(),
+            start: StartAt::Latest,
+        }),
+        subscription_rules: SubscriptionRules::new().rate_per_second(10),
+        ..Configure::default()
+    });
+    rig.publish_to("orders", 5);
+    request(
+        rig,
+        ResolvedRequest::Call(Box::new(create), Some(StartPosition::Earliest)),
+    );
+    let at = billing_target();
+    let shown = rig.command(command::ShowSubscription { at });
+    let shown = shown.try_recv().unwrap().unwrap();
+    assert_eq!((shown.view.backlog, shown.rules.is_empty()), (5, false));
+    let (topic, name, to) = (orders(), billing(), StartAt::Latest);
+    let seek = Request::SubscriptionSeek { topic, name, to };
+    let sought = ready(rig, ResolvedRequest::At(seek, StartPosition::At(Offset(2))));
+    assert!(matches!(sought, Ok(Response::Subscription(view)) if view.floor == Offset(2)));
+
+    let (topic, from, limit) = (orders(), Offset(2), 10);
+    let page = request(
+        rig,
+        ResolvedRequest::Plain(Request::Peek { topic, from, limit }),
+    );
+    assert!(matches!(page, ShardResponse::Peek(page) if page.end == Offset(5)));
+
+    let call = EditMessages {
+        topic: orders(),
+        subscription: Some(billing()),
+        edit: EditAction::DeadLetter.into(),
+        offsets: vec![Offset(2)],
+        dry_run: false,
+    };
+    let operator = "ann".to_owned();
+    let edited: Edited = steer(rig, EditRequest::Edit { call, operator });
+    assert_eq!((edited.messages.len(), rig.billing().dead), (1, 1));
+    let call = BulkEdit::new("orders", None, EditAction::RunNow, Selection::all());
+    let operator = "ann".to_owned();
+    let job: JobStatus = steer(rig, EditRequest::StartJob { call, operator });
+    assert_eq!(job.topic, "orders");
+
+    let (name, hash) = ("ops".to_owned(), [7; 32]);
+    ready(rig, ResolvedRequest::TokenAdd { name, hash }).unwrap();
+    let (name, hash, limits) = ("shop".to_owned(), [8; 32], Default::default());
+    ready(rig, ResolvedRequest::TokenAddLimited { name, hash, limits }).unwrap();
+    assert_eq!(rig.shard.engine().tokens().len(), 2);
+
+    let at = || Target {
+        topic: "mail".to_owned(),
+        subscription: "sqs".to_owned(),
+    };
+    run(rig, Operation::CreateQueue(at(), QueueChange::default())).unwrap();
+    run(rig, Operation::UpdateQueue(at(), QueueChange::default())).unwrap();
+    let described = run(rig, Operation::DescribeQueue(at()));
+    assert!(matches!(described, Ok(Done::Queue(_))), "{described:?}");
+    let moves = run(rig, Operation::ListMoves(at()));
+    assert!(
+        matches!(&moves, Ok(Done::Moves(all)) if all.is_empty()),
+        "{moves:?}"
+    );
+    run(rig, Operation::DeleteQueue(at())).unwrap();
+    assert!(rig.shard.engine().topic_id("mail").is_none());
+}

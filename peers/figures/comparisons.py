@@ -89,7 +89,9 @@ def gaps(report: Any, peers: Iterable[str], subject: str) -> list[str]:
         if not rows:
             sentences.append(f"{name} was not measured as {subject}.")
         elif failed := sum(len(row["failures"]) for row in rows):
-            sentences.append(f"As {subject}, {name} failed in {failed} of its measurements, which are left out.")
+            sentences.append(
+                f"As {subject}, {name} failed in {failed} of its measurements. Its figures come from the others."
+            )
     return sentences
 
 

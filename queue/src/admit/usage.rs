@@ -41,6 +41,21 @@ impl Queue {
         usage
     }
 
+    /// Returns how many messages a purge removes: those that the topic keeps, and those that only its history keeps.
+    pub(crate) fn purge_count(&self, topic: &Topic) -> u64 {
+        let outside = 0..topic.replay_end(self.last).max(topic.first);
+        let mut remembered = OffsetSet::default();
+        remembered.insert_within(topic.finished.offsets(), outside);
+        if !remembered.is_empty() {
+            remembered.remove_all(&self.unclaimed(topic, remembered.bounds()));
+            for sub in self.subscriptions_of(topic) {
+                remembered.remove_all(&sub.unfinished(remembered.bounds()));
+                remembered.remove_all(&sub.parked);
+            }
+        }
+        self.topic_usage(topic.id).messages + remembered.len()
+    }
+
     /// Returns how many unfinished messages the topic's limit has dropped since this process started.
     #[must_use]
     pub fn dropped_by_limit(&self, id: TopicId) -> u64 {

@@ -145,7 +145,7 @@ impl Queue {
     pub(crate) fn first_progress(&self, operation: BulkOperation) -> Option<Progress> {
         let topic = self.topics.get(&self.topic_of_reset(operation)?)?;
         let purge = || Action::Purge {
-            count: self.topic_usage(topic.id).messages,
+            count: self.purge_count(topic),
         };
         let mut low = 0;
         let (action, turn) = match operation {

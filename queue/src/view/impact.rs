@@ -123,7 +123,7 @@ impl Queue {
         }
         let redriven = unfinished.count_between(0, uncounted_end) - without_redriven;
         let mut impact = Impact::default();
-        impact.removed = self.topic_usage(id).messages + redriven;
+        impact.removed = self.purge_count(topic) + redriven;
         impact.dropped = match topic.subscriptions.is_empty() && topic.ledger.is_none() {
             true => impact.removed,
             false => unfinished.len(),

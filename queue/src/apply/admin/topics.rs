@@ -121,7 +121,7 @@ impl Queue {
         let Some(topic) = self.topics.get(&id) else {
             return unknown_topic();
         };
-        let (next, count) = (topic.next, self.topic_usage(id).messages);
+        let (next, count) = (topic.next, self.purge_count(topic));
         let subscriptions: Vec<_> = topic.subscriptions.values().copied().collect();
         for sub in subscriptions {
             self.revoke(sub, 0, next, LostReason::Purged, out);

@@ -197,6 +197,17 @@ fn a_purge_or_the_removal_of_the_rule_ends_a_history() {
 }
 
 #[test]
+fn a_purge_counts_each_message_whose_history_it_ends() {
+    let mut case = Case::with_history();
+    case.publish("abc");
+    case.consume(2, None);
+    let purge = Record::TopicPurge { topic: case.topic };
+    let impact = case.rig.queue.impact(&purge, case.rig.now);
+    assert_eq!((impact.removed, impact.dropped), (3, 1));
+    assert_eq!(case.rig.apply(&purge), Outcome::Purged { count: 3 });
+}
+
+#[test]
 fn a_history_that_replaces_a_retention_keeps_what_was_remembered() {
     let mut case = Case::new();
     case.retain(case.topic);

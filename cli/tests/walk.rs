@@ -101,9 +101,15 @@ fn dead_letters_stay_reachable_when_their_subscription_changes_or_is_deleted() {
 
     broker.good("subscription delete orders work");
     broker.good("subscription create orders work --from latest");
-    let orphaned = broker.run("dead-letters redrive orders work --all --wait");
-    assert_eq!(orphaned.code, 1);
-    assert!(orphaned.err.contains("--to-topic"), "{orphaned:?}");
+    for selection in ["--all", "--offset 0", "--all --rate 10/min"] {
+        for mode in ["--wait", "--dry-run"] {
+            let orphaned = broker.run(&format!(
+                "dead-letters redrive orders work {selection} {mode}"
+            ));
+            assert_eq!(orphaned.code, 1, "{selection} {mode}");
+            assert!(orphaned.err.contains("--to-topic"), "{orphaned:?}");
+        }
+    }
     broker.good("dead-letters redrive orders work --all --wait --to-topic");
     assert_eq!(broker.good("receive orders work --count 1").out, "a\n");
 }

@@ -50,6 +50,11 @@ pub(super) fn redrive<'a>(
     // Protocol 1 allows a limit of 0, which other jobs refuse.
     let mut plan = jobs::plan_job(queue, job.clone().limit(1), "", now)?;
     plan.limit = job.limit;
+    jobs::start_planned(queue, job, plan)
+}
+
+/// Refuses a redrive, and its count, if its dead letters have nowhere to return to.
+pub(super) fn check_destination(queue: &Queue, job: &BulkEdit) -> Result<(), WireError> {
     let (topic, subscription) = (&*job.topic, job.subscription.as_deref().unwrap_or_default());
     let filter = &DeadFilter {
         offsets: job.selection.offsets.clone(),
@@ -70,7 +75,7 @@ pub(super) fn redrive<'a>(
         );
         return Err(WireError::new(ErrorCode::UnknownSubscription, text));
     }
-    jobs::start_planned(queue, job, plan)
+    Ok(())
 }
 
 pub(super) fn purge<'a>(queue: &Queue, purge: &'a PurgeDeadLetters) -> Planned<'a, u64> {

@@ -15,7 +15,7 @@ use millpond_wal::storage::Storage;
 
 use super::command::StepJob;
 use super::properties::properties;
-use super::{PendingCommand, Plan, Planned, messages, unexpected};
+use super::{PendingCommand, Plan, Planned, dead_letters, messages, unexpected};
 use crate::clock::Clock;
 use crate::shard::io::StreamId;
 use crate::shard::operate::{disk_full, done};
@@ -218,11 +218,14 @@ pub fn plan_job(
     queue.check_reschedule(&collection, &change, &[], now)?;
     let search = Search {
         collection,
-        selection: job.selection,
+        selection: job.selection.clone(),
         change: None,
         offsets: 0..0,
     };
     search.check()?;
+    if job.edit.action.redrive_target().is_some() {
+        dead_letters::check_destination(queue, &job)?;
+    }
     Ok(JobPlan {
         topic: job.topic,
         subscription: job.subscription,

@@ -231,11 +231,11 @@ async fn dry_run(client: &Client, job: &BulkEdit, format: Format) -> Result<(), 
         results => results?,
     };
     // Only the count of a job tests the filters at the destination, but older brokers take no offsets in it.
-    let count = client
-        .count_matches(job, |_| {})
-        .await
-        .ok()
-        .filter(|_| action == EditAction::RedriveToTopic);
+    let is_gone = |code| [ErrorCode::UnknownTopic, ErrorCode::UnknownSubscription].contains(&code);
+    let count = match client.count_matches(job, |_| {}).await {
+        Err(error) if error.code().is_some_and(is_gone) => return Err(error.into()),
+        count => count.ok().filter(|_| action == EditAction::RedriveToTopic),
+    };
     let count = count.unwrap_or_else(|| named::count(&results, job.limit));
     bulk::print_count(&count, action, format)?;
     match action != EditAction::Purge && results.iter().all(|one| *one == EditResult::Handled) {

@@ -121,7 +121,10 @@ impl Conditions {
         }
         self.forwarded_bytes += packet.len() as u64;
         let sent = self.pass_limit(link.0, packet.len(), now);
-        let Some(due) = sent.and_then(|sent| self.pass_link(link, packet.len(), sent)) else {
+        // The link must not remember a limit's backlog, which ends with the limit.
+        let Some(due) =
+            sent.and_then(|sent| Some(sent.max(self.pass_link(link, packet.len(), now)?)))
+        else {
             self.counts.overflowed += 1;
             return Vec::new();
         };
@@ -134,7 +137,7 @@ impl Conditions {
             return Some(now);
         };
         waiting.retain(|&leaves| leaves > now);
-        let cost = Duration::from_secs_f64(bytes as f64 / *bytes_per_second as f64);
+        let cost = Duration::try_from_secs_f64(bytes as f64 / *bytes_per_second as f64).ok()?;
         let leaves = *waiting.back().unwrap_or(&now) + cost;
         (waiting.len() < LIMIT_QUEUE_MAX).then(|| {
             waiting.push_back(leaves);
@@ -194,3 +197,22 @@ fn strikes(rng: &mut Rng, permille: u32, count: &mut u64) -> bool {
 const LIMIT_QUEUE_MAX: usize = 128;
 /// A packet that would wait longer than this for a slow link is dropped.
 const LINK_WAIT_MAX: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn healing_ends_a_limit_and_its_backlog_at_once() {
+        let link = (([127, 0, 0, 1], 1).into(), ([127, 0, 0, 1], 2).into());
+        let now = Instant::now();
+        let send = |it: &mut Conditions| it.arrivals(link, Direction::Up, &mut [0; 1_000], now);
+        for (limit, arrivals) in [(100, vec![now + Duration::from_secs(10)]), (0, vec![])] {
+            let mut conditions = Conditions::new(1);
+            conditions.limit(link.0, limit);
+            assert_eq!(send(&mut conditions), arrivals);
+            conditions.heal();
+            assert_eq!(send(&mut conditions), [now]);
+        }
+    }
+}

@@ -213,6 +213,8 @@ impl State {
     fn bind(&self, address: SocketAddr) -> io::Result<Socket> {
         let socket = std::net::UdpSocket::bind(address)?;
         socket.set_nonblocking(true)?;
+        // A relay that waits for a core should lose no more than a broker does. The system may grant less.
+        let _ = SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
         let _context = self.runtime.enter();
         UdpSocket::from_std(socket).map(Arc::new)
     }
@@ -243,6 +245,7 @@ async fn send_waiting(state: Weak<Mutex<State>>, wake: Arc<Notify>) {
 }
 
 const PACKET_BYTES_MAX: usize = 1 << 16;
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 /// The maximum number of routes. A further one replaces the one that has been idle longest, as in a NAT.
 const FLOWS_MAX: usize = 256;
 /// The maximum number of packets in transit. Further ones are dropped, as by a router with a full queue.

@@ -52,7 +52,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // A member must be able to go back to the previous release until the cluster is upgraded.
         let may_pack = self.queue.has_level(Level::Causes);
         let (mut dead, mut shrinkable) = (Vec::new(), Vec::new());
-        self.maintenance.postponed_marks.clear();
+        if scanned.first().map(|it| it.id) == all.first().map(|it| it.id) {
+            // A new pass over the log finds them again.
+            self.maintenance.postponed_marks.clear();
+        }
         // While a full disk blocks the open group, every scan would add the same records to it again.
         let mut runs_left = match self.blocked_until_us {
             Some(_) => 0,

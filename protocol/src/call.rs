@@ -3,8 +3,8 @@
 //! The types of version 1 can gain neither fields nor variants. Calls and replies can, because their fields are tagged
 //! (see `fields.rs`). They share the control stream, and its ids, with the requests of version 1.
 //!
-//! To add a field, add a line to its structure. To add a call, define its two structures, add a line to `methods!`,
-//! and convert it to a command in the broker's `service/admin/wire.rs`. Neither needs a new protocol version: a broker
+//! To add a field, add a line to its structure. To add a call, define its two structures, implement `Method`, and
+//! give it an entry `by NUMBER` in the broker's `commands!`. Neither needs a new protocol version: a broker
 //! that does not know a method or a field refuses that one call with `ErrorCode::Version`.
 
 mod backup;

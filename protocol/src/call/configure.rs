@@ -116,7 +116,7 @@ tagged! {
         6 => ledger: Option<Ledger>,
         /// For a topic, the unhandled messages that no subscription awaits.
         7 => unclaimed: u64,
-        /// For a subscription, the settings that an application's code states.
+        /// The settings that an application's code states. A topic also has a row `schedules.NAME` for each such schedule.
         8 => declared: Vec<DeclaredSetting>,
         /// For a subscription, the messages that could be delivered now if it had enough consumers.
         9 => runnable: Option<u64>,

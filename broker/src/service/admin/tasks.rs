@@ -16,7 +16,7 @@ pub(super) trait Handler: Typed + Send {
     ) -> impl Future<Output = Result<Self::Reply, WireError>> + Send;
 }
 
-/// Any task.
+/// A task that may have a preview, or leave a command for the shard to log.
 pub(super) trait Prepare {
     fn prepare(
         self,

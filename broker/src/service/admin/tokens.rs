@@ -63,14 +63,14 @@ impl Handler for ShowSqsKey {
     /// Returns the SQS key pair of the caller's own token.
     async fn run(self, context: &Context, caller: &Caller) -> Result<SqsKeyPair, WireError> {
         let live = caller.live.as_ref().ok_or_else(|| {
-        let text = "an SQS key pair belongs to a token, but none was given; give one with --token or MILLPOND_TOKEN. \
-                    A broker that requires no token accepts any key pair";
-        WireError::new(ErrorCode::WrongMode, text)
-    })?;
+            let text = "an SQS key pair belongs to a token, but none was given; give one with --token or MILLPOND_TOKEN. \
+                        A broker that requires no token accepts any key pair";
+            WireError::new(ErrorCode::WrongMode, text)
+        })?;
         context.sqs_keys.pair(&live.hash).ok_or_else(|| {
-        let text = "the broker has no SQS key, because its disk was full when it started; free space and restart it";
-        WireError::new(ErrorCode::DiskLow, text)
-    })
+            let text = "the broker has no SQS key, because its disk was full when it started; free space and restart it";
+            WireError::new(ErrorCode::DiskLow, text)
+        })
     }
 }
 

@@ -28,7 +28,15 @@ pub async fn seek(user: &mut User) -> Result<bool> {
         .values()
         .filter(|it| it.is_excluded)
         .count();
-    let doubt = if told["exact"] == true { 0 } else { excluded };
+    // Had they passed, the limit would also have evicted older messages that make no room, because they have returned
+    // to another subscription and stay there.
+    let debts = user.book.accounts.iter().flat_map(|it| it.debts.values());
+    let returned = debts.filter(|it| it.returned.is_some() && !it.is_dead);
+    let doubt = match told["exact"] == true || excluded == 0 {
+        true => 0,
+        false if user.book.evicts() => excluded + returned.count(),
+        false => excluded,
+    };
     let effect = user.audit().await?;
     check_report("a seek", &told, "skipped", &effect, doubt)?;
     let entered = count(&user.listing().counts.ledger, "entered")? - entered_before;

@@ -29,9 +29,22 @@ fn a_delayed_message_that_has_run_is_not_listed_counted_or_cancelled() {
         assert_eq!(rig.listed(&delayed, Selection::all()), both);
         rig.ack(sub, 1, 1, 1);
         assert_eq!(rig.listed(&delayed, Selection::all()), both[..1]);
-        assert_eq!(rig.queue.delayed_count(topic), 1);
+        assert_eq!(rig.queue.delayed_count(topic, rig.now), 1);
         assert_eq!(rig.edit(&delayed, Change::Cancel, &[1]), [result]);
     }
+}
+
+#[test]
+fn a_delay_that_is_over_is_not_counted_although_no_record_has_ended_it() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    rig.publish_delayed(topic, 2);
+    rig.edit(&Collection::Delayed(topic), Change::RunNow, &[1]);
+    assert_eq!(rig.queue.topics[&topic].delays.len(), 2);
+    assert_eq!(rig.queue.delayed_count(topic, rig.now), 1);
+    let next_year = rig.now.plus_ms(365 * 86_400_000);
+    let listed = rig.queue.topics_at(next_year, None, 1, |_| true);
+    assert_eq!(listed[0].delayed, 0);
 }
 
 #[test]
@@ -39,7 +52,7 @@ fn a_delayed_message_can_be_cancelled_while_another_subscription_waits_for_it() 
     let (mut rig, topic, sub) = with_one_run_early(Level::NEWEST);
     rig.sub(topic, "other");
     rig.ack(sub, 1, 1, 1);
-    assert_eq!(rig.queue.delayed_count(topic), 2);
+    assert_eq!(rig.queue.delayed_count(topic, rig.now), 2);
     let results = rig.edit(&Collection::Delayed(topic), Change::Cancel, &[1]);
     assert_eq!(results, [EditResult::Changed]);
 }
@@ -93,7 +106,7 @@ fn a_delayed_message_that_has_run_stays_finished_without_its_subscription() {
     let (mut rig, topic, subscription) = with_one_run_early(Level::NEWEST);
     rig.ack(subscription, 1, 1, 1);
     rig.apply(&Record::SubscriptionDelete { subscription });
-    assert_eq!(rig.queue.delayed_count(topic), 1);
+    assert_eq!(rig.queue.delayed_count(topic, rig.now), 1);
     let results = rig.edit(&Collection::Delayed(topic), Change::Cancel, &[0, 1]);
     assert_eq!(results, [EditResult::Changed, EditResult::Finished]);
 }

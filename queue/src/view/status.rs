@@ -97,7 +97,7 @@ impl Queue {
                 return true;
             }
             (rows.last, own_work) = (Some(name.clone()), own_work + ROW_WORK);
-            let view = self.budgeted_topic_view(*id, &mut rows.topic_budget);
+            let view = self.budgeted_topic_view(*id, now, &mut rows.topic_budget);
             rows.topics.extend(view);
             let capacity = rows.rows_max - rows.subscriptions.len();
             rows.is_truncated |= topic.subscriptions.len() > capacity;

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use millpond_protocol::control::{ProducerResume, TopicView};
 use millpond_protocol::rules::TopicRules;
-use millpond_protocol::{Offset, ProducerKey, Sequence, TopicId};
+use millpond_protocol::{Offset, ProducerKey, Sequence, Timestamp, TopicId};
 
 use super::backlog::ScanBudget;
 use crate::limits::DELAYS_COUNTED_MAX;
@@ -17,7 +17,7 @@ impl Queue {
         self.topic_names.get(name).copied()
     }
 
-    /// Returns a topic's settings and figures. `delayed` includes the messages that were finished early, which
+    /// Returns a topic's settings and figures. `delayed` includes the messages that were finished early or are due, which
     /// [`Self::delayed_count`] leaves out.
     #[must_use]
     pub fn topic_view(&self, topic: TopicId) -> Option<TopicView> {
@@ -43,11 +43,11 @@ impl Queue {
         })
     }
 
-    /// Counts a topic's delayed messages that are unfinished.
+    /// Counts a topic's delayed messages that are unfinished and not yet due.
     #[must_use]
-    pub fn delayed_count(&self, topic: TopicId) -> u64 {
+    pub fn delayed_count(&self, topic: TopicId, now: Timestamp) -> u64 {
         let (topic, mut budget) = (self.topics.get(&topic), DELAYS_COUNTED_MAX);
-        topic.map_or(0, |topic| self.count_delayed(topic, &mut budget))
+        topic.map_or(0, |topic| self.count_delayed(topic, now, &mut budget))
     }
 
     /// Returns up to `limit` topics in name order, starting after `after`.
@@ -64,22 +64,35 @@ impl Queue {
         limit: usize,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Vec<TopicView> {
+        self.topics_at(self.last, after, limit, is_wanted)
+    }
+
+    /// Like [`Self::topics_where`], at a time after the last record.
+    #[must_use]
+    pub fn topics_at(
+        &self,
+        now: Timestamp,
+        after: Option<&str>,
+        limit: usize,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Vec<TopicView> {
         let after = after.map_or(Bound::Unbounded, Bound::Excluded);
         let ids = self.topic_names.range::<str, _>((after, Bound::Unbounded));
         let mut budget = ScanBudget::default();
         ids.filter(|(name, _)| is_wanted(name))
             .take(limit)
-            .filter_map(|(_, id)| self.budgeted_topic_view(*id, &mut budget))
+            .filter_map(|(_, id)| self.budgeted_topic_view(*id, now, &mut budget))
             .collect()
     }
 
     pub(super) fn budgeted_topic_view(
         &self,
         id: TopicId,
+        now: Timestamp,
         budget: &mut ScanBudget,
     ) -> Option<TopicView> {
         Some(TopicView {
-            delayed: self.count_delayed(self.topics.get(&id)?, &mut budget.delays),
+            delayed: self.count_delayed(self.topics.get(&id)?, now, &mut budget.delays),
             ..self.topic_view(id)?
         })
     }

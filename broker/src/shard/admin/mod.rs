@@ -167,7 +167,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             // The service layer collects a status in slices instead.
             Query::ShowStatus(c) => reply(c, self.whole_status(StatusScan::for_client(limits.clone(), origins.clone()))),
             Query::ShowLogSpace(c) => reply(c, topics::with_histories(queue, self.log_space(), limits)),
-            Query::ListTopics(c) => reply(c, topics::list(queue, c, limits)),
+            Query::ListTopics(c) => reply(c, topics::list(queue, c, limits, now)),
             Query::ShowTopic(c) => reply(c, topics::show_to(queue, &c.name, limits, now)?),
             Query::ListSubscriptions(c) => reply(c, subscriptions::list(queue, &c.topic, origins, now)?),
             Query::ShowSubscription(c) => reply(c, subscriptions::show_to(queue, &c.at, operator, now)?),

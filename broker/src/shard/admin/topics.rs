@@ -32,9 +32,9 @@ pub(super) fn view(queue: &Queue, name: &str) -> Result<TopicView, WireError> {
     view.ok_or_else(|| unknown_topic(name))
 }
 
-pub(super) fn show(queue: &Queue, name: &str) -> Result<TopicDetails, WireError> {
+pub(super) fn show(queue: &Queue, name: &str, now: Timestamp) -> Result<TopicDetails, WireError> {
     let mut view = view(queue, name)?;
-    view.delayed = queue.delayed_count(view.id);
+    view.delayed = queue.delayed_count(view.id, now);
     let rules = queue.topic_rules(view.id).cloned().unwrap_or_default();
     Ok(TopicDetails {
         ledger: queue.topic_ledger(view.id),
@@ -52,7 +52,7 @@ pub(super) fn show_to(
     limits: &TokenLimits,
     now: Timestamp,
 ) -> Result<TopicDetails, WireError> {
-    let mut details = show(queue, name)?;
+    let mut details = show(queue, name, now)?;
     details.declared = declared::report(queue, &declared::Name::Topic(name.to_owned()), now);
     if limits.allows(Action::Read, Some(name)) {
         let schedules = declared::report_schedules(queue, name);
@@ -62,10 +62,15 @@ pub(super) fn show_to(
 }
 
 /// Selects the rows before it cuts the page, so that hidden ones leave neither gaps nor names behind.
-pub(super) fn list(queue: &Queue, list: &ListTopics, limits: &TokenLimits) -> TopicPage {
+pub(super) fn list(
+    queue: &Queue,
+    list: &ListTopics,
+    limits: &TokenLimits,
+    now: Timestamp,
+) -> TopicPage {
     let limit = list.limit.clamp(1, PAGE_ROWS_MAX) as usize;
     let is_visible = |topic: &str| limits.covers(Some(topic));
-    let mut topics = queue.topics_where(list.after.as_deref(), limit + 1, is_visible);
+    let mut topics = queue.topics_at(now, list.after.as_deref(), limit + 1, is_visible);
     let more = topics.len() > limit;
     topics.truncate(limit);
     TopicPage { topics, more }
@@ -107,7 +112,7 @@ pub(super) fn update<'a>(
     update: &UpdateTopic,
     now: Timestamp,
 ) -> Planned<'a, TopicDetails> {
-    let TopicDetails { view, rules, .. } = show(queue, &update.name)?;
+    let TopicDetails { view, rules, .. } = show(queue, &update.name, queue.last_timestamp())?;
     let (topic, config) = (view.id, view.config);
     let resolved = resolve(Some(&TopicSettings { config, rules }), &update.change);
     let resolved = resolved.map_err(|refusal| refusal.error(Spelling::Keys))?;
@@ -145,5 +150,5 @@ fn then_show<'a>(mut record: Record<'a>, rules: TopicRules, name: &str) -> Plan<
         record = with_rules.expect("the record configures a topic");
     }
     let name = name.to_owned();
-    Plan::new(record, move |queue, _, _| show(queue, &name))
+    Plan::new(record, move |queue, now, _| show(queue, &name, now))
 }

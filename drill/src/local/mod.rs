@@ -1,7 +1,7 @@
 //! Runs brokers as child processes on this machine, for `millpond cluster dev`, the tests and the benchmarks.
 //!
 //! [`BrokerFlags`] makes a broker's command line, [`Process`] runs it, and [`Ready`] has the addresses that it reports.
-//! What to do about a failure, and how long to wait, is up to the caller.
+//! The caller handles failures and sets the timeouts.
 
 mod broker;
 mod process;

@@ -32,7 +32,7 @@ pub struct Exit {
     /// `None` if a signal killed it.
     pub code: Option<i32>,
     pub signal: Option<i32>,
-    /// What it has added to its log, if it has one.
+    /// The text that the process has added to its log, if it has one.
     pub stderr: String,
 }
 

@@ -1,4 +1,4 @@
-//! What compaction must keep.
+//! Finds the data that compaction must keep.
 
 use millpond_protocol::{Offset, TopicId};
 

@@ -11,7 +11,7 @@ use crate::cluster::peer::lineage::Lineage;
 use crate::cluster::peer::messages::{Progress, Standing};
 use crate::shard::member::{EntryId, MemberId};
 
-/// What the other members have replied. It is kept when an exchange fails, because a member may crash after replying.
+/// The replies of the other members. They are kept when an exchange fails, because a member may crash after replying.
 #[derive(Default)]
 pub struct Witnesses {
     /// Each member's last reply without a dispute.

@@ -1,4 +1,4 @@
-//! What a member remembers in order to decide when to campaign. `leading/election.rs` has the rules.
+//! The state from which a member decides when to campaign. `leading/election.rs` has the rules.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a member has found by comparing its history with those of the others. `watching/guard.rs` has the rules.
+//! The results of comparing a member's history with those of the others. `watching/guard.rs` has the rules.
 
 use std::collections::BTreeMap;
 use std::io;

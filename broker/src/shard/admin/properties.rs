@@ -22,7 +22,7 @@ use super::command::Target;
 /// partly accounted for.
 const LISTING_BYTES: u64 = 1 << 20;
 
-/// What the service layer must know about a command before it runs.
+/// The properties that the service layer needs before a command runs.
 pub struct Properties<'a> {
     pub need: Need<'a>,
     /// Whether it is audited even when it is allowed. Queries and previews are audited only when they are denied.

@@ -1,4 +1,4 @@
-//! What dispatch remembers about a subscription between its passes. All of it is volatile.
+//! The volatile state that dispatch keeps for a subscription between its passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 

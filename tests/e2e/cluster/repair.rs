@@ -1,11 +1,13 @@
 //! Corruption on one member is repaired from another, and costs no message.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::pin::Pin;
 use std::process::Command;
 use std::time::Duration;
 
 use futures_util::future::select_all;
+use millpond_broker::Broker;
 use millpond_client::{Client, Message, Offset, SubscriptionConfig};
 use millpond_wal::storage::{DirStorage, Mapping};
 use tokio::time::timeout;
@@ -60,6 +62,41 @@ async fn a_member_that_cannot_replay_its_log_is_repaired_at_startup_and_can_then
     consume(&client, 0..20, 100).await;
     assert_eq!(dead_letters(&client).await, []);
     cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_whose_log_is_corrupt_at_the_end_of_an_old_term_starts_at_the_first_attempt() {
+    let mut cluster = Cluster::of_three().await;
+    cluster.make_leader(0).await;
+    // The others keep their old entries for this member.
+    cluster.stop(2).await;
+    let client = cluster.client().await;
+    publish_singly(&client).await;
+    cluster.make_leader(1).await;
+    cover_with_snapshots(&client).await;
+    cluster.stop(0).await;
+    let member = corrupt_and_start(&cluster, 0, 0..50).await;
+    consume(&client, 0..50, 100).await;
+    member.shutdown().await.unwrap();
+    assert_intact(&cluster, 0).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_only_member_starts_with_corrupt_bodies_within_an_old_term() {
+    let mut cluster = Cluster::empty().await;
+    cluster.found_and_grow(1).await;
+    publish_singly(&cluster.client().await).await;
+    cluster.stop(0).await;
+    cluster.start(0).await;
+    cover_with_snapshots(&cluster.client().await).await;
+    cluster.stop(0).await;
+    let member = corrupt_and_start(&cluster, 0, 0..49).await;
+    let client = cluster.client().await;
+    let mut subscription = client.subscribe("orders", "billing").open().await.unwrap();
+    let next = timeout(TIMEOUT, subscription.next()).await;
+    assert_eq!(next.unwrap().unwrap().unwrap().offset(), Offset(49));
+    member.shutdown().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -198,18 +235,8 @@ async fn a_restored_directory_is_refused_even_after_every_member_has_restarted()
 async fn corrupt_on_every_member(numbers: [u64; 3]) -> (Cluster, Client) {
     let mut cluster = Cluster::of_three().await;
     let client = cluster.client().await;
-    create_orders(&client, SubscriptionConfig::default()).await;
-    for first in 0..50 {
-        publish(&client, first..first + 1, 100).await;
-    }
-    client
-        .ensure_topic("filler", Default::default())
-        .await
-        .unwrap();
-    let filler = client.producer("filler").open().await.unwrap();
-    for _ in 0..12 {
-        filler.send(Message::new(vec![7u8; 400_000])).await.unwrap();
-    }
+    publish_singly(&client).await;
+    cover_with_snapshots(&client).await;
     cluster.wait_for_voters(3).await;
     // A restart empties the body cache.
     for (member, number) in numbers.into_iter().enumerate() {
@@ -218,6 +245,40 @@ async fn corrupt_on_every_member(numbers: [u64; 3]) -> (Cluster, Client) {
         cluster.start(member).await;
     }
     (cluster, client)
+}
+
+/// Publishes 50 messages, each in an entry of its own.
+async fn publish_singly(client: &Client) {
+    create_orders(client, SubscriptionConfig::default()).await;
+    for first in 0..50 {
+        publish(client, first..first + 1, 100).await;
+    }
+}
+
+/// Writes so much that a startup no longer replays the earlier entries.
+async fn cover_with_snapshots(client: &Client) {
+    client
+        .ensure_topic("filler", Default::default())
+        .await
+        .unwrap();
+    let filler = client.producer("filler").open().await.unwrap();
+    for _ in 0..12 {
+        filler.send(Message::new(vec![7u8; 400_000])).await.unwrap();
+    }
+}
+
+/// Corrupts these messages on a stopped member, and starts it. Unlike [`Cluster::start`], this does not retry after an
+/// error about the corruption.
+async fn corrupt_and_start(cluster: &Cluster, member: usize, numbers: Range<u64>) -> Broker {
+    drop(unlocked(cluster, member).await);
+    for number in numbers {
+        corrupt(&cluster.data(member), &payload(number, 100));
+    }
+    let start = async || {
+        let started = cluster.builder(member).start().await.map_err(super::text);
+        started.inspect_err(|error| assert!(!error.contains("corrupt"), "{error}"))
+    };
+    super::eventually("the member starts", start).await
 }
 
 /// Runs `work` while restarting every member that stops to be repaired, as `millpond serve` does.

@@ -12,6 +12,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::tail::Tail;
+use super::terms;
 use super::witnesses::Witnesses;
 use crate::clock::Clock;
 use crate::cluster::peer::lineage::Lineage;
@@ -93,15 +94,30 @@ struct LeaderStatus {
 }
 
 impl Recovered {
-    /// Reads the state of a shard. Returns `None` if it is a single broker's.
+    /// Reads the state of a shard. Returns `None` if it is a single broker's. Fails if an entry that Raft needs at
+    /// startup is corrupt, so that the log can be repaired first.
     pub fn of(shard: &Shard<DirStorage, impl Clock>) -> Result<Option<Self>, ReadError> {
         let Some(state) = shard.member_state().cloned() else {
             return Ok(None);
         };
         let (log, reader) = (shard.log(), shard.log().reader());
+        let read = |index| read_id(&reader, state.purged, index);
+        let (last, applied) = (read(log.durable())?, read(log.applied())?);
+        let purged = state.purged.map_or(LogIndex::NONE, |id| id.index);
+        if let Some(last) = last.filter(|last| last.index > purged) {
+            let first = read(purged.next())?.unwrap_or(last);
+            terms::last_entries((first, last), |index| Ok(reader.entry(index)?.0))?;
+        }
+        // Raft also asks for the snapshot's ID, and searches the unapplied entries for memberships.
+        let unapplied = (log.applied().0 + 1..log.durable().0).map(LogIndex);
+        for index in log.snapshot_index().into_iter().chain(unapplied) {
+            if index > purged {
+                read(index)?;
+            }
+        }
         Ok(Some(Self {
-            last: read_id(&reader, state.purged, log.durable())?,
-            applied: read_id(&reader, state.purged, log.applied())?,
+            last,
+            applied,
             state,
             reader,
         }))

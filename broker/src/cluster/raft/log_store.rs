@@ -5,7 +5,7 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, Range, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt, stream};
@@ -14,7 +14,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::{EntryPayload, LogState, RaftLogReader};
 
-use super::{Context, Group, Types, convert};
+use super::{Context, Group, Types, convert, terms};
 use crate::runner::replica::{LogWrite, ReplicaRequest};
 use crate::shard::member::EntryId;
 use crate::shard::replica::Entry;
@@ -129,6 +129,20 @@ impl RaftLogReader<Types> for LogStore {
             }
             entry
         })
+    }
+
+    /// Raft calls this at startup, when every entry is on disk.
+    async fn get_key_log_ids(
+        &mut self,
+        range: RangeInclusive<LogIdOf<Types>>,
+    ) -> io::Result<Vec<LogIdOf<Types>>> {
+        let (first, last) = range.into_inner();
+        let ends = (convert::entry_id(first), convert::entry_id(last));
+        let reader = self.0.reader.clone();
+        let search = move || terms::last_entries(ends, |index| Ok(reader.entry(index)?.0));
+        let found = tokio::task::spawn_blocking(search).await?;
+        let found = found.map_err(io::Error::other)?;
+        Ok(found.into_iter().map(convert::log_id).collect())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {

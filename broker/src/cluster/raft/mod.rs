@@ -12,6 +12,7 @@ mod state_machine;
 #[cfg(test)]
 mod suite;
 mod tail;
+mod terms;
 mod types;
 mod witnesses;
 

@@ -3,32 +3,29 @@
 
 use millpond_api::settings::{Kind, Setting, Settings, Storage, Value};
 use millpond_client::{
-    Client, Error, LaneCounts, Ledger, SubscriptionRules, SubscriptionView, TopicRules, TopicView,
+    Client, Error, LaneCounts, Ledger, SubscriptionDetails, SubscriptionRules, TopicDetails,
 };
 
 use crate::values::duration::format_ms;
 use crate::values::{text, timestamp};
 
-/// Returns a topic and its rules.
-pub async fn topic(client: &Client, name: &str) -> Result<(TopicView, TopicRules), Error> {
+/// Returns a topic with the details that the broker has.
+pub async fn topic(client: &Client, name: &str) -> Result<TopicDetails, Error> {
     match client.topic_details(name).await {
-        Err(Error::Version(_)) => Ok((client.topic(name).await?, TopicRules::new())),
-        details => details.map(|details| (details.view, details.rules)),
+        Err(Error::Version(_)) => Ok(client.topic(name).await?.into()),
+        details => details,
     }
 }
 
-/// Returns a subscription and its rules.
+/// Returns a subscription with the details that the broker has.
 pub async fn subscription(
     client: &Client,
     topic: &str,
     name: &str,
-) -> Result<(SubscriptionView, SubscriptionRules), Error> {
+) -> Result<SubscriptionDetails, Error> {
     match client.subscription_details(topic, name).await {
-        Err(Error::Version(_)) => {
-            let view = client.subscription(topic, name).await?;
-            Ok((view, SubscriptionRules::new()))
-        }
-        details => details.map(|details| (details.view, details.rules)),
+        Err(Error::Version(_)) => Ok(client.subscription(topic, name).await?.into()),
+        details => details,
     }
 }
 

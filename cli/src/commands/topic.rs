@@ -3,11 +3,10 @@
 use clap::Subcommand;
 use millpond_api::json;
 use millpond_api::settings::{Spelling, TopicChange, TopicSettings};
-use millpond_client::{Client, Error, ErrorCode, Ledger, Request, Response, SubscriptionRules};
+use millpond_client::{Client, ErrorCode, Request, Response, SubscriptionRules, TopicDetails};
 use millpond_protocol::control::TopicView;
 use millpond_protocol::policy::OnLimit;
-use millpond_protocol::rules::TopicRules;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
@@ -78,21 +77,15 @@ pub async fn run(command: TopicCommand, client: &Client, format: Format) -> Resu
             }
         }
         TopicCommand::Show { name } => {
-            let (details, unclaimed, ledger) = match client.topic_details(&name).await {
-                Ok(all) => ((all.view, all.rules), all.unclaimed, all.ledger),
-                Err(Error::Version(_)) => (details::topic(client, &name).await?, 0, None),
-                Err(error) => return Err(error.into()),
-            };
+            let topic = details::topic(client, &name).await?;
             match format {
                 Format::Json => {
-                    let details = json::TopicDetails::new(&details.0, &details.1);
-                    output::json(&json::value(&json::TopicReport::new(
-                        details,
-                        unclaimed,
-                        ledger.as_ref(),
-                    )))
+                    let details = json::TopicDetails::new(&topic.view, &topic.rules);
+                    let report =
+                        json::TopicReport::new(details, topic.unclaimed, topic.ledger.as_ref());
+                    output::json(&json::value(&report))
                 }
-                Format::Human => show(&details, unclaimed, ledger.as_ref()),
+                Format::Human => show(&topic),
             }
         }
         TopicCommand::Update {
@@ -142,10 +135,11 @@ async fn create(
     let resolved = settings::resolve_new(change)?;
     let view = match settings::create_topic(client, name, &resolved.settings).await {
         Err(error) if if_not_exists && error.code() == Some(ErrorCode::AlreadyExists) => {
-            let (view, rules) = details::topic(client, name).await?;
+            let TopicDetails { view, rules, .. } = details::topic(client, name).await?;
             let change = change.clone().accepting_history_of(&rules);
             let requested = json!(settings::resolve_new(&change)?.settings);
-            let (what, existing) = (format!("topic {name}"), details_json(&(view, rules)));
+            let what = format!("topic {name}");
+            let existing = json::value(&json::TopicDetails::new(&view, &rules));
             return existence::report_existing(format, &what, existing, &requested);
         }
         view => view?,
@@ -170,7 +164,9 @@ async fn update(
     confirm: ConfirmArgs,
     format: Format,
 ) -> Result<(), Failure> {
-    let (old, rules) = details::topic(client, &name).await?;
+    let TopicDetails {
+        view: old, rules, ..
+    } = details::topic(client, &name).await?;
     let config = old.config;
     let resolved = settings::resolve_update(&TopicSettings { config, rules }, change)?;
     let (patch, rules) = resolved.update();
@@ -222,10 +218,6 @@ async fn update(
     changed.print(format, json::value(&json::Topic::from(view)))
 }
 
-fn details_json((view, rules): &(TopicView, TopicRules)) -> Value {
-    json::value(&json::TopicDetails::new(view, rules))
-}
-
 /// Formats topics as a table.
 pub fn table(views: &[TopicView]) -> String {
     let columns = [
@@ -252,11 +244,8 @@ pub fn table(views: &[TopicView]) -> String {
     output::table_text(&columns, views.iter().map(row), "no topics")
 }
 
-fn show(
-    (view, rules): &(TopicView, TopicRules),
-    unclaimed: u64,
-    ledger: Option<&Ledger>,
-) -> Result<(), Failure> {
+fn show(topic: &TopicDetails) -> Result<(), Failure> {
+    let (view, rules, unclaimed) = (&topic.view, &topic.rules, topic.unclaimed);
     let config = &view.config;
     let none = || "none".to_owned();
     let mut fields = vec![
@@ -288,7 +277,7 @@ fn show(
             format!("{unclaimed}, which no subscription awaits"),
         ));
     }
-    if let Some(ledger) = ledger {
+    if let Some(ledger) = &topic.ledger {
         fields.extend_from_slice(&details::ledger_fields(ledger));
     }
     let rules = details::rule_fields(&TopicSettings {

@@ -53,6 +53,34 @@ pub struct SubscriptionDetails {
     pub declared: Vec<DeclaredSetting>,
 }
 
+/// Gives a view empty details, as for a broker of protocol version 1.
+impl From<TopicView> for TopicDetails {
+    fn from(view: TopicView) -> Self {
+        Self {
+            view,
+            rules: TopicRules::new(),
+            ledger: None,
+            unclaimed: 0,
+            declared: Vec::new(),
+        }
+    }
+}
+
+/// Gives a view empty details, as for a broker of protocol version 1.
+impl From<SubscriptionView> for SubscriptionDetails {
+    fn from(view: SubscriptionView) -> Self {
+        Self {
+            view,
+            rules: SubscriptionRules::new(),
+            breaker: None,
+            lanes: None,
+            runnable: None,
+            ledger: None,
+            declared: Vec::new(),
+        }
+    }
+}
+
 impl Client {
     /// Creates a topic with rules, in one atomic step.
     ///

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use millpond_api::settings::{SubscriptionSettings, TopicSettings};
 use millpond_client::{
-    Client, DeclaredSetting, Error, ErrorCode, ScheduleSettings, SubscriptionRules,
-    SubscriptionView, TopicRules, TopicView,
+    Client, DeclaredSetting, Error, ErrorCode, ScheduleSettings, SubscriptionDetails,
+    SubscriptionView, TopicDetails, TopicView,
 };
 
 use super::{normalized, schedules};
+use crate::admin::details;
 use crate::output::{Format, progress};
 
 /// The number of topics that are read at once.
@@ -78,16 +79,13 @@ async fn topic(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
 
 /// Reads a topic without its subscriptions and schedules.
 pub async fn topic_alone(client: &Client, topic: &str) -> Result<LiveTopic, Error> {
-    let (view, rules, ledger, declared) = match client.topic_details(topic).await {
-        Ok(all) => (all.view, all.rules, all.ledger, all.declared),
-        Err(Error::Version(_)) => (
-            client.topic(topic).await?,
-            TopicRules::new(),
-            None,
-            Vec::new(),
-        ),
-        Err(error) => return Err(error),
-    };
+    let TopicDetails {
+        view,
+        rules,
+        ledger,
+        declared,
+        ..
+    } = details::topic(client, topic).await?;
     let config = view.config.clone();
     Ok(LiveTopic {
         view,
@@ -100,14 +98,12 @@ pub async fn topic_alone(client: &Client, topic: &str) -> Result<LiveTopic, Erro
 }
 
 async fn subscription(client: &Client, topic: &str, name: &str) -> Result<LiveSubscription, Error> {
-    let (view, rules, declared) = match client.subscription_details(topic, name).await {
-        Ok(all) => (all.view, all.rules, all.declared),
-        Err(Error::Version(_)) => {
-            let view = client.subscription(topic, name).await?;
-            (view, SubscriptionRules::new(), Vec::new())
-        }
-        Err(error) => return Err(error),
-    };
+    let SubscriptionDetails {
+        view,
+        rules,
+        declared,
+        ..
+    } = details::subscription(client, topic, name).await?;
     let config = view.config.clone();
     Ok(LiveSubscription {
         view,

@@ -8,13 +8,11 @@ use clap::Subcommand;
 use millpond_api::internal::{FullLedger, SubscriptionReport};
 use millpond_api::json;
 use millpond_api::settings::{Spelling, SubscriptionSettings, stored_warning};
-use millpond_client::{BreakerStatus, Client, DeclaredSetting, Error, LaneCounts, Ledger, Request};
+use millpond_client::{Client, DeclaredSetting, Request, SubscriptionDetails};
 use millpond_protocol::StartAt;
 use millpond_protocol::call::UNMATCHED_REPORTED_MIN;
 use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::policy::{Backoff, Jitter, SubscriptionConfig, SubscriptionMode};
-use millpond_protocol::rules::SubscriptionRules;
-use serde_json::Value;
 
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::settings::SETTINGS;
@@ -88,35 +86,14 @@ pub async fn run(
             }
         }
         SubscriptionCommand::Show { topic, name } => {
-            let (details, breaker, lanes, ledger, declared, runnable) =
-                match client.subscription_details(&topic, &name).await {
-                    Ok(all) => (
-                        (all.view, all.rules),
-                        all.breaker,
-                        all.lanes,
-                        all.ledger,
-                        all.declared,
-                        all.runnable,
-                    ),
-                    Err(Error::Version(_)) => {
-                        let view = client.subscription(&topic, &name).await?;
-                        (
-                            (view, SubscriptionRules::new()),
-                            None,
-                            None,
-                            None,
-                            Vec::new(),
-                            None,
-                        )
-                    }
-                    Err(error) => return Err(error.into()),
-                };
+            let all = details::subscription(client, &topic, &name).await?;
+            let (lanes, ledger) = (all.lanes.as_ref(), all.ledger.as_ref());
             if format == Format::Human
-                && let Some(text) = stored_warning(&details.0.config, Spelling::Flags)
+                && let Some(text) = stored_warning(&all.view.config, Spelling::Flags)
             {
                 output::warn(format, text);
             }
-            if let Some(count @ UNMATCHED_REPORTED_MIN..) = lanes.as_ref().map(|of| of.unmatched) {
+            if let Some(count @ UNMATCHED_REPORTED_MIN..) = lanes.map(|of| of.unmatched) {
                 let text = format!(
                     "the filter has matched none of {count} messages, and has discarded them; check its conditions"
                 );
@@ -124,20 +101,12 @@ pub async fn run(
             }
             match format {
                 Format::Json => {
-                    let object = json::SubscriptionDetails::new(&details.0, &details.1);
-                    let object =
-                        object.with_state(breaker.as_ref(), lanes.as_ref(), ledger.as_ref());
-                    let report = SubscriptionReport::new(object, &declared, runnable);
-                    output::json(&FullLedger::within(&report, ledger.as_ref()))
+                    let object = json::SubscriptionDetails::new(&all.view, &all.rules);
+                    let object = object.with_state(all.breaker.as_ref(), lanes, ledger);
+                    let report = SubscriptionReport::new(object, &all.declared, all.runnable);
+                    output::json(&FullLedger::within(&report, ledger))
                 }
-                Format::Human => show(
-                    &details,
-                    breaker.as_ref(),
-                    lanes.as_ref(),
-                    ledger.as_ref(),
-                    runnable,
-                    &declared,
-                ),
+                Format::Human => show(&all),
             }
         }
         SubscriptionCommand::Keys(args) => keys::run(&args, client, format).await,
@@ -191,10 +160,6 @@ pub async fn run(
     }
 }
 
-fn details_json((view, rules): &(SubscriptionView, SubscriptionRules)) -> Value {
-    json::value(&json::SubscriptionDetails::new(view, rules))
-}
-
 /// Formats subscriptions as a table.
 pub fn table(views: &[SubscriptionView]) -> String {
     let columns = [
@@ -232,14 +197,17 @@ const fn mode(view: &SubscriptionView) -> &'static str {
     }
 }
 
-fn show(
-    (view, rules): &(SubscriptionView, SubscriptionRules),
-    breaker: Option<&BreakerStatus>,
-    lanes: Option<&LaneCounts>,
-    ledger: Option<&Ledger>,
-    runnable: Option<u64>,
-    declared: &[DeclaredSetting],
-) -> Result<(), Failure> {
+fn show(all: &SubscriptionDetails) -> Result<(), Failure> {
+    let SubscriptionDetails {
+        view,
+        rules,
+        breaker,
+        lanes,
+        runnable,
+        ledger,
+        declared,
+        ..
+    } = all;
     let none = || "none".to_owned();
     let mut fields = vec![
         ("subscription", format!("{}/{}", view.topic, view.name)),
@@ -266,7 +234,7 @@ fn show(
         ),
         ("pinned", size::format(view.pinned_bytes)),
     ];
-    fields.extend(ledger.into_iter().flat_map(details::ledger_fields));
+    fields.extend(ledger.iter().flat_map(details::ledger_fields));
     fields.extend(
         lanes
             .iter()
@@ -292,7 +260,10 @@ fn show(
     if let Some(reason) = &view.stalled {
         fields.push(("stalled", reason.clone()));
     }
-    if let Some(failure) = breaker.and_then(|breaker| breaker.opened_by.as_ref()) {
+    if let Some(failure) = breaker
+        .as_ref()
+        .and_then(|breaker| breaker.opened_by.as_ref())
+    {
         let error = match failure.error.as_str() {
             "" => failure.outcome.clone(),
             error => text::short(error.as_bytes(), error.len()),

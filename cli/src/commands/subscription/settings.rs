@@ -3,12 +3,10 @@
 use millpond_api::json;
 use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings};
 use millpond_client::{
-    Client, ErrorCode, Request, Response, StartAt, SubscriptionMode, SubscriptionRules,
-    SubscriptionView,
+    Client, ErrorCode, Request, Response, StartAt, SubscriptionDetails, SubscriptionMode,
 };
 use serde_json::json;
 
-use super::details_json;
 use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::settings::{self, SETTINGS, SettingsArgs};
@@ -108,8 +106,8 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     if args.no_filter {
         given.clear(SubscriptionSettings::setting("filter").expect("the table has the filter"));
     }
-    let (SubscriptionView { config, .. }, rules) =
-        details::subscription(client, topic, name).await?;
+    let current = details::subscription(client, topic, name).await?;
+    let (config, rules) = (current.view.config, current.rules);
     let resolved = settings::resolve_update(&SubscriptionSettings { config, rules }, &given)?;
     // The warnings come before the question whether to go on.
     let warnings = resolved.warnings(&client.topic(topic).await?.config, Spelling::Flags);
@@ -148,12 +146,13 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
 }
 
 fn report_existing(
-    existing: &(SubscriptionView, SubscriptionRules),
+    SubscriptionDetails { view, rules, .. }: &SubscriptionDetails,
     requested: &SubscriptionSettings,
     format: Format,
 ) -> Result<(), Failure> {
-    let what = format!("subscription {}/{}", existing.0.topic, existing.0.name);
-    existence::report_existing(format, &what, details_json(existing), &json!(requested))
+    let what = format!("subscription {}/{}", view.topic, view.name);
+    let existing = json::value(&json::SubscriptionDetails::new(view, rules));
+    existence::report_existing(format, &what, existing, &json!(requested))
 }
 
 fn report_raised_deliveries(resolved: &Resolved<SubscriptionSettings>) -> Result<(), Failure> {

@@ -112,7 +112,8 @@ pub(super) fn update<'a>(
     update: &UpdateTopic,
     now: Timestamp,
 ) -> Planned<'a, TopicDetails> {
-    let TopicDetails { view, rules, .. } = show(queue, &update.name, queue.last_timestamp())?;
+    let view = view(queue, &update.name)?;
+    let rules = queue.topic_rules(view.id).cloned().unwrap_or_default();
     let (topic, config) = (view.id, view.config);
     let resolved = resolve(Some(&TopicSettings { config, rules }), &update.change);
     let resolved = resolved.map_err(|refusal| refusal.error(Spelling::Keys))?;

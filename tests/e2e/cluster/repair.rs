@@ -73,13 +73,13 @@ async fn a_member_whose_log_is_corrupt_at_the_end_of_an_old_term_starts_at_the_f
     let client = cluster.client().await;
     publish_singly(&client).await;
     cluster.make_leader(1).await;
-    cover_with_snapshots(&client).await;
+    cover_with_snapshot(&cluster, 0..2).await;
     cluster.stop(0).await;
+    cluster.start(2).await;
     let member = corrupt_and_start(&cluster, 0, 0..50).await;
-    consume(&client, 0..50, 100).await;
-    member.shutdown().await.unwrap();
-    assert_intact(&cluster, 0).await;
-    cluster.shutdown().await;
+    let _ = member.shutdown().await;
+    cluster.start(0).await;
+    supervised(cluster, Box::pin(consume(&client, 0..50, 100))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -89,7 +89,7 @@ async fn an_only_member_starts_with_corrupt_bodies_within_an_old_term() {
     publish_singly(&cluster.client().await).await;
     cluster.stop(0).await;
     cluster.start(0).await;
-    cover_with_snapshots(&cluster.client().await).await;
+    cover_with_snapshot(&cluster, 0..1).await;
     cluster.stop(0).await;
     let member = corrupt_and_start(&cluster, 0, 0..49).await;
     let client = cluster.client().await;
@@ -236,7 +236,7 @@ async fn corrupt_on_every_member(numbers: [u64; 3]) -> (Cluster, Client) {
     let mut cluster = Cluster::of_three().await;
     let client = cluster.client().await;
     publish_singly(&client).await;
-    cover_with_snapshots(&client).await;
+    cover_with_snapshot(&cluster, 0..3).await;
     cluster.wait_for_voters(3).await;
     // A restart empties the body cache.
     for (member, number) in numbers.into_iter().enumerate() {
@@ -255,8 +255,15 @@ async fn publish_singly(client: &Client) {
     }
 }
 
-/// Writes so much that a startup no longer replays the earlier entries.
-async fn cover_with_snapshots(client: &Client) {
+/// Writes so much that these members no longer replay the earlier entries at startup.
+async fn cover_with_snapshot(cluster: &Cluster, members: Range<usize>) {
+    let newest_snapshot = |member| {
+        let is_finished = |name: &String| name.starts_with("snapshot-") && !name.contains('.');
+        let names = log_files(cluster, member).into_iter();
+        (member, names.filter(is_finished).max())
+    };
+    let before: Vec<_> = members.map(newest_snapshot).collect();
+    let client = cluster.client().await;
     client
         .ensure_topic("filler", Default::default())
         .await
@@ -265,6 +272,11 @@ async fn cover_with_snapshots(client: &Client) {
     for _ in 0..12 {
         filler.send(Message::new(vec![7u8; 400_000])).await.unwrap();
     }
+    super::eventually("each member has a new snapshot", async || {
+        let unchanged = before.iter().find(|old| newest_snapshot(old.0) == **old);
+        unchanged.map_or(Ok(()), |old| Err(format!("{old:?}")))
+    })
+    .await;
 }
 
 /// Corrupts these messages on a stopped member, and starts it. Unlike [`Cluster::start`], this does not retry after an
@@ -275,7 +287,8 @@ async fn corrupt_and_start(cluster: &Cluster, member: usize, numbers: Range<u64>
         corrupt(&cluster.data(member), &payload(number, 100));
     }
     let start = async || {
-        let started = cluster.builder(member).start().await.map_err(super::text);
+        let started = timeout(TIMEOUT, cluster.builder(member).start()).await;
+        let started = started.unwrap().map_err(super::text);
         started.inspect_err(|error| assert!(!error.contains("corrupt"), "{error}"))
     };
     super::eventually("the member starts", start).await

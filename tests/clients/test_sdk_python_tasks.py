@@ -69,6 +69,16 @@ def test_a_default_that_cannot_be_sent_stops_only_a_send_that_passes_it(app, mil
     assert job.result(1) == repr((1, None, date.min))
 
 
+@pytest.mark.parametrize("arguments", [{"event": None}, {"span": (1, 2)}])
+def test_a_refused_argument_names_its_task(app, millpond_recorder, arguments):
+    @app.task(name="export")
+    def run(event: int = 0, span=None): ...
+
+    with pytest.raises(ValueError, match=f"^the task export cannot be sent: .*data.*{min(arguments)}"):
+        run.send(**arguments)
+    assert millpond_recorder.calls(run) == []
+
+
 @pytest.mark.parametrize("context", [nullcontext, Recorder])
 def test_the_outbox_refuses_sqlite_with_or_without_a_recorder(app, context):
     @app.task

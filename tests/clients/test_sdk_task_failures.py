@@ -53,6 +53,17 @@ def test_only_the_errors_of_retry_for_are_retried(app, millpond_broker):
     assert [dead.error.splitlines()[0] for dead in fail.dead_letters()] == ["KeyError: 'id'"]
 
 
+def test_an_empty_retry_for_retries_only_on_request(app, millpond_broker):
+    errors = [millpond.Retry(), OSError()]
+
+    @app.task(retry_for=())
+    def fail():
+        raise errors.pop(0)
+
+    fail.send()
+    assert outcomes(millpond_broker.drain(app, advance=60)) == ["nack", "reject"]
+
+
 @pytest.mark.parametrize("kind", [Document, Document | int])
 def test_an_arguments_own_exception_is_a_failed_attempt(app, millpond_broker, tmp_path, kind):
     seen, path = [], tmp_path / "document"

@@ -56,7 +56,11 @@ class Arguments(Codec[Values]):
         return bound
 
     def encode(self, data: Values) -> bytes:
-        return self._codec_for(data).encode(data)
+        codec = self._codec_for(data)
+        try:
+            return codec.encode(data)
+        except ValueError as error:
+            raise ValueError(f"the task {self._task} cannot be sent: {error}") from error
 
     def decode(self, payload: bytes, unset: Callable[[], str | None] = lambda: None) -> Values:
         # A schedule needs no payload.

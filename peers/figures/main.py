@@ -58,7 +58,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="peers/figures/run", description=__doc__)
     add, names, peers = parser.add_argument, [part.name for part in PARTS], list(tools.PEERS)
     add("binary", type=Path, nargs="?", metavar="BINARY", help="millpond, built from the commit that is checked out")
-    text = "the Cargo profile of BINARY, with which the benches are built too (default: the name of its directory)"
+    text = "the Cargo profile of BINARY (default: the name of its directory)"
     add("--profile", choices=[*OPTIMIZED, "dev"], help=text)
     text = f"measure this part alone, even if it has results; may be repeated ({', '.join(names)})"
     add("--only", action="append", choices=names, metavar="PART", help=text)

@@ -18,11 +18,8 @@ TOOLS = ROOT / "target/peers"
 RABBITMQ = "4.2.5"
 # The first release that can sync before it acks.
 NATS_MIN = (2, 10)
-# Cargo's arguments, and the name of the target that they build.
-BUILDS = {
-    "load": (["build", "--bench", "load"], "load"),
-    "peers": (["build", "--package", "millpond-peers"], "millpond-peers"),
-}
+# The name of each compiled bench's target.
+BUILDS = {"load": "load", "peers": "millpond-peers"}
 
 
 def prepare(parts: list[Part], profile: str, without: Collection[str], results: Path) -> dict[str, Path]:
@@ -38,7 +35,9 @@ def prepare(parts: list[Part], profile: str, without: Collection[str], results: 
     for peer, provide in PEERS.items():
         if peer in needed:
             provide()
-    return {name: _build(name, profile, results) if name in BUILDS else _script(name) for name in names}
+    if any(not (results / name).exists() for name in names if name in BUILDS):
+        _build("dev" if profile == "dev" else "release", results)
+    return {name: results / name if name in BUILDS else _script(name) for name in names}
 
 
 def run(command: list[str]) -> tuple[int, str]:
@@ -56,18 +55,21 @@ def run(command: list[str]) -> tuple[int, str]:
     return child.returncode, output.decode()
 
 
-def _build(name: str, profile: str, results: Path) -> Path:
-    """Builds a bench once for a run. The copy keeps a later build from changing it between two parts."""
-    if not (copy := results / name).exists():
-        arguments, target = BUILDS[name]
-        progress(f"building {target} with the profile {profile}")
-        output = _succeed(
-            "cargo", *arguments, "--locked", "--profile", profile, "--message-format=json-render-diagnostics"
-        )
-        built = [message for message in map(json.loads, output.splitlines()) if message.get("executable")]
-        executable = next(message["executable"] for message in built if message["target"]["name"] == target)
-        Path(shutil.copy(executable, results / "partial-bench")).replace(copy)
-    return copy
+def _build(profile: str, results: Path) -> None:
+    """Builds the benches once for a run. Their copies keep a later build from changing them between two parts."""
+    progress(f"building the benches with the profile {profile}")
+    packages = ["--package", "millpond-workspace", "--package", "millpond-peers"]
+    targets = ["--bench", BUILDS["load"], "--bin", BUILDS["peers"]]
+    # Cargo always builds a bench target to unwind. Unless the program does too, every dependency is compiled twice.
+    settings = ["--profile", profile, "--config", f"profile.{profile}.panic='unwind'"]
+    output = _succeed(
+        "cargo", "build", "--locked", *packages, *targets, *settings, "--message-format=json-render-diagnostics"
+    )
+    messages = map(json.loads, output.splitlines())
+    built = {message["target"]["name"]: message["executable"] for message in messages if message.get("executable")}
+    for name, target in BUILDS.items():
+        if not (results / name).exists():
+            Path(shutil.copy(built[target], results / "partial-bench")).replace(results / name)
 
 
 def _script(name: str) -> Path:

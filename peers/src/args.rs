@@ -28,7 +28,7 @@ pub struct Args {
     /// The fauxqs executable to start. It listens on all addresses, so run this in a network namespace of its own.
     #[arg(long, value_name = "FILE", value_parser = program, requires = "sqs")]
     pub fauxqs: Option<PathBuf>,
-    /// The millpond executable that runs the brokers for --clusters and --sqs.
+    /// The millpond executable to start.
     #[arg(long, default_value = "millpond", value_name = "FILE", value_parser = program)]
     pub millpond: PathBuf,
     /// Number of times to kill Millpond's leader, to pause it, and to transfer its leadership.
@@ -58,9 +58,6 @@ pub struct Args {
     /// Also write charts of the results to this HTML file.
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Run as a child Millpond broker in this directory instead of measuring.
-    #[arg(long, hide = true)]
-    pub serve: Option<PathBuf>,
 }
 
 #[derive(Copy, Clone, Debug, ValueEnum)]

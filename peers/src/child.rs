@@ -41,7 +41,7 @@ impl Child {
                 Instant::now() < deadline,
                 "{name} did not accept connections within {START_MAX:?}"
             );
-            sleep(START_POLL_INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(child)
     }
@@ -72,11 +72,23 @@ impl Drop for Child {
     }
 }
 
+/// Repeats `check` until it succeeds. Returns its last error after [`WAIT_MAX`].
+pub async fn eventually<T>(mut check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + WAIT_MAX;
+    loop {
+        match check().await {
+            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
 /// Returns a port that was free for TCP and UDP a moment ago. Successive calls return different ports.
 pub fn free_port() -> Result<u16> {
     millpond_drill::port::free_ports(1).context("no port is free")
 }
 
 const START_MAX: Duration = Duration::from_secs(120);
-const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const WAIT_MAX: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STOP_MAX: Duration = Duration::from_secs(20);

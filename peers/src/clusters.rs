@@ -9,7 +9,7 @@ mod nats;
 mod rabbitmq;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use tokio::time::sleep;
@@ -37,19 +37,13 @@ trait Cluster: Peer {
 
 /// Runs all measurements on the servers that are selected and installed.
 pub async fn run_all(args: &Args, report: &mut Report) -> Result<()> {
-    millpond::choose(&args.millpond);
     servers::nats::choose(&args.nats_server);
     let mut runs = Runs {
         args,
         round: 0,
         report,
     };
-    let has_millpond = runs.has("millpond", &args.millpond.to_string_lossy(), &["--version"]);
-    anyhow::ensure!(
-        has_millpond || !args.is_wanted("millpond"),
-        "cannot run {}; name a release build of millpond with --millpond",
-        args.millpond.display()
-    );
+    let has_millpond = runs.has_millpond()?;
     let has_nats = runs.has("nats", &args.nats_server.to_string_lossy(), &["--version"]);
     let has_nats_batch = runs.has_nats_batch();
     let has_rabbitmq = runs.has_rabbitmq();
@@ -157,17 +151,6 @@ async fn with_cluster<C: Cluster, T>(
     result.and_then(|value| stopped.map(|()| value))
 }
 
-/// Repeats `check` until it succeeds. Returns its last error after [`WAIT_MAX`].
-async fn eventually<T>(mut check: impl AsyncFnMut() -> Result<T>) -> Result<T> {
-    let deadline = Instant::now() + WAIT_MAX;
-    loop {
-        match check().await {
-            Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-            result => return result,
-        }
-    }
-}
-
 /// Creates a node's own directory.
 fn node_dir(dir: &Path, number: usize) -> Result<PathBuf> {
     let dir = dir.join(format!("node{number}"));
@@ -185,5 +168,3 @@ async fn http_get(port: u16, path: &str) -> Result<String> {
 pub const NODES: usize = 3;
 /// Time limit for starting a cluster, and for each later step that is not a workload.
 const START_MAX: Duration = Duration::from_secs(240);
-const WAIT_MAX: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);

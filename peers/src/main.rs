@@ -1,7 +1,7 @@
 //! Compares Millpond with other queues: the same load on real servers, on one machine, in one run.
 //!
 //! ```text
-//! cargo run --release -p millpond-peers -- [--quick] [--rounds N] [--only NAME,…] [--json FILE] [--html FILE]
+//! cargo run --release -p millpond-peers -- --millpond FILE [--quick] [--rounds N] [--only NAME,…] [--json FILE] [--html FILE]
 //! cargo run --release -p millpond-peers -- --clusters --millpond FILE [--failovers N]
 //! cargo run --release -p millpond-peers -- --sqs --millpond FILE [--fauxqs FILE]
 //! ```
@@ -45,10 +45,6 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &Args) -> Result<ExitCode> {
-    if let Some(dir) = &args.serve {
-        millpond_broker::runtime()?.block_on(servers::millpond::serve(dir))?;
-        return Ok(ExitCode::SUCCESS);
-    }
     // The servers are in their own process groups and do not receive these signals, so this process must stop them.
     let signals = [
         SignalKind::interrupt(),

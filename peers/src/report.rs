@@ -71,8 +71,6 @@ impl Report {
                 .open(path);
             file.with_context(|| format!("cannot write {}", path.display()))?;
         }
-        let mut versions = BTreeMap::new();
-        versions.insert("millpond", env!("CARGO_PKG_VERSION").to_owned());
         Ok(Self {
             date: jiff::Timestamp::now()
                 .strftime("%Y-%m-%d %H:%M UTC")
@@ -80,7 +78,7 @@ impl Report {
             machine: machine(&args.dir)?,
             rounds: args.rounds,
             seconds_each: args.time().as_secs_f64(),
-            versions,
+            versions: BTreeMap::new(),
             results: Vec::new(),
             cluster: ClusterReport::default(),
             nodes: if args.clusters { NODES } else { 1 },

@@ -31,8 +31,10 @@ pub async fn run_all(args: &Args, round: u32, report: &mut Report) -> Result<()>
         round,
         report,
     };
-    runs.run::<millpond::Millpond>("millpond", &[Durability::Strict])
-        .await;
+    if runs.has_millpond()? {
+        runs.run::<millpond::Millpond>("millpond", &[Durability::Strict])
+            .await;
+    }
     if runs.has("redis", "redis-server", &["--version"]) {
         runs.run::<redis::Redis>("redis", &both).await;
     }
@@ -88,6 +90,18 @@ impl Runs<'_> {
     pub fn has(&mut self, name: &'static str, program: &str, version: &[&str]) -> bool {
         self.version(name, || first_line(program, version))
             .is_some()
+    }
+
+    /// Returns `true` if Millpond is selected. Fails if it cannot run, because the other figures would have no reference.
+    pub fn has_millpond(&mut self) -> Result<bool> {
+        let program = self.args.millpond.display().to_string();
+        millpond::choose(&self.args.millpond);
+        let is_found = self.has("millpond", &program, &["--version"]);
+        anyhow::ensure!(
+            is_found || !self.args.is_wanted("millpond"),
+            "cannot run {program}; name a release build of millpond with --millpond"
+        );
+        Ok(is_found)
     }
 
     pub fn has_nats_batch(&mut self) -> bool {

@@ -15,8 +15,8 @@ use millpond_drill::internal::Signal;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::eventually;
 use super::millpond::MillpondCluster;
+use crate::child::eventually;
 use crate::peer::{Peer, Producer};
 use crate::servers::millpond::TOPIC;
 

@@ -1,26 +1,16 @@
 //! Three brokers that a `millpond` executable runs, with its default settings.
 
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
 use millpond_client::{Client, ClusterView, MemberView};
-use millpond_drill::internal::{BrokerFlags, Signal, millpond};
-use tokio::process::Command;
+use millpond_drill::internal::{BrokerFlags, Signal};
 
-use super::{Cluster, NODES, eventually, http_get, node_dir};
-use crate::child::Child;
+use super::{Cluster, NODES, http_get, node_dir};
+use crate::child::{Child, eventually};
 use crate::peer::{Durability, Peer};
-use crate::servers::millpond::{Publisher, Receiver, TOPIC, create_queue};
-
-static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
-
-/// Sets the millpond executable to start.
-pub fn choose(program: &Path) {
-    PROGRAM.get_or_init(|| program.to_owned());
-}
+use crate::servers::millpond::{Publisher, Receiver, TOPIC, command, create_queue};
 
 pub struct MillpondCluster {
     pub members: Vec<Member>,
@@ -174,10 +164,4 @@ impl Member {
         ensure!(output.status.success(), "cluster init failed: {error}");
         Ok(())
     }
-}
-
-fn command(arguments: Vec<OsString>) -> Result<Command> {
-    let mut command = millpond(PROGRAM.get().context("no millpond executable was chosen")?);
-    command.args(arguments);
-    Ok(command.into())
 }

@@ -7,8 +7,8 @@ use async_nats::jetstream;
 use async_nats::jetstream::stream::{ClusterInfo, PeerInfo};
 use serde_json::Value;
 
-use super::{Cluster, NODES, eventually, http_get, node_dir};
-use crate::child::{Child, free_port};
+use super::{Cluster, NODES, http_get, node_dir};
+use crate::child::{Child, eventually, free_port};
 use crate::peer::{Durability, Peer};
 use crate::servers::nats::{
     Publisher, Receiver, STREAM, connect, consumer_config, start_node, stream_config,

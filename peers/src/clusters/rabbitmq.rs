@@ -9,8 +9,8 @@ use lapin::options::QueueDeleteOptions;
 use lapin::types::AMQPValue;
 use serde::Deserialize;
 
-use super::{Cluster, NODES, eventually, node_dir};
-use crate::child::{Child, free_port};
+use super::{Cluster, NODES, node_dir};
+use crate::child::{Child, eventually, free_port};
 use crate::peer::{Durability, Peer};
 use crate::servers::rabbitmq::{
     Epmd, Publisher, QUEUE, Receiver, connect, create_queue, node_name, quorum_arguments,

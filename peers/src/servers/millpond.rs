@@ -1,26 +1,38 @@
-//! Millpond in a child process, with the defaults of `millpond serve`. It always syncs, so it has only a "strict" mode.
+//! A broker that a `millpond` executable runs, with its default settings. It always syncs, so it has only a "strict" mode.
 
-use std::net::SocketAddr;
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use millpond_broker::{Broker, Config};
 use millpond_client::{
     Client, Delivery, Message, Nack, StartAt, Subscription, SubscriptionConfig, TopicConfig,
 };
-use millpond_drill::internal::Process;
-use tokio::io::{AsyncReadExt, stdin};
-use tokio::time::timeout;
+use millpond_drill::internal::{BrokerFlags, millpond};
+use tokio::process::Command;
 
+use crate::child::{Child, eventually, free_port};
 use crate::peer::{Answer, Consumer, Durability, Peer, Producer};
 
+static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
+
+/// Sets the millpond executable to start.
+pub fn choose(program: &Path) {
+    PROGRAM.get_or_init(|| program.to_owned());
+}
+
+/// Returns a command for the chosen executable.
+pub fn command(arguments: Vec<OsString>) -> Result<Command> {
+    let mut command = millpond(PROGRAM.get().context("no millpond executable was chosen")?);
+    command.args(arguments);
+    Ok(command.into())
+}
+
 pub struct Millpond {
-    process: Process,
-    address: SocketAddr,
-    ca: PathBuf,
+    child: Child,
+    flags: BrokerFlags,
 }
 
 impl Peer for Millpond {
@@ -28,23 +40,23 @@ impl Peer for Millpond {
     type Consumer = Receiver;
 
     async fn start(_durability: Durability, dir: &Path) -> Result<Self> {
-        let mut command = Command::new(std::env::current_exe()?);
-        command.arg("--serve").arg(dir);
-        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
-        let address = process.first_line().await.unwrap_or_default();
-        let server = Self {
-            process,
-            address: address.trim().parse().context("the broker did not start")?,
-            ca: dir.join("peer-ca.pem"),
+        let http = free_port()?;
+        let flags = BrokerFlags {
+            data: dir.join("data"),
+            address: format!("127.0.0.1:{}", free_port()?),
+            http: format!("127.0.0.1:{http}"),
+            ..BrokerFlags::default()
         };
-        let client = server.connect().await?;
+        let child = Child::start(command(flags.serve_arguments())?, dir, http).await?;
+        let server = Self { child, flags };
+        let client = eventually(async || server.connect().await).await?;
         create_queue(&client).await?;
         client.close().await;
         Ok(server)
     }
 
     fn pids(&self) -> Vec<u32> {
-        vec![self.process.id()]
+        vec![self.child.pid]
     }
 
     async fn producer(&self) -> Result<Publisher> {
@@ -55,17 +67,15 @@ impl Peer for Millpond {
         Receiver::open(self.connect().await?, prefetch).await
     }
 
-    async fn stop(mut self) -> Result<()> {
-        drop(self.process.stdin.take());
-        timeout(STOP_MAX, self.process.exited()).await??;
-        Ok(())
+    async fn stop(self) -> Result<()> {
+        self.child.stop().await
     }
 }
 
 impl Millpond {
     async fn connect(&self) -> Result<Client> {
-        let builder = Client::builder().ca_file(&self.ca);
-        Ok(builder.connect(&self.address.to_string()).await?)
+        let builder = Client::builder().ca_file(self.flags.ca_path());
+        Ok(builder.connect(&self.flags.address).await?)
     }
 }
 
@@ -145,26 +155,5 @@ impl Consumer for Receiver {
     }
 }
 
-/// Runs the broker in the child process until stdin closes.
-pub async fn serve(dir: &Path) -> Result<()> {
-    let config = Config {
-        data: dir.join("data"),
-        listen: ([127, 0, 0, 1], 0).into(),
-        http: None,
-        ..Config::default()
-    };
-    let broker = Broker::start(config).await?;
-    std::fs::write(dir.join("peer-ca.pem"), broker.ca_pem()?)?;
-    #[expect(clippy::print_stdout, reason = "the parent reads the address there")]
-    {
-        println!("{}", broker.listen_addr());
-    }
-    let mut byte = [0; 1];
-    while matches!(stdin().read(&mut byte).await, Ok(1..)) {}
-    timeout(STOP_MAX, broker.shutdown()).await??;
-    Ok(())
-}
-
 pub const TOPIC: &str = "peers";
 const SUBSCRIPTION: &str = "load";
-const STOP_MAX: Duration = Duration::from_secs(20);

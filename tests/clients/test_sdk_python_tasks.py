@@ -69,12 +69,19 @@ def test_a_default_that_cannot_be_sent_stops_only_a_send_that_passes_it(app, mil
     assert job.result(1) == repr((1, None, date.min))
 
 
-@pytest.mark.parametrize("arguments", [{"event": None}, {"span": (1, 2)}])
-def test_a_refused_argument_names_its_task(app, millpond_recorder, arguments):
+@pytest.mark.parametrize(
+    ("arguments", "kind", "cause"),
+    [
+        ({"event": None}, ValueError, "event must be int"),
+        ({"span": (1, 2)}, ValueError, "span"),
+        ({"span": object()}, TypeError, "no JSON form"),
+    ],
+)
+def test_a_refused_argument_names_its_task(app, millpond_recorder, arguments, kind, cause):
     @app.task(name="export")
     def run(event: int = 0, span=None): ...
 
-    with pytest.raises(ValueError, match=f"^the task export cannot be sent: .*data.*{min(arguments)}"):
+    with pytest.raises(kind, match=f"^the task export cannot be sent: .*{cause}"):
         run.send(**arguments)
     assert millpond_recorder.calls(run) == []
 

@@ -59,8 +59,9 @@ class Arguments(Codec[Values]):
         codec = self._codec_for(data)
         try:
             return codec.encode(data)
-        except ValueError as error:
-            raise ValueError(f"the task {self._task} cannot be sent: {error}") from error
+        except (TypeError, ValueError) as error:
+            kind = TypeError if isinstance(error, TypeError) else ValueError
+            raise kind(f"the task {self._task} cannot be sent: {error}") from error
 
     def decode(self, payload: bytes, unset: Callable[[], str | None] = lambda: None) -> Values:
         # A schedule needs no payload.

@@ -336,7 +336,7 @@ fn machine(dir: &Path) -> Result<String> {
         kernel.trim(),
         file_system,
         if cfg!(debug_assertions) {
-            "; UNOPTIMIZED BUILD: Millpond's results are meaningless; use `cargo run --release`"
+            "; UNOPTIMIZED LOAD GENERATOR: the results are meaningless; use `cargo run --release`"
         } else {
             ""
         }

@@ -199,7 +199,7 @@ export class SendingTask<T, R = unknown> {
   /** Declares a schedule that sends this task. The application's workers create it, and keep it as the code says. */
   schedule(name: string, { data = {} as T, ...settings }: ScheduleSettings<T>): void {
     const fields = scheduleJson(name, settings);
-    const { payload, checked } = this.#client.encode(this.name, this.codec, data);
+    const { payload, checked } = this.#topic.payloadOf(data);
     checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
     const job = { payload: toText(payload), headers: { ...settings.headers, [TASK_HEADER]: this.name } };
     this.#client.declared.addSchedule({ ...fields, ...job, name, topic: this.queue });

@@ -130,7 +130,7 @@ export class SendingTopic<T> {
   /** @internal */
   output(value: T, options: SendOptions, jobTrace: TraceContext): [Output, checked: Promise<void> | undefined] {
     const trace = this.#client.traceContext() ?? jobTrace;
-    const { payload, checked } = this.#payload(value);
+    const { payload, checked } = this.payloadOf(value);
     const message = encodeMessage(payload, this.#withStoredKey(options), trace, { topic: this.name });
     return [{ ...message, topic: this.declaration }, checked];
   }
@@ -172,7 +172,7 @@ export class SendingTopic<T> {
     if (this.#client.recording) return this.#recordRows(this.#client.recording, client, values, optionsOf);
     const trace = this.#client.traceContext();
     await this.#client.outbox.insert(client, values, (value, index) => {
-      const { payload, checked } = this.#payload(value);
+      const { payload, checked } = this.payloadOf(value);
       return { json: encodeRow(this.name, payload, this.#withStoredKey(optionsOf(value, index)), trace), checked };
     });
   }
@@ -187,7 +187,7 @@ export class SendingTopic<T> {
     const trace = this.#client.traceContext();
     const messages = Array.from(values, (value, index) => {
       const options = this.#withStoredKey(optionsOf(value, index));
-      const { payload, checked } = this.#payload(value);
+      const { payload, checked } = this.payloadOf(value);
       // Encoding the row refuses what the outbox would refuse.
       encodeRow(this.name, payload, options, trace);
       return { message: encodeMessage(payload, options, trace, { topic: this.name }), checked };
@@ -202,15 +202,29 @@ export class SendingTopic<T> {
   #encode(value: T, options: SendOptions): KeyedMessage {
     const idempotencyKey = options.idempotencyKey ?? newIdempotencyKey();
     const trace = this.#client.traceContext();
-    const { payload, checked } = this.#payload(value);
+    const { payload, checked } = this.payloadOf(value);
     const fields = { idempotency_key: storedKey(idempotencyKey, this.#task) };
     const message = encodeMessage(payload, this.#withStoredKey(options), trace, fields);
     const mayCoalesce = options.coalesceKey !== undefined && options.debounce === undefined;
     return { ...message, checked, idempotencyKey, isKeyGenerated: options.idempotencyKey === undefined, mayCoalesce };
   }
 
-  #payload(value: T): ReturnType<Client["encode"]> {
-    return this.#client.encode(this.#task ? `${this.name}, task ${this.#task}` : this.name, this.codec, value);
+  /** @internal Encodes a value. Its refusal names the task, if there is one. */
+  payloadOf(value: T): ReturnType<Client["encode"]> {
+    const task = this.#task;
+    if (!task) return this.#client.encode(this.name, this.codec, value);
+    const refuse = (cause: unknown): never => {
+      throw new TypeError(`the task ${task} cannot be sent: ${messageOf(cause)}`, { cause });
+    };
+    try {
+      const encoded = this.#client.encode(`${this.name}, task ${task}`, this.codec, value);
+      const checked = encoded.checked?.catch(refuse);
+      // The caller may await it only later.
+      checked?.catch(() => undefined);
+      return { payload: encoded.payload, checked };
+    } catch (error) {
+      return refuse(error);
+    }
   }
 
   #withStoredKey(options: SendOptions): SendOptions {

@@ -47,6 +47,23 @@ test("mistakes with tasks are refused", async () => {
   assert.deepEqual(recorder.sent, []);
 });
 
+test("refused data names its task", async () => {
+  const { app, recorder } = recorded();
+  const plain = app.task("plain");
+  const checked = app.task("checked", { schema: Id });
+  const slow = app.task("slow", { schema: () => Promise.reject(new Error("no such order")) });
+  /** @type {[RegExp, () => unknown][]} */
+  const mistakes = [
+    [/^TypeError: the task plain cannot be sent: .*bigint/, () => plain.send({ id: 1n })],
+    [/the first with: the task plain cannot be sent: .*Map/, () => plain.sendMany([{ ids: new Map() }])],
+    [/^TypeError: the task plain cannot be sent: .*object/, () => plain.schedule("daily", { every: "1d", data: [] })],
+    [/^TypeError: the task checked cannot be sent: .*decode/, () => checked.send({ id: NaN })],
+    [/^TypeError: the task slow cannot be sent: .*no such order/, () => slow.send(/** @type {never} */ ({}))],
+  ];
+  for (const [message, mistake] of mistakes) await assert.rejects(async () => mistake(), message);
+  assert.deepEqual(recorder.sent, []);
+});
+
 test("an unknown task outwaits the usual limits, and wrong data dies after an hour", async (t) => {
   const { broker, app: old } = await setUp(t);
   const [app, calls] = [broker.app(), /** @type {unknown[]} */ ([])];

@@ -171,7 +171,7 @@ fn check_declarations(driver: &mut Driver, topic: &str) {
         assert_eq!(seen.declared, declared, "{name}");
         assert!(seen.ownerless.is_empty(), "{name}");
         // A value that is spelled differently today would be taken for an operator's change.
-        let current = seen.current.values();
+        let current = seen.current.values(|_| true);
         for (setting, stored) in &seen.declared.settings {
             assert_eq!(current[setting], stored.expected, "{name}");
         }

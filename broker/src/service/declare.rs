@@ -210,7 +210,9 @@ impl Run<'_> {
         seen: Observed,
         now: Timestamp,
     ) -> Result<Vec<Notice>, WireError> {
-        let current = seen.current.values();
+        let current = seen.current.values(|setting| {
+            wish.stated.contains_key(setting) || seen.declared.settings.contains_key(setting)
+        });
         // Without this check, each repeat by such a token would be a denial in the audit log.
         let mut allowed = self.caller.authorize(Action::Admin, Some(name.topic()));
         let Merge {
@@ -284,7 +286,7 @@ impl Run<'_> {
                 _ => {
                     let (has, wants) = (
                         values::shown(&current[setting]),
-                        values::shown(wish.value(setting)),
+                        values::shown(&wish.value(setting)),
                     );
                     match kind {
                         NoticeKind::Changed => {
@@ -307,11 +309,11 @@ impl Run<'_> {
         }
         for (setting, reason) in &refused {
             let mut one = about(NoticeKind::Refused, setting, &format!(": {reason}"));
-            one.command = Some(command(name, setting, wish.value(setting)));
+            one.command = Some(command(name, setting, &wish.value(setting)));
             notices.push(one);
         }
         for setting in &overridden {
-            let command = command(name, setting, wish.value(setting));
+            let command = command(name, setting, &wish.value(setting));
             let restart = if setting == MESSAGE {
                 " and restart a worker"
             } else {

@@ -58,7 +58,7 @@ impl Declarer {
     }
 }
 
-/// Merges a declaration with an object's settings.
+/// Merges a declaration with an object's settings. `current` needs only those that are declared, now or before.
 ///
 /// `contests` is `None` if the caller's token may change nothing. Such a caller must not delay or speed up a rollback.
 pub fn merge(
@@ -78,7 +78,7 @@ pub fn merge(
     let is_new_code = remember(&mut merge.declared.fingerprints, &wish.stated, declarer);
     let owners = declarer.owners_of(name);
     for (setting, current) in current {
-        let (stated, wanted) = (wish.stated.get(setting), wish.value(setting));
+        let (stated, wanted) = (wish.stated.get(setting), &wish.value(setting));
         let before = seen.declared.settings.get(setting);
         let is_owner = before.is_some_and(|it| {
             it.owners

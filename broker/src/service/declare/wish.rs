@@ -26,10 +26,10 @@ pub struct Wish {
     pub(super) given: Stated,
     /// The settings that the code states, and those that they move.
     pub(super) stated: Values,
-    /// The value of every setting in an object that a library creates.
-    whole: Values,
-    /// The values that a new object may have without anyone having chosen them.
-    defaults: Vec<Values>,
+    /// The settings of an object that a library creates.
+    whole: Current,
+    /// The settings that a new object may have without anyone having chosen them.
+    defaults: Vec<Current>,
 }
 
 impl Wish {
@@ -38,25 +38,25 @@ impl Wish {
         let (stated, whole, defaults) = match &given {
             Stated::Topic(change) => {
                 let mut settings = new_settings(change)?;
-                let stated = stated(change, &settings);
+                let stated = values::stated(change, &settings);
                 if !change.gives("history") && !change.gives("retention") {
                     settings.rules.history_ms = Some(LIBRARY_HISTORY_MS);
                 }
                 let mut of_library = TopicSettings::default();
                 of_library.rules.history_ms = Some(LIBRARY_HISTORY_MS);
                 let defaults = [TopicSettings::default(), of_library];
-                let defaults = defaults.iter().map(values::of_table).collect();
-                (stated, values::of_table(&settings), defaults)
+                let defaults = Vec::from(defaults.map(Current::Topic));
+                (stated, Current::Topic(settings), defaults)
             }
             Stated::Subscription(change) => {
                 let mut settings = new_settings(change)?;
                 if let Name::Subscription { topic, name } = name {
                     settings = values::with_implicit_dead_letter(settings, topic, name);
                 }
-                let defaults = values::of_table(&SubscriptionChange::default().on_defaults());
+                let defaults = Current::Subscription(Box::default());
                 (
-                    stated(change, &settings),
-                    values::of_table(&settings),
+                    values::stated(change, &settings),
+                    Current::Subscription(Box::new(settings)),
                     vec![defaults],
                 )
             }
@@ -65,8 +65,10 @@ impl Wish {
                 let whole = values::of_schedule(settings);
                 (
                     whole.clone(),
-                    whole,
-                    vec![values::of_schedule(&ScheduleSettings::new())],
+                    Current::Schedule(whole),
+                    vec![Current::Schedule(values::of_schedule(
+                        &ScheduleSettings::new(),
+                    ))],
                 )
             }
         };
@@ -79,12 +81,12 @@ impl Wish {
     }
 
     /// Returns the value that the code states for a setting, or else its default.
-    pub(super) fn value(&self, setting: &str) -> &str {
-        &self.whole[setting]
+    pub(super) fn value(&self, setting: &str) -> String {
+        self.whole.value(setting)
     }
 
     pub(super) fn is_default(&self, setting: &str, value: &str) -> bool {
-        self.defaults.iter().any(|values| values[setting] == value)
+        self.defaults.iter().any(|it| it.value(setting) == value)
     }
 
     /// Returns the update that makes these changes, or `None` if there are none.
@@ -134,11 +136,4 @@ impl Wish {
 fn new_settings<S: Settings>(change: &Change<S>) -> Result<S, WireError> {
     let resolved = resolve(None, change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     Ok(resolved.settings)
-}
-
-fn stated<S: Settings>(change: &Change<S>, settings: &S) -> Values {
-    let (mut values, defaults) = (values::of_table(settings), values::of_table(&S::default()));
-    let is_given = |name: &str| change.edits().any(|(row, _)| values::name_of(row) == name);
-    values.retain(|name, value| is_given(name) || *value != defaults[name]);
-    values
 }

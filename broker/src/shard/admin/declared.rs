@@ -132,7 +132,9 @@ pub(super) fn report(queue: &Queue, name: &Name, now: Timestamp) -> Vec<call::De
     let Some(observed) = observed.filter(|it| !it.declared.settings.is_empty()) else {
         return Vec::new();
     };
-    let current = observed.current.values();
+    let current = observed
+        .current
+        .values(|name| observed.declared.settings.contains_key(name));
     let rows = observed
         .declared
         .settings

@@ -48,12 +48,24 @@ impl Current {
         Self::Schedule(of_schedule(&settings))
     }
 
-    pub fn values(&self) -> Values {
+    /// Returns the values of the chosen settings. Formatting all of them is too slow for a declaration, which every worker
+    /// repeats for each of its objects.
+    pub fn values(&self, is_chosen: impl Fn(&str) -> bool) -> Values {
         match self {
-            Self::Topic(settings) => of_table(settings),
-            Self::Subscription(settings) => of_table(&**settings),
-            Self::Schedule(values) => values.clone(),
+            Self::Topic(settings) => of_rows(settings, is_chosen),
+            Self::Subscription(settings) => of_rows(&**settings, is_chosen),
+            Self::Schedule(values) => values
+                .iter()
+                .filter(|(name, _)| is_chosen(name))
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect(),
         }
+    }
+
+    /// Returns the value of a setting that this kind of object has.
+    pub fn value(&self, setting: &str) -> String {
+        let value = self.values(|name| name == setting).remove(setting);
+        value.expect("the name comes from the values of an object of this kind")
     }
 }
 
@@ -69,17 +81,36 @@ pub fn with_implicit_dead_letter(
 }
 
 /// Returns the name under which a row is merged.
-pub fn name_of<S>(row: &Setting<S>) -> &'static str {
+fn name_of<S>(row: &Setting<S>) -> &'static str {
     match row.storage {
         Storage::Backoff => row.field,
         _ => row.name,
     }
 }
 
+/// Returns the values that a change gives a new object, whose settings are `settings`, and those that it moves.
+pub fn stated<S: Settings>(change: &Change<S>, settings: &S) -> Values {
+    let defaults = S::default();
+    let is_given = |name: &str| change.edits().any(|(row, _)| name_of(row) == name);
+    let differing = S::TABLE
+        .iter()
+        .filter(|row| row.value(settings) != row.value(&defaults));
+    let moved = Vec::from_iter(differing.map(name_of).filter(|name| !is_given(name)));
+    let mut values = of_rows(settings, |name| is_given(name) || moved.contains(&name));
+    // A switch that is off is written like one that is absent.
+    let defaults = of_rows(&defaults, |name| moved.contains(&name));
+    values.retain(|name, value| defaults.get(name) != Some(value));
+    values
+}
+
 /// Returns a value for every setting of a topic or a subscription.
-pub fn of_table<S: Settings>(settings: &S) -> Values {
+fn of_table<S: Settings>(settings: &S) -> Values {
+    of_rows(settings, |_| true)
+}
+
+fn of_rows<S: Settings>(settings: &S, is_chosen: impl Fn(&str) -> bool) -> Values {
     let mut all = BTreeMap::<&str, Map<String, Json>>::new();
-    for row in S::TABLE {
+    for row in S::TABLE.iter().filter(|row| is_chosen(name_of(row))) {
         let written = row.written(settings).or_else(|| absent(row));
         let flags = all.entry(name_of(row)).or_default();
         flags.extend(written.map(|written| (row.flag(), written)));
@@ -237,6 +268,9 @@ mod tests {
             example.give(row, &row.kind.example()).unwrap();
             let values = of_table(&example.on_defaults());
             assert_ne!(values, defaults, "{}", row.name);
+            let mut changed = values.clone();
+            changed.retain(|name, value| *value != defaults[name]);
+            assert_eq!(stated(&example, &example.on_defaults()), changed);
             for wanted in [&values, &defaults] {
                 let name = name_of(row).to_owned();
                 let one = Values::from([(name.clone(), wanted[&name].clone())]);

@@ -114,6 +114,22 @@ impl MemberState {
         self.memberships.iter().rfind(|(id, _)| id.index <= index)
     }
 
+    /// Describes a log that is replaced by a copy, which ends at `last`.
+    ///
+    /// A repair may bring entries of a term that this member has not heard of. It enters that term, like a candidate that
+    /// has lost, so that it refuses the leaders before it.
+    pub fn adopt_copy(&mut self, last: EntryId, membership: (EntryId, Membership)) {
+        (self.purged, self.memberships) = (Some(last), vec![membership]);
+        self.corruption = None;
+        if self.vote.map_or(0, |vote| vote.term) < last.term {
+            self.vote = Some(Vote {
+                term: last.term,
+                candidate: self.id,
+                is_elected: false,
+            });
+        }
+    }
+
     /// Advances `purged`, and forgets the memberships that were replaced before it.
     pub(super) fn purge(&mut self, upto: EntryId) {
         self.purged = Some(upto);
@@ -217,6 +233,22 @@ mod tests {
                 .into(),
             ..MemberState::new(ClusterId(3), MemberId(4), addresses)
         }
+    }
+
+    #[test]
+    fn only_a_copy_from_a_later_term_changes_the_vote() {
+        let vote_after = |term| {
+            let mut state = state();
+            state.adopt_copy(EntryId { term, ..at(40) }, state.memberships[0].clone());
+            state.vote
+        };
+        assert_eq!([4, 5].map(vote_after), [state().vote; 2]);
+        let lost = Vote {
+            term: 6,
+            candidate: state().id,
+            is_elected: false,
+        };
+        assert_eq!(vote_after(6), Some(lost));
     }
 
     #[test]

@@ -512,8 +512,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         assert!(!self.has_running_jobs(), "a job would work on the old log");
         self.step_down();
         let mut state = self.replica_mut().state.clone();
-        (state.purged, state.memberships) = (Some(last), vec![membership]);
-        state.corruption = None;
+        state.adopt_copy(last, membership);
         let failed = |error: &dyn std::error::Error| MemberError::Install(error.to_string());
         let table_bytes = self.table_bytes;
         let restore = |snapshot, source| tables::restore(snapshot, source, table_bytes);

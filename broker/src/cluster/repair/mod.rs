@@ -9,7 +9,7 @@
 //!    Without such a copy, the member starts with its old log if it can, and otherwise waits.
 //! 3. The copy ends earlier than the old log did, so the member has forgotten entries that it may have confirmed.
 //!    Until it has caught up again it does not campaign, and votes only for candidates whose log is at least as new as
-//!    its old one was. It keeps its ID and its vote.
+//!    its old one was. It keeps its ID, and its vote unless the copy is from a later term.
 //!
 //! Its ID, its vote and the end of its log are known without a snapshot, so it is repaired even if none is readable.
 //! A member whose manifest is lost has lost its vote, and cannot be repaired. It must join as a new member.
@@ -123,8 +123,7 @@ pub async fn repair(
     let install = move || {
         announcement::save_members(&data, &state);
         state.forgotten = Some(last);
-        (state.purged, state.memberships) = (Some(header.last), vec![header.membership]);
-        state.corruption = None;
+        state.adopt_copy(header.last, header.membership);
         log.install(received.take(), member::encode(&state), |_| true, |_, _| ())
             .map_err(io::Error::other)
     };

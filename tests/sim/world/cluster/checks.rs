@@ -31,6 +31,10 @@ impl World {
             }
             let vote = shard.member_state().and_then(|state| state.vote);
             let term = vote.map_or(0, |vote| vote.term);
+            if let Some(newest) = terms.last().filter(|newest| **newest > term) {
+                let why = format!("is in term {term}, but has an entry of term {newest}");
+                return Err(world.unavailable(&why));
+            }
             let member = world.member_mut();
             if term < member.term || !terms.starts_with(&member.terms) {
                 let why = format!(

@@ -53,7 +53,7 @@ impl World {
             let mut state: MemberState =
                 member::decode(&log.replica().ok_or("it is no member")?.data)?;
             let import = stage(&disk, &transfer.export.description, &files)?;
-            (state.purged, state.memberships) = (Some(transfer.last), vec![transfer.membership]);
+            state.adopt_copy(transfer.last, transfer.membership);
             Ok(log.install(import, member::encode(&state), |_| true, |_, _| ())?)
         };
         match install() {

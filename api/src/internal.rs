@@ -4,7 +4,9 @@ pub use crate::__http_routes as http_routes;
 pub use crate::json::attention::{
     Failing, Overview, Problem, SubscriptionActivity, SubscriptionRow,
 };
-pub use crate::json::declared::{DeclarationResult, Notice, NoticeKind, SubscriptionReport};
+pub use crate::json::declared::{
+    DeclarationResult, Notice, NoticeKind, SubscriptionReport, attempts_warning,
+};
 pub use crate::json::jobs::{Edited, Job, JobStart, Redrive};
 pub use crate::json::keys::{KeyWithRate, KeysWithRates};
 pub use crate::json::ledger::FullLedger;

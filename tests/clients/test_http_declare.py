@@ -101,6 +101,24 @@ def test_an_old_worker_does_not_undo_a_deployment_but_a_rollback_does(api, manua
     assert (config(api)["max_attempts"], config(api)["rate_per_hour"]) == (7, 18_000)
 
 
+def test_a_rollback_does_not_promise_to_replace_an_operators_value(api):
+    old = Program(api, lease="20s")
+    old.start()
+    api.ok("PATCH", BILLING, {"lease": "40s"})
+    Program(api, lease="25s").start()
+    assert old.start() == run(60, old) == {"lease": "overridden"}
+    assert config(api)["lease_ms"] == 40_000
+
+
+@pytest.mark.parametrize(("declared", "given", "warns"), [(65_535, 10, True), (65_535, 65_535, False), (5, 10, False)])
+def test_an_operator_is_warned_that_attempts_only_cap_a_queue_of_tasks(api, manual, declared, given, warns):
+    Program(api, max_attempts=declared).start()
+    done = manual.run("subscription", "update", "orders", "billing", "--max-attempts", str(given))
+    assert done.returncode == 0
+    assert ("only caps each task's attempts" in done.stderr) == warns
+    assert ("only caps each task's attempts" in api.send("PATCH", BILLING, {"max_attempts": given}).text) == warns
+
+
 def test_an_old_worker_does_not_restore_a_removed_setting_during_a_long_canary(api):
     old, new = Program(api, rate="5/s"), Program(api)
     old.start()

@@ -72,7 +72,7 @@ def test_a_deployment_and_a_rollback_change_the_settings_and_the_schedules(appli
         assert second.stop() == 0 and second.log.count("millpond schedule delete") == 1
 
         third = application.work(proxy, 1)
-        wait_until(lambda: "max_attempts is 2, not 1 as in the code, until" in third.log, 60)
+        wait_until(lambda: "max_attempts is 2, not 1 as in the code; this code may be outdated" in third.log, 60)
         advance_until(lambda: state() == (1, "0 1 * * *", True))
         advance_until(lambda: not api.ok("GET", "/v1/schedules/optional")["paused"])
     finally:

@@ -4,6 +4,10 @@ use millpond_protocol::call;
 use serde::Serialize;
 
 use super::SubscriptionDetails;
+use crate::settings::{Edit, SubscriptionChange, Value};
+
+/// The `max_attempts` that the libraries declare for a queue of tasks, whose workers count the attempts themselves.
+const TASK_QUEUE_ATTEMPTS: u64 = 65_535;
 
 /// The response to a declaration.
 #[derive(Serialize)]
@@ -90,4 +94,20 @@ impl<'a> SubscriptionReport<'a> {
             demand,
         }
     }
+}
+
+/// Returns the warning for a change to the attempts of a queue of tasks, whose workers keep their own limits.
+#[must_use]
+pub fn attempts_warning(
+    declared: &[call::DeclaredSetting],
+    change: &SubscriptionChange,
+) -> Option<String> {
+    let Edit::Set(Value::Number(attempts)) = change.edit("max_attempts")? else {
+        return None;
+    };
+    let stated = declared.iter().find(|it| it.name == "max_attempts")?;
+    let has_tasks = stated.value.parse() == Ok(TASK_QUEUE_ATTEMPTS);
+    (has_tasks && *attempts < TASK_QUEUE_ATTEMPTS).then(|| {
+        format!("in a queue of tasks, this only caps each task's attempts at {attempts}; to raise them, change the code")
+    })
 }

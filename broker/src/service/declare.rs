@@ -302,7 +302,7 @@ impl Run<'_> {
             Vec::from_iter(accepted.keys().map(|it| about(NoticeKind::Changed, it, "")));
         for setting in &waiting {
             let text = format!(
-                ", until no other program has declared its value for {} s",
+                "; this code may be outdated, so its value applies after {} s in which no program declares the other",
                 QUIET_MS / 1_000
             );
             notices.push(about(NoticeKind::Waiting, setting, &text));

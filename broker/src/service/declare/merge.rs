@@ -90,6 +90,18 @@ pub fn merge(
             continue;
         }
 
+        let is_pause = setting == PAUSED;
+        let follows = match before {
+            Some(before) if is_pause => *current == before.expected,
+            Some(before) => *current == before.expected || Some(current) == before.stated.as_ref(),
+            None => wish.is_default(setting, current),
+        };
+        // An operator's pause needs no warning.
+        let is_paused_by_operator = is_pause && !follows && current != RUNNING;
+        if !follows && !is_paused_by_operator && current != wanted && stated.is_some() {
+            merge.overridden.push(setting.clone());
+        }
+
         // Code that the broker has never seen is a new deployment. Code that it has seen is either an old worker during
         // a deployment or a rollback, and only waiting can tell them apart.
         let is_different = before.is_none_or(|before| before.stated.as_ref() != stated);
@@ -102,7 +114,7 @@ pub fn merge(
             if !is_deployment && !is_unclaimed && contests.is_some_and(is_held_up) {
                 merge
                     .waiting
-                    .extend((current != wanted).then(|| setting.clone()));
+                    .extend((follows && current != wanted).then(|| setting.clone()));
                 continue;
             }
         }
@@ -110,12 +122,6 @@ pub fn merge(
             contests.end(name, setting);
         }
 
-        let is_pause = setting == PAUSED;
-        let follows = match before {
-            Some(before) if is_pause => *current == before.expected,
-            Some(before) => *current == before.expected || Some(current) == before.stated.as_ref(),
-            None => wish.is_default(setting, current),
-        };
         let mut after = match before.filter(|_| !is_different) {
             Some(before) => before.clone(),
             None => DeclaredSetting {
@@ -139,14 +145,11 @@ pub fn merge(
             after.owners.extend(new);
             after.owners.truncate(OWNERS_MAX);
         }
-        if is_pause && !follows && current != RUNNING {
-            // An operator's pause needs no warning, and stays even if the code switches the schedule off and on again.
+        if is_paused_by_operator {
+            // The pause stays even if the code switches the schedule off and on again.
             RUNNING.clone_into(&mut after.expected);
         } else if current == wanted || !follows {
             wanted.clone_into(&mut after.expected);
-            merge
-                .overridden
-                .extend((current != wanted && stated.is_some()).then(|| setting.clone()));
         } else {
             after.expected.clone_from(current);
             // Skip a repeat of a change that was refused before, because its preview may read a whole backlog.

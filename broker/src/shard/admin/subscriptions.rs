@@ -1,5 +1,6 @@
 //! Creates, shows, updates, pauses, seeks and deletes subscriptions.
 
+use millpond_api::internal::attempts_warning;
 use millpond_api::json::unclaimed_warning;
 use millpond_api::settings::{
     Edit as SettingEdit, Spelling, SubscriptionChange, SubscriptionSettings, Value as SettingValue,
@@ -226,7 +227,11 @@ pub(super) fn update<'a>(
         },
         rules,
     )?;
-    let warnings = resolved.warnings(&topic.config, Spelling::Keys);
+    let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
+    let (topic, name) = (at.topic.clone(), at.subscription.clone());
+    let name = declared::Name::Subscription { topic, name };
+    let declared = declared::report(queue, &name, queue.last_timestamp());
+    warnings.extend(attempts_warning(&declared, change));
     Ok(then_show(record, at).warn(warnings))
 }
 

@@ -1,5 +1,6 @@
 //! `millpond subscription create` and `update`: the two commands that take settings.
 
+use millpond_api::internal::attempts_warning;
 use millpond_api::json;
 use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings};
 use millpond_client::{
@@ -110,7 +111,8 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     let (config, rules) = (current.view.config, current.rules);
     let resolved = settings::resolve_update(&SubscriptionSettings { config, rules }, &given)?;
     // The warnings come before the question whether to go on.
-    let warnings = resolved.warnings(&client.topic(topic).await?.config, Spelling::Flags);
+    let mut warnings = resolved.warnings(&client.topic(topic).await?.config, Spelling::Flags);
+    warnings.extend(attempts_warning(&current.declared, &given));
     for text in warnings {
         output::warn(format, text);
     }

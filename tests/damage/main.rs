@@ -42,6 +42,8 @@ const BATCH: usize = 256;
 /// One mutation in this many is also verified offline and started twice. It is odd, so that it reaches every bit
 /// position.
 const TWICE_EVERY: usize = 61;
+/// Progress is shown after this many mutations.
+const PROGRESS_EVERY: usize = 512 * BATCH;
 /// The most groups of failures to print.
 const SHOWN_MAX: usize = 20;
 
@@ -123,6 +125,9 @@ fn run(
             let from = next.fetch_add(BATCH, Ordering::Relaxed) * stride;
             if from >= catalogue.count() {
                 return;
+            }
+            if from > 0 && (from / stride).is_multiple_of(PROGRESS_EVERY) {
+                eprintln!("at mutation {from} of {}", catalogue.count());
             }
             let batch = (from..catalogue.count()).step_by(stride).take(BATCH);
             let result: Vec<_> = batch

@@ -6,9 +6,10 @@ use std::collections::{BTreeSet, VecDeque};
 use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_broker::internal::command::{
     CreateQueue, CreateSubscription, CreateTopic, PauseSubscription, PurgeDeadLetters, PurgeTopic,
-    ResumeSubscription, SeekSubscription, StartMove, Target,
+    ResumeSubscription, SeekSubscription, StartMove, Target, UpdateTopic,
 };
 use millpond_broker::shard::io::{Output, ShardResponse};
+use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::{ErrorCode, Offset, StartAt};
 use millpond_queue::internal::{DeadLetterLink, QueueChange};
 
@@ -39,6 +40,7 @@ enum Task {
     Topic(usize),
     DeadQueue,
     Subscription(SubNo),
+    RemoveLimit(usize),
     Pause(SubNo),
     Resume(SubNo),
     Seek(SubNo, u64),
@@ -123,7 +125,17 @@ impl Admin {
             ErrorCode::LimitReached => matches!(self.tasks.front(), Some(Task::Subscription(_))),
             code => code == ErrorCode::DiskLow,
         };
-        if matches!(&result, Err(error) if is_postponed(error.code)) {
+        if let Err(error) = &result
+            && is_postponed(error.code)
+        {
+            // Retained messages may keep the topic full for good. The refusal says to raise the limit.
+            if let Some(&Task::Subscription(sub)) = self.tasks.front()
+                && error.code == ErrorCode::LimitReached
+                && cx.is_draining
+            {
+                self.tasks
+                    .push_front(Task::RemoveLimit(cx.plan.subs[sub].topic));
+            }
             return;
         }
         let already_exists =
@@ -201,6 +213,16 @@ impl Task {
                 Request::new(CreateTopic {
                     name: topic.name.clone(),
                     change: TopicChange::of_creation(topic.config.clone(), Default::default()),
+                })
+            }
+            Self::RemoveLimit(topic) => {
+                let patch = TopicPatch {
+                    max_messages: Some(None),
+                    ..TopicPatch::default()
+                };
+                Request::new(UpdateTopic {
+                    name: plan.topics[topic].name.clone(),
+                    change: TopicChange::of_update(&patch, Default::default()),
                 })
             }
             Self::DeadQueue => create_queue(dead_queue(), QueueChange::default()),

@@ -40,6 +40,7 @@ pub struct Totals {
 }
 
 /// Runs consecutive seeds from `first` on all cores until `is_enough` returns true.
+#[expect(clippy::print_stdout, reason = "shows the progress of long runs")]
 pub fn run_many(
     topology: Topology,
     first: u64,
@@ -50,6 +51,7 @@ pub fn run_many(
         ..Totals::default()
     });
     let (next, is_done) = (AtomicU64::new(first), AtomicBool::new(false));
+    let (start, reported) = (Instant::now(), AtomicU64::new(0));
     let work = || {
         while !is_done.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -66,6 +68,16 @@ pub fn run_many(
             match result {
                 Ok(stats) => totals.stats += stats,
                 Err(failure) => totals.failed.push((seed, failure)),
+            }
+            let seconds = start.elapsed().as_secs();
+            let ticks = seconds / PROGRESS_INTERVAL.as_secs();
+            if reported.fetch_max(ticks, Ordering::Relaxed) < ticks {
+                println!(
+                    "{seconds} s: {} worlds, {} crash recoveries, failed seeds {:?}",
+                    totals.worlds(),
+                    totals.stats.counts.crash_recoveries,
+                    Vec::from_iter(totals.failed.iter().map(|(seed, _)| seed))
+                );
             }
             if is_enough(&totals) {
                 is_done.store(true, Ordering::Relaxed);
@@ -173,19 +185,8 @@ fn many_histories_break_no_invariant() {
     let start = Instant::now();
     let soak = env_number("MILLPOND_SIM_SECONDS").map(Duration::from_secs);
     let first = env_number("MILLPOND_SIM_FIRST").unwrap_or(0);
-    let reported = AtomicU64::new(0);
     let totals = run_many(Topology::Single, first, |totals| {
         let (counts, elapsed) = (&totals.stats.counts, start.elapsed());
-        let ticks = elapsed.as_secs() / PROGRESS_INTERVAL.as_secs();
-        if reported.fetch_max(ticks, Ordering::Relaxed) < ticks {
-            println!(
-                "{} s: {} worlds, {} crash recoveries, {} failed",
-                elapsed.as_secs(),
-                totals.worlds(),
-                counts.crash_recoveries,
-                totals.failed.len()
-            );
-        }
         let is_enough = match soak {
             Some(soak) => elapsed >= soak,
             None => {

@@ -26,7 +26,7 @@ use crate::admin::Admin;
 use crate::client::{Action, ClientContext};
 use crate::consumer::Consumer;
 use crate::disk::Disk;
-use crate::history::{Event, History};
+use crate::history::{self, Event, History};
 use crate::lanes::LanesState;
 use crate::ledger::Ledgers;
 use crate::network::{ClientNo, Conn, ConnId, Conns, MachineNo, StreamNo, ToBroker, ToClient};
@@ -102,6 +102,8 @@ pub struct World {
     is_aborted: bool,
     /// The round count at the last check of whether the world has drained.
     checked_at_round: u64,
+    /// The seeks that a crash or a failover has interrupted, and that may go on afterwards.
+    interrupted_seeks: Vec<history::Admin>,
     pub(crate) history: History,
     pub(crate) stats: Stats,
     /// For each topic, the offset up to which its stored messages have been recorded in the history.
@@ -201,6 +203,7 @@ impl World {
             is_draining: false,
             is_aborted: false,
             checked_at_round: 0,
+            interrupted_seeks: Vec::new(),
             history,
             stats: Stats::default(),
             seen_until: vec![0; plan.topics.len()],
@@ -451,11 +454,18 @@ impl World {
     fn perform(&mut self, client: ClientNo, action: Action) {
         match action {
             Action::Open(id) => {
-                let machine = match self.serving_members().collect::<Vec<_>>().as_slice() {
+                let serving = Vec::from_iter(self.serving_members());
+                let machine = match serving.as_slice() {
                     [] => 0,
                     serving => *self.rng.pick(serving),
                 };
-                self.conns.insert(id, Conn::new(client, machine));
+                let mut conn = Conn::new(client, machine);
+                if self.is_cluster() && serving.is_empty() {
+                    // A member that does not serve passes no request to its shard.
+                    conn.broker_open = false;
+                    self.after(self.plan.delays.network_us, Scheduled::ClientNotices(id));
+                }
+                self.conns.insert(id, conn);
             }
             Action::Send(id, stream_no, up) => {
                 let arrives = self.now + self.rng.wait(self.plan.delays.network_us);
@@ -569,6 +579,20 @@ impl World {
         for admin in std::mem::take(&mut self.machine.pending_admin) {
             self.record(Event::Admin(admin));
         }
+        if !self.is_cluster() || self.is_serving(shard) {
+            // The stop has closed their first record, so they get a new pair.
+            for seek in std::mem::take(&mut self.interrupted_seeks) {
+                self.record(Event::Admin(seek));
+                self.record(Event::Admin(seek));
+            }
+        }
+    }
+
+    /// Ends the wait for the selected machine's admin operations, because it has stopped serving.
+    fn interrupt_admin(&mut self) {
+        let mut pending = std::mem::take(&mut self.machine.pending_admin);
+        pending.retain(|admin| matches!(admin, history::Admin::Seek { .. }));
+        self.interrupted_seeks.extend(pending);
     }
 
     pub(crate) fn start_job(&mut self, job: Job<Disk>) {

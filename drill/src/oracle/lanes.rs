@@ -210,9 +210,10 @@ impl Lanes {
         new: LaneMessage,
         violations: &mut Violations,
     ) {
-        // The commit may have acknowledged the holder before it leased this message.
+        // The commit may have acknowledged or evicted the holder before it leased this message.
+        let holds_key = |it: &LaneMessage| it.state != LaneState::Dead || rules.blocks_on_dead;
         let is_left = |it: &&LaneMessage| {
-            it.state != LaneState::Leased || self.after.get(it.offset).is_some()
+            it.state != LaneState::Leased || self.after.get(it.offset).is_some_and(holds_key)
         };
         let key = new.label.key;
         let before = &Sample(self.before.of_key(key).filter(is_left).copied().collect());

@@ -96,6 +96,18 @@ fn a_key_may_go_on_in_the_commit_that_finishes_its_holder() {
 }
 
 #[test]
+fn a_key_may_go_on_in_the_commit_that_evicts_its_holder_unless_dead_letters_block_it() {
+    let mut events = lease("a* a", 1);
+    events[1] = Event::Lanes(LaneEvent::Applied(messages("a+ a*")));
+    let unblocked = LaneRules {
+        blocks_on_dead: false,
+        ..ordered()
+    };
+    assert_eq!(violated(unblocked, &events), []);
+    assert_eq!(violated(ordered(), &events), [I22]);
+}
+
+#[test]
 fn a_take_of_a_message_that_its_commit_publishes_keeps_to_order_and_priority() {
     let take = |rules, published| {
         let [_, after, Event::Delivered(delivery)] = lease(published, 1) else {

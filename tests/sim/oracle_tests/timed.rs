@@ -79,6 +79,25 @@ fn refusing_a_receipt_before_its_deadline_breaks_i12() {
 }
 
 #[test]
+fn an_ack_may_be_refused_if_a_later_request_has_ended_its_lease() {
+    let after = |how| {
+        let (mut ack, mut later) = (
+            receipt(ReceiptUse::Ack, Some(&[0])),
+            receipt(how, Some(&[])),
+        );
+        for event in &mut later {
+            if let Event::ReceiptsSent { id, .. } | Event::ReceiptsSettled { id, .. } = event {
+                *id += 1;
+            }
+        }
+        let refusal = ack.split_off(1);
+        violated_by(&[take(false, 1, 1, 0), ack, later, refusal])
+    };
+    assert_eq!(after(ReceiptUse::Nack { delay_ms: None }), []);
+    assert_eq!(after(ReceiptUse::Extend { ms: 5_000 }), [Invariant::I12]);
+}
+
+#[test]
 fn taking_a_deleted_message_breaks_i7() {
     let after = |refused| {
         let delete = receipt(ReceiptUse::Delete, refused);

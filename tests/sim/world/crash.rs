@@ -205,7 +205,7 @@ impl World {
         }
         self.machine.process += 1;
         self.machine.inbox.clear();
-        self.machine.pending_admin.clear();
+        self.interrupt_admin();
         self.machine.calls.clear();
         self.machine.edits.clear();
         self.machine.out = Outbox::default();

@@ -295,7 +295,11 @@ impl SubState {
     fn was_current(&self, id: (u64, usize), item: Receipt, at: u64) -> bool {
         let lease = self.messages[&item.offset].timed.as_ref();
         lease.is_some_and(|lease| {
-            let mut earlier = lease.uses.iter().take_while(|sent| sent.id != id);
+            // An ack that publishes may wait for the next commit, so a later request can overtake it. The history
+            // does not say which acks publish, so this allows it for all.
+            let has_overtaken = |sent: &&SentUse| item.how == ReceiptUse::Ack && sent.is_confirmed;
+            let earlier = lease.uses.iter().take_while(|sent| sent.id != id);
+            let mut earlier = earlier.chain(lease.uses.iter().filter(has_overtaken));
             let is_kept = |sent: &SentUse| sent.deadline().is_some_and(|deadline| at < deadline);
             self.is_undisturbed_since(lease.event)
                 && self.on_limit == OnLimit::RefusePublish

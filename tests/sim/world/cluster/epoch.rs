@@ -22,7 +22,7 @@ pub(super) struct Epoch {
     pub number: u64,
     pub term: u64,
     /// Clients may connect.
-    is_serving: bool,
+    pub is_serving: bool,
     /// A majority has confirmed the leader, and the shard has not been told yet.
     pub is_confirmed: bool,
     /// The last applied entry when the shard last took input.
@@ -183,7 +183,7 @@ impl World {
             leadership.confirming = None;
         }
         self.process().must_step_down = true;
-        self.machine.pending_admin.clear();
+        self.interrupt_admin();
         self.machine.calls.clear();
         self.machine.edits.clear();
         self.close_connections();
@@ -200,7 +200,7 @@ impl World {
             .is_some_and(|epoch| self.cluster.committed.last() > Some(&epoch.term))
     }
 
-    pub(super) fn is_serving(&self, shard: &SimShard) -> bool {
+    pub(in crate::world) fn is_serving(&self, shard: &SimShard) -> bool {
         shard.is_leading() && self.epoch().is_some_and(|epoch| epoch.is_serving)
     }
 

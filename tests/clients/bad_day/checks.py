@@ -1,5 +1,6 @@
 """The promises of a bad day. Each check yields a sentence for each breach. List new ones in `CHECKS`."""
 
+import signal
 from collections.abc import Iterator
 
 from .day import Day, Job, subscription_path
@@ -94,8 +95,11 @@ def workers_end_only_when_they_are_told_to_or_crashed(day: Day) -> Iterator[str]
     for worker in day.shop.exits:
         if worker.wait() != CRASH_EXIT_CODE:
             yield f"a worker ended by itself with {worker.wait()}: {worker.log[-300:]}"
+    busy_pids = {entry.pid for job in day.jobs for entry in day.entries(job, "started")}
     for worker in day.retired_workers:
-        if worker.wait() not in (0, CRASH_EXIT_CODE):
+        # A process that is still loading its code has no handler for the signal, and nothing to drain.
+        was_loading = worker.wait() == -signal.SIGTERM and not worker.log and worker.process.pid not in busy_pids
+        if worker.wait() not in (0, CRASH_EXIT_CODE) and not was_loading:
             yield f"a worker ended its drain with {worker.wait()}: {worker.log[-300:]}"
 
 

@@ -179,6 +179,12 @@ fn mark_recalled(
 ) -> Vec<LeaseRange> {
     let sent = &mut session.live.sent;
     let (mut ranges, mut count) = (Vec::new(), 0);
+    let clock_of = |entry: SentRange| ProcessingClock {
+        at: entry.at,
+        first: entry.first,
+        end: entry.first + entry.count,
+        delivery: entry.delivery,
+    };
     let mut index = 0;
     while let Some(mut entry) = sent.get(index).copied()
         && count < RECALL_MAX
@@ -187,8 +193,13 @@ fn mark_recalled(
         if entry.recalled {
             continue;
         }
-        if !is_due(entry.at) || sub.dispatch.proposed_until(entry.first).is_some() {
+        if !is_due(entry.at) {
             break;
+        }
+        // Its own lease may not be applied yet. But a proposal may also be for a message that has left this entry.
+        let holds_none = || leased(sub, session.id, clock_of(entry)).next().is_none();
+        if sub.dispatch.proposed_until(entry.first).is_some() && holds_none() {
+            continue;
         }
         if keep >= entry.count {
             keep -= entry.count;
@@ -208,13 +219,7 @@ fn mark_recalled(
             continue;
         }
         sent[index - 1].recalled = true;
-        let clock = ProcessingClock {
-            at: entry.at,
-            first: entry.first,
-            end: entry.first + entry.count,
-            delivery: entry.delivery,
-        };
-        for run in leased(sub, session.id, clock).filter(|run| run.started_at.is_none()) {
+        for run in leased(sub, session.id, clock_of(entry)).filter(|run| run.started_at.is_none()) {
             count += run.end - run.first;
             ranges.push(range(&run));
         }

@@ -205,3 +205,50 @@ fn a_message_past_its_topics_ttl_is_explained_as_expired_before_a_record_removes
     ];
     run(SubscriptionMode::Queue, 0, &ops);
 }
+
+#[test]
+fn a_receipt_from_before_a_seek_meets_a_later_visibility_timeout() {
+    let ops = [
+        Op(Kind::Close, 0, 0, 0),
+        Op(Kind::Rules, 0, 0, 72),
+        Op(Kind::Append, 188, 156, 207),
+        Op(Kind::Fail, 0, 31, 0),
+        Op(Kind::Probe, 0, 0, 0),
+        Op(Kind::Take, 0, 37, 111),
+        Op(Kind::Resume, 0, 0, 0),
+        Op(Kind::Seek, 0, 44, 0),
+        Op(Kind::Take, 0, 1, 63),
+        Op(Kind::Overdue, 0, 0, 0),
+        Op(Kind::Take, 0, 16, 0),
+        Op(Kind::Take, 0, 41, 3),
+        Op(Kind::Rehide, 0, 220, 0),
+    ];
+    run(SubscriptionMode::Queue, 0, &ops);
+}
+
+#[test]
+fn an_outage_recalls_a_batch_whose_first_message_is_being_leased_again() {
+    let ops = [
+        Op(Kind::Append, 0, 0, 23),
+        Op(Kind::Rules, 0, 0, 0),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Fail, 0, 0, 0),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Rules, 0, 42, 32),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Append, 2, 0, 5),
+        Op(Kind::Advance, 0, 0, 0),
+        Op(Kind::Append, 134, 0, 20),
+        Op(Kind::Credit, 0, 14, 0),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Rules, 0, 184, 0),
+        Op(Kind::Append, 92, 12, 149),
+        Op(Kind::SubUpdate, 0, 0, 0),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Settle, 0, 207, 114),
+        Op(Kind::Fail, 0, 192, 0),
+        Op(Kind::Fail, 0, 192, 0),
+    ];
+    run(SubscriptionMode::Queue, 30, &ops);
+}

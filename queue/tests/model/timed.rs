@@ -277,7 +277,12 @@ impl Model {
             return Reach::Nothing;
         }
         let is_visibility = |past: &PastLease| past.kind() == Some(LeaseKind::Visibility);
+        // After a seek, an earlier receipt counts only if the message's history has it, which omits uncounted deliveries.
+        let is_forgotten = self.subs[&id].was_moved
+            && at + 1 < since_seek.len()
+            && since_seek[at].ending == Some(Ending::Taken);
         let is_open = !is_visibility(&since_seek[at])
+            || is_forgotten
             || item.leases_before_seek + at < item.leases_before_redrive;
         if is_open && refusal.is_some_and(|refusal| refusal.code == ErrorCode::LeaseLost) {
             return Reach::Nothing;

@@ -234,7 +234,7 @@ impl Queue {
             let first_needed = self
                 .subscriptions
                 .get(sub)
-                .map_or(u64::MAX, |sub| sub.first_needed());
+                .map_or(u64::MAX, |sub| sub.first_needed(topic));
             assert!(
                 topic.first <= first_needed,
                 "the topic keeps unfinished messages"

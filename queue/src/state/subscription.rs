@@ -394,8 +394,10 @@ impl Subscription {
     }
 
     /// Returns the earliest offset that the topic must keep for this subscription.
-    pub fn first_needed(&self) -> u64 {
-        let parked = self.parked.next_present(0);
+    pub fn first_needed(&self, topic: &Topic) -> u64 {
+        // A returned message can be parked at a removed offset. Before topics had ledgers, that stopped their trimming.
+        let from = topic.ledger.as_ref().map_or(0, |_| topic.first);
+        let parked = self.parked.next_present(from);
         let kept = [parked, self.held_from].into_iter().flatten();
         kept.fold(self.ack_floor, u64::min)
     }

@@ -81,24 +81,31 @@ impl Model {
                 "I25: {at} is lost with its subscription: {item:?}"
             );
             topic.handled.insert(at);
-            self.add_message(
-                topic_id,
-                Message {
-                    published: applied.stamp,
-                    delay_ms: 0,
-                    moved_to: None,
-                    ttl_ms: 0,
-                    letter: None,
-                    copy: true,
-                    ..message
-                },
-            );
-            for sub in self.subs.values_mut().filter(|sub| sub.topic == topic_id) {
-                sub.awaited.remove(&copy);
-                match sub.items.last_mut() {
-                    Some(item) => item.state = State::Gone,
-                    None => _ = sub.gone.insert(copy),
-                }
+            self.add_unclaimed_copy(topic_id, at, applied);
+        }
+    }
+
+    /// Appends a message to its topic again, for later subscriptions only.
+    pub fn add_unclaimed_copy(&mut self, topic_id: TopicId, at: u64, applied: &Applied<'_>) {
+        let topic = &self.topics[&topic_id];
+        let (message, copy) = (topic.messages[at as usize].clone(), topic.next());
+        self.add_message(
+            topic_id,
+            Message {
+                published: applied.stamp,
+                delay_ms: 0,
+                moved_to: None,
+                ttl_ms: 0,
+                letter: None,
+                copy: true,
+                ..message
+            },
+        );
+        for sub in self.subs.values_mut().filter(|sub| sub.topic == topic_id) {
+            sub.awaited.remove(&copy);
+            match sub.items.last_mut() {
+                Some(item) => item.state = State::Gone,
+                None => _ = sub.gone.insert(copy),
             }
         }
     }

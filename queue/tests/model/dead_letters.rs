@@ -277,6 +277,7 @@ impl Model {
     ) {
         let sub = &self.subs[&id];
         let item = sub.items[offset as usize].clone();
+        let has_returned = item.has_returned();
         let death = ExpectedLetter {
             topic: sub.topic,
             topic_name: self.topics[&sub.topic].name.clone(),
@@ -303,6 +304,16 @@ impl Model {
             }
 
             self.new_dead_letters.push(death);
+        } else if let topic = &self.topics[&death.topic]
+            && (offset < topic.first || topic.gone.contains(&offset))
+        {
+            self.add_unclaimed_copy(death.topic, offset, applied);
+        } else if has_returned {
+            self.topics
+                .get_mut(&death.topic)
+                .unwrap()
+                .handled
+                .remove(&offset);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use millpond_protocol::Offset;
 use millpond_protocol::policy::SubscriptionMode;
 use millpond_queue::internal::{LeaseKind, Outcome, Record, RecordId};
 use proptest::prelude::*;
@@ -224,4 +225,29 @@ fn no_session_can_have_the_id_under_which_timed_leases_are_held() {
     let (place, now) = (RecordId::default(), world.now.next());
     let outcome = world.core.apply(place, now, &open, &mut Vec::new());
     assert!(matches!(outcome, Outcome::Error(_)), "{outcome:?}");
+}
+
+#[test]
+fn a_redriven_message_that_dies_without_a_dead_letter_topic_stays_in_its_own() {
+    let ops = [
+        Op(Kind::Close, 0, 0, 0),
+        Op(Kind::QueueCreate, 1, 0, 0),
+        Op(Kind::QueueUpdate, 0, 5, 0),
+        Op(Kind::QueueCreate, 3, 0, 0),
+        Op(Kind::QueueUpdate, 1, 7, 0),
+        Op(Kind::SubDelete, 164, 0, 0),
+        Op(Kind::Append, 21, 0, 5),
+        Op(Kind::QueueCreate, 14, 12, 0),
+        Op(Kind::Take, 255, 20, 0),
+        Op(Kind::Overdue, 54, 0, 0),
+        Op(Kind::QueueUpdate, 0, 0, 0),
+        Op(Kind::Redrive, 0, 34, 1),
+        Op(Kind::Take, 141, 0, 65),
+        Op(Kind::QueueDelete, 91, 0, 0),
+    ];
+    let core = run(SubscriptionMode::Queue, 0, &ops).core;
+    let orders = core.topic_id("orders").unwrap();
+    let (original, copy) = (Offset(0), Offset(2));
+    assert_eq!(core.body_of(orders, copy), (orders, original));
+    assert!(core.is_live(orders, original));
 }

@@ -217,7 +217,7 @@ impl Queue {
         };
         let holds = |id: &SubscriptionId| {
             let sub = self.subscriptions.get(id);
-            sub.is_some_and(|sub| sub.first_needed() <= topic.first)
+            sub.is_some_and(|sub| sub.first_needed(topic) <= topic.first)
         };
         if !topic.holder.as_ref().is_some_and(holds) {
             topic.holder = topic.subscriptions.values().rev().copied().find(holds);
@@ -307,7 +307,11 @@ impl Queue {
     /// Returns the earliest offset that a subscription needs, or `None` if the topic has no subscriptions.
     pub(crate) fn needed(&self, id: TopicId) -> Option<u64> {
         let topic = self.topics.get(&id)?;
-        let of = |id: &SubscriptionId| self.subscriptions.get(id).map(|sub| sub.first_needed());
+        let of = |id: &SubscriptionId| {
+            self.subscriptions
+                .get(id)
+                .map(|sub| sub.first_needed(topic))
+        };
         topic.subscriptions.values().filter_map(of).min()
     }
 

@@ -186,7 +186,12 @@ impl Queue {
                     .is_none_or(|set| !set.contains(offset));
             let topic = topic.id;
             if !can_stay {
-                self.append_unclaimed_copy(at, id, offset);
+                let retry = sub.retries.get(offset).unwrap_or_default();
+                let overrides = Overrides {
+                    expires_at: None,
+                    ..self.overrides(sub, offset, &retry)
+                };
+                self.append_unclaimed_copy(at, topic, offset, overrides);
             }
             self.revoke(id, offset, offset + 1, LostReason::Deleted, out);
             self.forget_retries(id, offset, offset + 1);
@@ -201,15 +206,41 @@ impl Queue {
         }
     }
 
-    /// Appends a subscription's message to its topic again, for later subscriptions only.
-    fn append_unclaimed_copy(&mut self, at: RecordMeta, id: SubscriptionId, offset: u64) {
+    /// Has the topic keep a returned message that is being parked. Its earlier end made it handled, and the topic may
+    /// have removed its offset since.
+    pub(super) fn keep_parked(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        offset: u64,
+        overrides: Overrides,
+    ) {
         let sub = &self.subscriptions[&id];
-        let topic = &self.topics[&sub.topic];
-        let retry = sub.retries.get(offset).unwrap_or_default();
-        let overrides = Overrides {
-            expires_at: None,
-            ..self.overrides(sub, offset, &retry)
+        let Some(topic) = self
+            .topics
+            .get_mut(&sub.topic)
+            .filter(|it| it.ledger.is_some())
+        else {
+            return;
         };
+        if !topic.retains(offset) {
+            self.append_unclaimed_copy(at, sub.topic, offset, overrides);
+        } else if sub.arrivals.offsets().contains(offset)
+            && let Some(ledger) = &mut topic.ledger
+        {
+            ledger.reopen(offset);
+        }
+    }
+
+    /// Appends a message to its topic again, for later subscriptions only.
+    fn append_unclaimed_copy(
+        &mut self,
+        at: RecordMeta,
+        id: TopicId,
+        offset: u64,
+        overrides: Overrides,
+    ) {
+        let topic = &self.topics[&id];
         let (body, size) = (
             self.body_of(topic.id, Offset(offset)),
             topic.reference_size(offset),

@@ -114,12 +114,19 @@ impl Queue {
             return;
         }
         *self.counters.dead.entry(reason).or_default() += 1;
+        if location.is_none() {
+            self.keep_parked(at, sub_id, offset, overrides);
+        }
         if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
             match location {
                 Some(location) => {
                     sub.dead.insert(offset, location);
                     if let Some(lanes) = &mut sub.lanes {
                         lanes.note_death(offset);
+                    }
+                    if sub.parked.contains(offset) {
+                        // It was finished when it was parked.
+                        return;
                     }
                 }
                 None => {

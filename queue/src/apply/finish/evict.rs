@@ -12,6 +12,7 @@ use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::redelivery::Retry;
 use crate::state::topic::usage::Usage;
 use crate::state::volatile::timers::Timer;
 
@@ -70,6 +71,9 @@ impl Queue {
         on_limit: OnLimit,
         out: &mut Vec<Effect>,
     ) {
+        if on_limit == OnLimit::DeadLetter {
+            self.evict_parked(at, id, end);
+        }
         while let Some(sub) = self.subscriptions.get(&id) {
             let returned = sub.arrivals.offsets().next_present(sub.ack_floor);
             let stop = returned.map_or(end, |offset| offset.min(end));
@@ -81,6 +85,27 @@ impl Queue {
                 return;
             }
             self.pass_returned(id, stop);
+        }
+    }
+
+    /// Dead-letters the messages below `end` that a subscription parked before it got a dead-letter topic.
+    fn evict_parked(&mut self, at: RecordMeta, id: SubscriptionId, end: u64) {
+        while let Some(sub) = self.subscriptions.get(&id)
+            && sub.dead_topic.is_some()
+            && let Some(topic) = self.topics.get(&sub.topic)
+            && let Some(offset) = sub.parked.next_present(topic.first).filter(|it| *it < end)
+        {
+            if topic.retains(offset) {
+                // The number of its last delivery is forgotten. A new lease must not get the name of an old one.
+                let (topic, mut retry) = (topic.id, Retry::default());
+                retry.delivery = sub.delivery_top;
+                self.book(topic, offset..offset + 1, Cause::DeadLettered);
+                self.dead_letter_message(at, id, offset, retry, DeadReason::Expired);
+            }
+            if let Some(sub) = self.subscriptions.get_mut(&id) {
+                sub.parked.remove(offset);
+            }
+            self.dirty.mark_sets(id, offset, offset + 1);
         }
     }
 

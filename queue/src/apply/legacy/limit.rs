@@ -71,7 +71,7 @@ impl Queue {
         let next = topic.next;
         let needed = subs
             .iter()
-            .map(|sub| sub.first_needed())
+            .map(|sub| sub.first_needed(topic))
             .min()
             .unwrap_or(next);
         let mut at = first;

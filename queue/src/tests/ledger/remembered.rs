@@ -1,6 +1,7 @@
 //! Recently finished messages: how long they stay, what can be done with them, and when they give way.
 
 use millpond_protocol::call::EditResult;
+use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::TopicRules;
 
 use super::*;
@@ -298,4 +299,64 @@ fn the_rule_is_kept_out_of_the_log_until_the_level_is_raised() {
     let without = old.queue.loggable_topic_rules(rules(0));
     assert_eq!(without, Ok(TopicRules::new()));
     assert_eq!(new.queue.loggable_topic_rules(rules(1)), Ok(rules(1)));
+}
+
+/// Returns a case whose subscription has no dead-letter topic, because its topic takes the dead letters of another.
+fn parking() -> Case {
+    let mut case = Case::with_history();
+    let topic = case.rig.topic("source");
+    let config = SubscriptionConfig {
+        dead_letter: Some("t".into()),
+        ..plain()
+    };
+    case.rig.sub_with(topic, "s", config);
+    assert_eq!(case.rig.view(case.sub).dead_letter, "");
+    case
+}
+
+#[test]
+fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
+    for is_retained in [false, true] {
+        let mut case = parking();
+        if is_retained {
+            case.retain(case.topic);
+        }
+        case.publish("a");
+        case.consume(1, None);
+        let (subscription, all) = (case.sub, Collection::Subscription(case.sub));
+        case.rig.edit(&all, Change::RunAgain, &[0]);
+        case.consume(1, Some(reject()));
+        assert_eq!(
+            case.rig.edit(&all, Change::RunAgain, &[0]),
+            [EditResult::Dead]
+        );
+        case.rig.apply(&Record::SubscriptionDelete { subscription });
+        case.pass(3 * HOUR_MS);
+        assert_eq!(case.rig.queue.unclaimed_count(case.topic), 1);
+    }
+}
+
+#[test]
+fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
+    let mut case = parking();
+    case.publish_dead("a");
+    let patch = SubscriptionPatch {
+        dead_letter: Some("spill".into()),
+        ..Default::default()
+    };
+    let subscription = case.sub;
+    assert_eq!(
+        case.rig.apply(&Record::SubscriptionUpdate {
+            subscription,
+            patch
+        }),
+        Outcome::Done
+    );
+    case.limit(1, OnLimit::DeadLetter);
+    case.publish("b");
+    case.settle_down();
+    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
+    assert_eq!(case.rig.dead_letters("t", "s").len(), 1);
+    assert_eq!(case.backlog_and_dead(), (1, 1));
+    assert!(case.keeps_body(0));
 }

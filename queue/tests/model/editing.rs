@@ -299,3 +299,15 @@ fn a_job_does_not_select_a_delayed_message_that_has_been_reclaimed() {
     ];
     run(SubscriptionMode::Queue, 0, &ops);
 }
+
+#[test]
+fn a_message_runs_again_after_its_size_is_forgotten() {
+    let ops = [
+        Op(Kind::TopicUpdate, 6, 12, 200),
+        Op(Kind::Delay, 0, 0, 0),
+        Op(Kind::Edit, 0, 18, 52),
+        Op(Kind::Append, 66, 0, 3),
+        Op(Kind::Edit, 214, 13, 20),
+    ];
+    run(SubscriptionMode::Queue, 0, &ops);
+}

@@ -166,3 +166,75 @@ fn a_filter_alone_delivers_only_what_matches() {
     let kinds = (0..4_u8).prop_map(|filter| steps::ORDERED_KINDS + 4 * filter);
     check(kinds, &[Case::SharedSort]);
 }
+
+#[test]
+fn a_key_is_listed_after_its_newest_dead_letter_is_purged() {
+    let steps = [
+        Step(Act::Subscription, 178, 82, 0),
+        Step(Act::Publish, 0, 0, 100),
+        Step(Act::Turn, 0, 0, 0),
+        Step(Act::Turn, 0, 0, 0),
+        Step(Act::Publish, 225, 122, 6),
+        Step(Act::Settle, 0, 13, 0),
+        Step(Act::Take, 0, 102, 0),
+        Step(Act::Settle, 0, 43, 64),
+        Step(Act::Turn, 0, 0, 0),
+        Step(Act::Publish, 36, 88, 124),
+        Step(Act::Damaged, 0, 0, 0),
+        Step(Act::Sort, 216, 0, 0),
+        Step(Act::Take, 187, 0, 0),
+        Step(Act::DeadLetters, 0, 2, 34),
+    ];
+    run(68, 150, &steps);
+}
+
+#[test]
+fn either_filter_passes_a_message_that_is_replayed_among_untested_ones() {
+    let steps = [
+        Step(Act::Publish, 25, 28, 11),
+        Step(Act::Turn, 0, 0, 0),
+        Step(Act::Settle, 0, 0, 0),
+        Step(Act::Publish, 0, 60, 240),
+        Step(Act::Take, 0, 116, 0),
+        Step(Act::Seek, 0, 0, 0),
+        Step(Act::LaneRules, 0, 99, 1),
+        Step(Act::Settle, 0, 90, 1),
+        Step(Act::Seek, 0, 0, 0),
+    ];
+    run(64, 0, &steps);
+}
+
+#[test]
+fn a_key_passes_on_when_its_holder_is_evicted_after_a_seek() {
+    let steps = [
+        Step(Act::Restart, 0, 0, 0),
+        Step(Act::Publish, 0, 0, 0),
+        Step(Act::Take, 0, 0, 0),
+        Step(Act::Turn, 0, 0, 0),
+        Step(Act::Topic, 105, 0, 0),
+        Step(Act::Take, 0, 62, 66),
+        Step(Act::Topic, 0, 0, 0),
+        Step(Act::Take, 0, 29, 6),
+        Step(Act::Publish, 152, 169, 226),
+        Step(Act::Publish, 44, 45, 168),
+        Step(Act::Publish, 128, 8, 250),
+        Step(Act::Turn, 0, 0, 0),
+        Step(Act::Settle, 8, 0, 0),
+        Step(Act::Publish, 0, 121, 235),
+        Step(Act::Settle, 140, 9, 46),
+        Step(Act::Take, 0, 32, 0),
+        Step(Act::Late, 159, 43, 208),
+        Step(Act::Advance, 0, 3, 0),
+        Step(Act::Publish, 8, 52, 8),
+        Step(Act::Sort, 0, 0, 0),
+        Step(Act::Publish, 3, 2, 28),
+        Step(Act::Topic, 66, 1, 187),
+        Step(Act::Publish, 2, 2, 5),
+        Step(Act::LaneRules, 0, 39, 124),
+        Step(Act::Take, 0, 55, 0),
+        Step(Act::Publish, 0, 0, 151),
+        Step(Act::Seek, 0, 244, 0),
+        Step(Act::Turn, 0, 0, 0),
+    ];
+    run(0, 150, &steps);
+}

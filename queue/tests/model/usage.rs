@@ -59,6 +59,13 @@ impl World {
                 // The size of a reference may be an estimate, and a dead-letter topic also keeps parked messages.
                 continue;
             }
+            // A message that runs again when only the history has kept it gets the average size of its neighbors.
+            let subs = self.model.subs.values().filter(|sub| sub.topic == *id);
+            let trimmed = subs.flat_map(|sub| sub.items.iter().take(topic.first as usize));
+            let estimated = trimmed.filter(|item| item.has_run_again && !item.is_finished());
+            let sizes = || topic.messages.iter().map(|message| message.bytes);
+            let spread = sizes().max().unwrap_or(0) - sizes().min().unwrap_or(0);
+            let doubt = estimated.count() as u64 * spread;
             let sum = |predicate: Predicate| {
                 let messages = self.model.messages_where(*id, predicate);
                 messages.map(|message| message.bytes).sum::<u64>()
@@ -67,7 +74,7 @@ impl World {
                 0 => sum(Model::is_held),
                 _ => sum(|model, id, at| at >= model.topics[&id].first || model.is_held(id, at)),
             };
-            let expected = sum(Model::is_held)..=at_most;
+            let expected = sum(Model::is_held).saturating_sub(doubt)..=at_most + doubt;
             let bytes = self.core.topic_view(*id).unwrap().bytes;
             assert!(expected.contains(&bytes), "{bytes} is not in {expected:?}");
         }

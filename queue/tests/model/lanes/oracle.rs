@@ -63,6 +63,8 @@ pub struct Message {
     filter: Option<usize>,
     /// The filter of a seek that came before its test, and would have replayed it.
     second_filter: Option<usize>,
+    /// It was replayed among messages that a replaced filter has yet to test, and matches that filter.
+    matches_replaced_filter: bool,
     /// Replayed messages before it may be unsorted.
     pub is_behind_replay: bool,
     /// It has been delivered or redriven since the last seek, so no filter applies to it.
@@ -251,6 +253,7 @@ impl Sub {
                 has_passed: is_spared,
                 filter: self.filter(),
                 second_filter: None,
+                matches_replaced_filter: false,
                 is_behind_replay: false,
                 was_handed_out: false,
                 died_unsorted: false,
@@ -316,7 +319,9 @@ impl Sub {
         }
         let is_inherited =
             self.may_holder_pass && *self.leases(key).end() > 0 && self.blockers(key) == 0;
-        let heir = self.line(key).find(|at| is_inherited && *at > offset);
+        // A replayed message has no place in its key until it is sorted.
+        let may_inherit = |at: &u64| *at > offset && self.messages[*at as usize].is_sorted;
+        let heir = self.line(key).find(|at| is_inherited && may_inherit(at));
         self.holders.remove(&key);
         self.holders.extend(heir.map(|heir| (key, heir)));
     }
@@ -360,6 +365,13 @@ impl Sub {
             StartPosition::At(offset) => offset.0,
             StartPosition::Latest => return,
         };
+        let is_untested = |message: &Message| {
+            message.is_unfinished() && (!message.has_passed || message.is_behind_replay)
+        };
+        let first_untested = self.messages.iter().position(is_untested);
+        let untested = first_untested.map_or(u64::MAX, |at| at as u64)..self.filter_from;
+        let waiting = self.messages.iter().filter(|message| is_untested(message));
+        let replaced = BTreeSet::from_iter(waiting.map(|message| message.filter));
         for (offset, message) in (0..).zip(&mut self.messages).skip(target as usize) {
             let state = core
                 .message_status(self.id, Offset(offset), now)
@@ -370,6 +382,9 @@ impl Sub {
                 // It keeps its lane, but waits until the sorter has reached it again.
                 message.is_behind_replay = sorts;
             } else if matches!(state, Some(MessageState::Ready | MessageState::Scheduled)) {
+                let mut filters = replaced.iter().copied().chain([message.filter]);
+                message.matches_replaced_filter = untested.contains(&offset)
+                    && filters.any(|it| it.is_none_or(|at| FILTERS[at].1(message.label)));
                 (message.state, message.filter, message.second_filter) =
                     (State::Waiting, filter, None);
                 (message.is_sorted, message.has_passed) = (false, false);
@@ -532,13 +547,14 @@ impl Sub {
         let fails = |filter: Option<usize>| filter.is_some_and(|at| !FILTERS[at].1(before.label));
         let is_excluded =
             fails(before.filter) && fails(before.second_filter.or(before.filter)) && !is_spared;
+        let may_pass = !is_excluded || before.matches_replaced_filter;
         let sorts = is_sort || matches!(record, Record::Append(_));
         let is_right = match after.state {
             State::Waiting | State::Leased => {
                 if after.is_sorted && fails(self.filter()) {
                     reached.insert(Case::SparedByFilter);
                 }
-                !(after.is_sorted && is_excluded)
+                !after.is_sorted || may_pass
             }
             State::Finished if sorts && is_excluded => {
                 self.filtered += 1;
@@ -553,7 +569,7 @@ impl Sub {
             State::Dead if is_sort && !before.label.is_corrupt => {
                 reached.insert(Case::ExpiredWhenSorted);
                 after.died_unsorted = false;
-                !is_excluded
+                may_pass
             }
             // Only its lease or the loss of its body may kill a message whose key and headers are unknown.
             State::Dead => {

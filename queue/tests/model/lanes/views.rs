@@ -92,7 +92,11 @@ impl Sub {
         let (mut listed, mut from) = (BTreeMap::new(), Some(0));
         while let Some(page) = from.and_then(|from| core.keys(self.id, from, false, 2, now)) {
             for view in page.keys {
-                let key = view.body.and_then(|(_, body)| bodies.get(&body)?.0.key);
+                // A reference that has been removed is named by its own offset, and no longer by its body's.
+                let key = view.body.and_then(|(topic, at)| match topic == self.topic {
+                    true => self.messages[at.0 as usize].label.key,
+                    false => bodies.get(&at)?.0.key,
+                });
                 let holder = self.holders.get(&key).map(|offset| Offset(*offset));
                 assert!(
                     holder.is_none() || view.holder == holder,

@@ -143,7 +143,8 @@ impl Model {
         let counts = turn.counts.entry(id).or_default();
         if is_new {
             counts.1 += 1;
-        } else {
+        } else if isolated != Some(true) {
+            // A suspect goes first, and is no part of the retries' half.
             counts.0 += 1;
         }
         if isolated == Some(false) && is_new && !is_delayed {

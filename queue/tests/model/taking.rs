@@ -251,3 +251,23 @@ fn a_redriven_message_that_dies_without_a_dead_letter_topic_stays_in_its_own() {
     assert_eq!(core.body_of(orders, copy), (orders, original));
     assert!(core.is_live(orders, original));
 }
+
+#[test]
+fn suspects_go_to_takes_before_new_messages() {
+    run(
+        SubscriptionMode::Queue,
+        201,
+        &[
+            Op(Kind::Close, 0, 0, 0),
+            Op(Kind::Append, 8, 216, 171),
+            Op(Kind::CancelTake, 0, 56, 0),
+            Op(Kind::Overdue, 0, 0, 0),
+            Op(Kind::Take, 0, 0, 128),
+            Op(Kind::Take, 0, 0, 128),
+            Op(Kind::Take, 0, 0, 128),
+            Op(Kind::Take, 0, 0, 128),
+            Op(Kind::Append, 20, 84, 10),
+            Op(Kind::Overdue, 0, 0, 0),
+        ],
+    );
+}

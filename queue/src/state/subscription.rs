@@ -407,6 +407,14 @@ impl Subscription {
         self.held_from.is_some()
     }
 
+    /// Notes where a message's dead letter is.
+    pub fn link_dead_letter(&mut self, offset: u64, location: (TopicId, Offset)) {
+        self.dead.insert(offset, location);
+        if let Some(lanes) = &mut self.lanes {
+            lanes.note_death(offset);
+        }
+    }
+
     /// Moves past every delivery number assigned so far, and past any in a proposal that is not applied yet.
     pub fn void_deliveries(&mut self) {
         self.delivery_base = self.delivery_base.max(self.delivery_top) + 1;

@@ -187,10 +187,7 @@ impl Queue {
             let topic = topic.id;
             if !can_stay {
                 let retry = sub.retries.get(offset).unwrap_or_default();
-                let overrides = Overrides {
-                    expires_at: None,
-                    ..self.overrides(sub, offset, &retry)
-                };
+                let overrides = self.lasting_overrides(sub, offset, &retry);
                 self.append_unclaimed_copy(at, topic, offset, overrides);
             }
             self.revoke(id, offset, offset + 1, LostReason::Deleted, out);

@@ -32,6 +32,19 @@ impl Queue {
         retry.overrides().or_else(of_topic).unwrap_or_default()
     }
 
+    /// Returns the overrides with which a message starts again: all but its expiry.
+    pub(in crate::apply) fn lasting_overrides(
+        &self,
+        sub: &Subscription,
+        offset: u64,
+        retry: &Retry,
+    ) -> Overrides {
+        Overrides {
+            expires_at: None,
+            ..self.overrides(sub, offset, retry)
+        }
+    }
+
     /// Returns whether one more failure would use up the message's attempts.
     pub(crate) fn is_last_attempt(&self, sub: &Subscription, offset: u64) -> bool {
         let (retry, first) = (sub.retries.get(offset), Retry::default());
@@ -61,10 +74,47 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&sub_id) else {
             return;
         };
-        let overrides = Overrides {
-            expires_at: None,
-            ..self.overrides(sub, offset, &retry)
-        };
+        let overrides = self.lasting_overrides(sub, offset, &retry);
+        if planted::is(Bug::DeadLetterLost) {
+            self.finish(sub_id, offset..offset + 1, Cause::DeadLettered);
+            return;
+        }
+        let location = self.write_dead_letter(at, sub_id, offset, &retry, reason);
+        if planted::is(Bug::DeadLetterStays) {
+            if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
+                retry.set_due(Some(at.timestamp));
+                sub.schedule_retry(offset, Box::new(retry), u32::MAX, at.timestamp);
+            }
+            return;
+        }
+        *self.counters.dead.entry(reason).or_default() += 1;
+        if location.is_none() {
+            self.keep_parked(at, sub_id, offset, overrides);
+        }
+        if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
+            match location {
+                Some(location) => sub.link_dead_letter(offset, location),
+                None => _ = sub.parked.insert(offset),
+            }
+        }
+        self.record_attempts(sub_id, offset, &retry);
+        let fatal = retry.history().last().filter(|it| it.at == at.timestamp);
+        self.finish_by(sub_id, offset..offset + 1, Cause::DeadLettered, |_| {
+            fatal.map(|failure| failure.consumer.clone())
+        });
+    }
+
+    /// Journals a message's death and appends its dead letter. Returns where that is, or `None` if the subscription has
+    /// no dead-letter topic.
+    pub(in crate::apply) fn write_dead_letter(
+        &mut self,
+        at: RecordMeta,
+        sub_id: SubscriptionId,
+        offset: u64,
+        retry: &Retry,
+        reason: DeadReason,
+    ) -> Option<(TopicId, Offset)> {
+        let sub = self.subscriptions.get(&sub_id)?;
         let source = self.topics.get(&sub.topic).map(|topic| topic.name.clone());
         let letter = DeadLetter {
             source: sub.topic,
@@ -84,17 +134,13 @@ impl Queue {
             delivery: retry.delivery,
             session: retry.session,
             settled: retry.settled,
-            overrides,
+            overrides: self.lasting_overrides(sub, offset, retry),
             code: retry.history().last().map(|failure| failure.code),
             errors: retry
                 .history()
                 .map(|failure| failure.error.clone())
                 .collect(),
         };
-        if planted::is(Bug::DeadLetterLost) {
-            self.finish(sub_id, offset..offset + 1, Cause::DeadLettered);
-            return;
-        }
         let (topic, size) = (sub.topic, self.reference_size(sub.topic, offset));
         let dead_topic = sub.dead_topic;
         self.add_to_journal(sub_id, offset..offset + 1, |_| JournalEvent::DeadLettered {
@@ -102,43 +148,9 @@ impl Queue {
             failures: letter.failures,
             body: letter.body,
         });
-        let location = dead_topic.and_then(|dead| self.append_dead_letter(at, dead, letter, size));
-        if location.is_some() {
-            self.demote_dead_letter(topic, offset);
-        }
-        if planted::is(Bug::DeadLetterStays) {
-            if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
-                retry.set_due(Some(at.timestamp));
-                sub.schedule_retry(offset, Box::new(retry), u32::MAX, at.timestamp);
-            }
-            return;
-        }
-        *self.counters.dead.entry(reason).or_default() += 1;
-        if location.is_none() {
-            self.keep_parked(at, sub_id, offset, overrides);
-        }
-        if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
-            match location {
-                Some(location) => {
-                    sub.dead.insert(offset, location);
-                    if let Some(lanes) = &mut sub.lanes {
-                        lanes.note_death(offset);
-                    }
-                    if sub.parked.contains(offset) {
-                        // It was finished when it was parked.
-                        return;
-                    }
-                }
-                None => {
-                    sub.parked.insert(offset);
-                }
-            }
-        }
-        self.record_attempts(sub_id, offset, &retry);
-        let fatal = retry.history().last().filter(|it| it.at == at.timestamp);
-        self.finish_by(sub_id, offset..offset + 1, Cause::DeadLettered, |_| {
-            fatal.map(|failure| failure.consumer.clone())
-        });
+        let location = self.append_dead_letter(at, dead_topic?, letter, size)?;
+        self.demote_dead_letter(topic, offset);
+        Some(location)
     }
 
     /// Turns a dead letter into an ordinary reference, which cannot be redriven. It has failed again in a chain of

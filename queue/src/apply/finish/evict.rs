@@ -93,16 +93,20 @@ impl Queue {
         while let Some(sub) = self.subscriptions.get(&id)
             && sub.dead_topic.is_some()
             && let Some(topic) = self.topics.get(&sub.topic)
-            && let Some(offset) = sub.parked.next_present(topic.first).filter(|it| *it < end)
+            && let Some(offset) = sub.parked.next_present(0).filter(|it| *it < end)
         {
+            let mut location = None;
             if topic.retains(offset) {
                 // The number of its last delivery is forgotten. A new lease must not get the name of an old one.
                 let (topic, mut retry) = (topic.id, Retry::default());
                 retry.delivery = sub.delivery_top;
                 self.book(topic, offset..offset + 1, Cause::DeadLettered);
-                self.dead_letter_message(at, id, offset, retry, DeadReason::Expired);
+                location = self.write_dead_letter(at, id, offset, &retry, DeadReason::Expired);
             }
             if let Some(sub) = self.subscriptions.get_mut(&id) {
+                if let Some(location) = location {
+                    sub.link_dead_letter(offset, location);
+                }
                 sub.parked.remove(offset);
             }
             self.dirty.mark_sets(id, offset, offset + 1);

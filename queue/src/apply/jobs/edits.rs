@@ -18,7 +18,6 @@ use crate::queue::{Queue, RecordMeta};
 use crate::record::{Change, Collection, EditItem, EditRecord};
 use crate::state::subscription::ledger::Cause;
 use crate::state::subscription::redelivery::Retry;
-use crate::state::topic::Overrides;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
@@ -215,10 +214,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id) else {
             return;
         };
-        let overrides = Overrides {
-            expires_at: None,
-            ..self.overrides(sub, offset, &Retry::default())
-        };
+        let overrides = self.lasting_overrides(sub, offset, &Retry::default());
         let mut retry = Retry::redriven(1, Some(overrides));
         // The number of its last delivery is forgotten. A new lease must not get the name of an old one.
         retry.delivery = sub.delivery_top;

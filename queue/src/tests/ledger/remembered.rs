@@ -336,10 +336,8 @@ fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
     }
 }
 
-#[test]
-fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
-    let mut case = parking();
-    case.publish_dead("a");
+/// Gives the subscription a dead-letter topic, and exceeds a limit of one message.
+fn overflow_to_dead_letters(case: &mut Case) {
     let patch = SubscriptionPatch {
         dead_letter: Some("spill".into()),
         ..Default::default()
@@ -355,8 +353,30 @@ fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
     case.limit(1, OnLimit::DeadLetter);
     case.publish("b");
     case.settle_down();
+}
+
+#[test]
+fn a_parked_message_is_no_longer_counted_once_its_copy_is_evicted() {
+    let mut case = parking();
+    case.publish("a");
+    case.consume(1, None);
+    case.rig
+        .edit(&Collection::Subscription(case.sub), Change::RunAgain, &[0]);
+    case.consume(1, Some(reject()));
+    assert_eq!(case.backlog_and_dead(), (0, 1));
+    overflow_to_dead_letters(&mut case);
+    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(2));
+    assert_eq!(case.backlog_and_dead(), (1, 0));
+}
+
+#[test]
+fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
+    let mut case = parking();
+    case.publish_dead("a");
+    overflow_to_dead_letters(&mut case);
     assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
     assert_eq!(case.rig.dead_letters("t", "s").len(), 1);
     assert_eq!(case.backlog_and_dead(), (1, 1));
+    assert_eq!(case.rig.queue.counters.dead.values().sum::<u64>(), 1);
     assert!(case.keeps_body(0));
 }

@@ -16,7 +16,7 @@ use crate::limits::{IDLE_SEARCH_MS, RECALL_DELAY_MS, RECALL_MAX};
 use crate::queue::Queue;
 use crate::record::{Expired, LeaseRange, Record};
 use crate::state::session::pace::is_late;
-use crate::state::session::{ProcessingClock, SentRange, Session};
+use crate::state::session::{SentRange, Session};
 use crate::state::subscription::Subscription;
 use crate::state::volatile::timers::Timer;
 
@@ -179,12 +179,6 @@ fn mark_recalled(
 ) -> Vec<LeaseRange> {
     let sent = &mut session.live.sent;
     let (mut ranges, mut count) = (Vec::new(), 0);
-    let clock_of = |entry: SentRange| ProcessingClock {
-        at: entry.at,
-        first: entry.first,
-        end: entry.first + entry.count,
-        delivery: entry.delivery,
-    };
     let mut index = 0;
     while let Some(mut entry) = sent.get(index).copied()
         && count < RECALL_MAX
@@ -197,7 +191,7 @@ fn mark_recalled(
             break;
         }
         // Its own lease may not be applied yet. But a proposal may also be for a message that has left this entry.
-        let holds_none = || leased(sub, session.id, clock_of(entry)).next().is_none();
+        let holds_none = || leased(sub, session.id, entry.clock()).next().is_none();
         if sub.dispatch.proposed_until(entry.first).is_some() && holds_none() {
             continue;
         }
@@ -219,7 +213,7 @@ fn mark_recalled(
             continue;
         }
         sent[index - 1].recalled = true;
-        for run in leased(sub, session.id, clock_of(entry)).filter(|run| run.started_at.is_none()) {
+        for run in leased(sub, session.id, entry.clock()).filter(|run| run.started_at.is_none()) {
             count += run.end - run.first;
             ranges.push(range(&run));
         }

@@ -308,13 +308,7 @@ impl Queue {
             if sent.recalled {
                 continue;
             }
-            let clock = ProcessingClock {
-                at: sent.at,
-                first: sent.first,
-                end: sent.first + sent.count,
-                delivery: sent.delivery,
-            };
-            let unstarted = leased(sub, id, clock).filter(|run| run.started_at.is_none());
+            let unstarted = leased(sub, id, sent.clock()).filter(|run| run.started_at.is_none());
             held.extend(unstarted.map(|run| range(&run)));
         }
         // The consumer prefetches more than it can process in time. Cap it at what it is processing now.

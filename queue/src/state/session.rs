@@ -105,6 +105,18 @@ pub struct SentRange {
     pub recalled: bool,
 }
 
+impl SentRange {
+    /// Returns a clock for these messages that runs from when they were sent.
+    pub fn clock(&self) -> ProcessingClock {
+        ProcessingClock {
+            at: self.at,
+            first: self.first,
+            end: self.first + self.count,
+            delivery: self.delivery,
+        }
+    }
+}
+
 /// The time from which the processing timeout of the leases `first..end` runs.
 #[derive(Copy, Clone, Debug)]
 pub struct ProcessingClock {

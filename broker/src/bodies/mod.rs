@@ -321,7 +321,9 @@ fn read_rows<S: Storage>(
         count,
     } = span;
     let max_rows = (count as usize).min(ROWS_MAX);
-    let rows = match reader.rows(topic.0, offset.0, max_rows) {
+    let look_up = |max| reader.rows(topic.0, offset.0, max);
+    // The unreadable index may be that of a later row, which must not fail this one.
+    let rows = match look_up(max_rows).or_else(|_| look_up(1)) {
         Ok(rows) => rows,
         // Both copies of a segment index are corrupt. Report only this offset; later reads find the others.
         Err(ReadError::Damaged(_)) => {

@@ -154,6 +154,18 @@ fn every_message_is_read_in_any_order_from_sealed_and_open_segments() {
 }
 
 #[test]
+fn a_corrupt_index_does_not_affect_the_messages_of_earlier_segments() {
+    let store = Store::new(60, CACHE_BYTES);
+    assert_eq!(store.log.segments().len(), 3);
+    let file = store.storage.open(&store.find(30 * BATCH).0).unwrap();
+    file.write_at(0, &vec![0xff; file.len().unwrap() as usize])
+        .unwrap();
+    store.check(&[span(0, 64)]).unwrap();
+    let lost = store.check(&[span(30 * BATCH, 64)]);
+    assert!(matches!(lost, Err(BodyError::Damaged { .. })));
+}
+
+#[test]
 fn a_second_read_of_a_record_touches_only_one_block() {
     let store = Store::new(1, CACHE_BYTES);
     store.check(&[one(0)]).unwrap();

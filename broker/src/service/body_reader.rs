@@ -35,15 +35,31 @@ impl<'a> BodyReader<'a> {
         body: (TopicId, Offset),
         following: impl Iterator<Item = (TopicId, Offset)>,
     ) -> Result<Option<Run>, WireError> {
-        let read = match self.read_small(body, following).await {
+        unless_missing(self.try_read(body, following).await).map_err(BodyError::into_wire_error)
+    }
+
+    /// Like [`Self::read`], but fails for a corrupt or removed message.
+    pub async fn try_read(
+        &mut self,
+        body: (TopicId, Offset),
+        following: impl Iterator<Item = (TopicId, Offset)>,
+    ) -> Result<Option<Run>, BodyError> {
+        match self.read_nearby(body, following).await {
             Err(BodyError::TooLarge { .. }) => self.read_log(body, 1, FRAME_BYTES_MAX).await,
             read => read,
-        };
-        read.map_err(BodyError::into_wire_error)
+        }
     }
 
     /// Like [`Self::read`], but fails with `TooLarge` rather than use more than [`SMALL_READ_BYTES_MAX`].
     pub async fn read_small(
+        &mut self,
+        body: (TopicId, Offset),
+        following: impl Iterator<Item = (TopicId, Offset)>,
+    ) -> Result<Option<Run>, BodyError> {
+        unless_missing(self.read_nearby(body, following).await)
+    }
+
+    async fn read_nearby(
         &mut self,
         body: (TopicId, Offset),
         following: impl Iterator<Item = (TopicId, Offset)>,
@@ -65,11 +81,7 @@ impl<'a> BodyReader<'a> {
         let read = self.bodies.read(topic, offset, count, bytes).await;
         // A read from the cache does not yield, and examining what it returns takes time.
         tokio::task::yield_now().await;
-        match read {
-            Ok(runs) => self.last_read = (topic, runs.into()),
-            Err(BodyError::Damaged { .. } | BodyError::Gone(_)) => return Ok(None),
-            Err(error) => return Err(error),
-        }
+        self.last_read = (topic, read?.into());
         Ok(self.take_from_last_read((topic, offset)))
     }
 
@@ -86,6 +98,14 @@ impl<'a> BodyReader<'a> {
         run.messages = skip_messages(&run.messages, skipped);
         (run.base, run.count) = (offset, run.count - skipped);
         Some(run.part(offset, 1, usize::MAX))
+    }
+}
+
+/// Turns the error for a corrupt or removed message into `None`.
+fn unless_missing(read: Result<Option<Run>, BodyError>) -> Result<Option<Run>, BodyError> {
+    match read {
+        Err(BodyError::Damaged { .. } | BodyError::Gone(_)) => Ok(None),
+        read => read,
     }
 }
 

@@ -20,20 +20,6 @@ use millpond_wal::storage::DirStorage;
 use crate::bodies::{Bodies, Run};
 use crate::shard::io::BodyRef;
 
-/// Returns the headers that the broker adds to a referenced message: those of a dead letter, or none. `body` is empty
-/// if the message could not be read.
-pub async fn extra_headers(
-    bodies: &Bodies<DirStorage>,
-    reference: &BodyRef,
-    body: &[Run],
-) -> Bytes {
-    let Some(letter) = &reference.letter else {
-        return Bytes::new();
-    };
-    let failure = read_failure(bodies, letter).await;
-    headers(letter, &failure, body.first().map(|run| run.stamp))
-}
-
 /// A dead letter's final error, and the failures that led to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FailureDetails {
@@ -61,7 +47,8 @@ impl<'a> FailureReader<'a> {
         Self { bodies, ahead }
     }
 
-    /// Like [`extra_headers`]. `following(n)` is the reference of the `n`th message that will be read next.
+    /// Returns the headers that the broker adds to a referenced message: those of a dead letter, or none. `body` is empty
+    /// if the message could not be read. `following(n)` is the reference of the `n`th message that will be read next.
     pub async fn extra_headers<'b>(
         &mut self,
         reference: &BodyRef,
@@ -363,7 +350,10 @@ pub fn view(
         consumer: consumer(&failure),
         history: history.collect(),
         error: cut_reason(failure.text),
-        message: body.map(|run| run.messages.clone()).unwrap_or_default(),
+        // Copied, so that a page does not keep whole records in memory.
+        message: body
+            .map(|run| Bytes::copy_from_slice(&run.messages))
+            .unwrap_or_default(),
     }
 }
 

@@ -1,6 +1,5 @@
 //! Lists, searches and groups dead letters, and edits the copy of one. The shard selects the offsets.
 
-use bytes::Bytes;
 use millpond_protocol::call::{
     DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, FindDeadLetters,
     GroupCounter, GroupDeadLetterShapes, GroupDeadLetters, ResendDeadLetter, Selection,
@@ -13,11 +12,11 @@ use millpond_protocol::{ErrorCode, Message, MessageView, Offset, Sequence, WireE
 use millpond_queue::internal::{CandidateRow, Collection, DeadPage, Search};
 
 use super::command::{ListDeadLetters, Page, StoreCopy, Typed};
-use super::messages::read_one;
 use super::scan::{Scan, search_from};
 use super::tasks::{Handler, Prepare};
 use super::{PAGE_BYTES, Prepared, query};
 use crate::service::auth::Caller;
+use crate::service::body_reader::BodyReader;
 use crate::service::{Context, dead_letter, publish};
 use crate::shard::admin::properties::properties;
 use crate::shard::admin::{dead_letters, messages};
@@ -43,18 +42,21 @@ impl Handler for ListDeadLetters {
         } = page.await?;
         let bodies = &context.bodies;
         let (mut views, mut bytes) = (Vec::new(), 0);
+        let mut reader = BodyReader::new(bodies);
         let mut failures = dead_letter::FailureReader::new(bodies);
         for (nth, (offset, letter)) in letters.iter().enumerate() {
             if bytes >= PAGE_BYTES {
                 (next, more) = (*offset, true);
                 break;
             }
-            let (topic, at) = letter.body;
-            let body = read_one(bodies, topic, at).await.ok();
+            let following = letters[nth + 1..].iter().map(|(_, it)| it.body);
+            let body = reader
+                .read(letter.body, following)
+                .await
+                .unwrap_or_default();
             let following = |ahead: usize| Some(&letters.get(nth + 1 + ahead)?.1);
             let failure = failures.read(letter, following).await;
-            let run = body.as_ref().and_then(|runs| runs.first());
-            let view = dead_letter::view(*offset, letter, failure, run);
+            let view = dead_letter::view(*offset, letter, failure, body.as_ref());
             bytes += dead_letter::view_bytes(&view);
             if bytes > PAGE_BYTES && !views.is_empty() {
                 (next, more) = (*offset, true);
@@ -90,14 +92,13 @@ impl Handler for FindDeadLetters {
             let failure = scan.failure(letter).await;
             let errors = dead_letter::attempt_errors(letter, &failure);
             let body = scan.body(&candidate).await?;
-            let mut letter = dead_letter::view(candidate.offset, letter, failure, body.as_ref());
+            let letter = dead_letter::view(candidate.offset, letter, failure, body.as_ref());
             bytes +=
                 dead_letter::view_bytes(&letter) + errors.iter().map(String::len).sum::<usize>();
             if bytes > PAGE_BYTES && !page.letters.is_empty() {
                 page.next = Some(candidate.offset);
                 return Ok(page);
             }
-            letter.message = Bytes::copy_from_slice(&letter.message);
             page.letters.push(DeadLetterDetails { letter, errors });
         }
         page.next = scan.remainder();

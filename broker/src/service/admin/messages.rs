@@ -1,15 +1,13 @@
 //! Reads pages of messages, and explains one, without delivering them. The shard selects the offsets.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use millpond_protocol::call::{
     Explain, Explanation, FailedAttempt, ListMessages, MessagePage, ReadMessages,
 };
 use millpond_protocol::control::PeekedMessage;
-use millpond_protocol::limits::{FRAME_BYTES_MAX, PAGE_ROWS_MAX};
+use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{Offset, Timestamp, TopicId, WireError};
+use millpond_protocol::{Offset, Timestamp, WireError};
 use millpond_queue::internal::{CandidateRow, Collection};
 use millpond_wal::storage::DirStorage;
 
@@ -17,9 +15,11 @@ use super::command::{Page, Peek};
 use super::scan::{Scan, search_from};
 use super::tasks::Handler;
 use super::{PAGE_BYTES, push, query, task_counts};
-use crate::bodies::{Bodies, BodyError, Run};
+use crate::bodies::{Bodies, BodyError};
+use crate::service::Context;
 use crate::service::auth::{Action, Caller};
-use crate::service::{Context, dead_letter};
+use crate::service::body_reader::BodyReader;
+use crate::service::dead_letter::{self, FailureReader};
 use crate::shard::admin::messages::{self, PEEK_HOLES_MAX};
 use crate::shard::admin::properties::properties;
 use crate::shard::admin::push::refusal;
@@ -179,12 +179,14 @@ async fn explain_as(
     Ok(explanation)
 }
 
-/// Reads the messages of a peek. A corrupt message is listed with an empty body.
+/// Reads the messages of a peek. A corrupt message is listed with an empty body. The others are copied, so that the
+/// page does not keep whole records in memory.
 async fn read_page(
     bodies: &Bodies<DirStorage>,
     page: PeekPage,
 ) -> Result<Page<PeekedMessage>, WireError> {
-    let mut references: BTreeMap<_, _> = page.elsewhere.into_iter().collect();
+    let (mut reader, mut failures) = (BodyReader::new(bodies), FailureReader::new(bodies));
+    let mut references = page.elsewhere.as_slice();
     let (mut messages, mut bytes, mut at) = (Vec::new(), 0, page.first);
     let mut holes = 0;
     while at < page.end
@@ -192,14 +194,20 @@ async fn read_page(
         && messages.len() < page.limit as usize
         && holes < PEEK_HOLES_MAX
     {
-        let message = match references.remove(&at) {
-            Some(reference) => Some(referenced_message(bodies, at, &reference).await),
-            None => match read_one(bodies, page.topic, at).await {
-                Ok(runs) => runs.into_iter().next().map(|run| PeekedMessage {
+        let following = (at.0 + 1..page.end.0)
+            .map(|next| (page.topic, Offset(next)))
+            .take(page.limit as usize - messages.len() - 1);
+        let message = match references {
+            [first, rest @ ..] if first.0 == at => {
+                references = rest;
+                Some(referenced_message(&mut reader, &mut failures, first, rest).await)
+            }
+            _ => match reader.try_read((page.topic, at), following).await {
+                Ok(run) => run.map(|run| PeekedMessage {
                     offset: at,
                     published_at: run.stamp,
                     extra: Bytes::new(),
-                    message: run.messages,
+                    message: Bytes::copy_from_slice(&run.messages),
                 }),
                 // A hole: the offset was purged or redriven, or never held a message of its own.
                 Err(BodyError::Gone(_)) => {
@@ -233,35 +241,27 @@ async fn read_page(
 
 /// Reads a message whose body is stored at another offset. The body is left empty if it cannot be read.
 async fn referenced_message(
-    bodies: &Bodies<DirStorage>,
-    offset: Offset,
-    reference: &BodyRef,
+    reader: &mut BodyReader<'_>,
+    failures: &mut FailureReader<'_>,
+    (offset, reference): &(Offset, BodyRef),
+    following: &[(Offset, BodyRef)],
 ) -> PeekedMessage {
-    let runs = read_one(bodies, reference.topic, reference.offset)
+    let bodies = following.iter().map(|(_, it)| (it.topic, it.offset));
+    let run = reader
+        .read((reference.topic, reference.offset), bodies)
         .await
         .unwrap_or_default();
-    let extra = dead_letter::extra_headers(bodies, reference, &runs).await;
-    let (published_at, message) = runs
-        .first()
-        .map(|run| (run.stamp, run.messages.clone()))
+    let following = |nth: usize| Some(&following.get(nth)?.1);
+    let extra = failures
+        .extra_headers(reference, run.as_slice(), following)
+        .await;
+    let (published_at, message) = run
+        .map(|run| (run.stamp, Bytes::copy_from_slice(&run.messages)))
         .unwrap_or_default();
     PeekedMessage {
-        offset,
+        offset: *offset,
         published_at,
         extra,
         message,
     }
-}
-
-/// Reads one message of any size. It is copied, so that the page does not keep its whole record in memory.
-pub(super) async fn read_one(
-    bodies: &Bodies<DirStorage>,
-    topic: TopicId,
-    at: Offset,
-) -> Result<Vec<Run>, BodyError> {
-    let mut runs = bodies.read(topic, at, 1, FRAME_BYTES_MAX).await?;
-    for run in &mut runs {
-        run.messages = Bytes::copy_from_slice(&run.messages);
-    }
-    Ok(runs)
 }

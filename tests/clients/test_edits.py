@@ -4,6 +4,9 @@ import json
 import os
 import pty
 import subprocess
+from pathlib import Path
+
+import pytest
 
 from harness import wait_until
 from http_support import BILLING, ORDERS, Api
@@ -215,3 +218,33 @@ def test_the_purge_route_takes_every_selection(broker):
     assert api.ok("POST", f"{BILLING}/dead/purge?preview=true", body) == {"done": False, "exact": True, "purged": 2}
     assert api.ok("POST", f"{BILLING}/dead/purge", body) == {"done": True, "exact": True, "purged": 2}
     assert [letter["offset"] for letter in api.ok("GET", f"{BILLING}/dead")] == [1, 3, 4]
+
+
+@pytest.mark.parametrize("topic", ["orders", "orders.billing.dead"])
+def test_a_peek_reads_neighboring_messages_together(broker, topic):
+    def waits():
+        """Counts how often the broker's threads have slept. A read of the log is handed from one to another."""
+        files = Path(f"/proc/{broker.process.pid}/task").glob("*/status")
+        return sum(int(file.read_text().partition("voluntary_ctxt_switches:")[2].split()[0]) for file in files)
+
+    api = Api(broker).with_billing()
+    broker.cli("subscription", "create", "orders", "audit")
+    publish(api, 1000)
+    broker.cli("message", "dead-letter", "orders", "billing", "--all")
+    # A restart empties the cache.
+    broker.stop()
+    broker.start()
+    before = waits()
+    assert [row["payload"] for row in broker.cli("peek", topic, "-n", "1000")] == [f"order {n}" for n in range(1000)]
+    assert waits() - before < 1000
+
+
+def test_a_topic_file_gives_a_dead_letter_topic_to_a_subscription_with_dead_messages(broker, tmp_path):
+    reject_all(Api(broker).with_billing(), 1)
+    dead = "orders.billing.dead"
+    broker.cli("subscription", "create", dead, "audit", "--from", "earliest")
+    assert broker.cli("message", "dead-letter", dead, "audit", "--all")["changed"] == 1
+    file = tmp_path / "topics.toml"
+    file.write_text(f'[topics."{dead}".subscriptions.audit]\ndead_letter = "spill"\n')
+    broker.cli("apply", "--file", str(file))
+    assert broker.cli("subscription", "show", dead, "audit")["dead_letter"] == "spill"

@@ -119,6 +119,16 @@ def test_an_operator_is_warned_that_attempts_only_cap_a_queue_of_tasks(api, manu
     assert ("only caps each task's attempts" in api.send("PATCH", BILLING, {"max_attempts": given}).text) == warns
 
 
+@pytest.mark.parametrize("setting", ["max_attempts = 10", ""])
+def test_a_topic_file_is_warned_that_attempts_only_cap_a_queue_of_tasks(api, manual, tmp_path, setting):
+    Program(api, max_attempts=65_535).start()
+    file = tmp_path / "topics.toml"
+    file.write_text(f"[topics.orders.subscriptions.billing]\n{setting}\n")
+    done = manual.run("apply", "--file", str(file))
+    assert done.returncode == 0, done.stderr
+    assert "only caps each task's attempts" in done.stderr
+
+
 def test_an_old_worker_does_not_restore_a_removed_setting_during_a_long_canary(api):
     old, new = Program(api, rate="5/s"), Program(api)
     old.start()

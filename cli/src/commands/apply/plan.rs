@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use millpond_api::internal::attempts_warning;
 use millpond_api::settings::{
     Change, Resolved, Settings, SettingsError, Spelling, SubscriptionSettings, resolve,
 };
@@ -272,7 +273,7 @@ impl Pair<'_> {
             ));
         }
         let view = &self.current?.view;
-        (view.dead > 0 && view.dead_letter != target).then(|| {
+        (view.dead > 0 && !view.dead_letter.is_empty() && view.dead_letter != target).then(|| {
             let letters = counted(view.dead, "dead letter");
             format!("it has {letters} in {}; redrive or purge them before changing the dead-letter topic", view.dead_letter)
         })
@@ -282,8 +283,13 @@ impl Pair<'_> {
         let (topic, change) = (&file.topics[self.topic].settings.config, &resolved.change);
         // The reader has already warned of the values themselves.
         let of_values = change.warnings(Spelling::Keys).len();
-        resolved
+        let mut warnings = resolved
             .warnings(topic, Spelling::Keys)
-            .split_off(of_values)
+            .split_off(of_values);
+        warnings.extend(
+            self.current
+                .and_then(|it| attempts_warning(&it.declared, change)),
+        );
+        warnings
     }
 }

@@ -165,11 +165,9 @@ impl World {
         self.is_powered()?;
         self.check_responses()?;
         let is_committed = !self.machine.out.commits.is_empty();
-        if self.is_serving(shard) {
-            self.record_flow(shard);
-        }
         // A shard may apply its last commit and step down in one round. That commit's deliveries need their sample too.
         if self.epoch().is_some_and(|epoch| epoch.is_serving) {
+            self.record_flow(shard);
             self.record_lanes(shard);
         }
         self.flush(shard);

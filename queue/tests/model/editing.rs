@@ -311,3 +311,14 @@ fn a_message_runs_again_after_its_size_is_forgotten() {
     ];
     run(SubscriptionMode::Queue, 0, &ops);
 }
+
+#[test]
+fn a_message_runs_again_after_its_own_attempts_are_forgotten() {
+    let ops = [
+        Op(Kind::Append, 74, 0, 140),
+        Op(Kind::TopicUpdate, 8, 112, 24),
+        Op(Kind::Seek, 0, 5, 0),
+        Op(Kind::Edit, 102, 1, 0),
+    ];
+    run(SubscriptionMode::Queue, 0, &ops);
+}

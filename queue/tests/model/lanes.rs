@@ -238,3 +238,24 @@ fn a_key_passes_on_when_its_holder_is_evicted_after_a_seek() {
     ];
     run(0, 150, &steps);
 }
+
+#[test]
+fn a_redriven_message_expires_after_an_older_one_is_sorted() {
+    let steps = [
+        Step(Act::Publish, 5, 17, 112),
+        Step(Act::Credit, 0, 0, 0),
+        Step(Act::Credit, 0, 0, 0),
+        Step(Act::Take, 0, 0, 42),
+        Step(Act::Damaged, 0, 0, 0),
+        Step(Act::DeadLetters, 0, 27, 0),
+        Step(Act::LaneRules, 0, 90, 115),
+        Step(Act::Turn, 0, 0, 0),
+        Step(Act::Publish, 30, 0, 168),
+        Step(Act::Settle, 0, 0, 0),
+        Step(Act::Settle, 0, 6, 0),
+        Step(Act::DeadLetters, 0, 67, 0),
+        Step(Act::Advance, 0, 103, 0),
+        Step(Act::Settle, 0, 0, 0),
+    ];
+    run(64, 191, &steps);
+}

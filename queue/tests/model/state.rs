@@ -238,6 +238,8 @@ pub struct Item {
     pub is_rescheduled: bool,
     /// An operator has run it again, which lets its delivery numbers skip some.
     pub has_run_again: bool,
+    /// It was run again when only the history had kept it, so its own attempts and backoff no longer apply.
+    pub has_lost_overrides: bool,
 }
 
 /// The beginning and the end of a timed lease.
@@ -557,8 +559,8 @@ impl Model {
     /// Returns the number of failures after which the message is dead-lettered.
     pub fn max_attempts(&self, sub: &Sub, offset: u64) -> u32 {
         match self.message(sub, offset).max_attempts {
-            0 => sub.config.max_attempts,
-            own => own,
+            own @ 1.. if !sub.items[offset as usize].has_lost_overrides => own,
+            _ => sub.config.max_attempts,
         }
     }
 

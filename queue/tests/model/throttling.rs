@@ -252,3 +252,25 @@ fn an_outage_recalls_a_batch_whose_first_message_is_being_leased_again() {
     ];
     run(SubscriptionMode::Queue, 30, &ops);
 }
+
+#[test]
+fn a_refused_lease_is_not_started_when_its_name_is_used_again() {
+    let ops = [
+        Op(Kind::Append, 0, 0, 23),
+        Op(Kind::Rules, 0, 0, 72),
+        Op(Kind::SessionOpen, 0, 0, 0),
+        Op(Kind::SessionOpen, 0, 0, 0),
+        Op(Kind::Wake, 0, 0, 0),
+        Op(Kind::Credit, 139, 1, 0),
+        Op(Kind::Advance, 101, 0, 0),
+        Op(Kind::Wake, 0, 0, 0),
+        Op(Kind::Detach, 55, 0, 0),
+        Op(Kind::Credit, 0, 6, 0),
+        Op(Kind::Fail, 104, 192, 0),
+        Op(Kind::Probe, 0, 12, 0),
+        Op(Kind::Turn, 0, 0, 0),
+        Op(Kind::Credit, 0, 0, 106),
+        Op(Kind::Settle, 138, 0, 0),
+    ];
+    run(SubscriptionMode::Queue, 182, &ops);
+}

@@ -9,7 +9,7 @@ use millpond_protocol::hot::AckRun;
 use millpond_protocol::policy::{OnLimit, SubscriptionMode};
 use millpond_protocol::{Delivery, LogIndex, Offset, SessionId, SubscriptionId, Timestamp};
 use millpond_queue::internal::{
-    Counters, Effect, Options, Outcome, Queue, Record, RecordId, SnapshotDelta,
+    Counters, Effect, LeaseRange, Options, Outcome, Queue, Record, RecordId, SnapshotDelta,
 };
 
 use crate::apply::Applied;
@@ -258,6 +258,26 @@ impl World {
             }
             let record = self.model.pending.remove(0);
             self.commit(&record);
+            if matches!(record, Record::Lease { .. }) {
+                self.drop_refused();
+            }
+        }
+    }
+
+    /// Reports the leases that the last record refused as never sent, as the broker does. Their names are used again.
+    fn drop_refused(&mut self) {
+        for &(id, lease) in &self.model.lost {
+            let session = self.model.sessions.get_mut(&id).unwrap();
+            let from = session.begun.max(session.taken_back) as usize;
+            if let Some(nth) = session.sent[from..].iter().position(|it| *it == lease) {
+                session.sent.remove(from + nth);
+                let range = LeaseRange {
+                    offset: lease.offset,
+                    count: 1,
+                    delivery: lease.delivery,
+                };
+                self.core.dropped(id, &[range]);
+            }
         }
     }
 

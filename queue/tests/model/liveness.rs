@@ -331,7 +331,7 @@ impl Model {
                 events.extend(begun.map(|at| at.plus_ms(config.processing_timeout_ms)));
             }
         }
-        events.extend(self.takers.values().map(|waiting| waiting.taker.until));
+        events.extend(self.takers.values().map(|waiting| self.latest_end(waiting)));
         let idle = self.producers.values();
         events.extend(idle.map(|producer| producer.active.plus_ms(PRODUCER_IDLE_MS + 1)));
         events.into_iter().filter(|at| *at > now).min()

@@ -23,11 +23,20 @@ const SUSPENDED_SLACK_MS: u64 = 100;
 pub struct WaitingTake {
     pub sub: SubscriptionId,
     pub taker: Taker,
-    /// The last time at which it was overdue but had to wait for a timeout.
+    /// The last time at which a take of its subscription was overdue but had to wait for a timeout. They share a timer.
     pub deferred_at: Timestamp,
 }
 
 impl Model {
+    /// Returns when a take must end, unless it waits for a timeout.
+    pub fn latest_end(&self, waiting: &WaitingTake) -> Timestamp {
+        let until = waiting.taker.until;
+        match self.leases_suspended {
+            true => until.max(waiting.deferred_at.plus_ms(SUSPENDED_SLACK_MS)),
+            false => until,
+        }
+    }
+
     /// Checks that a take is served in its turn and gets only what it asked for, and adds the proposal to the model.
     pub fn check_take(
         &mut self,
@@ -119,14 +128,14 @@ impl Model {
 
     /// Checks that no take waits in vain or too long, and that the end of every overdue lease is on its way.
     pub fn check_no_take_left(&mut self, now: Timestamp) {
-        for mut waiting in self.takers.values().copied().collect::<Vec<_>>() {
+        for waiting in self.takers.values().copied().collect::<Vec<_>>() {
             let ready = self.deliverable(&self.subs[&waiting.sub], now);
             assert!(ready.is_empty(), "{waiting:?} waits beside {ready:?}");
             if waiting.taker.until > now {
                 continue;
             }
             if self.leases_suspended {
-                let latest = waiting.deferred_at.plus_ms(SUSPENDED_SLACK_MS);
+                let latest = self.latest_end(&waiting);
                 assert!(now < latest, "{waiting:?} is overdue at {now:?}");
                 continue;
             }
@@ -134,8 +143,9 @@ impl Model {
                 self.awaits_timeout(&waiting),
                 "{waiting:?} is overdue at {now:?}"
             );
-            waiting.deferred_at = now;
-            self.takers.insert(waiting.taker.id, waiting);
+            for other in self.takers.values_mut().filter(|it| it.sub == waiting.sub) {
+                other.deferred_at = now;
+            }
             self.reached.insert(Rule::TakeAwaitsTimeout);
         }
         for sub in self.subs.values() {

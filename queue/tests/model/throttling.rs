@@ -274,3 +274,42 @@ fn a_refused_lease_is_not_started_when_its_name_is_used_again() {
     ];
     run(SubscriptionMode::Queue, 182, &ops);
 }
+
+#[test]
+fn a_take_behind_an_overdue_one_ends_with_it_when_deliveries_are_suspended() {
+    let ops = [
+        Op(Kind::Close, 0, 0, 0),
+        Op(Kind::Rules, 0, 0, 0),
+        Op(Kind::Take, 0, 96, 0),
+        Op(Kind::Take, 0, 0, 5),
+        Op(Kind::Take, 0, 89, 237),
+        Op(Kind::Take, 0, 0, 200),
+        Op(Kind::Append, 116, 84, 13),
+        Op(Kind::Fail, 0, 0, 0),
+        Op(Kind::Overdue, 0, 0, 0),
+        Op(Kind::Take, 0, 0, 135),
+        Op(Kind::Hold, 6, 0, 0),
+        Op(Kind::Take, 0, 0, 5),
+    ];
+    run(SubscriptionMode::Queue, 0, &ops);
+}
+
+#[test]
+fn a_seek_forgets_an_earlier_receipt_that_an_outage_left_uncounted() {
+    let ops = [
+        Op(Kind::Close, 0, 0, 0),
+        Op(Kind::Rules, 0, 0, 60),
+        Op(Kind::Append, 188, 120, 98),
+        Op(Kind::Take, 0, 57, 2),
+        Op(Kind::LateReceipt, 42, 2, 0),
+        Op(Kind::Fail, 0, 0, 0),
+        Op(Kind::SettleTaken, 0, 105, 64),
+        Op(Kind::Take, 0, 57, 5),
+        Op(Kind::Take, 0, 0, 0),
+        Op(Kind::Probe, 0, 0, 41),
+        Op(Kind::Fail, 0, 0, 0),
+        Op(Kind::Seek, 0, 10, 0),
+        Op(Kind::LateReceipt, 56, 224, 0),
+    ];
+    run(SubscriptionMode::Queue, 45, &ops);
+}

@@ -278,9 +278,10 @@ impl Model {
         }
         let is_visibility = |past: &PastLease| past.kind() == Some(LeaseKind::Visibility);
         // After a seek, an earlier receipt counts only if the message's history has it, which omits uncounted deliveries.
-        let is_forgotten = self.subs[&id].was_moved
-            && at + 1 < since_seek.len()
-            && since_seek[at].ending == Some(Ending::Taken);
+        let may_be_uncounted = since_seek[at].ending == Some(Ending::Taken)
+            || item.leases_before_seek + at < item.leases_at_spared_take;
+        let is_forgotten =
+            self.subs[&id].was_moved && at + 1 < since_seek.len() && may_be_uncounted;
         let is_open = !is_visibility(&since_seek[at])
             || is_forgotten
             || item.leases_before_seek + at < item.leases_before_redrive;

@@ -203,6 +203,8 @@ async fn check_append(node: &Node, caller: &Caller, append: &Append) -> io::Resu
     length.map_err(io::Error::other)?;
     // Entry IDs do not show that a term had two leaders. A comparison made in this member's last term or later does.
     if let Some(term) = own_term.filter(|_| !is_accepted) {
+        // Nor do they show where a later term began, so the comparison must also cover the leader's last commit.
+        let term = term.max(append.committed.map_or(0, |id| id.term));
         wait_for_comparison(node, caller, leader.candidate, term).await?;
     }
     *node.guard.accepted.lock() = Some(leader);

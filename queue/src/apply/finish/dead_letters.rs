@@ -71,10 +71,9 @@ impl Queue {
         mut retry: Retry,
         reason: DeadReason,
     ) {
-        let Some(sub) = self.subscriptions.get(&sub_id) else {
+        if !self.subscriptions.contains_key(&sub_id) {
             return;
-        };
-        let overrides = self.lasting_overrides(sub, offset, &retry);
+        }
         if planted::is(Bug::DeadLetterLost) {
             self.finish(sub_id, offset..offset + 1, Cause::DeadLettered);
             return;
@@ -89,6 +88,7 @@ impl Queue {
         }
         *self.counters.dead.entry(reason).or_default() += 1;
         if location.is_none() {
+            let overrides = self.lasting_overrides(&self.subscriptions[&sub_id], offset, &retry);
             self.keep_parked(at, sub_id, offset, overrides);
         }
         if let Some(sub) = self.subscriptions.get_mut(&sub_id) {

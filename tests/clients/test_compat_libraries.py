@@ -1,8 +1,10 @@
-"""The last release's examples, scenario programs and libraries keep working. Its own tests, taken from git, check them.
+"""Each release's examples, scenario programs and libraries keep working. Its own tests, taken from git, check them.
 
-`.ci/released` names the release's binary, and then more of those tests run.
+A program is left out while a later release or today's tests have an identical copy, because that copy runs.
+`.ci/released` names a release's binary, and then all of that release's library tests run.
 """
 
+import ast
 import os
 import shutil
 import subprocess
@@ -14,28 +16,72 @@ from pathlib import Path
 import pytest
 
 from harness import REPOSITORY
+from releases import RELEASED_BINARY, RELEASES, TESTED, has_tasks, source_of
 
 HERE = Path(__file__).parent
-RELEASED_BINARY = os.environ.get("RELEASED_BINARY")
 
-SCENARIOS = ["each_ending_of_a_handler", "send_on_ack_publishes_once", "passes_every_option_on"]
-EXAMPLES = ["test_the_guides", "test_the_first_examples", "_example_", "test_the_readmes_commands"]
+# The tables below give a test as `AREA::NAME`, for `test_NAME` in `test_sdk_AREA.py`, with the files of its programs.
+# A release that lacks a test leaves it out.
+PYTHON_SHOP = [
+    f"examples/python/{name}.py" for name in ["shop", "checkout", "embedded", "place_order", "django_orders"]
+]
+DJANGO = ["../../examples/django-shop/**/*.py", "../../docs/use/django.md"]
+# These run with today's libraries, and with the release's own.
+SCENARIOS = {
+    "worker::each_ending_of_a_handler_has_its_outcome": ["sdk/scenario.*"],
+    "worker::send_on_ack_publishes_once_and_only_with_the_ack": ["sdk/scenario.*"],
+    "publish::a_send_creates_its_topic_and_passes_every_option_on": ["sdk/scenario.*"],
+    "results::a_task_has_a_result_and_succeeds_once_whatever_it_returns": ["sdk/results.*"],
+    "handles::a_result_has_its_type_and_every_other_end_its_error": ["test_sdk_handles.py"],
+    "handles::a_handle_follows_a_debounce": ["test_sdk_handles.py"],
+    "typescript::the_node_tests_pass[handles]": ["sdk/typescript/handles.test.js", "sdk/typescript/support.js"],
+    "django::the_backend_behaves_as_the_tasks_framework_documents": ["sdk/django_tasks_project.py"],
+}
+# These run only with today's libraries.
+EXAMPLES = {
+    "python::an_example_job_has_every_field": [],
+    "python::the_readmes_commands_run_its_worker": ["../../README.md"],
+    "python::the_guides_workers_bill_its_orders": PYTHON_SHOP,
+    "python::the_guides_task_welcomes_its_users": ["examples/python/mail.py", "examples/python/signup.py"],
+    "python::the_tracing_example_continues_the_senders_trace": ["examples/python/tracing.py"],
+    "outbox::the_guides_examples_place_their_orders": [*PYTHON_SHOP, "examples/typescript_outbox.ts"],
+    "declare::a_deployment_and_a_rollback_change_the_settings_and_the_schedules": ["sdk/declare.*"],
+    "tasks::tasks_share_a_queue_and_keep_their_own_attempts_and_timeouts": ["sdk/tasks.*"],
+    "handles::the_guides_example_gets_its_result_from_a_worker": ["../../docs/use/handles.md"],
+    "clusters::the_guides_example_sends_to_its_second_cluster": ["../../docs/use/several-clusters.md"],
+    "django::the_guides_code_is_the_shops_and_its_test_passes": DJANGO,
+    "django::the_worker_runs_the_guides_task_of_that_framework": DJANGO,
+    "typescript::the_first_examples_send_work_and_exit_at_sigterm": ["examples/*_send.ts", "examples/*_worker.ts"],
+    "typescript::the_test_example_passes": ["examples/*_shop*.ts", "examples/*_tasks*.ts"],
+    "typescript::the_task_example_welcomes_its_user": ["examples/*_signup.ts", "examples/*_tasks.ts"],
+    "typescript::the_tracing_example_continues_the_trace": ["examples/*_tracing.ts"],
+    "typescript::the_fetch_example_needs_nothing_of_node": ["examples/*_fetch.ts"],
+}
+PROGRAMS = SCENARIOS | EXAMPLES
+TYPED = {
+    "python": ["examples/python/*.py", "sdk/*.py"],
+    "typescript": ["examples/*.ts", "sdk/**/*.js", "../../examples/node-shop/*.js"],
+}
+
 # These test the version number or the memory use.
 NOT_PROMISED = ["the_package_has", "memory_stays_flat"]
 # These pin what the libraries have since changed on purpose. Today's tests cover the rest of each.
-OUTDATED = [
-    # A suspect runs beside other jobs.
-    "a_suspect_starts_after",
-    "the_node_tests_pass[worker]",
-    # A `Path`, a delay that has passed, and a priority beside a forwarded one are accepted.
-    "mistakes_are_refused",
-    "unruly_handlers",
-    "a_bad_message_is_refused",
-    # It lists all settings, and topics have gained `history`.
-    "every_declared_setting_is_accepted",
-]
+OUTDATED = {
+    "0.2.0": [
+        # A suspect runs beside other jobs.
+        "a_suspect_starts_after",
+        "the_node_tests_pass[worker]",
+        # A `Path`, a delay that has passed, and a priority beside a forwarded one are accepted.
+        "mistakes_are_refused",
+        "unruly_handlers",
+        "a_bad_message_is_refused",
+        # It lists all settings, and topics have gained `history`.
+        "every_declared_setting_is_accepted",
+    ],
+    "0.3.0": [],
+}
 
-pytestmark = pytest.mark.timeout(1800 if RELEASED_BINARY else 300)
+pytestmark = pytest.mark.timeout(3600 if RELEASED_BINARY else 300)
 
 
 def run(directory, *command, **env):
@@ -44,37 +90,105 @@ def run(directory, *command, **env):
     return done.stdout
 
 
-def run_tests(directory, names, excluded, **env):
-    """Runs the library tests that have one of these names, or with `.ci/released` all that are not excluded."""
-    selection = f"not ({' or '.join(NOT_PROMISED + excluded)})" if RELEASED_BINARY else " or ".join(names)
-    run(directory, "python", "-m", "pytest", "--tb=short", "-k", selection, *directory.glob("test_sdk_*.py"), **env)
+def run_tests(directory, chosen, excluded, **env):
+    """Runs the chosen library tests, or with `.ci/released` all of them, except those whose names are excluded."""
+    targets = ["test_sdk_" + test.replace("::", ".py::test_") for test in chosen]
+    if RELEASED_BINARY:
+        targets = sorted(directory.glob("test_sdk_*.py"))
+    selection = f"not ({' or '.join(NOT_PROMISED + excluded)})"
+    # The release's tests would take that variable for the binary of the release before it.
+    command = ["env", "--unset=RELEASED_BINARY", "python", "-m", "pytest", "--tb=short"]
+    # No library test uses this plugin, which is slow to import.
+    command += ["-p", "no:schemathesis"]
+    print(run(directory, *command, "-k", selection, *targets, **env))
+
+
+def directory_of(release):
+    return source_of(release) / "tests/clients"
+
+
+def code_of(directory, test):
+    """Returns the code of a test without its comments and layout, or None if the directory has no such test."""
+    area, name = test.partition("[")[0].split("::")
+    file = directory / f"test_sdk_{area}.py"
+    nodes = ast.parse(file.read_text()).body if file.exists() else []
+    return next((ast.dump(node) for node in nodes if getattr(node, "name", None) == f"test_{name}"), None)
+
+
+def files_of(directory, patterns):
+    return [file.relative_to(directory) for pattern in patterns for file in sorted(directory.glob(pattern))]
+
+
+def present(release, table):
+    """Returns the tests of a table that the release has. One with a parameter exists if its first file does."""
+    own = directory_of(release)
+    return [test for test in table if code_of(own, test) and ("[" not in test or files_of(own, table[test][:1]))]
+
+
+def has_later_copy(release, patterns, test=None):
+    """Returns whether a later release or today's tree has these files, and this test, exactly as the release has."""
+    own = directory_of(release)
+    files = files_of(own, patterns)
+
+    def read(directory):
+        contents = [(directory / file).exists() and (directory / file).read_bytes() for file in files]
+        return contents, test and code_of(directory, test)
+
+    return read(own) in map(read, [HERE, *map(directory_of, RELEASES[RELEASES.index(release) + 1 :])])
+
+
+@pytest.fixture(params=TESTED)
+def release(request):
+    return request.param
 
 
 @pytest.fixture
-def tests(tmp_path):
+def tests(release, tmp_path):
     """The directory `tests/clients` in a copy of the release, with today's libraries installed."""
-    source = Path(run(REPOSITORY, ".ci/release-source").strip())
-    for name in ["docs", "sdk", "tests/clients"]:
-        shutil.copytree(source / name, tmp_path / name)
+    source = source_of(release)
+    for name in ["docs", "examples", "sdk", "tests/clients"]:
+        if (source / name).exists():
+            shutil.copytree(source / name, tmp_path / name)
     shutil.copy(source / "README.md", tmp_path)
     modules = tmp_path / "tests/clients/node_modules"
     modules.mkdir()
     for package in (HERE / "node_modules").iterdir():
         (modules / package.name).symlink_to(package.resolve())
+    if (tmp_path / "examples").exists():
+        (tmp_path / "examples/node_modules").symlink_to(modules)
     return modules.parent
 
 
-def test_the_released_programs_type_check_with_the_libraries(tests):
-    programs = [file for file in tests.glob("examples/python/*.py") if not file.name.startswith("test_")]
-    run(tests, "mypy", "--cache-dir", os.devnull, "sdk/scenario.py", *programs)
-    run(tests, "tsc")
+def test_the_tables_name_tests_and_files_that_a_release_has():
+    """A name that matches nothing would silently leave a program out."""
+    assert {test for release in RELEASES for test in present(release, PROGRAMS)} == set(PROGRAMS)
+    directories = list(map(directory_of, RELEASES))
+    for patterns in (PROGRAMS | TYPED).values():
+        for pattern in patterns:
+            assert any(files_of(directory, [pattern]) for directory in directories), pattern
 
 
-def test_the_released_programs_run_with_the_libraries(tests):
-    run_tests(tests, SCENARIOS + EXAMPLES, OUTDATED)
+@pytest.mark.parametrize("language", TYPED)
+def test_the_released_programs_type_check_with_the_libraries(release, tests, language):
+    if not RELEASED_BINARY and has_later_copy(release, TYPED[language]):
+        pytest.skip("identical programs are checked")
+    if language == "python":
+        programs = [file for file in files_of(tests, TYPED[language]) if not file.name.startswith("test_")]
+        run(tests, "mypy", "--cache-dir", os.devnull, *programs)
+    else:
+        run(tests, "tsc")
 
 
-def test_the_released_libraries_work_with_the_broker(tests, tmp_path):
+def test_the_released_programs_run_with_the_libraries(release, tests):
+    outdated = OUTDATED.get(release, [])
+    promised = [test for test in present(release, PROGRAMS) if not any(name in test for name in outdated)]
+    chosen = [test for test in promised if not has_later_copy(release, PROGRAMS[test], test)]
+    if not RELEASED_BINARY and not chosen:
+        pytest.skip("identical programs run")
+    run_tests(tests, chosen, outdated)
+
+
+def test_the_released_libraries_work_with_the_broker(release, tests, tmp_path):
     typescript, python = tmp_path / "sdk/typescript", tmp_path / "sdk/python/src"
     (typescript / "node_modules").symlink_to(REPOSITORY / "sdk/typescript/node_modules")
     run(typescript, "node", "build.js")
@@ -87,11 +201,11 @@ def test_the_released_libraries_work_with_the_broker(tests, tmp_path):
     (tmp_path / "venv" / packages.relative_to(sys.prefix) / "released.pth").write_text(f"{python}\n{packages}\n")
     path = f"{tmp_path / 'venv/bin'}:{os.environ['PATH']}"
     assert str(python) in run(tests, "python", "-c", "import millpond; print(millpond.__file__)", PATH=path)
-    run_tests(tests, SCENARIOS, [], PATH=path)
+    run_tests(tests, present(release, SCENARIOS), [], PATH=path)
 
 
 @pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
-def test_the_libraries_work_with_the_released_broker(tests):
+def test_the_libraries_work_with_the_released_broker(release, tests):
     # That test counts takes, and would include the one with which a worker finds that `/v1/take` is missing.
-    excluded = [*OUTDATED, "takes_only_for_its_free_slots"]
-    run_tests(tests, SCENARIOS + EXAMPLES, excluded, MILLPOND_BINARY=RELEASED_BINARY)
+    excluded = [] if has_tasks(release) else ["takes_only_for_its_free_slots"]
+    run_tests(tests, [], OUTDATED.get(release, []) + excluded, MILLPOND_BINARY=RELEASED_BINARY)

@@ -1,7 +1,6 @@
 """Results, progress and stack traces in the workers of both libraries."""
 
 import json
-import os
 import sys
 import time
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from millpond.testing import Broker, Recorder
 
 from harness import wait_until
 from http_support import BILLING, Api
+from releases import RELEASED_BINARY, has_tasks, version_of
 from sdk_support import SCENARIOS, environment
 
 TASKS = "/v1/topics/tasks"
@@ -90,12 +90,13 @@ def test_a_firewall_that_refuses_a_result_costs_only_the_result(library, program
     assert app.end_of(allowed)["result"] == "xx"
 
 
-@pytest.mark.skipif("RELEASED_BINARY" not in os.environ, reason="needs the last release")
+@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
 def test_jobs_succeed_on_the_released_broker(library, programs, start_broker, monkeypatch, tmp_path):
-    monkeypatch.setenv("MILLPOND_BINARY", os.environ["RELEASED_BINARY"])
+    monkeypatch.setenv("MILLPOND_BINARY", RELEASED_BINARY)
     app = Application(library, programs, start_broker())
     busy, chain = app.send("busy", until=str(tmp_path / "done")), app.send("chain")
     assert app.end_of(chain)["state"] == "acked" and app.end_of(chain + 1)["state"] == "acked"
+    assert app.end_of(chain).get("result") == (7 if has_tasks(version_of(RELEASED_BINARY)) else None)
     assert app.end_of(app.send("failing"))["history"][0]["outcome"] == "reject"
     (tmp_path / "done").touch()
     assert app.end_of(busy)["state"] == "acked"

@@ -1,75 +1,81 @@
-"""Writes a data directory with a released binary, and records what that binary reports when it opens it again.
+"""Archives a data directory that a release's binary and Python library write, and what it reports after a restart.
 
-Usage: MILLPOND_BINARY=FILE python released_data.py released/data-VERSION.tar.xz
+The archive has `data/`, the jobs' IDs in `job-ids.json`, and the reports `report.json` and `job-report.json`. Its
+timestamps lie a century ahead. A broker's time never goes back, so one that opens it continues from the last record,
+and no delay or history has ended, whatever the date.
+
+Usage: MILLPOND_BINARY=FILE PYTHONPATH=RELEASE/sdk/python/src python released_data.py released/data-VERSION.tar.xz
 """
 
 import json
+import logging
+import os
 import re
 import shutil
+import socket
 import sys
 import tarfile
 import tempfile
 import time
+import traceback
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
-from harness import Broker, wait_until
+import millpond
+
+from harness import REPOSITORY, Broker, wait_until
 from http_support import Api
 from push_support import allowing
+from released_jobs import QUEUES, bill, fill_queue, report_queue
+from released_messages import FOREVER, ORIGIN, SOUGHT, TARGET, TOPICS, fill, path, report_all
+from releases import source_of, version_of
 
-# The directory has each kind of state twice: in its snapshot, and in the log after it.
-TOPICS = ["snapshotted", "logged"]
-# Enough for a seek of several steps.
-SOUGHT = 30_000
-TARGET = 100
-FOREVER = {"retention": "36500d"}
-# Nothing is sent to it, because its subscriptions are paused.
-ORIGIN = "http://127.0.0.1:1"
+# The flags of a packed segment, at byte 10 of its header. See `wal/src/format/segment.rs`.
+PACKED = b"\x03\x00"
 
-
-def path(topic: str, subscription: str = "billing") -> str:
-    return f"/v1/topics/{topic}/subscriptions/{subscription}"
+JobIds = dict[str, dict[str, str]]
 
 
-def fill(broker: Broker, topic: str) -> None:
-    """Leaves messages with different histories, and a paused push subscription whose secret is rotated."""
-    api = Api(broker)
-    api.ok("PUT", f"/v1/topics/{topic}", FOREVER)
-    api.ok("PUT", path(topic), {"backoff": "1ms"})
-    api.ok("PUT", path(topic, "hook"), {"push_url": f"{ORIGIN}/hook"})
-    broker.cli("subscription", "pause", topic, "hook")
-    broker.cli("subscription", "push-secret", topic, "hook", "--rotate")
-    for outcomes in ["ack", "nack ack", "reject", "nack reject"]:
-        api.ok("POST", f"/v1/topics/{topic}/messages/batch", [{"payload": outcomes}])
-        for outcome in outcomes.split():
-            (message,) = api.ok("POST", f"{path(topic)}/take", {"wait": "30s"})["messages"]
-            failure = {} if outcome == "ack" else {"code": 7, "reason": "card declined"}
-            api.ok("POST", f"{path(topic)}/settle", [{"receipt": message["receipt"], "outcome": outcome, **failure}])
-    api.ok("POST", f"/v1/topics/{topic}/messages/batch", [{"payload": "cancelled"}, {"payload": "waiting"}])
-    broker.cli("message", "cancel", topic, "billing", "--offset", "4")
+def start_in_the_future(broker: Broker) -> None:
+    broker.start("--manual-clock")
+    for _ in range(100):
+        Api(broker).ok("POST", "/v1/clock/advance", {"by": "365d"})
+    Api(broker).ok("PUT", "/v1/topics/filler")
+    assert broker.stop() == 0
+    broker.start()
 
 
-def report(broker: Broker, topic: str) -> dict[str, Any]:
-    """Returns the state that `fill` has left, without the parts that depend on the time."""
-    api = Api(broker)
-    return {
-        "ledger": api.ok("GET", path(topic))["ledger"],
-        "finished": json.loads(broker.run("message", "finished", topic, "billing", "--output", "json").stdout),
-        "failures": [api.ok("GET", f"{path(topic)}/messages/{offset}/explain")["history"] for offset in range(4)],
-        "secrets": broker.cli("subscription", "push-secret", topic, "hook")["secrets"],
-    }
+def start_snapshot(broker: Broker) -> None:
+    Api(broker).ok("POST", "/v1/topics/filler/messages", bytes(4 << 20))
 
 
-def report_all(broker: Broker) -> dict[str, Any]:
-    """Waits until the seeks have skipped their messages, and reports on the whole directory."""
+def packed_queues(broker: Broker) -> list[bool]:
+    """Returns for each queue so far whether the segment with its waiting job is packed."""
+    try:
+        segments = [file.read_bytes() for file in sorted(broker.data.glob("log/seg-*.log"))]
+    except FileNotFoundError:  # The broker has just replaced one.
+        return []
+    return [segment[10:12] == PACKED for segment in segments if b'{"job":"waiting"' in segment]
 
-    def ledgers() -> list[Any] | None:
-        found = [Api(broker).ok("GET", path("sought", name))["ledger"] for name in TOPICS]
-        return found if all(ledger["unfinished"] == SOUGHT - TARGET for ledger in found) else None
 
-    return {"sought": wait_until(ledgers, 60)} | {topic: report(broker, topic) for topic in TOPICS}
+def pack(broker: Broker) -> None:
+    """Has the first queue's segment packed, for which both retained snapshots must cover it."""
+
+    def take_snapshot() -> None:
+        before = set(broker.data.glob("log/snapshot-*"))
+        start_snapshot(broker)
+        wait_until(lambda: set(broker.data.glob("log/snapshot-*")) - before)
+
+    take_snapshot()
+    # The filler shares that segment, and would keep most of it live.
+    Api(broker).ok("DELETE", "/v1/topics/filler")
+    Api(broker).ok("PUT", "/v1/topics/filler")
+    take_snapshot()
+    take_snapshot()
+    wait_until(lambda: packed_queues(broker) == [True])
 
 
 def during_seek(broker: Broker, subscription: str, delay_s: float, action: Callable[[], object]) -> None:
@@ -79,11 +85,13 @@ def during_seek(broker: Broker, subscription: str, delay_s: float, action: Calla
         action()
 
 
-def write(broker: Broker, delay_s: float) -> bool:
-    """Tries to take a snapshot during one seek, and to kill the broker during another. Returns whether both hit."""
-    broker.start()
+def write(broker: Broker, delay_s: float) -> JobIds | None:
+    """Tries to take a snapshot during one seek, and to kill the broker during another. Returns None unless both hit."""
+    start_in_the_future(broker)
+    packed, snapshotted, logged = QUEUES
+    ids = {packed: fill_queue(broker, packed)}
+    pack(broker)
     api = Api(broker)
-    api.ok("PUT", "/v1/topics/filler")
     api.ok("PUT", "/v1/topics/sought", FOREVER)
     for _ in range(SOUGHT // 1000):
         api.ok("POST", "/v1/topics/sought/messages/batch", [{"payload": "x"}] * 1000)
@@ -91,8 +99,10 @@ def write(broker: Broker, delay_s: float) -> bool:
         api.ok("PUT", path("sought", name), {"backoff": "1h", "jitter": "none"})
         assert broker.run("receive", "sought", name, "--nack", "--limit", str(SOUGHT)).returncode == 0
     fill(broker, TOPICS[0])
-    during_seek(broker, TOPICS[0], delay_s / 4, lambda: api.ok("POST", "/v1/topics/filler/messages", bytes(4 << 20)))
+    ids[snapshotted] = fill_queue(broker, snapshotted)
+    during_seek(broker, TOPICS[0], delay_s / 4, lambda: start_snapshot(broker))
     fill(broker, TOPICS[1])
+    ids[logged] = fill_queue(broker, logged)
     during_seek(broker, TOPICS[1], delay_s, broker.kill)
 
     steps = re.findall(
@@ -100,28 +110,65 @@ def write(broker: Broker, delay_s: float) -> bool:
     )
     ends = [int(index) for index, low, high in steps if low == high]
     snapshot: int = broker.cli("log", "verify")["snapshot_index"]
-    return len(ends) == 1 and int(steps[0][0]) <= snapshot < ends[0] < int(steps[-2][0])
+    # The first seek lies between the last two queues, so this also puts them on either side of the snapshot.
+    both_hit = len(ends) == 1 and int(steps[0][0]) <= snapshot < ends[0] < int(steps[-2][0])
+    return ids if both_hit and packed_queues(broker) == [True, False, False] else None
+
+
+def hide_directories() -> None:
+    """Leaves only the names of files in the errors and stacks that the worker reports."""
+    format_exception = traceback.format_exception
+
+    def shortened(*args: Any, **options: Any) -> list[str]:
+        return [re.sub(r'File "[^"]*/', 'File "', part) for part in format_exception(*args, **options)]
+
+    mock.patch.object(traceback, "format_exception", shortened).start()
+    bill.__code__ = bill.__code__.replace(co_filename=Path(bill.__code__.co_filename).name)
+
+
+def check_anonymous(directory: Path) -> None:
+    """Exits if a file names this machine or one of its directories."""
+    names = [f"{socket.gethostname()}:", str(REPOSITORY), f"{tempfile.gettempdir()}/", f"{sys.base_prefix}/"]
+    for file in filter(Path.is_file, directory.rglob("*")):
+        content = file.read_bytes()
+        if found := [name for name in names if name.encode() in content]:
+            sys.exit(f"{file.name} contains {found}; keep that out of what the broker is sent")
+
+
+def without_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    entry.uid = entry.gid = 0
+    entry.uname = entry.gname = ""
+    return entry
 
 
 def try_to_archive(directory: Path, delay_s: float, file: str) -> bool:
     broker, kept = Broker(directory, args=allowing(ORIGIN)), directory / "kept"
     try:
-        if not write(broker, delay_s):
+        if not (ids := write(broker, delay_s)):
             return False
         # Certificates expire, so of the keys only the one behind the push secrets is kept.
         unneeded = shutil.ignore_patterns("ca.*", "server.*", "identity.key", "reserve", "spare-*", "clock", "LOCK")
         shutil.copytree(broker.data, kept / "data", ignore=unneeded)
         broker.start()
-        (kept / "report.json").write_text(json.dumps(report_all(broker), indent=2))
+        jobs = {name: report_queue(broker, name, ids[name]) for name in QUEUES}
+        for name, content in {"report": report_all(broker), "job-ids": ids, "job-report": jobs}.items():
+            (kept / f"{name}.json").write_text(json.dumps(content, indent=2))
     finally:
         broker.kill()
+    check_anonymous(kept)
     with tarfile.open(file, "x:xz") as archive:
         for part in kept.iterdir():
-            archive.add(part, part.name)
+            archive.add(part, part.name, filter=without_owner)
     return True
 
 
 def main(file: str) -> None:
+    library = source_of(version_of(os.environ["MILLPOND_BINARY"])) / "sdk/python/src"
+    if not Path(millpond.__file__).is_relative_to(library):
+        sys.exit(f"{millpond.__file__} is not the released library; set PYTHONPATH={library}")
+    hide_directories()
+    # Some jobs fail on purpose.
+    logging.disable(logging.ERROR)
     for delay_s in [0.1, 0.05, 0.2, 0.02, 0.005] * 2:
         with tempfile.TemporaryDirectory() as directory:
             if try_to_archive(Path(directory), delay_s, file):

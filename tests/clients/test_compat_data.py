@@ -1,6 +1,6 @@
 """What a release has stored keeps working: its data directory, its outbox table and its cluster.
 
-The files in `released/` never change. `released_data.py` has written the data directory.
+The files in `released/` never change. `released_data.py` has written the data directories.
 """
 
 import json
@@ -10,6 +10,7 @@ import tarfile
 import time
 from pathlib import Path
 
+import millpond
 import pytest
 import requests
 from standardwebhooks import Webhook
@@ -18,12 +19,13 @@ from harness import Broker, Cluster, wait_until
 from http_support import Api
 from outbox_support import create_topics, insert
 from push_support import allowing
-from released_data import ORIGIN, TARGET, TOPICS, fill, path, report, report_all
+from released_jobs import QUEUES, STATES, Invoice, Shop, report_queue
+from released_messages import ORIGIN, TARGET, TOPICS, fill, path, report, report_all
+from releases import RELEASED_BINARY, TESTED, has_tasks
 from sdk_support import stored
 from test_sdk_outbox import DRIVERS, transact
 
 RELEASED = Path(__file__).parent / "released"
-RELEASED_BINARY = os.environ.get("RELEASED_BINARY")
 
 
 def without_new_fields(value, released):
@@ -34,12 +36,20 @@ def without_new_fields(value, released):
     return value
 
 
-def test_a_directory_keeps_its_history_ledgers_and_secrets_and_finishes_its_seek(tmp_path, receiver, request):
-    with tarfile.open(RELEASED / "data-0.2.0.tar.xz") as archive:
+@pytest.fixture
+def archived(release, tmp_path):
+    """A broker, not yet started, with the release's archive unpacked in `tmp_path`."""
+    with tarfile.open(RELEASED / f"data-{release}.tar.xz") as archive:
         archive.extractall(tmp_path)
-    expected = json.loads((tmp_path / "report.json").read_text())
-    broker = Broker(tmp_path, args=allowing(ORIGIN, receiver.origin))
-    request.addfinalizer(broker.kill)
+    broker = Broker(tmp_path)
+    yield broker
+    broker.kill()
+
+
+@pytest.mark.parametrize("release", TESTED)
+def test_a_directory_keeps_its_history_ledgers_and_secrets_and_finishes_its_seek(release, archived, tmp_path, receiver):
+    broker, expected = archived, json.loads((tmp_path / "report.json").read_text())
+    broker.args += allowing(ORIGIN, receiver.origin)
     # The second start replays the old records together with the new ones.
     for _ in range(2):
         broker.kill()
@@ -47,9 +57,13 @@ def test_a_directory_keeps_its_history_ledgers_and_secrets_and_finishes_its_seek
         assert without_new_fields(report_all(broker), expected) == expected
 
     api = Api(broker)
+    # A seek of 0.2.0 reset the messages after its target. A later one leaves them in their backoff.
+    keeps_retries = release != "0.2.0"
     for name in TOPICS:
+        if keeps_retries:
+            broker.cli("message", "run-now", "sought", name, "--offset", str(TARGET))
         (first,) = api.ok("POST", f"{path('sought', name)}/take", {"wait": "30s"})["messages"]
-        assert (first["offset"], first["attempt"]) == (TARGET, 1)
+        assert (first["offset"], first["attempt"]) == (TARGET, 2 if keeps_retries else 1)
         endpoint = receiver.endpoint()
         broker.cli("subscription", "update", name, "hook", "--push", endpoint.url)
         broker.cli("subscription", "resume", name, "hook")
@@ -59,9 +73,80 @@ def test_a_directory_keeps_its_history_ledgers_and_secrets_and_finishes_its_seek
                 Webhook(entry["secret"]).verify(call.body, dict(call.headers), json_parse=False)
 
 
-def test_the_libraries_and_the_relay_use_the_released_outbox_table(empty_database, broker, outbox):
+def check_handles(shop, ids):
+    jobs = {job: shop.app.handle(job_id) for job, job_id in ids.items()}
+    assert {job: handle.status().state for job, handle in jobs.items()} == STATES
+    assert {job: handle.status().id for job, handle in jobs.items()} == ids | {"replaced": ids["debounced"]}
+    for handle in (shop.bill.handle(ids["succeeded"]), shop.bill.handle(idempotency_key="order-7")):
+        assert handle.result(0) == Invoice("succeeded")
+    with pytest.raises(millpond.JobFailed, match="ConnectionError: the bank is down"):
+        jobs["dead"].result(0)
+    assert shop.bill.options(idempotency_key="order-7").send("repeated").id == ids["succeeded"]
+    assert shop.coalescing.send("dropped").id == ids["coalesced"]
+
+
+def finish(shop, ids, succeeded, **results):
+    """Runs a worker until that many of the queue's jobs have succeeded, and checks the results of the named ones."""
+    shop.work_until(lambda: shop.queue.counts().succeeded >= succeeded)
+    assert {job: shop.bill.handle(ids[job]).result(0) for job in results} == results
+    counts = shop.queue.counts()
+    assert (counts.succeeded, counts.ready, counts.dead) == (succeeded, 0, 1)
+
+
+@pytest.mark.parametrize("release", [release for release in TESTED if has_tasks(release)])
+def test_a_directory_keeps_its_jobs_and_declarations_and_a_worker_finishes_them(archived, tmp_path):
+    ids, expected = (json.loads((tmp_path / f"job-{name}.json").read_text()) for name in ("ids", "report"))
+    archived.args += ["--manual-clock", *allowing(ORIGIN)]
+
+    def start():
+        archived.kill()
+        archived.start()
+        found = {name: report_queue(archived, name, ids[name]) for name in QUEUES}
+        assert without_new_fields(found, expected) == expected
+
+    start()
+    # The jobs must also survive being rewritten in today's format.
+    cause_snapshot(archived)
+    start()
+
+    api, shops = Api(archived), {name: Shop(archived, name, max_in_flight=60) for name in QUEUES}
+    for name, shop in shops.items():
+        check_handles(shop, ids[name])
+
+    api.ok("POST", "/v1/clock/advance", {"by": "90m"})
+    for name, shop in shops.items():
+        newest = shop.debouncing.send("newest")
+        assert shop.bill.handle(ids[name]["replaced"]).status().id == newest.id
+
+    # The quiet time has not passed, but the longest wait since the first archived send has.
+    api.ok("POST", "/v1/clock/advance", {"by": "91m"})
+    for name, shop in shops.items():
+        finish(
+            shop, ids[name], 4, waiting=Invoice("waiting"), coalesced=Invoice("coalesced"), debounced=Invoice("newest")
+        )
+        # Only the stored declaration tells the code's earlier value, which changes, from the operator's, which stays.
+        config = api.ok("GET", shop.path)["config"]
+        assert (config["max_in_flight"], config["lease_ms"]) == (60, 40_000)
+
+    # This ends the lease, the backoff and the delay, and passes one slot of the schedule.
+    api.ok("POST", "/v1/clock/advance", {"by": "40d"})
+    for name, shop in shops.items():
+        finish(
+            shop,
+            ids[name],
+            8,
+            running=Invoice("running", 2),
+            retrying=Invoice("retrying", 2),
+            delayed=Invoice("delayed"),
+        )
+        offset = api.ok("GET", f"/v1/schedules/{name}")["last_offset"]
+        assert api.ok("GET", f"{shop.path}/messages/{offset}/explain")["result"]["job"] == "scheduled"
+
+
+@pytest.mark.parametrize("file", sorted(file.name for file in RELEASED.glob("outbox-*.sql")))
+def test_the_libraries_and_the_relay_use_the_released_outbox_table(file, empty_database, broker, outbox):
     database, api = empty_database, create_topics(broker, "orders")
-    database.execute((RELEASED / "outbox-0.2.0.sql").read_text())
+    database.execute((RELEASED / file).read_text())
     options = {"key": "k", "headers": {"tenant": "a"}, "priority": 3}
     insert(database, "sql", idempotency_key="sql", deliver_at="2020-01-01", **options)
     for driver in DRIVERS:

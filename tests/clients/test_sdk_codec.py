@@ -1,4 +1,4 @@
-"""The Python library's rule for values: each arrives equal, or its send raises. `CODEC_EXAMPLES` sets the volume."""
+"""The Python library's strict rule: a value arrives equal, or its send raises. `CODEC_EXAMPLES` sets the volume."""
 
 import enum
 import itertools
@@ -267,6 +267,7 @@ def test_a_value_has_this_payload(kind, value, payload):
         (Charge | Refund, '{"cents":1,"reason":"late"}', Refund(1, "late")),
         (Refund | Charge, '{"cents":1}', Charge(1)),
         (Charge | Payout, '{"cents":1,"newer":2}', Charge(1)),
+        (Charge | Refund, '{"$type":"Shop.Charge, Shop","cents":1}', Charge(1)),
         (Refund | dict, '{"cents":1,"newer":2}', Refund(1)),
         (datetime | str, '"2030-01-02T00:00:00.000Z"', datetime(2030, 1, 2, tzinfo=UTC)),
         (list[timedelta], '["P1DT2H", 1.5]', [timedelta(hours=26), timedelta(seconds=1.5)]),

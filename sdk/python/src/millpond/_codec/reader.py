@@ -116,8 +116,13 @@ class Reader:
         return read_record
 
     def _check_tag(self, kind: type, value: dict[str, Any], path: str) -> None:
-        if kind in self.tagged and value.get(TAG, kind.__name__) != kind.__name__:
-            raise ValueError(f"{path} must be {kind.__name__}, not {value[TAG]}")
+        tag = value.get(TAG) if kind in self.tagged else None
+        if isinstance(tag, str) and tag != kind.__name__ and self._is_own(tag):
+            raise ValueError(f"{path} must be {kind.__name__}, not {tag}")
+
+    def _is_own(self, tag: str) -> bool:
+        """Returns false for the "$type" of another serializer, such as "Shop.Charge, Shop" from .NET."""
+        return tag.partition("[")[0].isidentifier() or any(kind.__name__ == tag for kind in self.tagged)
 
 
 def _identity(kind: Any) -> Any:

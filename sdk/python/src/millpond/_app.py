@@ -132,7 +132,7 @@ class App:
         client = self._clusters.place(str(name), cluster)
         spec = TopicSpec(str(name), to_body(settings), client.cluster)
         client.declared.add_topic(spec)
-        return Topic(spec, Codec(kind), client, self._handlers, self._hooks)
+        return Topic(spec, Codec(kind, spec.name), client, self._handlers, self._hooks)
 
     def handle(self, id: str, *, subscription: str | None = None, cluster: str | None = None) -> Handle[Any]:
         """Returns the handle of a job of any queue or topic, on any cluster. Its result is plain JSON."""

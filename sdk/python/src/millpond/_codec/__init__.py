@@ -1,19 +1,21 @@
 """Converts between a topic's type and its payloads. Decoding never runs code that a payload names.
 
-On a topic with a type, a value arrives equal, or encoding it raises. Validators and `__post_init__` can do anything to
-a value, so the only way to be sure is to decode each new payload and compare the result.
+A task's value arrives equal, or encoding it raises. A topic also takes a value that arrives in another form, and warns.
+Validators and `__post_init__` can do anything to a value, so the only way to be sure is to decode each new payload and
+compare the result.
 """
 
 import dataclasses
 import json
-import logging
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
 from .annotations import resolve
-from .comparison import AnySequence, difference
+from .comparison import AnySequence, Difference, difference
+from .conversions import warn
+from .losses import losses
 from .marks import mark
 from .models import Naming, is_model, model_parser
 from .reader import Reader
@@ -28,9 +30,12 @@ _LOST_TYPE = re.compile(r"would (arrive as (str|int|float|list|dict), |lose its 
 
 
 class Codec(Generic[T]):
-    """The encoding of one type: `bytes`, `str`, a class with `model_validate_json`, or else JSON."""
+    """The encoding of one type: `bytes`, `str`, a class with `model_validate_json`, or else JSON.
 
-    def __init__(self, kind: Any) -> None:
+    With a `topic`, a value that arrives in another form causes a warning in that name, instead of an error.
+    """
+
+    def __init__(self, kind: Any, topic: str | None = None) -> None:
         kind = resolve(kind)
         self._decode: Callable[[bytes], Any]
         self._encode: Callable[[Any], bytes]
@@ -40,7 +45,7 @@ class Codec(Generic[T]):
         elif kind is str:
             self._decode, self._encode = bytes.decode, str.encode
         else:
-            form = _Untyped() if kind is Any else _Typed(kind)
+            form = _Untyped(topic) if kind is Any else _Typed(kind, topic)
             self._decode, self._encode = form.decode, form.encode
             self._has_models = isinstance(form, _Typed) and form.has_models
         is_class = isinstance(kind, type) and (kind in (bytes, str) or is_model(kind) or dataclasses.is_dataclass(kind))
@@ -63,8 +68,9 @@ class Codec(Generic[T]):
 
 
 class _Typed:
-    def __init__(self, kind: Any) -> None:
+    def __init__(self, kind: Any, topic: str | None) -> None:
         reader = Reader(kind)
+        self._topic = topic
         self.has_models = reader.has_models
         self._parse = _parser(kind, reader)
         self._kind, self._checker = kind, Reader(kind, AnySequence)
@@ -81,15 +87,38 @@ class _Typed:
         raise ValueError("the payload is empty, but the topic's type needs a value")
 
     def encode(self, data: Any) -> bytes:
+        """Returns the first form that arrives equal, or else on a topic the first that loses nothing."""
+        inexact: list[tuple[bytes, Any, Difference]] = []
         for has_marks in (False, True) if self._checker.has_unions else (False,):
             errors = []
             for writer in self._writers:
                 try:
                     payload = writer.write(data)
-                    return self._checked(data, self._marked(data, payload) if has_marks else payload)
+                    payload = self._marked(data, payload) if has_marks else payload
+                    received = self._received(payload)
                 except ValueError as error:
                     errors.append(error)
-        raise errors[0]
+                    continue
+                if not (found := _compare(data, received)):
+                    return payload
+                inexact.append((payload, received, found))
+                errors.append(self._refusal(found))
+        if self._topic is None or not inexact:
+            raise errors[0]
+        return self._without_loss(data, inexact)
+
+    def _without_loss(self, data: Any, forms: list[tuple[bytes, Any, Difference]]) -> bytes:
+        lost = []
+        for payload, received, found in forms:
+            try:
+                loss = next(losses(data, received), None)
+            except RecursionError:
+                loss = None
+            if not loss:
+                warn(self._topic, found, "send it as it should arrive, or declare a type that keeps it")
+                return payload
+            lost.append(loss)
+        raise self._refusal(lost[0])
 
     def _marked(self, data: Any, payload: bytes) -> bytes:
         try:
@@ -97,36 +126,44 @@ class _Typed:
         except RecursionError:
             return payload
 
-    def _checked(self, data: Any, payload: bytes) -> bytes:
+    def _received(self, payload: bytes) -> Any:
         try:
-            received = self._parse_to_check(payload)
+            return self._parse_to_check(payload)
         except Exception as error:
             raise ValueError(f"a worker could not decode this message: {error}") from error
-        if problem := difference(data, received):
-            if self._checker.has_any and _LOST_TYPE.search(problem):
-                problem += "; Any, or no type, keeps only plain JSON, so declare the type, as in `str | date`"
-            raise ValueError(f"this message would not arrive as it was sent: data{problem}")
-        return payload
+
+    def _refusal(self, found: Difference) -> ValueError:
+        problem = f"this message would not arrive as it was sent: {found}"
+        if self._checker.has_any and _LOST_TYPE.search(found.effect):
+            problem += "; Any, or no type, keeps only plain JSON, so declare the type, as in `str | date`"
+        return ValueError(problem)
 
 
 class _Untyped:
     """Carries a value's JSON form. Programs rely on that to send a date or a UUID as text, so it is only logged."""
 
-    def __init__(self) -> None:
-        self._has_warned = False
+    def __init__(self, topic: str | None) -> None:
+        self._topic = topic
 
     def decode(self, payload: bytes) -> Any:
         return json.loads(payload) if payload else None
 
     def encode(self, data: Any) -> bytes:
         payload = to_json(data)
-        if json.loads(payload) != data:
-            received = json.loads(payload, object_pairs_hook=_with_distinct_keys)
-            if not self._has_warned and (problem := difference(data, received)):
-                self._has_warned = True
-                advice = "a topic without a type carries plain JSON, so data%s; give app.topic a type to keep the value"
-                logging.getLogger("millpond").warning(advice, problem, stack_info=True)
+        # An application's `__eq__` may expect its own class.
+        with suppress(Exception):
+            if json.loads(payload) == data:
+                return payload
+        if found := _compare(data, json.loads(payload, object_pairs_hook=_with_distinct_keys)):
+            warn(self._topic, found, "a topic without a type carries plain JSON, so give app.topic a type to keep it")
         return payload
+
+
+def _compare(sent: Any, received: Any) -> Difference | None:
+    try:
+        return difference(sent, received)
+    except Exception as error:
+        return Difference((), f"may arrive changed, because comparing it raises {type(error).__name__}")
 
 
 def _parser(kind: Any, reader: Reader) -> Callable[[bytes], Any]:

@@ -10,13 +10,25 @@ from datetime import datetime
 from decimal import Decimal
 from enum import Enum
 from types import NoneType
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
 from .models import is_model, is_pydantic
 
+Path: TypeAlias = tuple[str | int, ...]
+"""The names and indexes that lead to a part of a value."""
 
-def difference(sent: Any, received: Any) -> str | None:
-    """Returns the path to the first difference and what happens there, as in ".id would arrive as str, not int"."""
+
+class Difference(NamedTuple):
+    path: Path
+    effect: str
+
+    def __str__(self) -> str:
+        steps = (f"[{step}]" if isinstance(step, int) else f".{step}" for step in self.path)
+        return f"data{''.join(steps)} {self.effect}"
+
+
+def difference(sent: Any, received: Any) -> Difference | None:
+    """Returns the first difference, such as "data.id would arrive as str, not int"."""
     kind = type(sent)
     if kind in (str, int, float, bool, NoneType) and sent == received:
         return None
@@ -26,16 +38,18 @@ def difference(sent: Any, received: Any) -> str | None:
     elif isinstance(sent, Mapping) and isinstance(received, Mapping):
         for key in sent:
             if key not in received:
-                return f".{key} would be lost" if isinstance(key, str) else f" would lose its {type(key).__name__} keys"
+                if isinstance(key, str):
+                    return Difference((key,), "would be lost")
+                return Difference((), f"would lose its {type(key).__name__} keys")
         if len(sent) == len(received):
-            return _first(".{}", ((key, item, received[key]) for key, item in sent.items()))
+            return _first((str(key), item, received[key]) for key, item in sent.items())
     elif _are_alike_sequences(sent, received):
-        return _first("[{}]", zip(range(len(sent)), sent, received, strict=True))
+        return _first(zip(range(len(sent)), sent, received, strict=True))
     elif _are_equal(sent, received):
         return None
     if kind is type(received):
-        return " would arrive with another value"
-    return f" would arrive as {type(received).__name__}, not {kind.__name__}"
+        return Difference((), "would arrive with another value")
+    return Difference((), f"would arrive as {type(received).__name__}, not {kind.__name__}")
 
 
 class AnySequence(list[Any]):
@@ -47,10 +61,10 @@ def _are_alike_sequences(sent: Any, received: Any) -> bool:
     return isinstance(sent, kind) and isinstance(received, kind) and len(sent) == len(received)
 
 
-def _first(step: str, pairs: Iterable[tuple[Any, Any, Any]]) -> str | None:
-    for key, sent, received in pairs:
-        if problem := difference(sent, received):
-            return step.format(key) + problem
+def _first(pairs: Iterable[tuple[str | int, Any, Any]]) -> Difference | None:
+    for step, sent, received in pairs:
+        if found := difference(sent, received):
+            return Difference((step, *found.path), found.effect)
     return None
 
 

@@ -5,6 +5,7 @@ import dataclasses
 import json
 import sys
 from collections.abc import Collection, Mapping, Sequence, Set
+from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -24,6 +25,12 @@ def to_json(value: object) -> bytes:
     return _ENCODER.encode(value).encode(errors="backslashreplace")
 
 
+def needs_type(value: object) -> bool:
+    """Returns true for a value that has a JSON form only where its type is declared."""
+    kinds = (timedelta, PurePath, bytes, bytearray, memoryview)
+    return isinstance(value, kinds) or is_url(type(value)) or is_model(type(value))
+
+
 class Writer:
     """Writes every type that a topic can declare. Instances of the classes in `tagged` get a tag."""
 
@@ -34,10 +41,12 @@ class Writer:
     def write(self, value: Any) -> bytes:
         if is_model(type(value)) and type(value) not in self._tagged:
             return dump_model(value, self._naming).encode()
-        try:
+        with suppress(RecursionError):
             return to_json(self.plain(value))
-        except RecursionError:
-            raise ValueError("the value contains itself, or is nested too deeply") from None
+        # Plain JSON takes less of the stack.
+        with suppress(RecursionError, TypeError, ValueError):
+            return to_json(value)
+        raise ValueError("the value contains itself, or is nested too deeply")
 
     def plain(self, value: Any) -> Any:
         """Returns the value as dicts, lists and scalars."""
@@ -97,8 +106,7 @@ def _simplify(value: object) -> object:
         return list(value)
     if _is_lazy_text(value):
         return str(value)
-    needs_type = isinstance(value, timedelta | PurePath | bytes) or is_url(type(value)) or is_model(type(value))
-    raise TypeError(f"{type(value).__name__} has no JSON form{'; give app.topic a type' if needs_type else ''}")
+    raise TypeError(f"{type(value).__name__} has no JSON form{'; give app.topic a type' if needs_type(value) else ''}")
 
 
 _SCALARS = (str, int, float, bool)

@@ -298,6 +298,14 @@ def test_python_refuses_anything_but_a_connection_of_the_right_kind(database):
     assert database.count() == 0
 
 
+@pytest.mark.parametrize("traits", [{"__module__": "price_oracle.db"}, {"begin_nested": lambda self: None}])
+def test_a_wrapper_of_a_connection_is_not_taken_for_another_driver(database, traits):
+    with psycopg.connect(database.url) as connection:
+        wrapper = type("Wrapper", (), {"cursor": connection.cursor, "commit": connection.commit, **traits})
+        topic().send(b"x", outbox=wrapper())
+    assert database.count() == 1
+
+
 def test_an_asynchronous_schema_inserts_in_order_and_nothing_that_is_refused_or_rolled_back(database):
     run("node", SCENARIOS / "outbox-async-schema.js", DATABASE_URL=database.url, MILLPOND_API=NO_BROKER)
     rows = database.execute("SELECT payload FROM millpond_outbox ORDER BY id")

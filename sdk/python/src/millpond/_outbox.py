@@ -25,7 +25,7 @@ _KEY_BYTES_MAX = 1_024
 _HEADERS_MAX, _HEADERS_BYTES_MAX, _HEADER_OVERHEAD_BYTES = 256, 64 << 10, 6
 _DELAY_MS_MAX = 366 * 24 * 3_600_000
 # Django's vendors, SQLAlchemy's dialects and the packages of drivers. An unknown one may well speak to PostgreSQL.
-_OTHER_DATABASE = re.compile("sqlite|mysql|mariadb|oracle|mssql|microsoft", re.IGNORECASE)
+_OTHER_DATABASE = re.compile(r"(?:_|py|aio|cx_)?(sqlite|mysql|mariadb|oracle|mssql|microsoft)(?:\d|db)?", re.IGNORECASE)
 
 # One text parameter means the same to every driver, whatever JSON codec the application has given it. A delay counts
 # from the statement, not from the transaction's start, and the table limits it to 30 days after `created_at`.
@@ -105,9 +105,9 @@ class Outbox:
 
 def checked_rows(connection: Any, topic: str, messages: Iterable[Fields], *, is_async: bool) -> str:
     """Returns the statement's parameter. Raises if the connection does not suit the caller, or a message the table."""
-    if other := _OTHER_DATABASE.search(_database(connection)):
+    if other := _OTHER_DATABASE.fullmatch(_database(connection)):
         raise TypeError(
-            f"the outbox needs PostgreSQL, but this connection is to {other[0]}; leave outbox out and send after "
+            f"the outbox needs PostgreSQL, but this connection is to {other[1]}; leave outbox out and send after "
             "the commit, in Django with transaction.on_commit"
         )
     if _is_async(connection) == is_async:
@@ -146,7 +146,9 @@ def _is_asyncpg(connection: Any) -> bool:
 
 
 def _is_sqlalchemy(connection: Any) -> bool:
-    return hasattr(type(connection), "begin_nested")
+    # An application's wrapper of a driver's connection may have savepoints too.
+    is_plain = hasattr(connection, "cursor") and not (hasattr(connection, "dialect") or hasattr(connection, "get_bind"))
+    return hasattr(type(connection), "begin_nested") and not is_plain
 
 
 def _quoted(table: str) -> str:

@@ -307,13 +307,20 @@ def test_a_replacement_that_cannot_start_is_replaced_despite_its_threads(program
     assert "ConnectionError" in worker.log
 
 
-def test_work_runs_under_gevent_or_says_that_the_patches_came_too_late(programs, broker):
-    patched = "from gevent import monkey; monkey.patch_all()" + HOOKED
+@pytest.mark.parametrize("patch", ["patch_all()", "import millpond; patch_all()", "patch_all(queue=False)"])
+def test_work_runs_under_gevent_whenever_its_patches_come(programs, broker, patch):
+    source = f"""if True:
+        from gevent.monkey import patch_all
+        {patch}
+        import asyncio, millpond
+        app = millpond.App()
+        app.topic("orders").handler("billing")(lambda job: None)
+        asyncio.run(app.work())
+    """
     Api(broker).with_billing().publish("0")
-    late = programs.start([sys.executable, "-c", f"import millpond; {patched}"], environment(broker))
-    assert late.wait() == 1 and "before millpond is imported" in late.log
-    worker = programs.start([sys.executable, "-c", patched], environment(broker))
-    assert wait_until_finished(Api(broker))["acked"] == 1 and worker.stop() == 0
+    worker = programs.start([sys.executable, "-c", source], environment(broker))
+    assert wait_until_finished(Api(broker), 20)["acked"] == 1 and worker.stop() == 0
+    assert ("can hang" in worker.log) == ("queue=False" in patch)
 
 
 def test_a_signal_that_a_wrapper_forwards_does_not_end_the_drain(programs, broker):

@@ -1,9 +1,11 @@
-"""Refuses the monkey patches under which a worker would hang."""
+"""Adapts a worker to gevent's monkey patches, and refuses those under which it would hang."""
 
 import queue
 import sys
+from typing import Any
 
 from .._errors import Error
+from .._http import log
 
 _QUEUE_AT_IMPORT = queue.SimpleQueue
 
@@ -19,10 +21,17 @@ def require_real_threads() -> None:
 
 
 def require_one_kind_of_threads() -> None:
-    """Raises `Error` if greenlets would wait on real queues, or real threads on gevent's."""
+    """Raises `Error` if real threads would wait on gevent's queues, and warns of the reverse."""
     has_green_queues = _gevent_has_patched("queue") and _QUEUE_AT_IMPORT is queue.SimpleQueue
-    if _gevent_has_patched("threading") != has_green_queues:
-        raise Error("with gevent, app.work() needs monkey.patch_all() without arguments, before millpond is imported")
+    if has_green_queues and not _gevent_has_patched("threading"):
+        raise Error("with gevent, app.work() needs monkey.patch_all() without thread=False")
+    if _gevent_has_patched("threading") and not _gevent_has_patched("queue"):
+        log.warning("sync hooks and asyncio.to_thread can hang this worker; call patch_all() without queue=False")
+
+
+def new_queue() -> "queue.Queue[Any] | queue.SimpleQueue[Any]":
+    """Returns a queue on which a thread can wait. On the faster `SimpleQueue`, a greenlet would block all others."""
+    return queue.Queue() if _gevent_has_patched("threading") else _QUEUE_AT_IMPORT()
 
 
 def _gevent_has_patched(module: str) -> bool:

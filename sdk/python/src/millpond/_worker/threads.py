@@ -4,8 +4,9 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from queue import SimpleQueue
 from typing import TypeAlias
+
+from .green_threads import new_queue
 
 Call: TypeAlias = Callable[[], object]
 
@@ -33,7 +34,7 @@ class Pool:
 
     def __init__(self, name: str) -> None:
         self._name = f"millpond {name}"
-        self._calls: SimpleQueue[Callable[[], Call | None] | None] = SimpleQueue()
+        self._calls = new_queue()
         self._idle: list[None] = []
         """An entry for each idle thread. Its operations are atomic."""
 

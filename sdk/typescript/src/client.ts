@@ -8,6 +8,7 @@ import type { TraceContext } from "./content.js";
 import { Declared } from "./declaration.js";
 import type { Declaration } from "./declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "./duration.js";
+import type { Difference } from "./fidelity.js";
 import { Handle, type Lookup, type SummaryJson } from "./handle.js";
 import type { EncodedMessage } from "./message.js";
 import { DEFAULT_TABLE, Outbox } from "./outbox.js";
@@ -47,6 +48,7 @@ export type RecordSend = (
 export type Recording = RecordSend & { summary(lookup: Lookup): Promise<SummaryJson>; cancel(id: string): string };
 
 const METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE"];
+const PAYLOAD_WARNINGS_MAX = 500;
 const SEND_TIMEOUT_MS = 30_000;
 /** Longer than the longest wait of a take. */
 const REQUEST_TIMEOUT_MS = 90_000;
@@ -74,7 +76,7 @@ export class Client {
   readonly #outbox: Outbox | undefined;
   readonly #connect: () => Connection;
   readonly #options: ClientOptions;
-  readonly #convertingSenders = new Set<string>();
+  readonly #payloadWarnings = new Set<string>();
   readonly #publishers = new Map<string, Publisher>();
   #connection: Connection | undefined;
   #recording: Recording | undefined;
@@ -171,17 +173,33 @@ export class Client {
     return publisher;
   }
 
-  /** @internal Encodes a value. `checked` is the pending verdict of an asynchronous format. `sender` names the topic or task. */
-  encode<T>(sender: string, codec: DataCodec<T>, value: T): { payload: Data; checked?: Promise<void> | undefined } {
+  /** @internal Encodes a value. `checked` is the pending verdict of an asynchronous format. */
+  encode<T>(
+    topic: string,
+    codec: DataCodec<T>,
+    value: T,
+    task?: string,
+  ): { payload: Data; checked?: Promise<void> | undefined } {
     const payload = codec.encode(value);
-    const { exactPayloads } = this.#options;
+    const { exactPayloads = false } = this.#options;
     // The codec of a program that only sends may be unable to decode.
     if (!codec.isJson && !exactPayloads) return { payload };
-    const checked = checkArrival(codec, value, payload, (problem) => {
-      const message = `${problem}; send it as it should arrive, or give the topic a schema that restores it`;
+    const onDifference = ({ severity, message: problem }: Difference) => {
+      const message =
+        severity === "converted"
+          ? `${problem}; send it as it should arrive, or give the topic a schema that restores it`
+          : `a message is accepted, but may not arrive intact: ${problem}`;
       if (exactPayloads) throw new TypeError(message);
-      if (!this.#convertingSenders.has(sender)) this.warn(`${sender}: ${message}`);
-      this.#convertingSenders.add(sender);
+      const sender = task === undefined ? topic : `${topic}, task ${task}`;
+      const key = `${severity} ${sender}`;
+      if (this.#payloadWarnings.has(key) || this.#payloadWarnings.size >= PAYLOAD_WARNINGS_MAX) return;
+      // This comes first, because a logger may itself send to the topic.
+      this.#payloadWarnings.add(key);
+      this.warn(`${sender}: ${message}`);
+    };
+    const checked = checkArrival(codec, value, payload, {
+      isStrict: exactPayloads || task !== undefined,
+      onDifference,
     });
     return { payload, checked };
   }

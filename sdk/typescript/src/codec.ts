@@ -2,7 +2,7 @@
 
 import { type Data, toBytes, toText } from "./bytes.js";
 import { messageOf } from "./errors.js";
-import { difference } from "./fidelity.js";
+import { type Difference, difference } from "./fidelity.js";
 
 /** A payload format. A message for which `decode` throws becomes a dead letter. */
 export interface Codec<T> {
@@ -64,29 +64,41 @@ export function codecOf<T>(format: Format<T> | undefined): DataCodec<T> {
 }
 
 /**
- * Decodes a value's payload as a worker would, and throws if that fails or content is lost. Returns a promise only if
- * the format is asynchronous.
+ * Decodes a value's payload as a worker would, and throws if that fails or content is lost. With `isStrict`, it also
+ * throws for a degraded value. Returns a promise only if the format is asynchronous.
  */
 export function checkArrival<T>(
   codec: DataCodec<T>,
   value: T,
   payload: Data,
-  onConversion: (message: string) => void,
+  { isStrict, onDifference }: { isStrict: boolean; onDifference?: (found: Difference) => void },
 ): Promise<void> | undefined {
   const refuse = (cause: unknown) => {
     throw new TypeError(`a worker could not decode this value: ${messageOf(cause)}`, { cause });
   };
-  const compare = (arrived: T): undefined => {
-    const found = difference(value, arrived, codec.schema);
-    if (found?.isLoss) throw new TypeError(found.message);
-    if (found) onConversion(found.message);
+  const report = (found: Difference | undefined): undefined => {
+    if (found?.severity === "lost" || (isStrict && found?.severity === "degraded")) throw new TypeError(found.message);
+    if (found) onDifference?.(found);
   };
-  const arrived = orElse(() => codec.decode(payload), refuse);
+  const compare = (arrived: T): undefined => report(difference(value, arrived, codec.schema));
+  // An asynchronous format may look up what only a worker can see, such as a row that is not committed yet. Its error
+  // may quote the value.
+  const doubt = () => {
+    const found = difference(value, JSON.parse(toText(payload)));
+    const message = "its asynchronous format rejects data here, and a worker may too; set exactPayloads to refuse it";
+    report(found?.severity === "lost" ? found : { severity: "degraded", message });
+  };
+  let arrived;
+  try {
+    arrived = codec.decode(payload);
+  } catch (error) {
+    return refuse(error);
+  }
   if (!isPromise(arrived)) {
     compare(arrived);
     return undefined;
   }
-  const checked = arrived.then(compare);
+  const checked = arrived.then(compare, isStrict ? refuse : doubt);
   // The caller may await it only later.
   checked.catch(() => undefined);
   return checked;

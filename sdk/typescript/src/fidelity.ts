@@ -1,55 +1,70 @@
 // Compares a value that is sent with what a handler would get.
 //
-// A difference is a loss if content is gone, as when NaN becomes null. It is a conversion if the value or the topic's
-// format has chosen another form, as when a Date becomes text. A field that is undefined counts as absent, and a
-// schema may fill in a default for it.
+// A field that is undefined counts as absent, and a schema may fill in a default for it.
 
 type Path = (string | number)[];
 type Fields = Record<string | number, unknown>;
 
+/**
+ * From the mildest to the worst:
+ * - `converted`: the value or the topic's format has chosen another form, as when a Date becomes text.
+ * - `degraded`: JSON has only a stand-in for the value, as null is for NaN.
+ * - `lost`: a field is gone, or all that a Map, a Set or a Promise holds.
+ */
+const SEVERITIES = ["converted", "degraded", "lost"] as const;
+type Severity = (typeof SEVERITIES)[number];
+
 export interface Difference {
-  isLoss: boolean;
+  severity: Severity;
   message: string;
 }
 
+const PATH_STEPS_MAX = 16;
+const CONTAINERS = new Set(["Map", "Set", "Promise"]);
+/** Any other key is likely to be data, such as an address or a token, which must stay out of logs. */
+const FIELD_NAME = /^[A-Za-z_$]{1,40}\d{0,2}$/;
 /** The kinds of object whose content JSON keeps. */
 const TRANSPARENT = new Set(["Object", "Array", "String", "Number", "Boolean"]);
 
-/** Returns the first loss, or else the first conversion. `schema` is the format that has produced `arrived`. */
+/** Returns the first of the worst differences. `schema` is the format that has produced `arrived`. */
 export function difference(sent: unknown, arrived: unknown, schema?: unknown): Difference | undefined {
   const path: Path = [];
   let found: Difference | undefined;
 
-  function note(isLoss: boolean, describe: (field: string) => string): void {
-    if (!found || (isLoss && !found.isLoss)) found = { isLoss, message: describe(["data", ...path].join(".")) };
+  function note(severity: Severity, describe: (field: string) => string): void {
+    if (found && SEVERITIES.indexOf(found.severity) >= SEVERITIES.indexOf(severity)) return;
+    const steps = path.map((step) => (typeof step === "number" || FIELD_NAME.test(step) ? step : "*"));
+    found = { severity, message: describe(["data", ...steps].join(".")) };
   }
 
   function compare(one: unknown, other: unknown): void {
-    if (one === other || Object.is(one, other) || found?.isLoss) return;
+    if (one === other || Object.is(one, other) || found?.severity === "lost") return;
     if (other === undefined) {
       const isLoss = isInUnion(schema, sent, path, false);
       const cause = isLoss ? ", because an earlier member of the union also matches; use a discriminated union" : "";
-      note(isLoss, (field) => `${field} would not arrive${cause}`);
+      note(isLoss ? "lost" : "converted", (field) => `${field} would not arrive${cause}`);
       return;
     }
     const isSameKind = kindOf(one) === kindOf(other);
     if (isOpaque(one) && (!isSameKind || !isIterable(one))) {
       const remedy = kindOf(one) === "Promise" ? "await it" : "convert it, or give the topic a codec";
-      note(true, (field) => `cannot send ${named(one)} as JSON, in ${field}; ${remedy}`);
+      note(severityOf(one), (field) => `cannot send ${named(one)} as JSON, in ${field}; ${remedy}`);
+      // JSON keeps the fields that an application has added, as to an Error.
+      if (!isIterable(one)) compareContent(one, other);
       return;
     }
-    if (!isSameKind) note(false, (field) => `${field} is ${named(one)}, but would arrive as ${named(other)}`);
+    if (!isSameKind) note("converted", (field) => `${field} is ${named(one)}, but would arrive as ${named(other)}`);
     if (hasToJson(one)) compareContent(one.toJSON(), hasToJson(other) ? other.toJSON() : other);
     else compareContent(one, other);
   }
 
   function compareContent(one: unknown, other: unknown): void {
     if (!isObject(one) || !isObject(other)) {
-      if (one !== other) note(false, (field) => `${field} would arrive with another value`);
+      if (one !== other) note("converted", (field) => `${field} would arrive with another value`);
     } else if (isIterable(one) && isIterable(other)) {
       const [items, others] = [[...one], [...other]];
-      if (others.length > items.length) note(false, (field) => `${field} would arrive with more items`);
-      if (others.length < items.length) note(isOpaque(one), (field) => `${field} would arrive with fewer items`);
+      if (others.length > items.length) note("converted", (field) => `${field} would arrive with more items`);
+      if (others.length < items.length) note(severityOf(one), (field) => `${field} would arrive with fewer items`);
       items.forEach((item, index) => compareAt(index, item, others[index]));
     } else if (isIterable(one) && isOpaque(one)) {
       compare(one, other);
@@ -64,15 +79,27 @@ export function difference(sent: unknown, arrived: unknown, schema?: unknown): D
     path.pop();
   }
 
-  compare(sent, arrived);
+  try {
+    compare(sent, arrived);
+  } catch {
+    // The value may be nested too deeply, or have a getter or a `toJSON` that throws.
+    path.splice(PATH_STEPS_MAX);
+    note("degraded", (field) => `cannot compare ${field} with what would arrive; send plain data`);
+  }
   return found;
+}
+
+/** Returns how bad it is if the content of a value does not arrive. */
+function severityOf(value: unknown): Severity {
+  if (!isOpaque(value)) return "converted";
+  return CONTAINERS.has(tagOf(value)) ? "lost" : "degraded";
 }
 
 /** Returns true for a value whose content JSON does not keep. */
 function isOpaque(value: unknown): boolean {
   if (typeof value === "number") return !Number.isFinite(value);
   if (!isObject(value)) return false;
-  const tag = Object.prototype.toString.call(value).slice("[object ".length, -1);
+  const tag = tagOf(value);
   if (tag === "Date") return Number.isNaN(Number(value));
   if (hasToJson(value) || TRANSPARENT.has(tag)) return false;
   // An application's class may have a tag of its own, and ordinary fields.
@@ -106,6 +133,10 @@ function accepts(schema: unknown, value: unknown): boolean {
 function kindOf(value: unknown): string {
   if (!isObject(value)) return value === null ? "null" : typeof value;
   return (Object.getPrototypeOf(value) as { constructor?: { name?: string } } | null)?.constructor?.name || "Object";
+}
+
+function tagOf(value: unknown): string {
+  return Object.prototype.toString.call(value).slice("[object ".length, -1);
 }
 
 function named(value: unknown): string {

@@ -24,7 +24,7 @@ export const REFUSED_RESULT = "a proxy or the broker refused the request with th
 export async function toResult(codec: DataCodec<unknown>, value: unknown): Promise<unknown> {
   const json = toText(codec.encode(value));
   const plain = parseWithin(json, RESULT_BYTES_MAX);
-  await checkArrival(codec, value, json, () => undefined);
+  await checkArrival(codec, value, json, { isStrict: true });
   return plain;
 }
 

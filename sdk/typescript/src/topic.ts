@@ -217,7 +217,7 @@ export class SendingTopic<T> {
       throw new TypeError(`the task ${task} cannot be sent: ${messageOf(cause)}`, { cause });
     };
     try {
-      const encoded = this.#client.encode(`${this.name}, task ${task}`, this.codec, value);
+      const encoded = this.#client.encode(this.name, this.codec, value, task);
       const checked = encoded.checked?.catch(refuse);
       // The caller may await it only later.
       checked?.catch(() => undefined);

@@ -5,7 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Millpond } from "millpond";
 import pg from "pg";
 
-const waits = new Millpond().topic("waits", (ms) =>
+const waits = new Millpond({ exactPayloads: true }).topic("waits", (ms) =>
   Number(ms) < 0 ? Promise.reject(new Error("negative")) : sleep(Number(ms), ms),
 );
 const outbox = new pg.Client({ connectionString: process.env.DATABASE_URL });

@@ -3,6 +3,7 @@
 // It imitates no rule of the queue: nothing is delayed, retried, filtered, ordered by key or dropped as a repeat.
 
 import type { Millpond } from "../app.js";
+import { toText } from "../bytes.js";
 import type { Client, Recording, RecordSend } from "../client.js";
 import type { CoalesceFields } from "../coalesce.js";
 import type { DataCodec } from "../codec.js";
@@ -150,7 +151,11 @@ export class Recorder {
     const message = asTaken(item, this.#offsets.get(topic) ?? 0);
     const { task, key, headers, idempotencyKey } = new ReceivedContent(message);
     const own = Object.entries(headers).filter(([name]) => name !== TASK_HEADER && name !== PRIORITY_HEADER);
-    const data = await codec.decode(payloadOf(message));
+    const data = await Promise.resolve(codec.decode(payloadOf(message))).catch((error: unknown): unknown => {
+      if (!codec.isJson) throw error;
+      // The send has left the verdict of an asynchronous format to the worker.
+      return JSON.parse(toText(payloadOf(message)));
+    });
     const { delay_ms: delayMs, priority, coalesce_key: stored, debounce_ms: debounceMs } = item;
     const coalesceKey = task !== undefined && stored?.endsWith(`@${task}`) ? stored.slice(0, -task.length - 1) : stored;
     this.sent.push({

@@ -6,6 +6,7 @@ import { inspect, isDeepStrictEqual } from "node:util";
 
 import fc from "fast-check";
 import { Release, Retry, text } from "millpond";
+import { record } from "millpond/testing";
 import { z } from "zod";
 
 import { setUp } from "./support.js";
@@ -73,9 +74,9 @@ for (const exactPayloads of [false, true]) {
     app.topic("values", (json) => (format ? format.parseAsync(json) : json)).work("check", () => {});
 
     const property = fc.asyncProperty(cases, async ({ schema, value }) => {
-      let hasWarned = false;
+      let [hasWarned, isDoubted] = [false, false];
       const sender = broker.app({
-        logger: { warn: () => (hasWarned = true) },
+        logger: { warn: (message) => ([hasWarned, isDoubted] = [true, message.includes("asynchronous")]) },
         ...(exactPayloads && { exactPayloads }),
       });
       const result = await sender
@@ -86,6 +87,7 @@ for (const exactPayloads of [false, true]) {
       if (result instanceof TypeError) return void counts.refused++;
       format = schema;
       const [run, ...others] = await broker.drain(app);
+      if (isDoubted) return assert.equal(run.outcome, "reject");
       assert.deepEqual([run.outcome, others], ["ack", []]);
       const isEqual = isDeepStrictEqual(run.data, value);
       assert.equal(hasWarned, !isEqual, `${inspect(value)} arrived as ${inspect(run.data)}`);
@@ -97,11 +99,62 @@ for (const exactPayloads of [false, true]) {
   });
 }
 
-test("a send names the field whose content it would lose", async (t) => {
-  const { app, orders } = await setUp(t);
-  for (const total of [NaN, -Infinity, new Error("no"), /x/, Uint8Array.of(1), new Date(NaN), new ArrayBuffer(1)]) {
-    await assert.rejects(orders.send({ lines: [{ total }] }), /cannot send .* in data\.lines\.0\.total;/);
+const DEGRADED = [NaN, -Infinity, new Error("hunter2"), /x/, Uint8Array.of(1), new Date(NaN), new ArrayBuffer(1)];
+
+test("every kind of send to a topic stores JSON's stand-in for a value, and warns once", async (t) => {
+  const { broker, app, warnings } = await setUp(t);
+  for (const [index, total] of DEGRADED.entries()) {
+    const [topic, value] = [app.topic(`totals-${index}`), { "ada@example.com": [{ total }] }];
+    topic.work("billing", (job) => void (job.offset === 0 && job.sendOnAck(topic, value)));
+    await topic.send(value);
+    await topic.sendMany([value]);
+    await topic.send(value, { outbox: { query: async () => {} } });
+    const arrived = (await broker.drain(app)).map((run) => run.data);
+    assert.deepEqual(arrived, Array(3).fill(JSON.parse(JSON.stringify(value))));
+    assert.equal(warnings.length, index + 1);
+    assert.match(warnings[index], /accepted.* in data\.\*\.0\.total; convert it/);
   }
+  assert.doesNotMatch(warnings.join(), /hunter2|ada/);
+});
+
+test("a topic takes a value that cannot be compared", async (t) => {
+  const { orders, warnings } = await setUp(t);
+  await orders.send({ label: { toJSON: (/** @type {string} */ key) => key.toUpperCase() } });
+  assert.match(warnings[0], /cannot compare data\.label/);
+});
+
+test("warnings are bounded, and a logger that throws fails no send", async (t) => {
+  const warn = t.mock.fn(() => assert.fail("broken"));
+  const { app } = await setUp(t, "manual", { logger: { warn } });
+  const recorder = record(app);
+  for (let index = 0; index < 600; index++) await app.topic(`tenant-${index}`).send([NaN]);
+  assert.deepEqual([warn.mock.callCount(), recorder.sent[599].data], [500, [null]]);
+});
+
+test("a topic leaves the verdict of an asynchronous format to the worker", async (t) => {
+  const { broker, app, warnings } = await setUp(t);
+  let isCommitted = false;
+  const users = app.topic("users", async (name) => (isCommitted ? name : assert.fail(`no user ${name}`)));
+  users.work("welcome", () => {});
+  await users.send("hunter2");
+  await assert.rejects(users.send(new Set([1])), /cannot send a Set/);
+  const recorder = record(app);
+  await users.send("ada");
+  recorder.stop();
+  isCommitted = true;
+  assert.deepEqual([(await broker.drain(app))[0].data, recorder.sent[0].data], ["hunter2", "ada"]);
+  assert.match(warnings.join(), /asynchronous format rejects/);
+  assert.doesNotMatch(warnings.join(), /hunter2/);
+});
+
+test("a send names the field whose content it would lose", async (t) => {
+  const { broker, app, orders } = await setUp(t);
+  const [task, exact] = [app.task("bill"), broker.app({ exactPayloads: true }).topic("orders")];
+  for (const total of DEGRADED) {
+    await assert.rejects(task.send({ lines: [{ total }] }), /cannot send .* in data\.lines\.0\.total;/);
+    await assert.rejects(exact.send({ lines: [{ total }] }), /cannot send .* in data\.lines\.0\.total;/);
+  }
+  await assert.rejects(orders.send([NaN, Object.assign(new Error(), { ids: new Set([1]) })]), /in data\.1\.ids;/);
   const events = app.topic("events", z.object({ all: z.array(z.union([Charge, Refund])).optional() }));
   await assert.rejects(events.send({ all: [{ order: 7, reason: "damaged" }] }), /data\.all\.0\.reason .* union/);
 });
@@ -117,8 +170,8 @@ test("a conversion is stored as plain JSON, with one warning for its topic", asy
   assert.match(warnings[0], /orders: data\.at is a Date, but would arrive as a string/);
 });
 
-test("an asynchronous format checks every kind of send, and keeps their order", async (t) => {
-  const { broker, app, orders } = await setUp(t);
+test("with exactPayloads, an asynchronous format checks every kind of send, and keeps their order", async (t) => {
+  const { broker, app, orders } = await setUp(t, "manual", { exactPayloads: true });
   const waits = app.topic("waits", (ms) =>
     Number(ms) < 0 ? Promise.reject(new Error("negative")) : sleep(Number(ms), ms),
   );

@@ -2,16 +2,26 @@
 
 import json
 import logging
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import date
 from decimal import Decimal
-from typing import Any
+from typing import Annotated, Any, TypedDict
 from unittest.mock import MagicMock
 from uuid import UUID
 
 import millpond
 import pytest
-from pydantic import BaseModel, Field, SecretBytes, SecretStr
+from pydantic import (
+    BaseModel,
+    Field,
+    PlainSerializer,
+    RootModel,
+    SecretBytes,
+    SecretStr,
+    field_serializer,
+    model_serializer,
+)
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -65,6 +75,54 @@ class Misnamed(BaseModel):
         return super().model_dump_json()
 
 
+class Item(BaseModel):
+    id: int = 1
+
+
+class Gift(Item):
+    note: str = Field("hello", serialization_alias="Note")
+
+
+class Cart(BaseModel):
+    item: Item
+
+
+class Sparse(BaseModel):
+    labels: dict[str, int | None]
+
+    @field_serializer("labels")
+    def without_none(self, labels):
+        return {name: label for name, label in labels.items() if label is not None}
+
+
+class Shaped(BaseModel, serialize_by_alias=True):
+    dry_run: bool = Field(True, alias="dryRun")
+    count: int = Field(0, exclude_if=lambda count: not count)
+    gifts: list[Annotated[Gift, PlainSerializer(lambda gift: {"id": gift.id})]] = [Gift()]
+
+
+class Bearer(BaseModel):
+    token: Annotated[SecretStr, PlainSerializer(lambda token: f"Bearer {token}")]
+
+
+class Header(BaseModel):
+    token: SecretStr
+    rule: str = ""
+
+    @model_serializer
+    def as_header(self):
+        return {"auth": f"Bearer {self.token.get_secret_value() if self.rule else self.token}", "rule": self.rule}
+
+
+class Lazy(BaseModel, validate_default=True):
+    tokens: Iterable[SecretStr] = ()
+    lines: Iterable[str] = ()
+
+
+class Row(TypedDict):
+    id: int
+
+
 @pytest.fixture(autouse=True)
 def forget_warnings(monkeypatch):
     monkeypatch.setattr("millpond._codec.conversions._logged", {})
@@ -85,6 +143,8 @@ def forget_warnings(monkeypatch):
         (Any, Cached(1), '{"id":1}', {"id": 1}, "as dict, not Cached"),
         (Model, Model(meta=[float("nan"), b"a"]), '{"meta":[null,"a"]}', Model(meta=[None, "a"]), "data.meta.*"),
         (Model, Model(session="hunter2"), '{"meta":null}', Model(), "data.session"),
+        (Sparse, Sparse(labels={"a": None, "b": 1}), '{"labels":{"b":1}}', Sparse(labels={"b": 1}), "data.labels.a"),
+        (Row, {"id": 1, "newer": 2}, '{"id":1,"newer":2}', {"id": 1}, "data.newer"),
         pytest.param(list, json.loads(DEEP), DEEP, json.loads(DEEP), "RecursionError", id="deep"),
     ],
 )
@@ -116,6 +176,11 @@ def test_every_kind_of_send_converts_and_warns_once(millpond_recorder, caplog, k
         (dict, {"at": DAY, 7: 1, "7": 2}, "data.7 would be lost"),
         (Misnamed, Misnamed(dryRun=True), "data.dry_run would be lost"),
         (list[str], [DAY, b"a"], "data[1] would arrive as str, not bytes"),
+        (Model, Model(meta={"cart": Cart(item=Gift())}), "data.meta.cart.item.note would be lost"),
+        (Model, Model(meta={"auth": Bearer(token="hunter2")}), "data.meta.auth.token is a secret"),
+        (Model, Model(meta=Header(token="hunter2")), "data.meta.token is a secret"),
+        (Lazy, Lazy(tokens=["hunter2"]), "data.tokens yields a secret"),
+        (Model, Model(meta=Lazy(tokens=["hunter2"])), "data.meta.tokens yields a secret"),
         (list[int], ["7"], "a worker could not decode"),
     ],
 )
@@ -124,6 +189,27 @@ def test_a_conversion_does_not_hide_a_loss(millpond_recorder, caplog, kind, valu
         millpond.App().topic("events", kind).send(value)
     assert problem in str(caught.value) and "hunter2" not in str(caught.value)
     assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    "value", [Shaped(), Header(token="hunter2", rule="*" * 20), RootModel[dict]({"a": 1}), Sparse(labels={"a": None})]
+)
+def test_a_model_may_choose_its_keys(millpond_recorder, value):
+    millpond.App().topic("events", Model).send(Model(meta=value))
+    assert millpond_recorder.sent[0].data.meta == value.model_dump()
+
+
+def test_an_iterable_of_text_may_look_like_a_mask(millpond_recorder):
+    millpond.App().topic("events", Lazy).send(Lazy(lines=["*" * 10]))
+    assert list(millpond_recorder.sent[0].data.lines) == ["*" * 10]
+
+
+def test_a_union_keeps_its_tag_beside_a_conversion(millpond_recorder, caplog):
+    events = millpond.App().topic("events", tuple[str | date, dict[str, Any], Lazy])
+    events.send((DAY, {"at": DAY}, Lazy(lines=["read once"])))
+    when, meta, lazy = millpond_recorder.sent[0].data
+    assert (when, meta, list(lazy.lines)) == (DAY, {"at": TEXT}, ["read once"])
+    assert "data.*.at would" in caplog.text
 
 
 def test_warnings_are_bounded_and_show_no_data(millpond_recorder, caplog):

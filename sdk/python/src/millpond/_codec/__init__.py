@@ -15,7 +15,7 @@ from typing import Any, Generic, TypeVar, cast
 from .annotations import resolve
 from .comparison import AnySequence, Difference, difference
 from .conversions import warn
-from .losses import losses
+from .losses import losses, masked_iterator
 from .marks import mark
 from .models import Naming, is_model, model_parser
 from .reader import Reader
@@ -89,20 +89,26 @@ class _Typed:
     def encode(self, data: Any) -> bytes:
         """Returns the first form that arrives equal, or else on a topic the first that loses nothing."""
         inexact: list[tuple[bytes, Any, Difference]] = []
+        # Writing a value again would find its iterators used up.
+        written: dict[Writer, bytes] = {}
         for has_marks in (False, True) if self._checker.has_unions else (False,):
-            errors = []
+            errors, forms = [], []
             for writer in self._writers:
                 try:
-                    payload = writer.write(data)
+                    payload = written[writer] = written.get(writer) or writer.write(data)
                     payload = self._marked(data, payload) if has_marks else payload
                     received = self._received(payload)
                 except ValueError as error:
                     errors.append(error)
                     continue
+                if self.has_models and (masked := masked_iterator(data, received, payload)):
+                    raise self._refusal(masked)
                 if not (found := _compare(data, received)):
                     return payload
-                inexact.append((payload, received, found))
+                forms.append((payload, received, found))
                 errors.append(self._refusal(found))
+            # Marked forms go first, so that a union's type does not depend on a conversion in another field.
+            inexact = forms + inexact
         if self._topic is None or not inexact:
             raise errors[0]
         return self._without_loss(data, inexact)

@@ -47,6 +47,23 @@ def dump_model(model: Any, naming: Naming) -> str:
     return str(model.model_dump_json(**options))
 
 
+def has_serializer(kind: Any, name: str) -> bool:
+    """Returns true if the application's own code writes this field of a Pydantic model."""
+    if not is_pydantic(kind):
+        return False
+    decorators = kind.__pydantic_decorators__
+    if decorators.model_serializers or kind.model_config.get("json_encoders") or not _takes_options(kind):
+        return True
+    if any({name, "*"} & set(serializer.info.fields) for serializer in decorators.field_serializers.values()):
+        return True
+    return name in kind.model_fields and _names_serializer(kind.model_fields[name].rebuild_annotation())
+
+
+def _names_serializer(annotation: Any) -> bool:
+    is_serializer = type(annotation).__name__ in ("PlainSerializer", "WrapSerializer")
+    return is_serializer or any(map(_names_serializer, get_args(annotation)))
+
+
 def _takes_options(kind: Any) -> bool:
     """Returns false for a model that overrides the method, which may then pass options of its own."""
     return str(kind.model_dump_json.__module__).startswith("pydantic.")

@@ -48,7 +48,8 @@ export type RecordSend = (
 export type Recording = RecordSend & { summary(lookup: Lookup): Promise<SummaryJson>; cancel(id: string): string };
 
 const METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE"];
-const PAYLOAD_WARNINGS_MAX = 500;
+const WARNED_SENDERS_MAX = 100;
+const WARNINGS_PER_SENDER_MAX = 5;
 const SEND_TIMEOUT_MS = 30_000;
 /** Longer than the longest wait of a take. */
 const REQUEST_TIMEOUT_MS = 90_000;
@@ -76,7 +77,7 @@ export class Client {
   readonly #outbox: Outbox | undefined;
   readonly #connect: () => Connection;
   readonly #options: ClientOptions;
-  readonly #payloadWarnings = new Set<string>();
+  readonly #payloadWarnings = new Map<string, Set<string>>();
   readonly #publishers = new Map<string, Publisher>();
   #connection: Connection | undefined;
   #recording: Recording | undefined;
@@ -190,18 +191,23 @@ export class Client {
           ? `${problem}; send it as it should arrive, or give the topic a schema that restores it`
           : `a message is accepted, but may not arrive intact: ${problem}`;
       if (exactPayloads) throw new TypeError(message);
-      const sender = task === undefined ? topic : `${topic}, task ${task}`;
-      const key = `${severity} ${sender}`;
-      if (this.#payloadWarnings.has(key) || this.#payloadWarnings.size >= PAYLOAD_WARNINGS_MAX) return;
-      // This comes first, because a logger may itself send to the topic.
-      this.#payloadWarnings.add(key);
-      this.warn(`${sender}: ${message}`);
+      this.#warnOfPayload(task === undefined ? topic : `${topic}, task ${task}`, message);
     };
     const checked = checkArrival(codec, value, payload, {
       isStrict: exactPayloads || task !== undefined,
       onDifference,
     });
     return { payload, checked };
+  }
+
+  #warnOfPayload(sender: string, message: string): void {
+    if (!this.#payloadWarnings.has(sender) && this.#payloadWarnings.size >= WARNED_SENDERS_MAX) return;
+    const logged = this.#payloadWarnings.get(sender) ?? new Set<string>();
+    const withoutIndexes = message.replace(/\.\d+/g, ".*");
+    if (logged.has(withoutIndexes) || logged.size >= WARNINGS_PER_SENDER_MAX) return;
+    // This comes first, because a logger may itself send to the topic.
+    this.#payloadWarnings.set(sender, logged.add(withoutIndexes));
+    this.warn(`${sender}: ${withoutIndexes}`);
   }
 
   /** @internal */

@@ -9,7 +9,7 @@ type Fields = Record<string | number, unknown>;
  * From the mildest to the worst:
  * - `converted`: the value or the topic's format has chosen another form, as when a Date becomes text.
  * - `degraded`: JSON has only a stand-in for the value, as null is for NaN.
- * - `lost`: a field is gone, or all that a Map, a Set or a Promise holds.
+ * - `lost`: a field is gone, or all that a container such as a Map holds.
  */
 const SEVERITIES = ["converted", "degraded", "lost"] as const;
 type Severity = (typeof SEVERITIES)[number];
@@ -20,7 +20,9 @@ export interface Difference {
 }
 
 const PATH_STEPS_MAX = 16;
-const CONTAINERS = new Set(["Map", "Set", "Promise"]);
+/** A value with cycles would overflow the stack on endlessly many paths. */
+const OVERFLOWS_MAX = 100;
+const CONTAINERS = new Set(["Map", "Set", "Promise", "ArrayBuffer", "SharedArrayBuffer", "DataView", "Blob", "File"]);
 /** Any other key is likely to be data, such as an address or a token, which must stay out of logs. */
 const FIELD_NAME = /^[A-Za-z_$]{1,40}\d{0,2}$/;
 /** The kinds of object whose content JSON keeps. */
@@ -30,15 +32,28 @@ const TRANSPARENT = new Set(["Object", "Array", "String", "Number", "Boolean"]);
 export function difference(sent: unknown, arrived: unknown, schema?: unknown): Difference | undefined {
   const path: Path = [];
   let found: Difference | undefined;
+  let overflows = 0;
 
-  function note(severity: Severity, describe: (field: string) => string): void {
+  function note(severity: Severity, describe: (field: string) => string, place = path): void {
     if (found && SEVERITIES.indexOf(found.severity) >= SEVERITIES.indexOf(severity)) return;
-    const steps = path.map((step) => (typeof step === "number" || FIELD_NAME.test(step) ? step : "*"));
+    const steps = place.map((step) => (typeof step === "number" || FIELD_NAME.test(step) ? step : "*"));
     found = { severity, message: describe(["data", ...steps].join(".")) };
   }
 
+  function noteOpaque(value: unknown): void {
+    const remedy = kindOf(value) === "Promise" ? "await it" : "convert it, or give the topic a codec";
+    note(severityOf(value), (field) => `cannot send ${named(value)} as JSON, in ${field}; ${remedy}`);
+  }
+
+  function noteFailure(error: unknown): void {
+    // The value may be nested too deeply, or have a getter or a `toJSON` that throws.
+    if (error instanceof RangeError) overflows++;
+    const place = path.slice(0, PATH_STEPS_MAX);
+    note("degraded", (field) => `cannot compare ${field} with what would arrive; send plain data`, place);
+  }
+
   function compare(one: unknown, other: unknown): void {
-    if (one === other || Object.is(one, other) || found?.severity === "lost") return;
+    if (one === other || Object.is(one, other) || found?.severity === "lost" || overflows > OVERFLOWS_MAX) return;
     if (other === undefined) {
       const isLoss = isInUnion(schema, sent, path, false);
       const cause = isLoss ? ", because an earlier member of the union also matches; use a discriminated union" : "";
@@ -47,8 +62,7 @@ export function difference(sent: unknown, arrived: unknown, schema?: unknown): D
     }
     const isSameKind = kindOf(one) === kindOf(other);
     if (isOpaque(one) && (!isSameKind || !isIterable(one))) {
-      const remedy = kindOf(one) === "Promise" ? "await it" : "convert it, or give the topic a codec";
-      note(severityOf(one), (field) => `cannot send ${named(one)} as JSON, in ${field}; ${remedy}`);
+      noteOpaque(one);
       // JSON keeps the fields that an application has added, as to an Error.
       if (!isIterable(one)) compareContent(one, other);
       return;
@@ -65,26 +79,30 @@ export function difference(sent: unknown, arrived: unknown, schema?: unknown): D
       const [items, others] = [[...one], [...other]];
       if (others.length > items.length) note("converted", (field) => `${field} would arrive with more items`);
       if (others.length < items.length) note(severityOf(one), (field) => `${field} would arrive with fewer items`);
-      items.forEach((item, index) => compareAt(index, item, others[index]));
+      for (const index of items.keys()) compareAt(index, items, others);
     } else if (isIterable(one) && isOpaque(one)) {
-      compare(one, other);
+      noteOpaque(one);
     } else {
-      for (const key of Object.keys(one)) if (one[key] !== undefined) compareAt(key, one[key], other[key]);
+      for (const key of Object.keys(one)) compareAt(key, one, other);
     }
   }
 
-  function compareAt(key: string | number, one: unknown, other: unknown): void {
+  function compareAt(key: string | number, one: object, other: object): void {
     path.push(key);
-    compare(one, other);
-    path.pop();
+    try {
+      const item = (one as Fields)[key];
+      if (item !== undefined || typeof key === "number") compare(item, (other as Fields)[key]);
+    } catch (error) {
+      noteFailure(error);
+    } finally {
+      path.pop();
+    }
   }
 
   try {
     compare(sent, arrived);
-  } catch {
-    // The value may be nested too deeply, or have a getter or a `toJSON` that throws.
-    path.splice(PATH_STEPS_MAX);
-    note("degraded", (field) => `cannot compare ${field} with what would arrive; send plain data`);
+  } catch (error) {
+    noteFailure(error);
   }
   return found;
 }
@@ -92,7 +110,9 @@ export function difference(sent: unknown, arrived: unknown, schema?: unknown): D
 /** Returns how bad it is if the content of a value does not arrive. */
 function severityOf(value: unknown): Severity {
   if (!isOpaque(value)) return "converted";
-  return CONTAINERS.has(tagOf(value)) ? "lost" : "degraded";
+  if (!isObject(value)) return "degraded";
+  const hasItems = (Symbol.iterator in value || Symbol.asyncIterator in value) && !ArrayBuffer.isView(value);
+  return CONTAINERS.has(tagOf(value)) || (hasItems && Object.keys(value).length === 0) ? "lost" : "degraded";
 }
 
 /** Returns true for a value whose content JSON does not keep. */
@@ -142,6 +162,7 @@ function tagOf(value: unknown): string {
 function named(value: unknown): string {
   if (value === null || value === undefined) return String(value);
   if (typeof value === "number" && !Number.isFinite(value)) return String(value);
+  if (/(Iterator|Generator)$/.test(tagOf(value))) return "an iterator";
   const kind = kindOf(value) === "Date" && isOpaque(value) ? "invalid Date" : kindOf(value);
   return `${/^[aeio]/i.test(kind) ? "an" : "a"} ${kind}`;
 }

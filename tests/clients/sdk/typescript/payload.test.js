@@ -99,7 +99,7 @@ for (const exactPayloads of [false, true]) {
   });
 }
 
-const DEGRADED = [NaN, -Infinity, new Error("hunter2"), /x/, Uint8Array.of(1), new Date(NaN), new ArrayBuffer(1)];
+const DEGRADED = [NaN, -Infinity, new Error("hunter2"), /x/, Uint8Array.of(1), new Date(NaN), new DOMException()];
 
 test("every kind of send to a topic stores JSON's stand-in for a value, and warns once", async (t) => {
   const { broker, app, warnings } = await setUp(t);
@@ -112,7 +112,7 @@ test("every kind of send to a topic stores JSON's stand-in for a value, and warn
     const arrived = (await broker.drain(app)).map((run) => run.data);
     assert.deepEqual(arrived, Array(3).fill(JSON.parse(JSON.stringify(value))));
     assert.equal(warnings.length, index + 1);
-    assert.match(warnings[index], /accepted.* in data\.\*\.0\.total; convert it/);
+    assert.match(warnings[index], /accepted.* in data\.\*\.\*\.total; convert it/);
   }
   assert.doesNotMatch(warnings.join(), /hunter2|ada/);
 });
@@ -123,12 +123,37 @@ test("a topic takes a value that cannot be compared", async (t) => {
   assert.match(warnings[0], /cannot compare data\.label/);
 });
 
+test("a field that cannot be compared hides no later loss", async (t) => {
+  const { orders } = await setUp(t);
+  const label = { toJSON: (/** @type {string} */ key) => key.toUpperCase() };
+  await assert.rejects(orders.send({ label, ids: new Set([1]) }), /a Set as JSON, in data\.ids;/);
+});
+
+for (const body of [
+  new Map([[1, 2]]).values(),
+  new ArrayBuffer(1),
+  new Blob(["a"]),
+  new Headers({ a: "b" }),
+  new URLSearchParams("a=b"),
+]) {
+  test(`a topic refuses ${Object.prototype.toString.call(body)}, of which JSON keeps nothing`, async (t) => {
+    const { orders } = await setUp(t);
+    await assert.rejects(orders.send({ body }), /cannot send .* in data\.body;/);
+  });
+}
+
+test("a topic warns once of each problem, up to five", async (t) => {
+  const { orders, warnings } = await setUp(t);
+  for (const name of "abcdefg") await orders.sendMany([{ [name]: [NaN] }, { [name]: [1, NaN] }]);
+  assert.deepEqual(warnings.join().match(/data[^;]*/g), ["data.a.*", "data.b.*", "data.c.*", "data.d.*", "data.e.*"]);
+});
+
 test("warnings are bounded, and a logger that throws fails no send", async (t) => {
   const warn = t.mock.fn(() => assert.fail("broken"));
   const { app } = await setUp(t, "manual", { logger: { warn } });
   const recorder = record(app);
-  for (let index = 0; index < 600; index++) await app.topic(`tenant-${index}`).send([NaN]);
-  assert.deepEqual([warn.mock.callCount(), recorder.sent[599].data], [500, [null]]);
+  for (let index = 0; index < 110; index++) await app.topic(`tenant-${index}`).send([NaN]);
+  assert.deepEqual([warn.mock.callCount(), recorder.sent[109].data], [100, [null]]);
 });
 
 test("a topic leaves the verdict of an asynchronous format to the worker", async (t) => {
@@ -159,14 +184,14 @@ test("a send names the field whose content it would lose", async (t) => {
   await assert.rejects(events.send({ all: [{ order: 7, reason: "damaged" }] }), /data\.all\.0\.reason .* union/);
 });
 
-test("a conversion is stored as plain JSON, with one warning for its topic", async (t) => {
+test("a conversion is stored as plain JSON, with one warning for each problem", async (t) => {
   const { broker, app, orders, warnings } = await setUp(t);
   app.topic("orders", text).work("billing", () => {});
   await orders.sendMany([{ at: new Date(0), note: undefined }, new Money()]);
   await app.topic("orders", Charge).send(Object({ order: 7, extra: 1 }));
   const payloads = (await broker.drain(app)).map((run) => run.data);
   assert.deepEqual(payloads, ['{"at":"1970-01-01T00:00:00.000Z"}', '{"cents":250}', '{"order":7,"extra":1}']);
-  assert.equal(warnings.length, 1);
+  assert.equal(warnings.length, 3);
   assert.match(warnings[0], /orders: data\.at is a Date, but would arrive as a string/);
 });
 

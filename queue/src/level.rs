@@ -14,11 +14,23 @@ pub enum Level {
     Accounting = 2,
     /// The rules of data format 9: a message is deleted only for a cause, and a seek keeps the state of other messages.
     Causes = 3,
+    /// The rules of data format 10.
+    Tasks = 4,
 }
 
 impl Level {
     /// The highest level that this version can apply.
-    pub const NEWEST: Self = Self::Causes;
+    pub const NEWEST: Self = Self::Tasks;
+
+    /// Returns the highest known level that `number` includes.
+    pub(crate) const fn at(number: u32) -> Self {
+        match number {
+            ..=1 => Self::First,
+            2 => Self::Accounting,
+            3 => Self::Causes,
+            4.. => Self::Tasks,
+        }
+    }
 
     /// Returns the number by which logs, snapshots and cluster members name this level.
     #[must_use]
@@ -26,3 +38,5 @@ impl Level {
         self as u32
     }
 }
+
+const _: () = assert!(Level::at(u32::MAX).number() == Level::NEWEST.number());

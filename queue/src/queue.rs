@@ -198,11 +198,7 @@ impl Queue {
 
     /// Returns the level whose rules are in force.
     pub(crate) fn rule_level(&self) -> Level {
-        match self.has_level(Level::Accounting) {
-            true if self.has_level(Level::Causes) => Level::Causes,
-            true => Level::Accounting,
-            false => Level::First,
-        }
+        Level::at(self.level())
     }
 
     pub(crate) fn subscription_and_topic(

@@ -48,6 +48,7 @@ const fn format_at(level: Level) -> u32 {
         Level::First => 4,
         Level::Accounting => 5,
         Level::Causes => 6,
+        Level::Tasks => 7,
     }
 }
 

@@ -19,7 +19,7 @@ use crate::driver::{Driver, STREAM};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "9-queues";
+const NEWEST: &str = "10-queues";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -30,6 +30,7 @@ fn format_6_opens_with_its_leases_labels_tasks_breakers_and_tokens() {
     check(&read(6));
     check(&read("7-queues"));
     check(&read("8-queues"));
+    check(&read("9-queues"));
     check(&made);
 }
 

@@ -22,7 +22,7 @@ use crate::format_6::{operate, take};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "9-keys";
+const NEWEST: &str = "10-keys";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -32,6 +32,7 @@ fn format_7_opens_with_its_lanes_claims_and_schedules() {
     pin(NEWEST, &made);
     check(&read("7-keys"));
     check(&read("8-keys"));
+    check(&read("9-keys"));
     check(&made);
 }
 

@@ -21,7 +21,7 @@ use crate::format_7::{append, encode, keyed};
 use crate::released::{pin, read};
 
 /// The same store as the newest format writes it.
-const NEWEST: &str = "9-ledger";
+const NEWEST: &str = "10-ledger";
 const HOUR_MS: u64 = 3_600_000;
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
@@ -30,6 +30,7 @@ fn format_8_opens_with_its_ledgers_filters_and_redriven_messages() {
     let made = make(Level::NEWEST);
     pin(NEWEST, &made);
     check(&read("8-ledger"));
+    check(&read("9-ledger"));
     check(&made);
 }
 

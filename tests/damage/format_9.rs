@@ -1,33 +1,37 @@
 //! Opens the checked-in store with the state that format 9 adds. It has each part twice: in a snapshot, and in the log
 //! after it.
 //!
-//! `MILLPOND_BLESS=1` regenerates it.
+//! `MILLPOND_BLESS=1` regenerates its copy in the newest format.
 
 use millpond_broker::internal::command::DeleteSubscription;
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_queue::internal::Settlement;
+use millpond_queue::internal::{Level, Settlement};
 
 use crate::commands::{new_topic, redrive, rewind, target};
 use crate::disk::{Contents, Disk};
 use crate::driver::Driver;
 use crate::format_7::{append, keyed, take_all};
 use crate::format_8::{counts, settle_next, subscribe};
-use crate::released::pin;
+use crate::released::{pin, read};
 
-const NEWEST: &str = "9-causes";
+const NEWEST: &str = "10-causes";
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 
 #[test]
 fn format_9_opens_with_its_topic_ledgers_unclaimed_messages_and_seeks() {
-    let made = make();
+    let made = make(Level::NEWEST);
     pin(NEWEST, &made);
+    check(&read("9-causes"));
+    check(&made);
+}
 
-    let mut driver = Driver::begin(&Disk::of(&made), 10);
+fn check(store: &Contents) {
+    let mut driver = Driver::begin(&Disk::of(store), 10);
     for name in NAMES {
         let queue = driver.shard.engine();
-        let topic = queue.topic_id(&format!("{name}-left")).unwrap();
-        let ledger = queue.topic_ledger(topic).unwrap();
+        let topic = queue.topic_id(&format!("{name}-left")).expect("it exists");
+        let ledger = queue.topic_ledger(topic).expect("it has a ledger");
         assert_eq!(
             [ledger.entered, ledger.acked, ledger.dead_lettered],
             [4, 1, 1]
@@ -45,9 +49,9 @@ fn format_9_opens_with_its_topic_ledgers_unclaimed_messages_and_seeks() {
     }
 }
 
-fn make() -> Contents {
+pub fn make(level: Level) -> Contents {
     let disk = Disk::default();
-    let mut driver = Driver::begin(&disk, 0);
+    let mut driver = Driver::begin_at(level, &disk, 0);
     for name in NAMES {
         let topic = format!("{name}-left");
         fill(&mut driver, &topic);

@@ -1,7 +1,7 @@
 //! Opens the checked-in store with the results, stack traces, declarations, coalesce keys and rates per key of format 9.
 //! It has each twice: in a snapshot, and in the log after it.
 //!
-//! `MILLPOND_BLESS=1` regenerates it.
+//! `MILLPOND_BLESS=1` regenerates its copy in the newest format.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use millpond_protocol::control::RejectKind;
 use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Message, Offset, Timestamp};
-use millpond_queue::internal::{Declared, DeclaredSetting, LeaseKind, Report, Settlement};
+use millpond_queue::internal::{Declared, DeclaredSetting, LeaseKind, Level, Report, Settlement};
 
 use crate::commands::{new_subscription, new_topic, set_rules, target};
 use crate::disk::{Contents, Disk};
@@ -27,7 +27,7 @@ use crate::format_7::{append, keyed};
 use crate::format_8::subscription;
 use crate::released::{pin, read};
 
-const STORE: &str = "9-jobs";
+const NEWEST: &str = "10-jobs";
 const NAMES: [&str; 2] = ["snapshotted", "logged"];
 const MINUTE: Duration = Duration::from_secs(60);
 const MINUTE_US: u64 = 60_000_000;
@@ -36,10 +36,15 @@ const DECLARED_AT: Timestamp = Timestamp(1_767_225_600_000_000);
 
 #[test]
 fn format_9_opens_with_its_results_declarations_coalesce_keys_and_rates_per_key() {
-    pin(STORE, &make());
-    let store = read(STORE);
+    let made = make(Level::NEWEST);
+    pin(NEWEST, &made);
+    check(&read("9-jobs"));
+    check(&made);
+}
+
+fn check(store: &Contents) {
     for name in NAMES {
-        let open = || Driver::begin(&Disk::of(&store), 10);
+        let open = || Driver::begin(&Disk::of(store), 10);
         check_reports(&mut open(), &format!("{name}-reports"));
         check_declarations(&mut open(), &format!("{name}-declared"));
         check_coalesce_keys(&mut open(), &format!("{name}-coalesced"));
@@ -47,9 +52,9 @@ fn format_9_opens_with_its_results_declarations_coalesce_keys_and_rates_per_key(
     }
 }
 
-fn make() -> Contents {
+pub fn make(level: Level) -> Contents {
     let disk = Disk::default();
-    let mut driver = Driver::begin(&disk, 0);
+    let mut driver = Driver::begin_at(level, &disk, 0);
     for name in NAMES {
         fill_with_reports(&mut driver, &format!("{name}-reports"));
         fill_with_declarations(&mut driver, &format!("{name}-declared"));

@@ -6,7 +6,7 @@
 //! driver (real shard) ──▶ golden store ──▶ mutation ──▶ real startup ──▶ checker ◀── oracle
 //! ```
 //!
-//! A plain `cargo test` tries a sample at a fixed stride, and tests the checker itself. `.ci/damage` runs
+//! `cargo test --test damage` tries a sample at a fixed stride, and tests the checker itself. `.ci/damage` runs
 //! `whole_catalogue`, which tries every mutation in an optimized build.
 
 mod checker;

@@ -15,7 +15,7 @@ use crate::disk::Contents;
 use crate::golden::{self, Golden};
 use crate::mutation::{Mutation, MutationKind};
 use crate::oracle::Oracle;
-use crate::{format_6, format_7, format_8};
+use crate::{format_6, format_7, format_8, format_9, format_9_jobs};
 
 fn format_dir(format: impl Display) -> PathBuf {
     let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/damage");
@@ -38,6 +38,10 @@ pub fn pin(format: impl Display, made: &Contents) {
     if std::env::var_os("MILLPOND_BLESS").is_some() {
         bless(&format, made);
     }
+    assert_stored(format, made);
+}
+
+fn assert_stored(format: impl Display, made: &Contents) {
     assert!(
         *made == read(&format),
         "the bytes differ from format-{format}"
@@ -86,17 +90,21 @@ fn every_data_format_opens_with_all_its_acknowledged_messages() {
 #[test]
 fn level_2_still_writes_the_bytes_of_format_8() {
     let level = Level::Accounting;
-    for (format, made) in [
-        ("8", golden::make_at(level).contents),
-        ("8-queues", format_6::make(level)),
-        ("8-keys", format_7::make(level)),
-        ("8-ledger", format_8::make(level)),
-    ] {
-        assert!(
-            made == read(format),
-            "the bytes differ from format-{format}"
-        );
-    }
+    assert_stored("8", &golden::make_at(level).contents);
+    assert_stored("8-queues", &format_6::make(level));
+    assert_stored("8-keys", &format_7::make(level));
+    assert_stored("8-ledger", &format_8::make(level));
+}
+
+#[test]
+fn level_3_still_writes_the_bytes_of_format_9() {
+    let level = Level::Causes;
+    assert_stored("9", &golden::make_at(level).contents);
+    assert_stored("9-queues", &format_6::make(level));
+    assert_stored("9-keys", &format_7::make(level));
+    assert_stored("9-ledger", &format_8::make(level));
+    assert_stored("9-causes", &format_9::make(level));
+    assert_stored("9-jobs", &format_9_jobs::make(level));
 }
 
 /// Re-encodes messages as formats 1 and 2 stored them: a plain message had the full fixed header, padded with zeros.
@@ -131,4 +139,5 @@ fn pad_to_old_layout(mut fresh: AppendedBatch) -> AppendedBatch {
 /// - Format 7 stores retries, delays, overrides and dead letters in tables.
 /// - Format 8 raises the feature level at startup, and stores ledgers in snapshots.
 /// - Format 9 has feature level 3, and packs segments.
-const NEWEST: u32 = 9;
+/// - Format 10 has feature level 4.
+const NEWEST: u32 = 10;

@@ -19,7 +19,12 @@ pub fn pass(queue: &Queue, cost_max: u32) -> Vec<(u64, DigestPosition)> {
 
 /// Returns a queue with retries, delayed messages, leases, a session and a producer.
 fn busy(count: u64) -> (Rig, SubscriptionId) {
-    let mut rig = Rig::large();
+    busy_at(Level::NEWEST, count)
+}
+
+fn busy_at(level: Level, count: u64) -> (Rig, SubscriptionId) {
+    let mut rig = Rig::at(level);
+    rig.is_large = true;
     let sub = waits(&mut rig, count, |offset| 60_000 + offset);
     let topic = rig.queue.topic_id("t").unwrap();
     let mut delayed = Message::new("m");
@@ -88,16 +93,23 @@ fn one_other_value_in_one_row_changes_exactly_its_slice() {
 /// Members of different releases compare their digests, so a change needs a new feature level.
 #[test]
 fn the_hashes_the_slices_and_the_record_never_change() {
+    // The first slice has the level.
+    for (level, first) in [
+        (Level::Causes, 15_558_748_797_542_311_956),
+        (Level::NEWEST, 7_451_738_363_599_584_682),
+    ] {
+        let (rig, _) = busy_at(level, 16);
+        let hashes = Vec::from_iter(pass(&rig.queue, 256).into_iter().map(|(hash, _)| hash));
+        let golden = [
+            first,
+            17_180_499_319_778_452_966,
+            3_414_404_678_853_962_919,
+            8_393_640_558_865_439_140,
+            16_733_512_698_102_348_655,
+        ];
+        assert_eq!(hashes, golden, "{level:?}");
+    }
     let (mut rig, _) = busy(16);
-    let hashes = Vec::from_iter(pass(&rig.queue, 256).into_iter().map(|(hash, _)| hash));
-    let golden = [
-        15_558_748_797_542_311_956,
-        17_180_499_319_778_452_966,
-        3_414_404_678_853_962_919,
-        8_393_640_558_865_439_140,
-        16_733_512_698_102_348_655,
-    ];
-    assert_eq!(hashes, golden);
     let from = DigestPosition {
         owner: DigestOwner::Subscription(SubscriptionId(3)),
         item: DigestItem::Row(41, 5),

@@ -16,6 +16,7 @@ use crate::table::Table;
 pub struct Admin {
     connection: Connection,
     table: Table,
+    warning: Option<String>,
 }
 
 /// The state of an outbox.
@@ -83,8 +84,19 @@ impl Admin {
     /// Connects to the database.
     pub async fn connect(database: &Database, table: Table) -> Result<Self, Error> {
         let connection = database.connect().await?;
-        row_security::check(&connection, &table, row_security::READ).await?;
-        Ok(Self { connection, table })
+        let warning = row_security::check(&connection, &table, row_security::READ).await?;
+        Ok(Self {
+            connection,
+            table,
+            warning,
+        })
+    }
+
+    /// Returns the warning that row-level security may hide some rows.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn warning(&self) -> Option<&str> {
+        self.warning.as_deref()
     }
 
     /// Counts the pending rows that follow a failed row of their key.

@@ -155,7 +155,10 @@ impl<'a> Round<'a> {
              SET LOCAL jit = off"
         );
         connection.run(&sql).await?;
-        row_security::check(connection, table, row_security::READ_AND_CHANGE).await?;
+        let warning = row_security::check(connection, table, row_security::READ_AND_CHANGE).await?;
+        if let Some(warning) = warning {
+            connection.warn_once(&warning);
+        }
         Ok(Self { connection, table })
     }
 

@@ -51,15 +51,17 @@ def test_a_delete_that_removes_nothing_is_an_error(database, broker, outbox):
     assert len(payloads(api)) <= database.count() == 1
 
 
-def test_row_security_is_refused_unless_the_policies_show_every_row(database, broker, outbox):
+def test_row_security_is_refused_if_the_policies_show_no_row(database, broker, outbox):
     api, guest = create_topics(broker, "orders"), replace(database, user="guest")
     database.execute("GRANT ALL ON millpond_outbox TO guest; ALTER TABLE millpond_outbox ENABLE ROW LEVEL SECURITY")
     tenant = "USING (key = current_setting('app.tenant', true))"
     for policies, can_read, can_relay in [
         ([], False, False),
         ([tenant], False, False),
+        (["USING (id = nullif(current_setting('app.tenant', true), '')::bigint)"], False, False),
         (["TO app USING (true)"], False, False),
         (["USING (current_user = 'app')"], False, False),
+        (["USING (current_setting('app.relay', true) = 'on')"], False, False),
         (["USING (true)", f"AS RESTRICTIVE {tenant}"], False, False),
         (["FOR SELECT USING (true)", "FOR UPDATE USING (true)"], True, False),
         (["TO guest USING (true)", tenant, f"AS RESTRICTIVE TO app {tenant}"], True, True),
@@ -73,9 +75,30 @@ def test_row_security_is_refused_unless_the_policies_show_every_row(database, br
             assert (program.wait(), "row-level security" in program.log) == (0 if works else 1, not works), policies
         for number in range(len(policies)):
             database.execute(f"DROP POLICY p{number} ON millpond_outbox")
-    assert (len(payloads(api)), database.count()) == (8, 0)
+    assert (len(payloads(api)), database.count()) == (10, 0)
     # No policy applies to the table's owner.
     outbox.drain(database, broker)
+
+
+@pytest.mark.parametrize(
+    "policies",
+    [
+        ["USING (key = 'mine')"],
+        ["USING (true)", "AS RESTRICTIVE USING (key = 'mine')"],
+        ["USING (key = current_setting('app.tenant', true) OR key = 'mine')"],
+        ["USING (key = coalesce(current_setting('app.tenant', true), 'mine'))"],
+    ],
+)
+def test_a_relay_for_one_tenant_publishes_its_rows_and_warns_of_the_others(database, broker, outbox, policies):
+    api, guest = create_topics(broker, "orders"), replace(database, user="guest")
+    database.execute("GRANT ALL ON millpond_outbox TO guest; ALTER TABLE millpond_outbox ENABLE ROW LEVEL SECURITY")
+    for number, policy in enumerate(policies):
+        database.execute(f"CREATE POLICY p{number} ON millpond_outbox {policy}")
+    for key in ["other", "mine"]:
+        insert(database, key, key=key)
+    for program in [outbox.start(guest, None, "status"), outbox.relay(guest, broker, "--once")]:
+        assert (program.wait(), program.log.count("row-level security may hide")) == (0, 1)
+    assert (payloads(api), database.count()) == (["mine"], 1)
 
 
 def test_a_running_relay_is_not_ready_while_row_security_hides_rows(database, broker, outbox):

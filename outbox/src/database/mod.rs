@@ -11,6 +11,7 @@ mod url;
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::Duration;
 
 use millpond_parse::text_file::{self, TextError};
@@ -185,6 +186,7 @@ impl Database {
             driver,
             address: address.to_owned(),
             timeout: Duration::MAX,
+            warned: Once::new(),
         })
     }
 }
@@ -220,9 +222,15 @@ pub struct Connection {
     driver: JoinHandle<()>,
     address: String,
     timeout: Duration,
+    warned: Once,
 }
 
 impl Connection {
+    /// Logs a warning, unless this connection has had one.
+    pub fn warn_once(&self, warning: &str) {
+        self.warned.call_once(|| tracing::warn!("{warning}"));
+    }
+
     /// Runs statements that have no parameters and no result.
     pub async fn run(&self, sql: &str) -> Result<(), Error> {
         self.finish(self.client.batch_execute(sql)).await

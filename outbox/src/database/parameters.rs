@@ -73,7 +73,10 @@ fn set(parameters: &mut Parameters, name: &'static str, value: &str) -> Result<(
         "sslmode" => SSL_MODES,
         "channel_binding" => &["disable", "prefer", "require"],
         "sslrootcert" if known.as_str() != value => {
-            return Err(invalid("it has two values for sslrootcert; remove one"));
+            tracing::warn!(
+                "the database URL has two values for sslrootcert, and only the last one counts"
+            );
+            &[]
         }
         _ => &[],
     };
@@ -322,7 +325,8 @@ mod tests {
         }
         let strict = |name: &str| (name == "PGSSLMODE").then(|| "verify-full".to_owned());
         assert_eq!(parse("ssl=true", strict).unwrap()["sslmode"], "verify-full");
-        assert!(parse("sslrootcert=ca.pem sslrootcert=system", |_| None).is_err());
+        let twice = parse("sslrootcert=old.pem sslrootcert=new.pem", |_| None);
+        assert_eq!(twice.unwrap()["sslrootcert"], "new.pem");
     }
 
     #[test]

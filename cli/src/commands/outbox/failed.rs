@@ -30,7 +30,7 @@ pub struct FailedArgs {
 }
 
 pub async fn run(remedy: Remedy, args: &FailedArgs, format: Format) -> Result<(), Failure> {
-    let admin = args.database.connect().await?;
+    let admin = args.database.connect(format).await?;
     let table = args.database.table().to_string();
     let selection = Selection {
         ids: (!args.all).then_some(&args.id[..]),

@@ -73,8 +73,12 @@ impl DatabaseArgs {
         &self.name.table
     }
 
-    async fn connect(&self) -> Result<Admin, Failure> {
-        Ok(Admin::connect(&self.database()?, self.table().clone()).await?)
+    async fn connect(&self, format: Format) -> Result<Admin, Failure> {
+        let admin = Admin::connect(&self.database()?, self.table().clone()).await?;
+        if let Some(warning) = admin.warning() {
+            output::warn(format, warning);
+        }
+        Ok(admin)
     }
 
     /// Parses the URL. The order of precedence is `--database-url`, the file, then the variable.

@@ -21,7 +21,7 @@ pub struct StatusArgs {
 }
 
 pub async fn run(args: &StatusArgs, format: Format) -> Result<(), Failure> {
-    let admin = args.database.connect().await?;
+    let admin = args.database.connect(format).await?;
     let status = admin.status(args.limit).await?;
     let blocked = match status.backlog.failed {
         0 => 0,

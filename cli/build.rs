@@ -1,9 +1,11 @@
-//! Finds the commit that is being built, for `millpond --version`.
+//! Finds the commit that is being built, for `millpond --version`, and passes on the optimization level.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
+    let level = std::env::var("OPT_LEVEL").unwrap_or_default();
+    println!("cargo::rustc-env=MILLPOND_OPT_LEVEL={level}");
     println!("cargo::rerun-if-env-changed=MILLPOND_COMMIT");
     let given = std::env::var("MILLPOND_COMMIT").ok();
     let commit = given

@@ -1,6 +1,7 @@
 //! This process and its children: stop signals, resource limits, the log, and the commands of `receive --exec`.
 
 pub mod allocator;
+pub mod build;
 pub mod descriptors;
 pub mod exec;
 pub mod logging;

@@ -55,3 +55,19 @@ fn an_interrupted_bench_removes_its_topics() {
     assert_eq!(bench.end().0, 130);
     assert_eq!(broker.json("topic list"), json!([]));
 }
+
+#[test]
+fn serve_and_bench_say_whether_their_build_is_unoptimized() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let mut broker = Broker::logging_to(log.reopen().unwrap());
+    let bench = broker.good("bench --duration 100ms --only latency --rate 10 --output json");
+    assert_eq!(broker.terminate(), Some(0));
+
+    let is_optimized = bench.json()["optimized"].as_bool().unwrap();
+    if std::env::var_os("MILLPOND_BINARY").is_none() {
+        assert_eq!(is_optimized, env!("MILLPOND_OPT_LEVEL") != "0");
+    }
+    for text in [bench.err, std::fs::read_to_string(log.path()).unwrap()] {
+        assert_eq!(text.contains("is unoptimized"), !is_optimized, "{text}");
+    }
+}

@@ -34,7 +34,7 @@ pub const COMMAND_MAX: Duration = Duration::from_secs(240);
 pub fn millpond() -> Command {
     let mut command = local::millpond(binary());
     command
-        .env("RUST_LOG", "warn")
+        .env("RUST_LOG", "warn,millpond::build=off")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());

@@ -22,6 +22,7 @@ use crate::connect;
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
 use crate::output::{self, Column, Format};
+use crate::process::build;
 use crate::process::signal::Signals;
 use crate::values::{duration, size, text};
 
@@ -69,6 +70,9 @@ pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
         bench = Box::pin(prepare(args, global)) => bench?,
         stop = signals.requested() => return Err(Failure::Stopped(stop)),
     };
+    if !build::IS_OPTIMIZED {
+        output::warn(global.output, build::UNOPTIMIZED_WARNING);
+    }
     let mut results = Vec::new();
     let measuring = async {
         for part in [Part::Throughput, Part::Latency] {
@@ -196,6 +200,7 @@ fn report(bench: &Bench, results: &[Measurement]) -> Result<(), Failure> {
             })
         };
         return output::json(&json!({
+            "optimized": build::IS_OPTIMIZED,
             "size": bench.size,
             "in_flight": bench.in_flight,
             "rate": bench.rate,

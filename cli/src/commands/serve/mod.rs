@@ -17,7 +17,7 @@ use crate::global::{GlobalArgs, unless_empty};
 use crate::output::{self, Format};
 use crate::process::logging::{self, LogFormat, log_to_stderr};
 use crate::process::signal::Signals;
-use crate::process::{parent, platform};
+use crate::process::{build, parent, platform};
 
 /// Run the broker.
 ///
@@ -228,6 +228,9 @@ pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
     args.die_with_parent.map(parent::die_with).transpose()?;
     let mut signals = Signals::listen()?;
     log_to_stderr(args.log_format)?;
+    if let Err(warning) = millpond_broker::internal::configured_workers() {
+        tracing::warn!("{warning}");
+    }
     let builder = args.builder(global)?;
     if args.check_config {
         return inspect::check(&builder, global.output);
@@ -240,6 +243,9 @@ pub async fn run(args: ServeArgs, global: &GlobalArgs) -> Result<(), Failure> {
         broker = Box::pin(builder.start()) => broker?,
         _ = signals.requested() => return Ok(()),
     };
+    if !build::IS_OPTIMIZED {
+        tracing::warn!(target: "millpond::build", "{}", build::UNOPTIMIZED_WARNING);
+    }
     let token = broker.first_token().map(str::to_owned);
     let ready = ready_line(&broker, &data, global.output);
     let printed = logging::print(move || {

@@ -28,4 +28,5 @@ pub use crate::json::space::StatusWithSpace;
 pub use crate::json::summary::{Counts, MessageSummary, SummaryState};
 pub use crate::json::tasks::{TaskCount, TaskCounts, WaitingTask};
 pub use crate::json::worker::{SubscriptionTaken, WorkerTaken};
+pub use crate::settings::change::doubts;
 pub use crate::written::{exact_text, field_number, past_due_warning};

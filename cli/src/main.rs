@@ -54,6 +54,9 @@ fn main() -> ExitCode {
         }
     };
     logging::report_panics(cli.global.output);
+    for warning in &cli.warnings {
+        output::warn(cli.global.output, warning);
+    }
     // A signal is the normal way to stop these commands, so it is not reported as an error.
     let runs_until_stopped = match &cli.command {
         Command::Request(RequestCommand::Peek(args)) => args.follow,

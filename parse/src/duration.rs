@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use jiff::{Span, SpanRelativeTo};
 
-use crate::{ambiguity, normalize_spaces, separates_digits, thousands_points};
+use crate::{normalize_spaces, separates_digits};
 
 /// The reason that a text is not a duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -21,8 +21,9 @@ pub enum DurationError {
     MissingUnit(String),
     #[error("{0:?} is not a unit of time: use ms, s, m, h, d or w")]
     Unit(String),
-    /// A comma or a point that may separate either decimals or thousands.
-    #[error("{}", ambiguity(.0, "comma", "1.5h"))]
+    #[error(
+        "the comma in {0:?} is ambiguous: use a point for decimals (1.5h) and no thousands separator"
+    )]
     Comma(String),
     #[error("\"M\" could mean minutes or months: write m for minutes, or use days, such as 30d")]
     MinutesOrMonths,
@@ -51,7 +52,7 @@ pub fn parse_ms(text: &str) -> Result<u64, DurationError> {
         return Ok(0);
     }
     // jiff would read `1,500s` as one and a half seconds.
-    if separates_digits(&text, b',') || may_have_thousands(&text) {
+    if separates_digits(&text, b',') {
         return Err(DurationError::Comma(text));
     }
     if text.starts_with('-') || text.ends_with("ago") {
@@ -85,11 +86,15 @@ pub fn split(text: &str) -> Vec<String> {
             _ => terms.push(word.to_owned()),
         }
     }
-    let units = text.split(|c: char| !c.is_alphabetic()).flat_map(unit_ms);
-    match terms.len() < 2 || units.is_sorted_by(|larger, smaller| larger > smaller) {
+    match terms.len() < 2 || units(text).is_sorted_by(|larger, smaller| larger > smaller) {
         true => vec![text.to_owned()],
         false => terms,
     }
+}
+
+/// Returns the units in a text, in milliseconds.
+pub(crate) fn units(text: &str) -> impl Iterator<Item = f64> {
+    text.split(|c: char| !c.is_alphabetic()).flat_map(unit_ms)
 }
 
 /// Formats milliseconds in the largest unit that divides them, so that [`parse_ms`] returns the same value.
@@ -128,13 +133,6 @@ pub fn format_ms(ms: u64) -> String {
     }
 }
 
-/// Returns whether a point may separate thousands, as in `5.000 ms`. Programs print `1.500s`, `1.234ms` and `00:10.000`.
-fn may_have_thousands(text: &str) -> bool {
-    let is_doubtful =
-        |(number, rest): (&str, &str)| number.ends_with('0') && !rest.eq_ignore_ascii_case("s");
-    !text.contains(':') && thousands_points(text).any(is_doubtful)
-}
-
 fn span_ms(span: Span) -> Result<f64, DurationError> {
     if span.get_years() != 0 || span.get_months() != 0 {
         return Err(DurationError::Calendar);
@@ -149,7 +147,7 @@ fn span_ms(span: Span) -> Result<f64, DurationError> {
 /// that is wrong.
 fn sum_of_parts(text: &str) -> Result<f64, DurationError> {
     let malformed = || DurationError::Number(text.to_owned());
-    let (mut total_ms, mut units) = (0.0, Vec::new());
+    let mut total_ms = 0.0;
     let mut rest = text;
     while !rest.is_empty() {
         let (number, after) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
@@ -158,15 +156,8 @@ fn sum_of_parts(text: &str) -> Result<f64, DurationError> {
         match (unit, after) {
             ("", "") => return Err(DurationError::MissingUnit(number.to_owned())),
             ("", _) => return Err(malformed()),
-            _ => {}
+            _ => total_ms += count * unit_ms(unit)?,
         }
-        // With a unit that comes twice, as in `1m 10m`, this is a list.
-        let unit = unit_ms(unit)?;
-        if units.contains(&unit) && text.contains([' ', ',']) {
-            return Err(malformed());
-        }
-        units.push(unit);
-        total_ms += count * unit;
         rest = after.trim_start_matches([' ', ',']);
         rest = rest.strip_prefix("and ").unwrap_or(rest);
     }

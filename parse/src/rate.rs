@@ -1,7 +1,7 @@
 //! Rates: `100/s`, `100/min`, `0.5/s`, `1/10s`, `100 per second`. A bare number is per second.
 
 use crate::duration::{self, DurationError};
-use crate::{ambiguity, normalize_spaces, thousands_points};
+use crate::normalize_spaces;
 
 /// A second in milliseconds, for [`Rate::per`].
 pub const SECOND_MS: u64 = 1_000;
@@ -20,8 +20,9 @@ pub struct Rate {
 pub enum RateError {
     #[error("{0:?} is not a rate: write one like 100/s, 20/min, 5/h or 1/10s")]
     Number(String),
-    /// A comma or a point that may separate either decimals or thousands.
-    #[error("{}", ambiguity(.0, "comma", "0.5/s"))]
+    #[error(
+        "the comma in {0:?} is ambiguous: use a point for decimals (0.5/s) and no thousands separator (1000/s)"
+    )]
     Comma(String),
     #[error("the period of the rate is not valid: {0}")]
     Period(DurationError),
@@ -62,8 +63,7 @@ pub fn parse(text: &str) -> Result<Rate, RateError> {
     let text = normalize_spaces(text);
     let parts = text.split_once('/').or_else(|| text.split_once(" per "));
     let (number, period) = parts.map_or((&*text, "s"), |(a, b)| (a.trim(), b.trim()));
-    // A program may round a rate to `1.667`.
-    if number.contains(',') || thousands_points(number).any(|(it, _)| it.ends_with('0')) {
+    if number.contains(',') {
         return Err(RateError::Comma(text));
     }
     let millionths = millionths(number).filter(|_| !period.is_empty());

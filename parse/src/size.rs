@@ -3,7 +3,7 @@
 //! Units are case-insensitive and the `B` is optional. `k`, `M`, `G` and `T` are powers of 1,000; `Ki`, `Mi`, `Gi` and
 //! `Ti` are powers of 1,024.
 
-use crate::{ambiguity, count, normalize_spaces, separates_digits, thousands_points};
+use crate::{count, normalize_spaces, separates_digits};
 
 /// The reason that a text is not a size.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -12,8 +12,9 @@ pub enum SizeError {
     Number(String),
     #[error("{0:?} is not a unit of size: use B, kB, MB, GB, TB, KiB, MiB, GiB or TiB")]
     Unit(String),
-    /// A comma or a point that may separate either decimals or thousands.
-    #[error("{}", ambiguity(.0, "number", "1.5GB"))]
+    #[error(
+        "the number in {0:?} is ambiguous: use a point for decimals (1.5GB) and no thousands separator"
+    )]
     Separator(String),
     #[error("the size is too large: it must be less than 16EiB")]
     TooLarge,
@@ -26,10 +27,7 @@ pub fn parse(text: &str) -> Result<u64, SizeError> {
         return Ok(bytes);
     }
     // The library ignores spaces, so it would read `1 5GB` as 15 GB.
-    if separates_digits(&text, b',')
-        || separates_digits(&text, b' ')
-        || thousands_points(&text).next().is_some()
-    {
+    if separates_digits(&text, b',') || separates_digits(&text, b' ') {
         return Err(SizeError::Separator(text));
     }
     let (number, unit) = text.split_at(text.trim_end_matches(char::is_alphabetic).len());

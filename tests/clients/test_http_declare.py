@@ -384,3 +384,12 @@ def test_a_malformed_declaration_is_refused(api):
     assert "array" in api.refused(400, "POST", "/v1/declare", {"schedules": {}})
     program = Program(api, max_atempts=5)
     assert program.start() == {None: "invalid"} and "max_atempts" in program.notices[0]["message"]
+
+
+def test_a_point_that_may_separate_thousands_is_read_as_a_decimal_point_with_a_warning(api):
+    for path, settings in [(ORDERS, {"max_bytes": "1.500GB"}), (BILLING, {"lease": "1.500m"})]:
+        (warning,) = api.ok("PATCH", path, settings)["warnings"]
+        assert "write 1.5 if you mean that, or else 1500" in warning
+    program = Program(api, topic={"max_bytes": "1.500GB"}, lease="1.500m")
+    assert program.start() == {"max_bytes": "ambiguous", "lease": "ambiguous"}
+    assert config(api)["lease_ms"] == 90_000

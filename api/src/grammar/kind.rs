@@ -5,6 +5,7 @@
 
 use std::fmt::Display;
 
+use millpond_parse::internal::{duration_doubt, rate_doubt, size_doubt};
 use millpond_parse::{count, duration, rate, size};
 use millpond_protocol::filter::Filter;
 use serde_json::{Value as Json, json};
@@ -74,6 +75,17 @@ impl Kind {
             }
             Self::Either(words) => word(json, words).map(|at| Value::Flag(at == 1)),
             Self::Filter => filter(json).map(Value::Filter),
+        }
+    }
+
+    /// Returns the warning for a valid written form that its author may have meant differently.
+    pub(crate) fn doubt(self, json: &Json) -> Option<String> {
+        match self {
+            Self::Duration => duration_doubt(json.as_str()?),
+            Self::Durations => waits(json).iter().find_map(|it| Self::Duration.doubt(it)),
+            Self::Size => size_doubt(json.as_str()?),
+            Self::Rate => rate_doubt(json.as_str()?),
+            _ => None,
         }
     }
 

@@ -46,6 +46,7 @@ pub enum NoticeKind {
     Refused,
     Invalid,
     Leftover,
+    Ambiguous,
 }
 
 /// A subscription, with its demand and the settings that code declares.

@@ -15,6 +15,8 @@ pub struct Change<S> {
     edits: Vec<Option<Edit>>,
     /// Warnings about values that could not be stored exactly.
     pub(super) roundings: Vec<String>,
+    /// Warnings about values that may have been meant differently, each with the name of its setting.
+    pub(super) doubts: Vec<(&'static str, String)>,
     settings: std::marker::PhantomData<fn(S)>,
 }
 
@@ -53,6 +55,8 @@ impl<S: Settings> Change<S> {
             return Ok(());
         }
         let value = setting.kind.parse(written)?;
+        let doubt = setting.kind.doubt(written);
+        self.doubts.extend(doubt.map(|text| (setting.name, text)));
         if let (Kind::Rate, Value::Number(per_hour)) = (setting.kind, &value)
             && !with_text(written, rate::parse)?.is_whole_per(rate::HOUR_MS)
         {
@@ -160,6 +164,12 @@ impl<S: Settings> Change<S> {
     }
 }
 
+/// Returns the warnings about values that may have been meant differently, each with the name of its setting.
+#[must_use]
+pub fn doubts<S>(change: &Change<S>) -> &[(&'static str, String)] {
+    &change.doubts
+}
+
 impl Edit {
     /// Returns the value that is set.
     #[must_use]
@@ -176,6 +186,7 @@ impl<S: Settings> Default for Change<S> {
         Self {
             edits: vec![None; S::TABLE.len()],
             roundings: Vec::new(),
+            doubts: Vec::new(),
             settings: std::marker::PhantomData,
         }
     }

@@ -8,7 +8,7 @@
 //! record.
 
 mod body;
-mod change;
+pub(crate) mod change;
 mod resolve;
 pub mod schema;
 mod setting;

@@ -47,6 +47,10 @@ impl<S: Settings> Change<S> {
     #[must_use]
     pub fn warnings(&self, spelling: Spelling) -> Vec<String> {
         let mut warnings = self.roundings.clone();
+        warnings.extend(self.doubts.iter().map(|(name, text)| match spelling {
+            Spelling::Flags => format!("--{}: {text}", name.replace('_', "-")),
+            Spelling::Keys => format!("{name}: {text}"),
+        }));
         for (setting, edit) in self.edits() {
             if let Edit::Set(Value::Filter(filter)) = edit {
                 warnings.extend(filter.warnings().into_iter().map(|text| match spelling {
@@ -118,7 +122,8 @@ impl Resolved<TopicSettings> {
             let text = || spelling.rewrite(&found.join("; "));
             (!found.is_empty()).then(|| format!("subscription {name}: {}", text()))
         };
-        let mut warnings: Vec<_> = own.iter().map(|text| spelling.rewrite(text)).collect();
+        let mut warnings = change.warnings(spelling);
+        warnings.extend(own.iter().map(|text| spelling.rewrite(text)));
         let mut affected = subscriptions.into_iter().filter_map(of_subscription);
         warnings.extend(affected.by_ref().take(NAMED_SUBSCRIPTIONS_MAX));
         if let more @ 1.. = affected.count() {

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer};
 
-use super::{Config, ConfigError, Extension};
+use super::{Config, ConfigError, Extension, values};
 
 /// Reads and checks the file at `path`.
 pub(crate) fn load<E: Extension>(path: &Path) -> Result<(Config, E), ConfigError> {
@@ -27,6 +27,17 @@ pub(crate) fn load<E: Extension>(path: &Path) -> Result<(Config, E), ConfigError
         path: path.to_owned(),
         detail: describe(&error, &text),
     })?;
+    // Before the checks, because such a value may be why one fails.
+    for Entry { key, span, doubt } in entries(&text) {
+        if let Some(doubt) = doubt {
+            let line = line_at(text.as_bytes(), span.start);
+            tracing::warn!(
+                "{}, line {line}, `{}`: {doubt}",
+                path.display(),
+                key.escape_debug()
+            );
+        }
+    }
     let checked = config.check().and_then(|()| extension.check());
     checked.map_err(|mut error| {
         if let ConfigError::Value { key, problem } = &mut error
@@ -105,6 +116,8 @@ fn describe(error: &toml::de::Error, text: &str) -> String {
 struct Entry {
     key: String,
     span: Range<usize>,
+    /// The warning that its value deserves.
+    doubt: Option<String>,
 }
 
 /// Lists every key of the file. Returns nothing if the file has a syntax error.
@@ -121,7 +134,9 @@ fn collect_entries(table: &DeTable<'_>, prefix: &str, entries: &mut Vec<Entry>) 
         let key = format!("{prefix}{}", name.get_ref());
         let children = format!("{key}.");
         let span = name.span().start.min(value.span().start)..value.span().end;
-        entries.push(Entry { key, span });
+        let text = value.get_ref().as_str();
+        let doubt = text.and_then(|text| values::doubt(&key, text));
+        entries.push(Entry { key, span, doubt });
         if let DeValue::Table(table) = value.get_ref() {
             collect_entries(table, &children, entries);
         }

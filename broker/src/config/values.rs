@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use millpond_parse::internal::{duration_doubt, size_doubt};
 use millpond_parse::{address, duration, size};
 use serde::de::{Error, Unexpected, Visitor};
 use serde::{Deserializer, Serializer};
@@ -81,6 +82,15 @@ pub fn with_unit(key: &str, value: u64) -> Option<String> {
         Some(duration::format_exact(value))
     } else {
         None
+    }
+}
+
+/// Returns the warning for a valid value of `key` that may have been meant differently.
+pub(super) fn doubt(key: &str, text: &str) -> Option<String> {
+    match key.rsplit_once('_')?.1 {
+        "bytes" => size_doubt(text),
+        "ms" => duration_doubt(text),
+        _ => None,
     }
 }
 

@@ -125,7 +125,15 @@ impl Run<'_> {
         if matches!(name, Name::Schedule { .. }) {
             self.caller.authorize(Action::Read, Some(name.topic()))?;
         }
-        let mut notices = Vec::new();
+        let mut notices = Vec::from_iter(wish.doubts().iter().map(|(setting, text)| {
+            let text = format!("{setting}: {text}");
+            notice(
+                NoticeKind::Ambiguous,
+                name,
+                Some(&setting.to_string()),
+                &text,
+            )
+        }));
         for _ in 0..TRIES_MAX {
             let owned = name.clone();
             let found = self.context.shard.inspect(move |shard| {

@@ -5,6 +5,7 @@ pub mod change;
 pub mod conditions;
 pub mod confirm;
 pub mod details;
+pub mod doubts;
 pub mod existence;
 pub mod position;
 pub mod replay;

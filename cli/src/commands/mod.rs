@@ -35,6 +35,7 @@ use std::ffi::OsString;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::admin::doubts;
 use crate::args::{spelling, verbs};
 use crate::global::GlobalArgs;
 
@@ -49,6 +50,9 @@ pub struct Cli {
     // The names of a subscription that stands where the command takes only a topic.
     #[arg(skip)]
     pub misplaced: Option<(String, String)>,
+    // Warnings about the values of options.
+    #[arg(skip)]
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -121,6 +125,7 @@ pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli
     let matches = spelling::matches(&mut command, &words)?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     cli.misplaced = spelling::misplaced_subscription(&matches);
+    cli.warnings = doubts::of_options(&command, &matches);
     Ok(cli)
 }
 

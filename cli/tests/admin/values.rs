@@ -253,3 +253,68 @@ fn a_huge_toml_file_is_refused_in_little_memory() {
     let checked = run_in_little_memory(millpond().args(check.split(' ')).arg(file.path()));
     assert!(checked.out.contains("is valid: 40"), "{checked:?}");
 }
+
+#[test]
+fn a_point_that_may_separate_thousands_keeps_its_meaning_and_gets_one_warning() {
+    let broker = with_backlog();
+    let warns_once = |run: &Run, place: &str| {
+        let count = run.err.matches("read as a decimal point").count();
+        assert!(
+            run.code == 0 && count == 1 && run.err.contains(place),
+            "{run:?}"
+        );
+    };
+    for (line, flag) in [
+        ("topic create a --max-bytes 1.500GB", "--max-bytes"),
+        ("topic update a --retention 1.500h", "--retention"),
+        ("subscription create a s --rate 5.000/h", "--rate"),
+        (
+            "subscription update a s --backoff-list 1s,2.500m",
+            "--backoff-list",
+        ),
+        ("send a x --delay 5.000ms", "--delay"),
+        ("--connect-timeout 1.500m topic list", "--connect-timeout"),
+    ] {
+        warns_once(&broker.run(line), flag);
+    }
+
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let with_file = |line: &str, contents: &str| {
+        std::fs::write(file.path(), contents).unwrap();
+        broker.run(&format!("{line} {}", file.path().display()))
+    };
+    let topic = "[topics.b]\nmax_bytes = '2.500GB'";
+    warns_once(&with_file("apply --file", topic), ":2: max_bytes");
+    let schedule = "[topics.c.schedules.tick]\nevery = '2.500h'";
+    warns_once(&with_file("apply --file", schedule), ":2:");
+    let exported = broker.good("export").out;
+    for value in ["1500MB", "90m", "5/h", "150s", "2500MB", "150m"] {
+        assert!(
+            exported.contains(&format!("{value:?}")),
+            "{value}: {exported}"
+        );
+    }
+
+    let printed = with_file(
+        "serve --print-config --config",
+        "[memory]\nbudget_bytes = '1.500GB'",
+    );
+    warns_once(&printed, "line 2, `memory.budget_bytes`");
+    assert!(printed.out.contains("1500MB"), "{printed:?}");
+}
+
+#[test]
+fn an_unusable_number_of_threads_does_not_stop_a_broker() {
+    for (value, warns) in [("", false), ("2", false), ("0", true), ("auto", true)] {
+        let mut command = millpond();
+        command
+            .args(["serve", "--print-config"])
+            .env("TOKIO_WORKER_THREADS", value);
+        let run = run(command);
+        assert_eq!(
+            (run.code, run.err.contains("is ignored")),
+            (0, warns),
+            "{run:?}"
+        );
+    }
+}

@@ -1131,7 +1131,7 @@ export interface components {
             setting: string | null;
         };
         /** @enum {string} */
-        NoticeKind: "changed" | "waiting" | "overridden" | "refused" | "invalid" | "leftover";
+        NoticeKind: "changed" | "waiting" | "overridden" | "refused" | "invalid" | "leftover" | "ambiguous";
         /** @enum {string} */
         Overlap: "allow" | "skip";
         /** @description A broker's totals, what needs attention, and a page of subscriptions. */

@@ -1,5 +1,6 @@
 //! The settings that code wants for one object, and the updates that set some of them.
 
+use millpond_api::internal::doubts;
 use millpond_api::settings::{
     Change, Settings, Spelling, SubscriptionChange, TopicChange, TopicSettings, resolve,
 };
@@ -83,6 +84,15 @@ impl Wish {
     /// Returns the value that the code states for a setting, or else its default.
     pub(super) fn value(&self, setting: &str) -> String {
         self.whole.value(setting)
+    }
+
+    /// Returns the settings whose values may have been meant differently, each with a warning.
+    pub(super) fn doubts(&self) -> &[(&'static str, String)] {
+        match &self.given {
+            Stated::Topic(change) => doubts(change),
+            Stated::Subscription(change) => doubts(change),
+            Stated::Schedule(_) => &[],
+        }
     }
 
     pub(super) fn is_default(&self, setting: &str, value: &str) -> bool {

@@ -10,6 +10,7 @@ use millpond_api::settings::{
     Change, Settings, Spelling, SubscriptionSettings, TopicSettings, resolve,
 };
 use millpond_client::{ScheduleSettings, StartAt, SubscriptionMode};
+use millpond_parse::internal::duration_doubt;
 use millpond_parse::text_file::{self, TextError};
 use millpond_parse::toml_shape::{self, Part};
 use millpond_protocol::cron;
@@ -224,6 +225,10 @@ impl Reader {
                 .is_table()
                 .then(|| format!("if it is part of the name, write \"{name}.{key}\" in quotes"))
         };
+        if let Some((line, DeValue::String(every))) = entries.get("every") {
+            self.warnings
+                .extend(duration_doubt(every).map(|text| (*line, text)));
+        }
         let mut settings = ScheduleSettings::new();
         for key in schedules::KEYS {
             self.take(&mut entries, key.name, |value| {

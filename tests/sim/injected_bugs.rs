@@ -1,5 +1,8 @@
 //! Mutation tests of the simulator. Each bug that the `planted` feature can inject must be reported as a violation of
 //! the expected invariant, and a control run without a bug must pass.
+//!
+//! Searching for a world that shows each bug takes minutes, so the one in `catching_seeds.txt` is tried first. A change to the
+//! simulator can outdate those seeds, which costs only time. `MILLPOND_BLESS=1 .ci/simulate 2000` renews them.
 
 use millpond_broker::planted as shard;
 use millpond_queue::planted as core;
@@ -11,12 +14,14 @@ use crate::oracle::Invariant::{
     I22, I23, I24,
 };
 use crate::plan::Topology;
+use crate::{Options, run};
 
 /// A bug must be caught within this many worlds.
 const WORLDS_MAX: u64 = 4_000;
 /// Number of worlds in the control run.
 const CONTROL_WORLDS: u64 = 400;
 const CLUSTER_CONTROL_WORLDS: u64 = 50;
+const SEEDS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/catching_seeds.txt");
 
 #[derive(Copy, Clone, Debug)]
 enum Bug {
@@ -124,6 +129,37 @@ fn caught(totals: &Totals, by: &[Invariant]) -> Option<(u64, Invariant)> {
     named.min()
 }
 
+/// Runs the bug's recorded world. Returns its seed and the invariant if it fails as expected, and passes without the bug.
+fn caught_again(topology: Topology, bug: Bug, by: &[Invariant]) -> Option<(u64, Invariant)> {
+    let (seeds, name) = (read_seeds(), format!("{bug:?} "));
+    let seed = seeds
+        .lines()
+        .find_map(|line| line.strip_prefix(&name)?.parse().ok())?;
+    let options = || Options {
+        topology,
+        ..Options::default()
+    };
+    run(seed, options()).ok()?;
+    bug.choose();
+    let result = run(seed, options());
+    Bug::choose_none();
+    let first = *result.err()?.invariants.first()?;
+    by.contains(&first).then_some((seed, first))
+}
+
+fn read_seeds() -> String {
+    std::fs::read_to_string(SEEDS_FILE).expect("the file is checked in")
+}
+
+fn record_seed(bug: Bug, seed: u64) {
+    let (seeds, name) = (read_seeds(), format!("{bug:?} "));
+    let new = format!("{name}{seed}");
+    let others = seeds.lines().filter(|line| !line.starts_with(&name));
+    let mut lines = Vec::from_iter(others.chain([new.as_str()]));
+    lines.sort_unstable();
+    std::fs::write(SEEDS_FILE, lines.join("\n") + "\n").expect("the file can be written");
+}
+
 /// Runs worlds with each bug until it is caught, and returns the bugs that were not.
 #[expect(clippy::print_stdout, reason = "prints figures for people and scripts")]
 fn missed_bugs(topology: Topology, control_worlds: u64, bugs: &[(Bug, &[Invariant])]) -> Vec<Bug> {
@@ -136,6 +172,10 @@ fn missed_bugs(topology: Topology, control_worlds: u64, bugs: &[(Bug, &[Invarian
     );
     let mut missed = Vec::new();
     for (bug, by) in bugs {
+        if let Some((seed, by)) = caught_again(topology, *bug, by) {
+            println!("{bug:?}: {by:?} in world {seed}, as recorded");
+            continue;
+        }
         bug.choose();
         let totals = run_many(topology, 0, |totals| {
             caught(totals, by).is_some() || totals.worlds() >= WORLDS_MAX
@@ -143,7 +183,12 @@ fn missed_bugs(topology: Topology, control_worlds: u64, bugs: &[(Bug, &[Invarian
         Bug::choose_none();
         let worlds = totals.worlds();
         match caught(&totals, by) {
-            Some((seed, by)) => println!("{bug:?}: {by:?} in world {seed}, {worlds} run"),
+            Some((seed, by)) => {
+                println!("{bug:?}: {by:?} in world {seed}, {worlds} run");
+                if std::env::var_os("MILLPOND_BLESS").is_some() {
+                    record_seed(*bug, seed);
+                }
+            }
             None => {
                 println!("{bug:?}: not caught in {worlds} worlds");
                 for (seed, failure) in totals.failed.iter().take(3) {

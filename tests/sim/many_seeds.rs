@@ -1,4 +1,4 @@
-//! Runs many seeds on all cores: a few in `cargo test`, thousands in `.ci/run`, and 100,000 or more in `.ci/soak`.
+//! Runs many seeds on all cores: a few in `.ci/randomized`, thousands in `.ci/run`, and 100,000 or more in `.ci/soak`.
 //!
 //! The seeds are consecutive from a fixed first one, so a failure reproduces on every machine. Only a soak run is
 //! limited by time instead of by count.

@@ -79,6 +79,8 @@ class Console:
             self.page.get_by_label("Token", exact=True).fill(token)
             self.page.keyboard.press("Enter")
             expect(self.page.get_by_role("button", name="Sign out")).to_be_visible()
+        # The last page stays until this one has loaded, and may have links of the same names.
+        expect(self.page.locator("#app[aria-busy]")).to_have_count(0)
         return self
 
     def section(self, title: str) -> Locator:

@@ -78,7 +78,12 @@ OUTDATED = {
         # It lists all settings, and topics have gained `history`.
         "every_declared_setting_is_accepted",
     ],
-    "0.3.0": [],
+    "0.3.0": [
+        # These expect refusals of what 0.2.0 accepted, which now get a warning.
+        "the_node_tests_pass[payload]",
+        "an_asynchronous_schema_inserts_in_order",
+        "work_runs_under_gevent_or_says",
+    ],
 }
 
 pytestmark = pytest.mark.timeout(3600 if RELEASED_BINARY else 300)
@@ -108,11 +113,17 @@ def directory_of(release):
 
 
 def code_of(directory, test):
-    """Returns the code of a test without its comments and layout, or None if the directory has no such test."""
+    """Returns the code of a test and of its helpers, without comments and layout, or None if there is no such test."""
     area, name = test.partition("[")[0].split("::")
     file = directory / f"test_sdk_{area}.py"
     nodes = ast.parse(file.read_text()).body if file.exists() else []
-    return next((ast.dump(node) for node in nodes if getattr(node, "name", None) == f"test_{name}"), None)
+    own = [node for node in nodes if getattr(node, "name", "") == f"test_{name}"]
+    helpers = [node for node in nodes if not getattr(node, "name", "").startswith("test_")]
+    return list(map(ast.dump, own + helpers)) if own else None
+
+
+def is_outdated(release, test):
+    return any(name in test for name in OUTDATED.get(release, []))
 
 
 def files_of(directory, patterns):
@@ -134,7 +145,8 @@ def has_later_copy(release, patterns, test=None):
         contents = [(directory / file).exists() and (directory / file).read_bytes() for file in files]
         return contents, test and code_of(directory, test)
 
-    return read(own) in map(read, [HERE, *map(directory_of, RELEASES[RELEASES.index(release) + 1 :])])
+    later = [one for one in RELEASES[RELEASES.index(release) + 1 :] if not (test and is_outdated(one, test))]
+    return read(own) in map(read, [HERE, *map(directory_of, later)])
 
 
 @pytest.fixture(params=TESTED)
@@ -180,12 +192,11 @@ def test_the_released_programs_type_check_with_the_libraries(release, tests, lan
 
 
 def test_the_released_programs_run_with_the_libraries(release, tests):
-    outdated = OUTDATED.get(release, [])
-    promised = [test for test in present(release, PROGRAMS) if not any(name in test for name in outdated)]
-    chosen = [test for test in promised if not has_later_copy(release, PROGRAMS[test], test)]
+    promised = [test for test in present(release, PROGRAMS) if not is_outdated(release, test)]
+    chosen = [test for test in promised if not has_later_copy(release, [*PROGRAMS[test], "sdk_support.py"], test)]
     if not RELEASED_BINARY and not chosen:
         pytest.skip("identical programs run")
-    run_tests(tests, chosen, outdated)
+    run_tests(tests, chosen, OUTDATED.get(release, []))
 
 
 def test_the_released_libraries_work_with_the_broker(release, tests, tmp_path):

@@ -50,7 +50,8 @@ fn point_warning(text: &str, number: &str) -> String {
             .to_owned(),
         false => format!("{number}0"),
     };
-    let whole = number.replace('.', "");
+    let [decimal, whole] = [decimal, number.replace('.', "")]
+        .map(|other| normalize_spaces(text).replacen(number, &other, 1));
     format!(
         "the point in {text:?} is read as a decimal point; write {decimal} if you mean that, or else {whole}"
     )
@@ -78,12 +79,12 @@ mod tests {
         assert_eq!(rate::parse_per_hour("5.000/h"), Ok(5));
         assert_eq!(duration::parse_ms("86.400 s"), Ok(86_400));
         for (warning, decimal, whole) in [
-            (size_doubt("2.000 MB"), "2", 2000),
-            (size_doubt("1.024MiB"), "1.0240", 1024),
-            (size_doubt("10.000"), "10", 10000),
-            (rate_doubt("1.500/h"), "1.5", 1500),
-            (duration_doubt("5.000ms"), "5", 5000),
-            (duration_doubt("86.400 s"), "86.4", 86400),
+            (size_doubt("2.000 MB"), "2 MB", "2000 MB"),
+            (size_doubt("1.024MiB"), "1.0240MiB", "1024MiB"),
+            (size_doubt("10.000"), "10", "10000"),
+            (rate_doubt("1.500/h"), "1.5/h", "1500/h"),
+            (duration_doubt("5.000ms"), "5ms", "5000ms"),
+            (duration_doubt("86.400 s"), "86.4 s", "86400 s"),
         ] {
             let (warning, advice) = (
                 warning.unwrap(),

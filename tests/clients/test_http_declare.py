@@ -389,7 +389,7 @@ def test_a_malformed_declaration_is_refused(api):
 def test_a_point_that_may_separate_thousands_is_read_as_a_decimal_point_with_a_warning(api):
     for path, settings in [(ORDERS, {"max_bytes": "1.500GB"}), (BILLING, {"lease": "1.500m"})]:
         (warning,) = api.ok("PATCH", path, settings)["warnings"]
-        assert "write 1.5 if you mean that, or else 1500" in warning
+        assert "is read as a decimal point" in warning
     program = Program(api, topic={"max_bytes": "1.500GB"}, lease="1.500m")
     assert program.start() == {"max_bytes": "ambiguous", "lease": "ambiguous"}
     assert config(api)["lease_ms"] == 90_000

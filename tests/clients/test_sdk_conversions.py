@@ -226,3 +226,17 @@ def test_a_broken_logger_fails_no_send(millpond_recorder, monkeypatch):
     for kind in (Any, list):
         millpond.App().topic(kind.__name__, kind).send([DAY])
     assert [one.data for one in millpond_recorder.sent] == [[TEXT]] * 2
+
+
+@pytest.mark.parametrize(("kind", "password", "warns"), [(SecretStr, "hunter2", True), (str, "*" * 10, False)])
+def test_a_result_without_a_type_warns_of_a_masked_secret(millpond_broker, caplog, kind, password, warns):
+    app = millpond.App()
+
+    @app.task(name="sign_up")
+    def sign_up():
+        return RootModel[dict[str, kind]]({"password": password})
+
+    job = sign_up.send()
+    millpond_broker.drain(app)
+    assert job.result(0) == {"password": "*" * 10}
+    assert ("is stored masked" in caplog.text, "hunter2" in caplog.text) == (warns, False)

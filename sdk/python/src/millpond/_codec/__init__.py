@@ -15,14 +15,14 @@ from typing import Any, Generic, TypeVar, cast
 from .annotations import resolve
 from .comparison import AnySequence, Difference, difference
 from .conversions import warn
-from .losses import losses, masked_iterator
+from .losses import has_masked_secret, losses, masked_iterator
 from .marks import mark
 from .models import Naming, is_model, model_parser
 from .reader import Reader
 from .unset import describe_unset, restore_unset
 from .writer import Writer, to_json
 
-__all__ = ["Codec", "Reader", "Writer", "to_json"]
+__all__ = ["Codec", "Reader", "Writer", "has_masked_secret", "to_json"]
 
 T = TypeVar("T")
 

@@ -5,6 +5,7 @@ class leaves out on purpose is not lost.
 """
 
 import dataclasses
+import json
 from collections import deque
 from collections.abc import Iterator, Mapping, Set
 from contextlib import suppress
@@ -120,6 +121,11 @@ def _has_missed_alias(received: Any, name: Any) -> bool:
     field = kind.model_fields.get(name) if is_pydantic(kind) else None
     has_alias = field and (field.validation_alias or field.serialization_alias)
     return bool(has_alias) and name not in received.model_fields_set
+
+
+def has_masked_secret(sent: Any, payload: bytes) -> bool:
+    """Returns whether the JSON form of a value has a mask in place of one of its secrets."""
+    return _MASK.encode() in payload and any(_masked_within(sent, json.loads(payload), ()))
 
 
 def _masked_within(sent: Any, received: Any, path: Path, beside: Any = None) -> Iterator[Difference]:

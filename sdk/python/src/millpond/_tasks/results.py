@@ -9,7 +9,7 @@ from types import NoneType, SimpleNamespace
 from typing import Any
 
 from .._clock import now
-from .._codec import Codec, Writer, to_json
+from .._codec import Codec, Writer, has_masked_secret, to_json
 from .._http import log
 from .._job import Job
 from .._messages import Fields
@@ -35,15 +35,22 @@ class Results:
             if self._codec:
                 plain = json.loads(self._codec.encode({"result": value}))["result"]
             else:
-                plain = json.loads(Writer().write(value))
+                plain = json.loads(written := Writer().write(value))
+                if has_masked_secret(value, written):
+                    self._warn(
+                        job, "has a secret that is stored masked; reveal it in a field_serializer, or leave it out"
+                    )
             return {"result": checked(plain, RESULT_BYTES_MAX)}
         except Exception as error:
             problem = summarize(error)
+        remedy = "return something else, or declare the task with keep_result=False"
+        self._warn(job, f"cannot be kept: {problem}; {remedy}")
+        return {"result_error": cut(problem)}
+
+    def _warn(self, job: Job[Any], problem: str) -> None:
         if now() >= self._warn_at:
             self._warn_at = now() + _WARNING_INTERVAL_S
-            remedy = "return something else, or declare the task with keep_result=False"
-            log.warning("%r has succeeded, but its result cannot be kept: %s; %s", job, problem, remedy)
-        return {"result_error": cut(problem)}
+            log.warning("%r has succeeded, but its result %s", job, problem)
 
     def decode(self, result: Any) -> Any:
         if not self._is_kept:

@@ -77,7 +77,7 @@ export class Client {
   readonly #outbox: Outbox | undefined;
   readonly #connect: () => Connection;
   readonly #options: ClientOptions;
-  readonly #payloadWarnings = new Map<string, Set<string>>();
+  readonly #sendWarnings = new Map<string, Set<string>>();
   readonly #publishers = new Map<string, Publisher>();
   #connection: Connection | undefined;
   #recording: Recording | undefined;
@@ -191,7 +191,7 @@ export class Client {
           ? `${problem}; send it as it should arrive, or give the topic a schema that restores it`
           : `a message is accepted, but may not arrive intact: ${problem}`;
       if (exactPayloads) throw new TypeError(message);
-      this.#warnOfPayload(task === undefined ? topic : `${topic}, task ${task}`, message);
+      this.warnOfSend(task === undefined ? topic : `${topic}, task ${task}`, message);
     };
     const checked = checkArrival(codec, value, payload, {
       isStrict: exactPayloads || task !== undefined,
@@ -200,13 +200,14 @@ export class Client {
     return { payload, checked };
   }
 
-  #warnOfPayload(sender: string, message: string): void {
-    if (!this.#payloadWarnings.has(sender) && this.#payloadWarnings.size >= WARNED_SENDERS_MAX) return;
-    const logged = this.#payloadWarnings.get(sender) ?? new Set<string>();
+  /** @internal Logs each warning about a topic's or a task's sends once. */
+  warnOfSend(sender: string, message: string): void {
+    if (!this.#sendWarnings.has(sender) && this.#sendWarnings.size >= WARNED_SENDERS_MAX) return;
+    const logged = this.#sendWarnings.get(sender) ?? new Set<string>();
     const withoutIndexes = message.replace(/\.\d+/g, ".*");
     if (logged.has(withoutIndexes) || logged.size >= WARNINGS_PER_SENDER_MAX) return;
     // This comes first, because a logger may itself send to the topic.
-    this.#payloadWarnings.set(sender, logged.add(withoutIndexes));
+    this.#sendWarnings.set(sender, logged.add(withoutIndexes));
     this.warn(`${sender}: ${withoutIndexes}`);
   }
 

@@ -131,6 +131,7 @@ export class SendingTopic<T> {
   output(value: T, options: SendOptions, jobTrace: TraceContext): [Output, checked: Promise<void> | undefined] {
     const trace = this.#client.traceContext() ?? jobTrace;
     const { payload, checked } = this.payloadOf(value);
+    options = this.#withoutNonFinite(options);
     const message = encodeMessage(payload, this.#withStoredKey(options), trace, { topic: this.name });
     return [{ ...message, topic: this.declaration }, checked];
   }
@@ -200,6 +201,7 @@ export class SendingTopic<T> {
   }
 
   #encode(value: T, options: SendOptions): KeyedMessage {
+    options = this.#withoutNonFinite(options);
     const idempotencyKey = options.idempotencyKey ?? newIdempotencyKey();
     const trace = this.#client.traceContext();
     const { payload, checked } = this.payloadOf(value);
@@ -225,6 +227,17 @@ export class SendingTopic<T> {
     } catch (error) {
       return refuse(error);
     }
+  }
+
+  /** JSON turns these numbers into null, which the broker takes for an absent option. A task refuses such a key. */
+  #withoutNonFinite(options: SendOptions): SendOptions {
+    for (const name of ["maxAttempts", "priority", "idempotencyKey"] as const) {
+      const value = options[name];
+      if (typeof value !== "number" || Number.isFinite(value) || (this.#task && name === "idempotencyKey")) continue;
+      this.#client.warnOfSend(this.name, `the option ${name} is ignored, because it is ${value}`);
+      options = { ...options, [name]: undefined };
+    }
+    return options;
   }
 
   #withStoredKey(options: SendOptions): SendOptions {

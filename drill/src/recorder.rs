@@ -26,6 +26,8 @@ const STALE_US: u64 = 500_000;
 
 pub struct Recorder {
     began: Instant,
+    /// The same moment on the wall clock.
+    began_at: Timestamp,
     inner: Mutex<Inner>,
 }
 
@@ -95,6 +97,7 @@ impl Recorder {
         };
         Self {
             began: Instant::now(),
+            began_at: Timestamp::now(),
             inner: Mutex::new(inner),
         }
     }
@@ -258,13 +261,17 @@ impl Recorder {
 
     /// Records a failover for each leader epoch in the members' text logs, and returns their number.
     pub fn failovers_logged(&self, logs: &str) -> u64 {
-        let (now, now_us) = (Timestamp::now(), self.now_us());
+        // Logs have the time of the wall clock, which may have been set during the run. The first pair of readings
+        // converts the lines before that, and the second those after it. Otherwise both give the same period.
+        let readings = [(SLACK_US, self.began_at), (self.now_us(), Timestamp::now())];
         let time = |line: &str| line.split(' ').next()?.parse::<Timestamp>().ok();
         let lines = logs.lines().filter(|line| line.contains(EPOCH_BEGINS));
         let mut epochs = 0;
         for began in lines.filter_map(time) {
-            let at = now_us.saturating_sub(now.duration_since(began).as_micros() as u64);
-            self.failover(at..at + STALE_US);
+            for (us, wall) in readings {
+                let at = us.saturating_add_signed(began.duration_since(wall).as_micros() as i64);
+                self.failover(at..at + STALE_US);
+            }
             epochs += 1;
         }
         epochs
@@ -426,5 +433,25 @@ pub fn settling(offset: u64, delivery: u32, how: SettleKind) -> Settlement {
         offset,
         delivery,
         how,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::SignedDuration;
+
+    use super::*;
+
+    #[test]
+    fn a_logged_failover_keeps_its_time_if_the_wall_clock_is_set_back_later() {
+        let recorder = Recorder {
+            began: Instant::now(),
+            began_at: Timestamp::now() + SignedDuration::from_secs(600),
+            inner: Mutex::default(),
+        };
+        let logged = recorder.began_at + SignedDuration::from_secs(1);
+        recorder.failovers_logged(&format!("{logged} INFO {EPOCH_BEGINS}"));
+        let at = SLACK_US + 1_000_000;
+        assert!(recorder.lock().failovers.contains(&(at..at + STALE_US)));
     }
 }

@@ -262,7 +262,8 @@ impl Recorder {
     /// Records a failover for each leader epoch in the members' text logs, and returns their number.
     pub fn failovers_logged(&self, logs: &str) -> u64 {
         // Logs have the time of the wall clock, which may have been set during the run. The first pair of readings
-        // converts the lines before that, and the second those after it. Otherwise both give the same period.
+        // converts the lines before that, and the second those after it, so each line then also excuses a wrong period.
+        // Otherwise both give the same one.
         let readings = [(SLACK_US, self.began_at), (self.now_us(), Timestamp::now())];
         let time = |line: &str| line.split(' ').next()?.parse::<Timestamp>().ok();
         let lines = logs.lines().filter(|line| line.contains(EPOCH_BEGINS));

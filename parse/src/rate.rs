@@ -37,7 +37,7 @@ pub enum RateError {
 }
 
 impl Rate {
-    /// Returns the number of events in `period_ms`, which is at most an hour. It is rounded down, because rates are limits.
+    /// Returns the number of events in `period_ms`, which is at most a day. It is rounded down, because rates are limits.
     pub fn per(self, period_ms: u64) -> Result<u64, RateError> {
         let (events, divisor) = self.fraction(period_ms);
         u64::try_from(events / divisor).map_err(|_| RateError::TooHigh)
@@ -87,6 +87,25 @@ pub fn parse_per_hour(text: &str) -> Result<u64, RateError> {
     match parse(text)?.per(HOUR_MS)? {
         0 => Err(RateError::TooLow),
         per_hour => Ok(per_hour),
+    }
+}
+
+/// Parses a task's rate and returns it per day, rounded down. The error is a sentence for the user.
+#[doc(hidden)]
+pub fn parse_per_day(text: &str) -> Result<u64, String> {
+    match parse(text).and_then(|rate| rate.per(24 * HOUR_MS)) {
+        Ok(0) => Err("the rate is lower than the lowest one, 1/day".to_owned()),
+        parsed => parsed.map_err(|error| error.to_string()),
+    }
+}
+
+/// Formats a rate per day in the shortest unit that gives a whole number.
+#[doc(hidden)]
+#[must_use]
+pub fn format_per_day(per_day: u64) -> String {
+    match per_day % 24 {
+        0 => format(per_day / 24),
+        _ => format!("{per_day}/d"),
     }
 }
 

@@ -26,6 +26,7 @@ mod schedule;
 mod selection;
 mod space;
 mod stats;
+mod task_status;
 mod tasks;
 mod text_search;
 mod token;
@@ -81,7 +82,11 @@ pub use self::schedule::{
 pub use self::selection::{PendingState, Selection};
 pub use self::space::{HistorySize, LogSpace, ShowLogSpace};
 pub use self::stats::{Durations, Figures, ShowStats, Stats, StatsPoint, StatsSpan};
-pub use self::tasks::{CountTasks, TaskCount, TaskCounter, TaskCounts, task_of};
+pub use self::task_status::{
+    ControlTask, ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, TaskFailure,
+    TaskOutage, TaskPage, TaskProblem, TaskProblemKind, TaskStatus, WorkerPage, WorkerStatus,
+};
+pub use self::tasks::{CountTasks, TaskCount, TaskCounter, TaskCounts, task_in, task_of};
 pub use self::token::{
     CreatedToken, ListTokens, NewToken, ShowSqsKey, SqsKeyPair, TokenDetails, TokenLimits,
     TokenPage,

@@ -8,7 +8,7 @@
 //! Every rule is optional. An update leaves a rule that is `None` as it is, and removes a rule that is set to its
 //! type's default value, such as an empty string.
 
-use crate::fields::tagged;
+use crate::fields::{postcard_values, tagged};
 use crate::filter::Filter;
 use crate::limits::DELAY_MS_MAX;
 use crate::policy::{PolicyError, within};
@@ -166,8 +166,27 @@ rules! {
         /// The number of deliveries that a key may get at once after an idle time. At most 1,000,000. Default: one
         /// second's worth, and at least 1.
         22 => burst_per_key(u32): u32,
+        /// Decides which task's job is delivered next, and makes the subscription a queue of tasks. It has no effect
+        /// on the order if there are rules about keys.
+        23 => task_order(TaskOrder): TaskOrder,
     }
 }
+
+/// The order in which a queue delivers the jobs of different tasks.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum TaskOrder {
+    /// Like `Fair`, unless the subscription is older than version 0.4.0, or runs one job at a time.
+    #[default]
+    Auto,
+    /// The task with the fewest running jobs goes next.
+    Fair,
+    /// Jobs go in the order of their sends, and pass only those of a task that is held.
+    Sent,
+}
+
+postcard_values!(TaskOrder);
 
 impl TopicRules {
     /// Returns the idempotency window that is in effect, in milliseconds.

@@ -1,6 +1,7 @@
 //! A row of the table, and the conversions between its [`Value`] and the field that stores it.
 
 use millpond_protocol::filter::Filter;
+use millpond_protocol::rules::TaskOrder;
 use millpond_protocol::{Jitter, OnLimit, SubscriptionMode};
 use serde_json::{Value as Json, json};
 
@@ -176,7 +177,7 @@ macro_rules! choice_fields {
     )*};
 }
 
-choice_fields!(Jitter, OnLimit, SubscriptionMode);
+choice_fields!(Jitter, OnLimit, SubscriptionMode, TaskOrder);
 
 impl Field for u32 {
     fn to_value(&self) -> Value {

@@ -90,7 +90,13 @@ impl TaskCounter {
 #[doc(hidden)]
 #[must_use]
 pub fn task_of(message: &[u8]) -> Option<&str> {
-    let (view, _) = MessageView::split(message).ok()?;
+    task_in(&MessageView::split(message).ok()?.0)
+}
+
+/// Like [`task_of`], for a message that has been split.
+#[doc(hidden)]
+#[must_use]
+pub fn task_in<'a>(view: &MessageView<'a>) -> Option<&'a str> {
     let headers = view.headers().flatten();
     let (_, value) = headers.filter(|(name, _)| *name == TASK_HEADER).last()?;
     let name = std::str::from_utf8(value).ok()?;

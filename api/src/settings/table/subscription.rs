@@ -91,6 +91,8 @@ pub const OF_SUBSCRIPTION: &[Row] = &[
          without a key are not limited."),
     rule!("burst_per_key", burst_per_key, Kind::Count).fallback("one second's worth").for_queues().text("Burst per key",
         "How many deliveries a key may get at once under its rate limit."),
+    rule!("task_order", task_order, Kind::Choice(TASK_ORDER)).fallback("auto").for_queues().text("Order of tasks",
+        "Which task's job is delivered next. With order by key or fair sharing, the keys take turns instead."),
     rule!("priorities", priorities, Kind::Flag).for_queues().text("Priorities",
         "Deliver messages of a higher priority first."),
     rule!("filter", filter, Kind::Filter).for_queues().text("Filter",
@@ -121,6 +123,15 @@ const ORDER: &[Word; 2] = &[
         "key",
         "A message waits until the earlier ones with its key are finished",
     ),
+];
+
+const TASK_ORDER: &[Word] = &[
+    (
+        "auto",
+        "Fair, unless the queue is older than version 0.4.0 or runs one job at a time",
+    ),
+    ("fair", "The task with the fewest running jobs goes next"),
+    ("sent", "Jobs start in the order of their sends"),
 ];
 
 const ON_KEY_DEAD: &[Word; 2] = &[

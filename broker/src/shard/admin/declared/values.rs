@@ -126,7 +126,7 @@ fn absent<S>(row: &Setting<S>) -> Option<Json> {
     Some(match row.kind {
         _ if row.storage == Storage::Backoff => return None,
         Kind::Flag => false.into(),
-        Kind::Either([(word, _), _]) => (*word).into(),
+        Kind::Either([(word, _), _]) | Kind::Choice([(word, _), ..]) => (*word).into(),
         Kind::Filter => json!([]),
         Kind::Text | Kind::Topic => "".into(),
         _ => "none".into(),

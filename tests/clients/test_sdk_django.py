@@ -110,7 +110,7 @@ def test_the_guides_code_is_the_shops_and_its_test_passes(project, programs, pos
 
 def test_the_backend_behaves_as_the_tasks_framework_documents(programs, database):
     checks = programs.start([sys.executable, SCENARIOS / "django_tasks_project.py"], {"DATABASE_URL": database.url})
-    assert checks.wait() == 0 and "Ran 6 tests" in checks.log, checks.log
+    assert checks.wait() == 0 and "Ran 7 tests" in checks.log, checks.log
 
 
 def test_the_worker_runs_the_guides_task_of_that_framework(project, programs, broker, tmp_path):

@@ -430,7 +430,7 @@ def test_an_example_job_has_every_field():
 def test_the_package_has_the_workspaces_version_and_no_command():
     version = tomllib.loads((REPOSITORY / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     package = importlib.metadata.distribution("millpond")
-    assert package.version == version
+    assert package.version == millpond._config.VERSION == version
     assert package.requires == [f"millpond-server=={version}; extra == 'server'"]
     assert [entry.group for entry in package.entry_points] == ["pytest11"]
     assert "site-packages" in millpond.__file__

@@ -114,7 +114,7 @@ def test_mistakes_with_tasks_are_refused(app, millpond_recorder):
         "unexpected keyword argument 'delay'": lambda: add.send(1, delay=5),
         "data.a must be int": lambda: add.send("1"),
         "data.b would arrive as str": lambda: add.send(1, datetime.now(UTC)),
-        "where the task is declared": lambda: add.options(max_attempts=3),
+        "from 1 to 65535, not 0": lambda: add.options(max_attempts=0),
         "'countdown' is not an option": lambda: add.options(countdown=3),
         "1 to 196 bytes, not ''": lambda: add.options(idempotency_key="").send(1),
         "1 to 196 bytes, not 'k": lambda: add.options(idempotency_key="k" * 197).send(1),
@@ -169,7 +169,11 @@ async def use(connection: sqlite3.Connection) -> None:
     fetch.send()  # type: ignore[call-arg]
     fetch.send_on_ack(1)  # type: ignore[arg-type]
     add.options(outbox=connection).send(1, b=2)  # type: ignore[arg-type]
-    add.options(max_attempts=3)  # type: ignore[call-overload]
+    add.options(max_attempts=3).send(1)
+    add.options(max_attempts="3")  # type: ignore[call-overload]
+    await add.alimit(rate=None, max_in_flight=4)
+    add.limit(rate=10)  # type: ignore[arg-type]
+    app.queue("slow", task_order="random")  # type: ignore[arg-type]
     app.task(retries=3)  # type: ignore[call-overload]
 """
 
@@ -210,15 +214,13 @@ def test_a_task_from_any_sender_gets_the_workers_attempts(app, millpond_broker):
     runs = millpond_broker.drain(app, advance=60)
     assert [(run.task, run.outcome) for run in runs] == [("fail", "nack"), ("fail", "nack"), ("fail", "reject")]
 
-    # These failures stand for the ones that the broker charges after a worker's death.
+    # The limit also holds for failures that no worker of the task has seen.
     remote.send()
     for _ in range(3):
         [message] = app.request("POST", "/v1/topics/tasks/subscriptions/run/take", {})["messages"]
         settlement = {"receipt": message["receipt"], "outcome": "nack", "delay_ms": 0}
         app.request("POST", "/v1/topics/tasks/subscriptions/run/settle", [settlement])
-    millpond_broker.drain(app)
-    errors = [dead.error.splitlines()[0] for dead in remote.dead_letters()]
-    assert errors == ["ZeroDivisionError: division by zero", "the task fail has used up its 3 attempts"]
+    assert [(dead.reason, dead.attempts) for dead in remote.dead_letters()] == [("max_attempts", 3)] * 2
 
 
 @pytest.mark.parametrize("is_async", [False, True])

@@ -49,6 +49,11 @@ def peek(context, size):
     calls.append((own.status, own.attempts))
     return "x" * size if size else json.loads("no")
 
+@task(max_attempts=1, outage_for=ConnectionError, rate="10/s", max_in_flight=2)
+def sync(name):
+    if "up" not in calls:
+        raise ConnectionError("down")
+
 @task(backend="immediate")
 def foreign():
     calls.append("foreign")
@@ -148,6 +153,19 @@ class BackendTests(unittest.TestCase):
             broker.drain(self.app, advance=timedelta(days=2))
             for id in (result.id, "1", "", "é" * 300):
                 self.assertRaises(exceptions.TaskResultDoesNotExist, self.tasks.flaky.get_result, id)
+
+    def test_an_outage_does_not_finish_a_task_and_a_pause_holds_it(self) -> None:
+        controls = importlib.import_module("millpond.django.backends").controls(self.tasks.sync)
+        with Broker() as broker:
+            self.tasks.sync.enqueue("ada")
+            self.assertEqual({run.outcome for run in broker.drain(self.app, advance=60)}, {"nack"})
+            self.tasks.calls.append("up")
+            controls.pause()
+            self.assertEqual(broker.drain(self.app, advance=120), [])
+            controls.resume()
+            broker.drain(self.app, advance=120)
+        finished = [status for status, _ in self.events if status not in ("READY", "RUNNING")]
+        self.assertEqual(finished, ["SUCCESSFUL"])
 
     def test_the_outbox_option_uses_the_transaction(self) -> None:
         def enqueue(a: int) -> Any:

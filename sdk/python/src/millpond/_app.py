@@ -5,13 +5,13 @@ import inspect
 import json
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, Literal, ParamSpec, TypeVar, Unpack, overload
 from urllib.parse import urlencode
 
 from ._client import TraceSource
 from ._clusters import Clusters, ClusterSettings
 from ._codec import Codec, to_json
-from ._config import Config
+from ._config import Config, checked_version
 from ._declare import TopicSpec, checked_concurrency
 from ._durations import Duration, seconds
 from ._handle import Handle, Scope, job_name
@@ -46,6 +46,7 @@ class App:
     - `outbox_table`: the table into which a send with `outbox` inserts, as `TABLE` or `SCHEMA.TABLE`.
     - `concurrency`: the maximum number of jobs that a worker runs at once, over all its handlers and processes.
     - `clusters`: further clusters by name, on which `cluster=` places a topic or a queue.
+    - `version`: the application's version, which the list of workers shows. Default: `MILLPOND_APP_VERSION`.
     """
 
     def __init__(
@@ -62,8 +63,10 @@ class App:
         fail_fast: bool = False,
         concurrency: int | None = None,
         clusters: Mapping[str, ClusterSettings] | None = None,
+        version: str | None = None,
     ) -> None:
-        config = Config(seconds(send_timeout, "send_timeout"), api, token, token_file, ca, consumer, fail_fast)
+        timeout_s = seconds(send_timeout, "send_timeout")
+        config = Config(timeout_s, api, token, token_file, ca, consumer, fail_fast, checked_version(version))
         self._clusters = Clusters(config, trace_context, outbox_table, clusters or {})
         self._client = self._clusters.client(None)
         self._handlers: list[Consumer] = []
@@ -94,16 +97,21 @@ class App:
         concurrency: int | None = None,
         topic: TopicSettings | None = None,
         cluster: str | None = None,
+        task_order: Literal["auto", "fair", "sent"] | None = None,
         **settings: Unpack[SubscriptionSettings],
     ) -> Queue:
         """Returns the queue of this name, which is a topic with the subscription "run", and adds settings to it.
 
         `max_attempts` is the default of its tasks, and `concurrency` is as in `Topic.handler`. The subscription follows
         the other `settings`, and the topic those in `topic`, except where an operator has changed them.
+
+        With the `task_order` "fair", the next job is of the task with the fewest running jobs. With "sent", jobs start
+        in the order of their sends. The default, "auto", is fair unless the queue seems to rely on that order.
         """
         client = self._clusters.place(str(name), cluster)
         queue = self._queues.setdefault(str(name), Queue(str(name), client, self._handlers, self._hooks))
-        queue._configure(concurrency, topic or {}, settings)
+        order = {} if task_order is None else {"task_order": task_order}
+        queue._configure(concurrency, topic or {}, {**settings, **order})
         return queue
 
     @overload
@@ -154,7 +162,8 @@ class App:
     def on_settled(self, hook: S) -> S:
         """Registers a sync or async function of a job, the outcome that the broker has recorded, and any exception.
 
-        The outcome is "ack", "nack", "reject" or "release", or "lost" if the job no longer had its lease.
+        The outcome is "ack", "nack", "reject" or "release", or "lost" if the job no longer had its lease. A task's
+        last attempt is a "reject" if the job has died of it, and a "nack" if an outage has excused it.
         """
         check_hook(hook)
         self._lifecycle.settled.append(hook)

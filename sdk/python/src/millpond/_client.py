@@ -34,6 +34,8 @@ class Recording(Protocol):
 
     def _cancel(self, id: str) -> str: ...
 
+    def _control(self, queue: str, task: str, change: Fields) -> None: ...
+
 
 class _Session(NamedTuple):
     owner: tuple[int, object]

@@ -10,13 +10,27 @@ from urllib.parse import urlsplit
 
 from ._errors import Error
 
+VERSION = "0.4.0"
+"""The library's own. A test compares it with that of the package."""
+
 DEFAULT_API = "http://127.0.0.1:7480"
 DEFAULT_CLUSTER = "default"
+_APP_VERSION_BYTES_MAX = 200
 
 
 def variable(cluster: str, setting: str) -> str:
     """Returns the name of a cluster's environment variable. No cluster falls back on another's address or token."""
     return f"MILLPOND_{setting}" if cluster == DEFAULT_CLUSTER else f"MILLPOND_CLUSTER_{cluster.upper()}_{setting}"
+
+
+def checked_version(version: object) -> str | None:
+    if version is None:
+        return None
+    if not isinstance(version, str):
+        raise TypeError(f'version must be text, such as "1.4.2" or the hash of a commit, not {version!r}')
+    if (size := len(encoded := version.encode(errors="replace"))) > _APP_VERSION_BYTES_MAX:
+        raise ValueError(f"version has {size} bytes, but the limit is {_APP_VERSION_BYTES_MAX}")
+    return encoded.decode()
 
 
 @dataclass(frozen=True)
@@ -50,6 +64,7 @@ class Config:
     ca: str | os.PathLike[str] | None = None
     consumer: str | None = None
     fail_fast: bool = False
+    version: str | None = None
     cluster: str = DEFAULT_CLUSTER
 
     def resolved(self) -> "Config":
@@ -61,7 +76,13 @@ class Config:
             token=token or "",
             token_file=token_file and os.path.abspath(token_file),
             ca=os.path.abspath(ca_file) if ca_file else "system",
+            version=self.app_version(),
         )
+
+    def app_version(self) -> str | None:
+        """Returns the application's version. The variable's value is cut to fit, so that it cannot stop a worker."""
+        version = self.version or os.environ.get("MILLPOND_APP_VERSION", "")
+        return version.encode(errors="replace")[:_APP_VERSION_BYTES_MAX].decode(errors="ignore") or None
 
     def consumer_name(self) -> str:
         """Returns this process's name in histories."""

@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 
 from ._clock import now
 from ._codec import to_json
-from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec
+from ._compat import TASKS_API_LEVEL, UPGRADE, api_level
+from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec, without_task_order
 from ._errors import Error, Refused
 from ._http import Transport, log, topic_path
 from ._messages import Fields
@@ -69,6 +70,9 @@ class Declarer:
         self._unchecked = [
             one for one in self._body["topics"] if one["topic"] in queues and not one.keys() & {"history", "retention"}
         ]
+        self._subscriptions = self._body["subscriptions"]
+        self._ordered = [spec for spec in subscriptions if "task_order" in spec.settings]
+        """The queues that state a `task_order`, until the broker is known to have that setting."""
         self._is_complete = False
         self._has_fallen_back = False
         self._logged: set[str] = set()
@@ -80,6 +84,7 @@ class Declarer:
         self.due_at = now() + _RETRY_S
         try:
             self._add_histories(timeout_s)
+            self._fit_task_orders(timeout_s)
             body = to_json(self._body | {"repeat": self._is_complete})
             response = self._transport.request(
                 "POST", "/v1/declare", body, timeout_s=timeout_s, retry=False, retry_proxy=False
@@ -121,6 +126,17 @@ class Declarer:
                     topic["history"] = HISTORY_DEFAULT
         self._unchecked = []
 
+    def _fit_task_orders(self, timeout_s: float) -> None:
+        """Leaves the setting out for an older broker, which would ignore all the settings of its subscription."""
+        if not self._ordered:
+            return
+        if api_level(self._transport, timeout_s) >= TASKS_API_LEVEL:
+            self._body["subscriptions"], self._ordered, self._is_complete = self._subscriptions, [], False
+        elif self._body["subscriptions"] is self._subscriptions:
+            self._body["subscriptions"] = list(map(without_task_order, self._subscriptions))
+            for spec in self._ordered:
+                log.warning("%s: task_order is not applied, so jobs start in the order of sends; %s", spec, UPGRADE)
+
     def _text_of(self, notice: Fields) -> str:
         """The broker takes a queue's `max_attempts` for the code's, although the code has those of its tasks."""
         message = str(notice["message"])
@@ -158,4 +174,4 @@ class Declarer:
 def _subscription(spec: SubscriptionSpec) -> Fields:
     # The start is no setting. It only says where a new subscription begins.
     settings = {name: value for name, value in spec.settings.items() if name != "from"}
-    return settings | {"topic": spec.topic.name, "subscription": spec.name}
+    return settings | spec.address

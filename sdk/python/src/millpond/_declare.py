@@ -51,8 +51,11 @@ class TaskLimits(NamedTuple):
     max_attempts: int
     timeout_s: float | None
     """None for the subscription's."""
-    backoff_ms: tuple[int, int] | None = None
+    backoff_ms: tuple[int, int] | None
     """The first and the longest wait before a retry, or None for the subscription's backoff."""
+    has_outages: bool
+    pace: Fields
+    """Any of `rate`, `burst` and `max_in_flight`."""
 
 
 class SubscriptionSpec(NamedTuple):
@@ -63,6 +66,8 @@ class SubscriptionSpec(NamedTuple):
     settings: Fields
     concurrency: int | None
     tasks: dict[str, TaskLimits] | None = None
+    default_attempts: int | None = None
+    """Those of a task that states none."""
 
     def __str__(self) -> str:
         return f"{self.topic.name}/{self.name}"
@@ -71,6 +76,11 @@ class SubscriptionSpec(NamedTuple):
     def path(self) -> str:
         return subscription_path(self.topic.name, self.name)
 
+    @property
+    def address(self) -> Fields:
+        """Its name in a request about several subscriptions."""
+        return {"topic": self.topic.name, "subscription": self.name}
+
     def declare(
         self, transport: Transport, deadline: float | None = None, stop: threading.Event | None = None
     ) -> list[str]:
@@ -78,7 +88,17 @@ class SubscriptionSpec(NamedTuple):
             # If this worker made it an ordinary topic, the broker would refuse the subscription that needs it.
             _wait_for_topic(transport, self.topic.name, deadline, stop)
         of_topic = self.topic.declare(transport, deadline, stop)
-        return of_topic + _create(transport, self.path, self.settings, deadline, stop)
+        try:
+            return of_topic + _create(transport, self.path, self.settings, deadline, stop)
+        except Refused as error:
+            # The declaration warns of a broker, or a cluster's feature level, that is too old for the setting.
+            if "task_order" not in self.settings or not re.search('"task_order".* not known|feature level', str(error)):
+                raise
+        return of_topic + _create(transport, self.path, without_task_order(self.settings), deadline, stop)
+
+
+def without_task_order(settings: Fields) -> Fields:
+    return {name: value for name, value in settings.items() if name != "task_order"}
 
 
 def checked_concurrency(concurrency: int | None) -> int | None:

@@ -5,7 +5,7 @@ from typing import Any
 
 from ._messages import Sent
 
-UNKNOWN_TOPIC = 40
+UNKNOWN_TOPIC, UNKNOWN_SUBSCRIPTION = 40, 41
 
 
 class Error(Exception):

@@ -5,6 +5,7 @@ import inspect
 import json
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from ._codec import Codec
@@ -14,13 +15,13 @@ from ._job import Job, Signal, running_job
 from ._messages import Content, Fields
 from ._outcomes import (
     ACK,
+    OUTAGE_CODE,
     STOPPED,
     Outcome,
     Reject,
     Retry,
     Stopped,
     describe,
-    failure_level,
     nack,
     reject,
     summarize,
@@ -170,25 +171,33 @@ class Handler:
 
     def _failed(self, job: Job[Any], error: BaseException) -> Result:
         if isinstance(error, Stopped) and job.signal.is_set():
-            if error.reason == "timeout" and job.last_attempt:
-                log.error("%r exceeded the processing timeout in its last attempt", job, exc_info=error)
+            if error.reason == "timeout":
+                _log_death(job, "%r exceeded the processing timeout in its last attempt", error)
             return Result(STOPPED, error, job)
         verdict = verdict_of(error)
         if not verdict:
-            if not self._retries(error):
+            is_outage = self._is_outage(error)
+            if not is_outage and not self._retries(error):
                 log.error("%r failed with an error outside retry_for, so it becomes a dead letter", job, exc_info=error)
                 return Result(with_stack(reject(describe(error)), error), error, job)
-            consequence = ", so it becomes a dead letter" if job.last_attempt else ""
-            log.log(failure_level(job._fields), "%r failed%s", job, consequence, exc_info=error)
-            return Result(with_stack(nack(describe(error)), error), error, job)
-        if isinstance(verdict, Reject) or (isinstance(verdict, Retry) and job.last_attempt):
+            if not job._dies_of_failure:
+                log.warning("%r failed", job, exc_info=error)
+            _log_death(job, "%r failed, so it becomes a dead letter", error)
+            outcome = nack(describe(error), code=OUTAGE_CODE) if is_outage else nack(describe(error))
+            return Result(with_stack(outcome, error), error, job)
+        if isinstance(verdict, Reject) or (isinstance(verdict, Retry) and job._dies_of_failure):
             log.error("%r becomes a dead letter", job, exc_info=error)
         else:
             log.info("%r ended with %s", job, summarize(verdict))
+            if isinstance(verdict, Retry):
+                _log_death(job, "%r becomes a dead letter", error)
         return Result(with_stack(verdict.outcome, error), error, job)
 
     def _retries(self, error: BaseException) -> bool:
         return True
+
+    def _is_outage(self, error: BaseException) -> bool:
+        return False
 
     def _fault_in(self, error: Exception) -> Exception | None:
         """Returns the exception that makes a failure to decode an ordinary failed attempt. Only a task has any."""
@@ -220,6 +229,10 @@ class _SignalGuard:
         if reason := self._signal.reason:
             self.stopped = Stopped(reason)
             raise self.stopped from cause
+
+
+def _log_death(job: Job[Any], text: str, error: BaseException) -> None:
+    job._if_failure_is_fatal(partial(log.error, text, job, exc_info=error))
 
 
 def _raise_if_error(returned: object) -> None:

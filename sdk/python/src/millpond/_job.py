@@ -3,8 +3,9 @@
 import json
 import threading
 from collections.abc import Callable, Mapping
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, Protocol, TypeAlias, TypeVar, Unpack
 from uuid import uuid4
 
@@ -14,6 +15,7 @@ from ._durations import Duration, seconds
 from ._errors import Error
 from ._http import log
 from ._messages import Content, Fields, SendOptions, header_list, to_fields
+from ._outcomes import MAY_BE_EXCUSED
 from ._reports import PROGRESS_BYTES_MAX, checked
 
 T = TypeVar("T")
@@ -77,6 +79,7 @@ class Job(Content, Generic[T]):
         "_fault",
         "_has_warned",
         "_is_task",
+        "_on_death",
         "_on_progress",
         "_prepared",
         "data",
@@ -106,6 +109,7 @@ class Job(Content, Generic[T]):
         self._fault: Exception | None = None
         """What the application's code raised while it built a task's arguments. `data` is then their JSON."""
         self._on_progress: Callable[[Any], None] | None = None
+        self._on_death: list[Callable[[], None]] = []
         self._has_warned = False
         self._fields = fields
         self._extend = extend
@@ -162,7 +166,10 @@ class Job(Content, Generic[T]):
 
     @property
     def last_attempt(self) -> bool:
-        """Whether a failure would make the message a dead letter."""
+        """Whether a failure would make the message a dead letter, unless an outage excuses it.
+
+        For a task's attempt that was excused, it is false by the time of `on_settled`.
+        """
         return bool(self._fields["last_attempt"])
 
     @property
@@ -207,6 +214,24 @@ class Job(Content, Generic[T]):
         self._prepared.append((spec, to_json({"topic": spec.name, **fields})))
         self._codecs.append(topic._codec)
         self.outputs.append(Output(spec.name, data, options))
+
+    @property
+    def _dies_of_failure(self) -> bool:
+        return self.last_attempt and MAY_BE_EXCUSED not in self._fields
+
+    def _if_failure_is_fatal(self, call: Callable[[], None]) -> None:
+        """Calls `call` if the failure of this attempt makes a dead letter, as soon as that is known."""
+        if self._dies_of_failure:
+            call()
+        elif self.last_attempt:
+            self._on_death.append(partial(copy_context().run, call))
+
+    def _note_settled(self, outcome: str) -> None:
+        if outcome == "reject":
+            for call in self._on_death:
+                call()
+        elif outcome == "nack" and MAY_BE_EXCUSED in self._fields:
+            self._fields["last_attempt"] = False
 
 
 def current_job() -> Job[Any]:

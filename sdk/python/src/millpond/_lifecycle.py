@@ -39,6 +39,7 @@ class Lifecycle:
 
     def call_settled(self, job: Job[Any], outcome: str, error: BaseException | None, run: RunCoroutine) -> None:
         """Runs sync hooks in this thread, and async ones with `run`."""
+        job._note_settled(outcome)
         for hook in self.settled:
             try:
                 if inspect.isawaitable(result := hook(job, outcome, error)):

@@ -70,13 +70,13 @@ class TaskOptions(TypedDict, total=False):
     """Instead, replaces the message with this `coalesce_key` that is not due yet, and is due after this quiet time."""
     debounce_max: Duration | None
     """The longest wait after the first of the sends that replace each other. Default: ten times `debounce`."""
+    max_attempts: int | None
+    """This and `backoff_initial` win over the settings of the task or the subscription."""
     backoff_initial: Duration | None
 
 
 class SendOptions(TaskOptions, total=False):
     """The options of one message. None is the same as leaving an option out."""
-
-    max_attempts: int | None
 
 
 class Message(Generic[T_co]):

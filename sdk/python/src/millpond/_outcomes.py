@@ -14,6 +14,11 @@ _REASON_BYTES_MAX = 1024
 _DELAY_MS_MAX = 30 * 24 * 3600 * 1000
 _CODE_MAX = 2**32 - 1
 
+OUTAGE_CODE = 69
+"""The code of a failure that `outage_for` matches. It is EX_UNAVAILABLE of sysexits.h."""
+MAY_BE_EXCUSED = "may_be_excused"
+"""Marks the message of a task's last attempt. In an outage its failure is free, so only the broker knows if it dies."""
+
 
 class Outcome(NamedTuple):
     """A settlement without its receipt, and the encoded messages to publish with an ack.
@@ -43,6 +48,10 @@ def reject(reason: str, **fields: object) -> Outcome:
 def wait_for_handler(task: str, reason: str, delay_ms: int) -> Outcome:
     """Returns a release that tells the broker why this worker cannot run a task's job."""
     return Outcome({"outcome": "release", "delay_ms": delay_ms, "task": cut(task), "reason": cut(reason)})
+
+
+def missing_task(name: str) -> str:
+    return f"this worker has no task {name[:200]!r}; if its code has one, import the task's module"
 
 
 def with_stack(outcome: Outcome, error: BaseException) -> Outcome:
@@ -94,8 +103,13 @@ class Stopped(Exception):
 
 
 def failure_level(message: Fields) -> int:
-    """Returns the log level for a failed attempt: an error if it makes `message` a dead letter."""
+    """Returns the log level for a failed attempt: an error if it is the last one of `message`."""
     return logging.ERROR if message["last_attempt"] else logging.WARNING
+
+
+def name_for_hooks(message: Fields, outcome: str, result: Fields) -> str:
+    """Returns the name of a recorded outcome. A task's last attempt is a "reject" if its job has died."""
+    return "reject" if outcome == "nack" and MAY_BE_EXCUSED in message and result.get("state") == "dead" else outcome
 
 
 def verdict_of(error: BaseException) -> Verdict | None:

@@ -15,6 +15,7 @@ from urllib.parse import urlencode
 
 from ._clock import now
 from ._codec import to_json
+from ._compat import check_attempts_of_sends
 from ._declaration import Declared, Declarer
 from ._declare import TopicSpec
 from ._errors import UNKNOWN_TOPIC, Refused, SendError, Unavailable
@@ -80,6 +81,7 @@ class Publisher:
         self._declarers: dict[tuple[str, bytes], Declarer] = {}
         self._outages: dict[str | None, float] = {}
         """When a send last timed out: by topic if it was full, and otherwise under None."""
+        self._has_checked_attempts = False
 
     def submit(self, topic: TopicSpec, messages: list[Outgoing]) -> None:
         """Queues `messages` and starts their send timeout. Cancelling a result withdraws a message that still waits."""
@@ -140,6 +142,9 @@ class Publisher:
                 return
             for scope in (None, topic.name):
                 self._outages.pop(scope, None)
+            if not self._has_checked_attempts and any(one.task and "max_attempts" in one.fields for one in batch):
+                self._has_checked_attempts = True
+                check_attempts_of_sends(self._transport)
             for message, entry in zip(batch, entries, strict=True):
                 # A repeat of a generated key can only be the publisher's own resend.
                 may_coalesce = "coalesce_key" in message.fields and "debounce" not in message.fields

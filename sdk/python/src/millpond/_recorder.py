@@ -20,7 +20,6 @@ from ._drain import JOBS_MAX, Run, adrain, drain
 from ._errors import Error
 from ._handler import Handler, Result
 from ._lifecycle import RunCoroutine
-from ._limits import apply_limits
 from ._messages import PRIORITY_HEADER, TASK_HEADER, Content, Fields, Sent, header_list
 from ._outcomes import summarize
 from ._tasks import Task
@@ -57,6 +56,8 @@ class Recorder:
     def __init__(self) -> None:
         self.sent: list[Recorded] = []
         """The messages so far, in order, whether or not they have run."""
+        self.controls: list[dict[str, Any]] = []
+        """The pauses and limits of tasks, such as `{"topic": "tasks", "task": "a", "paused": True}`. None applies."""
         self._waiting: list[tuple[str, Fields]] = []
         self._jobs: dict[str, tuple[str, Fields]] = {}
         """The topic and the message for each ID."""
@@ -79,8 +80,9 @@ class Recorder:
         return [one.data for one in self.sent if (one.topic, one.task) == (task.queue, task.name)]
 
     def clear(self) -> None:
-        """Forgets the messages so far, so they will not run."""
+        """Forgets the controls and the messages so far, so they will not run."""
         with self._lock:
+            self.controls.clear()
             self.sent.clear()
             self._waiting.clear()
             self._jobs.clear()
@@ -148,6 +150,9 @@ class Recorder:
         self._note(id, None, "cancelled", outcome="cancelled")
         return "changed"
 
+    def _control(self, queue: str, task: str, change: Fields) -> None:
+        self.controls.append({"topic": queue, "task": task, **change})
+
     def _note(self, id: str, subscription: str | None, state: str, **fields: object) -> None:
         finished_at = None if state == "running" else datetime.now(UTC).isoformat()
         summary = {"state": state, "finished": bool(finished_at), "finished_at": finished_at, **fields}
@@ -180,7 +185,9 @@ class _Jobs:
                 raise Error(f"{filtered[0]} has a filter, which only a broker applies; test it with millpond_broker")
             del waiting[index]
             for consumer, spec in chosen:
-                apply_limits(spec, delivery := dict(message))
+                delivery = dict(message)
+                if limits := (spec.tasks or {}).get(Content(message).task or ""):
+                    delivery["last_attempt"] = message.get("max_attempts", limits.max_attempts) == 1
                 self._recorder._note(message["id"], spec.name, "running")
                 yield consumer.select(delivery), delivery
             if self._error:

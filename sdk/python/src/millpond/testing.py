@@ -11,13 +11,15 @@ import sysconfig
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Self
 
 from ._app import App
 from ._client import Client, Redirect
+from ._clock import now
 from ._codec import to_json
+from ._compat import within_limits
 from ._declaration import Declared
 from ._declare import SubscriptionSpec
 from ._drain import JOBS_MAX, Run, adrain, drain
@@ -25,17 +27,18 @@ from ._durations import Duration, milliseconds
 from ._errors import Error, Refused
 from ._handler import Handler, Result
 from ._lifecycle import RunCoroutine
-from ._limits import apply_limits, within_limits
 from ._messages import Content, Fields
-from ._outcomes import GIVE_BACK, Outcome
+from ._outcomes import GIVE_BACK, Outcome, name_for_hooks
 from ._recorder import Recorded, Recorder
 from ._reports import NAMES, REFUSALS, without_reports
+from ._worker.registration import Registrar, Registration
 from ._worker.requests import ack_and_publish, prepare
 
 __all__ = ["Broker", "Recorded", "Recorder", "Run"]
 
 _CONFIG = 'log.segment_bytes = "1MiB"\ndisk.reserve_bytes = "1MiB"\n'
 _START_TIMEOUT_S = 60
+_CONSUMER = "drain"
 
 
 class Broker:
@@ -72,12 +75,14 @@ class Broker:
         With `advance`, it also moves the broker's clock that far, and runs each delayed message and each retry when it
         comes due. A handler's exception settles its job as in a worker, and is returned in the job's `Run`.
         """
-        drain(source := _Drain(app, advance, max_jobs), "drain")
+        with closing(_Drain(app, advance, max_jobs)) as source:
+            drain(source, "drain")
         return source.runs
 
     async def adrain(self, app: App, *, advance: Duration = 0, max_jobs: int = JOBS_MAX) -> list[Run]:
         """Is `drain` for async tests. Async handlers run on the test's event loop, and sync ones on another thread."""
-        await adrain(source := _Drain(app, advance, max_jobs))
+        with closing(_Drain(app, advance, max_jobs)) as source:
+            await adrain(source)
         return source.runs
 
 
@@ -92,6 +97,12 @@ class _Drain:
         self._transport = app._client.transport
         self._remaining_ms = milliseconds(advance, "advance")
         self._max_jobs = max_jobs
+        # A worker with one slot gets the jobs in the order of their sends.
+        self._queues = {spec.path: Registration(spec, 1) for one in self._handlers if (spec := one.spec).tasks}
+        self._registrar = Registrar(self._transport, _CONSUMER, list(self._queues.values()))
+
+    def close(self) -> None:
+        self._registrar.close()
 
     def jobs(self) -> Iterator[tuple[Handler, Fields]]:
         specs = [handler.spec for handler in self._handlers]
@@ -103,7 +114,8 @@ class _Drain:
                     if len(self.runs) >= self._max_jobs:
                         self._post(spec, message, GIVE_BACK)
                         raise Error(f"messages are still ready after {self._max_jobs} jobs; raise max_jobs if need be")
-                    apply_limits(spec, message)
+                    if queue := self._queues.get(spec.path):
+                        queue.admit(message)
                     yield consumer.select(message), message
             if len(self.runs) > count:
                 continue
@@ -112,13 +124,16 @@ class _Drain:
             body = to_json({"by_ms": self._remaining_ms, "until_ready": [str(spec) for spec in specs]})
             response = self._transport.request("POST", "/v1/clock/advance", body, repeatable=False)
             self._remaining_ms = response.json()["remaining_ms"]
+            # By the broker's clock, the last heartbeat may now be long ago.
+            self._registrar.hurry()
 
     def settle(self, handler: Handler, message: Fields, result: Result, run: RunCoroutine) -> None:
         spec, (outcome, error, job) = handler.spec, result
         settlement = ack_and_publish(self._transport, spec, message, outcome) if outcome.outputs else outcome
+        name: Any = settlement
         if isinstance(settlement, Outcome):
-            self._post(spec, message, settlement := within_limits(message, settlement))
-        name: Any = settlement.fields["outcome"] if isinstance(settlement, Outcome) else settlement
+            settlement = within_limits(message, settlement)
+            name = name_for_hooks(message, settlement.fields["outcome"], self._post(spec, message, settlement))
         task = Content(message).task if handler.is_task else None
         offset, attempt, returned = message["offset"], message["attempt"], outcome.fields.get("result")
         self.runs.append(Run(spec.topic.name, spec.name, offset, attempt, name, error, task, returned))
@@ -126,11 +141,25 @@ class _Drain:
             self._lifecycle.call_settled(job, name, error, run)
 
     def _take(self, spec: SubscriptionSpec) -> list[Fields]:
-        body = to_json({"count": 1, "consumer": "drain"})
-        return list(self._transport.request("POST", f"{spec.path}/take", body).json()["messages"])
+        request = {"count": 1, "consumer": _CONSUMER}
+        if queue := self._queues.get(spec.path):
+            is_changed, queue.spec = queue.spec != spec, spec
+            if is_changed or now() >= self._registrar.due_at:
+                self._registrar.send()
+            if queue.is_applied:
+                body = to_json(request | {"registered_as": self._registrar.id, "subscriptions": [spec.address]})
+                entries = self._transport.request("POST", "/v1/take", body).json()["subscriptions"]
+                if messages := [message for entry in entries for message in entry["messages"]]:
+                    return messages
+        # This also brings a job whose task is missing. The test should see it, and the clock would stop at it.
+        return list(self._transport.request("POST", f"{spec.path}/take", to_json(request)).json()["messages"])
 
-    def _post(self, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> None:
+    def _post(self, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> Fields:
+        """Returns the result of a registered queue's settlement, which says whether the job has died."""
         item = {"receipt": message["receipt"], **outcome.fields}
+        if (queue := self._queues.get(spec.path)) and queue.is_applied:
+            body = to_json({"consumer": _CONSUMER, "settlements": [spec.address | item]})
+            return dict(self._transport.request("POST", "/v1/settle", body).json()["results"][0])
         if item["outcome"] == "release":
             # Only the workers' route takes the report of a missing handler.
             item = {name: value for name, value in item.items() if name not in ("task", "reason")}
@@ -140,6 +169,7 @@ class _Drain:
             if error.code not in REFUSALS or NAMES.isdisjoint(item):
                 raise
             self._post(spec, message, Outcome(without_reports(outcome.fields)))
+        return {}
 
 
 def _find_binary() -> str:

@@ -1,7 +1,7 @@
 """Tasks: many kinds of job in one queue.
 
 A queue is a topic with one subscription. A job's task is named in the header `millpond-task`, and its payload is a JSON
-object of the arguments. The worker, not the sender, applies a task's attempts and timeout, so they also hold for jobs
+object of the arguments. Workers, not senders, state a task's policy to the broker, so it also holds for jobs
 from the outbox, from a schedule or from another language.
 """
 

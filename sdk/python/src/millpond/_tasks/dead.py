@@ -24,7 +24,7 @@ class DeadJob(Content):
         headers = self.headers
         self.id: str = fields["id"]
         self.reason = headers.get("mp-dead-reason", "")
-        """Why it died, such as `rejected`, `expired` or `undecodable`."""
+        """Why it died, such as `max_attempts`, `rejected`, `expired` or `undecodable`."""
         self.error = headers.get("mp-dead-error", "")
         self.code = int(headers.get("mp-dead-error-code", 0))
         self.attempts = int(headers.get("mp-dead-failures", 0))

@@ -16,9 +16,10 @@ from .._settings import SubscriptionSettings, TopicSettings, to_body
 from .._status import Counts
 from .._topic import Topic
 from .arguments import Arguments, Values
+from .controls import checked_pace
 from .dead import DeadHandler, DeadHook
 from .results import Results
-from .router import SUBSCRIPTION, Limits, Router
+from .router import SUBSCRIPTION, Limits, Router, checked_attempts
 from .schedule import Timing
 from .task import Task
 
@@ -30,11 +31,11 @@ DEFAULT_QUEUE = "tasks"
 
 # The name is also part of each idempotency key, which has at most 200 bytes.
 _NAME_BYTES_MAX = 128
-_ATTEMPTS_MAX = 65_535
 # The broker renews no lease beyond 12 hours.
 _TIMEOUT_S_MIN, _TIMEOUT_S_MAX = 0.1, 12 * 3600
 _BACKOFF_INITIAL_MS, _BACKOFF_MAX_MS = 1_000, 600_000
 _DELAY_MS_MAX = 30 * 24 * 3600 * 1000
+_QUEUE_SETTINGS = SubscriptionSettings.__optional_keys__ - {"filter"} | {"task_order"}
 
 
 class TaskSettings(Timing, total=False):
@@ -52,6 +53,14 @@ class TaskSettings(Timing, total=False):
     """The longest wait. Default: 10 minutes, or `backoff_initial` if that is longer."""
     retry_for: type[BaseException] | tuple[type[BaseException], ...]
     """The exceptions to retry, besides `Retry`. Any other makes the job a dead letter at once. Default: all."""
+    outage_for: type[BaseException] | tuple[type[BaseException], ...]
+    """The exceptions that mean that a service is down. While it is, the task's jobs wait and lose no attempts."""
+    rate: str
+    """How often its jobs may start, over all workers, such as "10/s" or "100/min". Retries count."""
+    burst: int
+    """How many jobs may start at once under `rate`. Default: one second's worth."""
+    max_in_flight: int
+    """How many of its jobs may run at once, over all workers."""
     keep_result: bool
     """Whether the broker keeps a return value other than None as the job's result. Default: True."""
     remote: bool
@@ -82,10 +91,7 @@ class Queue:
         if unknown := settings.keys() - TaskSettings.__optional_keys__:
             known = ", ".join(sorted(TaskSettings.__optional_keys__))
             raise TypeError(f"{min(unknown)!r} is not a setting of a task, which has {known}; see App.queue for others")
-        limits = checked_limits(settings.get("max_attempts"), settings.get("processing_timeout"))._replace(
-            backoff_ms=_checked_backoff(settings.get("backoff_initial"), settings.get("backoff_max")),
-            retry_for=_checked_exceptions(settings.get("retry_for")),
-        )
+        limits = checked_limits(settings)
         if function is None:
             return lambda function: self.task(function, **settings)
         if not callable(function):
@@ -139,11 +145,13 @@ class Queue:
         """Adds settings. They may come from several modules, in any order, but must not contradict each other."""
         if "filter" in subscription:
             raise TypeError("a queue cannot have a filter, because the jobs that it excludes would be lost")
-        _check_names(subscription, SubscriptionSettings.__optional_keys__ - {"filter"}, f"the queue {self.name}")
+        _check_names(subscription, _QUEUE_SETTINGS, f"the queue {self.name}")
         _check_names(topic, TopicSettings.__optional_keys__, f"the topic of the queue {self.name}")
         if self._has_dead_hook:
             self._check_dead_hook_fits(subscription)
-        checked_limits(subscription.get("max_attempts"), None)
+        checked_attempts(subscription.get("max_attempts"))
+        if (order := subscription.get("task_order", "auto")) not in ("auto", "fair", "sent"):
+            raise ValueError(f'task_order must be "auto", "fair" or "sent", not {order!r}')
         router, concurrency = self._router, checked_concurrency(concurrency)
         topic, subscription = to_body(topic), to_body(subscription)
         self._check_agrees({"concurrency": router.concurrency}, {"concurrency": concurrency})
@@ -179,13 +187,22 @@ class Queue:
         return Topic(self._router.topic, arguments, self._client, [], (), name)
 
 
-def checked_limits(max_attempts: int | None, timeout: Duration | None) -> Limits:
-    if max_attempts is not None and (type(max_attempts) is not int or not 1 <= max_attempts <= _ATTEMPTS_MAX):
-        raise ValueError(f"max_attempts must be a whole number from 1 to {_ATTEMPTS_MAX}, not {max_attempts!r}")
+def checked_limits(settings: Mapping[str, Any]) -> Limits:
+    return Limits(
+        checked_attempts(settings.get("max_attempts")),
+        _checked_timeout_s(settings.get("processing_timeout")),
+        _checked_backoff(settings.get("backoff_initial"), settings.get("backoff_max")),
+        _checked_exceptions(settings.get("retry_for"), "retry_for"),
+        _checked_exceptions(settings.get("outage_for"), "outage_for") or (),
+        checked_pace(settings.get("rate"), settings.get("burst"), settings.get("max_in_flight")),
+    )
+
+
+def _checked_timeout_s(timeout: Duration | None) -> float | None:
     timeout_s = None if timeout is None else float(seconds(timeout, "processing_timeout"))
     if timeout_s is not None and not _TIMEOUT_S_MIN <= timeout_s <= _TIMEOUT_S_MAX:
         raise ValueError(f"processing_timeout must be from {_TIMEOUT_S_MIN} s to 12 hours, not {timeout!r}")
-    return Limits(max_attempts, timeout_s)
+    return timeout_s
 
 
 def _check_names(settings: Mapping[str, Any], known: frozenset[str], owner: str) -> None:
@@ -204,12 +221,12 @@ def _checked_backoff(initial: Duration | None, longest: Duration | None) -> tupl
     return initial_ms, max_ms
 
 
-def _checked_exceptions(given: object) -> tuple[type[BaseException], ...] | None:
+def _checked_exceptions(given: object, setting: str) -> tuple[type[BaseException], ...] | None:
     if given is None:
         return None
     kinds: tuple[Any, ...] = given if isinstance(given, tuple) else (given,)
     if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-        raise TypeError(f"retry_for must be a class of exceptions or a tuple of them, not {given!r}")
+        raise TypeError(f"{setting} must be a class of exceptions or a tuple of them, not {given!r}")
     return kinds
 
 

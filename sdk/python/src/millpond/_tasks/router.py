@@ -1,26 +1,28 @@
 """Finds the handler for each job of a queue, and makes a job wait if this worker cannot run it.
 
-During a deployment, senders and workers have different code. A job that does not fit is therefore released with a
-delay, which costs no attempt, and soon reaches a newer worker.
+During a deployment, senders and workers have different code. A broker keeps a job from the registered workers that
+lack its task. Any other job that does not fit is released with a delay, which costs no attempt.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from .._clock import now
+from .._compat import reject_if_used_up
 from .._declare import SubscriptionSpec, TaskLimits, TopicSpec
 from .._handler import Handler, Hook, Result
 from .._http import log
 from .._job import Job, Signal
 from .._messages import TASK_HEADER, Content, Fields
-from .._outcomes import reject, summarize, wait_for_handler
+from .._outcomes import missing_task, summarize, wait_for_handler
 from .arguments import Arguments
 from .results import Results
 
 SUBSCRIPTION = "run"
 
-# The broker's highest limits. The worker ends a task's attempts, and each wait for a deployment is a delivery.
-_UNLIMITED = {"max_attempts": 65_535, "max_deliveries": 1_000_000}
+_ATTEMPTS_MAX = 65_535
+# The broker's highest limits. Lower ones would cap every task, and each wait for a deployment is a delivery.
+_UNLIMITED = {"max_attempts": _ATTEMPTS_MAX, "max_deliveries": 1_000_000}
 _ATTEMPTS_DEFAULT = 16
 _WAIT_S_MAX = 30
 _MISMATCH_WAITS_MAX = 124  # About an hour.
@@ -57,8 +59,12 @@ class Router:
     @property
     def spec(self) -> SubscriptionSpec:
         settings = _UNLIMITED | {name: value for name, value in self.settings.items() if name != "max_attempts"}
-        tasks = {name: handler.limits for name, handler in self.handlers.items()}
-        return SubscriptionSpec(self.topic, SUBSCRIPTION, settings, self.concurrency, tasks)
+        tasks = {name: handler.limits for name, handler in self.handlers.copy().items()}
+        return SubscriptionSpec(self.topic, SUBSCRIPTION, settings, self.concurrency, tasks, self.default_attempts)
+
+    @property
+    def default_attempts(self) -> int:
+        return self.settings.get("max_attempts") or _ATTEMPTS_DEFAULT
 
     @property
     def has_async(self) -> bool:
@@ -88,6 +94,14 @@ class Limits(NamedTuple):
     timeout_s: float | None
     backoff_ms: tuple[int, int] | None = None
     retry_for: tuple[type[BaseException], ...] | None = None
+    outage_for: tuple[type[BaseException], ...] = ()
+    pace: Fields | None = None
+
+
+def checked_attempts(max_attempts: int | None) -> int | None:
+    if max_attempts is not None and (type(max_attempts) is not int or not 1 <= max_attempts <= _ATTEMPTS_MAX):
+        raise ValueError(f"max_attempts must be a whole number from 1 to {_ATTEMPTS_MAX}, not {max_attempts!r}")
+    return max_attempts
 
 
 class _TaskHandler(Handler):
@@ -102,21 +116,20 @@ class _TaskHandler(Handler):
 
     @property
     def limits(self) -> TaskLimits:
-        attempts = self._stated.max_attempts or self._router.settings.get("max_attempts") or _ATTEMPTS_DEFAULT
-        return TaskLimits(attempts, self._stated.timeout_s, self._stated.backoff_ms)
+        stated = self._stated
+        attempts = stated.max_attempts or self._router.default_attempts
+        return TaskLimits(attempts, stated.timeout_s, stated.backoff_ms, bool(stated.outage_for), stated.pace or {})
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Job[Any] | Result:
-        # The broker itself charges the attempt of a job that kills its whole worker.
-        if message["attempt"] > (limit := self.limits.max_attempts):
-            reason = f"the task {self._name} has used up its {limit} attempts"
-            log.error("%s: offset %d becomes a dead letter: %s", self.spec, message["offset"], reason)
-            return Result(reject(reason))
+        if outcome := reject_if_used_up(self.spec, self._name, message):
+            return Result(outcome)
         return super()._open(message, signal, extend)
 
     def _retries(self, error: BaseException) -> bool:
-        if (kinds := self._stated.retry_for) is None or isinstance(error, kinds):
-            return True
-        return isinstance(error, BaseExceptionGroup) and any(map(self._retries, error.exceptions))
+        return self._stated.retry_for is None or _matches(error, self._stated.retry_for)
+
+    def _is_outage(self, error: BaseException) -> bool:
+        return _matches(error, self._stated.outage_for)
 
     def _fault_in(self, error: Exception) -> Exception | None:
         if not isinstance(error, _MISMATCHES):
@@ -147,10 +160,16 @@ class _Stranger(Handler):
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Result:
         if name := Content(message).task:
-            problem = f"this worker has no task {name[:200]!r}; if its code has one, import the task's module"
+            problem = missing_task(name)
             return self._router.postpone(name[:200], message, problem, LookupError(problem))
         problem = "the stored message is corrupt" if message.get("damaged") else f"the header {TASK_HEADER} is missing"
         return self._undecodable(message, ValueError(problem))
+
+
+def _matches(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bool:
+    """Returns whether `error`, or any exception in its group, is of one of `kinds`."""
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return isinstance(error, kinds) or any(_matches(member, kinds) for member in members)
 
 
 def _waits(message: Fields) -> int:

@@ -13,7 +13,8 @@ from .._messages import TASK_HEADER, Message, SendOptions, TaskOptions
 from .._outbox import AsyncConnection, Connection
 from .._topic import DIRECT, Topic
 from .arguments import Arguments, Values
-from .router import SUBSCRIPTION
+from .controls import Controls
+from .router import SUBSCRIPTION, checked_attempts
 from .schedule import ScheduleSettings, to_schedule
 
 P = ParamSpec("P")
@@ -29,8 +30,8 @@ class Sender(Generic[P, R]):
         self, name: str, topic: Topic[Values], arguments: Arguments, scope: Scope, options: TaskOptions
     ) -> None:
         if unknown := options.keys() - TaskOptions.__optional_keys__:
-            advice = "; state it where the task is declared" if "max_attempts" in unknown else ""
-            raise TypeError(f"{min(unknown)!r} is not an option of a task's job{advice}")
+            raise TypeError(f"{min(unknown)!r} is not an option of a task's job")
+        checked_attempts(options.get("max_attempts"))
         self.name = name
         self._topic = topic
         self._arguments = arguments
@@ -71,7 +72,7 @@ class OutboxSender(Generic[P]):
         await self._sender._topic.asend_many([self._sender.message(*args, **kwargs)], outbox=self._connection)
 
 
-class Task(Sender[P, R]):
+class Task(Sender[P, R], Controls):
     """A function that workers run. Get one from `App.task` or `Queue.task`. It is safe to share between threads."""
 
     def __init__(

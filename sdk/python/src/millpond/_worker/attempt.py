@@ -13,6 +13,8 @@ class Attempt:
 
     number: int
     lease: Lease
+    uses_reserve: bool = False
+    """Whether it was taken for a reserved slot."""
     deadline: float = math.inf
     """The end of the processing timeout, or after a signal the time by which the handler must have stopped."""
     signal: SignalReason | None = None

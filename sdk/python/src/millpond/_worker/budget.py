@@ -1,17 +1,24 @@
-"""Divides a worker's slots among its handlers. The dispatcher's lock guards the counts."""
+"""Divides a worker's slots among its handlers. The dispatcher's lock guards the counts.
 
-from collections import defaultdict
+A queue with several tasks keeps a reserve of slots for the tasks of which it runs no job, so that slow jobs cannot
+fill the worker. Where a limit is stated, the reserve is a part of it. No job belongs to the reserve: whichever job
+ends first restores it. There is none unless the broker knows the tasks, because a take could not choose among them.
+"""
+
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from .._declare import SubscriptionSpec
 from .._errors import Refused
 from .options import Options
+from .registration import Registration
 
 STUCK_MAX = 100
 _SHARED_SLOTS = 32
 _SHARED_SLOTS_PER_PROCESS = 8
 _HANDLER_SLOTS_PER_PROCESS = 16
+_SLOTS_PER_RESERVED = 8
 
 
 @dataclass(eq=False, slots=True)
@@ -23,7 +30,14 @@ class Subscription:
     budget: "Budget"
     slots_per_process: int
     slots: int
+    is_limited: bool
+    """Whether the application or the command line has stated its slots."""
+    registration: Registration | None = None
+    has_reserve: bool = False
+    reserve_opens_at: float = 0.0
     running: int = 0
+    running_tasks: Counter[str] = field(default_factory=Counter)
+    """The tasks that have running jobs."""
     forwarding: int = 0
     """The finished jobs that still have messages to publish. They slow only this handler down."""
     stuck: int = 0
@@ -31,15 +45,41 @@ class Subscription:
     refusal: Refused | None = None
     paused_until: float = 0.0
 
+    @property
+    def extra_per_process(self) -> int:
+        """The reserved slots that a process has beyond `slots_per_process`."""
+        return self.slots_per_process // _SLOTS_PER_RESERVED if self.has_reserve and not self.is_limited else 0
+
     def room(self) -> int:
-        """Returns how many more jobs may start."""
+        """Returns how many more jobs may start outside the reserve."""
         if self.stuck >= STUCK_MAX:
             return 0
-        return min(self.slots - self.running - self.forwarding, self.budget.room(self.running))
+        slots = self._slots_beside_reserve() if self.has_reserve else self.slots
+        return min(slots - self.running - self.forwarding, self.budget.room(self.running))
 
-    def add_running(self, count: int) -> None:
+    def may_use_reserve(self) -> bool:
+        """Returns whether a reserved slot is free, and this handler or one of its tasks has no job."""
+        budget, used = self.budget, self.running + self.forwarding
+        if self.stuck >= STUCK_MAX or budget.free <= 0:
+            return False
+        if not (self.has_reserve and self.registration):
+            return not used
+        if len(self.running_tasks) >= len(self.registration.spec.tasks or ()):
+            return False
+        reserve = budget.slots // _SLOTS_PER_RESERVED
+        slots = self.slots + (0 if self.is_limited else self.slots // _SLOTS_PER_RESERVED)
+        return used < slots and budget.room(self.running) + reserve > 0
+
+    def add_running(self, task: str | None, count: int) -> None:
         self.running += count
         self.budget.running += count
+        if task:
+            self.running_tasks[task] += count
+            if not self.running_tasks[task]:
+                del self.running_tasks[task]
+
+    def _slots_beside_reserve(self) -> int:
+        return self.slots - (self.slots // _SLOTS_PER_RESERVED if self.is_limited else 0)
 
 
 @dataclass(eq=False, slots=True)
@@ -47,16 +87,36 @@ class Budget:
     """Slots that several handlers share, and that one take per cluster fills. A broker serves the least busy first."""
 
     slots: int
+    is_shared: bool = False
+    """Otherwise it is the sum of its handlers' own slots."""
     keeps_headroom: bool = False
     subscriptions: list[Subscription] = field(default_factory=list)
     running: int = 0
+    reserve: int = 0
+    reserve_opens_at: float = 0.0
+
+    @property
+    def free(self) -> int:
+        """The free slots, including those of the reserve."""
+        return self.slots - self.running
 
     def room(self, running: int = 0, reserved: int = 0) -> int:
-        """Returns how many slots a handler with `running` jobs may fill."""
-        free = self.slots - self.running - reserved
+        """Returns how many slots a handler with `running` jobs may fill, while takes have `reserved` others."""
+        free = self.free - self.reserve - reserved
         # With headroom, a handler starts a job only while it has fewer than there are free slots. So a few slow
         # handlers with a backlog cannot fill the worker, and one that has no job can use the last slot.
         return (free - running + 1) // 2 if self.keeps_headroom else free
+
+    def update_reserve(self) -> None:
+        """Follows a change of the registrations."""
+        for one in self.subscriptions:
+            queue = one.registration
+            one.has_reserve = bool(queue and queue.is_applied and _lets_tasks_pass(queue.spec))
+        self.reserve = self._planned_reserve() if any(one.has_reserve for one in self.subscriptions) else 0
+
+    def _planned_reserve(self) -> int:
+        # Headroom already leaves slots free.
+        return self.slots // _SLOTS_PER_RESERVED if self.is_shared and not self.keeps_headroom else 0
 
 
 def plan(specs: Sequence[SubscriptionSpec], options: Options) -> list[Budget]:
@@ -64,14 +124,34 @@ def plan(specs: Sequence[SubscriptionSpec], options: Options) -> list[Budget]:
     processes, limit = options.processes, options.concurrency
     if options.one_job_per_process:
         limit = min(limit or processes, processes)
-    shared = Budget(limit or max(_SHARED_SLOTS, _SHARED_SLOTS_PER_PROCESS * processes))
+    shared = Budget(limit or max(_SHARED_SLOTS, _SHARED_SLOTS_PER_PROCESS * processes), is_shared=True)
     stated: defaultdict[str, Budget] = defaultdict(lambda: Budget(0))
     for index in options.choose(specs):
         spec = specs[index]
         slots = spec.concurrency or limit or _HANDLER_SLOTS_PER_PROCESS
         budget = stated[spec.topic.cluster] if spec.concurrency and not limit else shared
-        budget.subscriptions.append(Subscription(index, spec, budget, slots, slots * processes))
+        is_limited = bool(spec.concurrency or limit)
+        budget.subscriptions.append(Subscription(index, spec, budget, slots, slots * processes, is_limited))
     for budget in stated.values():
         budget.slots = sum(subscription.slots for subscription in budget.subscriptions)
     shared.keeps_headroom = not limit and len(shared.subscriptions) > 1
-    return [budget for budget in (shared, *stated.values()) if budget.subscriptions]
+    budgets = [budget for budget in (shared, *stated.values()) if budget.subscriptions]
+    for one in (one for budget in budgets for one in budget.subscriptions if one.spec.tasks):
+        one.registration = Registration(one.spec, _ordinary_slots(one))
+    return budgets
+
+
+def _ordinary_slots(queue: Subscription) -> int:
+    """Returns how many jobs of one task a registered queue can run at once."""
+    if not _lets_tasks_pass(queue.spec):
+        return queue.room()
+    return min(queue._slots_beside_reserve(), queue.budget.room() - queue.budget._planned_reserve())
+
+
+def _lets_tasks_pass(spec: SubscriptionSpec) -> bool:
+    """Returns whether a job may start before an earlier one of another task, because of their tasks."""
+    settings = spec.settings
+    has_key_rules = settings.get("order") == "key" or any(
+        settings.get(name) for name in ("fair", "max_in_flight_per_key", "rate_per_key")
+    )
+    return len(spec.tasks or ()) > 1 and not has_key_rules and settings.get("task_order") != "sent"

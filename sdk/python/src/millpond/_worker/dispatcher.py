@@ -13,7 +13,7 @@ import math
 import threading
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 from .._clock import now
@@ -21,13 +21,13 @@ from .._http import log
 from .._job import SignalReason
 from .._outcomes import GIVE_BACK, RELEASE, STOPPED, Outcome, failure_level, nack
 from .attempt import Attempt
-from .budget import STUCK_MAX, Subscription
+from .budget import STUCK_MAX, Budget, Subscription
 from .histories import crash_reason
 from .leases import Lease, Leases
 from .options import Options
 from .placement import Load, Placement
 from .routes import Routes
-from .runner import Process, Progress, Report, Runner
+from .runner import NewTasks, Process, Progress, Report, Runner
 from .shares import Share
 from .threads import Threads
 
@@ -36,6 +36,8 @@ _STOP_GRACE_S = 5.0
 _LEASE_KEPT_S_MIN = 30.0  # Or one more processing timeout, if that is longer.
 _LINGER_S = 0.002
 _HOLD_S = 5.0
+# Short jobs free a slot within this time, and so cause no take for the reserve.
+_RESERVE_DELAY_S = 0.1
 _UNSETTLED_MAX = 2_000
 _CULPRITS_MAX = 1_000
 
@@ -49,11 +51,16 @@ class Demand:
     counts: dict[Subscription, int]
     left_out: list[Subscription]
     takes_suspect: bool
+    for_reserve: dict[Subscription, frozenset[str]] = field(default_factory=dict)
+    """The subscriptions that may bring one job for a reserved slot, with the tasks that it must not be of."""
+    is_beyond_budget: bool = False
+    """Whether only the budget's reserve is free."""
     is_cancelled: bool = False
 
 
 class Dispatcher:
-    def __init__(self, options: Options, routes: Mapping[str, Routes], threads: Threads) -> None:
+    def __init__(self, options: Options, budgets: list[Budget], routes: Mapping[str, Routes], threads: Threads) -> None:
+        self._budgets = budgets
         self._changed = threading.Condition(threading.Lock())
         self._placement = Placement(options, lambda lease: self._leases_of(lease).renew_soon())
         self._numbers = itertools.count()
@@ -105,6 +112,13 @@ class Dispatcher:
             self._placement.waiting += filter(None, [unexplained[-1:], unexplained[:-1:2], unexplained[1:-1:2]])
             self._advance()
 
+    def update_reserves(self) -> None:
+        """Follows a change of the registrations."""
+        with self._changed:
+            for budget in self._budgets:
+                budget.update_reserve()
+            self._advance()
+
     def wait_for_slots(self, share: Share) -> Demand | None:
         """Waits until jobs of a share could start. Returns None once the worker stops."""
         with self._changed:
@@ -113,17 +127,13 @@ class Dispatcher:
                 # Short jobs end within this time, and one take then settles and replaces all of them.
                 self._changed.wait_for(lambda: not share.budget.running, _LINGER_S)
             while not self._placement.is_stopping:
-                room = sum(map(self._placement.room, self._placement.in_state("open")))
-                total = min(share.room(self._takeable), room)
-                if total > 0 and (counts := self._takeable(share)):
-                    total = min(total, sum(counts.values()))
-                    left_out = [one for one in share.subscriptions if one not in counts]
+                if demand := self._demand(share):
                     share.is_asking = False
                     if share.rivals:
-                        share.reserve(total)
+                        share.reserve(0 if demand.is_beyond_budget else demand.total)
                         self._contested.add(share)
                         self._changed.notify_all()
-                    return Demand(share, total, counts, left_out, not self._suspect)
+                    return demand
                 self._changed.wait()
             return None
 
@@ -138,7 +148,12 @@ class Dispatcher:
         with self._changed:
             self._waiting_takes.pop(demand, None)
             ordinary, share, fitting = [], demand.share, len(taken)
-            if share.rivals:
+            if demand.is_beyond_budget:
+                fitting = share.budget.free
+                if share.has_backlog and not taken:
+                    # Such a take does not wait, because its share would lose its turns meanwhile.
+                    share.reserve_opens_at = now() + _RESERVE_DELAY_S
+            elif share.rivals:
                 # A message that is given back has used up its turn under a rate, and the next would fare no better.
                 if taken:
                     share.is_holding = True
@@ -150,8 +165,11 @@ class Dispatcher:
                 if self._placement.is_stopping or lease.is_lost or (is_suspect and self._suspect) or index >= fitting:
                     self._leases_of(lease).settle(lease, GIVE_BACK)
                     continue
-                job = Attempt(next(self._numbers), lease)
-                lease.subscription.add_running(1)
+                owner = lease.subscription
+                job = Attempt(next(self._numbers), lease, owner in demand.for_reserve)
+                owner.add_running(lease.task, 1)
+                if not job.uses_reserve:
+                    owner.reserve_opens_at = owner.budget.reserve_opens_at = now() + _RESERVE_DELAY_S
                 if is_suspect:
                     self._suspect = job
                 if self._placement.isolates and (is_suspect or lease.has_crashed or self._is_culprit(lease)):
@@ -167,9 +185,11 @@ class Dispatcher:
             if (load := self._placement.loads.get(runner)) is None:
                 return
             for number, report in reports:
-                if (job := load.jobs.get(number)) is None:
+                if isinstance(report, NewTasks):
+                    self._add_tasks(number, report)
+                elif (job := load.jobs.get(number)) is None:
                     continue
-                if isinstance(report, Outcome):
+                elif isinstance(report, Outcome):
                     del load.jobs[number]
                     load.stuck -= job.is_stuck
                     load.uncount(job)
@@ -244,6 +264,25 @@ class Dispatcher:
     def _leases_of(self, lease: Lease) -> Leases:
         return self.leases[lease.subscription.spec.topic.cluster]
 
+    def _add_tasks(self, index: int, report: NewTasks) -> None:
+        for one in itertools.chain(*(budget.subscriptions for budget in self._budgets)):
+            if one.index == index and (queue := one.registration):
+                queue.spec = queue.spec._replace(tasks=(queue.spec.tasks or {}) | report.tasks)
+
+    def _demand(self, share: Share) -> Demand | None:
+        loads, is_beyond_budget = self._placement.in_state("open"), _has_only_reserve(share)
+        slots = 1 if is_beyond_budget else share.room(self._takeable)
+        total = min(slots, sum(map(self._placement.room, loads)))
+        if total <= 0 or self.leases[share.cluster].unsettled >= _UNSETTLED_MAX:
+            return None
+        counts = _counts(share.subscriptions, loads)
+        for_reserve = _for_reserve([one for one in share.subscriptions if one not in counts], loads)
+        counts |= dict.fromkeys(for_reserve, 1)
+        if not counts:
+            return None
+        total, left_out = min(total, sum(counts.values())), [one for one in share.subscriptions if one not in counts]
+        return Demand(share, total, counts, left_out, not self._suspect, for_reserve, is_beyond_budget)
+
     def _takeable(self, share: Share) -> dict[Subscription, int]:
         if self.leases[share.cluster].unsettled >= _UNSETTLED_MAX:
             return {}
@@ -260,13 +299,20 @@ class Dispatcher:
     def _is_outdated(self, demand: Demand) -> bool:
         if self._placement.is_stopping or not (demand.takes_suspect or self._suspect):
             return True
-        return bool(demand.left_out and _counts(demand.left_out, self._placement.in_state("open")))
+        if demand.share.rivals and not demand.is_beyond_budget and _has_only_reserve(demand.share):
+            return True
+        if not demand.left_out and not demand.for_reserve:
+            return False
+        if any(not one.running_tasks.keys() >= excepted for one, excepted in demand.for_reserve.items()):
+            return True
+        loads = self._placement.in_state("open")
+        return bool(_counts([*demand.left_out, *demand.for_reserve], loads) or _for_reserve(demand.left_out, loads))
 
     def _finish(self, job: Attempt, outcome: Outcome) -> None:
         if job.is_stuck:
             job.lease.subscription.stuck -= 1
         else:
-            job.lease.subscription.add_running(-1)
+            job.lease.subscription.add_running(job.lease.task, -1)
         if not job.is_settled:
             self._settle(job, outcome)
 
@@ -286,7 +332,7 @@ class Dispatcher:
         job.is_stuck, job.deadline = True, math.inf
         if job is self._suspect:
             self._suspect = None
-        subscription.add_running(-1)
+        subscription.add_running(job.lease.task, -1)
         # A handler that states its concurrency may rely on it, so in this process the job counts a while longer.
         if not subscription.spec.concurrency:
             load.uncount(job)
@@ -328,6 +374,24 @@ def _counts(subscriptions: list[Subscription], loads: list[Load]) -> dict[Subscr
         if count > 0 and one.paused_until <= time:
             counts[one] = count
     return counts
+
+
+def _has_only_reserve(share: Share) -> bool:
+    """Returns whether the other slots of its budget have been full for a while."""
+    budget = share.budget
+    return budget.room() <= 0 < budget.free and now() >= max(budget.reserve_opens_at, share.reserve_opens_at)
+
+
+def _for_reserve(full: list[Subscription], loads: list[Load]) -> dict[Subscription, frozenset[str]]:
+    """Returns those of `full` that could start a job in a reserved slot of `loads`, each with its running tasks."""
+    time = now()
+    return {
+        one: frozenset(one.running_tasks)
+        for one in full
+        if time >= max(one.reserve_opens_at, one.paused_until)
+        and one.may_use_reserve()
+        and any(load.jobs_left and load.counts[one] < one.slots_per_process + one.extra_per_process for load in loads)
+    }
 
 
 def _is_full(demand: Demand, taken: list[Lease]) -> bool:

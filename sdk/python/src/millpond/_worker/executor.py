@@ -13,10 +13,11 @@ from .._http import log
 from .._job import Signal, SignalReason
 from .._lifecycle import Lifecycle, run_on
 from .._messages import Fields
-from .._outcomes import STOPPED, Outcome, describe, failure_level, nack, with_stack
+from .._outcomes import MAY_BE_EXCUSED, STOPPED, Outcome, describe, failure_level, nack, with_stack
+from .._tasks.router import Router
 from .job_threads import JobThreads, current_threads, track_threads
 from .progress import ProgressRelay
-from .runner import Assignment, Report
+from .runner import Assignment, NewTasks, Report
 from .settled_calls import SettledCalls
 from .threads import Call, Pool
 
@@ -48,6 +49,8 @@ class Executor:
     ) -> None:
         self.wants_confirmations = bool(lifecycle.settled)
         self._handlers = handlers
+        self._queues = [(index, one) for index, one in enumerate(handlers) if isinstance(one, Router)]
+        self._task_counts = {index: len(queue.handlers) for index, queue in self._queues}
         self._lifecycle = lifecycle
         self._loop = loop
         self._worker = asyncio.current_task(loop)
@@ -67,7 +70,7 @@ class Executor:
         for number, index, message in assignments:
             handler = self._handlers[index].select(message)
             run = self._runs[number] = _Run(number, handler, message, Signal(), JobThreads(self._pool))
-            if self.wants_confirmations:
+            if self.wants_confirmations or MAY_BE_EXCUSED in message:
                 run.settled_as = self._unconfirmed[number] = Future()
             if run.handler.is_async:
                 for_loop.append(run)
@@ -97,6 +100,13 @@ class Executor:
         runs = self._runs.copy().values()
         self._report_alive([run.number for run in runs if not run.handler.is_async])
         self._loop.call_soon_threadsafe(self._report_alive, [run.number for run in runs if run.handler.is_async])
+
+    def report_new_tasks(self) -> None:
+        """Any thread may call it. The broker gives a worker no job of a task that it has not stated."""
+        for index, queue in self._queues:
+            if (count := len(queue.handlers)) != self._task_counts[index]:
+                self._task_counts[index] = count
+                self._report((index, NewTasks(queue.spec.tasks or {})))
 
     def close(self) -> None:
         """Ends each thread once its handler has returned."""
@@ -160,10 +170,11 @@ class Executor:
         del self._runs[run.number]
         if run.settled_as and run.result:
             run.settled_as.add_done_callback(partial(self._call_settled, run.result))
+        self.report_new_tasks()
         self._report((run.number, outcome))
 
     def _call_settled(self, result: Result, settled_as: Future[str]) -> None:
-        if result.job:
+        if result.job and (self.wants_confirmations or result.job._on_death):
             arguments = result.job, settled_as.result(), result.error, run_on(self._loop)
             self.settled_calls.submit(partial(self._lifecycle.call_settled, *arguments))
 

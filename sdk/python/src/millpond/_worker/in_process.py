@@ -46,7 +46,7 @@ async def _work(worker: Worker, handlers: Sequence[Consumer], lifecycle: Lifecyc
     worker.dispatcher.add_runner(executor)
     # The deadlines are kept by a thread, because an async handler may block the event loop.
     ended: Future[None] = Future()
-    threading.Thread(target=_drive, args=(worker, ended), name="millpond worker", daemon=True).start()
+    threading.Thread(target=_drive, args=(worker, executor, ended), name="millpond worker", daemon=True).start()
     finished = asyncio.wrap_future(ended)
     watcher = loop.create_task(_stop_when_set(stop, worker))
     cancellation: asyncio.CancelledError | None = None
@@ -72,12 +72,13 @@ async def _stop_when_set(stop: asyncio.Event, worker: Worker) -> None:
     worker.stop()
 
 
-def _drive(worker: Worker, ended: Future[None]) -> None:
+def _drive(worker: Worker, executor: Executor, ended: Future[None]) -> None:
     # Tests often replace `time.sleep`.
     never = threading.Event()
     try:
         try:
             while worker.tick():
+                executor.report_new_tasks()
                 never.wait(TICK_S)
         finally:
             worker.close()

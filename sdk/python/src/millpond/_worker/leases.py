@@ -15,11 +15,11 @@ from typing import Any, NamedTuple, Protocol
 
 from .._clock import now
 from .._codec import to_json
+from .._compat import within_limits
 from .._errors import Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log
-from .._limits import within_limits
 from .._messages import Fields
-from .._outcomes import Outcome
+from .._outcomes import Outcome, name_for_hooks
 from .._reports import NAMES, without_reports
 from .access import RETRY_PAUSE_S
 from .budget import Subscription
@@ -44,6 +44,8 @@ class Lease:
     message: Fields
     length_ms: int
     processing_timeout_s: float
+    task: str | None
+    """Its task, if this worker has that."""
     is_lost: bool = False
     """A lost lease is still renewed until it is settled, which makes the broker keep the key of a cancelled job."""
     confirmed_at: float = field(default_factory=now)
@@ -194,7 +196,7 @@ class Leases:
             log.warning("%s: the %s was refused: %s", lease, outcome, result["error"]["message"])
             outcome = "lost"
         if lease.on_end:
-            lease.on_end(outcome)
+            lease.on_end(name_for_hooks(lease.message, outcome, result))
 
     def _is_repeat(self, settlement: Settlement, result: Fields) -> bool:
         """Returns whether a refusal looks like that of a settlement whose first response was lost."""

@@ -12,10 +12,11 @@ from .._errors import Error, Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log
 from .access import RETRY_PAUSE_S
 from .dispatcher import Dispatcher
-from .requests import is_verdict, prepare
+from .registration import Registrar
+from .requests import MISSING, is_verdict, prepare
 from .routes import Routes
 from .shares import Share
-from .taker import MISSING, Taker
+from .taker import Taker
 from .threads import Threads
 
 _CANCEL_TIMEOUT_S = 5.0
@@ -28,7 +29,10 @@ class Link:
         self, routes: Routes, shares: list[Share], dispatcher: Dispatcher, threads: Threads, stop: threading.Event
     ) -> None:
         self.cluster = routes.transport.config.cluster
-        self._takers = [Taker(share, dispatcher, routes, stop) for share in shares]
+        queues = [one.registration for share in shares for one in share.subscriptions if one.registration]
+        self._registrar = Registrar(routes.transport, routes.consumer, queues)
+        self._takers = [Taker(share, dispatcher, routes, self._registrar, stop) for share in shares]
+        self._dispatcher = dispatcher
         self._transport = routes.transport
         self._access = routes.access
         self._leases = dispatcher.leases[self.cluster]
@@ -40,7 +44,7 @@ class Link:
         self._taking: threading.Thread | None = None
 
     def start(self, specs: list[SubscriptionSpec], declared: Declared) -> None:
-        """Declares `specs` and then takes, however long the cluster is unreachable."""
+        """Declares `specs`, registers the tasks and then takes, however long the cluster is unreachable."""
         self._taking = self._threads.start("startup", lambda: self._run(specs, declared))
 
     def tick(self) -> None:
@@ -63,6 +67,7 @@ class Link:
         self._leases.close()
         for taker in self._takers:
             taker.give_up()
+        self._registrar.close()
         self._transport.close()
 
     @property
@@ -81,6 +86,9 @@ class Link:
         except Error:
             self._name_culprit()
             raise
+        self._registrar.start(self._stop)
+        self._dispatcher.update_reserves()
+        self._threads.start("registrar", partial(self._registrar.repeat, self._dispatcher.update_reserves))
         names = ", ".join(str(one.spec) for share in self._shares for one in share.subscriptions)
         consumer, slots = self._transport.config.consumer_name(), sum(share.budget.slots for share in self._shares)
         log.info("%s is working on %s%s, with %d slots", consumer, names, self._place, slots)

@@ -18,6 +18,7 @@ from typing import Literal
 
 from .._clock import now
 from .._http import log
+from .._outcomes import MAY_BE_EXCUSED
 from .attempt import Attempt
 from .budget import Subscription
 from .leases import Lease
@@ -90,7 +91,8 @@ class Placement:
         left = []
         for job in jobs:
             owner = job.lease.subscription
-            if loads := [one for one in shares if self.room(one) > 0 and one.counts[owner] < owner.slots_per_process]:
+            slots = owner.slots_per_process + (owner.extra_per_process if job.uses_reserve else 0)
+            if loads := [one for one in shares if self.room(one) > 0 and one.counts[owner] < slots]:
                 load = min(loads, key=lambda one: (one.is_silent, one.stuck, len(one.jobs)))
                 _assign(load, job)
                 shares[load].append(job)
@@ -197,7 +199,7 @@ def _assign(load: Load, job: Attempt) -> None:
     load.jobs[job.number] = job
     load.counts[job.lease.subscription] += 1
     load.jobs_left -= 1
-    if load.runner.wants_confirmations:
+    if load.runner.wants_confirmations or MAY_BE_EXCUSED in job.lease.message:
         load.unconfirmed.add(job.number)
         job.lease.on_end = partial(load.confirm, job.number)
 

@@ -7,13 +7,15 @@ from functools import cache
 from .._codec import to_json
 from .._declaration import Declared, Declarer
 from .._declare import SubscriptionSpec
-from .._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
+from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Error, Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, Transport, log
 from .._messages import Fields
 from .._outcomes import Outcome, failure_level, nack
 from .._reports import NAMES, REFUSALS, without_reports
 
 API_LEVEL = 2
+MISSING = (UNKNOWN_TOPIC, UNKNOWN_SUBSCRIPTION, 34)
+"""The error codes for a topic or subscription that does not exist, or has just been deleted."""
 REFUSED_RESULT = "a proxy or the broker refused the request with this result"
 _LEASE_LOST = 60
 

@@ -19,7 +19,7 @@ class Routes:
     def __init__(self, transport: Transport, consumer: str) -> None:
         self.transport = transport
         self.access = Access(transport)
-        self._consumer = consumer
+        self.consumer = consumer
         self._single = SingleRoutes(transport, consumer)
         self._probe_at: float | None = None
         """Is set while the older routes are in use."""
@@ -55,7 +55,7 @@ class Routes:
         """Returns None if the broker lacks the route. During the upgrade of a cluster that can change at any time."""
         if self._probe_at:
             return None
-        body = to_json({"consumer": self._consumer, **request})
+        body = to_json({"consumer": self.consumer, **request})
         try:
             response = self.transport.request(
                 "POST", path, body, deadline=math.inf, timeout_s=timeout_s, stop=stop, retry=bool(stop), expect=expect

@@ -2,6 +2,7 @@
 
 from typing import Any, Literal, NamedTuple, Protocol, TypeAlias
 
+from .._declare import TaskLimits
 from .._job import SignalReason
 from .._messages import Fields
 from .._outcomes import Outcome
@@ -15,8 +16,17 @@ class Progress(NamedTuple):
     """Plain JSON."""
 
 
-Report: TypeAlias = tuple[int, Outcome | Progress | Literal["extend", "alive"]]
-"""A job's number, with its outcome, its progress, its wish to restart the timeout, or its response to a probe."""
+class NewTasks(NamedTuple):
+    """The tasks of a queue that has gained some since the worker started, as by a late import."""
+
+    tasks: dict[str, TaskLimits]
+
+
+Report: TypeAlias = tuple[int, Outcome | Progress | NewTasks | Literal["extend", "alive"]]
+"""A job's number, with its outcome, its progress, its wish to restart the timeout, or its response to a probe.
+
+`NewTasks` come with the index of their handler instead.
+"""
 
 
 class Runner(Protocol):

@@ -32,6 +32,8 @@ class Share:
     reserved: int = 0
     reserved_at: float = 0.0
     reservation_s: float = _RESERVATION_S_MIN
+    reserve_opens_at: float = 0.0
+    """When it may next ask for a job for the budget's reserve, which is another thing than its reservation."""
 
     def room(self, can_take: Callable[["Share"], object]) -> int:
         """Returns how many messages its next take may ask for."""

@@ -7,20 +7,17 @@ from functools import partial
 from uuid import uuid4
 
 from .._clock import now
-from .._errors import UNKNOWN_TOPIC, Refused, Unavailable
+from .._errors import Refused, Unavailable
 from .._http import log
-from .._limits import apply_limits
 from .._messages import Fields
 from .budget import Subscription
 from .dispatcher import Demand, Dispatcher
 from .histories import Histories
 from .leases import Lease
-from .requests import is_temporary, is_verdict
+from .registration import Registrar
+from .requests import MISSING, is_temporary, is_verdict
 from .routes import Routes
 from .shares import Share
-
-MISSING = (UNKNOWN_TOPIC, 41, 34)
-"""The error codes for a topic or subscription that does not exist, or has just been deleted."""
 
 _MESSAGES_MAX = 1_000
 _SUBSCRIPTIONS_MAX = 1_000
@@ -35,11 +32,14 @@ _GIVE_UP_TIMEOUT_S = 0.5
 
 
 class Taker:
-    def __init__(self, share: Share, dispatcher: Dispatcher, routes: Routes, stop: threading.Event) -> None:
+    def __init__(
+        self, share: Share, dispatcher: Dispatcher, routes: Routes, registrar: Registrar, stop: threading.Event
+    ) -> None:
         self._share = share
         self._dispatcher = dispatcher
         self._leases = dispatcher.leases[share.cluster]
         self._routes = routes
+        self._registrar = registrar
         self._histories = Histories(routes.transport)
         self._stop = stop
         self._by_name = {(one.spec.topic.name, one.spec.name): one for one in share.subscriptions}
@@ -87,10 +87,15 @@ class Taker:
             self._dispatcher.accept(demand, [])
             if not is_verdict(error):
                 self._note_failure(error, now() - started_at)
+            elif error.status == 400 and "registered_as" in request:
+                self._registrar.retract()
+                self._dispatcher.update_reserves()
             elif not self._routes.access.survives(error):
                 raise
             return False
         self._received, self._warn_at = self._sequence, None
+        if response.get("unregistered"):
+            self._registrar.hurry()
         taken = self._read(demand, response["subscriptions"])
         self._leases.has_backlog = len(taken) == request["count"]
         self._leases.hold(taken)
@@ -107,7 +112,7 @@ class Taker:
 
     def _request(self, demand: Demand, wait_s: float) -> Fields:
         total = min(demand.total, _MESSAGES_MAX)
-        return {
+        request: Fields = {
             "worker": self._id,
             "sequence": self._sequence,
             "received": self._received,
@@ -120,6 +125,12 @@ class Taker:
                 if (count := demand.counts.get(one))
             ],
         }
+        if registered_as := self._registrar.id:
+            request["registered_as"] = registered_as
+            for item in request["subscriptions"] if demand.for_reserve else ():
+                if excepted := demand.for_reserve.get(self._by_name[item["topic"], item["subscription"]]):
+                    item["except_tasks"] = sorted(excepted)
+        return request
 
     def _read(self, demand: Demand, entries: list[Fields]) -> list[Lease]:
         taken: list[Lease] = []
@@ -130,8 +141,10 @@ class Taker:
                 recovered.discard(subscription)
                 _pause(subscription, entry["status"], entry["error"])
             for message in entry["messages"]:
-                timeout_s = apply_limits(subscription.spec, message) or entry["processing_timeout_ms"] / 1000
-                taken.append(Lease(subscription, message, entry["lease_ms"], timeout_s))
+                queue = subscription.registration
+                task, timeout_s = queue.admit(message) if queue else (None, None)
+                timeout_s = timeout_s or entry["processing_timeout_ms"] / 1000
+                taken.append(Lease(subscription, message, entry["lease_ms"], timeout_s, task))
         for subscription in recovered:
             subscription.refusal = None
         return taken

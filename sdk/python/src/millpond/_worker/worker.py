@@ -48,7 +48,7 @@ class Worker:
         routes = {cluster: Routes(Transport(config), config.consumer_name()) for cluster, config in used.items()}
         for route in routes.values():
             route.access.others = [other.access for other in routes.values() if other is not route]
-        self.dispatcher = Dispatcher(options, routes, self._threads)
+        self.dispatcher = Dispatcher(options, budgets, routes, self._threads)
         self._links: list[Link] = []
         for cluster, route in routes.items():
             own = [share for share in shares if share.cluster == cluster]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from types import MethodType, ModuleType
 from typing import Any, Unpack
 
@@ -32,13 +32,14 @@ from .._outcomes import Reject, Release, Stopped, verdict_of
 from .._status import JobStatus, ResultLost
 from .._tasks import DEFAULT_QUEUE, Queue, Task
 from .._tasks.arguments import Arguments, UntypedArguments, Values
+from .._tasks.controls import Controls
 from .._tasks.queue import checked_limits
 from .._tasks.results import Results
 from .._tasks.schedule import ScheduleSettings
 from . import app
 from ._stored import StoredJob, find_job, find_row
 
-__all__ = ["MillpondBackend", "schedule"]
+__all__ = ["MillpondBackend", "controls", "schedule"]
 
 _USES_BACKPORT = "django_tasks" in settings.INSTALLED_APPS or not importlib.util.find_spec("django.tasks")
 _framework, _base, _backends, _exceptions, _signals = (
@@ -55,6 +56,7 @@ _InvalidTask: Any = _exceptions.InvalidTaskError if _USES_BACKPORT else _excepti
 
 _DELAY_MAX = timedelta(days=366)
 _PRIORITY_DEFAULT = 4
+_TASK_SETTINGS = ("max_attempts", "processing_timeout", "outage_for", "rate", "burst", "max_in_flight")
 _STATUS_NAMES = {
     "running": "RUNNING",
     "succeeded": "SUCCESSFUL",
@@ -75,6 +77,10 @@ class MillpondTask(_BaseTask):  # type: ignore[misc]
 
     max_attempts: int | None = None
     processing_timeout: Duration | None = None
+    outage_for: type[BaseException] | tuple[type[BaseException], ...] | None = None
+    rate: str | None = None
+    burst: int | None = None
+    max_in_flight: int | None = None
 
 
 class _TaskResult(_base.TaskResult):  # type: ignore[misc, name-defined]
@@ -196,7 +202,7 @@ class MillpondBackend(_BaseBackend):  # type: ignore[misc]
 
     def _serve(self, task: Any, queue_name: str, queue: Queue) -> Task[..., Any]:
         try:
-            limits = checked_limits(getattr(task, "max_attempts", None), getattr(task, "processing_timeout", None))
+            limits = checked_limits({name: getattr(task, name, None) for name in _TASK_SETTINGS})
         except (TypeError, ValueError) as error:
             raise _InvalidTask(f"{error}.") from error
         # The signature of a method leaves out the first parameter, which here is the context.
@@ -228,6 +234,15 @@ def schedule(
         options.setdefault("priority", _priority(task.priority))
     known = _tasks[backend._queues[task.queue_name].name, task.module_path]
     known.schedule(name, arguments=_normalize_json(arguments or {}), **options)
+
+
+def controls(task: Any) -> Controls:
+    """Returns the means to pause or limit a task of Django's framework in its queue, as in `controls(task).pause()`."""
+    if not isinstance(task, _BaseTask):
+        raise TypeError(f"controls takes a function that has Django's @task, not {task!r}")
+    if not isinstance(backend := task.get_backend(), MillpondBackend):
+        raise TypeError(f"the backend {task.backend!r} of {task.module_path} is not Millpond's")
+    return Controls(task.module_path, backend._queues[task.queue_name]._scope)
 
 
 def register_tasks(modules: Iterable[ModuleType]) -> None:
@@ -277,11 +292,15 @@ class _Attempt:
     def fail(self, error: BaseException) -> None:
         """Reports only a final failure. A task that will run again has not finished."""
         verdict, reason = verdict_of(error), self._job.signal.reason
-        is_failure = reason == "timeout" if reason else not isinstance(verdict, Release)
-        if is_failure and (self._job.last_attempt or (isinstance(verdict, Reject) and not reason)):
-            path, text = f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exception(error)
-            self._result.errors.append(_base.TaskError(exception_class_path=path, traceback="".join(text)))
-            self._finish(_Status.FAILED)
+        if isinstance(verdict, Reject) and not reason:
+            self._die(error)
+        elif reason == "timeout" if reason else not isinstance(verdict, Release):
+            self._job._if_failure_is_fatal(partial(self._die, error))
+
+    def _die(self, error: BaseException) -> None:
+        path, text = f"{type(error).__module__}.{type(error).__qualname__}", traceback.format_exception(error)
+        self._result.errors.append(_base.TaskError(exception_class_path=path, traceback="".join(text)))
+        self._finish(_Status.FAILED)
 
     def _finish(self, status: object) -> None:
         _set(self._result, status=status, finished_at=timezone.now())

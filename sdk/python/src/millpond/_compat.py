@@ -1,0 +1,85 @@
+"""Runs tasks on a broker that does not know them: one of version 0.3, or one that has refused their registration.
+
+Such a broker applies only the subscription's policy. So the worker gives each nack its task's backoff, and rejects the
+last attempt. The rules for a job are chosen when it is taken, and travel with its message as marks.
+"""
+
+import random
+from contextlib import suppress
+
+from ._declare import SubscriptionSpec, TaskLimits
+from ._errors import Error
+from ._http import Transport, log
+from ._messages import Fields
+from ._outcomes import Outcome, reject
+
+TASKS_API_LEVEL = 4
+UPGRADE = "upgrade the broker to Millpond 0.4.0 or later"
+
+_USED_UP = "used_up_attempts_of_task"
+_ENDS_HERE = "is_last_attempt_of_task"
+_RETRY_DELAY = "retry_delay_ms_of_task"
+_DOUBLINGS_MAX = 32  # They take 1 ms beyond the longest backoff.
+_NAMES_SHOWN_MAX = 10
+_CHECK_TIMEOUT_S = 1.0
+
+# An application that seeds the module's generator would give all its workers the same jitter.
+_jitter = random.SystemRandom()
+
+
+def apply_limits(limits: TaskLimits, message: Fields) -> None:
+    """Marks a taken message with what follows if this attempt fails."""
+    # The broker itself charges the attempt of a job that kills its whole worker.
+    if message["attempt"] > limits.max_attempts:
+        message[_USED_UP] = limits.max_attempts
+    if message["attempt"] >= limits.max_attempts and not message["last_attempt"]:
+        message["last_attempt"] = message[_ENDS_HERE] = True
+    if limits.backoff_ms:
+        initial_ms, max_ms = limits.backoff_ms
+        wait_ms = min(initial_ms << min(message["attempt"] - 1, _DOUBLINGS_MAX), max_ms)
+        message[_RETRY_DELAY] = _jitter.randint(wait_ms // 2, wait_ms)
+
+
+def reject_if_used_up(spec: SubscriptionSpec, task: str, message: Fields) -> Outcome | None:
+    """Returns the outcome of a job that must not run again."""
+    if _USED_UP not in message:
+        return None
+    reason = f"the task {task} has used up its {message[_USED_UP]} attempts"
+    log.error("%s: offset %d becomes a dead letter: %s", spec, message["offset"], reason)
+    return reject(reason)
+
+
+def within_limits(message: Fields, outcome: Outcome) -> Outcome:
+    """Gives a nack its task's backoff. That of the last attempt becomes a reject, or the broker would retry it."""
+    fields = outcome.fields
+    if fields["outcome"] != "nack":
+        return outcome
+    if _ENDS_HERE in message:
+        return Outcome({name: value for name, value in fields.items() if name != "delay_ms"} | {"outcome": "reject"})
+    if _RETRY_DELAY in message and fields.get("delay_ms") is None:
+        return Outcome(fields | {"delay_ms": message[_RETRY_DELAY]})
+    return outcome
+
+
+def unapplied_settings(spec: SubscriptionSpec) -> str:
+    """Returns a list of the tasks' settings that only a broker can apply, which may be empty."""
+    tasks = (spec.tasks or {}).items()
+    found = [f"{setting} of {name}" for name, limits in tasks for setting in _needing_broker(limits)]
+    more = len(found) - _NAMES_SHOWN_MAX
+    return ", ".join(found[:_NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
+
+
+def check_attempts_of_sends(transport: Transport) -> None:
+    """Logs an error if a send cannot raise its task's attempts. The worker, which then counts them, cannot tell."""
+    with suppress(Error):
+        if api_level(transport, _CHECK_TIMEOUT_S) < TASKS_API_LEVEL:
+            log.error("with this broker, a send's max_attempts can only lower those of its task; %s", UPGRADE)
+
+
+def api_level(transport: Transport, timeout_s: float) -> int:
+    caller = transport.request("GET", "/v1/whoami", timeout_s=timeout_s, retry=False, expect="allow").json()
+    return int(caller.get("api_level", 1))
+
+
+def _needing_broker(limits: TaskLimits) -> list[str]:
+    return ["outage_for"] * limits.has_outages + [name for name in ("rate", "max_in_flight") if name in limits.pace]

@@ -1,0 +1,206 @@
+"""Tells a broker a worker's tasks and their policies, and that the worker is alive.
+
+The broker logs the policies, so it applies them even while it has forgotten the worker, as after a restart. Only a
+refusal therefore returns a queue to the rules of `_compat.py`. No failure here reaches the worker.
+"""
+
+import logging
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from uuid import uuid4
+
+from .._clock import now
+from .._codec import to_json
+from .._compat import UPGRADE, apply_limits, unapplied_settings
+from .._config import VERSION
+from .._declare import SubscriptionSpec, TaskLimits
+from .._errors import Error, Refused
+from .._http import Transport, log
+from .._messages import Content, Fields
+from .._outcomes import MAY_BE_EXCUSED, OUTAGE_CODE, missing_task
+from .requests import MISSING, is_temporary
+
+_TIMEOUT_S = 5.0  # A member that hangs must be left within the 10 s for which a worker counts as alive.
+_LEAVE_TIMEOUT_S = 0.5
+_PAUSE_S_MIN = 1.0
+_PROBE_S = 10.0
+_WARNING_INTERVAL_S = 60.0
+_START_S, _START_PAUSE_S = 3.0, 0.2
+
+
+@dataclass(eq=False, slots=True)
+class Registration:
+    """One queue of tasks. Any thread may read it, and may replace `spec` by one with more tasks."""
+
+    spec: SubscriptionSpec
+    slots: int
+    is_applied: bool = False
+    """Whether the broker decides the retries."""
+    stated: dict[str, TaskLimits] | None = None
+    """The tasks that the broker knows this worker to have."""
+
+    def admit(self, message: Fields) -> tuple[str | None, float | None]:
+        """Chooses the rules for a taken job. Returns its task if the worker has that, and the task's own timeout."""
+        name = Content(message).task
+        if not (limits := (self.spec.tasks or {}).get(name or "")):
+            return None, None
+        if not self.is_applied:
+            apply_limits(limits, message)
+        elif message["last_attempt"]:
+            message[MAY_BE_EXCUSED] = True
+        return name, limits.timeout_s
+
+
+class Registrar:
+    """Registers the queues of one cluster. Only one thread at a time may call `start`, `send` or `repeat`."""
+
+    def __init__(self, transport: Transport, consumer: str, queues: list[Registration]) -> None:
+        self.id: str | None = None
+        """What takes send as `registered_as`. It is None until the broker has shown that it knows the field."""
+        self.due_at = 0.0
+        self._transport = transport
+        self._queues = queues
+        self._identity = {"worker": uuid4().hex, "consumer": consumer, "library": f"python {VERSION}"}
+        if version := transport.config.app_version():
+            self._identity["version"] = version
+        self._started_at = now()
+        self._logged: dict[Registration, str] = {}
+        self._warn_at: dict[tuple[Registration, str], float] = {}
+        self._wake, self._closed = threading.Event(), threading.Event()
+
+    def start(self, stop: threading.Event) -> None:
+        """Registers, and briefly waits out a failure. Under the older rules, an outage would kill the first jobs."""
+        deadline = now() + _START_S
+        self.send()
+        while not all(queue.is_applied or queue in self._logged for queue in self._queues):
+            if now() >= deadline or stop.wait(_START_PAUSE_S):
+                return
+            self.send()
+
+    def send(self) -> None:
+        """Sends a heartbeat, and the tasks that the broker lacks. It raises no `Error`."""
+        if not self._queues:
+            return
+        self.due_at = now() + _PAUSE_S_MIN
+        try:
+            if self._post() and not self._closed.is_set():
+                self._post()
+        except Refused as error:
+            self._note_refusal(error)
+        except Error as error:
+            log.debug("cannot send a heartbeat: %s", error)
+
+    def repeat(self, afterwards: Callable[[], None]) -> None:
+        """Sends heartbeats until `close`."""
+        while self._queues and not self._closed.wait(_PAUSE_S_MIN):
+            self._wake.wait(max(self.due_at - now(), 0))
+            if self._closed.is_set():
+                return
+            self._wake.clear()
+            self.send()
+            afterwards()
+
+    def hurry(self) -> None:
+        """Brings the next heartbeat forward. It does not block."""
+        self.due_at = 0.0
+        self._wake.set()
+
+    def retract(self) -> None:
+        """Returns to the older rules, because an older broker has taken the place of the one that had the tasks."""
+        self.id = None
+        for queue in self._queues:
+            queue.is_applied, queue.stated = False, None
+        self.hurry()
+
+    def close(self) -> None:
+        """Ends the heartbeats, and tells the broker, which would otherwise count on this worker for a while."""
+        self._closed.set()
+        self._wake.set()
+        if self.id:
+            with suppress(Error):
+                self._request([queue.spec.address for queue in self._queues], _LEAVE_TIMEOUT_S, {"stopping": True})
+
+    def _post(self) -> bool:
+        """Returns whether the broker has forgotten some tasks."""
+        specs = [queue.spec for queue in self._queues]
+        items = [
+            spec.address | ({} if queue.stated == spec.tasks else _policies(spec, queue.slots))
+            for queue, spec in zip(self._queues, specs, strict=True)
+        ]
+        response = self._request(items, _TIMEOUT_S, {})
+        self.due_at = now() + response["repeat_ms"] / 1000
+        self._warn_at = {key: time for key, time in self._warn_at.items() if time > now()}
+        has_forgotten = False
+        for queue, spec, result in zip(self._queues, specs, response["subscriptions"], strict=True):
+            if result["registered"]:
+                self.id = self._identity["worker"]
+                queue.is_applied, queue.stated = True, spec.tasks
+                if self._logged.pop(queue, None):
+                    log.info("%s: the broker now applies the settings of its tasks", spec)
+                self._warn_of_missing(queue, result.get("waiting_tasks") or [])
+            elif not (error := result.get("error")):
+                queue.stated, has_forgotten = None, True
+            elif is_temporary(error):
+                self.due_at = now() + _PAUSE_S_MIN
+            elif error["code"] in MISSING:
+                # The takes report this.
+                queue.is_applied, queue.stated = False, None
+            else:
+                self._fall_back(queue, error["message"], logging.WARNING)
+        return has_forgotten
+
+    def _request(self, items: list[Fields], timeout_s: float, fields: Fields) -> Fields:
+        uptime_ms = int((now() - self._started_at) * 1000)
+        body = to_json(self._identity | fields | {"uptime_ms": uptime_ms, "subscriptions": items})
+        response = self._transport.request(
+            "POST", "/v1/workers", body, timeout_s=timeout_s, retry=False, retry_proxy=False
+        )
+        if not isinstance(response.parsed, dict) or not response.parsed.keys() >= {"repeat_ms", "subscriptions"}:
+            raise Error(f"the response is not from Millpond's HTTP API: {response.excerpt()}")
+        return response.parsed
+
+    def _warn_of_missing(self, queue: Registration, tasks: list[str]) -> None:
+        """The worker gets no job of these tasks, so only the broker can tell that it lacks them."""
+        for task in tasks:
+            if (queue, task) not in self._warn_at:
+                self._warn_at[queue, task] = now() + _WARNING_INTERVAL_S
+                log.warning("%s: a job waits for a deployment: %s", queue.spec, missing_task(task))
+
+    def _note_refusal(self, error: Refused) -> None:
+        # Once the route has worked, a proxy's refusal is an outage. A refused token is a matter for the takes.
+        if error.status == 401 or error.status >= 500 or (error.code is None and self.id):
+            return
+        self.id, self.due_at = None, now() + _PROBE_S
+        if error.code is None:
+            cause, level = f"a proxy must let POST /v1/workers through: {error}", logging.WARNING
+        elif error.status == 404:
+            cause, level = UPGRADE, logging.INFO
+        else:
+            cause, level = str(error), logging.WARNING
+        for queue in self._queues:
+            self._fall_back(queue, cause, level)
+
+    def _fall_back(self, queue: Registration, cause: str, level: int) -> None:
+        queue.is_applied, queue.stated = False, None
+        text = "the broker does not know its tasks, so this worker counts their attempts"
+        if unapplied := unapplied_settings(queue.spec):
+            text, level = f"{text}, and nothing applies {unapplied}", logging.ERROR
+        if self._logged.get(queue) != text:
+            self._logged[queue] = text
+            log.log(level, "%s: %s; %s", queue.spec, text, cause)
+
+
+def _policies(spec: SubscriptionSpec, slots: int) -> Fields:
+    tasks = [_policy(name, limits) for name, limits in (spec.tasks or {}).items()]
+    return {"slots": slots, "max_attempts": spec.default_attempts, "tasks": tasks}
+
+
+def _policy(name: str, limits: TaskLimits) -> Fields:
+    fields = {"task": name, "max_attempts": limits.max_attempts, **limits.pace}
+    if limits.backoff_ms:
+        fields["backoff_initial_ms"], fields["backoff_max_ms"] = limits.backoff_ms
+    if limits.has_outages:
+        fields["breaker_codes"] = [OUTAGE_CODE]
+    return fields

@@ -2,7 +2,7 @@
 //
 // The supervisor thread is bundled into a string, so that an application's bundler has no second entry point to find.
 import { execFileSync } from "node:child_process";
-import { rmSync, writeFileSync } from "node:fs";
+import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import process from "node:process";
 
@@ -16,6 +16,12 @@ tsc();
 tsc("--noCheck", "--module", "commonjs", "--moduleResolution", "node10", "--outDir", "dist/cjs");
 writeFileSync("dist/cjs/package.json", '{ "type": "commonjs" }\n');
 
+function writeConstant(module, name, value) {
+  writeFileSync(`dist/esm/${module}.js`, `export const ${name} = ${JSON.stringify(value)};\n`);
+  writeFileSync(`dist/cjs/${module}.js`, `exports.${name} = ${JSON.stringify(value)};\n`);
+}
+
+writeConstant("version", "VERSION", JSON.parse(readFileSync("package.json", "utf8")).version);
 const { outputFiles } = buildSync({
   entryPoints: ["dist/esm/supervisor/main.js"],
   bundle: true,
@@ -23,7 +29,5 @@ const { outputFiles } = buildSync({
   target: "node20",
   write: false,
 });
-const source = JSON.stringify(outputFiles[0].text);
-writeFileSync("dist/esm/worker/supervisor-source.js", `export const SUPERVISOR_SOURCE = ${source};\n`);
-writeFileSync("dist/cjs/worker/supervisor-source.js", `exports.SUPERVISOR_SOURCE = ${source};\n`);
+writeConstant("worker/supervisor-source", "SUPERVISOR_SOURCE", outputFiles[0].text);
 for (const format of ["esm", "cjs"]) rmSync(`dist/${format}/supervisor`, { recursive: true });

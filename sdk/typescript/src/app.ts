@@ -14,7 +14,8 @@ import { Queue, type QueueOptions, type Task } from "./queue.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
 import { DEFAULT_QUEUE, type TaskSettings } from "./task.js";
 import { SendingTopic } from "./topic.js";
-import type { PoolConfig } from "./worker/protocol.js";
+import { cut } from "./worker/outcomes.js";
+import type { Identity, PoolConfig } from "./worker/protocol.js";
 import {
   type Around,
   checkHandler,
@@ -52,6 +53,8 @@ export interface MillpondOptions extends ClientOptions {
   clusters?: Record<string, ClusterOptions> | undefined;
   /** The name of this process in histories and in the console. Default: `HOST:PID`. */
   consumer?: string | undefined;
+  /** The application's version, which the broker shows with its workers. At most 200 bytes. Default: MILLPOND_APP_VERSION. */
+  version?: string | undefined;
   /**
    * The number of jobs that all workers of this client run at once. By default those that state no `concurrency` of
    * their own share 32 slots.
@@ -76,11 +79,13 @@ export interface MillpondOptions extends ClientOptions {
 }
 
 const DEFAULT_API = "http://127.0.0.1:7480";
+const VERSION_BYTES_MAX = 200;
 const OPTION_NAMES: (keyof MillpondOptions)[] = [
   "tokenFile",
   "ca",
   "clusters",
   "consumer",
+  "version",
   "concurrency",
   "only",
   "exclude",
@@ -122,7 +127,7 @@ export class Millpond extends Client {
     for (const [cluster, given] of Object.entries(options.clusters ?? {})) {
       this.#configs.set(cluster, connectionConfig(given, cluster, config.sendTimeoutMs));
     }
-    this.#pool = { id: nextPoolId++, consumer, concurrency };
+    this.#pool = { id: nextPoolId++, consumer, version: versionOf(options), concurrency };
     this.#selection = new Selection(options, this.logError);
     this.#options = options;
     this.registered = options.startWorkers === false ? new Set() : undefined;
@@ -161,6 +166,11 @@ export class Millpond extends Client {
   }
 
   /** @internal */
+  get identity(): Identity {
+    return this.#pool;
+  }
+
+  /** @internal */
   override traceContext(): TraceContext | undefined {
     return super.traceContext() ?? runningJobTrace();
   }
@@ -173,8 +183,8 @@ export class Millpond extends Client {
     route: RunnerConfig["route"],
     hooks: Pick<MillpondOptions, "around" | "onSettled"> = this.#options,
   ): ManagedWorker {
-    const [{ around, onSettled }, { consumer }, { warn, logError }] = [hooks, this.#pool, this];
-    const plan = planWorker({ topic, subscription, options, route, around, onSettled, consumer, warn, logError });
+    const [{ around, onSettled }, { warn, logError }] = [hooks, this];
+    const plan = planWorker({ topic, subscription, options, route, around, onSettled, warn, logError });
     const isChosen = this.#selection.choose(topic.name, subscription);
     if (this.registered) {
       if (isChosen) this.registered.add(plan.runner);
@@ -276,6 +286,13 @@ export class Topic<T> extends SendingTopic<T> {
     const route = { codec: this.codec, handler: handler as Handler<unknown> };
     return this.#app.startWorker(this.declaration, subscription, options, route);
   }
+}
+
+/** A version that is too long is shortened, because it must not keep the worker from registering. */
+function versionOf({ version = process.env.MILLPOND_APP_VERSION }: MillpondOptions): string | undefined {
+  if (version !== undefined && typeof version !== "string")
+    throw new TypeError('version must be text, such as "1.4.2"');
+  return version ? cut(version, VERSION_BYTES_MAX) : undefined;
 }
 
 /** Returns the name of a cluster's environment variable. No cluster falls back on another's address or token. */

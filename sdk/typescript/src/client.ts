@@ -3,8 +3,10 @@
 import type { Data } from "./bytes.js";
 import { checkClusters, type ClusterOptions, Clusters, DEFAULT_CLUSTER, type Placement } from "./clusters.js";
 import { checkArrival, type DataCodec } from "./codec.js";
+import { predatesTasks } from "./compat.js";
 import type { Connection } from "./connection.js";
 import type { TraceContext } from "./content.js";
+import type { TaskControl } from "./controls.js";
 import { Declared } from "./declaration.js";
 import type { Declaration } from "./declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "./duration.js";
@@ -44,8 +46,12 @@ export type RecordSend = (
   outbox: boolean,
 ) => Promise<SendResult>;
 
-/** @internal It also stands in for the broker's routes that look a message up and cancel it. */
-export type Recording = RecordSend & { summary(lookup: Lookup): Promise<SummaryJson>; cancel(id: string): string };
+/** @internal It also stands in for the broker's routes that look a message up, cancel it, and control a task. */
+export type Recording = RecordSend & {
+  summary(lookup: Lookup): Promise<SummaryJson>;
+  cancel(id: string): string;
+  control(control: TaskControl): void;
+};
 
 const METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 const WARNED_SENDERS_MAX = 100;
@@ -79,6 +85,7 @@ export class Client {
   readonly #options: ClientOptions;
   readonly #sendWarnings = new Map<string, Set<string>>();
   readonly #publishers = new Map<string, Publisher>();
+  readonly #levelChecks = new Map<string, Promise<void>>();
   #connection: Connection | undefined;
   #recording: Recording | undefined;
   #isClosed = false;
@@ -191,7 +198,7 @@ export class Client {
           ? `${problem}; send it as it should arrive, or give the topic a schema that restores it`
           : `a message is accepted, but may not arrive intact: ${problem}`;
       if (exactPayloads) throw new TypeError(message);
-      this.warnOfSend(task === undefined ? topic : `${topic}, task ${task}`, message);
+      this.warnOfSend(topic, task, message);
     };
     const checked = checkArrival(codec, value, payload, {
       isStrict: exactPayloads || task !== undefined,
@@ -201,7 +208,8 @@ export class Client {
   }
 
   /** @internal Logs each warning about a topic's or a task's sends once. */
-  warnOfSend(sender: string, message: string): void {
+  warnOfSend(topic: string, task: string | undefined, message: string): void {
+    const sender = task === undefined ? topic : `${topic}, task ${task}`;
     if (!this.#sendWarnings.has(sender) && this.#sendWarnings.size >= WARNED_SENDERS_MAX) return;
     const logged = this.#sendWarnings.get(sender) ?? new Set<string>();
     const withoutIndexes = message.replace(/\.\d+/g, ".*");
@@ -209,6 +217,19 @@ export class Client {
     // This comes first, because a logger may itself send to the topic.
     this.#sendWarnings.set(sender, logged.add(withoutIndexes));
     this.warn(`${sender}: ${withoutIndexes}`);
+  }
+
+  /** @internal Logs an error once if the broker is too old for what a task's send has chosen. Never rejects. */
+  checkKnowsTasks(problem: string): Promise<void> {
+    if (this.recording) return Promise.resolve();
+    const check =
+      this.#levelChecks.get(problem) ??
+      predatesTasks(this.connection).then((isOlder) => {
+        if (isOlder) this.logError(`${problem}, because the broker is older than Millpond 0.4.0; upgrade it`);
+        else if (isOlder === undefined) this.#levelChecks.delete(problem);
+      });
+    this.#levelChecks.set(problem, check);
+    return check;
   }
 
   /** @internal */

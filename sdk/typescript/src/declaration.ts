@@ -5,7 +5,15 @@
 
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
-import { type Declaration, declareTopic, HISTORY_DEFAULT, topicPath, type Warn } from "./declare.js";
+import {
+  apiLevel,
+  type Declaration,
+  declareTopic,
+  HISTORY_DEFAULT,
+  TASKS_API_LEVEL,
+  topicPath,
+  type Warn,
+} from "./declare.js";
 import { toMs } from "./duration.js";
 import { isVerdict, messageOf, MillpondError, toMillpondError } from "./errors.js";
 import type { SettingsJson } from "./settings.js";
@@ -43,7 +51,7 @@ const [RETRY_MS, PROBE_MS] = [5000, 60_000];
 const SENDER_TIMEOUT_MS = 1000;
 const INVALID_POLICY = 47;
 const HISTORY_DEFAULT_MS = toMs("history", HISTORY_DEFAULT);
-/** What the subscription of a queue of tasks declares, because the worker counts their attempts. */
+/** What the subscription of a queue of tasks declares, because each task has its own attempts. */
 const ATTEMPTS_UNLIMITED = 65_535;
 
 /** The topics and schedules of an application on one cluster. */
@@ -109,6 +117,8 @@ export class Declarer {
   #body: DeclarationJson = { topics: [], subscriptions: [], schedules: [] };
   #isComplete = false;
   #hasFallenBack = false;
+  /** The last request left `task_order` out. */
+  #omitsOrder = false;
   #logged = new Set<string>();
   #invalid: string[] = [];
   /** The topics of the queues of tasks, and those of them whose history has not been looked at. */
@@ -138,14 +148,16 @@ export class Declarer {
     try {
       await this.#addHistories(timeoutMs);
       const options = { retryMs: 0, timeoutMs, expects: "notices" };
-      const request = { ...body, repeat: this.#isComplete };
+      const [subscriptions, omissions] = await this.#fitting(body.subscriptions, timeoutMs);
+      const request = { ...body, subscriptions, repeat: this.#isComplete };
       const result = await this.#connection.json<ResultJson>("POST", "/v1/declare", request, options);
       this.#isComplete ||= result.complete && body === this.#body;
       this.dueAt = now() + result.repeat_ms;
       this.#invalid = result.notices
         .filter(({ kind, object }) => kind === "invalid" && object.startsWith("schedule "))
         .map(({ message }) => message);
-      this.#log(result.notices.filter(({ kind }) => kind !== "changed").map((notice) => this.#textOf(notice)));
+      const notices = result.notices.filter(({ kind }) => kind !== "changed").map((notice) => this.#textOf(notice));
+      this.#log([...omissions, ...notices]);
     } catch (thrown) {
       const { code, status = 500, message } = toMillpondError(thrown);
       // An older broker checks the size of a body before its route.
@@ -162,6 +174,25 @@ export class Declarer {
   checkSchedules(): void {
     if (this.#invalid.length === 0) return;
     throw new MillpondError(this.#invalid.join("; "), { class: "request_fatal", status: 400, code: INVALID_POLICY });
+  }
+
+  /**
+   * Returns the subscriptions as this broker takes them, and a warning for each omission. For one unknown field, it would
+   * ignore all of a subscription's settings.
+   */
+  async #fitting(
+    subscriptions: DeclarationJson["subscriptions"],
+    timeoutMs: number,
+  ): Promise<[DeclarationJson["subscriptions"], string[]]> {
+    const ordered = subscriptions.filter(({ task_order }) => task_order !== undefined);
+    const omitsOrder =
+      ordered.length > 0 && (await apiLevel(this.#connection, { retryMs: 0, timeoutMs })) < TASKS_API_LEVEL;
+    if (omitsOrder !== this.#omitsOrder) [this.#omitsOrder, this.#isComplete] = [omitsOrder, false];
+    if (!omitsOrder) return [subscriptions, []];
+    return [
+      subscriptions.map((one) => ({ ...one, task_order: undefined })),
+      ordered.map(({ topic }) => `the queue ${topic} ignores taskOrder, which needs Millpond 0.4.0 or later`),
+    ];
   }
 
   /** Declares the default history, which results need, for each queue that has that or none. Another is someone's choice. */

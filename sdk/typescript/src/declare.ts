@@ -2,7 +2,7 @@
 //
 // The warnings about settings that could not be applied here are for a broker that is too old for that.
 
-import { ATTEMPT_TIMEOUT_MS, type Connection } from "./connection.js";
+import { ATTEMPT_TIMEOUT_MS, type Call, type Connection } from "./connection.js";
 import { detailsOf, ErrorCode, isVerdict, MillpondError, toMillpondError } from "./errors.js";
 import type { SettingsJson } from "./settings.js";
 
@@ -18,6 +18,8 @@ export type Warn = (message: string) => void;
 /** The level of the HTTP API that workers need, and the first version of the broker that has it. */
 const API_LEVEL = 2;
 const BROKER_VERSION = "0.2.0";
+/** The level from which the broker knows tasks. */
+export const TASKS_API_LEVEL = 4;
 export const HISTORY_DEFAULT = "1d";
 
 export function topicPath(topic: string): string {
@@ -33,12 +35,20 @@ export function holdsDeadLetters(topic: Declaration): boolean {
   return /.\..+\.dead$/.test(topic.name);
 }
 
+/** Asks the broker for the level of its HTTP API. */
+export async function apiLevel(
+  connection: Connection,
+  { retryMs, timeoutMs = ATTEMPT_TIMEOUT_MS }: Pick<Call, "retryMs" | "timeoutMs"> = {},
+): Promise<number> {
+  const options = { retryMs, timeoutMs, expects: "allow" };
+  return (await connection.json<{ api_level?: number }>("GET", "/v1/whoami", undefined, options)).api_level ?? 1;
+}
+
 /** Throws if the broker is too old for workers. */
 export async function checkVersion(connection: Connection, retryMs?: number): Promise<void> {
-  const options = { retryMs, timeoutMs: ATTEMPT_TIMEOUT_MS, expects: "allow" };
-  const { api_level = 1 } = await connection.json<{ api_level?: number }>("GET", "/v1/whoami", undefined, options);
-  if (api_level < API_LEVEL) {
-    const problem = `the broker's HTTP API has level ${api_level}, but workers need level ${API_LEVEL}`;
+  const level = await apiLevel(connection, { retryMs });
+  if (level < API_LEVEL) {
+    const problem = `the broker's HTTP API has level ${level}, but workers need level ${API_LEVEL}`;
     throw new MillpondError(`${problem}; upgrade the broker to ${BROKER_VERSION} or later`, { class: "version" });
   }
 }
@@ -104,7 +114,12 @@ async function declare(
   if (!missing && !hasSettings) return;
 
   // On an object that exists, a PUT only compares the settings.
-  const put = (body: SettingsJson) => refusalOf(connection.json("PUT", path, body, options));
+  const put = async (body: SettingsJson): Promise<MillpondError | undefined> => {
+    const refusal = await refusalOf(connection.json("PUT", path, body, options));
+    // Only an upgraded broker or cluster takes that setting. The worker's declaration warns of it.
+    const mayBeOrder = refusal && refusal.code !== ErrorCode.AlreadyExists && body.task_order !== undefined;
+    return mayBeOrder ? put({ ...body, task_order: undefined }) : refusal;
+  };
   let refusal = await put(missing ? { ...defaults, ...settings } : settings);
   // A broker or a cluster that is not upgraded refuses the defaults, and another process may have been faster.
   const mayBeDefaults = refusal?.status === 400 || refusal?.code === ErrorCode.AlreadyExists;

@@ -4,6 +4,7 @@ export type { ClientOptions, Logger } from "./client.js";
 export type { Placement } from "./clusters.js";
 export { bytes, type Codec, type Format, type StandardSchema, text } from "./codec.js";
 export type { Content, TraceContext } from "./content.js";
+export type { LimitOptions, TaskControl } from "./controls.js";
 export type {
   DeadLetter,
   DeadLetterConditions,
@@ -25,6 +26,7 @@ export {
   type WaitOptions,
 } from "./handle.js";
 export type { SendOptions } from "./message.js";
+export { isConnectionError, type OutageTest } from "./outage.js";
 export type { OutboxClient, OutboxOptions, OutboxTarget } from "./outbox.js";
 export type { SendResult } from "./publisher.js";
 export type { TopicOptions, TopicSettings } from "./settings.js";

@@ -13,18 +13,26 @@ import type { ManagedWorker, Worker, WorkOptions } from "./worker/worker.js";
 export interface QueueOptions extends Omit<WorkOptions, "filter"> {
   /** The default of the queue's tasks. Default: 16. */
   maxAttempts?: number;
+  /**
+   * Which task's job starts next. With `"fair"` it is that of the task with the fewest running jobs, and with `"sent"` the
+   * oldest. Default: `"auto"`, which is fair unless the queue is older than Millpond 0.4.0 or runs one job at a time.
+   */
+  taskOrder?: "auto" | "fair" | "sent";
   /** The settings of the queue's topic. */
   topic?: TopicOptions;
 }
 
 const OPTION_NAMES = [
   ...SUBSCRIPTION_NAMES.filter((name) => name !== "filter"),
+  "taskOrder",
   "concurrency",
   "drainTimeout",
   "abortTimeout",
   "topic",
   "cluster",
 ];
+
+const TASK_ORDERS = ["auto", "fair", "sent"] satisfies QueueOptions["taskOrder"][];
 
 export class Queue extends SendingQueue {
   readonly #app: Millpond;
@@ -64,6 +72,9 @@ export class Queue extends SendingQueue {
     checkSettingNames(options, OPTION_NAMES, `the queue ${this.name}`);
     if (this.#deadWorker) this.#checkDeadHookFits(options);
     checkedAttempts(options.maxAttempts);
+    if (options.taskOrder !== undefined && !TASK_ORDERS.includes(options.taskOrder)) {
+      throw new RangeError(`taskOrder is "${options.taskOrder}", but must be one of ${TASK_ORDERS.join(", ")}`);
+    }
     const given = Object.entries(options as Record<string, unknown>).filter(([, value]) => value !== undefined);
     const added = this.additions({ ...this.#options }, Object.fromEntries(given));
     if (Object.keys(added).length > 0 && this.#running?.worker.isStopping === false) {

@@ -1,19 +1,22 @@
 // Tasks: many kinds of job in one queue.
 //
 // A queue is a topic with one subscription. A job's task is named in the header `millpond-task`, and its payload is a
-// JSON object. The worker, not the sender, applies a task's attempts and timeout, so they also hold for jobs from the
+// JSON object. The worker, not the sender, states a task's policy to the broker, so that also holds for jobs from the
 // outbox, from a schedule or from another language.
 
 import { toBytes, toText } from "./bytes.js";
 import type { Client } from "./client.js";
 import { sleep } from "./clock.js";
 import { codecOf, type DataCodec, type StandardSchema } from "./codec.js";
+import { overriddenOptions } from "./compat.js";
 import { TASK_HEADER, type TraceContext } from "./content.js";
+import { type LimitOptions, limitsJson, type LimitsJson, sendControl, type TaskControl } from "./controls.js";
 import type { DeadLetter, DeadLetterConditions, Redrive } from "./dead-letters.js";
-import { type Declaration, declareSibling } from "./declare.js";
+import { type Declaration, declareSibling, declareTopic } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
 import { count, type Counts, Handle, type JobName, type Scope, SentJob } from "./handle.js";
 import { checkHeaderObject, type SendOptions } from "./message.js";
+import { outagePredicate, type OutageTest } from "./outage.js";
 import type { OutboxOptions, OutboxTarget } from "./outbox.js";
 import { scheduleJson, type ScheduleSettings, type Timing } from "./schedule.js";
 import {
@@ -34,7 +37,7 @@ export interface TaskSettings<T, R = unknown> extends Timing {
   result?: StandardSchema<R> | ((json: unknown) => R | Promise<R>) | undefined;
   /** Whether the broker keeps a result. Default: true. */
   keepResult?: boolean | undefined;
-  /** The number of failures after which a job becomes a dead letter. Default: the queue's, which is 16. */
+  /** The number of failures after which a job becomes a dead letter, unless its send says. Default: the queue's, or 16. */
   maxAttempts?: number | undefined;
   /** How long one attempt may take. Default: the queue's, which is 5 min. */
   processingTimeout?: Duration | undefined;
@@ -44,10 +47,21 @@ export interface TaskSettings<T, R = unknown> extends Timing {
   backoffMax?: Duration | undefined;
   /** The classes of errors to retry, besides `Retry`. Any other makes the job a dead letter at once. Default: all. */
   retryFor?: readonly (abstract new (...args: never[]) => unknown)[] | undefined;
+  /**
+   * The errors that mean that a service is down: a class, a function such as `isConnectionError`, or an array of those.
+   * While all jobs fail so, the broker holds the task back and charges no attempts. They are retried despite `retryFor`.
+   */
+  outageFor?: OutageTest | readonly OutageTest[] | undefined;
+  /** The jobs that may start over all workers: a number per second, or a rate such as `"10/s"` or `"100/min"`. */
+  rate?: number | string | undefined;
+  /** The jobs that may start at once after an idle time. It needs `rate`. Default: one second's worth. */
+  burst?: number | undefined;
+  /** The jobs that may run at once over all workers. */
+  maxInFlight?: number | undefined;
 }
 
-/** The options of one job. Its attempts are those of its task. */
-export type TaskOptions = Omit<SendOptions, "maxAttempts">;
+/** The options of one job. Its `maxAttempts` and `backoffInitial` win over those of its task. */
+export type TaskOptions = SendOptions;
 
 /** The limits that a task states. */
 export interface TaskLimits {
@@ -55,12 +69,14 @@ export interface TaskLimits {
   timeoutMs: number | undefined;
   backoff: { initialMs: number; maxMs: number } | undefined;
   retryFor: TaskSettings<unknown>["retryFor"];
+  isOutage: ((error: unknown) => boolean) | undefined;
+  flow: LimitsJson;
 }
 
 export const DEFAULT_QUEUE = "tasks";
 export const SUBSCRIPTION = "run";
 export const ATTEMPTS_MAX = 65_535;
-/** The broker's highest limits. The worker ends a task's attempts, and each wait for a deployment is a delivery. */
+/** The broker's highest limits. Each task has its own attempts, and each wait for a deployment is a delivery. */
 export const UNLIMITED = { maxAttempts: ATTEMPTS_MAX, maxDeliveries: 1_000_000 };
 
 const SETTING_NAMES: readonly string[] = [
@@ -72,11 +88,16 @@ const SETTING_NAMES: readonly string[] = [
   "backoffInitial",
   "backoffMax",
   "retryFor",
+  "outageFor",
+  "rate",
+  "burst",
+  "maxInFlight",
   "cron",
   "timeZone",
   "every",
   "enabled",
 ] satisfies (keyof TaskSettings<object>)[];
+const LIMIT_NAMES: readonly string[] = ["rate", "burst", "maxInFlight"] satisfies (keyof LimitOptions)[];
 /** The name is also part of each idempotency key, which has at most 200 bytes. */
 const NAME_BYTES_MAX = 128;
 const POLL_MS = 100;
@@ -148,8 +169,10 @@ export class SendingTask<T, R = unknown> {
   /** @internal */
   readonly limits: TaskLimits;
   readonly #client: Client;
+  readonly #declaration: Declaration;
   readonly #topic: SendingTopic<T>;
   readonly #scope: Scope<R>;
+  readonly #subscribe: () => Promise<void>;
 
   /** @internal */
   constructor(queue: SendingQueue, name: string, settings: TaskSettings<T, R>) {
@@ -168,15 +191,20 @@ export class SendingTask<T, R = unknown> {
     this.resultCodec = settings.keepResult === false ? undefined : codecOf(settings.result);
     if (this.resultCodec?.isJson === false)
       throw new TypeError("a task's result is JSON, so its schema cannot be a codec");
+    // The code has no limit that null could remove.
+    const flow = Object.entries(settings).filter(([setting, value]) => LIMIT_NAMES.includes(setting) && value !== null);
     this.limits = {
       maxAttempts: checkedAttempts(settings.maxAttempts),
       timeoutMs: timeoutMs(settings.processingTimeout),
       backoff: backoffOf(settings.backoffInitial, settings.backoffMax),
       retryFor: checkedClasses(settings.retryFor),
+      isOutage: outagePredicate(settings.outageFor),
+      flow: limitsJson(Object.fromEntries(flow)),
     };
     this.#client = queue.client;
+    this.#declaration = queue.declaration;
     this.#topic = new SendingTopic(queue.client, queue.declaration, this.codec, name);
-    const subscribe = () => queue.subscribe();
+    const subscribe = (this.#subscribe = () => queue.subscribe());
     const decode = async (result: unknown) => {
       if (!this.resultCodec) throw new TypeError("the task has keepResult: false; call wait instead");
       const json = JSON.stringify(result ?? null);
@@ -211,7 +239,9 @@ export class SendingTask<T, R = unknown> {
   send(data: T, options?: TaskOptions & { outbox?: never }): Promise<SentJob<R>>;
   async send(data: T, options: TaskOptions = {}): Promise<SentJob<R> | undefined> {
     const sent = await this.#topic.send(data, this.#named(options));
-    return "outbox" in options ? undefined : new SentJob(this.#scope, sent);
+    if ("outbox" in options) return undefined;
+    await this.checkOverrides(options);
+    return new SentJob(this.#scope, sent);
   }
 
   /** Inserts jobs into the outbox in order. One statement inserts all of them or none. */
@@ -224,13 +254,41 @@ export class SendingTask<T, R = unknown> {
     options: TaskOptions | ((value: T, index: number) => TaskOptions) = {},
     target?: OutboxTarget,
   ): Promise<SentJob<R>[] | undefined> {
+    let overriding: TaskOptions = {};
+    const name = (one: TaskOptions) => {
+      const named = this.#named(one);
+      if (overriddenOptions(named, this.limits)) overriding = named;
+      return named;
+    };
     const named =
-      typeof options === "function"
-        ? (value: T, index: number) => this.#named(options(value, index))
-        : this.#named(options);
+      typeof options === "function" ? (value: T, index: number) => name(options(value, index)) : name(options);
     if (target) return this.#topic.sendMany(values, named as OutboxOptions, target);
     const sent = await this.#topic.sendMany(values, named);
-    return "outbox" in named ? undefined : sent.map((one) => new SentJob(this.#scope, one));
+    if ("outbox" in named) return undefined;
+    await this.checkOverrides(overriding);
+    return sent.map((one) => new SentJob(this.#scope, one));
+  }
+
+  /** Keeps this task's jobs from starting on any worker, until `resume`. Running jobs go on, and sends are accepted. */
+  pause(): Promise<void> {
+    return this.#control({ paused: true });
+  }
+
+  /** Ends a pause, and closes the task's circuit breaker. */
+  resume(): Promise<void> {
+    return this.#control({ paused: false });
+  }
+
+  /** Overrides limits of the code until `resetLimits`, even across deployments. Null removes one, and others stay. */
+  async limit(limits: LimitOptions): Promise<void> {
+    checkSettingNames(Object(limits) as object, LIMIT_NAMES, "a task's limit");
+    if (Object.keys(limitsJson({ ...limits })).length === 0) throw new TypeError("limit needs rate or maxInFlight");
+    await this.#control(limits);
+  }
+
+  /** Returns to the limits that the code states. A pause stays. */
+  resetLimits(): Promise<void> {
+    return this.#control({ reset: true });
   }
 
   /** Returns the handle of a job. A key names the last job of this task that had it, and another task's job is unknown. */
@@ -263,14 +321,29 @@ export class SendingTask<T, R = unknown> {
     return this.#topic.output(data, this.#named(options), jobTrace);
   }
 
+  /** @internal Logs an error if the broker is too old for the options of a send. Never rejects. */
+  checkOverrides(options: SendOptions): Promise<void> | undefined {
+    const problem = overriddenOptions(options, this.limits);
+    return problem === undefined ? undefined : this.#client.checkKnowsTasks(problem);
+  }
+
+  async #control(change: Omit<TaskControl, "topic" | "task">): Promise<void> {
+    const [client, control] = [this.#client, { topic: this.queue, task: this.name, ...change }];
+    if (client.recording) {
+      client.recording.control(control);
+      return;
+    }
+    await sendControl(client.connection, SUBSCRIPTION, control, async () => {
+      await declareTopic(client.connection, client.declared.merged(this.#declaration), client.warn);
+      await this.#subscribe();
+    });
+  }
+
   get #filter(): string {
     return `${TASK_HEADER}==${JSON.stringify(this.name)}`;
   }
 
   #named(options: SendOptions): SendOptions {
-    if (options.maxAttempts !== undefined) {
-      throw new TypeError("maxAttempts is not an option of a task's job; state it where the task is declared");
-    }
     checkHeaderObject(options.headers);
     return { ...options, headers: { ...options.headers, [TASK_HEADER]: this.name } };
   }

@@ -234,7 +234,7 @@ export class SendingTopic<T> {
     for (const name of ["maxAttempts", "priority", "idempotencyKey"] as const) {
       const value = options[name];
       if (typeof value !== "number" || Number.isFinite(value) || (this.#task && name === "idempotencyKey")) continue;
-      this.#client.warnOfSend(this.name, `the option ${name} is ignored, because it is ${value}`);
+      this.#client.warnOfSend(this.name, this.#task, `the option ${name} is ignored, because it is ${value}`);
       options = { ...options, [name]: undefined };
     }
     return options;

@@ -1,13 +1,14 @@
-// The supervisor's side of one worker: it declares the subscription, times its jobs, and drains.
+// The supervisor's side of one worker: it declares the subscription, registers its tasks, times its jobs, and drains.
 //
 // An aborted job keeps its lease until its handler stops, so that it does not overlap its retry. If it runs on, it
 // first loses its slot, and is then written off.
 //
-//     busySlots <= jobs.size <= leaseCount
+//     busyReserve <= busySlots <= jobs.size <= leaseCount
 
 import { sleep } from "../clock.js";
 import { DEFAULT_CLUSTER } from "../clusters.js";
 import { backoffMs } from "../connection.js";
+import { taskOf } from "../content.js";
 import type { DeclarationJson } from "../declaration.js";
 import type { Declaration } from "../declare.js";
 import { detailsOf, isVerdict, type MillpondError, toMillpondError } from "../errors.js";
@@ -17,12 +18,15 @@ import {
   type Culprit,
   type Dispatch,
   type LogLevel,
+  type Roster,
   type Settlement,
   settlementOfAbort,
   SharedState,
   type ToWorker,
 } from "../worker/protocol.js";
-import type { Claimant } from "./budget.js";
+import type { Served } from "../worker/registration.js";
+import { explainMissingTask, WaitWarnings } from "../worker/router.js";
+import { type Claimant, ordinarySlots } from "./budget.js";
 import { GIVE_BACK, type Holder, type Lease, type Leases, type RequestEvents } from "./leases.js";
 import type { Link } from "./link.js";
 import { keyOf, type Taken } from "./requests.js";
@@ -43,6 +47,7 @@ export interface Host {
 /** A job that has been sent to the worker, and has no settlement yet. */
 interface Dispatched {
   readonly lease: Lease;
+  readonly task: string | undefined;
   timeoutMs: number;
   readonly dispatchTick: number;
   hasSlot: boolean;
@@ -82,8 +87,12 @@ const UNSETTLED_PER_SLOT_MAX = 2;
 const SPACED_CRASHES = 2;
 const REFUSAL_PAUSE_MS = 5000;
 const OUTAGE_PAUSE_MS = 500;
+/** How long the start and the end of a worker wait for the broker to learn of them. */
+const [REGISTER_WAIT_MS, UNREGISTER_WAIT_MS] = [3000, 500];
+/** With these settings keys take turns, and the broker cannot leave tasks out of a take. */
+const KEY_RULES = ["fair", "max_in_flight_per_key", "rate_per_key"];
 
-export class Consumer implements Claimant, Holder {
+export class Consumer implements Claimant, Holder, Served {
   readonly id: number;
   readonly topic: string;
   readonly subscription: string;
@@ -91,14 +100,25 @@ export class Consumer implements Claimant, Holder {
   readonly concurrency: number | undefined;
   readonly shared: SharedState;
   state: "starting" | "running" | "draining" | "finishing" | "stopped" = "starting";
+  /** It has no tasks unless this worker is a queue's. */
+  roster: Roster = { max_attempts: 0, tasks: [] };
   busySlots = 0;
+  busyReserve = 0;
+  turnedAt = 0;
   leaseCount = 0;
   readonly #config: ConsumerConfig;
   readonly #host: Host;
   readonly #link: Link;
   readonly #leases: Leases;
   readonly #events: RequestEvents;
+  /** The client's limit on all its jobs. */
+  readonly #limit: number | undefined;
   readonly #jobs = new Map<number, Dispatched>();
+  readonly #waitWarnings = new WaitWarnings();
+  #tasks = new Set<string>();
+  /** The queue has several tasks, whose jobs may pass each other. */
+  #wantsReserve = false;
+  #hasStated = false;
   #nextId = 0;
   #ticks = 0;
   #drainEnd = Infinity;
@@ -112,7 +132,7 @@ export class Consumer implements Claimant, Holder {
   constructor(
     id: number,
     config: ConsumerConfig,
-    pool: { host: Host; link: Link; leases: Leases; events: RequestEvents },
+    pool: { host: Host; link: Link; leases: Leases; events: RequestEvents; limit: number | undefined },
   ) {
     this.id = id;
     this.topic = config.topic.name;
@@ -125,6 +145,15 @@ export class Consumer implements Claimant, Holder {
     this.#link = pool.link;
     this.#leases = pool.leases;
     this.#events = pool.events;
+    this.#limit = pool.limit;
+  }
+
+  get slots(): number {
+    return ordinarySlots({ concurrency: this.concurrency, hasReserve: this.#wantsReserve }, this.#limit);
+  }
+
+  get hasReserve(): boolean {
+    return this.#wantsReserve && this.#link.registration.covers(this);
   }
 
   get started(): number {
@@ -148,6 +177,23 @@ export class Consumer implements Claimant, Holder {
     return this.state === "running" && !this.#host.isBlocked && !this.#isPaused && !isBehind;
   }
 
+  /** Returns the tasks that a take for a reserved slot must leave out, or undefined if that is all of them. */
+  exceptTasks(): string[] | undefined {
+    const running = new Set<string>();
+    for (const { task = "", hasSlot } of this.#jobs.values()) if (hasSlot && this.#tasks.has(task)) running.add(task);
+    return running.size < this.#tasks.size ? [...running] : undefined;
+  }
+
+  setTasks(roster: Roster): void {
+    const { settings } = this.#config.subscription;
+    const keepsOrder = settings.task_order === "sent" || settings.order === "key";
+    this.roster = roster;
+    this.#tasks = new Set(roster.tasks.map(({ task }) => task));
+    this.#wantsReserve = this.#tasks.size > 1 && !keepsOrder && !KEY_RULES.some((name) => settings[name]);
+    if (this.#hasStated && (this.state === "starting" || this.state === "running"))
+      void this.#link.heartbeat.state(this);
+  }
+
   declare(declaration: DeclarationJson): void {
     this.#link.declarations.replace(declaration);
   }
@@ -158,6 +204,7 @@ export class Consumer implements Claimant, Holder {
     for (let failures = 0; this.state === "starting"; failures++) {
       const error = await this.#link.declarations.prepare(this.#config, siblings, warn).catch(toMillpondError);
       if (!error) {
+        await this.#register();
         this.#begin();
       } else if (preventsStart(error, this.#link.urlCount - failures - 1)) {
         if (this.#events.survives(error)) await sleep(REFUSAL_PAUSE_MS);
@@ -172,8 +219,10 @@ export class Consumer implements Claimant, Holder {
   }
 
   /** Fills slots with the messages of a take, and gives back those that cannot run now. */
-  accept(taken: Taken, fitting: number): Dispatch {
+  accept(taken: Taken, fitting: number, slots: "ordinary" | "reserved"): Dispatch {
     const [now, firstId, timeoutMs] = [performance.now(), this.#nextId, taken.processing_timeout_ms];
+    const isQueue = this.#tasks.size > 0;
+    const isRegistered = isQueue && this.#link.registration.covers(this);
     const messages: Dispatch["messages"] = [];
     for (const message of taken.messages) {
       const lease = this.#leases.add(this, message, taken.lease_ms, now);
@@ -183,12 +232,17 @@ export class Consumer implements Claimant, Holder {
         continue;
       }
       if (message.suspect) this.#host.suspect = lease;
-      this.#jobs.set(this.#nextId++, { lease, timeoutMs, dispatchTick: this.#ticks, hasSlot: true });
+      lease.awaitsVerdict = isRegistered && message.last_attempt;
+      const task = isQueue ? taskOf(message) : undefined;
+      this.#jobs.set(this.#nextId++, { lease, task, timeoutMs, dispatchTick: this.#ticks, hasSlot: true });
       this.#refusal = undefined;
       messages.push(message);
     }
     this.busySlots += messages.length;
-    return { worker: this.id, firstId, timeoutMs, messages };
+    if (slots === "reserved") this.busyReserve += messages.length;
+    // If an ordinary slot was free, all the running jobs fit in those.
+    else if (messages.length > 0) [this.busyReserve, this.turnedAt] = [0, now];
+    return { worker: this.id, firstId, timeoutMs, isRegistered, messages };
   }
 
   /** Leaves the subscription out of takes for a while, after an error that concerns only it. */
@@ -210,9 +264,9 @@ export class Consumer implements Claimant, Holder {
     const job = this.#jobs.get(id);
     if (!job) return;
     this.#jobs.delete(id);
-    if (job.hasSlot) this.busySlots--;
-    if (this.#config.reportsOutcomes) {
-      job.lease.onEnd = (outcome) => this.#host.post({ type: "settled", worker: this.id, id, outcome });
+    if (job.hasSlot) this.#freeSlot();
+    if (this.#config.reportsOutcomes || job.lease.awaitsVerdict) {
+      job.lease.onEnd = (outcome, death) => this.#host.post({ type: "settled", worker: this.id, id, outcome, death });
     }
     // As after a crash, leases that run out lead the broker to the cause.
     if (job.abort?.isCauseUnknown && settlement.outcome === "nack") this.#leases.abandon(job.lease);
@@ -239,6 +293,11 @@ export class Consumer implements Claimant, Holder {
   confirmAbort(id: number): void {
     const abort = this.#jobs.get(id)?.abort;
     if (abort) abort.isChecked = true;
+  }
+
+  onWaiting(task: string): void {
+    if (this.#tasks.has(task) || !this.#waitWarnings.isDue(task)) return;
+    this.log("warn", `a job waits for a deployment: ${explainMissingTask(task)}`);
   }
 
   onLost(lease: Lease): void {
@@ -308,7 +367,10 @@ export class Consumer implements Claimant, Holder {
   async finish(): Promise<void> {
     const error = this.#error && { message: this.#error.message, details: detailsOf(this.#error) };
     this.state = "finishing";
-    await Promise.race([this.#link.leave(this.key), sleep(FINAL_SETTLE_MS)]);
+    await Promise.all([
+      Promise.race([this.#link.leave(this.key), sleep(FINAL_SETTLE_MS)]),
+      Promise.race([this.#link.heartbeat.leave(this), sleep(UNREGISTER_WAIT_MS)]),
+    ]);
     this.state = "stopped";
     this.#host.post({ type: "stopped", worker: this.id, error });
     this.#host.advance();
@@ -316,6 +378,19 @@ export class Consumer implements Claimant, Holder {
 
   log(level: LogLevel, message: string): void {
     this.#host.post({ type: "log", worker: this.id, level, message: `${this.key}: ${message}` });
+  }
+
+  async #register(): Promise<void> {
+    if (this.#tasks.size === 0 || this.state !== "starting") return;
+    this.#hasStated = true;
+    await Promise.race([this.#link.heartbeat.state(this), sleep(REGISTER_WAIT_MS)]);
+  }
+
+  /** A job in a reserved slot moves to the slot that any other job frees. */
+  #freeSlot(): void {
+    this.busySlots--;
+    if (this.busyReserve > 0) this.busyReserve--;
+    else this.turnedAt = performance.now();
   }
 
   #begin(): void {
@@ -346,7 +421,7 @@ export class Consumer implements Claimant, Holder {
       );
       if (job.lease === this.#host.suspect) this.#host.suspect = undefined;
       job.hasSlot = false;
-      this.busySlots--;
+      this.#freeSlot();
     }
     if (now - abort.at >= (abortTimeoutMs ?? Math.max(ABORT_TIMEOUT_MS, job.timeoutMs))) this.#writeOff(id, job, abort);
   }

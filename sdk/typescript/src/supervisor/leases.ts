@@ -4,20 +4,12 @@
 // repeated for as long as an outage lasts.
 
 import { sleep } from "../clock.js";
+import { type AfterFailure, withinLimits } from "../compat.js";
 import { attemptTimeoutMs, backoffMs, errorOf } from "../connection.js";
 import { subscriptionPath } from "../declare.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import { hasReports, REFUSED_RESULT, withoutReports } from "../reports.js";
-import {
-  type AfterFailure,
-  type LogLevel,
-  type Outcome,
-  type Settlement,
-  type SharedState,
-  type TakenMessageJson,
-  withinLimits,
-  type WorkerStats,
-} from "../worker/protocol.js";
+import type { LogLevel, Outcome, Settlement, SharedState, TakenMessageJson, WorkerStats } from "../worker/protocol.js";
 import { ackAndPublish, mayConcernBody, type SettlementResult } from "../worker/settle.js";
 import type { Link } from "./link.js";
 import type { Action, Address, SettlementItem } from "./requests.js";
@@ -35,6 +27,8 @@ export interface Lease {
   readonly receipt: string;
   readonly offset: number;
   readonly isLastAttempt: boolean;
+  /** The worker waits for the verdict on this attempt, and logs its death. */
+  awaitsVerdict?: boolean;
   afterFailure?: AfterFailure | undefined;
   readonly leaseMs: number;
   renewAt: number;
@@ -43,7 +37,8 @@ export interface Lease {
   isLost: boolean;
   /** Every renewal repeats it, because a broker forgets it in a restart. */
   progress?: unknown;
-  onEnd?: (outcome: Outcome) => void;
+  /** `death` is the reason of a nack whose verdict is awaited, if the job has died. */
+  onEnd?: (outcome: Outcome, death?: string) => void;
 }
 
 export interface Queued {
@@ -275,13 +270,15 @@ export class Leases {
       isResent && (item.outcome === "ack" ? result?.state === "acked" : result?.error?.class === "lease_lost");
     const error = wasSettled ? undefined : failureOf(result);
     if (error) return this.#fail(lease, error);
-    // The worker has logged the deaths that it could foresee.
+    // The worker logs the deaths that it could foresee.
     const isLogged = item.outcome === "reject" || (item.outcome === "nack" && lease.isLastAttempt);
     if (result?.state === "dead" && !isLogged && !lease.isLost) {
       const reason = "reason" in item ? `: ${item.reason}` : "";
       lease.holder.log("error", `offset ${lease.offset} has reached a limit and becomes a dead letter${reason}`);
     }
-    this.#remove(lease, item.outcome);
+    const isDead = result?.state === "dead" || !this.#link.reportsDeaths;
+    if (lease.awaitsVerdict && item.outcome === "nack" && isDead) this.#remove(lease, "reject", item.reason);
+    else this.#remove(lease, item.outcome);
     return false;
   }
 
@@ -307,7 +304,8 @@ export class Leases {
       this.#remove(lease, result === "acked" ? "ack" : result);
     } else {
       this.#enqueue(lease, result);
-      if (result.outcome === "nack" && (lease.isLastAttempt || lease.afterFailure?.isLastOfTask)) {
+      const isLast = lease.isLastAttempt || lease.afterFailure?.isLastOfTask;
+      if (result.outcome === "nack" && isLast && !lease.awaitsVerdict) {
         holder.log("error", `offset ${offset} becomes a dead letter: ${result.reason}`);
       }
     }
@@ -332,7 +330,7 @@ export class Leases {
     lease.holder.shared.count("lost");
   }
 
-  #remove(lease: Lease, outcome: Outcome | SettlementItem["outcome"]): void {
+  #remove(lease: Lease, outcome: Outcome | SettlementItem["outcome"], death?: string): void {
     if (!this.#all.delete(lease)) return;
     lease.state = "ended";
     lease.holder.leaseCount--;
@@ -340,7 +338,7 @@ export class Leases {
       lease.onEnd?.("lost");
     } else if (outcome !== "give_back" && outcome !== "extend") {
       lease.holder.shared.count(COUNTER_OF[outcome]);
-      lease.onEnd?.(outcome);
+      lease.onEnd?.(outcome, death);
     }
   }
 }

@@ -2,11 +2,13 @@
 
 import { ATTEMPT_TIMEOUT_MS, type Call, type Connection } from "../connection.js";
 import { checkVersion, type Warn } from "../declare.js";
-import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
+import { detailsOf, isVerdict, MillpondError, toMillpondError } from "../errors.js";
 import { connect } from "../node-transport.js";
 import type { PoolConfig } from "../worker/protocol.js";
+import { Registration } from "../worker/registration.js";
 import type { SettlementResult } from "../worker/settle.js";
 import { Declarations } from "./declarations.js";
+import { Heartbeat } from "./heartbeat.js";
 import { OlderBroker } from "./older-broker.js";
 import type { SettlementItem, TakeRequest, TakeResponse } from "./requests.js";
 
@@ -19,14 +21,19 @@ export class Link {
   readonly connection: Connection;
   readonly urlCount: number;
   readonly declarations: Declarations;
+  readonly registration: Registration;
+  readonly heartbeat: Heartbeat;
   readonly #consumer: string;
   readonly #older: OlderBroker;
   /** The paths whose last request a proxy refused, although it let another through. */
   readonly #blockedPaths = new Set<string>();
   #probeAt = 0;
 
-  constructor({ connection, consumer }: PoolConfig, warn: Warn) {
+  /** `onRound` is called whenever the registration may have changed. */
+  constructor({ connection, consumer, version }: PoolConfig, warn: Warn, onRound: () => void) {
     this.connection = connect(connection);
+    this.registration = new Registration(this.connection, { consumer, version });
+    this.heartbeat = new Heartbeat(this.registration, onRound);
     this.declarations = new Declarations(this.connection, warn);
     this.urlCount = connection.urls.length;
     this.#consumer = consumer;
@@ -35,7 +42,24 @@ export class Link {
 
   async take(request: TakeRequest, signal: AbortSignal | undefined): Promise<TakeResponse> {
     const options = { expects: "subscriptions", timeoutMs: request.wait_ms + ATTEMPT_TIMEOUT_MS, signal };
-    return (await this.#post<TakeResponse>("/v1/take", request, options)) ?? this.#older.take(request);
+    const registered_as = this.registration.id;
+    try {
+      const response = await this.#post<TakeResponse>("/v1/take", { ...request, registered_as }, options);
+      if (response?.unregistered) this.heartbeat.hurry();
+      return response ?? (await this.#older.take(request));
+    } catch (thrown) {
+      const error = toMillpondError(thrown);
+      if (registered_as === undefined || error.status !== 400 || !isVerdict(error)) throw error;
+      // The broker may have been rolled back. If not, the next take fails for the real cause.
+      this.registration.suspend();
+      this.heartbeat.hurry();
+      throw new MillpondError(error.message, { ...detailsOf(error), class: "retriable" });
+    }
+  }
+
+  /** The routes of broker 0.2.0 do not say whether a settlement has made a dead letter. */
+  get reportsDeaths(): boolean {
+    return performance.now() >= this.#probeAt;
   }
 
   async settle(settlements: SettlementItem[], timeoutMs = ATTEMPT_TIMEOUT_MS): Promise<SettlementResult[]> {

@@ -48,6 +48,9 @@ parentPort?.on("message", (message: ToSupervisor) => {
     case "declare":
       consumers.get(message.worker)?.declare(message.declaration);
       break;
+    case "tasks":
+      consumers.get(message.worker)?.setTasks(message.roster);
+      break;
     case "start":
       void consumers.get(message.worker)?.start(message.siblings);
       break;

@@ -9,7 +9,7 @@ import { Leases } from "./leases.js";
 import { Link } from "./link.js";
 import type { Taken } from "./requests.js";
 import { Share } from "./share.js";
-import { Taker, type TakerEvents } from "./taker.js";
+import { type Claim, Taker, type TakerEvents } from "./taker.js";
 
 /** How long the next take waits for the jobs of the last. If they are short, it can then carry their settlements. */
 const GRACE_MS = 2;
@@ -47,7 +47,11 @@ export class Pool implements TakerEvents {
       rival.#rivals.add(this);
     }
     this.#host = host;
-    this.#link = new Link(config, (message) => this.#log("warn", message));
+    this.#link = new Link(
+      config,
+      (message) => this.#log("warn", message),
+      () => host.advance(),
+    );
     this.#leases = new Leases(this.#link, this);
     this.#takers = [this.share, undefined].map((share) => new Taker(this.#link, this.#leases, this, share));
   }
@@ -66,6 +70,7 @@ export class Pool implements TakerEvents {
       link: this.#link,
       leases: this.#leases,
       events: this,
+      limit: this.config.concurrency,
     });
     this.#consumers.push(consumer);
     return consumer;
@@ -96,10 +101,10 @@ export class Pool implements TakerEvents {
     this.#grace = undefined;
   }
 
-  onTaken(entries: [Consumer, Taken][], fitting: number): void {
+  onTaken(entries: [Claim, Taken][], fitting: number): void {
     const dispatches: Dispatch[] = [];
-    for (const [consumer, taken] of entries) {
-      const dispatch = consumer.accept(taken, fitting);
+    for (const [{ consumer, exceptTasks }, taken] of entries) {
+      const dispatch = consumer.accept(taken, fitting, exceptTasks ? "reserved" : "ordinary");
       fitting -= dispatch.messages.length;
       if (dispatch.messages.length > 0) dispatches.push(dispatch);
       if (taken.error) this.#onRefused(consumer, errorOf(taken.error, taken.status));
@@ -167,9 +172,14 @@ export class Pool implements TakerEvents {
   #offerRoom(): void {
     // A message that one subscription has finished may be gone before the topic's next subscription exists.
     const starting = new Set(this.#consumers.filter(({ state }) => state === "starting").map(({ topic }) => topic));
-    for (const [index, { total, counts }] of this.share.room().entries()) {
-      const eligible = counts.filter(([consumer, count]) => consumer.mayTake(count) && !starting.has(consumer.topic));
-      this.#takers[index]?.offer({ total, counts: eligible }, this.#host.suspect ? 0 : 1);
+    for (const [index, { total, counts, reserves }] of this.share.room().entries()) {
+      const claims: Claim[] = counts.map(([consumer, count]) => ({ consumer, count }));
+      for (const consumer of reserves) {
+        const exceptTasks = consumer.hasReserve ? consumer.exceptTasks() : [];
+        if (exceptTasks) claims.push({ consumer, count: 1, exceptTasks });
+      }
+      const eligible = claims.filter(({ consumer, count }) => consumer.mayTake(count) && !starting.has(consumer.topic));
+      this.#takers[index]?.offer({ total, claims: eligible }, this.#host.suspect ? 0 : 1);
     }
   }
 

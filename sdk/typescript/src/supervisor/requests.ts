@@ -16,6 +16,7 @@ export type SettlementItem = Address & { receipt: string } & Action;
 export interface Want extends Address {
   count: number;
   running: number;
+  except_tasks?: string[] | undefined;
 }
 
 export interface TakeRequest {
@@ -37,6 +38,8 @@ export interface Taken extends Address, TakenJson {
 export interface TakeResponse {
   subscriptions: Taken[];
   results: SettlementResult[];
+  /** Some queue of tasks does not know the worker. */
+  unregistered?: boolean;
 }
 
 export function keyOf({ topic, subscription }: Address): string {

@@ -1,7 +1,7 @@
 // Keeps at most one take in flight for a group of slots.
 //
 // Slots are filled only by this take's response, so its counts stay safe while it waits. It is cancelled when it lacks
-// a subscription that has room, or lists one that is stopping.
+// a subscription that has room, lists one that is stopping, or leaves out tasks that may now run.
 
 import { randomUUID } from "node:crypto";
 
@@ -9,12 +9,24 @@ import { sleep } from "../clock.js";
 import { ATTEMPT_TIMEOUT_MS, backoffMs } from "../connection.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import { BATCH_MAX } from "../message.js";
-import type { Room } from "./budget.js";
 import type { Consumer } from "./consumer.js";
 import type { Leases, RequestEvents } from "./leases.js";
 import type { Link } from "./link.js";
 import { keyOf, type Taken, type Want } from "./requests.js";
 import type { Share } from "./share.js";
+
+/** What a take asks of one subscription. */
+export interface Claim {
+  consumer: Consumer;
+  count: number;
+  /** Set for a reserved slot. */
+  exceptTasks?: string[];
+}
+
+interface Offer {
+  total: number;
+  claims: Claim[];
+}
 
 export interface TakerEvents extends RequestEvents {
   /** The client also has workers on other clusters. */
@@ -22,14 +34,16 @@ export interface TakerEvents extends RequestEvents {
   /** The cluster has refused the client, and accepted no request since. */
   readonly isRefused: boolean;
   /** Only `fitting` messages have a slot. */
-  onTaken(entries: [Consumer, Taken][], fitting: number): void;
+  onTaken(entries: [Claim, Taken][], fitting: number): void;
   /** The broker has refused the token or a setting. */
   onFatal(error: MillpondError): void;
 }
 
 interface Flight {
-  listed: Map<string, [Consumer, count: number]>;
+  listed: Map<string, Claim>;
   suspects: number;
+  /** That of the registration when the take was sent. */
+  generation: number;
   /** Set while a take that waits has no response. */
   waiting?: AbortController | undefined;
   /** Set once it is cancelled. It aborts a take that still does not return. */
@@ -80,15 +94,15 @@ export class Taker {
   }
 
   /** Starts a take for this room, or cancels a waiting one that no longer fits it. */
-  offer(room: Room<Consumer>, suspects: number): void {
+  offer(room: Offer, suspects: number): void {
     const flight = this.#flight;
     if (flight?.resume && (!this.#share?.lacksSlot || hasStopping(flight))) flight.resume();
     if (flight && this.#events.hasRivals && hasStopping(flight)) {
       flight.stopTimer ??= setTimeout(() => (flight.waiting ?? flight.abandoning)?.abort(), STOP_WAIT_MS);
     }
     if (!flight) {
-      if (room.counts.length > 0) void this.#take(room, suspects);
-    } else if (flight.waiting && !flight.abortTimer && isOutdated(flight, room, suspects)) {
+      if (room.claims.length > 0) void this.#take(room, suspects);
+    } else if (flight.waiting && !flight.abortTimer && this.#isOutdated(flight, room, suspects)) {
       // Aborting is safe too, because the broker takes back what was not received, but it costs the connection.
       const abort = () => flight.waiting?.abort();
       flight.abortTimer = setTimeout(abort, ATTEMPT_TIMEOUT_MS);
@@ -97,11 +111,22 @@ export class Taker {
   }
 
   lists(consumer: Consumer): boolean {
-    return this.#flight?.listed.get(consumer.key)?.[0] === consumer;
+    return this.#flight?.listed.get(consumer.key)?.consumer === consumer;
   }
 
-  async #take(room: Room<Consumer>, suspects: number): Promise<void> {
-    const flight: Flight = (this.#flight = { listed: listOf(room, ++this.#sequence), suspects });
+  #isOutdated(flight: Flight, { claims }: Offer, suspects: number): boolean {
+    if (suspects > flight.suspects || hasStopping(flight)) return true;
+    if (flight.generation !== this.#link.registration.generation) return true;
+    return claims.some(({ consumer, exceptTasks }) => {
+      const listed = flight.listed.get(consumer.key);
+      if (!listed) return flight.listed.size < BATCH_MAX;
+      return listed.consumer === consumer && listed.exceptTasks?.some((task) => !exceptTasks?.includes(task));
+    });
+  }
+
+  async #take(room: Offer, suspects: number): Promise<void> {
+    const { generation } = this.#link.registration;
+    const flight: Flight = (this.#flight = { listed: listOf(room, ++this.#sequence), suspects, generation });
     if (await this.#exchange(flight, Math.min(room.total, BATCH_MAX))) {
       this.#failures = 0;
     } else {
@@ -128,7 +153,7 @@ export class Taker {
       this.#share.reserve(
         Math.min(
           count,
-          [...flight.listed.values()].reduce((sum, entry) => sum + entry[1], 0),
+          [...flight.listed.values()].reduce((sum, claim) => sum + claim.count, 0),
         ),
       );
     const waitMs = flight.listed.size < BATCH_MAX ? this.#waitMs : ROTATION_WAIT_MS;
@@ -164,9 +189,9 @@ export class Taker {
     const taken = response.subscriptions.reduce((sum, { messages }) => sum + messages.length, 0);
     if (taken > 0 && this.#share?.lacksSlot && !hasStopping(flight))
       await hold(flight, this.#share, response.subscriptions);
-    const isFull = (one: Taken) => one.messages.length >= (flight.listed.get(keyOf(one))?.[1] ?? Infinity);
+    const isFull = (one: Taken) => one.messages.length >= (flight.listed.get(keyOf(one))?.count ?? Infinity);
     this.#events.onTaken(
-      response.subscriptions.map((one) => [flight.listed.get(keyOf(one))?.[0] as Consumer, one]),
+      response.subscriptions.map((one) => [flight.listed.get(keyOf(one)) as Claim, one]),
       this.#share?.conclude(taken, taken >= count || response.subscriptions.some(isFull)) ?? taken,
     );
     // A broker that is stopping, or has too many waiting requests, ends a take early.
@@ -195,25 +220,21 @@ async function hold(flight: Flight, share: Share<Consumer>, entries: Taken[]): P
 }
 
 /** Chooses a consumer for each subscription: of several, the one with the most room. */
-function listOf({ counts }: Room<Consumer>, sequence: number): Flight["listed"] {
+function listOf({ claims }: Offer, sequence: number): Flight["listed"] {
   const listed: Flight["listed"] = new Map();
-  const first = counts.length > BATCH_MAX ? (sequence * BATCH_MAX) % counts.length : 0;
-  for (let index = 0; index < counts.length && listed.size < BATCH_MAX; index++) {
-    const entry = counts[(first + index) % counts.length] as [Consumer, number];
-    if (entry[1] > (listed.get(entry[0].key)?.[1] ?? 0)) listed.set(entry[0].key, entry);
+  const first = claims.length > BATCH_MAX ? (sequence * BATCH_MAX) % claims.length : 0;
+  for (let index = 0; index < claims.length && listed.size < BATCH_MAX; index++) {
+    const claim = claims[(first + index) % claims.length] as Claim;
+    if (claim.count > (listed.get(claim.consumer.key)?.count ?? 0)) listed.set(claim.consumer.key, claim);
   }
   return listed;
 }
 
-function wantOf([{ topic, subscription, busySlots }, count]: [Consumer, number]): Want {
-  return { topic, subscription, count: Math.min(count, BATCH_MAX), running: busySlots };
-}
-
-function isOutdated(flight: Flight, room: Room<Consumer>, suspects: number): boolean {
-  const lacksOne = flight.listed.size < BATCH_MAX && room.counts.some(([{ key }]) => !flight.listed.has(key));
-  return lacksOne || suspects > flight.suspects || hasStopping(flight);
+function wantOf({ consumer: { topic, subscription, busySlots }, count, exceptTasks }: Claim): Want {
+  const except_tasks = exceptTasks?.length ? exceptTasks : undefined;
+  return { topic, subscription, count: Math.min(count, BATCH_MAX), running: busySlots, except_tasks };
 }
 
 function hasStopping({ listed }: Flight): boolean {
-  return [...listed.values()].some(([{ state }]) => state !== "running");
+  return [...listed.values()].some(({ consumer }) => consumer.state !== "running");
 }

@@ -57,7 +57,9 @@ export class TestBroker {
     if (!app.registered) {
       throw new TypeError("this app's workers run by themselves; create it with broker.app(), or startWorkers: false");
     }
-    return drain(app.connection, app.registered, options, (ms, untilReady) => this.#advance(ms, untilReady));
+    return drain(app.connection, app.identity, app.registered, options, (ms, untilReady) =>
+      this.#advance(ms, untilReady),
+    );
   }
 
   /** Moves the broker's clock, and runs no handler. */

@@ -1,21 +1,25 @@
 // Runs an application's handlers one job at a time, and moves a broker's manual clock from timer to timer.
 
 import { clearTimeout, setTimeout } from "../clock.js";
-import { ATTEMPT_TIMEOUT_MS, type Connection } from "../connection.js";
+import { withinLimits } from "../compat.js";
+import { ATTEMPT_TIMEOUT_MS, type Connection, type ErrorJson, errorOf } from "../connection.js";
 import { Declared, Declarer } from "../declaration.js";
 import { checkVersion, declareConsumed, holdsDeadLetters, subscriptionPath } from "../declare.js";
 import { type Duration, toMs } from "../duration.js";
 import type { RunningJob } from "../worker/job.js";
 import {
+  type Identity,
   type Outcome,
   type Settlement,
   settlementOfAbort,
   type TakenJson,
   type TakenMessageJson,
-  withinLimits,
+  type Terms,
 } from "../worker/protocol.js";
+import { Registration, type Served } from "../worker/registration.js";
+import { Router } from "../worker/router.js";
 import type { JobResult, Runner } from "../worker/runner.js";
-import { ackAndPublish, settle } from "../worker/settle.js";
+import { ackAndPublish, settle, type SettlementResult } from "../worker/settle.js";
 
 export interface DrainOptions {
   /** The span of broker time to run through. Default: none, so only the messages that are ready run. */
@@ -44,31 +48,48 @@ export interface JobRun {
   error: unknown;
 }
 
+type Address = Pick<Served, "topic" | "subscription">;
+
+type Verdict = Pick<JobRun, "outcome" | "reason"> & { death?: string | undefined };
+
+interface TakeResponse {
+  subscriptions: (TakenJson & { status?: number; error?: ErrorJson })[];
+  unregistered?: boolean;
+}
+
 export const JOBS_MAX = 10_000;
 
 /** `connection` is the application's, and `advance` moves the clock with the test broker's own rights. */
 export async function drain(
   connection: Connection,
+  identity: Identity,
   runners: ReadonlySet<Runner>,
   { advance: span = 0, maxJobs = JOBS_MAX }: DrainOptions,
   advance: (ms: number, untilReady: string[]) => Promise<number>,
 ): Promise<JobRun[]> {
   const runs: JobRun[] = [];
   const prepared = new Set<Runner>();
-  for (let remainingMs = toMs("advance", span); ;) {
-    const before = runs.length;
-    // A handler may register another, so every round reads the set again.
-    for (const runner of runners) {
-      if (!prepared.has(runner)) await prepareNew(connection, runners, prepared);
-      const run = await runNext(connection, runner);
-      if (run && runs.push(run) > maxJobs) {
-        throw new RangeError(`drain has run more than ${maxJobs} jobs; raise maxJobs if the handlers do not loop`);
+  const worker = new DrainWorker(connection, identity);
+  try {
+    for (let remainingMs = toMs("advance", span); ;) {
+      const before = runs.length;
+      // A handler may register another, so every round reads the set again.
+      for (const runner of runners) {
+        if (!prepared.has(runner)) await prepareNew(connection, runners, prepared);
+        await worker.serve([...prepared].filter((one) => runners.has(one)));
+        const run = await worker.runNext(runner);
+        if (run && runs.push(run) > maxJobs) {
+          throw new RangeError(`drain has run more than ${maxJobs} jobs; raise maxJobs if the handlers do not loop`);
+        }
       }
+      if (runs.length > before) continue;
+      if (remainingMs === 0) return runs;
+      const names = [...runners].map(({ config }) => `${config.topic.name}/${config.subscription.name}`);
+      remainingMs = await advance(remainingMs, names);
+      await worker.heartbeat();
     }
-    if (runs.length > before) continue;
-    if (remainingMs === 0) return runs;
-    const names = [...runners].map(({ config }) => `${config.topic.name}/${config.subscription.name}`);
-    remainingMs = await advance(remainingMs, names);
+  } finally {
+    await worker.serve([]);
   }
 }
 
@@ -87,60 +108,111 @@ async function prepareNew(connection: Connection, runners: ReadonlySet<Runner>, 
   await declarer.send(ATTEMPT_TIMEOUT_MS, () => problems);
 }
 
-/** Takes, runs and settles one message, if one is ready. */
-async function runNext(connection: Connection, runner: Runner): Promise<JobRun | undefined> {
-  const { topic, subscription, consumer } = runner.config;
-  const path = subscriptionPath(topic.name, subscription.name);
-  const taken = await connection.json<TakenJson>("POST", `${path}/take`, { consumer });
-  const [message] = taken.messages;
-  if (!message) return undefined;
+/** A worker with one slot. */
+class DrainWorker {
+  readonly #connection: Connection;
+  readonly #consumer: string;
+  readonly #registration: Registration;
+  #queues: Served[] = [];
 
-  const { receipt, offset, attempt } = message;
-  const { job, error, settlement } = await runWithTimeout(runner, message, taken.processing_timeout_ms);
-  const verdict = await settleJob(connection, path, receipt, settlement, job, runner);
-  await runner.settled(job, verdict.outcome);
-  const task = job.task === undefined ? {} : { task: job.task };
-  return {
-    topic: topic.name,
-    subscription: subscription.name,
-    ...task,
-    offset,
-    attempt,
-    data: job.data,
-    ...("result" in settlement && { result: settlement.result }),
-    error,
-    ...verdict,
-  };
+  constructor(connection: Connection, identity: Identity) {
+    this.#connection = connection;
+    this.#consumer = identity.consumer;
+    this.#registration = new Registration(connection, identity);
+  }
+
+  /** Registers the tasks of these handlers, if they have changed. */
+  async serve(runners: Runner[]): Promise<void> {
+    const [known, queues] = [this.#queues, runners.flatMap(servedBy)];
+    if (queues.length === known.length && queues.every(({ roster }, index) => roster === known[index]?.roster)) return;
+    this.#registration.replace((this.#queues = queues));
+    await this.heartbeat();
+  }
+
+  async heartbeat(): Promise<void> {
+    await this.#registration.round();
+  }
+
+  /** Takes, runs and settles one message, if one is ready. */
+  async runNext(runner: Runner): Promise<JobRun | undefined> {
+    const address = { topic: runner.config.topic.name, subscription: runner.config.subscription.name };
+    const isRegistered = runner.config.route instanceof Router && this.#registration.covers(address);
+    // The second take brings the jobs of missing tasks, which a test should see.
+    const taken = (isRegistered && (await this.#takeAsRegistered(address))) || (await this.#take(address));
+    const [message] = taken.messages;
+    if (!message) return undefined;
+
+    const terms = { timeoutMs: taken.processing_timeout_ms, isRegistered };
+    const { job, error, settlement } = await runWithTimeout(runner, message, terms);
+    const { death, ...verdict } = await this.#settle(job, settlement, runner);
+    await runner.settled(job, verdict.outcome, death);
+    const task = job.task === undefined ? {} : { task: job.task };
+    return {
+      ...address,
+      ...task,
+      offset: job.offset,
+      attempt: job.attempt,
+      data: job.data,
+      ...("result" in settlement && { result: settlement.result }),
+      error,
+      ...verdict,
+    };
+  }
+
+  #take({ topic, subscription }: Address): Promise<TakenJson> {
+    return this.#connection.json("POST", `${subscriptionPath(topic, subscription)}/take`, { consumer: this.#consumer });
+  }
+
+  async #takeAsRegistered(address: Address): Promise<TakenJson | undefined> {
+    const body = { consumer: this.#consumer, registered_as: this.#registration.id, count: 1, subscriptions: [address] };
+    const { subscriptions, unregistered } = await this.#connection.json<TakeResponse>("POST", "/v1/take", body);
+    const [taken] = subscriptions;
+    if (taken?.error) throw errorOf(taken.error, taken.status);
+    if (unregistered) await this.heartbeat();
+    return taken?.messages.length ? taken : undefined;
+  }
+
+  async #settle(job: RunningJob<unknown>, chosen: Settlement, { warn }: Runner): Promise<Verdict> {
+    const [connection, { topic, subscription }, { receipt }] = [this.#connection, job, job.json];
+    const path = subscriptionPath(topic, subscription);
+    const publishes = chosen.outcome === "ack" && chosen.outputs;
+    const published = publishes ? await ackAndPublish(connection, path, receipt, chosen, warn) : chosen;
+    if (typeof published === "string") return { outcome: published === "acked" ? "ack" : "lost", reason: undefined };
+
+    const settlement = withinLimits(published, job.afterFailure);
+    let result: SettlementResult | undefined;
+    // Only the workers' route reports a death, and takes the report of a missing handler.
+    if (job.isRegistered) {
+      const body = { consumer: this.#consumer, settlements: [{ topic, subscription, receipt, ...settlement }] };
+      [result] = (await connection.json<{ results: SettlementResult[] }>("POST", "/v1/settle", body)).results;
+    } else {
+      const unreported = settlement.outcome === "release" && { task: undefined, reason: undefined };
+      [result] = await settle(connection, path, [{ receipt, ...settlement, ...unreported }]);
+    }
+    const outcome = result?.settled ? (settlement.outcome as Outcome) : "lost";
+    const reason = "reason" in settlement ? settlement.reason : undefined;
+    const hasDied = job.isRegistered && job.lastAttempt && outcome === "nack" && result?.state === "dead";
+    return hasDied ? { outcome: "reject", reason, death: reason } : { outcome, reason };
+  }
 }
 
-async function settleJob(
-  connection: Connection,
-  path: string,
-  receipt: string,
-  chosen: Settlement,
-  { afterFailure }: RunningJob<unknown>,
-  { warn }: Runner,
-): Promise<Pick<JobRun, "outcome" | "reason">> {
-  const publishes = chosen.outcome === "ack" && chosen.outputs;
-  const result = publishes ? await ackAndPublish(connection, path, receipt, chosen, warn) : chosen;
-  if (typeof result === "string") return { outcome: result === "acked" ? "ack" : "lost", reason: undefined };
-
-  const settlement = withinLimits(result, afterFailure);
-  // Only the workers' route takes the report of a missing handler.
-  const unreported = settlement.outcome === "release" && { task: undefined, reason: undefined };
-  const results = await settle(connection, path, [{ receipt, ...settlement, ...unreported }]);
-  const outcome = results[0]?.settled ? (settlement.outcome as Outcome) : "lost";
-  return { outcome, reason: "reason" in settlement ? settlement.reason : undefined };
+/** Returns the queue of a handler that runs tasks, and nothing for any other. */
+function servedBy({ config }: Runner): Served[] {
+  if (!(config.route instanceof Router)) return [];
+  const [topic, subscription] = [config.topic.name, config.subscription.name];
+  const log: Served["log"] = (level, text) =>
+    config[level === "error" ? "logError" : "warn"](`${topic}/${subscription}: ${text}`);
+  return [{ topic, subscription, roster: config.route.roster, slots: 1, log }];
 }
 
 /** Applies the processing timeout in real time, because the broker's clock stands still while a handler runs. */
 function runWithTimeout(
   runner: Runner,
   message: TakenMessageJson,
-  timeoutMs: number,
+  terms: Terms,
 ): Promise<JobResult & { job: RunningJob<unknown> }> {
   return new Promise((resolve) => {
-    const job = runner.job(message, timeoutMs, () => timer.refresh());
+    const job = runner.job(message, terms, () => timer.refresh());
     const timer = setTimeout(() => {
       job.abort("timeout");
       job.writeOff?.();

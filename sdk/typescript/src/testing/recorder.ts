@@ -1,6 +1,6 @@
 // Records the sends of a test without a broker, and runs them on request.
 //
-// It imitates no rule of the queue: nothing is delayed, retried, filtered, ordered by key or dropped as a repeat.
+// It imitates no rule of the queue: nothing is delayed, retried, paused, filtered, ordered by key or dropped as a repeat.
 
 import type { Millpond } from "../app.js";
 import { toText } from "../bytes.js";
@@ -8,6 +8,7 @@ import type { Client, Recording, RecordSend } from "../client.js";
 import type { CoalesceFields } from "../coalesce.js";
 import type { DataCodec } from "../codec.js";
 import { type ContentJson, payloadOf, ReceivedContent, TASK_HEADER } from "../content.js";
+import type { TaskControl } from "../controls.js";
 import { messageOf } from "../errors.js";
 import type { Lookup, SummaryJson } from "../handle.js";
 import { type EncodedMessage, PRIORITY_HEADER } from "../message.js";
@@ -42,6 +43,7 @@ export interface Recorded {
 interface ItemJson extends Omit<ContentJson, "headers">, CoalesceFields {
   delay_ms?: number;
   priority?: number;
+  max_attempts?: number;
   idempotency_key?: string;
 }
 
@@ -72,6 +74,8 @@ export function record(app: Client): Recorder {
 export class Recorder {
   /** The messages so far, in order, whether or not they have run. */
   readonly sent: Recorded[] = [];
+  /** The calls of the tasks' `pause`, `resume`, `limit` and `resetLimits`, in order. They have no effect on `run`. */
+  readonly controls: TaskControl[] = [];
   readonly #app: Client & Partial<Pick<Millpond, "registered">>;
   readonly #waiting: { topic: string; message: TakenMessageJson }[] = [];
   readonly #offsets = new Map<string, number>();
@@ -87,6 +91,7 @@ export class Recorder {
   readonly #recording: Recording = Object.assign(this.#send, {
     summary: (lookup: Lookup) => this.#last.then(() => this.#summary(lookup)),
     cancel: (id: string) => this.#cancel(id),
+    control: (control: TaskControl) => void this.controls.push(control),
   });
 
   /** @internal */
@@ -100,9 +105,9 @@ export class Recorder {
     return this.sent.filter((one) => one.topic === task.queue && one.task === task.name).map((one) => one.data as T);
   }
 
-  /** Forgets the messages so far, so they will not run. */
+  /** Forgets the controls and the messages so far, which will then not run. */
   clear(): void {
-    this.sent.length = this.#waiting.length = 0;
+    this.sent.length = this.controls.length = this.#waiting.length = 0;
     this.#jobs.clear();
   }
 
@@ -203,7 +208,9 @@ export class Recorder {
 
   async #runOne(runner: Runner, message: TakenMessageJson): Promise<JobRun> {
     const [topic, subscription] = [runner.config.topic.name, runner.config.subscription.name];
-    const { json } = runner.job(message, Infinity, () => undefined);
+    // Unless the send has chosen its attempts, the runner must apply those of the task, as no broker does.
+    const terms = { timeoutMs: Infinity, isRegistered: "max_attempts" in message };
+    const { json } = runner.job(message, terms, () => undefined);
     // A job of its own has no processing timeout, not even its task's.
     const job = new RunningJob(topic, subscription, json, Infinity, () => undefined);
     this.#note(message.id, subscription, "running");
@@ -261,7 +268,7 @@ function asTaken(item: ItemJson, offset: number): TakenMessageJson {
     offset,
     attempt: 1,
     deliveries: 1,
-    last_attempt: false,
+    last_attempt: item.max_attempts === 1,
     suspect: false,
     published_at: new Date().toISOString(),
     receipt: "",

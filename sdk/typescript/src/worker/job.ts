@@ -4,13 +4,14 @@ import { performance } from "node:perf_hooks";
 
 import { now, setTimeout } from "../clock.js";
 import type { DataCodec } from "../codec.js";
+import type { AfterFailure } from "../compat.js";
 import { type Content, ReceivedContent } from "../content.js";
 import { messageOf } from "../errors.js";
 import { BATCH_MAX, REQUEST_BYTES_MAX, type SendOptions } from "../message.js";
 import { toProgress } from "../reports.js";
 import type { SendingTask } from "../task.js";
 import type { Output, SendingTopic } from "../topic.js";
-import type { AbortReason, AfterFailure, TakenMessageJson } from "./protocol.js";
+import type { AbortReason, TakenMessageJson } from "./protocol.js";
 
 export type { AbortReason };
 
@@ -26,7 +27,10 @@ export interface Job<T> extends Content {
   readonly attempt: number;
   /** The number of deliveries, including this one. */
   readonly deliveries: number;
-  /** True if a failure now makes the message a dead letter. */
+  /**
+   * True if a failure now makes the message a dead letter, unless an outage excuses it. For a task's job that was
+   * excused, it is false in `onSettled`.
+   */
   readonly lastAttempt: boolean;
   readonly publishedAt: Date;
   /** The name of the task that is running. It is undefined in a topic's handler, even for a task's dead letter. */
@@ -71,6 +75,8 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   data!: T;
   isDecoded = false;
   isTask = false;
+  /** The broker applies its task's policy, so only the result of a nack shows whether it has died. */
+  isRegistered = false;
   afterFailure: AfterFailure | undefined;
   /** The cluster of its topic. An example job has none. */
   cluster: string | undefined;
@@ -82,7 +88,7 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   readonly offset: number;
   readonly attempt: number;
   readonly deliveries: number;
-  readonly lastAttempt: boolean;
+  lastAttempt: boolean;
   readonly extend: () => void;
   readonly timeoutMs: number;
   /** The pending verdicts of asynchronous formats on the values of `sendOnAck`. */
@@ -159,6 +165,7 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     if (this.#outputs.length === BATCH_MAX || this.#outputBytes + output.bytes > REQUEST_BYTES_MAX) {
       throw new RangeError(`a job can send at most ${BATCH_MAX} messages and 16 MiB of JSON with its ack`);
     }
+    if ("queue" in topic) void topic.checkOverrides(options);
     this.#outputBytes += output.bytes + 1;
     this.#outputs.push(output);
     this.outputCodecs.push(topic.codec);

@@ -2,6 +2,7 @@
 
 import { type Duration, toDelayMs } from "../duration.js";
 import { messageOf } from "../errors.js";
+import { OUTAGE_CODE } from "../outage.js";
 import { stackOf } from "../reports.js";
 import type { TaskLimits } from "../task.js";
 import type { Settlement } from "./protocol.js";
@@ -47,11 +48,18 @@ export class Release extends Error {
   }
 }
 
-/** With `retryFor`, an error of any other class is a reject, unless it chooses its own outcome. */
-export function settlementOf(thrown: unknown, retryFor?: TaskLimits["retryFor"]): Settlement {
+/** With `retryFor`, an error of any other class is a reject, unless it chooses its own outcome or means an outage. */
+export function settlementOf(
+  thrown: unknown,
+  { retryFor, isOutage }: Partial<Pick<TaskLimits, "retryFor" | "isOutage">>,
+): Settlement {
   const chosen = (thrown as { [SETTLEMENT]?: Settlement } | null | undefined)?.[SETTLEMENT];
   const isRetried = retryFor?.some((kind) => thrown instanceof kind) ?? true;
-  const settlement = chosen ?? { outcome: isRetried ? "nack" : "reject", reason: cut(describe(thrown)) };
+  let settlement = chosen ?? { outcome: isRetried ? "nack" : "reject", reason: cut(describe(thrown)) };
+  const mayBeOutage = !chosen || (chosen.outcome === "nack" && chosen.code === undefined);
+  if (mayBeOutage && isOutage?.(thrown)) {
+    settlement = { ...(settlement as Extract<Settlement, { outcome: "nack" }>), outcome: "nack", code: OUTAGE_CODE };
+  }
   if (settlement.outcome !== "nack" && settlement.outcome !== "reject") return settlement;
   const stack = stackOf(thrown);
   return stack === undefined ? settlement : { ...settlement, stack };
@@ -82,9 +90,9 @@ function setSettlement(error: Error, value: Settlement): void {
   Object.defineProperty(error, SETTLEMENT, { value });
 }
 
-export function cut(reason: string): string {
-  const { read } = new TextEncoder().encodeInto(reason, new Uint8Array(REASON_BYTES_MAX));
-  return reason.slice(0, read).toWellFormed();
+export function cut(text: string, bytesMax = REASON_BYTES_MAX): string {
+  const { read } = new TextEncoder().encodeInto(text, new Uint8Array(bytesMax));
+  return text.slice(0, read).toWellFormed();
 }
 
 function delayMs(after: Duration | undefined): number | undefined {

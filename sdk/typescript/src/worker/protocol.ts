@@ -3,7 +3,9 @@
 // The supervisor takes, renews and settles; the worker runs handlers. The worker decides whether a handler ended in
 // time, so that the broker gets the outcome that the hook has seen.
 
+import type { AfterFailure } from "../compat.js";
 import type { ContentJson } from "../content.js";
+import type { LimitsJson } from "../controls.js";
 import type { DeclarationJson } from "../declaration.js";
 import type { Declaration } from "../declare.js";
 import type { ErrorDetails } from "../errors.js";
@@ -19,7 +21,10 @@ export type Settlement =
   | { outcome: "release"; delay_ms?: number | undefined; task?: string | undefined; reason?: string | undefined }
   | { outcome: "give_back" };
 
-/** What the broker has recorded for an attempt. With `lost`, the lease ended without the worker's settlement. */
+/**
+ * What the broker has recorded for an attempt. With `lost`, the lease ended without the worker's settlement. A task's last
+ * attempt is a `reject` if its job has died, and a `nack` if an outage has excused it.
+ */
 export type Outcome = "ack" | "nack" | "reject" | "release" | "lost";
 
 export const ACK: Settlement = { outcome: "ack" };
@@ -27,21 +32,6 @@ export const ACK: Settlement = { outcome: "ack" };
 export function settlementOfAbort(reason: AbortReason, timeoutMs: number): Settlement {
   if (reason !== "timeout") return { outcome: "release" };
   return { outcome: "nack", reason: `the handler exceeded the processing timeout of ${timeoutMs} ms` };
-}
-
-/** What a task's own settings make of a failure of one attempt. */
-export interface AfterFailure {
-  /** The task allows no further attempt, although the subscription does. */
-  isLastOfTask: boolean;
-  retryDelayMs: number | undefined;
-}
-
-/** Gives a nack its task's backoff. That of the last attempt becomes a reject, or the broker would retry it. */
-export function withinLimits(settlement: Settlement, after: AfterFailure | undefined): Settlement {
-  if (settlement.outcome !== "nack" || !after) return settlement;
-  if (!after.isLastOfTask) return { ...settlement, delay_ms: settlement.delay_ms ?? after.retryDelayMs };
-  const { reason, code, stack } = settlement;
-  return { outcome: "reject", reason, code, ...(stack !== undefined && { stack }) };
 }
 
 export type AbortReason = "timeout" | "lease_lost" | "shutdown";
@@ -64,13 +54,33 @@ export interface TakenMessageJson extends ContentJson {
   receipt: string;
 }
 
+/** A task as its worker registers it. */
+export interface PolicyJson extends LimitsJson {
+  task: string;
+  max_attempts?: number | undefined;
+  backoff_initial_ms?: number | undefined;
+  backoff_max_ms?: number | undefined;
+  breaker_codes?: number[] | undefined;
+}
+
+/** The tasks that a worker has in one queue, and their default attempts. */
+export interface Roster {
+  max_attempts: number;
+  tasks: PolicyJson[];
+}
+
+/** How the broker shows a client's workers. */
+export interface Identity {
+  consumer: string;
+  version: string | undefined;
+}
+
 /** What the workers of one client share on one cluster. */
-export interface PoolConfig {
+export interface PoolConfig extends Identity {
   /** The same for all clusters of the client. */
   id: number;
   cluster: string;
   connection: ConnectionConfig;
-  consumer: string;
   concurrency: number | undefined;
 }
 
@@ -88,11 +98,17 @@ export interface ConsumerConfig extends WorkerLimits {
   shared: SharedArrayBuffer;
 }
 
+/** What holds for all jobs of one take from a subscription. */
+export interface Terms {
+  timeoutMs: number;
+  /** The broker applies the policies of the queue's tasks. Otherwise the worker follows `compat.ts`. */
+  isRegistered: boolean;
+}
+
 /** Jobs for one worker, with consecutive IDs. */
-export interface Dispatch {
+export interface Dispatch extends Terms {
   worker: number;
   firstId: number;
-  timeoutMs: number;
   messages: TakenMessageJson[];
 }
 
@@ -108,11 +124,12 @@ export type LogLevel = "warn" | "error";
 export type WorkerCommand =
   | { type: "attach"; pool: PoolConfig; config: ConsumerConfig }
   | { type: "declare"; declaration: DeclarationJson }
+  | { type: "tasks"; roster: Roster }
   /** `siblings` are the topic's subscriptions that other processes serve. They are only created. */
   | { type: "start"; siblings: Declaration[] }
   | { type: "extend"; id: number }
   | { type: "progress"; id: number; value: unknown }
-  /** A job's task has a timeout or a backoff of its own, or no attempt after this one. */
+  /** A job's task has a timeout of its own, or retries that the broker does not apply. */
   | { type: "limit"; id: number; timeoutMs: number; afterFailure: AfterFailure | undefined }
   /** The response to an `abort`. It shows that the event loop is not blocked. */
   | { type: "aborted"; id: number }
@@ -123,7 +140,8 @@ export type WorkerEvent =
   | { type: "abort"; id: number; reason: AbortReason }
   /** An aborted job has been settled without waiting any longer for its handler. */
   | { type: "write_off"; id: number }
-  | { type: "settled"; id: number; outcome: Outcome }
+  /** `death` is the reason of a registered task's last attempt, if its job has died. */
+  | { type: "settled"; id: number; outcome: Outcome; death: string | undefined }
   | { type: "log"; level: LogLevel; message: string }
   | { type: "stopped"; error?: { message: string; details: ErrorDetails } | undefined };
 

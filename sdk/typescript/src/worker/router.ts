@@ -5,14 +5,13 @@
 
 import { now } from "../clock.js";
 import { TASK_HEADER, taskOf } from "../content.js";
+import { OUTAGE_CODE } from "../outage.js";
 import type { TaskLimits } from "../task.js";
 import { cut } from "./outcomes.js";
-import type { Settlement, TakenMessageJson } from "./protocol.js";
+import type { PolicyJson, Roster, Settlement, TakenMessageJson } from "./protocol.js";
 import type { Route } from "./runner.js";
 
 const ATTEMPTS_DEFAULT = 16;
-/** They take 1 ms beyond the longest backoff. */
-const DOUBLINGS_MAX = 32;
 const WAIT_MS_MAX = 30_000;
 /** About an hour. */
 const MISMATCH_WAITS_MAX = 124;
@@ -26,26 +25,42 @@ export interface TaskRoute extends Route, Pick<TaskLimits, "timeoutMs" | "backof
 }
 
 export class Router {
+  /** Is called when a task is added. */
+  onChange: (() => void) | undefined;
+  readonly #policies: PolicyJson[] = [];
+  #roster: Roster | undefined;
   readonly #routes = new Map<string, TaskRoute>();
   readonly #maxAttempts: number;
-  readonly #warnAt = new Map<string, number>();
+  readonly #warnings = new WaitWarnings();
 
   constructor(maxAttempts = ATTEMPTS_DEFAULT) {
     this.#maxAttempts = maxAttempts;
   }
 
-  add(name: string, route: Route, { maxAttempts = this.#maxAttempts, ...limits }: TaskLimits): void {
-    this.#routes.set(name, { ...route, ...limits, name, maxAttempts });
+  add(name: string, route: Route, limits: TaskLimits): void {
+    const { maxAttempts, backoff, isOutage, flow } = limits;
+    this.#routes.set(name, { ...route, ...limits, name, maxAttempts: maxAttempts ?? this.#maxAttempts });
+    this.#policies.push({
+      task: name,
+      max_attempts: maxAttempts,
+      backoff_initial_ms: backoff?.initialMs,
+      backoff_max_ms: backoff?.maxMs,
+      breaker_codes: isOutage && [OUTAGE_CODE],
+      ...flow,
+    });
+    this.#roster = undefined;
+    this.onChange?.();
+  }
+
+  /** Returns the same object until a task is added. */
+  get roster(): Roster {
+    return (this.#roster ??= { max_attempts: this.#maxAttempts, tasks: [...this.#policies] });
   }
 
   /** Releases a job for 1 s, and for twice as long each further time. */
   postpone(message: TakenMessageJson, problem: string, warn: (text: string) => void): Settlement {
     const name = (taskOf(message) ?? "").slice(0, SHOWN_NAME_MAX);
-    if (now() >= (this.#warnAt.get(name) ?? -Infinity)) {
-      if (this.#warnAt.size >= WARNED_NAMES_MAX) this.#warnAt.clear();
-      this.#warnAt.set(name, now() + WARNING_INTERVAL_MS);
-      warn(`offset ${message.offset} waits for a deployment: ${problem}`);
-    }
+    if (this.#warnings.isDue(name)) warn(`offset ${message.offset} waits for a deployment: ${problem}`);
     const delay_ms = Math.min(1000 * 2 ** waits(message), WAIT_MS_MAX);
     return { outcome: "release", delay_ms, task: cut(name), reason: cut(problem) };
   }
@@ -61,10 +76,7 @@ export class Router {
   /** Returns why no task of this worker matches a message. */
   explainMiss(message: TakenMessageJson): string {
     const name = taskOf(message);
-    const hint = "if its code has one, import the task's module";
-    return name
-      ? `this worker has no task ${JSON.stringify(name.slice(0, SHOWN_NAME_MAX))}; ${hint}`
-      : `the header ${TASK_HEADER} is missing`;
+    return name ? explainMissingTask(name) : `the header ${TASK_HEADER} is missing`;
   }
 
   /** Returns true if a message that this worker cannot read may suit a later one. */
@@ -74,11 +86,21 @@ export class Router {
   }
 }
 
-/** Returns the wait that follows if an attempt fails, with jitter, or undefined for the subscription's backoff. */
-export function retryDelayMs({ backoff }: TaskRoute, attempt: number): number | undefined {
-  if (!backoff) return undefined;
-  const waitMs = Math.min(backoff.initialMs * 2 ** Math.min(attempt - 1, DOUBLINGS_MAX), backoff.maxMs);
-  return Math.round((waitMs * (1 + Math.random())) / 2);
+/** Spaces the warnings about each task whose jobs wait for a deployment. */
+export class WaitWarnings {
+  readonly #warnAt = new Map<string, number>();
+
+  isDue(task: string): boolean {
+    if (now() < (this.#warnAt.get(task) ?? -Infinity)) return false;
+    if (this.#warnAt.size >= WARNED_NAMES_MAX) this.#warnAt.clear();
+    this.#warnAt.set(task, now() + WARNING_INTERVAL_MS);
+    return true;
+  }
+}
+
+export function explainMissingTask(name: string): string {
+  const shown = JSON.stringify(name.slice(0, SHOWN_NAME_MAX));
+  return `this worker has no task ${shown}; if its code has one, import the task's module`;
 }
 
 /** Returns the number of earlier deliveries that were not failures. */

@@ -5,6 +5,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { toText } from "../bytes.js";
 import { now } from "../clock.js";
 import { type DataCodec, isPromise, Mismatch } from "../codec.js";
+import { afterFailureOf, exhaustionOf } from "../compat.js";
 import { payloadOf, type TraceContext } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
 import { messageOf } from "../errors.js";
@@ -12,8 +13,15 @@ import { type ResultFields, toResult } from "../reports.js";
 import type { TaskLimits } from "../task.js";
 import { type Job, RunningJob } from "./job.js";
 import { cut, describe, settlementOf, undecodable } from "./outcomes.js";
-import { ACK, type Outcome, type Settlement, settlementOfAbort, type TakenMessageJson } from "./protocol.js";
-import { retryDelayMs, Router } from "./router.js";
+import {
+  ACK,
+  type Outcome,
+  type Settlement,
+  settlementOfAbort,
+  type TakenMessageJson,
+  type Terms,
+} from "./protocol.js";
+import { Router } from "./router.js";
 
 /** The message is acked when the handler returns or its promise resolves. An `Error` that it returns counts as thrown. */
 export type Handler<T> = (job: Job<T>) => unknown;
@@ -28,6 +36,7 @@ export interface Route {
   /** The codec of a task's results. Without it, what the handler returns is ignored. */
   resultCodec?: DataCodec<unknown> | undefined;
   retryFor?: TaskLimits["retryFor"];
+  isOutage?: TaskLimits["isOutage"];
   /** The settlement of a run that succeeds. Default: an ack. */
   onSuccess?: Settlement;
 }
@@ -35,7 +44,6 @@ export interface Route {
 export interface RunnerConfig {
   topic: Declaration;
   subscription: Declaration;
-  consumer: string;
   /** The subscription's one handler, or those of a queue's tasks. */
   route: Route | Router;
   around: Around | undefined;
@@ -86,15 +94,14 @@ export class Runner {
     this.config.warn(`${this.#name}: ${message}`);
   };
 
-  /** Returns the job of a taken message, with the timeout, the backoff and the last attempt of its task if it has one. */
-  job(json: TakenMessageJson, timeoutMs: number, onExtend: () => void): RunningJob<unknown> {
+  /** Returns the job of a taken message, with the timeout of its task if it has one. */
+  job(json: TakenMessageJson, { timeoutMs, isRegistered }: Terms, onExtend: () => void): RunningJob<unknown> {
     const { topic, subscription, route } = this.config;
     const task = route instanceof Router ? route.find(json) : undefined;
-    const message = task && json.attempt >= task.maxAttempts ? { ...json, last_attempt: true } : json;
+    const afterFailure = task && !isRegistered ? afterFailureOf(task, json) : undefined;
+    const message = afterFailure?.isLastOfTask ? { ...json, last_attempt: true } : json;
     const job = new RunningJob(topic.name, subscription.name, message, task?.timeoutMs ?? timeoutMs, onExtend);
-    const isLastOfTask = message.last_attempt && !json.last_attempt;
-    if (task && (isLastOfTask || task.backoff))
-      job.afterFailure = { isLastOfTask, retryDelayMs: retryDelayMs(task, json.attempt) };
+    [job.isRegistered, job.afterFailure] = [isRegistered, afterFailure];
     return job;
   }
 
@@ -133,9 +140,11 @@ export class Runner {
     }
   }
 
-  /** Passes the broker's verdict to the hook. Never rejects. */
-  async settled(job: RunningJob<unknown>, outcome: Outcome): Promise<void> {
+  /** Passes the broker's verdict to the log and the hook. `death` is the reason of a fatal nack. Never rejects. */
+  async settled(job: RunningJob<unknown>, outcome: Outcome, death: string | undefined): Promise<void> {
     const { onSettled, logError } = this.config;
+    if (death !== undefined) this.#logDeath(job, job.error === undefined ? death : describe(job.error));
+    else if (job.isRegistered && outcome === "nack") job.lastAttempt = false;
     try {
       // A job that was written off may not have thrown yet.
       if (job.isDecoded)
@@ -166,9 +175,8 @@ export class Runner {
     if (!(route instanceof Router)) return route;
     const task = route.find(job.json);
     if (!task) return this.#unreadable(job, new Error(route.explainMiss(job.json)));
-    if (job.attempt <= task.maxAttempts) return task;
-    // The broker itself charges the attempt of a job that kills its worker.
-    const reason = `the task ${task.name} has used up its ${task.maxAttempts} attempts`;
+    const reason = job.isRegistered ? undefined : exhaustionOf(task, job.attempt);
+    if (reason === undefined) return task;
     logError(`${this.#name}: offset ${job.offset} becomes a dead letter: ${reason}`);
     return { settlement: { outcome: "reject", reason } };
   }
@@ -187,18 +195,34 @@ export class Runner {
     return around ? callAround(around, handler, job) : callHandler(handler, job);
   }
 
-  #failure({ retryFor }: Route, job: RunningJob<unknown>, thrown: unknown): JobResult {
+  #failure(route: Route, job: RunningJob<unknown>, thrown: unknown): JobResult {
     const aborted = job.checkAborted();
     const error = (job.error = aborted ?? thrown);
-    const settlement = aborted ? settlementOfAbort(aborted.reason, job.timeoutMs) : settlementOf(error, retryFor);
-    const failed = `attempt ${job.attempt} of offset ${job.offset}${job.task ? `, task ${job.task},` : ""} failed`;
-    if (settlement.outcome === "reject" || (settlement.outcome === "nack" && job.lastAttempt)) {
-      this.config.logError(`${this.#name}: ${failed}, so it becomes a dead letter: ${describe(error)}`, error);
+    const settlement = aborted ? settlementOfAbort(aborted.reason, job.timeoutMs) : this.#settlementOf(route, job);
+    if (settlement.outcome === "reject" || (settlement.outcome === "nack" && job.lastAttempt && !job.isRegistered)) {
+      this.#logDeath(job, describe(error));
     } else if (settlement.outcome === "nack" && !aborted) {
-      this.warn(`${failed}: ${describe(error)}`);
+      this.warn(`${failureOf(job)}: ${describe(error)}`);
     }
     return { settlement, error };
   }
+
+  #settlementOf(route: Route, job: RunningJob<unknown>): Settlement {
+    try {
+      return settlementOf(job.error, route);
+    } catch (error) {
+      this.warn(`outageFor of the task ${job.task} has failed, so the error is no outage: ${describe(error)}`);
+      return settlementOf(job.error, { retryFor: route.retryFor });
+    }
+  }
+
+  #logDeath(job: RunningJob<unknown>, reason: string): void {
+    this.config.logError(`${this.#name}: ${failureOf(job)}, so it becomes a dead letter: ${reason}`, job.error);
+  }
+}
+
+function failureOf({ attempt, offset, task }: RunningJob<unknown>): string {
+  return `attempt ${attempt} of offset ${offset}${task ? `, task ${task},` : ""} failed`;
 }
 
 /** Returns a task's data as plain JSON, or undefined if the payload is no object. */

@@ -14,6 +14,7 @@ import {
   type Report,
   type Settlement,
   type TakenMessageJson,
+  type Terms,
   type ToSupervisor,
   type ToWorker,
   type WorkerEvent,
@@ -23,7 +24,7 @@ import { SUPERVISOR_SOURCE } from "./supervisor-source.js";
 
 export interface Attached {
   /** Returns false if the job may no longer start. */
-  startJob(id: number, message: TakenMessageJson, timeoutMs: number): boolean;
+  startJob(id: number, message: TakenMessageJson, terms: Terms): boolean;
   receive(event: WorkerEvent): void;
   /** Logs that a job has ended the process, unless it is no longer running. */
   blame(origin: Origin, reason: string): Culprit | undefined;
@@ -109,9 +110,10 @@ export class SupervisorThread {
     let sliceEnd = performance.now() + SLICE_MS;
     for (let next; (next = this.#waiting.shift());) {
       for (const [index, message] of next.messages.entries()) {
-        const [worker, id] = [this.#workers.get(next.worker), next.firstId + index];
+        const id = next.firstId + index;
         // The report of a recalled job tells the supervisor that the event loop runs again.
-        if (!worker?.startJob(id, message, next.timeoutMs)) this.report(next.worker, id, { outcome: "give_back" });
+        if (!this.#workers.get(next.worker)?.startJob(id, message, next))
+          this.report(next.worker, id, { outcome: "give_back" });
         if (performance.now() < sliceEnd) continue;
         // Handlers that compute are reported one by one. Otherwise a finished job could time out behind the next ones.
         await scheduler.yield();

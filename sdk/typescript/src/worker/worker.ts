@@ -15,12 +15,14 @@ import {
   type PoolConfig,
   SharedState,
   type TakenMessageJson,
+  type Terms,
   type WorkerCommand,
   type WorkerEvent,
   type WorkerLimits,
   type WorkerStats,
   type Origin,
 } from "./protocol.js";
+import { Router } from "./router.js";
 import { Runner, type RunnerConfig } from "./runner.js";
 import { type Attached, supervisorThread } from "./thread.js";
 
@@ -136,7 +138,7 @@ export class SupervisedWorker implements ManagedWorker, Attached {
   readonly #done = deferred();
   readonly #ended = deferred();
   readonly #running = new Map<number, RunningJob<unknown>>();
-  /** The jobs whose outcome `onSettled` has yet to get, and its calls in progress. */
+  /** The jobs whose outcome `onSettled` or the log has yet to get, and the hook's calls in progress. */
   readonly #unsettled = new Map<number, RunningJob<unknown>>();
   readonly #hookCalls = new Set<Promise<void>>();
   #startupError: MillpondError | undefined;
@@ -156,6 +158,7 @@ export class SupervisedWorker implements ManagedWorker, Attached {
       () => {
         this.#hasStarted = true;
         this.redeclare();
+        if (runner.config.route instanceof Router) this.#followTasks(runner.config.route);
         this.#post({ type: "start", siblings: lifecycle.siblings() });
       },
       (error: unknown) => {
@@ -200,17 +203,17 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     return true;
   }
 
-  startJob(id: number, message: TakenMessageJson, timeoutMs: number): boolean {
+  startJob(id: number, message: TakenMessageJson, terms: Terms): boolean {
     if (this.#isStopping || !this.#shared.start(id)) return false;
     const { runner } = this.#plan;
-    const job = runner.job(message, timeoutMs, () => this.#post({ type: "extend", id }));
+    const job = runner.job(message, terms, () => this.#post({ type: "extend", id }));
     job.onProgress = (value) => this.#post({ type: "progress", id, value });
     const { afterFailure } = job;
     // This precedes the handler, which may block the event loop or end the process.
-    if (afterFailure || job.timeoutMs !== timeoutMs)
+    if (afterFailure || job.timeoutMs !== terms.timeoutMs)
       this.#post({ type: "limit", id, timeoutMs: job.timeoutMs, afterFailure });
     this.#running.set(id, job);
-    if (runner.config.onSettled) this.#unsettled.set(id, job);
+    if (runner.config.onSettled || (job.isRegistered && job.lastAttempt)) this.#unsettled.set(id, job);
     void this.#scope
       .runInAsyncScope(() => this.#supervisor.runAs({ worker: this.#id, id }, () => runner.run(job)))
       .then(({ settlement }) => {
@@ -234,7 +237,7 @@ export class SupervisedWorker implements ManagedWorker, Attached {
         this.#running.delete(event.id);
         break;
       case "settled":
-        this.#onSettled(event.id, event.outcome);
+        this.#onSettled(event.id, event.outcome, event.death);
         break;
       case "log":
         this.#plan.runner.config[event.level === "error" ? "logError" : "warn"](event.message);
@@ -248,7 +251,9 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     const job = this.#running.get(id);
     if (!job) return undefined;
     const failed = `attempt ${job.attempt} of offset ${job.offset} failed`;
-    const fate = job.lastAttempt ? ", so it becomes a dead letter" : "";
+    // The process ends before it learns the broker's verdict.
+    const proviso = job.isRegistered ? " unless its task has an outage" : "";
+    const fate = job.lastAttempt ? `, so it becomes a dead letter${proviso}` : "";
     this.#plan.runner.config.logError(`${job.topic}/${job.subscription}: ${failed}${fate}: ${reason}`, uncaught);
     return { worker, id, attempt: job.attempt, reason };
   }
@@ -257,11 +262,22 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     void this.#end(toMillpondError(error));
   }
 
-  #onSettled(id: number, outcome: Outcome): void {
+  /** Tells the supervisor the queue's tasks, now and whenever there are more. */
+  #followTasks(router: Router): void {
+    let posted = router.roster;
+    this.#post({ type: "tasks", roster: posted });
+    // The tasks that one module adds go together.
+    router.onChange = () =>
+      void Promise.resolve().then(() => {
+        if (posted !== router.roster) this.#post({ type: "tasks", roster: (posted = router.roster) });
+      });
+  }
+
+  #onSettled(id: number, outcome: Outcome, death: string | undefined): void {
     const job = this.#unsettled.get(id);
     if (!job) return;
     this.#unsettled.delete(id);
-    const call = this.#scope.runInAsyncScope(() => this.#plan.runner.settled(job, outcome));
+    const call = this.#scope.runInAsyncScope(() => this.#plan.runner.settled(job, outcome, death));
     this.#hookCalls.add(call);
     void call.then(() => this.#hookCalls.delete(call));
   }

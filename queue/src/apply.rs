@@ -92,6 +92,7 @@ impl Queue {
             Record::TimedOut(timed_out) => self.time_out(at, timed_out),
             Record::Labelled(record) => self.apply_sqs_queue(at, record, out),
             Record::Lanes(record) => self.apply_lanes(at, record, out),
+            Record::Tasks(record) => self.apply_tasks(at, record, out),
             Record::Steer(record) => self.apply_edits(at, record, out),
             Record::Bulk(record) => self.apply_bulk(at, record, out),
             Record::Schedule(record) => self.apply_schedule(at, record),

@@ -17,6 +17,7 @@ pub use crate::level::Level;
 pub use crate::limits::{
     LABEL_BYTES_MAX, LABELS_MAX, LAG_MS, LONG_BROKER_STALL_MS, Options, PRODUCER_IDLE_MS,
     PUSH_CONSUMER, SESSION_GRACE_MS, STALL_MS, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX,
+    WORKER_ALIVE_MS,
 };
 pub use crate::maintenance::LiveBodies;
 pub use crate::plan::edits::{Candidate, CandidateRow, Search, Selected, operator_error};
@@ -48,6 +49,7 @@ pub use crate::record::{Report, ReportsRecord};
 pub use crate::record::{Schedule, ScheduleProgress, SlotCounts, Timing};
 pub use crate::record::{ScheduleChange, ScheduleRecord};
 pub use crate::record::{SettleGroup, SettleGroupsRecord};
+pub use crate::record::{TaskChange, TaskPolicy, TaskRate, TaskRecord};
 pub use crate::snapshot::digest::Digest;
 pub use crate::snapshot::tables::TableUsage;
 pub use crate::snapshot::{FORMAT as SNAPSHOT_FORMAT, ROWS_CHUNK_BYTES_MAX, RestoreError};
@@ -55,6 +57,7 @@ pub use crate::state::dead_letter::DeadLetter;
 pub use crate::state::subscription::flow::{BREAKER_MS_DEFAULT, PROBE_MS_DEFAULT};
 pub use crate::state::subscription::sqs_queue::{Labels, MoveState, MoveView, UNENFORCED_PREFIX};
 pub use crate::state::subscription::takers::{Requester, TakePart, Taker, WorkerTake};
+pub use crate::state::subscription::tasks::{Registration, Statement, TaskChoice};
 pub use crate::state::token::Token;
 pub use crate::state::topic::usage::Usage;
 pub use crate::state::volatile::counters::{
@@ -63,9 +66,9 @@ pub use crate::state::volatile::counters::{
 pub use crate::state::volatile::journal::{EndedAttempt, JournalEntry, JournalEvent};
 pub use crate::table::SnapshotDelta;
 pub use crate::table::{PageSource, is_page};
-pub use crate::view::StateCounts;
 pub use crate::view::{Activity, ConsumerInfo, DeadPage, FinishedWindow, QueueInfo};
 pub use crate::view::{AttemptFlags, Survey, TakerInfo};
 pub use crate::view::{KeyPage, KeyView, LaneStatus};
 pub use crate::view::{STORED_SLICE_MAX, StoredMessage, StoredSlice, Unsearched};
+pub use crate::view::{StateCounts, TaskView};
 pub use crate::view::{StatsSlice, StatsSource, StatusRows};

@@ -14,7 +14,7 @@ pub enum Level {
     Accounting = 2,
     /// The rules of data format 9: a message is deleted only for a cause, and a seek keeps the state of other messages.
     Causes = 3,
-    /// The rules of data format 10.
+    /// The rules of data format 10: a queue knows the task of each job.
     Tasks = 4,
 }
 

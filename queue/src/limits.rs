@@ -146,6 +146,24 @@ pub(crate) const SORT_STEP_MAX: usize = 2_048;
 pub(crate) const SORT_SHARERS_MAX: usize = 256;
 /// Maximum number of expired messages that one dispatch pass over lanes steps over.
 pub(crate) const LANE_SKIPS_MAX: usize = 4_096;
+/// How long a registered worker counts as alive after its last request.
+pub const WORKER_ALIVE_MS: u64 = 10_000;
+/// How long a silent one is remembered, unless its room is needed.
+pub(crate) const WORKER_REMEMBERED_MS: u64 = 600_000;
+/// The maximum number of pairs of a worker and a queue. Each takes about 1 KiB.
+pub(crate) const REGISTRATIONS_MAX: usize = 10_000;
+/// The maximum number of tasks that one worker may state for one queue.
+pub(crate) const STATEMENT_TASKS_MAX: usize = 1_000;
+/// The maximum number of tasks in all different statements. Each takes at most 400 bytes.
+pub(crate) const STATED_TASKS_MAX: usize = 20_000;
+/// The least time between two comparisons of a queue's statements with its stored policies.
+pub(crate) const STATEMENTS_COMPARED_MS: u64 = 1_000;
+/// How long no registered worker must have been seen before one that does not register replaces the stored policies.
+pub(crate) const WITHDRAW_AFTER_MS: u64 = 3 * WORKER_ALIVE_MS;
+/// How long a worker's report that it cannot run a job holds. The libraries repeat it at least every 30 s.
+pub(crate) const UNRUNNABLE_REPORTED_MS: u64 = 60_000;
+/// The least time between the `Wake` records that only keep the counts of a queue's tasks current.
+pub(crate) const IDLE_WAKE_MS: u64 = 1_000;
 /// Maximum number of keys that one page of a listing examines.
 pub(crate) const KEY_SCAN_MAX: usize = 10_000;
 /// How much longer a take waits while its subscription's lanes are not up to date, in milliseconds.

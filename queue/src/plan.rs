@@ -6,3 +6,4 @@ mod reset;
 pub(crate) mod schedule;
 pub(crate) mod seek;
 pub(crate) mod sort;
+mod tasks;

@@ -35,10 +35,42 @@ pub fn due_after_failure(
     now: Timestamp,
 ) -> Timestamp {
     let wait_ms = backoff_wait_ms(&config.backoff, attempt.failures, attempt.initial_ms);
+    due_after_wait(wait_ms, config.jitter, attempt, now)
+}
+
+/// Like [`due_after_failure`], for a job whose task states the first and the longest wait, or else follows its queue. The
+/// job's own first wait always holds, even beyond the longest.
+pub fn due_after_failure_of_task(
+    config: &SubscriptionConfig,
+    stated_ms: Option<(u64, u64)>,
+    attempt: FailedAttempt,
+    now: Timestamp,
+) -> Timestamp {
+    let of_task = stated_ms.map(|(initial_ms, max_ms)| Backoff::Exponential {
+        initial_ms,
+        multiplier_milli: 2_000,
+        max_ms,
+    });
+    let backoff = of_task.as_ref().unwrap_or(&config.backoff);
+    let wait_ms = backoff_wait_ms(backoff, attempt.failures, attempt.initial_ms);
+    let wait_ms = match attempt.initial_ms {
+        0 => wait_ms,
+        own_ms if attempt.failures == 1 => own_ms.into(),
+        own_ms => wait_ms.max(own_ms.into()),
+    };
+    due_after_wait(wait_ms, config.jitter, attempt, now)
+}
+
+fn due_after_wait(
+    wait_ms: u64,
+    jitter: Jitter,
+    attempt: FailedAttempt,
+    now: Timestamp,
+) -> Timestamp {
     let wait_us = wait_ms.saturating_mul(1_000);
     let wait_us = wait_us >> u32::from(planted::is(Bug::BackoffHalved));
     let hash = hash(attempt);
-    let wait_us = match config.jitter {
+    let wait_us = match jitter {
         Jitter::None => wait_us,
         Jitter::Equal => wait_us - wait_us / 2 + hash % (wait_us / 2 + 1),
         Jitter::Full => hash % (wait_us + 1),

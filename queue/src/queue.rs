@@ -22,6 +22,7 @@ use crate::state::pins::Pins;
 use crate::state::session::Session;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::takers::WorkerTakes;
+use crate::state::subscription::tasks::Tasks;
 use crate::state::token::Tokens;
 use crate::state::topic::Topic;
 use crate::state::topic::schedule::{ScheduleNames, ScheduleWork};
@@ -51,6 +52,10 @@ pub struct Queue {
     pub(crate) topics: BTreeMap<TopicId, Topic>,
     pub(crate) topic_names: BTreeMap<Arc<str>, TopicId>,
     pub(crate) subscriptions: BTreeMap<SubscriptionId, Subscription>,
+    /// The subscriptions that are queues of tasks. Derived from them.
+    pub(crate) task_queues: BTreeSet<SubscriptionId>,
+    /// The first subscription that was created at `Level::Tasks`, if any is older. Older ones keep their sending order.
+    pub(crate) fair_from: SubscriptionId,
     pub(crate) sessions: BTreeMap<SessionId, Session>,
     pub(crate) producers: Producers,
     pub(crate) jobs: Jobs,
@@ -104,6 +109,8 @@ pub(crate) struct Scheduler {
     pub sort_laggard: Option<SubscriptionId>,
     pub timers: Timers,
     pub worker_takes: WorkerTakes,
+    /// The subscriptions with which workers may have registered.
+    pub registered_with: BTreeSet<SubscriptionId>,
     pub expected: Expected,
     pub finishes: Finishes,
     /// The jobs whose next step is due, in turn.
@@ -154,6 +161,8 @@ impl Queue {
             topics: BTreeMap::new(),
             topic_names: BTreeMap::new(),
             subscriptions: BTreeMap::new(),
+            task_queues: BTreeSet::new(),
+            fair_from: SubscriptionId::default(),
             sessions: BTreeMap::new(),
             producers: Producers::default(),
             jobs: Jobs::default(),
@@ -244,6 +253,9 @@ impl Queue {
         };
         for sub in self.subscriptions.values_mut() {
             sub.counters = SubscriptionCounters::default();
+            for task in sub.tasks_mut().into_iter().flat_map(Tasks::rows_mut) {
+                task.activity.totals = Default::default();
+            }
         }
     }
 

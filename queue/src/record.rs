@@ -22,6 +22,7 @@ mod schedule;
 mod settle_groups;
 mod sqs_queue;
 mod steps;
+mod tasks;
 mod timed;
 mod token;
 
@@ -48,6 +49,7 @@ pub use schedule::{
 pub use settle_groups::{SettleGroup, SettleGroupsRecord};
 pub use sqs_queue::{DeadLetterLink, QueueChange, QueueRules, SqsQueueRecord};
 pub use steps::{BulkOperation, BulkRecord, CountedRedrive, EndedLeases, LetterCounts};
+pub use tasks::{TaskChange, TaskNames, TaskPolicy, TaskRate, TaskRecord};
 pub use timed::{
     LeaseKind, SettleTakenRecord, Settlement, TakeRecord, TakenSettlement, TimedOutRecord,
 };
@@ -266,6 +268,8 @@ pub enum Record<'a> {
     TimedOut(TimedOutRecord),
     Labelled(Box<SqsQueueRecord>),
     Lanes(Box<LaneRecord>),
+    /// It needs `Level::Tasks`.
+    Tasks(Box<TaskRecord>),
     Steer(Box<EditRecord>),
     Schedule(Box<ScheduleRecord>),
     Declared(Box<DeclaredRecord>),

@@ -65,7 +65,7 @@ const FORMAT_WITH_SIZES: u32 = 3;
 const FORMAT_MIN: u32 = 1;
 
 /// The chunks that belong to no topic, subscription or producer.
-const QUEUE_CHUNKS: [u64; 8] = [
+const QUEUE_CHUNKS: [u64; 9] = [
     dirty::META,
     dirty::TOKENS,
     dirty::JOBS,
@@ -74,6 +74,7 @@ const QUEUE_CHUNKS: [u64; 8] = [
     dirty::RESETS,
     dirty::EXPIRY_RESCANS,
     dirty::DECLARED,
+    dirty::FAIR_FROM,
 ];
 
 /// The reason a snapshot cannot be restored. The operator must fall back to the previous snapshot or run a newer
@@ -198,6 +199,12 @@ impl Queue {
             {
                 self.dirty.mark(dirty::lanes(sub.id, 0));
             }
+            if sub
+                .tasks_mut()
+                .is_some_and(|it| std::mem::take(&mut it.is_changed))
+            {
+                self.dirty.mark(dirty::tasks(sub.id, 0));
+            }
         }
         self.mark_changed_causes();
         let mut known = self.dirty.known.take();
@@ -306,6 +313,7 @@ impl Queue {
                 encode_unless_empty(self.expiry_rescans.is_empty(), &self.expiry_rescans)
             }
             (0, dirty::DECLARED) => encode_list(self.declared.iter()),
+            (0, dirty::FAIR_FROM) => encode_unless_empty(self.fair_from.0 == 0, &self.fair_from),
             (0, _) => encode_unless_empty(self.jobs.legacy.is_empty(), &self.jobs.legacy),
             (1, _) if part == 1 => {
                 let floor = self.topics.get(&topic)?.sqs_floor;
@@ -331,6 +339,7 @@ impl Queue {
                 full_chunk(&topic.reclaimed, part, topic.next)
             }
             (14, _) => self.sizes_chunk(topic, part),
+            (15, _) if part == 9 => encode(self.subscriptions.get(&sub)?.tasks()?.stored()),
             (15, _) if part == 4 => {
                 let spared = &self.subscriptions.get(&sub)?.spared;
                 let keys = spared.chunk_keys();

@@ -59,14 +59,16 @@ pub enum Owner {
 
 /// Implements `tables` and `tables_mut` for a type, given the paths from `self` to its tables.
 macro_rules! owns_tables {
-    ($owner:ty: $($($field:ident).+),+) => {
+    ($owner:ty: $($($field:ident).+),+ $(; and those of $optional:ident)?) => {
         impl $owner {
             pub(crate) fn tables(&self) -> impl Iterator<Item = &dyn $crate::table::AnyTable> {
                 [$(&self.$($field).+ as &dyn $crate::table::AnyTable),+].into_iter()
+                    $(.chain(self.$optional.iter().flat_map(|it| it.tables())))?
             }
 
             pub(crate) fn tables_mut(&mut self) -> impl Iterator<Item = &mut dyn $crate::table::AnyTable> {
                 [$(&mut self.$($field).+ as &mut dyn $crate::table::AnyTable),+].into_iter()
+                    $(.chain(self.$optional.iter_mut().flat_map(|it| it.tables_mut())))?
             }
         }
     };

@@ -37,6 +37,7 @@ mod steps;
 mod stored;
 mod streams;
 mod sweeps;
+mod tasks;
 mod timed;
 mod view;
 mod worker_takes;

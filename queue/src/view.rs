@@ -22,6 +22,7 @@ mod status;
 mod stored;
 mod subscriptions;
 mod takers;
+mod tasks;
 mod tokens;
 mod topics;
 
@@ -36,3 +37,4 @@ pub use self::stats::{StatsSlice, StatsSource};
 pub use self::status::StatusRows;
 pub use self::stored::{STORED_SLICE_MAX, StoredMessage, StoredSlice, Unsearched};
 pub use self::takers::{AttemptFlags, TakerInfo};
+pub use self::tasks::TaskView;

@@ -9,7 +9,7 @@ use millpond_protocol::{SubscriptionId, TopicId};
 
 use crate::limits::{DELAY_ENDINGS_MAX, EXPIRE_MAX, STEP_ROWS_MAX};
 use crate::queue::Queue;
-use crate::record::{Expired, LaneRecord, LeaseRange, Record, SqsQueueRecord};
+use crate::record::{Expired, LaneRecord, LeaseRange, Record, SqsQueueRecord, TaskChange};
 
 /// Ending a lease with a retry, or looking up and storing a key.
 const SETTLEMENT_WORK: u64 = 4;
@@ -95,6 +95,15 @@ impl Queue {
             Record::Lanes(record) => match &**record {
                 LaneRecord::Sort { messages, .. } => each(messages.len(), LANE_WORK),
                 LaneRecord::Wake { .. } => LANE_WORK,
+            },
+            Record::Tasks(record) => match &record.change {
+                TaskChange::Sort { messages, .. } => each(messages.len(), LANE_WORK),
+                TaskChange::SortDead { offsets, .. } | TaskChange::SetAside { offsets } => {
+                    each(offsets.len(), LANE_WORK)
+                }
+                TaskChange::State { policies, .. } => each(policies.len(), 1),
+                TaskChange::Unrunnable { leases } => each(leases.len(), 1),
+                TaskChange::Withdraw | TaskChange::Control { .. } => LANE_WORK,
             },
             Record::Trim { topic, first } => self.topics.get(topic).map_or(0, |topic| {
                 let rows = topic.overrides.len() + topic.delays.len() + topic.dead_letters.len();

@@ -10,5 +10,6 @@ mod rules;
 mod seek;
 mod sqs_queue;
 mod subscriptions;
+mod tasks;
 mod tokens;
 mod topics;

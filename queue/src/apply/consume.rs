@@ -7,4 +7,5 @@ pub(super) mod lease_end;
 mod reports;
 pub(super) mod sessions;
 pub(super) mod settle;
+mod tasks;
 mod timed;

@@ -4,6 +4,7 @@
 //! any other, and the take responds only afterwards. If a prediction was wrong, the lease is refused or is for another
 //! new message, and a take that got nothing waits on. Neither the log's format nor a rule of `apply` depends on this.
 
+use millpond_protocol::call::task_in;
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::{MessageView, Offset, Sequence, SessionId, SubscriptionId, Timestamp};
@@ -11,9 +12,10 @@ use millpond_protocol::{MessageView, Offset, Sequence, SessionId, SubscriptionId
 use crate::limits::{INCOMING_SORTED_MAX, INCOMING_SORTERS_MAX, TAKE_MESSAGES_MAX};
 use crate::plan::sort::LaneRule;
 use crate::queue::Queue;
-use crate::record::{LaneId, LeaseKind, PublishRecord, Record, Settlement, views};
+use crate::record::{LeaseKind, PublishRecord, Record, Settlement, views};
 use crate::state::subscription::Subscription;
-use crate::state::volatile::expected::{Expected, Incoming};
+use crate::state::subscription::tasks::TaskId;
+use crate::state::volatile::expected::{Expected, Incoming, Place};
 
 impl Queue {
     /// Reports that a record with this timestamp will be logged before any later proposal. Dispatch may then lease the
@@ -144,12 +146,13 @@ impl Queue {
 }
 
 /// Adds a message to a subscription's incoming ones, unless its filter excludes it. Returns false if the lanes would not
-/// serve them in the order of their offsets, because their priorities differ or two have the same key.
+/// serve them in the order of their offsets, because their priorities differ or two have the same key, or if its
+/// task has no row yet.
 fn sort(
     sub: &Subscription,
     offset: u64,
     message: &MessageView<'_>,
-    sorted: &mut Vec<(u64, Option<LaneId>)>,
+    sorted: &mut Vec<(u64, Option<Place>)>,
 ) -> bool {
     let filter = sub.rules.filter.as_ref();
     if filter.is_some_and(|filter| !filter.matches(message)) {
@@ -157,8 +160,11 @@ fn sort(
     }
     let lane = LaneRule::of(sub).map(|rule| rule.lane_of(message));
     let uses_keys = sub.lanes.as_ref().is_some_and(|it| it.layout.uses_keys);
+    let task = sub
+        .tasks()
+        .map(|tasks| task_in(message).map_or(Some(TaskId::OTHER), |name| tasks.id(name)));
     let mut pairs = sorted.iter().filter_map(|(_, other)| other.zip(lane));
-    let competes = pairs.any(|(a, b)| a.priority != b.priority || uses_keys && a.key == b.key);
-    sorted.push((offset, lane));
-    !competes
+    let competes = pairs.any(|((a, _), b)| a.priority != b.priority || uses_keys && a.key == b.key);
+    sorted.push((offset, lane.map(|lane| (lane, task.flatten()))));
+    !competes && task != Some(None)
 }

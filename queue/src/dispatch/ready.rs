@@ -101,6 +101,11 @@ struct Dispatcher<'a> {
     walk: lanes::Walk,
     /// The consumer being served may get several messages of an ordered key at once.
     takes_batches: bool,
+    /// The id of the take being served, if it is one.
+    taker: Option<u64>,
+    /// The takes below this id accept none of the jobs that are left.
+    takers_from: u64,
+    fair_from: SubscriptionId,
 }
 
 /// The result of one dispatch pass over a subscription.
@@ -138,6 +143,14 @@ impl Queue {
         };
         lanes::maintain_rates(sub, &self.store, &mut self.scheduler.timers, now, out);
         if sub.paused || sub.is_held() || only.is_none() && !sub.has_consumers() {
+            lanes::maintain_counts(
+                sub,
+                topic,
+                &self.store,
+                &mut self.scheduler.timers,
+                now,
+                out,
+            );
             return nothing;
         }
         if let Some(at) = sub.dispatch.stopping.expire(now) {
@@ -184,6 +197,9 @@ impl Queue {
             matured_pending: VecDeque::new(),
             walk: lanes::Walk::default(),
             takes_batches: false,
+            taker: None,
+            takers_from: 0,
+            fair_from: self.fair_from,
             are_tables_full: self.store.holds_deliveries(),
             more: false,
             only_last_resort: false,
@@ -204,6 +220,7 @@ impl Queue {
             dispatcher.dispatch_stream(budget as u64)
         };
         dispatcher.arm_retry_timer();
+        dispatcher.conclude_tasks();
         PassResult {
             dispatched: dispatched as usize,
             more: dispatcher.more,

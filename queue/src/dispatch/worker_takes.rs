@@ -67,25 +67,29 @@ impl Queue {
         let (mut dealt, mut work) = (0, 0);
         while dealt < budget
             && work < DISPATCH_WORK_MAX
-            && let Some((id, take)) = self.scheduler.worker_takes.new.pop_first()
+            && let Some((id, mut take)) = self.scheduler.worker_takes.new.pop_first()
         {
             let (proposals, work_before) = (out.len(), self.work());
-            let open = |waits_in| OpenWorkerTake {
+            let open = OpenWorkerTake {
                 suspects: take.suspects,
-                waits_in,
+                waits_in: BTreeSet::new(),
+                choices: std::mem::take(&mut take.choices),
             };
-            self.scheduler
-                .worker_takes
-                .open
-                .insert(id, open(BTreeSet::new()));
+            self.scheduler.worker_takes.open.insert(id, open);
             let count = self.deal(&take, now, out);
-            self.scheduler.worker_takes.open.remove(&id);
-            if count == 0 {
+            let open = self.scheduler.worker_takes.open.remove(&id);
+            if let Some(open) = open.filter(|_| count == 0) {
                 match self.begin_waits(&take, now) {
                     waits_in if waits_in.is_empty() => {
                         out.push(Proposal::NothingToTake { taker: id })
                     }
-                    waits_in => _ = self.scheduler.worker_takes.open.insert(id, open(waits_in)),
+                    waits_in => {
+                        _ = self
+                            .scheduler
+                            .worker_takes
+                            .open
+                            .insert(id, OpenWorkerTake { waits_in, ..open })
+                    }
                 }
             }
             dealt += count as usize;

@@ -9,6 +9,7 @@ use std::hash::Hasher;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::Range;
 
+use millpond_protocol::call::task_in;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::message::PRIORITY_HEADER;
 use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp, TopicId};
@@ -18,7 +19,9 @@ use crate::level::Level;
 use crate::limits::{SORT_COST_MAX, SORT_SHARERS_MAX, SORT_STEP_MAX};
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
-use crate::record::{KeyHash, LaneId, LaneRecord, Record, SortedMessage, Verdict};
+use crate::record::{
+    KeyHash, LaneId, LaneRecord, Record, SortedMessage, TaskChange, TaskNames, TaskRecord, Verdict,
+};
 use crate::state::dead_letter::DeadLetter;
 use crate::state::offsets::span::Span;
 use crate::state::subscription::Subscription;
@@ -100,6 +103,10 @@ struct Part {
     /// Whether a message needs its lane even if it does not match, because it may be exempt from the filter.
     needs_every_lane: bool,
     sorted: Vec<SortedMessage>,
+    /// In a queue of tasks, the task of each entry of `sorted`.
+    tasks: Option<TaskNames>,
+    /// Set if the messages are dead letters, of which only the task is wanted: the offset from which they were listed.
+    dead_from: Option<u64>,
 }
 
 impl SortStep {
@@ -133,7 +140,11 @@ impl SortStep {
         };
         let parts = self.followers.iter_mut().chain([&mut self.leader]);
         for part in parts.filter(|part| part.offsets.contains(&offset.0)) {
+            let entries = part.sorted.len();
             self.cost += part.push(offset, message, added);
+            if let Some(tasks) = part.tasks.as_mut().filter(|_| part.sorted.len() > entries) {
+                tasks.push(message.and_then(task_in));
+            }
         }
         self.pushed += 1;
         if self.cost >= SORT_COST_MAX {
@@ -175,6 +186,8 @@ impl Part {
             rule: LaneRule::of(sub),
             needs_every_lane,
             sorted: Vec::new(),
+            tasks: sub.tasks().map(|_| TaskNames::default()),
+            dead_from: None,
         })
     }
 
@@ -225,10 +238,30 @@ impl Part {
     }
 
     fn into_record(self) -> Record<'static> {
-        Record::Lanes(Box::new(LaneRecord::Sort {
-            subscription: self.subscription,
-            generation: self.generation,
-            messages: self.sorted,
+        let (subscription, generation, messages) =
+            (self.subscription, self.generation, self.sorted);
+        let change = match (self.tasks, self.dead_from) {
+            (None, _) => {
+                return Record::Lanes(Box::new(LaneRecord::Sort {
+                    subscription,
+                    generation,
+                    messages,
+                }));
+            }
+            (Some(tasks), None) => TaskChange::Sort {
+                generation,
+                messages,
+                tasks,
+            },
+            (Some(tasks), Some(from)) => TaskChange::SortDead {
+                from: Offset(from),
+                offsets: messages.iter().map(|message| message.offset).collect(),
+                tasks,
+            },
+        };
+        Record::Tasks(Box::new(TaskRecord {
+            subscription,
+            change,
         }))
     }
 }
@@ -249,6 +282,9 @@ impl Queue {
             std::iter::successors(sub.frontier(), |at| Some(sub.done.next_absent(at + 1)));
         let offsets = sub.stragglers().chain(unsorted.take_while(|at| *at < end));
         let offsets = Vec::from_iter(offsets.take(SORT_STEP_MAX));
+        if offsets.is_empty() {
+            return self.dead_sort_step(sub);
+        }
         let window = *offsets.iter().min()?..offsets.iter().max()? + 1;
         let leader = Part::new(sub, window.clone(), level)?;
 
@@ -280,6 +316,26 @@ impl Queue {
             wanted: Vec::from_iter(offsets.map(|at| (at, self.body_of(sub.topic, at)))),
             pushed: 0,
             dead_letters,
+            cost: 0,
+        })
+    }
+
+    /// Returns a step that reads the tasks of dead letters, which have died before their subscription knew its tasks.
+    fn dead_sort_step(&self, sub: &Subscription) -> Option<SortStep> {
+        let from = sub.tasks()?.stored().dead_sorted_to;
+        let leader = Part {
+            dead_from: Some(from),
+            needs_every_lane: true,
+            ..Part::new(sub, from..u64::MAX, self.rule_level())?
+        };
+        let letters = sub.dead.range(from..).take(SORT_STEP_MAX);
+        let wanted = letters.map(|(offset, at)| (Offset(offset), self.body_of(at.0, at.1)));
+        Some(SortStep {
+            leader,
+            followers: Vec::new(),
+            wanted: wanted.collect(),
+            pushed: 0,
+            dead_letters: BTreeMap::new(),
             cost: 0,
         })
     }
@@ -319,7 +375,9 @@ impl Queue {
     fn needs_sorting(&self, id: SubscriptionId) -> bool {
         let sub = self.subscriptions.get(&id);
         let both = sub.and_then(|sub| Some((sub, self.topics.get(&sub.topic)?)));
-        both.is_some_and(|(sub, topic)| !sub.is_held() && sub.has_unsorted(topic))
+        both.is_some_and(|(sub, topic)| {
+            !sub.is_held() && (sub.has_unsorted(topic) || sub.first_unsorted_dead().is_some())
+        })
     }
 
     fn sorting_subscriptions(&self, topic: TopicId) -> impl Iterator<Item = &Subscription> {

@@ -1,5 +1,5 @@
 //! The chunk of a subscription that sorts: its `Sorting`, followed by the figures of its lanes if it has any, and by the
-//! offset of their unlisted stragglers if there is one.
+//! offset of their unlisted stragglers if there is one. A queue of tasks has a second chunk for those.
 
 use bytes::Bytes;
 use millpond_protocol::SubscriptionId;
@@ -9,7 +9,7 @@ use super::{RestoreError, encode};
 use crate::queue::Queue;
 use crate::state::dirty;
 use crate::state::subscription::Subscription;
-use crate::state::subscription::lanes::{Format, Lanes, Progress};
+use crate::state::subscription::lanes::{Format, Lanes, Layout, Progress};
 use crate::state::subscription::sorting::Sorting;
 
 type Figures = (Progress, [u64; 2]);
@@ -43,7 +43,11 @@ impl Queue {
     ) -> Result<(), RestoreError> {
         let (chunk, level) = (dirty::lanes(id, 0), self.rule_level());
         let sub = self.subscriptions.get_mut(&id).ok_or(ORPHAN)?;
-        sub.sorting = Some(match Lanes::new(id, &sub.rules, level, &self.store) {
+        let all_chunks = self.dirty.known.as_ref();
+        let has_tasks = all_chunks.is_some_and(|all| all.contains(&dirty::tasks(id, 0)));
+        let layout = Layout::of(&sub.rules, level, has_tasks);
+        let lanes = layout.map(|layout| Lanes::new(id, layout, &sub.rules, level, &self.store));
+        sub.sorting = Some(match lanes {
             Some(mut lanes) => {
                 let (sorting, figures) = match lanes.format {
                     Format::Rows => {
@@ -59,6 +63,21 @@ impl Queue {
         });
         sub.saved_sorting = sub.sorting;
         self.note_subscription(id);
+        Ok(())
+    }
+
+    /// Reads the chunk of a subscription's tasks, which comes after that of its lanes.
+    pub(super) fn read_tasks(
+        &mut self,
+        id: SubscriptionId,
+        bytes: &[u8],
+    ) -> Result<(), RestoreError> {
+        let (chunk, sub) = (dirty::tasks(id, 0), self.subscriptions.get_mut(&id));
+        let tasks = sub.and_then(Subscription::tasks_mut).ok_or(ORPHAN)?;
+        if !tasks.restore(decode(chunk, bytes)?) {
+            return Err(RestoreError::Chunk { chunk });
+        }
+        self.task_queues.insert(id);
         Ok(())
     }
 }

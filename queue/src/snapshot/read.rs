@@ -138,6 +138,7 @@ impl Queue {
                     self.insert_declared(object, declared);
                 }
             }
+            (0, dirty::FAIR_FROM) => self.fair_from = decode(id, bytes)?,
             (0, _) => self.jobs.legacy = decode(id, bytes)?,
             (1, _) if id == dirty::sqs_floor(topic, 0) => {
                 self.topics.get_mut(&topic).ok_or(ORPHAN)?.sqs_floor = decode(id, bytes)?;
@@ -180,6 +181,7 @@ impl Queue {
                 sub.filters = filters;
             }
             (15, _) if id == dirty::lanes(sub, 0) => self.read_lanes(sub, bytes)?,
+            (15, _) if id == dirty::tasks(sub, 0) => self.read_tasks(sub, bytes)?,
             (15, _) if id == dirty::flow(sub, 0) => {
                 let flow = Flow::decode(bytes).ok_or(RestoreError::Chunk { chunk: id })?;
                 self.subscriptions.get_mut(&sub).ok_or(ORPHAN)?.flow = flow;
@@ -388,7 +390,7 @@ impl Queue {
             if sub.ack_floor > sub.cursor || sub.cursor > next {
                 return Err(RestoreError::Contradiction("a cursor is outside its topic"));
             }
-            if sub.sorting.is_some() != Sorting::is_needed(&sub.rules)
+            if sub.sorting.is_some() != (Sorting::is_needed(&sub.rules) || sub.tasks().is_some())
                 || sub.sorting.is_some_and(|sorting| sorting.sorted_to > next)
             {
                 return Err(INVALID_LANES);

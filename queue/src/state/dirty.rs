@@ -75,6 +75,7 @@ pub const CANCELLED: u64 = 4;
 pub const RESETS: u64 = 5;
 pub const EXPIRY_RESCANS: u64 = 6;
 pub const DECLARED: u64 = 7;
+pub const FAIR_FROM: u64 = 8;
 
 /// Offsets per chunk of a subscription's sets: 4,096.
 pub const SETS_SHIFT: u32 = 12;
@@ -135,6 +136,11 @@ pub fn retest(id: SubscriptionId, _: u64) -> u64 {
     sqs_queue(id, 8)
 }
 
+/// Returns the id of the chunk for a subscription's tasks, which only a queue of tasks has.
+pub fn tasks(id: SubscriptionId, _: u64) -> u64 {
+    sqs_queue(id, 9)
+}
+
 /// Returns the id of the chunk for a part of a subscription's `closed`.
 pub fn closed(id: SubscriptionId, part: u64) -> u64 {
     sqs_queue(id, 4 * PARTS + part % PARTS)
@@ -187,6 +193,7 @@ pub const OF_SUBSCRIPTION: &[fn(SubscriptionId, u64) -> u64] = &[
     sqs_queue,
     flow,
     lanes,
+    tasks,
 ];
 
 /// Adds the chunks that record which of the given chunks are full. Each covers a span of 4,096 chunks and has the part

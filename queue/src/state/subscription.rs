@@ -29,6 +29,7 @@ pub mod sqs_queue;
 pub mod stopping;
 pub mod takers;
 pub mod takes;
+pub mod tasks;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -126,8 +127,8 @@ pub struct Subscription {
     pub sorting: Option<Sorting>,
     /// `sorting` as the last snapshot has it.
     pub saved_sorting: Option<Sorting>,
-    /// Set if the rules ask for order by key, fair sharing or priorities. Deliveries then come from the lanes, and
-    /// `cursor` only follows the ack floor.
+    /// Set if the rules ask for order by key, fair sharing or priorities, and in a queue of tasks. Deliveries then come
+    /// from the lanes, and `cursor` only follows the ack floor.
     pub lanes: Option<Box<Lanes>>,
     /// Maps each dead message's offset to the topic and offset of its dead letter.
     pub dead: Table<u64, (TopicId, Offset)>,
@@ -445,6 +446,14 @@ impl Subscription {
             MessageState::Scheduled
         } else {
             MessageState::Ready
+        }
+    }
+
+    /// Returns since when a message that waits has been ready, or when it will be. `topic` must be its topic.
+    pub fn ready_since(&self, offset: u64, topic: &Topic) -> Option<Timestamp> {
+        match self.retries.get(offset) {
+            Some(retry) => retry.due(),
+            None => topic.index.published_by(offset),
         }
     }
 

@@ -36,6 +36,7 @@ fn request(id: u64, subs: &[SubscriptionId], count: u32, until: Timestamp) -> Wo
         running: 0,
     });
     WorkerTake {
+        choices: Default::default(),
         count,
         suspects: 1,
         parts: parts.collect(),

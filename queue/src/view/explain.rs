@@ -53,6 +53,10 @@ impl Queue {
             explanation.failures = letter.failures;
             explanation.deliveries = letter.deliveries;
             explanation.redrives = letter.redrives;
+            if sub.tasks().is_some() {
+                explanation.max_attempts =
+                    sub.max_attempts(offset.0, letter.overrides.max_attempts);
+            }
         }
         self.explain_history(sub, topic, offset.0, now, &mut explanation);
         if status.state == Some(MessageState::Acked) {
@@ -69,6 +73,7 @@ impl Queue {
                 .map(|due| due.ms_since(now));
             self.own_reasons(sub, topic, offset.0, wait, now, reasons);
             super::lanes::lane_reasons(self, sub, topic, offset.0, now, reasons);
+            super::tasks::task_reasons(sub, topic, offset.0, now, reasons);
             self.shared_reasons(sub, topic, now, reasons);
             if reasons.is_empty() {
                 reasons.push(reason(

@@ -4,6 +4,7 @@ use millpond_protocol::call::{BreakerStatus, FailedAttempt};
 use millpond_protocol::{SessionId, SubscriptionId, Timestamp};
 
 use crate::queue::Queue;
+use crate::state::subscription::Subscription;
 use crate::state::subscription::flow::{OpeningFailure, Outage};
 
 impl Queue {
@@ -46,6 +47,9 @@ impl Queue {
             .subscriptions
             .get(&id)
             .filter(|sub| sub.rules.has_breaker())?;
+        if sub.breaks_by_task() {
+            return Some(breakers_of_tasks(sub));
+        }
         // The outage of the whole subscription hides those of its keys.
         let shown = sub.flow.outage.map_or(usize::MAX, |_| 1);
         let outages = sub.outages().take(shown);
@@ -91,6 +95,28 @@ impl Queue {
             });
         views.map(|view| (view.topic, view.name)).next()
     }
+}
+
+/// Describes the breakers of a queue's tasks as one, which is open while any of them is.
+fn breakers_of_tasks(sub: &Subscription) -> BreakerStatus {
+    let rows = sub.tasks().into_iter().flat_map(|tasks| tasks.rows());
+    let open = Vec::from_iter(rows.filter_map(|(_, task)| Some((task.breaker.outage()?, task))));
+    let first = open.iter().min_by_key(|(outage, _)| outage.since);
+    let mut status = BreakerStatus::default();
+    status.state = first.map_or("closed", |_| "open").to_owned();
+    status.opened_at = first.map(|(outage, _)| outage.since);
+    status.next_probe_at = open.iter().map(|(outage, _)| outage.probe_at).min();
+    status.opened_by = first
+        .and_then(|(_, task)| task.last_failure.as_ref())
+        .map(|failure| {
+            let mut attempt = FailedAttempt::default();
+            (attempt.at, attempt.code, attempt.error) =
+                (failure.at, failure.code, failure.error.clone());
+            (attempt.outcome, attempt.consumer) =
+                (failure.kind.as_str().to_owned(), failure.consumer.clone());
+            attempt
+        });
+    status
 }
 
 fn failed_attempt(failure: &OpeningFailure) -> FailedAttempt {

@@ -11,6 +11,7 @@ use crate::queue::Queue;
 use crate::record::{KeyHash, PRIORITIES};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lanes::{Lanes, Turn};
+use crate::state::subscription::tasks::TaskId;
 use crate::state::topic::Topic;
 
 /// The figures of a subscription that has order by key, fair sharing, priorities or a filter.
@@ -248,7 +249,18 @@ pub(super) fn lane_reasons(
         let command = update_command(sub, topic, "--rate-per-key RATE");
         reasons.push(reason("key_rate", text, command));
     }
-    let higher = first_servable(sub, lanes)
+    let first = match sub.tasks().filter(|_| lanes.layout.is_by_task()) {
+        Some(tasks) => {
+            let is_open =
+                |id| tasks.row(id).allowance(0, now).count > 0 && !sub.lacks_worker(id, now);
+            let mut turns = lanes.turns_from(Turn::default());
+            turns
+                .find(|(_, key)| is_open(TaskId::of_key(*key)))
+                .map(|(turn, _)| turn)
+        }
+        None => first_servable(sub, lanes),
+    };
+    let higher = first
         .map(Turn::priority)
         .filter(|priority| *priority > lane.priority);
     if let Some(higher) = higher {
@@ -278,7 +290,10 @@ pub(super) fn lanes_stalled(
         let frontier = sub.frontier().filter(|at| *at < topic.next)?;
         return (sub.dispatch.cursor >= frontier).then_some(SORTING);
     };
-    if first_servable(sub, lanes).is_some() || lanes.rates.rested(now).next().is_some() {
+    // A job that is aside waits for its task, which has problems of its own.
+    let has_aside = sub.tasks().is_some_and(|tasks| !tasks.aside.is_empty());
+    if first_servable(sub, lanes).is_some() || lanes.rates.rested(now).next().is_some() || has_aside
+    {
         None
     } else if sub.has_unsorted(topic) {
         Some(SORTING)

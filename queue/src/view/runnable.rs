@@ -36,7 +36,12 @@ impl Queue {
             return view.ready;
         }
         let unsorted = self.lane_status(sub.id).map_or(0, |it| it.unsorted);
+        let (of_tasks, aside) = self
+            .task_survey(sub.id, now)
+            .map(|it| it.runnable())
+            .unzip();
         let limits = [
+            of_tasks,
             Some(view.ready.saturating_sub(unsorted)),
             // Proposed leases are not in flight yet, so they count here.
             Some(sub.free_leases_after(sub.dispatch.count)),
@@ -47,14 +52,14 @@ impl Queue {
         ];
         let max = limits.into_iter().flatten().min().unwrap_or(0);
         match sub.lanes.as_deref() {
-            Some(lanes) if max > 0 && has_limited_keys(sub) => {
+            Some(lanes) if max > 0 && sub.has_limited_keys() => {
                 let count = KeyCount {
                     sub,
                     topic,
                     lanes,
                     now,
                 };
-                count.up_to(max)
+                (count.up_to(max) + aside.unwrap_or(0)).min(max)
             }
             _ => max,
         }
@@ -65,17 +70,10 @@ impl Queue {
         let sub = self
             .subscriptions
             .get(&id)
-            .filter(|sub| has_limited_keys(sub));
+            .filter(|sub| sub.has_limited_keys());
         let lanes = sub.and_then(|sub| sub.lanes.as_ref());
         lanes.map_or(0, |lanes| lanes.members.len().min(ROWS_READ_MAX as u64))
     }
-}
-
-fn has_limited_keys(sub: &Subscription) -> bool {
-    sub.is_ordered()
-        || sub.rules.max_in_flight_per_key.is_some()
-        || sub.rules.has_rate_per_key()
-        || sub.has_key_outages()
 }
 
 /// Counts runnable messages key by key.
@@ -188,7 +186,7 @@ impl KeyCount<'_> {
     /// Returns whether a member is neither leased nor waiting for its due time.
     fn is_ready(&self, offset: u64) -> bool {
         let due = match self.lanes.members.get(offset).map(|it| it.stage()) {
-            None | Some(Stage::Leased) => return false,
+            None | Some(Stage::Leased | Stage::Aside(_)) => return false,
             Some(Stage::New | Stage::Due(_)) => return true,
             Some(Stage::Delayed) => self.topic.delays.get(offset),
             Some(Stage::Backoff | Stage::Isolated) => {

@@ -1,6 +1,6 @@
 //! Applies the rules that create, change and remove a subscription's filter and lanes.
 
-use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::rules::{SubscriptionRules, TaskOrder};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 
 use crate::apply::unknown_subscription;
@@ -44,18 +44,27 @@ impl Queue {
                 generation,
                 messages,
                 ..
-            } => self.sort_backlog(at, id, *generation, messages, out),
+            } => self.sort_backlog(at, id, *generation, (messages, &[]), out),
         }
         self.wake(id);
         Outcome::Done
     }
 
-    /// Returns the changes as they may be logged. A member that has not been upgraded cannot decode a rate per key.
+    /// Returns the changes as they may be logged. A member that has not been upgraded cannot decode a rate per key
+    /// or an order of tasks.
     pub fn loggable_subscription_rules(
         &self,
         mut changes: SubscriptionRules,
     ) -> Result<SubscriptionRules, WireError> {
         self.check_push_level(&changes)?;
+        if let Err(error) = self.check_task_level()
+            && changes
+                .task_order
+                .take()
+                .is_some_and(|it| it != TaskOrder::Auto)
+        {
+            return Err(error);
+        }
         if self.has_level(Level::Causes) {
             return Ok(changes);
         }
@@ -98,13 +107,22 @@ impl Queue {
         if let Some(lanes) = &mut sub.lanes {
             lanes.rates.set_rule(Bucket::per_key(&sub.rules));
         }
-        let shape = |rules| (Sorting::is_needed(rules), Layout::of(rules, level));
+        let (has_tasks, wants_tasks) = (sub.tasks().is_some(), sub.rules.task_order.is_some());
+        let shape = |rules| {
+            (
+                Sorting::is_needed(rules) || has_tasks,
+                Layout::of(rules, level, has_tasks),
+            )
+        };
         if shape(&before) != shape(&sub.rules) {
             self.rebuild_lanes(id, now);
         } else if let Some(sorting) = &mut sub.sorting
             && before.filter != sub.rules.filter
         {
             sorting.generation = now;
+        }
+        if wants_tasks {
+            self.begin_tasks(id, now);
         }
         self.flow_rules_changed(id, now);
         self.note_push_change(id);
@@ -128,22 +146,22 @@ impl Queue {
             }
         }
         self.dirty.mark(dirty::lanes(id, 0));
-        if Layout::of(rules, level).is_none() {
+        if Layout::of(rules, level, false).is_none() {
             self.rebuild_lanes(id, self.last);
         }
         self.wake(id);
     }
 
     /// Replaces a subscription's sorting and lanes by new ones for its current rules, or removes them.
-    fn rebuild_lanes(&mut self, id: SubscriptionId, now: Timestamp) {
-        let level = self.rule_level();
+    pub(super) fn rebuild_lanes(&mut self, id: SubscriptionId, now: Timestamp) {
+        let (level, has_tasks) = (self.rule_level(), self.task_queues.contains(&id));
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        let (frontier, layout) = (sub.frontier(), Layout::of(&sub.rules, level));
+        let (frontier, layout) = (sub.frontier(), Layout::of(&sub.rules, level, has_tasks));
         let old = sub.sorting.unwrap_or_default();
         let filtered_to = old.filtered_to.max(old.sorted_to);
-        sub.sorting = Sorting::is_needed(&sub.rules).then(|| Sorting {
+        sub.sorting = (Sorting::is_needed(&sub.rules) || has_tasks).then(|| Sorting {
             generation: now,
             // Without lanes, only the messages that a filter has yet to test must be read.
             sorted_to: match layout {
@@ -152,16 +170,15 @@ impl Queue {
             },
             filtered_to,
         });
-        let old_rates = sub.lanes.take().map(|lanes| lanes.rates);
-        if old_rates.is_some() && layout.is_none() {
+        let old_lanes = sub.lanes.take();
+        if old_lanes.is_some() && layout.is_none() {
             let state = &mut sub.dispatch.lanes;
             (state.has_leftovers, state.is_deferred) = (true, false);
         }
-        if let Some(mut lanes) = Lanes::new(id, &sub.rules, level, &self.store) {
-            // A key keeps its hash, and so must get no new burst.
-            if let Some(rates) = old_rates {
-                lanes.rates = rates;
-                lanes.rates.end_all_rests();
+        if let Some(layout) = layout {
+            let mut lanes = Lanes::new(id, layout, &sub.rules, level, &self.store);
+            if let Some(old) = old_lanes {
+                lanes.inherit(*old);
             }
             let listed_max = match level {
                 Level::First => usize::MAX,

@@ -1,14 +1,18 @@
 //! Raises the feature level, and brings the state up to the new rules.
 
+use millpond_protocol::SubscriptionId;
+
 use crate::effect::Outcome;
 use crate::level::Level;
 use crate::queue::Queue;
+use crate::state::dirty;
 
 impl Queue {
     /// Applies a `Level` record.
     pub(crate) fn raise_level(&mut self, level: u32) -> Outcome {
         let had_ledgers = self.has_level(Level::Accounting);
         let had_causes = self.has_level(Level::Causes);
+        let had_tasks = self.has_level(Level::Tasks);
         if level > self.level() {
             self.raised_level = Some(level);
         }
@@ -24,6 +28,10 @@ impl Queue {
             for id in Vec::from_iter(self.topics.keys().copied()) {
                 self.open_topic_ledger(id);
             }
+        }
+        if !had_tasks && self.has_level(Level::Tasks) && !self.subscriptions.is_empty() {
+            self.fair_from = SubscriptionId(self.next_subscription);
+            self.dirty.mark(dirty::FAIR_FROM);
         }
         Outcome::Done
     }

@@ -86,7 +86,7 @@ impl Queue {
         self.loggable_subscription_rules(rules.clone())
             .map_err(Outcome::Error)?;
         if needs_queue_mode(rules) && self.configures_stream(record) {
-            let text = "push delivery, order by key, fair sharing, priorities, filters, rate limits, circuit breakers, \
+            let text = "push delivery, order by key, fair sharing, priorities, filters, an order of tasks, rate limits, circuit breakers, \
                         limits on retries and dropping expired messages need a queue subscription, but this is a stream subscription";
             return Err(Outcome::error(ErrorCode::WrongMode, text));
         }

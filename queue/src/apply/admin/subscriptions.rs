@@ -458,6 +458,7 @@ impl Queue {
         self.finished.insert(sub.topic);
         self.scheduler.runnable.remove(&id);
         self.scheduler.breakers_changed.remove(&id);
+        self.task_queues.remove(&id);
         self.forget_moves(id);
         for timer in [
             Timer::Subscription,

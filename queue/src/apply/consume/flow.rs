@@ -11,6 +11,8 @@
 //! The time from opening to closing is an *outage*. During it, at most one new lease stands at a time, and nacks, timeouts
 //! and releases count towards neither `max_attempts` nor `max_deliveries`. Rejects and lost sessions count as usual.
 //!
+//! In a queue of tasks these rules open a breaker for each task instead (`tasks.rs`), unless it has fair sharing.
+//!
 //! The pusher finds outages itself, and opens the breaker with an excuse (`excuse.rs`). A 429 for its probe closes it.
 //!
 //! With fair sharing, keys stand for tenants, and one of them can fail alone. From level 2 on, each key whose failures open
@@ -63,7 +65,7 @@ impl Subscription {
         if let Some(outage) = &mut self.flow.outage {
             outage.begin_probe(run.name_of(run.first), now);
         }
-        if level < Level::Accounting || self.rules.breaker_after.is_none() {
+        if level < Level::Accounting || self.rules.breaker_after.is_none() || !self.has_breaker() {
             return;
         }
         // Parts of the run may have been refused.
@@ -290,6 +292,14 @@ impl Queue {
 
     /// Closes the breaker at an operator's request, which proves nothing about the messages that opened it.
     pub(in crate::apply) fn reset_breaker(&mut self, id: SubscriptionId) {
+        if let Some(tasks) = self
+            .subscriptions
+            .get_mut(&id)
+            .and_then(Subscription::tasks_mut)
+        {
+            tasks.stored_mut().failing = 0;
+            tasks.rows_mut().for_each(|task| task.breaker.reset());
+        }
         if let Some(sub) = self
             .subscriptions
             .get_mut(&id)
@@ -334,7 +344,7 @@ impl Queue {
         // The debt of a slow rate must not hold up a faster one.
         let empty_at = Bucket::of(&sub.rules).map_or(0, |bucket| bucket.empty_at(now));
         sub.flow.full_at_ns = sub.flow.full_at_ns.min(empty_at);
-        if !sub.rules.has_breaker() {
+        if !sub.has_breaker() {
             if sub.flow.outage.is_some() {
                 self.scheduler.breakers_changed.insert(id);
             }
@@ -364,6 +374,7 @@ pub fn needs_queue_mode(rules: &SubscriptionRules) -> bool {
         || rules.rate_per_hour.is_some()
         || rules.drop_expired.is_some()
         || rules.max_retrying.is_some()
+        || rules.task_order.is_some()
         || rules.mentions_push()
         || Sorting::is_needed(&rules)
 }

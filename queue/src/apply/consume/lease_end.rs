@@ -165,13 +165,15 @@ impl Queue {
             self.excused_ending(&ended, ending, excuse, at.timestamp)
         });
         self.add_to_journal(ended.sub, offset..offset + 1, |_| ended.event(ending));
+        let has_failed = matches!(ending, LeaseEnd::Failure { .. } | LeaseEnd::Reject { .. });
+        let ending = self.ending_for_task(&ended, ending, at.timestamp);
         let Some(sub) = self.subscriptions.get_mut(&ended.sub) else {
             return;
         };
-        if matches!(ending, LeaseEnd::Failure { .. } | LeaseEnd::Reject { .. }) {
+        if has_failed {
             sub.tally.note_attempts(&ended.run, 1, at.timestamp);
         }
-        let ending = if sub.rules.has_breaker() {
+        let ending = if sub.has_breaker() {
             self.dirty.mark(dirty::flow(ended.sub, 0));
             sub.ending_under_breaker(
                 &ended,
@@ -359,7 +361,13 @@ impl Queue {
                     failures: retry.failures,
                     initial_ms: self.overrides(sub, offset, retry).backoff_initial_ms,
                 };
-                policy::due_after_failure(&sub.config, attempt, now)
+                match sub.task(offset) {
+                    Some(task) => {
+                        let stated = task.policy.as_ref().and_then(|it| it.backoff_ms);
+                        policy::due_after_failure_of_task(&sub.config, stated, attempt, now)
+                    }
+                    None => policy::due_after_failure(&sub.config, attempt, now),
+                }
             }
         }
     }

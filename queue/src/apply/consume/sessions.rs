@@ -492,7 +492,7 @@ impl Queue {
             && !sub.ready_set.contains(run.first)
             && !sub.retries.contains(run.first);
         let leased = match sub.lanes.is_some() {
-            true => sub.lease_each_from_lane(run, timestamp, &mut self.dirty, lost),
+            true => sub.lease_each_from_lane(run, topic, timestamp, &mut self.dirty, lost),
             false => sub.lease_without_lanes(run, topic, timestamp, &mut self.dirty, lost),
         };
         if is_new {
@@ -570,6 +570,7 @@ impl Subscription {
     fn lease_each_from_lane(
         &mut self,
         run: LeaseRun,
+        topic: &Topic,
         timestamp: Timestamp,
         dirty: &mut Dirty,
         lost: &mut Vec<LeaseName>,
@@ -577,7 +578,7 @@ impl Subscription {
         let lost_before = lost.len();
         lost.extend(names(&run).filter(|lease| {
             let first = lease.offset.0;
-            !self.lease_from_lane(LeaseRun { first, ..run }, timestamp, dirty)
+            !self.lease_from_lane(LeaseRun { first, ..run }, topic, timestamp, dirty)
         }));
         run.end - run.first - (lost.len() - lost_before) as u64
     }

@@ -136,7 +136,8 @@ impl Queue {
             if is_mine || planted::is(Bug::StaleSettlementAccepted) {
                 sub.leases.cut(offset, stop);
                 sub.tally.note_attempts(&run, stop - offset, at.timestamp);
-                let has_breaker = sub.rules.has_breaker();
+                sub.note_task_acks(offset..stop, Some(&run), at.timestamp);
+                let has_breaker = sub.has_breaker();
                 self.ack(sub_id, session, offset, stop);
                 if has_breaker {
                     self.note_acks(sub_id, offset, stop);
@@ -218,7 +219,10 @@ impl Queue {
             checked => checked?,
         }
         self.counters.acked += 1;
-        let has_breaker = sub.rules.has_breaker();
+        let has_breaker = sub.has_breaker();
+        if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
+            sub.note_task_acks(offset..offset + 1, None, at.timestamp);
+        }
         self.forget_retries(sub_id, offset, offset + 1);
         self.finish_acked(sub_id, session, offset..offset + 1);
         if has_breaker {

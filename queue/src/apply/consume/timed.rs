@@ -292,10 +292,12 @@ impl Queue {
     /// Acknowledges a message that is waiting or under a timed lease.
     pub(in crate::apply) fn finish_unfinished(&mut self, id: SubscriptionId, offset: u64) {
         if let Some(sub) = self.subscriptions.get_mut(&id) {
-            if let Some(run) = sub.leases.cut(offset, offset + 1) {
-                sub.tally.note_attempts(&run, 1, self.last);
+            let run = sub.leases.cut(offset, offset + 1);
+            if let Some(run) = &run {
+                sub.tally.note_attempts(run, 1, self.last);
             }
-            let has_breaker = sub.rules.has_breaker();
+            sub.note_task_acks(offset..offset + 1, run.as_ref(), self.last);
+            let has_breaker = sub.has_breaker();
             self.ack(id, LeaseKind::Visibility.holder(), offset, offset + 1);
             if has_breaker {
                 self.note_acks(id, offset, offset + 1);

@@ -52,13 +52,9 @@ impl Queue {
         retry.failures + 1 >= self.max_attempts(sub, offset, retry)
     }
 
-    /// Returns the number of failures after which the message is dead-lettered: its override, or the subscription's
-    /// setting.
+    /// Returns the number of failures after which the message is dead-lettered.
     pub(crate) fn max_attempts(&self, sub: &Subscription, offset: u64, retry: &Retry) -> u32 {
-        match self.overrides(sub, offset, retry).max_attempts {
-            0 => sub.config.max_attempts,
-            overrides => u32::from(overrides),
-        }
+        sub.max_attempts(offset, self.overrides(sub, offset, retry).max_attempts)
     }
 
     /// Dead-letters a message and finishes it in its subscription. The caller must have removed its lease and retry
@@ -95,6 +91,10 @@ impl Queue {
             match location {
                 Some(location) => sub.link_dead_letter(offset, location),
                 None => _ = sub.parked.insert(offset),
+            }
+            sub.note_task_death(offset, at.timestamp);
+            if sub.first_unsorted_dead().is_some() {
+                self.scheduler.to_sort.insert(sub_id);
             }
         }
         self.record_attempts(sub_id, offset, &retry);

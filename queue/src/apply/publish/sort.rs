@@ -4,6 +4,7 @@
 //! An unsorted message does not expire and is not dead-lettered by a topic's limit, because the filter may yet exclude
 //! it, and because its key may have to be blocked.
 
+use millpond_protocol::call::task_in;
 use millpond_protocol::control::DeadReason;
 use millpond_protocol::filter::{Filter, FilterBatch};
 use millpond_protocol::{MessageView, SubscriptionId, Timestamp, TopicId};
@@ -18,6 +19,7 @@ use crate::record::{LaneId, SortedMessage, Verdict};
 use crate::state::dirty;
 use crate::state::offsets::span::Span;
 use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::tasks::TaskId;
 use crate::state::volatile::timers::Timer;
 
 /// A condition counts as one more test for each this many bytes. Replaying a log depends on this value.
@@ -70,14 +72,15 @@ impl Queue {
             tests_left = tests_left.saturating_sub(tests);
             self.store.add_work((tests / TESTS_PER_OPERATION) as u64);
             let rule = LaneRule::of(sub);
-            let lane_of = |offset: u64| Some(rule?.lane_of(&messages[(offset - base) as usize]));
+            let matches = batch.matches(filter);
+            let tasks = self.number_tasks(id, messages.iter().map(task_in));
+            let lane_of = |offset: u64| {
+                let index = (offset - base) as usize;
+                let task = tasks.get(index).copied().unwrap_or_default();
+                Some((rule?.lane_of(&messages[index]), task))
+            };
             let firsts = (base..).step_by(Span::OFFSETS_MAX as usize);
-            for ((matches, first), claimed) in batch
-                .matches(filter)
-                .into_iter()
-                .zip(firsts)
-                .zip(&mut claimed)
-            {
+            for ((matches, first), claimed) in matches.into_iter().zip(firsts).zip(&mut claimed) {
                 let span = Span::new(first, base + messages.len() as u64 - first);
                 *claimed |= matches;
                 let kept = self.sort_span(at, id, span, matches, lane_of);
@@ -99,13 +102,13 @@ impl Queue {
         }
     }
 
-    /// Applies a `Sort` record.
+    /// Applies a `Sort` record. In a queue of tasks, `tasks` has the task of each of its entries.
     pub(in crate::apply) fn sort_backlog(
         &mut self,
         at: RecordMeta,
         id: SubscriptionId,
         generation: Timestamp,
-        messages: &[SortedMessage],
+        (messages, tasks): (&[SortedMessage], &[TaskId]),
         out: &mut Vec<Effect>,
     ) {
         let Some(sub) = self.subscriptions.get(&id) else {
@@ -121,11 +124,12 @@ impl Queue {
             return;
         }
         let frontier = sub.frontier().unwrap_or_default();
-        for message in messages {
+        for (index, message) in messages.iter().enumerate() {
+            let task = tasks.get(index).copied().unwrap_or_default();
             let span = |count| Span::new(message.offset.0, count);
             let kept = match message.verdict {
                 Verdict::Read { lane, matches } if lane.is_valid() => {
-                    self.sort_span(at, id, span(1), matches.into(), |_| Some(lane))
+                    self.sort_span(at, id, span(1), matches.into(), |_| Some((lane, task)))
                 }
                 Verdict::Tested { count, matches } => {
                     self.sort_span(at, id, span(count.into()), matches, |_| None)
@@ -160,7 +164,7 @@ impl Queue {
         id: SubscriptionId,
         span: Span,
         matches: u64,
-        lane_of: impl Fn(u64) -> Option<LaneId>,
+        lane_of: impl Fn(u64) -> Option<(LaneId, TaskId)>,
     ) -> Span {
         let (nothing, is_accounting) = (span.only(0), self.has_level(Level::Accounting));
         let Some(sub) = self.subscriptions.get_mut(&id) else {

@@ -27,7 +27,8 @@ impl Dispatcher<'_> {
             let ready = &incoming.ready[incoming.ready.partition_point(|at| *at < from)..];
             ready.iter().copied().take(max as usize).for_each(add);
         } else if let Some(sorted) = incoming.sorted.get(&self.sub.id) {
-            let is_next = |lane| self.is_next_in_lanes(lane, sorted.len());
+            let is_next =
+                |(lane, task)| self.is_task_free(task) && self.is_next_in_lanes(lane, sorted.len());
             let next = sorted
                 .iter()
                 .filter(|(at, lane)| *at >= from && lane.is_none_or(is_next));
@@ -69,6 +70,10 @@ impl Dispatcher<'_> {
         let Some(lanes) = &self.sub.lanes else {
             return false;
         };
+        // Every task's lane is empty, and the takes share the incoming jobs in their order.
+        if lanes.layout.is_by_task() {
+            return true;
+        }
         match lanes.keys.get(lane.key) {
             _ if self.sub.dispatch.held_keys.contains_key(&lane.key) => false,
             None => {

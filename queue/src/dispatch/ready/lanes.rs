@@ -2,9 +2,12 @@
 //!
 //! A pass walks through the turns in order (`lanes/walk.rs`). It does so only when no lease of the subscription is
 //! pending, so the tables are all that it has to consider. Once they have nothing more, the keys that pending acks will
-//! free come next (`lanes/successors.rs`).
+//! free come next (`lanes/successors.rs`). In a queue of tasks, either the lanes are the tasks (`lanes/tasks.rs`), or
+//! the jobs of held tasks are set aside (`lanes/aside.rs`).
 
+mod aside;
 mod successors;
+mod tasks;
 mod walk;
 
 use millpond_protocol::Timestamp;
@@ -14,10 +17,12 @@ use self::walk::{Cursor, Kind, Offer};
 use super::{Dispatcher, ReadyRange, push};
 use crate::dispatch::timer_handlers::after_snapshot;
 use crate::effect::Proposal;
+use crate::limits::IDLE_WAKE_MS;
 use crate::planted::{self, Bug};
 use crate::record::{KeyHash, LaneRecord, Record};
 use crate::state::subscription::Subscription;
-use crate::state::subscription::lanes::Lanes;
+use crate::state::subscription::lanes::{Lanes, Turn};
+use crate::state::topic::Topic;
 use crate::state::volatile::timers::{Timer, Timers};
 use crate::table::Store;
 
@@ -35,6 +40,34 @@ pub(super) fn maintain_rates(
         Some(at) if at > now => timers.arm(timer, at),
         Some(_) if store.is_full() => timers.arm(timer, after_snapshot(now)),
         Some(_) => propose_wake(sub, out),
+        None => {}
+    }
+}
+
+/// Proposes the `Wake` record that keeps the counts of a queue's tasks current while nothing is delivered, or arms the
+/// timer for it.
+pub(super) fn maintain_counts(
+    sub: &mut Subscription,
+    topic: &Topic,
+    store: &Store,
+    timers: &mut Timers,
+    now: Timestamp,
+    out: &mut Vec<Proposal>,
+) {
+    if sub.tasks().is_none() || sub.is_held() {
+        return;
+    }
+    let retry = sub.unwoken(Timestamp(u64::MAX)).next().map(|(due, _)| due);
+    let earliest = sub.dispatch.lanes.idle_wake_at.plus_ms(IDLE_WAKE_MS);
+    let due = retry.into_iter().chain(topic.delays.head()).min();
+    let timer = Timer::Subscription(sub.id);
+    match due.map(|due| due.max(earliest)) {
+        Some(at) if at > now => timers.arm(timer, at),
+        Some(_) if store.is_full() => timers.arm(timer, after_snapshot(now)),
+        Some(_) => {
+            sub.dispatch.lanes.idle_wake_at = now;
+            propose_wake(sub, out);
+        }
         None => {}
     }
 }
@@ -98,6 +131,7 @@ impl Dispatcher<'_> {
             true => turns + unordered,
             false => unordered.min(turns.saturating_mul(self.sub.key_leases_max().into())),
         };
+        let ready = ready + lanes.tasks.as_ref().map_or(0, |tasks| tasks.aside.len());
         let successors = match self.sub.may_propose_successors() {
             true => self.sub.dispatch.lanes.expected_acks.len() as u64,
             false => 0,
@@ -112,19 +146,12 @@ impl Dispatcher<'_> {
 
         let mut walk = std::mem::take(&mut self.walk);
         if self.sub.flow.outage.is_some() {
-            walk = Walk::for_probe(self.sub, lanes, self.now);
+            walk = walk.for_probe(self.sub, lanes, self.now);
         }
-        let mut offsets = Vec::new();
-        while (offsets.len() as u64) < share
-            && let Some((key, offset)) = self.next_from_lanes(&mut walk, lanes)
-        {
-            if walk.is_behind {
-                // This key has waited longer than any successor, and the next pass will serve it.
-                walk.stop();
-                break;
-            }
-            self.add_with_followers(key, offset, share, &mut offsets);
-        }
+        let mut offsets = match lanes.layout.is_by_task() {
+            true => self.choose_by_task(&mut walk, lanes, share),
+            false => self.choose_by_key(&mut walk, lanes, share),
+        };
         while successors > 0
             && !walk.is_stopped()
             && (offsets.len() as u64) < share
@@ -133,6 +160,10 @@ impl Dispatcher<'_> {
             self.add_with_followers(key, offset, share, &mut offsets);
         }
         self.walk = walk;
+        if let Some(last) = offsets.last().filter(|_| self.sub.tasks().is_some()) {
+            self.sub.dispatch.new_first = self.sub.retries.contains(*last);
+            self.sub.dispatch.lanes.is_aside_next ^= true;
+        }
 
         let mut ranges = Vec::new();
         for offset in offsets {
@@ -148,6 +179,31 @@ impl Dispatcher<'_> {
     /// Returns whether a walk that has found nothing more has seen every lane as it is now.
     pub(super) fn has_walked_all_lanes(&self) -> bool {
         !self.walk.is_stopped() && !self.walk.is_behind && !self.sub.dispatch.lanes.is_wake_proposed
+    }
+
+    /// Returns up to `share` messages of the keys that have the next turns. Jobs that are aside get half of it, plus
+    /// whatever the lanes cannot use.
+    fn choose_by_key(&self, walk: &mut Walk, lanes: &Lanes, share: u64) -> Vec<u64> {
+        let mut offsets = Vec::new();
+        if lanes.tasks.as_ref().is_some_and(|it| !it.aside.is_empty())
+            && let Some((Turn { rank, .. }, _)) = lanes.turns_from(Turn::default()).next()
+        {
+            let half = (share + u64::from(self.sub.dispatch.lanes.is_aside_next)) / 2;
+            self.choose_aside(walk, lanes, (share, rank), &mut offsets);
+            self.choose_aside(walk, lanes, (half, rank + 1), &mut offsets);
+        }
+        while (offsets.len() as u64) < share
+            && let Some((key, offset)) = self.next_from_lanes(walk, lanes)
+        {
+            if walk.is_behind {
+                // This key has waited longer than any successor, and the next pass will serve it.
+                walk.stop();
+                break;
+            }
+            self.add_with_followers(key, offset, share, &mut offsets);
+        }
+        self.choose_aside(walk, lanes, (share, u8::MAX), &mut offsets);
+        offsets
     }
 
     /// Adds a message to a share. A consumer that takes batches also gets the next ones of its key, if that is ordered.
@@ -166,6 +222,7 @@ impl Dispatcher<'_> {
             && let Some(lanes) = &self.sub.lanes
             && let Some(next) = lanes.follower(key, offset)
             && self.is_retry_available(next)
+            && self.is_task_free(self.sub.task_id(next))
         {
             offsets.push(next);
             offset = next;
@@ -178,7 +235,10 @@ impl Dispatcher<'_> {
         while !walk.is_stopped() {
             let (turn, index) = match walk.next_turn(lanes, self.sub.key_leases_max())? {
                 (_, Offer::InOrder(key, offset)) if self.is_retry_available(offset) => {
-                    return Some((key, offset));
+                    match self.passes_task(walk, offset) {
+                        true => return Some((key, offset)),
+                        false => continue,
+                    }
                 }
                 (_, Offer::InOrder(..)) => {
                     walk.skips += 1;
@@ -191,11 +251,8 @@ impl Dispatcher<'_> {
             if self.sub.dispatch.held_keys.contains_key(&key) {
                 continue;
             }
-            let tokens = lanes.rates.limits(key).then(|| {
-                let allowance = || lanes.rates.allowance(key, self.now);
-                walk.tokens.entry(key).or_insert_with(allowance)
-            });
-            if tokens.as_deref() == Some(&0) {
+            let allowance = || lanes.rates.allowance(key, self.now);
+            if lanes.rates.limits(key) && *walk.tokens.entry(key).or_insert_with(allowance) == 0 {
                 continue;
             }
             if has_outage {
@@ -213,10 +270,14 @@ impl Dispatcher<'_> {
                 walk.put_back(turn, index);
                 continue;
             }
-            if let Some(tokens) = tokens {
+            if !self.passes_task(walk, offset) {
+                walk.put_back(turn, index);
+                continue;
+            }
+            if let Some(tokens) = walk.tokens.get_mut(&key) {
                 *tokens -= 1;
             }
-            if has_outage || cursor.has_siblings {
+            if has_outage || walk.cursors[index].has_siblings {
                 *walk.given.entry(key).or_default() += 1;
             }
             walk.send_to_back(turn, index, lanes);

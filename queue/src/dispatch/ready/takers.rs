@@ -64,19 +64,39 @@ impl Dispatcher<'_> {
     /// Pairs a due suspect with the first take that accepts one. That take gets nothing else of this subscription.
     fn choose_suspect(&mut self) -> Option<(Taker, Vec<ReadyRange>)> {
         let range = self.isolated_range()?;
-        let open = &self.worker_takes.open;
-        let taker = self
-            .takers()
-            .find(|taker| open.get(&taker.id).is_none_or(|take| take.suspects > 0))?;
+        let (open, task) = (&self.worker_takes.open, self.sub.task_id(range.first));
+        let accepts = |taker: &Taker| {
+            open.get(&taker.id).is_none_or(|take| take.suspects > 0)
+                && task.is_none_or(|task| self.is_accepted_by(Some(taker.id), task))
+        };
+        let taker = self.takers().find(accepts)?;
+        task.into_iter()
+            .for_each(|task| self.walk.tasks.count(task));
         if let Some(take) = self.worker_takes.open.get_mut(&taker.id) {
             take.suspects -= 1;
         }
         Some((taker, vec![range]))
     }
 
-    /// Returns the first take, and its share of the ready messages.
+    /// Returns the first take that accepts any of the ready messages, and its share of them.
     fn choose_for_taker(&mut self, free: u64) -> Option<(Taker, Vec<ReadyRange>)> {
-        let taker = self.takers().next()?;
+        loop {
+            let waiting = || self.sub.dispatch.takers.first_from(self.takers_from);
+            let taker = self.only.or_else(waiting)?;
+            (self.taker, self.walk.tasks.has_declined) = (Some(taker.id), false);
+            let ranges = self.share_of_taker(taker, free);
+            self.taker = None;
+            if !ranges.is_empty() {
+                return Some((taker, ranges));
+            }
+            if !self.walk.tasks.has_declined || self.only.is_some() {
+                return None;
+            }
+            self.takers_from = taker.id.checked_add(1)?;
+        }
+    }
+
+    fn share_of_taker(&mut self, taker: Taker, free: u64) -> Vec<ReadyRange> {
         let incoming_bytes = self.incoming.map_or(0, Incoming::average_bytes);
         let fitting = (taker.bytes / self.average_bytes.max(incoming_bytes)).max(1);
         let max = free.min(fitting).min(u64::from(taker.count));
@@ -85,11 +105,11 @@ impl Dispatcher<'_> {
             self.choose_share(max, self.sub.dispatch.sessions_with_credit.len() as u64 + 1);
         self.takes_batches = false;
         self.collect_incoming(max - total(&ranges), &mut ranges);
-        (!ranges.is_empty()).then_some((taker, ranges))
+        ranges
     }
 
     /// Returns the takes that this pass may serve, oldest first.
-    fn takers(&self) -> impl Iterator<Item = Taker> {
+    pub(super) fn takers(&self) -> impl Iterator<Item = Taker> {
         let waiting = self.only.is_none().then(|| self.sub.dispatch.takers.iter());
         self.only.into_iter().chain(waiting.into_iter().flatten())
     }
@@ -98,11 +118,14 @@ impl Dispatcher<'_> {
     pub(super) fn isolated_range(&mut self) -> Option<ReadyRange> {
         let end = (due_by(self.now), u64::MAX);
         let isolated = self.sub.retries.isolated();
+        let mut pass = std::mem::take(&mut self.walk.tasks);
         let next = isolated.keys(self.isolated_from..=end).find(|(_, offset)| {
             self.is_retry_available(*offset)
                 && self.sub.key_outage_admits(*offset, self.now)
                 && self.sub.lanes_admit(*offset)
+                && self.may_isolate(&mut pass, *offset)
         });
+        self.walk.tasks = pass;
         self.isolated_from = next.unwrap_or(end);
         self.retry_range(next?.1)
     }

@@ -7,6 +7,7 @@ use millpond_protocol::{SessionId, Timestamp};
 use super::lease::Leases;
 use super::stopping::StoppingHandlers;
 use super::takers::{TakerNames, Takers};
+use super::tasks::{AsideKey, TaskId, Workers};
 use crate::record::KeyHash;
 
 /// A subscription's dispatch state: the deliveries that are proposed but not yet applied, and scan positions. Volatile.
@@ -55,6 +56,9 @@ pub struct DispatchState {
     pub last_dealt: u64,
     pub stopping: StoppingHandlers,
     pub taker_names: TakerNames,
+    pub workers: Workers,
+    /// The last report of each task that a worker could not run one of its jobs.
+    pub unrunnable: BTreeMap<TaskId, Unrunnable>,
     /// A `TimedOut` record has been proposed and not applied yet.
     pub is_timeout_proposed: bool,
     /// The last pass withheld first deliveries because of `max_retrying`, so a retry that stops waiting must wake the
@@ -73,6 +77,14 @@ pub struct DispatchState {
 #[derive(Debug, Default)]
 pub struct LaneDispatch {
     pub is_wake_proposed: bool,
+    /// When a `Wake` record was last proposed without a consumer that needed it.
+    pub idle_wake_at: Timestamp,
+    pub is_aside_proposed: bool,
+    /// The round-robin positions among the jobs that are aside. See `dispatch/ready/lanes/aside.rs`.
+    pub aside_turns: BTreeMap<AsideKey, AsideKey>,
+    pub last_aside: AsideKey,
+    /// Whether those jobs get the extra slot of the next odd share.
+    pub is_aside_next: bool,
     /// A `Wake` record has been applied since the last pass that could deliver.
     pub has_woken: bool,
     /// The last pass may have left ready messages behind, because it had to wait for a record.
@@ -81,6 +93,13 @@ pub struct LaneDispatch {
     pub has_leftovers: bool,
     /// The offset, session and delivery number of up to `QUANTUM` acks that are logged but perhaps not applied.
     pub expected_acks: BTreeMap<u64, (SessionId, u32)>,
+}
+
+#[derive(Debug)]
+pub struct Unrunnable {
+    pub since: Timestamp,
+    pub until: Timestamp,
+    pub reason: String,
 }
 
 /// A proposed delivery whose record has not been applied yet.

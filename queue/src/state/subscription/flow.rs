@@ -18,8 +18,9 @@ pub use self::delivery_order::DeliveryOrder;
 pub use self::keys::KEY_OUTAGES_MAX;
 pub use self::keys::KeyBreakers;
 use super::Subscription;
+use super::lanes::Layout;
 use crate::limits::PUSH_CONSUMER;
-use crate::record::FailureKind;
+use crate::record::{FailureKind, TaskRate};
 use crate::state::session::Session;
 
 // Records depend on these values.
@@ -168,6 +169,19 @@ impl Bucket {
         Self::new(rules.rate_per_key_per_hour, rules.burst_per_key)
     }
 
+    pub fn of_task(TaskRate { per_day, burst }: TaskRate) -> Option<Self> {
+        (per_day > 0).then(|| Self {
+            token_ns: 86_400_000_000_000_u64.div_ceil(per_day),
+            burst: burst.map_or(per_day / 86_400, u64::from).max(1),
+        })
+    }
+
+    /// Returns a bucket that gains a token every `ms`, which must not be 0.
+    pub fn every(ms: u64, burst: u64) -> Self {
+        let token_ns = ms.saturating_mul(1_000_000);
+        Self { token_ns, burst }
+    }
+
     fn new(per_hour: Option<u64>, burst: Option<u32>) -> Option<Self> {
         let per_hour = per_hour.filter(|rate| *rate > 0)?;
         Some(Self {
@@ -180,6 +194,25 @@ impl Bucket {
     pub fn take(self, full_at_ns: u64, count: u64, now: Timestamp) -> u64 {
         let cost = count.saturating_mul(self.token_ns);
         full_at_ns.max(nanos(now)).saturating_add(cost)
+    }
+
+    /// Returns the time at which the bucket is full after one token has been put back.
+    pub fn refund(self, full_at_ns: u64) -> u64 {
+        full_at_ns.saturating_sub(self.token_ns)
+    }
+
+    /// Returns `full_at_ns` for a bucket that replaces `before` at `now`, and keeps as many of its tokens as fit.
+    pub fn continued(self, before: Self, full_at_ns: u64, now: Timestamp) -> u64 {
+        if self == before {
+            return full_at_ns;
+        }
+        let credit_ns = before
+            .empty_at(now)
+            .saturating_sub(full_at_ns.max(nanos(now)));
+        let scaled_ns =
+            u128::from(credit_ns) * u128::from(self.token_ns) / u128::from(before.token_ns);
+        self.empty_at(now)
+            .saturating_sub(scaled_ns.try_into().unwrap_or(u64::MAX))
     }
 
     /// Returns `full_at_ns` for a bucket that is empty at `now`.
@@ -221,7 +254,12 @@ impl Subscription {
     /// Returns whether a rule limits this subscription's deliveries. They then leave only once their leases are durable,
     /// because a lease that is lost in a crash would not count against the limit.
     pub fn is_throttled(&self) -> bool {
-        self.rules.rate_per_hour.is_some() || self.rules.has_breaker()
+        self.rules.rate_per_hour.is_some() || self.has_breaker()
+    }
+
+    /// Returns whether it has a circuit breaker of its own, which may also open for single keys.
+    pub fn has_breaker(&self) -> bool {
+        self.rules.has_breaker() && !self.breaks_by_task()
     }
 
     /// Returns how many more messages may be leased. Pending proposals count as leases do.
@@ -264,13 +302,20 @@ impl Subscription {
     }
 
     /// Returns whether so many retries wait that first deliveries stop. A retry waits until its lease is applied.
-    /// There is no such limit if keys take turns, because failing keys would stop the others.
+    /// There is no such limit if keys take turns, because failing keys would stop the others. Nor has a queue of tasks
+    /// one by default.
     pub fn is_at_max_retrying(&self) -> bool {
+        let is_exempt =
+            |Layout {
+                 uses_keys,
+                 has_tasks,
+                 ..
+             }| uses_keys || has_tasks && self.rules.max_retrying.is_none();
         self.retries.waiting() >= self.max_retrying()
-            && self
+            && !self
                 .lanes
                 .as_ref()
-                .is_none_or(|lanes| !lanes.layout.uses_keys)
+                .is_some_and(|lanes| is_exempt(lanes.layout))
     }
 
     pub fn rate_allowance(&self, now: Timestamp) -> Option<Allowance> {

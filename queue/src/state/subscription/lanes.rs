@@ -1,4 +1,4 @@
-//! The lanes of a subscription that has order by key, fair sharing or priorities.
+//! The lanes of a subscription that has order by key, fair sharing, priorities or tasks.
 //!
 //! Each message is *sorted* once, and is then a *member* of the lane of its key and priority until it is finished. A
 //! lane that can be served has a *turn*, and dispatch reads only the turns. A blocked lane therefore costs nothing,
@@ -30,6 +30,7 @@ use self::packed::Packed;
 use self::rates::KeyRates;
 pub use self::rows::{KeyRow, Lane, Member, Progress, Stage, Turn};
 use super::flow::Bucket;
+use super::tasks::{TaskId, Tasks};
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::record::{KeyHash, LaneId};
@@ -42,19 +43,31 @@ pub struct Layout {
     pub blocks_on_dead: bool,
     pub uses_keys: bool,
     pub uses_priorities: bool,
+    pub has_tasks: bool,
 }
 
 impl Layout {
     /// Returns `None` if these rules need no lanes.
-    pub fn of(rules: &SubscriptionRules, level: Level) -> Option<Self> {
+    pub fn of(rules: &SubscriptionRules, level: Level, has_tasks: bool) -> Option<Self> {
         let layout = Self {
             is_ordered: rules.is_ordered(),
             blocks_on_dead: rules.block_key_on_dead == Some(true),
             uses_keys: rules.is_ordered() || rules.is_fair(),
             uses_priorities: rules.priorities == Some(true),
+            has_tasks,
         };
-        let is_needed = layout.uses_keys || layout.uses_priorities;
+        let is_needed = layout.uses_keys || layout.uses_priorities || has_tasks;
         (is_needed || legacy::has_lane_for_filter(rules, level)).then_some(layout)
+    }
+
+    /// Returns whether each task has lanes of its own, and so takes the place of a key.
+    pub fn is_by_task(self) -> bool {
+        self.has_tasks && !self.uses_keys
+    }
+
+    /// Returns whether the jobs of a held task must be set aside, because the lanes belong to keys.
+    pub fn sets_aside(self) -> bool {
+        self.has_tasks && self.uses_keys
     }
 
     pub fn orders(self, key: KeyHash) -> bool {
@@ -81,6 +94,8 @@ pub struct Lanes {
     /// The keys and offsets of the dead messages that block their keys.
     pub blockers: Table<(KeyHash, u64), ()>,
     pub rates: KeyRates,
+    /// Set if the layout has tasks.
+    pub tasks: Option<Box<Tasks>>,
     /// The timestamp of the last record that granted a lease, and that lease's key and offset. It matters only within
     /// that record.
     last_lease: Option<(Timestamp, KeyHash, u64)>,
@@ -89,20 +104,22 @@ pub struct Lanes {
 owns_tables!(
     Lanes: members.legacy, keys, tails.legacy.table, turns.legacy, stragglers, dead, blockers,
     members.blocks, tails.blocks, turns.blocks,
-    rates.buckets, rates.expiries, rates.rests, rates.rests_by_time, rates.outdated_from
+    rates.buckets, rates.expiries, rates.rests, rates.rests_by_time, rates.outdated_from;
+    and those of tasks
 );
 
 impl Lanes {
-    /// Creates the subscription's tables 5 to 11 and 30 to 37. Returns `None` if these rules need no lanes.
+    /// Creates the subscription's tables 5 to 11 and 30 to 37.
     pub fn new(
         id: SubscriptionId,
+        layout: Layout,
         rules: &SubscriptionRules,
         level: Level,
         store: &Store,
-    ) -> Option<Self> {
+    ) -> Self {
         let table = |number| TableId(Owner::Subscription(id), number);
-        Some(Self {
-            layout: Layout::of(rules, level)?,
+        Self {
+            layout,
             format: Format::at(level),
             progress: Progress::default(),
             saved: None,
@@ -114,8 +131,23 @@ impl Lanes {
             dead: Table::new(table(10), store),
             blockers: Table::new(table(11), store),
             rates: KeyRates::new(Bucket::per_key(rules), table, store),
+            tasks: layout.has_tasks.then(|| Box::new(Tasks::new(id, store))),
             last_lease: None,
-        })
+        }
+    }
+
+    /// Takes over what outlasts a change of the layout.
+    pub fn inherit(&mut self, old: Self) {
+        // A key keeps its hash, and so must get no new burst.
+        self.rates = old.rates;
+        self.rates.end_all_rests();
+        if self.layout.is_ordered {
+            (self.dead, self.blockers) = (old.dead, old.blockers);
+        }
+        if let Some(mut tasks) = old.tasks {
+            tasks.forget_members();
+            self.tasks = Some(tasks);
+        }
     }
 
     /// Stores new entries in the format of a level that has been raised.
@@ -151,28 +183,42 @@ impl Lanes {
         self.stragglers.clear();
         self.rates.end_all_rests();
         self.progress = Progress::default();
+        if let Some(tasks) = &mut self.tasks {
+            tasks.forget_members();
+            tasks.rows_mut().for_each(|task| task.breaker.reset());
+        }
     }
 
     /// Makes a message a member.
-    pub fn enter(&mut self, offset: u64, lane: LaneId, stage: Stage, now: Timestamp) {
+    pub fn enter(
+        &mut self,
+        offset: u64,
+        (mut lane, task): (LaneId, TaskId),
+        stage: Stage,
+        now: Timestamp,
+    ) {
+        if self.layout.is_by_task() {
+            lane.key = task.key();
+        }
         if let Some(until) = self.rates.empty_until(lane.key, now)
             && !self.keys.contains(lane.key)
         {
             self.rates.begin_rest(lane.key, until);
         }
-        let member = Member::new(lane, stage);
+        let member = Member::new(lane, task, stage);
         self.members.insert_new(offset, member, self.format);
         self.progress.members[usize::from(lane.priority)] += 1;
-        self.update_key(offset, lane, None, Some(stage));
+        self.move_member(offset, member, None, Some(stage));
     }
 
     /// Changes a member's stage. Returns false if the message is no member.
     pub fn set_stage(&mut self, offset: u64, stage: Stage) -> bool {
-        let replace = |it: &mut Member| std::mem::replace(it, Member::new(it.lane(), stage));
+        let replace =
+            |it: &mut Member| std::mem::replace(it, Member::new(it.lane(), it.task(), stage));
         let Some(before) = self.members.edit(offset, replace) else {
             return false;
         };
-        self.update_key(offset, before.lane(), Some(before.stage()), Some(stage));
+        self.move_member(offset, before, Some(before.stage()), Some(stage));
         true
     }
 
@@ -183,7 +229,7 @@ impl Lanes {
             if let Some(member) = self.members.remove(at) {
                 let count = &mut self.progress.members[usize::from(member.lane().priority)];
                 *count = count.saturating_sub(1);
-                self.update_key(at, member.lane(), Some(member.stage()), None);
+                self.move_member(at, member, Some(member.stage()), None);
                 at += 1;
             } else {
                 let next = self.members.starting_at(at + 1).next();
@@ -198,7 +244,11 @@ impl Lanes {
     /// Remembers the lane of a member that is becoming a dead letter. Call it before the member leaves, so that a key
     /// that it blocks gets no turn.
     pub fn note_death(&mut self, offset: u64) {
-        let Some(lane) = self.members.get(offset).map(Member::lane) else {
+        let member = self.members.get(offset);
+        if let Some(tasks) = &mut self.tasks {
+            tasks.note_death(offset, member.map(Member::task));
+        }
+        let Some(lane) = member.map(Member::lane) else {
             return;
         };
         self.dead.insert(offset, lane);
@@ -210,6 +260,9 @@ impl Lanes {
 
     /// Forgets a dead message, whose dead letter has been removed.
     pub fn forget_death(&mut self, offset: u64) {
+        if let Some(tasks) = &mut self.tasks {
+            tasks.forget_death(offset);
+        }
         if let Some(lane) = self.dead.remove(offset)
             && self.blockers.remove((lane.key, offset)).is_some()
         {
@@ -252,7 +305,8 @@ impl Lanes {
             return false;
         };
         let (key, stage) = (member.lane().key, member.stage());
-        if !stage.is_ready() && stage != Stage::Isolated || self.rates.is_resting(key) {
+        let is_listed_elsewhere = matches!(stage, Stage::Isolated | Stage::Aside(_));
+        if !stage.is_ready() && !is_listed_elsewhere || self.rates.is_resting(key) {
             return false;
         }
         if !self.layout.orders(key) && key_leases_max == u32::MAX {
@@ -332,7 +386,7 @@ impl Lanes {
     /// Without keys, one row has all lanes, and the turns are read from that. Storing them would rewrite all ten at each
     /// lease and each ack, because a turn includes the number of leases.
     fn stores_turns(&self) -> bool {
-        self.layout.uses_keys || self.format == Format::Rows
+        self.layout.uses_keys || self.layout.has_tasks || self.format == Format::Rows
     }
 
     fn unstored_turns(&self) -> Vec<Turn> {
@@ -342,6 +396,29 @@ impl Lanes {
         let mut turns = Vec::from_iter(turns.map(|(turn, _)| turn));
         turns.sort_unstable();
         turns
+    }
+
+    /// Returns the lane and the task to which a dead message returns, if both are known.
+    fn place_of_dead(&self, offset: u64) -> Option<(LaneId, TaskId)> {
+        let task = match &self.tasks {
+            Some(tasks) => tasks.task_of_dead(offset)?,
+            None => TaskId::OTHER,
+        };
+        Some((*self.dead.get(offset)?, task))
+    }
+
+    /// Like [`Self::update_key`], and also tells the member's task.
+    fn move_member(
+        &mut self,
+        offset: u64,
+        member: Member,
+        before: Option<Stage>,
+        after: Option<Stage>,
+    ) {
+        if let Some(tasks) = &mut self.tasks {
+            tasks.note_stage(offset, member, before, after);
+        }
+        self.update_key(offset, member.lane(), before, after);
     }
 
     /// Brings a key's row, lines and turns up to date after one message has gone from the stage `before` to `after`.

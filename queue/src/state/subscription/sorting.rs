@@ -30,7 +30,7 @@ impl Sorting {
     /// Returns whether these rules depend on the keys or headers of messages.
     pub fn is_needed(rules: &SubscriptionRules) -> bool {
         let has_filter = rules.filter.as_ref().is_some_and(|it| !it.is_empty());
-        has_filter || Layout::of(rules, Level::NEWEST).is_some()
+        has_filter || Layout::of(rules, Level::NEWEST, false).is_some()
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::{SubscriptionId, Timestamp};
 
+use super::tasks::TaskChoice;
 use crate::limits::{TAKER_ACTIVE_MS, TAKER_NAMES_MAX};
 use crate::record::LeaseKind;
 
@@ -39,6 +40,8 @@ pub struct WorkerTake {
     /// The maximum number of suspected poison messages among them.
     pub suspects: u32,
     pub parts: Vec<TakePart>,
+    /// The subscriptions of which it accepts only some tasks.
+    pub choices: BTreeMap<SubscriptionId, TaskChoice>,
 }
 
 /// The part of a [`WorkerTake`] for one subscription.
@@ -68,6 +71,7 @@ pub struct OpenWorkerTake {
     pub suspects: u32,
     /// The subscriptions in which it waits.
     pub waits_in: BTreeSet<SubscriptionId>,
+    pub choices: BTreeMap<SubscriptionId, TaskChoice>,
 }
 
 impl WorkerTakes {
@@ -108,6 +112,11 @@ impl Takers {
         self.by_id.values().copied()
     }
 
+    /// Returns the take that has waited longest among those from this id on.
+    pub fn first_from(&self, id: u64) -> Option<Taker> {
+        self.by_id.range(id..).next().map(|(_, taker)| *taker)
+    }
+
     /// Returns the earliest deadline, and the id of its take.
     pub fn first_deadline(&self) -> Option<(Timestamp, u64)> {
         self.by_deadline.first().copied()
@@ -140,6 +149,10 @@ impl TakerNames {
     /// Notes a request of a known consumer. Returns false if the name is not known.
     pub fn refresh(&mut self, name: &str, now: Timestamp) -> bool {
         self.0.get_mut(name).map(|at| *at = now).is_some()
+    }
+
+    pub fn remove(&mut self, name: &str) {
+        self.0.remove(name);
     }
 
     /// Returns the consumers whose last request is recent, by name.

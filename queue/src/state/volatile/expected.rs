@@ -5,6 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
 
 use crate::record::LaneId;
+use crate::state::subscription::tasks::TaskId;
+
+/// A message's lane, and its task if the subscription is a queue of tasks.
+pub type Place = (LaneId, Option<TaskId>);
 
 #[derive(Debug, Default)]
 pub struct Expected {
@@ -29,7 +33,7 @@ pub struct Incoming {
     pub ready: Vec<u64>,
     /// Those of `ready` that pass the filter of a subscription that sorts, each with its lane if there are lanes. A
     /// subscription that is missing here must wait until they are sorted.
-    pub sorted: BTreeMap<SubscriptionId, Vec<(u64, Option<LaneId>)>>,
+    pub sorted: BTreeMap<SubscriptionId, Vec<(u64, Option<Place>)>>,
     /// Whether a take was waiting for one of the publishes.
     pub is_awaited: bool,
 }

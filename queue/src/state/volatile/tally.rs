@@ -35,7 +35,7 @@ impl Tally {
 
     /// Notes that the attempts under these leases have ended. Only the leader knows when a session's handler started.
     pub fn note_attempts(&mut self, run: &LeaseRun, count: u64, now: Timestamp) {
-        if let Some(start) = run.started_at.or(run.term.map(|term| term.taken_at)) {
+        if let Some(start) = run.start() {
             self.running.merge(Durations::between(start, now, count));
         }
     }

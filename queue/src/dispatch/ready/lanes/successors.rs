@@ -60,6 +60,7 @@ impl Dispatcher<'_> {
             if self.sub.is_current(offset, lease)
                 && let Some((key, next)) = self.sub.lanes.as_ref()?.successor(offset, is_acked)
                 && self.is_retry_available(next)
+                && self.is_task_free(self.sub.task_id(next))
                 && !self.sub.dispatch.held_keys.contains_key(&key)
             {
                 return Some((key, next));

@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
 use millpond_protocol::Timestamp;
 
+use super::aside::AsidePass;
+use super::tasks::TaskPass;
 use crate::limits::LANE_SKIPS_MAX;
 use crate::record::{KeyHash, LaneId};
 use crate::state::subscription::Subscription;
-use crate::state::subscription::lanes::{Lanes, Line, Turn};
+use crate::state::subscription::lanes::{KeyRow, Lanes, Line, Turn};
 
 /// The number of turns, or of entries of a line, in one read.
 const READ_AHEAD: usize = 32;
@@ -35,6 +37,8 @@ pub(in crate::dispatch::ready) struct Walk {
     pub(super) skips: usize,
     /// Leases are pending, so the turns are out of date and only successors may be proposed.
     pub(super) is_behind: bool,
+    pub tasks: TaskPass,
+    pub(super) aside: AsidePass,
 }
 
 /// A position in a lane that is not ordered.
@@ -67,7 +71,7 @@ impl Walk {
     /// Returns a walk that starts with the lane that a probe should come from: the first with an untried message, or else
     /// the one that has waited longest. A message that always fails must not be every probe, whatever its priority.
     /// Keys that have an outage of their own come last.
-    pub(super) fn for_probe(sub: &Subscription, lanes: &Lanes, now: Timestamp) -> Self {
+    pub(super) fn for_probe(self, sub: &Subscription, lanes: &Lanes, now: Timestamp) -> Self {
         let candidates = sub.probe_candidates();
         let may_start = !sub.dispatch.awaits_fewer_retries;
         let untried = candidates
@@ -80,6 +84,8 @@ impl Walk {
         let first = chosen.and_then(|turn| lanes.turns_from(turn).next());
         Self {
             ahead: first.into_iter().collect(),
+            tasks: self.tasks,
+            aside: self.aside,
             ..Self::default()
         }
     }
@@ -153,21 +159,38 @@ impl Walk {
         if lanes.layout.orders(key) {
             return Some(Offer::InOrder(key, row.next_in_order()?));
         }
-        let lane = row.lane(priority)?;
-        self.cursors.push(Cursor {
-            id: LaneId { key, priority },
-            has_siblings: row.lanes.len() > 1,
-            is_retry_next: lane.is_retry_next,
-            main: Feed::of(&lane.main),
-            retries: Feed::of(&lane.retries),
-        });
+        self.cursors.push(Cursor::at(&row, key, priority)?);
         Some(Offer::Lane(self.cursors.len() - 1))
     }
 }
 
 impl Cursor {
+    /// Returns the start of one of a key's lanes.
+    pub fn at(row: &KeyRow, key: KeyHash, priority: u8) -> Option<Self> {
+        let lane = row.lane(priority)?;
+        Some(Self {
+            id: LaneId { key, priority },
+            has_siblings: row.lanes.len() > 1,
+            is_retry_next: lane.is_retry_next,
+            main: Feed::of(&lane.main),
+            retries: Feed::of(&lane.retries),
+        })
+    }
+
     /// Takes the next message of one of the lane's lines.
     pub fn take(&mut self, kind: Kind, lanes: &Lanes) -> Option<u64> {
+        let offset = self.filled(kind, lanes)?.head.take()?;
+        self.is_retry_next = kind == Kind::New;
+        Some(offset)
+    }
+
+    /// Returns the message that [`Self::take`] would.
+    pub fn peek(&mut self, kind: Kind, lanes: &Lanes) -> Option<u64> {
+        self.filled(kind, lanes)?.head
+    }
+
+    /// Returns the feed of a line, with a head unless it is at its end.
+    fn filled(&mut self, kind: Kind, lanes: &Lanes) -> Option<&mut Feed> {
         let (id, (main, retries)) = (self.id, self.id.lines());
         let feed = match kind {
             Kind::New => &mut self.main,
@@ -186,9 +209,8 @@ impl Cursor {
                 (feed.from, feed.unread) = (position + 1, feed.unread.saturating_sub(1));
             }
         }
-        let offset = feed.head.take().or_else(|| feed.ahead.pop_front())?;
-        self.is_retry_next = kind == Kind::New;
-        Some(offset)
+        feed.head = feed.head.or_else(|| feed.ahead.pop_front());
+        Some(feed)
     }
 }
 
@@ -197,6 +219,20 @@ impl Cursor {
 pub(super) enum Kind {
     New,
     Retry,
+}
+
+impl Kind {
+    pub fn first(is_retry_next: bool) -> Self {
+        if is_retry_next {
+            Self::Retry
+        } else {
+            Self::New
+        }
+    }
+
+    pub fn other(self) -> Self {
+        Self::first(self == Self::New)
+    }
 }
 
 impl Feed {

@@ -8,6 +8,7 @@ use crate::record::{KeyHash, LaneId, PRIORITIES};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::flow::Bucket;
 use crate::state::subscription::sorting::Sorting;
+use crate::state::subscription::tasks::JobKind;
 use crate::state::topic::Topic;
 
 impl Subscription {
@@ -17,8 +18,8 @@ impl Subscription {
         assert_eq!(
             (self.sorting.is_some(), layout),
             (
-                Sorting::is_needed(&self.rules),
-                Layout::of(&self.rules, level)
+                Sorting::is_needed(&self.rules) || self.tasks().is_some(),
+                Layout::of(&self.rules, level, self.tasks().is_some())
             ),
             "sorting and the lanes follow the rules"
         );
@@ -53,6 +54,14 @@ impl Subscription {
             "only dead letters block keys"
         );
         lanes.check_keys();
+        if let Some(tasks) = &lanes.tasks {
+            tasks.check(lanes.members.starting_at(0));
+            let mut dead = tasks.dead.keys(..);
+            assert!(
+                dead.all(|at| self.dead.contains(at)),
+                "only dead letters are counted"
+            );
+        }
         let has_members = |key| lanes.keys.contains(key);
         lanes.rates.check(Bucket::per_key(&self.rules), has_members);
     }
@@ -71,9 +80,9 @@ impl Subscription {
             Some(due) if member.stage() == Stage::Backoff => {
                 (due, offset) > lanes.progress.woken_to
             }
-            Some(_) => matches!(member.stage(), Stage::Due(_)),
+            Some(_) => matches!(member.stage(), Stage::Due(_) | Stage::Aside(JobKind::Tried)),
             None if topic.delays.contains(offset) => member.stage() == Stage::Delayed,
-            None => member.stage() == Stage::New,
+            None => matches!(member.stage(), Stage::New | Stage::Aside(JobKind::Untried)),
         };
         assert!(is_right, "message {offset} is not {:?}", member.stage());
     }

@@ -11,6 +11,7 @@ use crate::record::{KeyHash, LaneId, PRIORITIES};
 use crate::state::dirty::Dirty;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lease::LeaseRun;
+use crate::state::subscription::tasks::TaskId;
 use crate::state::topic::Topic;
 
 /// Replaying a log depends on this value.
@@ -36,6 +37,14 @@ impl Subscription {
         self.rules
             .max_in_flight_per_key
             .map_or(u32::MAX, |max| max + extra)
+    }
+
+    /// Returns whether a rule or an outage can hold a key back that has ready messages.
+    pub fn has_limited_keys(&self) -> bool {
+        self.is_ordered()
+            || self.rules.max_in_flight_per_key.is_some()
+            || self.rules.has_rate_per_key()
+            || self.has_key_outages()
     }
 
     /// Returns whether a message's key has fewer leases than it may have.
@@ -80,7 +89,13 @@ impl Subscription {
     }
 
     /// Puts an unfinished message into its lane, at the stage that it is in.
-    pub fn enter_lane(&mut self, offset: u64, lane: LaneId, topic: &Topic, now: Timestamp) {
+    pub fn enter_lane(
+        &mut self,
+        offset: u64,
+        place: (LaneId, TaskId),
+        topic: &Topic,
+        now: Timestamp,
+    ) {
         let stage = match self.retry_stage(offset, now) {
             Some(stage) => stage,
             None if self.leases.get(offset).is_some() => Stage::Leased,
@@ -88,7 +103,7 @@ impl Subscription {
             None => Stage::New,
         };
         if let Some(lanes) = &mut self.lanes {
-            lanes.enter(offset, lane, stage, now);
+            lanes.enter(offset, place, stage, now);
         }
     }
 
@@ -109,13 +124,13 @@ impl Subscription {
                 ..member.lane()
             };
             lanes.leave(offset, offset + 1);
-            lanes.enter(offset, lane, member.stage(), now);
+            lanes.enter(offset, (lane, member.task()), member.stage(), now);
         }
         if lanes.set_stage(offset, stage) {
             return;
         }
-        match lanes.dead.get(offset).map(|lane| *lane) {
-            Some(lane) => lanes.enter(offset, lane, stage, now),
+        match lanes.place_of_dead(offset) {
+            Some(place) => lanes.enter(offset, place, stage, now),
             None => lanes.stragglers.insert_new(offset, ()),
         }
     }
@@ -151,14 +166,21 @@ impl Subscription {
     }
 
     /// Leases the message at `run.first` if the lanes allow it, and returns whether it did.
-    pub fn lease_from_lane(&mut self, run: LeaseRun, now: Timestamp, dirty: &mut Dirty) -> bool {
+    pub fn lease_from_lane(
+        &mut self,
+        run: LeaseRun,
+        topic: &Topic,
+        now: Timestamp,
+        dirty: &mut Dirty,
+    ) -> bool {
         let offset = run.first;
         let run = LeaseRun {
             end: offset + 1,
             ..run
         };
         let lanes = self.lanes.as_ref();
-        let Some(lanes) = lanes.filter(|_| self.key_outage_admits(offset, now)) else {
+        let is_admitted = || self.key_outage_admits(offset, now) && self.task_admits(offset, now);
+        let Some(lanes) = lanes.filter(|_| is_admitted()) else {
             return false;
         };
         // One visibility take may have several consecutive messages of an ordered key.
@@ -167,6 +189,7 @@ impl Subscription {
         if !(self.lanes_admit(offset) || is_batch && lanes.last_lease.is_some_and(follows)) {
             return false;
         }
+        let ready_at = self.tasks().and_then(|_| self.ready_since(offset, topic));
         if self.lease_out_of_order(run, now, dirty) == offset {
             if run.delivery != self.delivery_base + 1 || self.retries.contains(offset) {
                 return false;
@@ -175,6 +198,9 @@ impl Subscription {
             self.leases.insert(run);
         }
         self.note_key_probe(run.name_of(offset), now);
+        if self.tasks().is_some() {
+            self.note_task_lease(offset, ready_at, now);
+        }
         if let Some(lanes) = &mut self.lanes {
             if self.rules.has_rate_per_key()
                 && let Some(member) = lanes.members.get(offset)

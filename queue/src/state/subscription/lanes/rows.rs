@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::line::Line;
 use crate::record::{KeyHash, LaneId, PRIORITIES};
+use crate::state::subscription::tasks::{JobKind, TaskId};
 use crate::table::codec::{Decoder, Encoder, join, split};
 use crate::table::{Key, Row};
 
@@ -13,21 +14,23 @@ use crate::table::{Key, Row};
 pub struct Member {
     /// The id of its lane's main line.
     line: u64,
-    /// The number of the stage in the lowest three bits, and its ticket above them.
+    /// The number of the stage in the lowest three bits, its ticket above them, and the task in the highest.
     stage: u64,
 }
 
 impl Member {
-    pub fn new(lane: LaneId, stage: Stage) -> Self {
+    pub fn new(lane: LaneId, task: TaskId, stage: Stage) -> Self {
         let stage = match stage {
             Stage::New => 0,
             Stage::Due(ticket) => ticket << 3 | DUE,
             Stage::Delayed => 2,
             Stage::Backoff => 3,
             Stage::Isolated => 4,
-            Stage::Leased => LEASED,
+            Stage::Leased => 5,
+            Stage::Aside(JobKind::Untried) => 6,
+            Stage::Aside(JobKind::Tried) => 7,
         };
-        let (line, _) = lane.lines();
+        let (line, stage) = (lane.lines().0, stage | u64::from(task.0) << TASK_SHIFT);
         Self { line, stage }
     }
 
@@ -35,21 +38,26 @@ impl Member {
         lane_of(self.line)
     }
 
+    pub fn task(self) -> TaskId {
+        TaskId((self.stage >> TASK_SHIFT) as u16)
+    }
+
     pub fn stage(self) -> Stage {
         match self.stage & 7 {
             0 => Stage::New,
-            DUE => Stage::Due(self.stage >> 3),
+            DUE => Stage::Due((self.stage % (1 << TASK_SHIFT)) >> 3),
             2 => Stage::Delayed,
             3 => Stage::Backoff,
             4 => Stage::Isolated,
-            _ => Stage::Leased,
+            5 => Stage::Leased,
+            6 => Stage::Aside(JobKind::Untried),
+            _ => Stage::Aside(JobKind::Tried),
         }
     }
 }
 
 const DUE: u64 = 1;
-/// The highest number of a stage.
-const LEASED: u64 = 5;
+const TASK_SHIFT: u32 = u64::BITS - TaskId::BITS;
 
 fn lane_of(line: u64) -> LaneId {
     LaneId {
@@ -71,6 +79,8 @@ pub enum Stage {
     /// A retry that must be delivered in isolation, which dispatch finds by another index.
     Isolated,
     Leased,
+    /// It is ready, but its task was held when dispatch reached it. See `dispatch/ready/lanes/aside.rs`.
+    Aside(JobKind),
 }
 
 impl Stage {
@@ -260,7 +270,7 @@ impl Row for LaneId {
 
 impl Row for Member {
     fn encode(&self, out: &mut Vec<u8>) {
-        out.number(self.stage & 7);
+        out.number(self.stage & 7 | u64::from(self.task().0) << 3);
         if let Stage::Due(ticket) = self.stage() {
             out.number(ticket);
         }
@@ -268,11 +278,16 @@ impl Row for Member {
     }
 
     fn decode(input: &mut Decoder<'_>) -> Option<Self> {
-        let stage = match input.number()? {
-            DUE => input.number::<u64>()?.checked_mul(1 << 3)? | DUE,
-            stage @ 0..=LEASED => stage,
-            _ => return None,
+        let head = input
+            .number::<u64>()
+            .filter(|head| head >> 3 >> TaskId::BITS == 0)?;
+        let ticket = match head & 7 {
+            DUE => input
+                .number::<u64>()
+                .filter(|it| it >> (TASK_SHIFT - 3) == 0)?,
+            _ => 0,
         };
+        let stage = head >> 3 << TASK_SHIFT | ticket << 3 | head & 7;
         let (line, _) = <LaneId as Row>::decode(input)?.lines();
         Some(Self { line, stage })
     }

@@ -1,0 +1,287 @@
+//! Applies the records of a queue of tasks, and gives the names of tasks their rows.
+
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, WireError};
+
+use crate::effect::{Effect, Outcome};
+use crate::level::Level;
+use crate::limits::UNRUNNABLE_REPORTED_MS;
+use crate::queue::{Queue, RecordMeta};
+use crate::record::{TaskChange, TaskNames, TaskPolicy, TaskRecord};
+use crate::state::dirty;
+use crate::state::subscription::Subscription;
+use crate::state::subscription::dispatch::Unrunnable;
+use crate::state::subscription::flow::Bucket;
+use crate::state::subscription::lanes::Stage;
+use crate::state::subscription::tasks::{
+    TASKS_MAX, TASKS_OF_JOBS_MAX, TASKS_OF_QUEUE_MAX, Task, TaskId, Tasks,
+};
+
+impl Queue {
+    pub(crate) fn apply_tasks(
+        &mut self,
+        at: RecordMeta,
+        record: &TaskRecord,
+        out: &mut Vec<Effect>,
+    ) -> Outcome {
+        let id = record.subscription;
+        let applied = self.check_task_queue(id);
+        let applied = applied.and_then(|()| self.change_tasks(at, id, &record.change, out));
+        self.wake(id);
+        applied.map_or_else(Outcome::Error, |()| Outcome::Done)
+    }
+
+    /// Checks that a subscription is a queue of tasks, or can become one.
+    pub(crate) fn check_task_queue(&self, id: SubscriptionId) -> Result<(), WireError> {
+        let (code, text) = match self.subscriptions.get(&id) {
+            None => (
+                ErrorCode::UnknownSubscription,
+                "the subscription does not exist; create it first",
+            ),
+            Some(sub) if !sub.is_queue() => (
+                ErrorCode::WrongMode,
+                "a stream subscription has no tasks; use a queue subscription",
+            ),
+            Some(_) => return self.check_task_level(),
+        };
+        Err(WireError::new(code, text))
+    }
+
+    pub(crate) fn check_task_level(&self) -> Result<(), WireError> {
+        let text = "the settings of tasks need feature level 4; upgrade every member, and run `millpond cluster upgrade`";
+        let has_level = self.has_level(Level::Tasks).then_some(());
+        has_level.ok_or_else(|| WireError::new(ErrorCode::InvalidPolicy, text))
+    }
+
+    /// Returns the row of each job's task, and adds those that are missing and fit. Without tasks, the list is empty.
+    pub(in crate::apply) fn number_tasks<'a>(
+        &mut self,
+        id: SubscriptionId,
+        names: impl Iterator<Item = Option<&'a str>>,
+    ) -> Vec<TaskId> {
+        if !self.has_tasks(id) {
+            return Vec::new();
+        }
+        let (mut is_full, now) = (false, self.last);
+        let number = |name: Option<&str>| {
+            let tasks = self.tasks_mut(id)?;
+            if let Some(known) = tasks.id(name?) {
+                tasks.row_mut(known).active_at = now;
+                return Some(known);
+            }
+            // A search for an unused row reads them all, so it is not repeated once it has failed.
+            let name = name.filter(|_| !is_full)?;
+            let added = self.add_task(id, name, TASKS_OF_JOBS_MAX);
+            is_full = added.is_none();
+            added
+        };
+        names.map(number).map(Option::unwrap_or_default).collect()
+    }
+
+    fn change_tasks(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        change: &TaskChange,
+        out: &mut Vec<Effect>,
+    ) -> Result<(), WireError> {
+        let now = at.timestamp;
+        match change {
+            TaskChange::State {
+                default_attempts,
+                policies,
+            } => return self.state_policies(id, *default_attempts, policies, now),
+            TaskChange::Withdraw => self.withdraw_policies(id, now),
+            TaskChange::Control {
+                task,
+                resets,
+                paused,
+                rate,
+                max_in_flight,
+            } => {
+                self.begin_tasks(id, now);
+                self.named_task(id, task)?.configure(now, |task| {
+                    if *resets {
+                        (task.rate_override, task.max_in_flight_override) = (None, None);
+                    }
+                    task.rate_override = rate.or(task.rate_override);
+                    task.max_in_flight_override = max_in_flight.or(task.max_in_flight_override);
+                    match paused {
+                        Some(true) => _ = task.paused_at.get_or_insert(now),
+                        Some(false) => {
+                            task.paused_at = None;
+                            task.breaker.reset();
+                        }
+                        None => {}
+                    }
+                });
+            }
+            TaskChange::Sort {
+                generation,
+                messages,
+                tasks,
+            } => {
+                let tasks = self.number_tasks(id, tasks.iter());
+                self.sort_backlog(at, id, *generation, (messages, &tasks), out);
+            }
+            TaskChange::SortDead {
+                from,
+                offsets,
+                tasks,
+            } => self.sort_dead(id, from.0, offsets, tasks),
+            TaskChange::SetAside { offsets } => {
+                let sub = self.subscriptions.get_mut(&id);
+                sub.into_iter().for_each(|sub| sub.set_aside(offsets));
+            }
+            TaskChange::Unrunnable { leases } => {
+                for (lease, reason) in leases {
+                    self.note_unrunnable(id, *lease, reason, now);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores every policy that fits, and fails if one does not.
+    fn state_policies(
+        &mut self,
+        id: SubscriptionId,
+        default_attempts: Option<u32>,
+        policies: &[(String, TaskPolicy)],
+        now: Timestamp,
+    ) -> Result<(), WireError> {
+        self.begin_tasks(id, now);
+        if let Some(stored) = self.tasks_mut(id).map(Tasks::stored_mut) {
+            (stored.is_stated, stored.default_attempts) = (true, default_attempts);
+        }
+        let mut result = Ok(());
+        for (name, policy) in policies {
+            match self.named_task(id, name) {
+                Ok(task) => task.configure(now, |task| task.policy = Some(policy.clone())),
+                Err(error) => result = Err(error),
+            }
+        }
+        self.reindex_last_attempts(id);
+        result
+    }
+
+    fn withdraw_policies(&mut self, id: SubscriptionId, now: Timestamp) {
+        let Some(tasks) = self.tasks_mut(id) else {
+            return;
+        };
+        let stored = tasks.stored_mut();
+        (stored.is_stated, stored.default_attempts) = (false, None);
+        for task in tasks.rows_mut().filter(|task| task.policy.is_some()) {
+            task.configure(now, |task| task.policy = None);
+        }
+        self.reindex_last_attempts(id);
+    }
+
+    /// Makes a subscription a queue of tasks, unless it is one. Its backlog is then sorted again.
+    pub(super) fn begin_tasks(&mut self, id: SubscriptionId, now: Timestamp) {
+        if !self.has_tasks(id) {
+            self.task_queues.insert(id);
+            self.rebuild_lanes(id, now);
+            self.flow_rules_changed(id, now);
+        }
+    }
+
+    /// Returns the row of a task that a worker or an operator names, which is added if it is missing.
+    fn named_task(&mut self, id: SubscriptionId, name: &str) -> Result<&mut Task, WireError> {
+        let known = self.tasks_mut(id).and_then(|tasks| tasks.id(name));
+        let task = known.or_else(|| self.add_task(id, name, TASKS_OF_QUEUE_MAX));
+        let found = self.tasks_mut(id).zip(task);
+        found.map(|(tasks, task)| tasks.row_mut(task)).ok_or_else(|| {
+            let text = format!(
+                "there is no room for the task {name:?}: a queue may have {TASKS_OF_QUEUE_MAX} tasks, and a broker \
+                 {TASKS_MAX}; remove the jobs, dead letters and controls of tasks that are no longer used"
+            );
+            WireError::new(ErrorCode::LimitReached, text)
+        })
+    }
+
+    fn add_task(&mut self, id: SubscriptionId, name: &str, names_max: usize) -> Option<TaskId> {
+        let queues = self.task_queues.iter();
+        let queues = queues.filter_map(|id| self.subscriptions.get(id)?.tasks());
+        let (in_all, now) = (queues.map(Tasks::name_count).sum::<usize>(), self.last);
+        // The names of jobs leave as much room in the broker as they do in their queue.
+        let has_room = in_all < TASKS_MAX - (TASKS_OF_QUEUE_MAX - names_max);
+        let tasks = self.tasks_mut(id)?;
+        tasks.add(name, has_room && tasks.name_count() < names_max, now)
+    }
+
+    fn sort_dead(&mut self, id: SubscriptionId, from: u64, offsets: &[Offset], names: &TaskNames) {
+        let numbers = self.number_tasks(id, names.iter());
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        for (Offset(offset), task) in offsets.iter().zip(numbers) {
+            if sub.dead.contains(*offset)
+                && let Some(tasks) = sub.tasks_mut()
+            {
+                tasks.note_death(*offset, Some(task));
+            }
+        }
+        if let Some((stored, last)) = sub.tasks_mut().map(Tasks::stored_mut).zip(offsets.last())
+            && stored.dead_sorted_to == from
+        {
+            stored.dead_sorted_to = last.0.saturating_add(1);
+        }
+    }
+
+    /// Returns the tokens of a job that is about to be released, and remembers that its worker could not run it.
+    fn note_unrunnable(
+        &mut self,
+        id: SubscriptionId,
+        lease: LeaseName,
+        reason: &str,
+        now: Timestamp,
+    ) {
+        let is_current = self.timed_lease(id, lease).is_some();
+        let Some(sub) = self.subscriptions.get_mut(&id).filter(|_| is_current) else {
+            return;
+        };
+        if let Some(bucket) = Bucket::of(&sub.rules) {
+            sub.flow.full_at_ns = bucket.refund(sub.flow.full_at_ns);
+            self.dirty.mark(dirty::flow(id, 0));
+        }
+        if let Some(task) = sub.task_mut(lease.offset.0)
+            && let Some(bucket) = task.bucket()
+        {
+            task.full_at_ns = bucket.refund(task.full_at_ns);
+        }
+        let task = sub.task_id(lease.offset.0).unwrap_or_default();
+        let earlier = sub
+            .dispatch
+            .unrunnable
+            .get(&task)
+            .filter(|it| it.until > now);
+        let report = Unrunnable {
+            since: earlier.map_or(now, |it| it.since),
+            until: now.plus_ms(UNRUNNABLE_REPORTED_MS),
+            reason: reason.to_owned(),
+        };
+        sub.dispatch.unrunnable.insert(task, report);
+    }
+
+    fn tasks_mut(&mut self, id: SubscriptionId) -> Option<&mut Tasks> {
+        self.subscriptions.get_mut(&id)?.tasks_mut()
+    }
+}
+
+impl Subscription {
+    fn set_aside(&mut self, offsets: &[Offset]) {
+        self.dispatch.lanes.is_aside_proposed = false;
+        for Offset(offset) in offsets {
+            let kind = self.job_kind(*offset);
+            if let Some(lanes) = self.lanes.as_mut().filter(|it| it.layout.sets_aside())
+                && lanes
+                    .members
+                    .get(*offset)
+                    .is_some_and(|it| it.stage().is_ready())
+            {
+                lanes.set_stage(*offset, Stage::Aside(kind));
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Holds back the jobs of single tasks in a queue whose lanes are its keys.
+//!
+//! A walk that reaches a job which it cannot give proposes to set it aside, so that no later walk steps over it. Such a job
+//! is delivered from `Tasks::aside` once its task allows that. It still holds its ordered key, and the limits per key apply.
+
+use std::collections::BTreeMap;
+
+use millpond_protocol::Offset;
+
+use super::walk::Walk;
+use crate::dispatch::ready::Dispatcher;
+use crate::effect::Proposal;
+use crate::limits::LANE_SKIPS_MAX;
+use crate::record::{Record, TaskChange, TaskRecord};
+use crate::state::subscription::lanes::Lanes;
+use crate::state::subscription::tasks::{AsideKey, Tasks};
+
+/// The part of a pass that concerns the jobs that are, or will be, set aside.
+#[derive(Default)]
+pub(in crate::dispatch::ready) struct AsidePass {
+    held: Vec<Offset>,
+    /// For the first key of each task, rank and kind, the group that has the next turn.
+    turns: BTreeMap<AsideKey, AsideKey>,
+    /// The task, rank and kind that was served last.
+    last: Option<AsideKey>,
+}
+
+impl Dispatcher<'_> {
+    /// Returns whether a job that a walk has reached may be delivered as far as its task is concerned, and counts it if so.
+    pub(super) fn passes_task(&self, walk: &mut Walk, offset: u64) -> bool {
+        let Some((tasks, id)) = self.sub.tasks().zip(self.sub.task_id(offset)) else {
+            return true;
+        };
+        let kind = self.sub.job_kind(offset);
+        if self.accepts(id) && self.room_of(&mut walk.tasks, tasks, id, kind) > 0 {
+            walk.tasks.count(id);
+            return true;
+        }
+        walk.aside.held.push(Offset(offset));
+        walk.skips += 1;
+        false
+    }
+
+    /// Adds jobs that are aside to a share, until it has `share`. It takes only ranks below `rank_end`.
+    pub(super) fn choose_aside(
+        &self,
+        walk: &mut Walk,
+        lanes: &Lanes,
+        (share, rank_end): (u64, u8),
+        offsets: &mut Vec<u64>,
+    ) {
+        let tasks = lanes.tasks.as_deref();
+        let Some(tasks) = tasks.filter(|it| !it.aside.is_empty() && !walk.is_behind) else {
+            return;
+        };
+        let after = |first: &AsideKey| tasks.aside.first_in(first.of_same_kind().end().next()..);
+        let mut firsts = Vec::from_iter(std::iter::successors(tasks.aside.first_in(..), after));
+        // Priorities come first, and within one the tasks take turns.
+        let last = walk
+            .aside
+            .last
+            .unwrap_or(self.sub.dispatch.lanes.last_aside);
+        firsts.retain(|first| first.rank() < rank_end);
+        firsts.sort_by_key(|first| (first.rank(), *first <= last));
+        for per_group in [1, u64::MAX] {
+            for first in &firsts {
+                let wanted = share.saturating_sub(offsets.len() as u64);
+                if wanted > 0 && self.accepts(first.task()) {
+                    let room = self.room_of(&mut walk.tasks, tasks, first.task(), first.kind());
+                    self.take_aside(walk, tasks, *first, (wanted.min(room), per_group), offsets);
+                } else if wanted > 0 {
+                    walk.tasks.has_declined = true;
+                }
+            }
+        }
+    }
+
+    /// Proposes to set aside the jobs that a walk has passed over, and keeps its turns for the next pass.
+    pub(super) fn conclude_aside(&mut self) {
+        let pass = &mut self.walk.aside;
+        let is_empty = self.sub.tasks().is_none_or(|it| it.aside.is_empty());
+        let state = &mut self.sub.dispatch.lanes;
+        match is_empty {
+            true => state.aside_turns.clear(),
+            false => state.aside_turns.extend(&pass.turns),
+        }
+        state.last_aside = pass.last.unwrap_or(state.last_aside);
+        let offsets = std::mem::take(&mut pass.held);
+        // Another consumer may take these jobs once they are aside, and more may be ready behind them.
+        state.is_deferred |= !offsets.is_empty();
+        if !offsets.is_empty() && !std::mem::replace(&mut state.is_aside_proposed, true) {
+            self.out
+                .push(Proposal::Log(Record::Tasks(Box::new(TaskRecord {
+                    subscription: self.sub.id,
+                    change: TaskChange::SetAside { offsets },
+                }))));
+        }
+    }
+
+    /// Takes up to `max` jobs that have the task, rank and kind of `first`, and `per_group` of each key.
+    fn take_aside(
+        &self,
+        walk: &mut Walk,
+        tasks: &Tasks,
+        first: AsideKey,
+        (max, per_group): (u64, u64),
+        offsets: &mut Vec<u64>,
+    ) {
+        let (all, end) = (first.of_same_kind(), offsets.len() as u64 + max);
+        let stored = self.sub.dispatch.lanes.aside_turns.get(all.start());
+        let turn = *walk
+            .aside
+            .turns
+            .get(all.start())
+            .or(stored)
+            .unwrap_or(all.start());
+        let groups_from = |from: AsideKey| {
+            let head = |from| tasks.aside.first_in(from..).filter(|key| all.contains(key));
+            std::iter::successors(head(from), move |key| head(key.group().end().next()))
+        };
+        let earlier = groups_from(*all.start()).take_while(|key| *key < turn);
+        for head in groups_from(turn).chain(earlier).take(LANE_SKIPS_MAX) {
+            let wanted = end.saturating_sub(offsets.len() as u64).min(per_group);
+            if wanted == 0 {
+                break;
+            }
+            walk.aside
+                .turns
+                .insert(*all.start(), head.group().end().next());
+            // This pass does not count against a key's limits, so it gives such a key one job.
+            let is_limited = self.sub.has_limited_keys();
+            let jobs = tasks.aside.keys(head.group()).map(AsideKey::offset);
+            let jobs = jobs.take(if is_limited { 1 } else { LANE_SKIPS_MAX });
+            let jobs = jobs
+                .filter(|offset| !offsets.contains(offset) && self.may_lease_aside(head, *offset));
+            for offset in Vec::from_iter(jobs.take(wanted as usize)) {
+                offsets.push(offset);
+                walk.tasks.count(first.task());
+                walk.aside.last = Some(*all.end());
+            }
+        }
+    }
+
+    fn may_lease_aside(&self, group: AsideKey, offset: u64) -> bool {
+        self.is_retry_available(offset)
+            && self.sub.lanes_admit(offset)
+            && self.sub.key_outage_admits(offset, self.now)
+            && !self.sub.dispatch.held_keys.contains_key(&group.key())
+    }
+}

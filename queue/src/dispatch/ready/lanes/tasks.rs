@@ -1,0 +1,310 @@
+//! Chooses the next jobs of a queue whose lanes are its tasks, and decides which tasks a consumer may get.
+//!
+//! A queue has few such lanes, so each choice compares them all. That lets every consumer of a pass have its own tasks
+//! and its own order.
+
+use std::collections::BTreeMap;
+
+use millpond_protocol::Timestamp;
+use millpond_protocol::rules::TaskOrder;
+
+use super::walk::{Cursor, Kind, Walk};
+use crate::dispatch::ready::Dispatcher;
+use crate::policy::mix;
+use crate::record::LaneId;
+use crate::state::subscription::lanes::{Lanes, Turn};
+use crate::state::subscription::tasks::{JobKind, TaskChoice, TaskId, Tasks, Worker};
+use crate::state::volatile::timers::Timer;
+
+/// The part of a pass that concerns tasks.
+#[derive(Default)]
+pub(in crate::dispatch::ready) struct TaskPass {
+    /// The lanes that may have more to give. `None` until the turns are read.
+    lanes: Option<Vec<TaskLane>>,
+    tickets: u64,
+    /// The deliveries of this pass, for each task that has limits.
+    given: BTreeMap<TaskId, u64>,
+    /// The earliest time at which a held task allows a delivery without a new record.
+    more_at: Option<Timestamp>,
+    /// The consumer being served has declined a job that another may take.
+    pub has_declined: bool,
+}
+
+struct TaskLane {
+    task: TaskId,
+    turn: Turn,
+    /// `None` until the lane is read.
+    cursor: Option<Cursor>,
+    is_declined: bool,
+}
+
+impl TaskPass {
+    /// Notes a delivery of a task that has limits.
+    pub fn count(&mut self, task: TaskId) {
+        *self.given.entry(task).or_default() += 1;
+    }
+}
+
+impl TaskLane {
+    fn cursor(&mut self, lanes: &Lanes) -> Option<&mut Cursor> {
+        if self.cursor.is_none() {
+            let key = self.task.key();
+            self.cursor = Cursor::at(&*lanes.keys.get(key)?, key, self.turn.priority());
+        }
+        self.cursor.as_mut()
+    }
+}
+
+impl Dispatcher<'_> {
+    /// Returns up to `share` jobs for the consumer being served.
+    pub(super) fn choose_by_task(&self, walk: &mut Walk, lanes: &Lanes, share: u64) -> Vec<u64> {
+        let Some(tasks) = lanes.tasks.as_deref() else {
+            return Vec::new();
+        };
+        let mut open = walk.tasks.lanes.take().unwrap_or_else(|| {
+            let lane = |(turn, key)| TaskLane {
+                task: TaskId::of_key(key),
+                turn,
+                cursor: None,
+                is_declined: false,
+            };
+            lanes.turns_from(Turn::default()).map(lane).collect()
+        });
+        open.iter_mut().for_each(|lane| lane.is_declined = false);
+        let (is_fair, mut offsets) = (self.is_fair_to_tasks(tasks), Vec::new());
+        let mut first_kind = Kind::first(!self.sub.dispatch.new_first);
+        while (offsets.len() as u64) < share && !walk.is_stopped() {
+            // Step 1: find the lane that is next, and the line that it would rather give from.
+            let next = match is_fair {
+                true => fairest(&open).map(|index| (index, None)),
+                false => self.earliest(&mut open, lanes, first_kind),
+            };
+            let Some((index, kind)) = next else { break };
+            let lane = &mut open[index];
+            if !self.accepts(lane.task) {
+                (lane.is_declined, walk.tasks.has_declined) = (true, true);
+                continue;
+            }
+
+            // Step 2: take a job from it. A lane that has none to give has none for any consumer of this pass.
+            let Some((offset, kind)) = self.next_of_task(&mut walk.tasks, lanes, lane, kind) else {
+                open.swap_remove(index);
+                continue;
+            };
+            if !self.is_retry_available(offset) {
+                walk.skips += 1;
+                continue;
+            }
+            offsets.push(offset);
+            first_kind = kind.other();
+
+            // Step 3: send it to the back, as `apply` will.
+            walk.tasks.tickets += 1;
+            lane.turn.ticket = lanes.progress.next_ticket + walk.tasks.tickets;
+            let task = lane.task;
+            if tasks.row(task).is_restricted() {
+                walk.tasks.count(task);
+            }
+            for sibling in open.iter_mut().filter(|it| it.task == task) {
+                sibling.turn.leases += 1;
+            }
+        }
+        walk.tasks.lanes = Some(open);
+        offsets
+    }
+
+    /// Returns whether the consumer being served takes the jobs of a task.
+    pub(super) fn accepts(&self, id: TaskId) -> bool {
+        self.is_accepted_by(self.taker, id)
+    }
+
+    /// Likewise, for any take, or for a session.
+    pub(in crate::dispatch::ready) fn is_accepted_by(
+        &self,
+        taker: Option<u64>,
+        id: TaskId,
+    ) -> bool {
+        let choice = self.choice(taker).filter(|_| id != TaskId::OTHER);
+        let Some((choice, tasks)) = choice.zip(self.sub.tasks()) else {
+            return true;
+        };
+        let name = &tasks.row(id).name;
+        // Where keys take turns, passing over a task would set its whole backlog aside.
+        let has_keys = self
+            .sub
+            .lanes
+            .as_ref()
+            .is_some_and(|it| it.layout.uses_keys);
+        (has_keys || !choice.except.contains(name))
+            && self
+                .worker(taker)
+                .is_none_or(|worker| worker.has_task(name))
+    }
+
+    /// Returns whether a suspect's task allows its delivery, and any consumer would take it. Otherwise it would hold up
+    /// the suspects behind it.
+    pub(in crate::dispatch::ready) fn may_isolate(&self, pass: &mut TaskPass, offset: u64) -> bool {
+        self.sub
+            .tasks()
+            .zip(self.sub.task_id(offset))
+            .is_none_or(|(tasks, id)| {
+                let is_wanted = || {
+                    self.takers()
+                        .any(|taker| self.is_accepted_by(Some(taker.id), id))
+                };
+                self.room_of(pass, tasks, id, JobKind::Tried) > 0
+                    && (!self.sub.sessions.is_empty() || is_wanted())
+            })
+    }
+
+    /// Ends a pass: arms the timer for the tasks that it found held, and has their jobs set aside if need be.
+    pub(in crate::dispatch::ready) fn conclude_tasks(&mut self) {
+        if let Some(at) = self.walk.tasks.more_at {
+            self.timers.arm(Timer::Subscription(self.sub.id), at);
+        }
+        if self
+            .sub
+            .lanes
+            .as_ref()
+            .is_some_and(|it| it.layout.sets_aside())
+        {
+            self.conclude_aside();
+        }
+    }
+
+    /// Returns whether a job may go to the consumer being served although this pass cannot count it against any limit.
+    pub(in crate::dispatch::ready) fn is_task_free(&self, id: Option<TaskId>) -> bool {
+        let both = self.sub.tasks().zip(id);
+        both.is_none_or(|(tasks, id)| !tasks.row(id).is_restricted() && self.accepts(id))
+    }
+
+    /// Returns how many more jobs of this kind a task allows in this pass.
+    pub(super) fn room_of(
+        &self,
+        pass: &mut TaskPass,
+        tasks: &Tasks,
+        id: TaskId,
+        kind: JobKind,
+    ) -> u64 {
+        let task = tasks.row(id);
+        if !task.is_restricted() {
+            return u64::MAX;
+        }
+        let given = pass.given.get(&id).copied().unwrap_or(0);
+        let allowance = self.sub.task_allowance(task, kind, given, self.now);
+        pass.more_at = pass.more_at.into_iter().chain(allowance.more_at).min();
+        allowance.count
+    }
+
+    fn choice(&self, taker: Option<u64>) -> Option<&TaskChoice> {
+        let take = self.worker_takes.open.get(&taker?)?;
+        take.choices.get(&self.sub.id)
+    }
+
+    fn worker(&self, taker: Option<u64>) -> Option<&Worker> {
+        let id = self.choice(taker)?.worker.as_deref()?;
+        self.sub.dispatch.workers.all.get(id)
+    }
+
+    /// Earlier releases promised sending order, which a program can rely on if its jobs run one at a time.
+    fn is_fair_to_tasks(&self, tasks: &Tasks) -> bool {
+        // After a restart, a worker's slots are unknown until it has registered again.
+        let may_have_one_slot = || {
+            let registers = self
+                .choice(self.taker)
+                .is_some_and(|it| it.worker.is_some());
+            registers
+                && self
+                    .worker(self.taker)
+                    .is_none_or(|it| it.registration.slots == Some(1))
+        };
+        match self.sub.rules.task_order {
+            Some(order) => order == TaskOrder::Fair,
+            None => {
+                tasks.stored().is_stated
+                    && self.sub.id >= self.fair_from
+                    && self.sub.config.max_in_flight > 1
+                    && self.sub.rules.max_retrying.is_none()
+                    && !may_have_one_slot()
+            }
+        }
+    }
+
+    /// Returns the lane whose job was sent first. Within a priority, those of the kind `first` precede the others.
+    fn earliest(
+        &self,
+        open: &mut [TaskLane],
+        lanes: &Lanes,
+        first: Kind,
+    ) -> Option<(usize, Option<Kind>)> {
+        let mut best = None;
+        for (index, lane) in open
+            .iter_mut()
+            .enumerate()
+            .filter(|(_, it)| !it.is_declined)
+        {
+            let rank = lane.turn.rank;
+            for kind in [Kind::New, Kind::Retry] {
+                let offset = lane.cursor(lanes).and_then(|it| it.peek(kind, lanes));
+                let place = offset.map(|offset| ((rank, kind != first, offset), index, kind));
+                best = best
+                    .into_iter()
+                    .chain(place)
+                    .min_by_key(|(place, ..)| *place);
+            }
+        }
+        best.map(|(_, index, kind)| (index, Some(kind)))
+    }
+
+    /// Moves a lane to its next job, if its task allows one. New jobs and retries alternate, unless `first` is given.
+    fn next_of_task(
+        &self,
+        pass: &mut TaskPass,
+        lanes: &Lanes,
+        lane: &mut TaskLane,
+        first: Option<Kind>,
+    ) -> Option<(u64, Kind)> {
+        let (tasks, id) = (lanes.tasks.as_deref()?, lane.task);
+        if tasks.row(id).paused_at.is_some() {
+            return None;
+        }
+        let cursor = lane.cursor(lanes)?;
+        let first = first.unwrap_or(Kind::first(cursor.is_retry_next));
+        let kind = [first, first.other()].into_iter().find(|kind| {
+            let job_kind = match kind {
+                Kind::New if self.sub.dispatch.awaits_fewer_retries => return false,
+                Kind::New => JobKind::Untried,
+                Kind::Retry => JobKind::Tried,
+            };
+            cursor.peek(*kind, lanes).is_some() && self.room_of(pass, tasks, id, job_kind) > 0
+        })?;
+        let outage = tasks.row(id).breaker.outage();
+        let outage = outage.filter(|it| it.is_holding && kind == Kind::New);
+        let probe = outage.and_then(|it| far_probe(lanes, cursor.id, it.untried_probes));
+        let probe = probe.filter(|offset| self.is_retry_available(*offset));
+        Some((probe.or_else(|| cursor.take(kind, lanes))?, kind))
+    }
+}
+
+/// Returns the lane of the highest priority whose task runs the fewest jobs, and among those the one that has waited longest.
+fn fairest(open: &[TaskLane]) -> Option<usize> {
+    let accepted = open.iter().enumerate().filter(|(_, it)| !it.is_declined);
+    accepted
+        .min_by_key(|(_, it)| it.turn)
+        .map(|(index, _)| index)
+}
+
+/// Returns the `nth` untried probe of an outage, unless it is the lane's first job. Bad jobs are often sent together, so
+/// probes take turns between the start of the backlog, its end and a place between.
+fn far_probe(lanes: &Lanes, id: LaneId, nth: u64) -> Option<u64> {
+    let row = lanes.keys.get(id.key)?;
+    let line = &row.lane(id.priority)?.main;
+    let (first, last) = (line.first()?, row.newest);
+    let from = match nth % 3 {
+        0 => return None,
+        1 => last,
+        _ => first + mix(nth) % (last.saturating_sub(first) + 1),
+    };
+    let (_, offset) = line.starting_at(id.lines().0, from, &lanes.tails).next()?;
+    Some(offset)
+}

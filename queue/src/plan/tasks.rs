@@ -1,0 +1,277 @@
+//! Keeps the list of registered workers, and plans the records that store their policies and an operator's controls.
+//!
+//! During a deployment, workers state different policies for one task. That of the most recently started live worker
+//! counts, so both a deployment and a rollback take effect with their first worker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use millpond_protocol::call::ControlTask;
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::limits::{DELAY_MS_MAX, NAME_BYTES_MAX};
+use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
+
+use crate::level::Level;
+use crate::limits::{
+    REGISTRATIONS_MAX, STATED_TASKS_MAX, STATEMENT_TASKS_MAX, STATEMENTS_COMPARED_MS,
+    WITHDRAW_AFTER_MS, WORKER_REMEMBERED_MS,
+};
+use crate::queue::Queue;
+use crate::record::{Record, TaskChange, TaskPolicy, TaskRate, TaskRecord};
+use crate::state::subscription::Subscription;
+use crate::state::subscription::tasks::{Registration, Statement, Worker};
+
+impl Queue {
+    /// Adds a worker to a subscription, or replaces its tasks. The caller then logs [`Self::stated_policies`].
+    pub fn register_worker(
+        &mut self,
+        id: SubscriptionId,
+        registration: Registration,
+        statement: Statement,
+        now: Timestamp,
+    ) -> Result<(), WireError> {
+        self.check_task_queue(id)?;
+        check_statement(&statement)?;
+        self.forget_workers(WORKER_REMEMBERED_MS, now);
+        let Some(workers) = self.subscriptions.get(&id).map(|it| &it.dispatch.workers) else {
+            return Ok(());
+        };
+        let mut statements = workers.all.values().map(|worker| &worker.statement);
+        let shared = statements.find(|known| ***known == statement).cloned();
+        let earlier = workers.all.get(&registration.id);
+        let start = Timestamp(
+            now.0
+                .saturating_sub(registration.uptime_ms.saturating_mul(1_000)),
+        );
+        let started_at = earlier.map_or(start, |worker| worker.started_at);
+        let new_tasks = shared.as_ref().map_or(statement.policies.len(), |_| 0);
+        self.make_room_for_worker(earlier.is_none().into(), new_tasks, now)?;
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            let workers = &mut sub.dispatch.workers;
+            (workers.seen_at, workers.compared_at) = (now, Timestamp(0));
+            let worker = Worker {
+                statement: shared.unwrap_or_else(|| Arc::new(statement)),
+                registration,
+                started_at,
+                seen_at: now,
+            };
+            workers.all.insert(worker.registration.id.clone(), worker);
+        }
+        self.scheduler.registered_with.insert(id);
+        self.wake(id);
+        Ok(())
+    }
+
+    /// Notes a request of a worker that has registered. Returns false if the subscription does not know it.
+    pub fn refresh_worker(&mut self, id: SubscriptionId, worker: &str, now: Timestamp) -> bool {
+        let sub = self.subscriptions.get_mut(&id);
+        sub.is_some_and(|sub| sub.dispatch.workers.refresh(worker, now))
+    }
+
+    /// Removes a worker that has stopped.
+    pub fn unregister_worker(&mut self, id: SubscriptionId, worker: &str) {
+        if let Some(dispatch) = self.subscriptions.get_mut(&id).map(|sub| &mut sub.dispatch)
+            && let Some(worker) = dispatch.workers.all.remove(worker)
+        {
+            dispatch.taker_names.remove(&worker.registration.name);
+        }
+    }
+
+    /// Returns the record that brings the stored policies into line with those of the live workers, if they differ. Unless
+    /// a worker has just registered, they are compared only once a second.
+    pub fn stated_policies(&mut self, id: SubscriptionId, now: Timestamp) -> Option<TaskRecord> {
+        let sub = self.subscriptions.get_mut(&id)?;
+        if now.ms_since(sub.dispatch.workers.compared_at) < STATEMENTS_COMPARED_MS {
+            return None;
+        }
+        let change = changed_policies(sub, now);
+        // A difference is found again until its record has been applied, so that no worker takes a job before that.
+        if change.is_none() {
+            sub.dispatch.workers.compared_at = now;
+        }
+        change.map(|change| TaskRecord {
+            subscription: id,
+            change,
+        })
+    }
+
+    /// Notes a take by a library's worker that does not register. Returns the record that withdraws the stored policies,
+    /// if only such workers are left, as after a rollback to version 0.3.0.
+    #[must_use]
+    pub fn outdated_policies(&self, id: SubscriptionId, now: Timestamp) -> Option<Record<'static>> {
+        let sub = self.subscriptions.get(&id)?;
+        let seen_at = sub.dispatch.workers.seen_at.max(self.scheduler.started_at);
+        let is_outdated =
+            sub.tasks()?.stored().is_stated && now.ms_since(seen_at) >= WITHDRAW_AFTER_MS;
+        is_outdated.then(|| record(id, TaskChange::Withdraw))
+    }
+
+    /// Returns the record that must precede the release of jobs that their worker cannot run, if the level allows it.
+    #[must_use]
+    pub fn unrunnable_record(
+        &self,
+        id: SubscriptionId,
+        leases: impl Iterator<Item = (LeaseName, String)>,
+    ) -> Option<Record<'static>> {
+        let current = leases.filter(|(lease, _)| self.timed_lease(id, *lease).is_some());
+        let distinct = BTreeMap::from_iter(current.map(|item| (item.0.offset, item)));
+        let leases = Vec::from_iter(distinct.into_values());
+        (self.has_level(Level::Tasks) && !leases.is_empty())
+            .then(|| record(id, TaskChange::Unrunnable { leases }))
+    }
+
+    /// Checks an operator's change to a task, and returns its record.
+    pub fn control_task_record(
+        &self,
+        id: SubscriptionId,
+        control: &ControlTask,
+    ) -> Result<Record<'static>, WireError> {
+        self.check_task_queue(id)?;
+        check_name(&control.task)?;
+        if control.burst.is_some() && control.rate_per_day.is_none_or(|rate| rate == 0) {
+            return Err(invalid("a burst needs a rate; give both".to_owned()));
+        }
+        let rate = control.rate_per_day.map(|per_day| TaskRate {
+            per_day,
+            burst: control.burst.filter(|burst| *burst > 0),
+        });
+        check_limits(rate.unwrap_or_default(), control.max_in_flight.unwrap_or(0))
+            .map_err(invalid)?;
+        let change = TaskChange::Control {
+            task: control.task.clone(),
+            resets: control.reset,
+            paused: control.paused,
+            rate,
+            max_in_flight: control.max_in_flight,
+        };
+        Ok(record(id, change))
+    }
+
+    /// Checks that more registrations and stated tasks fit, if need be in place of workers that have gone silent.
+    fn make_room_for_worker(
+        &mut self,
+        registrations: usize,
+        tasks: usize,
+        now: Timestamp,
+    ) -> Result<(), WireError> {
+        let fits = |queue: &Self| {
+            let ids = queue.scheduler.registered_with.iter();
+            let subs = ids.filter_map(|id| queue.subscriptions.get(id));
+            let workers = subs.flat_map(|sub| sub.dispatch.workers.all.values());
+            let mut seen = BTreeSet::new();
+            let distinct = workers
+                .clone()
+                .filter(|it| seen.insert(Arc::as_ptr(&it.statement)));
+            let stated: usize = distinct.map(|it| it.statement.policies.len()).sum();
+            stated + tasks <= STATED_TASKS_MAX
+                && workers.count() + registrations <= REGISTRATIONS_MAX
+        };
+        if !fits(self) {
+            self.forget_workers(0, now);
+        }
+        fits(self).then_some(()).ok_or_else(|| {
+            let text = format!(
+                "a broker keeps at most {REGISTRATIONS_MAX} registrations of workers, whose different lists have at most \
+                 {STATED_TASKS_MAX} tasks in all"
+            );
+            WireError::new(ErrorCode::LimitReached, text)
+        })
+    }
+
+    /// Forgets the workers that are not alive, and have been silent for `silence_ms`.
+    fn forget_workers(&mut self, silence_ms: u64, now: Timestamp) {
+        self.scheduler.registered_with.retain(|id| {
+            self.subscriptions.get_mut(id).is_some_and(|sub| {
+                let all = &mut sub.dispatch.workers.all;
+                all.retain(|_, it| it.is_alive(now) || now.ms_since(it.seen_at) < silence_ms);
+                !all.is_empty()
+            })
+        });
+    }
+}
+
+fn changed_policies(sub: &Subscription, now: Timestamp) -> Option<TaskChange> {
+    let (statements, tasks) = (sub.dispatch.workers.statements(now), sub.tasks());
+    let default_attempts = statements.first()?.0.default_attempts;
+    let mut wanted = BTreeMap::new();
+    for (name, policy) in statements.iter().flat_map(|(it, _)| &it.policies) {
+        wanted.entry(name).or_insert(policy);
+    }
+    let stored = |name| tasks?.row(tasks?.id(name)?).policy.as_ref();
+    let changed = wanted
+        .into_iter()
+        .filter(|(name, policy)| stored(name) != Some(policy));
+    let changed = changed.map(|(name, policy)| (name.clone(), policy.clone()));
+    let policies = Vec::from_iter(changed.take(STATEMENT_TASKS_MAX));
+    let head = tasks.map(|it| (it.stored().is_stated, it.stored().default_attempts));
+    (head != Some((true, default_attempts)) || !policies.is_empty()).then_some(TaskChange::State {
+        default_attempts,
+        policies,
+    })
+}
+
+fn check_statement(statement: &Statement) -> Result<(), WireError> {
+    let count = statement.policies.len() as u64;
+    within("the number of tasks", count, 0, STATEMENT_TASKS_MAX as u64).map_err(invalid)?;
+    check_attempts(statement.default_attempts).map_err(invalid)?;
+    for (name, policy) in &statement.policies {
+        check_name(name)?;
+        check_policy(policy).map_err(|text| invalid(format!("the task {name:?}: {text}")))?;
+    }
+    Ok(())
+}
+
+fn check_policy(policy: &TaskPolicy) -> Result<(), String> {
+    check_attempts(policy.max_attempts)?;
+    if let Some((initial_ms, max_ms)) = policy.backoff_ms {
+        within("the longest backoff (ms)", max_ms, 0, DELAY_MS_MAX)?;
+        within("the first backoff (ms)", initial_ms, 0, max_ms)?;
+    }
+    let codes = &policy.breaker_codes;
+    within("the number of breaker codes", codes.len() as u64, 0, 16)?;
+    for code in codes {
+        within("a breaker code", (*code).into(), 1, u32::MAX.into())?;
+    }
+    check_limits(policy.rate, policy.max_in_flight)
+}
+
+fn check_attempts(attempts: Option<u32>) -> Result<(), String> {
+    within(
+        "max attempts",
+        attempts.unwrap_or(1).into(),
+        1,
+        u16::MAX.into(),
+    )
+}
+
+fn check_limits(rate: TaskRate, max_in_flight: u32) -> Result<(), String> {
+    within(
+        "the rate per second",
+        rate.per_day.div_ceil(86_400),
+        0,
+        1_000_000,
+    )?;
+    within("the burst", rate.burst.unwrap_or(1).into(), 1, 1_000_000)?;
+    within("max in flight", max_in_flight.into(), 0, 100_000)
+}
+
+fn check_name(name: &str) -> Result<(), WireError> {
+    let (bytes, max) = (name.len() as u64, NAME_BYTES_MAX as u64);
+    within("the length of a task's name in bytes", bytes, 1, max).map_err(invalid)
+}
+
+fn within(name: &str, value: u64, min: u64, max: u64) -> Result<(), String> {
+    let is_valid = (min..=max).contains(&value).then_some(());
+    is_valid.ok_or_else(|| format!("{name} must be from {min} to {max}, not {value}"))
+}
+
+fn invalid(text: String) -> WireError {
+    WireError::new(ErrorCode::InvalidPolicy, text)
+}
+
+fn record(subscription: SubscriptionId, change: TaskChange) -> Record<'static> {
+    Record::Tasks(Box::new(TaskRecord {
+        subscription,
+        change,
+    }))
+}

@@ -1,0 +1,100 @@
+//! The records of a queue of tasks. They need `Level::Tasks`.
+
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::SortedMessage;
+
+/// A change to the tasks of one subscription.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskRecord {
+    pub subscription: SubscriptionId,
+    pub change: TaskChange,
+}
+
+/// Variants are only ever appended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskChange {
+    /// Stores the policies that workers have stated, and leaves those of other tasks. It makes the subscription a queue
+    /// of tasks.
+    State {
+        default_attempts: Option<u32>,
+        policies: Vec<(String, TaskPolicy)>,
+    },
+    /// Forgets all stated policies, because the workers have been replaced by ones that apply their own.
+    Withdraw,
+    /// An operator's change. It makes the subscription a queue of tasks, and `None` leaves a setting as it is.
+    Control {
+        task: String,
+        /// Whether the limits return to the stated ones first.
+        resets: bool,
+        paused: Option<bool>,
+        rate: Option<TaskRate>,
+        max_in_flight: Option<u32>,
+    },
+    /// Like [`LaneRecord::Sort`](super::LaneRecord::Sort), with the task of each entry.
+    Sort {
+        generation: Timestamp,
+        messages: Vec<SortedMessage>,
+        tasks: TaskNames,
+    },
+    /// Gives the tasks of dead letters that were never sorted. The offsets rise, and are all those from `from` on.
+    SortDead {
+        from: Offset,
+        offsets: Vec<Offset>,
+        tasks: TaskNames,
+    },
+    /// Takes ready jobs out of the lanes of their keys, because their tasks are held.
+    SetAside { offsets: Vec<Offset> },
+    /// Precedes the release of jobs that a worker cannot run, each with the worker's reason. They get their tokens back.
+    Unrunnable { leases: Vec<(LeaseName, String)> },
+}
+
+/// The settings that a task has in an application's code.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskPolicy {
+    pub max_attempts: Option<u32>,
+    /// The first and the longest wait, in milliseconds. The wait doubles.
+    pub backoff_ms: Option<(u64, u64)>,
+    /// The codes of the nacks that may mean an outage.
+    pub breaker_codes: Vec<u32>,
+    pub rate: TaskRate,
+    /// 0 for no limit.
+    pub max_in_flight: u32,
+}
+
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskRate {
+    /// 0 for no limit.
+    pub per_day: u64,
+    pub burst: Option<u32>,
+}
+
+/// The tasks of some messages, with each name stored once.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskNames {
+    pub(crate) names: Vec<String>,
+    /// For each message, an index into `names`.
+    pub(crate) indexes: Vec<Option<u16>>,
+}
+
+impl TaskNames {
+    /// Adds the task of the next message. A step has too few messages for the index to overflow.
+    pub(crate) fn push(&mut self, name: Option<&str>) {
+        let index = name.map(|name| {
+            let known = self.names.iter().position(|known| known == name);
+            known.unwrap_or_else(|| {
+                self.names.push(name.to_owned());
+                self.names.len() - 1
+            }) as u16
+        });
+        self.indexes.push(index);
+    }
+
+    /// Returns the task of each message.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Option<&str>> {
+        let name = |index: &Option<u16>| Some(self.names.get(usize::from((*index)?))?.as_str());
+        self.indexes.iter().map(name)
+    }
+}

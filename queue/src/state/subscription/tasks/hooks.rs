@@ -1,0 +1,162 @@
+//! The subscription's side of its tasks: their policies, and what leases, acks and failures do to a task's row.
+
+use std::ops::Range;
+
+use millpond_protocol::Timestamp;
+use millpond_protocol::call::Durations;
+
+use super::{BreakerRules, Event, JobKind, Task, TaskId, Tasks};
+use crate::state::subscription::Subscription;
+use crate::state::subscription::flow::Allowance;
+use crate::state::subscription::lease::LeaseRun;
+
+impl Subscription {
+    /// Returns `None` unless it is a queue of tasks.
+    pub fn tasks(&self) -> Option<&Tasks> {
+        self.lanes.as_ref()?.tasks.as_deref()
+    }
+
+    pub fn tasks_mut(&mut self) -> Option<&mut Tasks> {
+        self.lanes.as_mut()?.tasks.as_deref_mut()
+    }
+
+    /// Returns the task of an unfinished job that has been sorted.
+    pub fn task_id(&self, offset: u64) -> Option<TaskId> {
+        let lanes = self.lanes.as_ref().filter(|it| it.tasks.is_some())?;
+        Some(lanes.members.get(offset)?.task())
+    }
+
+    pub fn task(&self, offset: u64) -> Option<&Task> {
+        Some(self.tasks()?.row(self.task_id(offset)?))
+    }
+
+    pub fn task_mut(&mut self, offset: u64) -> Option<&mut Task> {
+        let id = self.task_id(offset)?;
+        Some(self.tasks_mut()?.row_mut(id))
+    }
+
+    pub fn job_kind(&self, offset: u64) -> JobKind {
+        match self.retries.contains(offset) {
+            true => JobKind::Tried,
+            false => JobKind::Untried,
+        }
+    }
+
+    /// Returns whether the subscription's breaker rules open the breakers of its tasks, and never one of its own. With
+    /// fair sharing they stay with the keys, which stand for tenants, and the pusher judges outages itself.
+    pub fn breaks_by_task(&self) -> bool {
+        self.tasks().is_some() && !self.rules.is_fair() && !self.rules.is_push()
+    }
+
+    /// Returns the number of failures after which a message dies, if its send has chosen `own`, or 0 for none.
+    ///
+    /// Where workers state policies, the subscription's setting is an operator's cap and no default.
+    pub fn max_attempts(&self, offset: u64, own: u16) -> u32 {
+        let own = Some(u32::from(own)).filter(|own| *own > 0);
+        let Some(tasks) = self.tasks().filter(|it| it.stored().is_stated) else {
+            return own.unwrap_or(self.config.max_attempts);
+        };
+        let id = || self.task_id(offset).or_else(|| tasks.task_of_dead(offset));
+        let chosen = own.or_else(|| tasks.stated_attempts(id()?));
+        chosen.unwrap_or(u32::MAX).min(self.config.max_attempts)
+    }
+
+    /// Returns how many more jobs of this kind a task's limits and breaker allow, beyond `given` that are not applied yet.
+    /// A probe is allowed only if there are none of those.
+    pub fn task_allowance(
+        &self,
+        task: &Task,
+        kind: JobKind,
+        given: u64,
+        now: Timestamp,
+    ) -> Allowance {
+        let (own, rules) = (task.allowance(given, now), BreakerRules::of(&self.rules));
+        match task
+            .breaker
+            .probe_allowance(kind, task.jobs.running, rules, now)
+        {
+            Some(probe) if own.count > 0 => Allowance {
+                count: probe.count.saturating_sub(given),
+                ..probe
+            },
+            _ => own,
+        }
+    }
+
+    /// Returns whether its task allows a lease of this message.
+    pub fn task_admits(&self, offset: u64, now: Timestamp) -> bool {
+        let task = self.task(offset).filter(|task| task.is_restricted());
+        task.is_none_or(|task| {
+            self.task_allowance(task, self.job_kind(offset), 0, now)
+                .count
+                > 0
+        })
+    }
+
+    /// Notes a new lease of a job that has been ready since `ready_at`, if that is known.
+    pub fn note_task_lease(&mut self, offset: u64, ready_at: Option<Timestamp>, now: Timestamp) {
+        let (kind, rules) = (self.job_kind(offset), BreakerRules::of(&self.rules));
+        let Some(task) = self.task_mut(offset) else {
+            return;
+        };
+        if let Some(bucket) = task.bucket() {
+            task.full_at_ns = bucket.take(task.full_at_ns, 1, now);
+        }
+        task.breaker.note_lease(offset, kind, rules, now);
+        let waiting = Event::Delivered(since(ready_at, now));
+        task.activity.note(waiting, now);
+    }
+
+    /// Notes the success of jobs that are still members. `run` is their lease, unless that had ended.
+    pub fn note_task_acks(&mut self, offsets: Range<u64>, run: Option<&LeaseRun>, now: Timestamp) {
+        if self.tasks().is_none() {
+            return;
+        }
+        let rules = BreakerRules::of(&self.rules);
+        let started_at = run.map_or(Timestamp(0), |run| run.durable_start(now));
+        let running = since(run.and_then(LeaseRun::start), now);
+        for offset in offsets {
+            let Some((id, tasks)) = self.task_id(offset).zip(self.tasks_mut()) else {
+                continue;
+            };
+            tasks.stored_mut().failing = 0;
+            let mark = tasks.marks.get(offset).map(|mark| *mark);
+            let task = tasks.row_mut(id);
+            task.breaker.succeed(mark, started_at, rules, now);
+            (task.last_success_at, task.streak, task.active_at) = (Some(now), None, now);
+            task.activity.note(Event::Acked(running), now);
+        }
+    }
+
+    /// Notes that a job which is still a member dies.
+    pub fn note_task_death(&mut self, offset: u64, now: Timestamp) {
+        if let Some(task) = self.task_mut(offset) {
+            (task.last_dead_at, task.active_at) = (Some(now), now);
+            task.activity.note(Event::Died, now);
+        }
+    }
+
+    /// Returns the first of the dead letters whose tasks the sorter has yet to read.
+    pub fn first_unsorted_dead(&self) -> Option<u64> {
+        let tasks = self.tasks().filter(|it| it.dead.len() < self.dead.len())?;
+        self.dead.first_in(tasks.stored().dead_sorted_to..)
+    }
+}
+
+impl LeaseRun {
+    /// Returns when its attempt began, as far as this member knows.
+    pub fn start(&self) -> Option<Timestamp> {
+        self.started_at.or(self.term.map(|term| term.taken_at))
+    }
+
+    /// Returns when its attempt began, as far as the log shows. That of a session is taken to begin as it ends.
+    pub fn durable_start(&self, now: Timestamp) -> Timestamp {
+        self.term.map_or(now, |term| term.taken_at)
+    }
+}
+
+fn since(start: Option<Timestamp>, now: Timestamp) -> Durations {
+    start.map_or_else(Durations::default, |start| {
+        Durations::between(start, now, 1)
+    })
+}

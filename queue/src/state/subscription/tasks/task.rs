@@ -1,0 +1,177 @@
+//! One task: its stated policy, an operator's controls, its counts and its latest outcomes.
+
+use millpond_protocol::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::activity::Activity;
+use super::breaker::Breaker;
+use crate::record::{FailureKind, TaskPolicy, TaskRate};
+use crate::state::subscription::flow::{Allowance, Bucket};
+use crate::state::subscription::lanes::Stage;
+
+/// A stated task keeps its row for this long after its last job. Replaying a log depends on this value.
+const STATED_KEPT_MS: u64 = 24 * 3_600_000;
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Task {
+    pub name: String,
+    pub policy: Option<TaskPolicy>,
+    pub paused_at: Option<Timestamp>,
+    /// These two are an operator's, and replace the policy's.
+    pub rate_override: Option<TaskRate>,
+    pub max_in_flight_override: Option<u32>,
+    /// When the rate's bucket will be full again, in nanoseconds of broker time.
+    pub full_at_ns: u64,
+    pub breaker: Breaker,
+    pub jobs: JobCounts,
+    pub dead: u64,
+    /// When it was last named by a job, a worker's changed policy or an operator.
+    pub active_at: Timestamp,
+    pub last_success_at: Option<Timestamp>,
+    pub last_failure: Option<LastFailure>,
+    pub last_dead_at: Option<Timestamp>,
+    /// The time of the first failed attempt since the last success, and the number of those.
+    pub streak: Option<(Timestamp, u64)>,
+    #[serde(skip)]
+    pub activity: Activity,
+}
+
+/// A task's unfinished jobs.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JobCounts {
+    pub ready: u64,
+    pub running: u64,
+    pub delayed: u64,
+    pub retrying: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LastFailure {
+    pub at: Timestamp,
+    pub offset: u64,
+    pub consumer: String,
+    pub kind: FailureKind,
+    pub code: u32,
+    pub error: String,
+}
+
+impl JobCounts {
+    pub fn of_stage(&mut self, stage: Stage) -> &mut u64 {
+        match stage {
+            Stage::New | Stage::Due(_) | Stage::Aside(_) => &mut self.ready,
+            Stage::Leased => &mut self.running,
+            Stage::Delayed => &mut self.delayed,
+            Stage::Backoff | Stage::Isolated => &mut self.retrying,
+        }
+    }
+
+    pub fn is_empty(self) -> bool {
+        self == Self::default()
+    }
+}
+
+impl Task {
+    pub(super) fn named(name: &str, now: Timestamp) -> Self {
+        Self {
+            name: name.to_owned(),
+            active_at: now,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn note_stage(&mut self, offset: u64, before: Option<Stage>, after: Option<Stage>) {
+        if let Some(stage) = before {
+            let count = self.jobs.of_stage(stage);
+            *count = count.saturating_sub(1);
+        }
+        if let Some(stage) = after {
+            *self.jobs.of_stage(stage) += 1;
+        }
+        if before == Some(Stage::Leased) {
+            self.breaker.end_probe(|probe| probe == offset);
+        }
+        if self.jobs.is_empty() {
+            // Nothing is left to probe with, so the next failure is judged afresh.
+            self.breaker.reset();
+        }
+    }
+
+    pub(super) fn forget_members(&mut self) {
+        self.jobs = JobCounts::default();
+        self.breaker.end_probe(|_| true);
+    }
+
+    /// Makes a change that may alter the rate. The task keeps at most the tokens that it has, so no change grants a burst.
+    pub fn configure(&mut self, now: Timestamp, change: impl FnOnce(&mut Self)) {
+        let before = self.bucket();
+        change(self);
+        self.active_at = now;
+        self.full_at_ns = match (before, self.bucket()) {
+            (Some(before), Some(after)) => after.continued(before, self.full_at_ns, now),
+            _ => 0,
+        };
+    }
+
+    pub fn rate(&self) -> TaskRate {
+        let stated = self.policy.as_ref().map(|policy| policy.rate);
+        self.rate_override.or(stated).unwrap_or_default()
+    }
+
+    pub fn bucket(&self) -> Option<Bucket> {
+        Bucket::of_task(self.rate())
+    }
+
+    pub fn max_in_flight(&self) -> Option<u32> {
+        let stated = self.policy.as_ref().map(|policy| policy.max_in_flight);
+        let max = self.max_in_flight_override.or(stated);
+        max.filter(|max| *max > 0)
+    }
+
+    /// Returns how many more of its jobs may run at once.
+    pub fn free_leases(&self) -> u64 {
+        let max = self.max_in_flight().into_iter().chain(self.breaker.ramp());
+        let free = |max: u32| u64::from(max).saturating_sub(self.jobs.running);
+        max.min().map_or(u64::MAX, free)
+    }
+
+    /// Returns how many more leases its pause and its limits allow, beyond `given` that are not applied yet.
+    pub fn allowance(&self, given: u64, now: Timestamp) -> Allowance {
+        let free = match self.paused_at {
+            Some(_) => 0,
+            None => self.free_leases().saturating_sub(given),
+        };
+        let Some(bucket) = self.bucket().filter(|_| free > 0) else {
+            return Allowance {
+                count: free,
+                more_at: None,
+            };
+        };
+        let full_at_ns = bucket.take(self.full_at_ns, given, now);
+        let count = bucket.tokens(full_at_ns, now).min(free);
+        let more_at = (count == 0).then(|| bucket.first_token_at(full_at_ns));
+        Allowance { count, more_at }
+    }
+
+    /// Returns whether anything of its own may hold its jobs back.
+    pub fn is_restricted(&self) -> bool {
+        self.paused_at.is_some()
+            || self.free_leases() < u64::MAX
+            || self.bucket().is_some()
+            || self.breaker.outage().is_some()
+    }
+
+    pub fn has_controls(&self) -> bool {
+        self.paused_at.is_some()
+            || self.rate_override.is_some()
+            || self.max_in_flight_override.is_some()
+    }
+
+    /// Returns whether its row may go to another name. One that the record being applied has named may not.
+    pub(super) fn is_unused(&self, now: Timestamp) -> bool {
+        let kept_ms = self.policy.as_ref().map_or(0, |_| STATED_KEPT_MS);
+        self.jobs.is_empty()
+            && self.dead == 0
+            && !self.has_controls()
+            && self.active_at.plus_ms(kept_ms) < now
+    }
+}

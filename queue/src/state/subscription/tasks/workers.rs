@@ -1,0 +1,96 @@
+//! The workers that have registered with a subscription, and the tasks that each has. Volatile: after a restart or a
+//! failover, workers learn that they are unknown, and register again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use millpond_protocol::Timestamp;
+
+use crate::limits::WORKER_ALIVE_MS;
+use crate::record::TaskPolicy;
+
+/// What a worker says about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Registration {
+    /// Identifies one run of a worker. The caller makes sure that no token can use the ids of another.
+    pub id: String,
+    /// The name that its takes give.
+    pub name: String,
+    pub version: Option<String>,
+    pub library: Option<String>,
+    pub uptime_ms: u64,
+    /// The number of the subscription's jobs that it can run at once.
+    pub slots: Option<u32>,
+}
+
+/// The tasks that a worker has in one queue.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Statement {
+    pub default_attempts: Option<u32>,
+    pub policies: BTreeMap<String, TaskPolicy>,
+}
+
+/// The tasks that one take accepts of one subscription.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TaskChoice {
+    /// The id of the registration, whose tasks it accepts. Any task is accepted while that is unknown.
+    pub worker: Option<Arc<str>>,
+    pub except: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+pub struct Worker {
+    pub registration: Registration,
+    /// Workers that run the same code share one.
+    pub statement: Arc<Statement>,
+    pub started_at: Timestamp,
+    pub seen_at: Timestamp,
+}
+
+#[derive(Debug, Default)]
+pub struct Workers {
+    /// By the ids of their registrations. One that has gone silent stays until its room is needed.
+    pub all: BTreeMap<String, Worker>,
+    /// The last request of any of them.
+    pub seen_at: Timestamp,
+    /// When their statements were last compared with the stored policies.
+    pub compared_at: Timestamp,
+}
+
+impl Worker {
+    pub fn is_alive(&self, now: Timestamp) -> bool {
+        now.ms_since(self.seen_at) < WORKER_ALIVE_MS
+    }
+
+    pub fn has_task(&self, name: &str) -> bool {
+        self.statement.policies.contains_key(name)
+    }
+}
+
+impl Workers {
+    /// Notes a request of a worker. Returns false if it is unknown.
+    pub fn refresh(&mut self, id: &str, now: Timestamp) -> bool {
+        self.seen_at = now;
+        self.all.get_mut(id).map(|it| it.seen_at = now).is_some()
+    }
+
+    pub fn alive(&self, now: Timestamp) -> impl Iterator<Item = &Worker> {
+        self.all.values().filter(move |worker| worker.is_alive(now))
+    }
+
+    /// Returns the different statements of the live workers, each with the number of its workers. That of the most
+    /// recently started worker comes first.
+    pub fn statements(&self, now: Timestamp) -> Vec<(&Statement, u32)> {
+        let mut workers = Vec::from_iter(self.alive(now));
+        workers.sort_by_key(|worker| std::cmp::Reverse(worker.started_at));
+        let mut all: Vec<(&Statement, u32)> = Vec::new();
+        for Worker { statement, .. } in workers {
+            let mut known = all.iter_mut();
+            match known.find(|(known, _)| std::ptr::eq(*known, &**statement)) {
+                Some((_, count)) => *count += 1,
+                None => all.push((statement, 1)),
+            }
+        }
+        all
+    }
+}

@@ -1,0 +1,114 @@
+//! The counts and outcomes of tasks, and the limit on their names.
+
+use super::*;
+use crate::state::subscription::tasks::TASKS_OF_JOBS_MAX;
+
+#[test]
+fn a_backlog_and_its_dead_letters_get_their_tasks_when_a_worker_first_registers() {
+    for layout in layouts() {
+        let mut shop = Shop::new(layout);
+        shop.send("a:1 b:2 b:3");
+        assert_eq!(shop.take(3), [0, 1, 2]);
+        let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+        shop.settle(0, Action::Reject { kind, code, reason });
+        shop.fail(1, 0);
+        let later = Message {
+            delay_ms: 60_000,
+            ..job("b:4")
+        };
+        shop.publish(vec![job("b:5"), later, Message::new("nameless")]);
+        shop.register("w", 16, &[("a", attempts(1)), ("b", attempts(3))]);
+        let counts = |shop: &Shop| ["a", "b", ""].map(|task| shop.counts(task));
+        assert_eq!(
+            counts(&shop),
+            [[0, 0, 0, 0, 1], [1, 1, 1, 1, 0], [1, 0, 0, 0, 0]]
+        );
+        shop.redrive();
+        shop.rig.wait(60_000);
+        assert_eq!(
+            counts(&shop),
+            [[1, 0, 0, 0, 0], [3, 1, 0, 0, 0], [1, 0, 0, 0, 0]]
+        );
+        shop.ack(2);
+        assert_eq!(sorted(shop.drain()), [0, 1, 3, 4, 5]);
+    }
+}
+
+#[test]
+fn a_dead_letter_still_blocks_its_key_once_its_queue_has_tasks() {
+    let mut shop = Shop::new(rules().order_by_key(true).block_key_on_dead(true));
+    shop.send("a:k a:k");
+    assert_eq!(shop.take(2), [0]);
+    let (kind, code, reason) = (RejectKind::Rejected, 0, String::new());
+    shop.settle(0, Action::Reject { kind, code, reason });
+    shop.register("w", 16, &[("a", attempts(1))]);
+    assert_eq!(shop.take(1), NONE);
+    shop.redrive();
+    assert_eq!(shop.drain(), [0, 1]);
+}
+
+#[test]
+fn counts_follow_due_jobs_without_any_worker() {
+    let mut shop = Shop::on(Rig::large(), rules().task_order(TaskOrder::Fair));
+    shop.send(&"a ".repeat(1_200));
+    for offset in [shop.take(1_000), shop.take(200)].concat() {
+        shop.fail(offset, 0);
+    }
+    shop.rig.run_for(3_000);
+    assert_eq!(shop.counts("a"), [1_200, 0, 0, 0, 0]);
+}
+
+#[test]
+fn a_task_reports_its_times_and_its_failures() {
+    let mut shop = Shop::new(rules());
+    shop.register("w", 16, &[("a", attempts(5)), ("b", attempts(1))]);
+    shop.send("b");
+    shop.rig.wait(200);
+    assert_eq!(shop.status("b").oldest_ready_ms, Some(200));
+    shop.take(1);
+    shop.rig.wait(700);
+    let running = shop.rig.queue.leased_jobs(shop.sub, Some("b"));
+    assert_eq!(
+        (running.len(), running[0].attempt, running[0].max_attempts),
+        (1, 1, 1)
+    );
+    shop.ack(0);
+    let recent = shop.status("b").recent;
+    let times = [recent.waiting, recent.running].map(|it| it.max_us / 1_000);
+    assert_eq!((recent.acked, times), (1, [200, 700]));
+
+    shop.send("a");
+    shop.waits_until_dead(1);
+    assert_eq!(shop.problems("a"), ["failing", "new_dead_letters"]);
+    assert_eq!(shop.status("a").last_failure.unwrap().error, "Refused: no");
+    assert!(shop.problems("b").is_empty());
+    shop.rig.wait(3_600_000);
+    assert_eq!(
+        (shop.problems("a").len(), shop.status("a").recent.failed),
+        (0, 0)
+    );
+    assert_eq!(shop.status("a").totals.failed, 5);
+}
+
+#[test]
+fn stray_names_share_a_row_and_crowd_out_no_stated_task() {
+    let mut shop = Shop::on(Rig::large(), rules().task_order(TaskOrder::Sent));
+    let names = (0..TASKS_OF_JOBS_MAX + 5).map(|number| job(&format!("stray{number}")));
+    shop.publish(names.collect());
+    assert_eq!(
+        (shop.statuses().len(), shop.counts("")[0]),
+        (TASKS_OF_JOBS_MAX + 1, 5)
+    );
+    shop.register("w", 16, &[("real", attempts(1)), ("stray0", attempts(1))]);
+    shop.send("real");
+    assert_eq!(shop.counts("real")[0], 1);
+
+    // The row of a name without jobs goes to a new one.
+    shop.worker = "unknown";
+    assert_eq!(shop.take(2), [0, 1]);
+    [0, 1].into_iter().for_each(|offset| shop.ack(offset));
+    shop.send("newer newest");
+    assert_eq!((shop.counts("newer")[0], shop.counts("")[0]), (1, 6));
+    assert_eq!(shop.status("stray0").max_attempts, Some(1));
+    shop.rig.queue.check_invariants();
+}

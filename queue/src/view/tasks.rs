@@ -1,0 +1,296 @@
+//! Describes the tasks of a queue: their jobs by state, their limits and their latest outcomes.
+
+mod problems;
+mod reasons;
+mod workers;
+
+use std::collections::BTreeMap;
+
+use millpond_protocol::call::{Figures, StatsSpan, TaskFailure, TaskOutage, TaskStatus};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+
+pub(super) use self::reasons::task_reasons;
+use super::dead_letters::dead;
+use crate::queue::Queue;
+use crate::state::subscription::Subscription;
+use crate::state::subscription::lanes::{Lanes, Stage};
+use crate::state::subscription::tasks::{
+    AsideKey, BreakerRules, JobCounts, Statement, Task, TaskId, Tasks,
+};
+use crate::state::topic::Topic;
+
+/// The number of jobs of each kind that a view reads because they have come due since the last record. Dispatch proposes
+/// that record within a second, even without consumers.
+const CAME_DUE_READ_MAX: usize = 1_000;
+/// The number of keys whose jobs a view reads to find a task's oldest ready one.
+const KEYS_READ_MAX: usize = 1_000;
+/// A task that has neither jobs, controls nor workers is listed for this long after its last job. That covers a weekly one.
+const LISTED_MS: u64 = 8 * 24 * 3_600_000;
+
+/// Chooses the tasks to describe, and how.
+#[derive(Copy, Clone, Debug, Default)]
+pub struct TaskView<'a> {
+    pub task: Option<&'a str>,
+    /// Anything but a day stands for an hour.
+    pub span: StatsSpan,
+    pub with_points: bool,
+    pub problems_only: bool,
+}
+
+/// The facts that the descriptions of all tasks of a queue share.
+pub(super) struct TaskSurvey<'a> {
+    sub: &'a Subscription,
+    topic: &'a Topic,
+    lanes: &'a Lanes,
+    tasks: &'a Tasks,
+    /// The statements of the live workers, each with their number.
+    statements: Vec<(&'a Statement, u32)>,
+    /// The stage and the due time of the jobs that are ready although the lanes have them as waiting.
+    came_due: BTreeMap<TaskId, Vec<(Stage, Timestamp)>>,
+    now: Timestamp,
+}
+
+impl Queue {
+    /// Returns the queues of tasks.
+    pub fn task_queues(&self) -> impl Iterator<Item = SubscriptionId> {
+        self.task_queues.iter().copied()
+    }
+
+    /// Returns whether a subscription is a queue of tasks.
+    #[must_use]
+    pub fn has_tasks(&self, id: SubscriptionId) -> bool {
+        self.task_queues.contains(&id)
+    }
+
+    /// Describes a queue's tasks, by name.
+    #[must_use]
+    pub fn task_statuses(
+        &self,
+        id: SubscriptionId,
+        view: &TaskView<'_>,
+        now: Timestamp,
+    ) -> Vec<TaskStatus> {
+        let Some(survey) = self.task_survey(id, now) else {
+            return Vec::new();
+        };
+        let in_keys = survey.oldest_in_keys();
+        let rows = survey.tasks.rows_by_name();
+        let rows = rows.filter(|(id, task)| match view.task {
+            Some(name) => *id != TaskId::OTHER && task.name == name,
+            None => survey.is_listed(*id, task),
+        });
+        let statuses = rows.map(|(id, _)| survey.status(id, in_keys.get(&id).copied(), view));
+        Vec::from_iter(statuses.filter(|it| !view.problems_only || !it.problems.is_empty()))
+    }
+
+    /// Returns the task of an unfinished job or of a dead letter, if it is known.
+    #[must_use]
+    pub fn task_of(&self, id: SubscriptionId, offset: Offset) -> Option<&str> {
+        let sub = self.subscriptions.get(&id)?;
+        let tasks = sub.tasks()?;
+        let task = sub.task_id(offset.0).or(tasks.task_of_dead(offset.0))?;
+        (task != TaskId::OTHER).then(|| tasks.row(task).name.as_str())
+    }
+
+    /// Returns the limit of a task's jobs whose sends have chosen none, or `None` if no worker has stated one.
+    #[must_use]
+    pub fn task_max_attempts(&self, id: SubscriptionId, task: &str) -> Option<u32> {
+        let sub = self.subscriptions.get(&id)?;
+        let tasks = sub.tasks()?;
+        let stated = tasks.stated_attempts(tasks.id(task).unwrap_or_default())?;
+        Some(stated.min(sub.config.max_attempts))
+    }
+
+    /// Returns `None` unless the subscription is a queue of tasks.
+    pub(super) fn task_survey(&self, id: SubscriptionId, now: Timestamp) -> Option<TaskSurvey<'_>> {
+        let (sub, topic) = self.subscription_and_topic(id)?;
+        let (lanes, tasks) = (sub.lanes.as_deref()?, sub.tasks()?);
+        let mut came_due = BTreeMap::<_, Vec<_>>::new();
+        let mut read = |stage, due: &mut dyn Iterator<Item = (Timestamp, u64)>| {
+            for (at, offset) in due.take(CAME_DUE_READ_MAX) {
+                if let Some(member) = lanes.members.get(offset).filter(|it| it.stage() == stage) {
+                    came_due.entry(member.task()).or_default().push((stage, at));
+                }
+            }
+        };
+        read(Stage::Backoff, &mut sub.unwoken(now));
+        read(
+            Stage::Isolated,
+            &mut sub.retries.isolated().keys(..=(now, u64::MAX)),
+        );
+        read(Stage::Delayed, &mut topic.delays.ready(now));
+        Some(TaskSurvey {
+            sub,
+            topic,
+            lanes,
+            tasks,
+            statements: sub.dispatch.workers.statements(now),
+            came_due,
+            now,
+        })
+    }
+}
+
+impl TaskSurvey<'_> {
+    /// Returns how many jobs could start now as far as their tasks are concerned, and at most how many of those are aside.
+    pub(super) fn runnable(&self) -> (u64, u64) {
+        let of_task = |(id, _)| {
+            let count = self.runnable_of(id);
+            let aside = || self.tasks.aside.count(AsideKey::of_task(id));
+            (count, if count > 0 { aside().min(count) } else { 0 })
+        };
+        let all = self.tasks.rows().map(of_task);
+        all.fold((0, 0), |sums, one| (sums.0 + one.0, sums.1 + one.1))
+    }
+
+    fn status(&self, id: TaskId, in_keys: Option<Timestamp>, view: &TaskView<'_>) -> TaskStatus {
+        let (task, jobs, now) = (self.tasks.row(id), self.jobs(id), self.now);
+        let mut status = TaskStatus::default();
+        (status.topic, status.subscription) =
+            (self.topic.name.to_string(), self.sub.name.to_string());
+        status.task = (id != TaskId::OTHER).then(|| task.name.clone());
+        (status.ready, status.running) = (jobs.ready, jobs.running);
+        (status.delayed, status.retrying, status.dead) =
+            (jobs.delayed, jobs.retrying, self.dead(id));
+        (status.runnable, status.workers) = (self.runnable_of(id), self.workers(id));
+        let ready_at = self.oldest_ready_at(id).into_iter().chain(in_keys).min();
+        status.oldest_ready_ms = ready_at.map(|at| now.ms_since(at));
+        self.describe_settings(id, &mut status);
+
+        status.outage = task.breaker.outage().map(|open| {
+            let mut outage = TaskOutage::default();
+            (outage.since, outage.probe_at) = (open.since, open.probe_at);
+            outage.free_until = open.since.plus_ms(BreakerRules::of(&self.sub.rules).max_ms);
+            outage
+        });
+        status.failing_since = task.streak.map(|(since, _)| since);
+        status.failures_in_a_row = task.streak.map_or(0, |(_, count)| count);
+        (status.last_success_at, status.last_dead_at) = (task.last_success_at, task.last_dead_at);
+        status.last_failure = task.last_failure.as_ref().map(|last| {
+            let mut failure = TaskFailure::default();
+            (failure.at, failure.offset) = (last.at, Offset(last.offset));
+            (failure.code, failure.error) = (last.code, last.error.clone());
+            failure
+        });
+        (status.totals, status.recent) = (task.activity.totals, Figures::default());
+        for point in task.activity.points(view.span, now) {
+            status.recent.merge(&point.figures);
+            status.points.extend(view.with_points.then_some(point));
+        }
+        status.problems = self.problems(id, &status);
+        status
+    }
+
+    fn describe_settings(&self, id: TaskId, status: &mut TaskStatus) {
+        let (task, cap) = (self.tasks.row(id), self.sub.config.max_attempts);
+        status.max_attempts = self.tasks.stated_attempts(id).map(|it| it.min(cap));
+        let backoff = task.policy.as_ref().and_then(|policy| policy.backoff_ms);
+        (status.backoff_initial_ms, status.backoff_max_ms) = backoff.unzip();
+        (status.paused, status.max_in_flight) = (task.paused_at.is_some(), task.max_in_flight());
+        status.rate_per_day = task.bucket().map(|_| task.rate().per_day);
+        status.burst = task.bucket().map(|bucket| bucket.burst() as u32);
+        let overridden = [
+            task.rate_override.map(|_| "rate"),
+            task.max_in_flight_override.map(|_| "max_in_flight"),
+        ];
+        status.overridden = overridden
+            .into_iter()
+            .flatten()
+            .map(str::to_owned)
+            .collect();
+    }
+
+    fn is_listed(&self, id: TaskId, task: &Task) -> bool {
+        !task.jobs.is_empty()
+            || self.dead(id) > 0
+            || task.has_controls()
+            || id != TaskId::OTHER && self.workers(id) > 0
+            || task.active_at > Timestamp(0) && self.now.ms_since(task.active_at) < LISTED_MS
+    }
+
+    fn jobs(&self, id: TaskId) -> JobCounts {
+        let mut jobs = self.tasks.row(id).jobs;
+        for (stage, _) in self.came_due.get(&id).into_iter().flatten() {
+            let waiting = jobs.of_stage(*stage);
+            *waiting = waiting.saturating_sub(1);
+            jobs.ready += 1;
+        }
+        jobs
+    }
+
+    /// The dead messages whose task is not known count for the row without a name.
+    fn dead(&self, id: TaskId) -> u64 {
+        let unknown = dead(self.sub).saturating_sub(self.tasks.dead.len());
+        self.tasks.row(id).dead + if id == TaskId::OTHER { unknown } else { 0 }
+    }
+
+    /// Returns the number of live workers that would get a task's jobs.
+    fn workers(&self, id: TaskId) -> u32 {
+        let name = &self.tasks.row(id).name;
+        let has_it = |it: &Statement| id == TaskId::OTHER || it.policies.contains_key(name);
+        let statements = self.statements.iter().filter(|(it, _)| has_it(it));
+        statements.map(|(_, workers)| workers).sum()
+    }
+
+    fn runnable_of(&self, id: TaskId) -> u64 {
+        let task = self.tasks.row(id);
+        let max = match task.breaker.outage() {
+            _ if self.is_missing(id) => 0,
+            // One worker has to stay for the probes, also between them.
+            Some(_) => u64::from(task.jobs.running == 0),
+            None => u64::MAX,
+        };
+        let allowed = task.allowance(0, self.now).count;
+        self.jobs(id).ready.min(allowed).min(max)
+    }
+
+    /// Returns since when the first jobs in a task's own lines, and of those that are aside, have been ready.
+    fn oldest_ready_at(&self, id: TaskId) -> Option<Timestamp> {
+        let row = self.lanes.keys.get(id.key());
+        let row = row.filter(|_| self.lanes.layout.is_by_task());
+        let heads = row
+            .iter()
+            .flat_map(|row| row.lines().filter_map(|line| line.first()));
+        let (aside, all) = (&self.tasks.aside, AsideKey::of_task(id));
+        let first_from = |from| aside.first_in(from..).filter(|key| all.contains(key));
+        let next = |key: &AsideKey| first_from(key.group().end().next());
+        let groups = std::iter::successors(first_from(*all.start()), next);
+        let heads = heads.chain(groups.take(KEYS_READ_MAX).map(AsideKey::offset));
+        let came_due = self.came_due.get(&id).into_iter().flatten();
+        let times = heads.filter_map(|offset| self.sub.ready_since(offset, self.topic));
+        times.chain(came_due.map(|(_, at)| *at)).min()
+    }
+
+    /// Where the lanes are keys, returns since when each task has had a ready job among the earliest members.
+    fn oldest_in_keys(&self) -> BTreeMap<TaskId, Timestamp> {
+        let mut oldest = BTreeMap::new();
+        if !self.lanes.layout.uses_keys {
+            return oldest;
+        }
+        let earliest = self.lanes.members.starting_at(0).take(KEYS_READ_MAX);
+        // Delayed jobs may fill the start of the backlog, but the keys that have a turn begin with a ready one.
+        let turns = self
+            .lanes
+            .turns_from(Default::default())
+            .take(KEYS_READ_MAX);
+        let heads = turns.filter_map(|(_, key)| {
+            let offset = self
+                .lanes
+                .keys
+                .get(key)?
+                .lines()
+                .find_map(|line| line.first())?;
+            Some((offset, self.lanes.members.get(offset)?))
+        });
+        for (offset, member) in earliest
+            .chain(heads)
+            .filter(|(_, it)| it.stage().is_ready())
+        {
+            if let Some(at) = self.sub.ready_since(offset, self.topic) {
+                let known = oldest.entry(member.task()).or_insert(at);
+                *known = at.min(*known);
+            }
+        }
+        oldest
+    }
+}

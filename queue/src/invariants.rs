@@ -203,6 +203,10 @@ impl Queue {
             "the index covers the first offset"
         );
         topic.delays.check_invariants();
+        assert!(
+            topic.delays.ended.keys(..).all(|at| topic.retains(at)),
+            "no due time outlives its message"
+        );
         let in_periods = topic.finished.used().map(|(_, it)| it.offsets.len());
         assert_eq!(
             in_periods.sum::<u64>(),

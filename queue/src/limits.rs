@@ -190,13 +190,9 @@ pub(crate) const REDRIVE_SCAN_MAX: usize = 4_096;
 const _: () = assert!(DELIVERY_BATCH_MAX <= millpond_protocol::limits::DELIVER_MESSAGES_MAX as u64);
 /// Maximum number of dead letters that one page of a listing examines.
 pub(crate) const DEAD_SCAN_MAX: usize = 10_000;
-/// Maximum number of runs of finished, leased or delayed messages that one query skips to find the oldest ready
-/// messages, across all subscriptions in the query (about 2 ms). A ready message beyond that is reported as younger
-/// than it is, or not at all. The same limit applies to the delayed messages examined to find the first that is due.
-/// Fewer in unit tests.
-pub(crate) const UNAVAILABLE_RUNS_MAX: usize = if cfg!(test) { 100 } else { 10_000 };
-/// Maximum number of delayed messages that one query counts individually, across all its subscriptions (about 5 ms).
-pub(crate) const DELAYS_COUNTED_MAX: u64 = 100_000;
+/// Maximum number of due times that one query reads, across all its topics and subscriptions (about 10 ms). Fewer in unit
+/// tests.
+pub(crate) const DUE_TIMES_READ_MAX: u64 = if cfg!(test) { 5_000 } else { 200_000 };
 /// The number of earlier outcomes that the history of a message keeps. Replaying a log depends on this value and on the
 /// next three.
 pub(crate) const EARLIER_OUTCOMES_MAX: usize = 4;

@@ -379,7 +379,7 @@ impl Queue {
             topic.dead_letters.derive();
             topic.trim_proposed = topic.first;
             topic.ttl_proposed = topic.ttl_floor;
-            topic.delays.find_head();
+            topic.delays.derive();
             topic
                 .delays
                 .head()
@@ -401,6 +401,9 @@ impl Queue {
                 ));
             }
             sub.arrivals.derive();
+            if let Some(topic) = self.topics.get(&sub.topic) {
+                sub.retries.derive(&topic.delays);
+            }
             sub.dispatch.reset(sub.cursor);
             sub.dispatch.age_proposed = sub.age_floor;
         }

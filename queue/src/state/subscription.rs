@@ -33,7 +33,7 @@ pub mod tasks;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use millpond_protocol::call::Durations;
 use millpond_protocol::control::MessageState;
@@ -64,6 +64,7 @@ use crate::state::offsets::saved::SavedSet;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::topic::Topic;
 use crate::state::volatile::counters::SubscriptionCounters;
+use crate::state::volatile::due_times::DueTimes;
 use crate::state::volatile::tally::Tally;
 use crate::table::{AnyTable, Owner, Store, Table, TableId};
 
@@ -139,6 +140,8 @@ pub struct Subscription {
     /// In stream mode, the session that reads.
     pub active: Option<SessionId>,
     pub dispatch: DispatchState,
+    /// Volatile. Behind a lock only so that read-only queries can refresh it.
+    pub due_times: Mutex<DueTimes>,
     pub counters: SubscriptionCounters,
     pub(crate) tally: Tally,
 }
@@ -195,6 +198,7 @@ impl Subscription {
             sessions: BTreeSet::new(),
             active: None,
             dispatch: DispatchState::default(),
+            due_times: Mutex::default(),
             counters: SubscriptionCounters::default(),
             tally: Tally::default(),
         }
@@ -453,7 +457,7 @@ impl Subscription {
     pub fn ready_since(&self, offset: u64, topic: &Topic) -> Option<Timestamp> {
         match self.retries.get(offset) {
             Some(retry) => retry.due(),
-            None => topic.index.published_by(offset),
+            None => topic.ready_since(offset),
         }
     }
 

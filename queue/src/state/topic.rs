@@ -12,6 +12,7 @@ pub mod active_subscriptions;
 pub mod claims;
 pub mod delays;
 pub mod finished;
+pub mod last_job;
 pub mod ledger;
 pub mod schedule;
 pub mod sizes;
@@ -128,7 +129,7 @@ pub struct Topic {
     usage: Mutex<UsageCache>,
 }
 
-owns_tables!(Topic: delays.by_offset, delays.by_due, dead_letters.rows.table, dead_letters.sources, dead_letters.unseen.table, returned.sizes, overrides, expirations, aliases, claims.rows, schedules.rows, schedules.messages);
+owns_tables!(Topic: delays.by_offset.table, delays.by_due, delays.ended.table, dead_letters.rows.table, dead_letters.sources, dead_letters.unseen.table, returned.sizes, overrides, expirations, aliases, claims.rows, schedules.rows, schedules.messages);
 
 /// The size of a dead letter or a redriven message, which counts as much as the body that it refers to.
 #[derive(Copy, Clone, Debug, Default)]
@@ -414,8 +415,10 @@ impl Topic {
         self.forget_sizes(first..end, dirty);
     }
 
-    /// Removes the overrides and expirations of the messages in `first..end`, which will not be delivered again.
+    /// Removes the overrides, expirations and ended delays of the messages in `first..end`, which will not be delivered
+    /// again.
     pub fn remove_overrides(&mut self, first: u64, end: u64) {
+        self.delays.forget_ended(first..end);
         if !self.expirations.is_empty() {
             for (offset, overrides) in self.overrides.range(first..end) {
                 if let Some(expires_at) = overrides.expires_at {
@@ -450,6 +453,14 @@ impl Topic {
     /// Returns false if no message can have left the queue for expiry, which is the usual case.
     pub fn may_lack_expirations(&self) -> bool {
         self.expirations.len() != self.overrides.len()
+    }
+
+    /// Returns when a message that has never been delivered became ready, or will: at the end of its delay, or else when it
+    /// was published. A delay that ended below `Level::Tasks` is forgotten.
+    pub fn ready_since(&self, offset: u64) -> Option<Timestamp> {
+        let due = || self.delays.ended.get(offset).map(|due| *due);
+        let due = self.delays.get(offset).or_else(due);
+        due.or_else(|| self.index.published_by(offset))
     }
 
     /// Returns what ending one delay counts towards `DELAY_ENDINGS_MAX`.

@@ -2,6 +2,7 @@
 
 pub(crate) mod counters;
 pub mod drops;
+pub mod due_times;
 pub mod expected;
 pub mod finishes;
 pub mod gap_recovery;

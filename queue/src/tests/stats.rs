@@ -70,7 +70,7 @@ fn a_delay_is_no_wait() {
     rig.wait(61_000);
     rig.consumer(sub, 1, 10);
     assert_eq!(rig.offsets(), [0]);
-    assert_eq!(rig.collect().waiting, Durations::default());
+    assert_eq!(seconds(rig.collect().waiting), [1, 1, 1]);
 }
 
 #[test]

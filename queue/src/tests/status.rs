@@ -40,7 +40,7 @@ fn many_rows_come_in_bounded_slices_that_add_up_to_the_whole_list() {
 }
 
 #[test]
-fn a_slice_ends_early_after_rows_that_read_many_delays() {
+fn many_delays_do_not_shorten_a_slice() {
     let mut rig = Rig::large();
     let topic = rig.topic("t");
     for nth in 0..10 {
@@ -50,7 +50,7 @@ fn a_slice_ends_early_after_rows_that_read_many_delays() {
     delayed.delay_ms = 3_600_000;
     rig.publish_messages(topic, &vec![delayed; 9_000]);
     let (rows, slices) = list(&rig, 100, |_| true);
-    assert!(slices.len() >= 3, "{slices:?}");
+    assert_eq!(slices.len(), 1, "{slices:?}");
     let scheduled = rows.subscriptions.iter().map(|view| view.scheduled);
     assert_eq!(Vec::from_iter(scheduled), [9_000; 10]);
 }

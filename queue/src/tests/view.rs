@@ -1,7 +1,8 @@
 //! The figures that topic and subscription views report.
 
 use super::*;
-use crate::limits::UNAVAILABLE_RUNS_MAX;
+use crate::internal::{Change, Collection};
+use crate::limits::DUE_TIMES_READ_MAX;
 
 const HOUR: u64 = 3_600_000;
 
@@ -103,7 +104,7 @@ fn the_oldest_ready_message_counts_when_a_younger_one_came_due() {
 }
 
 #[test]
-fn a_delayed_message_is_the_oldest_ready_one_only_once_it_is_due() {
+fn a_delayed_message_is_no_older_than_one_that_was_ready_before_it() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
@@ -112,11 +113,11 @@ fn a_delayed_message_is_the_oldest_ready_one_only_once_it_is_due() {
     rig.publish(topic, 1);
     assert_eq!(rig.view(sub).oldest_ready_ms, Some(0));
     rig.wait(HOUR);
-    assert_eq!(rig.view(sub).oldest_ready_ms, Some(2 * HOUR));
+    assert_eq!(rig.view(sub).oldest_ready_ms, Some(HOUR));
 }
 
 #[test]
-fn the_oldest_of_messages_that_came_due_is_the_first_that_the_subscription_gets() {
+fn only_the_due_times_of_a_subscriptions_own_messages_count() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
@@ -133,7 +134,7 @@ fn the_oldest_of_messages_that_came_due_is_the_first_that_the_subscription_gets(
     rig.publish_messages(topic, &[delayed(2 * HOUR)]);
     rig.wait(2 * HOUR);
     let ages = [sub, late].map(|sub| rig.view(sub).oldest_ready_ms);
-    assert_eq!(ages, [Some(3 * HOUR), Some(2 * HOUR)]);
+    assert_eq!(ages, [Some(HOUR), Some(0)]);
 }
 
 #[test]
@@ -141,11 +142,11 @@ fn the_oldest_ready_message_is_found_after_many_leased_or_delayed_ones() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
-    let pairs = (0..UNAVAILABLE_RUNS_MAX).flat_map(|_| [delayed(24 * HOUR), delayed(1_000)]);
+    let pairs = (0..200).flat_map(|_| [delayed(24 * HOUR), delayed(1_000)]);
     rig.publish_messages(topic, &pairs.collect::<Vec<_>>());
     rig.wait(1_000);
-    rig.consumer(sub, 1, 2 * UNAVAILABLE_RUNS_MAX as u64);
-    assert_eq!(rig.run().len(), UNAVAILABLE_RUNS_MAX);
+    rig.consumer(sub, 1, 400);
+    assert_eq!(rig.run().len(), 200);
     rig.publish(topic, 1);
     rig.wait(5 * HOUR);
     rig.publish_messages(topic, &[delayed(60_000)]);
@@ -219,4 +220,93 @@ fn a_message_counts_as_ready_from_the_moment_its_visibility_timeout_ends() {
     }
     let info = rig.queue.queue_info(subscription, rig.now).unwrap();
     assert_eq!((info.ready, info.not_visible), (2, 1));
+}
+
+#[test]
+fn a_message_is_ready_since_its_due_time_also_after_a_restart() {
+    for (level, age) in [(Level::NEWEST, HOUR), (Level::Causes, 25 * HOUR)] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        rig.publish_messages(topic, &[delayed(24 * HOUR)]);
+        let due = rig.now.plus_ms(24 * HOUR);
+        assert_eq!(rig.queue.topics[&topic].ready_since(0), Some(due));
+        rig.wait(25 * HOUR);
+        assert_eq!(rig.view(sub).oldest_ready_ms, Some(HOUR));
+        // Any record ends the delay.
+        rig.publish(topic, 1);
+        rig.restart_from_snapshot();
+        assert_eq!(rig.view(sub).oldest_ready_ms, Some(age));
+    }
+}
+
+#[test]
+fn the_earliest_of_more_due_times_than_a_query_reads_is_found_and_followed() {
+    let mut rig = Rig::large();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    let many = DUE_TIMES_READ_MAX + 4_000;
+    rig.publish_messages(topic, &vec![delayed(9 * HOUR); many as usize]);
+    rig.publish_messages(topic, &[delayed(2 * HOUR), delayed(HOUR)]);
+    rig.wait(10 * HOUR);
+    rig.run();
+    while rig.queue.topics[&topic].delays.len() > 0 {
+        rig.apply(&Record::Bulk(crate::internal::BulkRecord::EndDelays {
+            topic,
+        }));
+    }
+    let hours = |rig: &Rig| rig.view(sub).oldest_ready_ms.map(|ms| ms / HOUR);
+    assert_eq!([hours(&rig), hours(&rig)], [Some(1), Some(9)]);
+    for (offset, age) in [(many + 1, 8), (many, 1)] {
+        rig.edit(&Collection::Subscription(sub), Change::Cancel, &[offset]);
+        assert_eq!(hours(&rig), Some(age));
+    }
+}
+
+#[test]
+fn counts_are_exact_beside_very_many_delays_of_which_some_have_ended_early() {
+    let mut rig = Rig::large();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish_messages(topic, &vec![delayed(HOUR); 10]);
+    for _ in 0..101 {
+        rig.publish_messages(topic, &vec![delayed(24 * HOUR); 1_000]);
+    }
+    let messages = Collection::Subscription(sub);
+    let cancelled = Vec::from_iter((0..200).map(|nth| nth * 500));
+    rig.edit(&messages, Change::Cancel, &cancelled);
+    rig.edit(&messages, Change::RunNow, &[1, 5_001, 5_002]);
+    rig.publish(topic, 100);
+    rig.restart_from_snapshot();
+    for (ms, ready) in [(0, 103), (HOUR, 111), (24 * HOUR, 100_910)] {
+        let now = rig.now.plus_ms(ms);
+        let work = rig.queue.work();
+        let counts = rig.queue.state_counts(topic, Some(sub), now);
+        assert_eq!((counts.ready, counts.delayed), (ready, 100_910 - ready));
+        assert!(rig.queue.work() - work < 2_000);
+        let view = rig.queue.subscription_view(sub, now).unwrap();
+        assert_eq!(rig.queue.runnable(&view, now), ready.min(100_000));
+    }
+    assert_eq!(rig.queue.delayed_count(topic, rig.now), 101_010 - 200);
+}
+
+#[test]
+fn a_cancelled_delay_is_not_the_next_one_due() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "s");
+    rig.publish(topic, 1);
+    rig.publish_messages(topic, &[delayed(HOUR), delayed(2 * HOUR)]);
+    let due = rig.now.plus_ms(2 * HOUR);
+    rig.edit(&Collection::Subscription(sub), Change::Cancel, &[1]);
+    assert_eq!(rig.view(sub).next_due, Some(due));
+}
+
+#[test]
+fn without_a_subscription_a_delay_that_is_over_counts_as_ready() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    rig.publish_messages(topic, &[delayed(HOUR), delayed(2 * HOUR)]);
+    let counts = rig.queue.state_counts(topic, None, rig.now.plus_ms(HOUR));
+    assert_eq!((counts.ready, counts.delayed), (1, 1));
 }

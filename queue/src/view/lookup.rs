@@ -6,8 +6,10 @@ use millpond_protocol::call::{Explanation, MessageOutcome};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
+use super::backlog::{ScanBudget, count_not_due};
 use super::explain::reason;
 use crate::queue::Queue;
+use crate::state::offsets::set::OffsetSet;
 use crate::state::volatile::finishes::{KEYS_MAX, RUNS_MAX};
 
 /// The unfinished messages and the dead letters of a subscription, by state.
@@ -77,7 +79,10 @@ impl Queue {
             let cancelled = self.edits.cancelled(topic.id);
             let cancelled = cancelled.map_or(0, |set| set.count_between(topic.first, topic.next));
             let waiting = topic.messages().saturating_sub(cancelled);
-            let delayed = topic.delays.len().min(waiting);
+            let mut reclaimed = OffsetSet::default();
+            reclaimed.insert_common(topic.delays.offset_set(), &topic.reclaimed);
+            let budget = &mut ScanBudget::default();
+            let delayed = count_not_due(&topic.delays, &reclaimed, now, budget).min(waiting);
             return StateCounts {
                 ready: waiting - delayed,
                 delayed,

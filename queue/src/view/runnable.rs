@@ -102,11 +102,14 @@ impl KeyCount<'_> {
         });
         let delays = &self.topic.delays;
         unread += self.note_due(delays.ready(now), Stage::Delayed, &mut keys, || {
-            delays.len()
+            delays.ready_count(now)
         });
         let mut turns = self.open_turns();
         let first = turns.by_ref().take(ROWS_READ_MAX).map(|(_, key)| key);
         for key in first.chain(lanes.rates.rested(now).take(ROWS_READ_MAX)) {
+            keys.entry(key).or_default();
+        }
+        for key in sub.dispatch.stopping.keys(now) {
             keys.entry(key).or_default();
         }
 
@@ -173,7 +176,8 @@ impl KeyCount<'_> {
         let (sub, lanes) = (self.sub, self.lanes);
         let ready = if lanes.layout.orders(key) {
             let is_next_ready = row.next_in_order().is_some_and(|at| self.is_ready(at));
-            u64::from(is_next_ready && lanes.is_free(row, key))
+            let is_withheld = sub.dispatch.stopping.holds(key, self.now);
+            u64::from(is_next_ready && lanes.is_free(row, key) && !is_withheld)
         } else {
             let free = sub.key_leases_max().saturating_sub(row.leases);
             (row.lines().map(Line::len).sum::<u64>() + due).min(free.into())

@@ -5,7 +5,7 @@ use millpond_protocol::hot::AckRun;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicId};
 
-use super::backlog::{ScanBudget, delayed, oldest_ready_ms};
+use super::backlog::{ScanBudget, first_due, oldest_ready_ms};
 use super::dead_letters::dead;
 use super::lanes;
 use crate::queue::Queue;
@@ -85,11 +85,11 @@ impl Queue {
         let backlog = sub.backlog(topic.next);
         let in_flight = sub.leases.count();
         let due = sub.retries.ready(now);
-        let delayed = delayed(sub, topic, now, &mut budget.delays);
+        let delayed = self.delayed_in(sub, topic, now, budget);
         let scheduled = (sub.retries.waiting() - due + delayed).min(backlog - in_flight);
         let ready = backlog - in_flight - scheduled;
         // The topic's delays may not apply to this subscription: they precede its start, or it is in stream mode.
-        let next_delayed = topic.delays.next_due(now).filter(|_| delayed > 0);
+        let next_delayed = (delayed > 0).then(|| first_due(sub, topic.delays.later(now)));
         SubscriptionView {
             topic: topic.name.to_string(),
             name: sub.name.to_string(),
@@ -107,7 +107,7 @@ impl Queue {
             dead: dead(sub),
             consumers: (sub.sessions.len() + sub.dispatch.taker_names.active(now).count()) as u32,
             oldest_ready_ms: (ready > 0).then(|| oldest_ready_ms(sub, topic, now, budget)),
-            next_due: [sub.retries.next_due(now), next_delayed]
+            next_due: [sub.retries.next_due(now), next_delayed.flatten()]
                 .into_iter()
                 .flatten()
                 .min(),
@@ -180,7 +180,7 @@ impl Queue {
             return Some(format!(
                 "its last push failed with code {code}, and will be repeated without costing an attempt"
             ));
-        } else if ready == 0 {
+        } else if ready == 0 || ready <= super::tasks::paused_jobs(sub) {
             return None;
         } else if sub.has_key_outages() {
             "its circuit breaker is open for some keys, so those get only probes"

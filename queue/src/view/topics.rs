@@ -7,7 +7,6 @@ use millpond_protocol::rules::TopicRules;
 use millpond_protocol::{Offset, ProducerKey, Sequence, Timestamp, TopicId};
 
 use super::backlog::ScanBudget;
-use crate::limits::DELAYS_COUNTED_MAX;
 use crate::queue::Queue;
 
 impl Queue {
@@ -46,7 +45,7 @@ impl Queue {
     /// Counts a topic's delayed messages that are unfinished and not yet due.
     #[must_use]
     pub fn delayed_count(&self, topic: TopicId, now: Timestamp) -> u64 {
-        let (topic, mut budget) = (self.topics.get(&topic), DELAYS_COUNTED_MAX);
+        let (topic, mut budget) = (self.topics.get(&topic), ScanBudget::default());
         topic.map_or(0, |topic| self.count_delayed(topic, now, &mut budget))
     }
 
@@ -92,7 +91,7 @@ impl Queue {
         budget: &mut ScanBudget,
     ) -> Option<TopicView> {
         Some(TopicView {
-            delayed: self.count_delayed(self.topics.get(&id)?, now, &mut budget.delays),
+            delayed: self.count_delayed(self.topics.get(&id)?, now, budget),
             ..self.topic_view(id)?
         })
     }

@@ -487,9 +487,9 @@ impl Queue {
         if is_unsorted || sub.is_held() || !sub.breaker_admits(&run, timestamp) {
             return lost.extend(names(&run));
         }
-        // The time at which a delay ended is not kept, so the wait of a message in `ready_set` is unknown.
+        // Below `Level::Tasks` the time at which a delay ended is not kept, so the wait of such a message is unknown.
         let is_new = run.delivery == sub.delivery_base + 1
-            && !sub.ready_set.contains(run.first)
+            && (level >= Level::Tasks || !sub.ready_set.contains(run.first))
             && !sub.retries.contains(run.first);
         let leased = match sub.lanes.is_some() {
             true => sub.lease_each_from_lane(run, topic, timestamp, &mut self.dirty, lost),
@@ -498,7 +498,7 @@ impl Queue {
         if is_new {
             let offsets = run.first..run.first + leased;
             sub.tally
-                .note_first_deliveries(offsets, &topic.index, timestamp);
+                .note_first_deliveries(offsets, &sub.retries, topic, timestamp);
         }
         if leased > 0 && sub.is_throttled() {
             sub.count_leases(&run, leased, timestamp, level);

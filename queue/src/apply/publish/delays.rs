@@ -79,10 +79,11 @@ impl Queue {
             for range in ranges {
                 let (first, count) = (range.offset.0, u64::from(range.count));
                 let entries = delays.range(first, first.saturating_add(count));
-                let over = entries.filter_map(|(offset, due)| (due <= now).then_some(offset));
-                for offset in Vec::from_iter(over) {
+                let over =
+                    entries.filter_map(|(offset, due)| (due <= now).then_some((due, offset)));
+                for (due, offset) in Vec::from_iter(over) {
                     delays.remove(offset);
-                    ended.push(offset);
+                    ended.push((due, offset));
                 }
             }
             ended
@@ -94,8 +95,9 @@ impl Queue {
     pub(in crate::apply) fn end_delays(
         &mut self,
         id: TopicId,
-        take: impl FnOnce(&mut Delays) -> Vec<u64>,
+        take: impl FnOnce(&mut Delays) -> Vec<(Timestamp, u64)>,
     ) -> usize {
+        let keeps_due_times = self.has_level(Level::Tasks);
         let Some(topic) = self.topics.get_mut(&id) else {
             return 0;
         };
@@ -103,6 +105,11 @@ impl Queue {
             self.delay_heads.remove(&(head, id));
         }
         let ready = take(&mut topic.delays);
+        for &(due, offset) in &ready {
+            if keeps_due_times && topic.retains(offset) {
+                topic.delays.ended.insert(offset, due);
+            }
+        }
         if let Some(head) = topic.delays.head() {
             self.delay_heads.insert((head, id));
             if head <= self.last {
@@ -114,7 +121,7 @@ impl Queue {
             let Some(sub) = sub.filter(|sub| sub.is_queue()) else {
                 continue;
             };
-            for offset in &ready {
+            for (_, offset) in &ready {
                 let is_open = *offset >= sub.start && !sub.is_finished(*offset);
                 if is_open && !sub.retries.contains(*offset) {
                     sub.mark_ready(*offset, offset + 1, &mut self.dirty);

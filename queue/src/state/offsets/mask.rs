@@ -25,6 +25,12 @@ impl Mask {
         self.0[(offset % CHUNK / 64) as usize] >> (offset % 64) & 1 == 1
     }
 
+    /// Returns the first selected offset, if this is a selection of chunk `key`.
+    pub fn first(&self, key: u64) -> Option<u64> {
+        let (index, word) = (0..).zip(self.0).find(|(_, word)| *word != 0)?;
+        Some(key * CHUNK + index * 64 + u64::from(word.trailing_zeros()))
+    }
+
     /// Counts the selected offsets in a range that lies within the chunk.
     pub fn count(&self, offsets: Range<u64>) -> u64 {
         let (mut at, mut count) = (offsets.start, 0);

@@ -227,6 +227,20 @@ impl OffsetSet {
         }
     }
 
+    /// Inserts the members that `one` and `other` have in common, at the cost of `insert_difference`.
+    pub fn insert_common(&mut self, one: &OffsetSet, other: &OffsetSet) {
+        let mut at = 0;
+        while let Some(start) = one.next_present(at).and_then(|at| other.next_present(at)) {
+            let key = start / CHUNK;
+            let run_end = one.next_absent(start).min(other.next_absent(start));
+            at = run_end.max((key + 1).saturating_mul(CHUNK));
+            match run_end == at {
+                true => _ = self.insert_range(start, run_end),
+                false => self.insert_mask(key, one.mask(key) & other.mask(key)),
+            }
+        }
+    }
+
     fn insert_mask(&mut self, key: u64, mask: Mask) {
         let Mask(words) = self.mask(key) | mask;
         let count = words.iter().map(|word| word.count_ones()).sum();
@@ -363,6 +377,17 @@ impl OffsetSet {
             from = found + 1;
             Some(found)
         })
+    }
+
+    /// Returns the runs of consecutive members in ascending order.
+    pub fn runs(&self) -> impl Iterator<Item = Range<u64>> {
+        let run_from = |from| self.next_present(from).map(|at| at..self.next_absent(at));
+        std::iter::successors(run_from(0), move |run| run_from(run.end))
+    }
+
+    /// Returns the number of steps that combining it with another set may take.
+    pub fn steps(&self) -> u64 {
+        self.chunks.len() as u64
     }
 
     #[cfg(test)]

@@ -35,6 +35,13 @@ impl<V: Row, H: Holder<V>> OffsetTable<V, H> {
         was_present.then(|| self.table.remove(offset))?
     }
 
+    /// Like `remove`, but searches no page for the row.
+    pub fn delete(&mut self, offset: u64) {
+        if self.offsets.remove(offset) {
+            self.table.delete(offset);
+        }
+    }
+
     /// Removes the rows in a range. Only the partitions at its two ends are read.
     pub fn remove_range(&mut self, offsets: Range<u64>) {
         self.offsets.remove_range(offsets.clone());

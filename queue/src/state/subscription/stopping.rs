@@ -46,6 +46,19 @@ impl StoppingHandlers {
         self.0.retain(|_, handler| handler.until > now);
         self.0.values().map(|handler| handler.until).min()
     }
+
+    /// Returns whether a key is withheld at `now`. Without consumers, nothing calls `expire`.
+    pub fn holds(&self, key: KeyHash, now: Timestamp) -> bool {
+        self.0.get(&key).is_some_and(|handler| handler.until > now)
+    }
+
+    /// Returns the keys that are withheld at `now`.
+    pub fn keys(&self, now: Timestamp) -> impl Iterator<Item = KeyHash> {
+        self.0
+            .keys()
+            .copied()
+            .filter(move |key| self.holds(*key, now))
+    }
 }
 
 impl Subscription {

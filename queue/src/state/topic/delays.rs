@@ -1,15 +1,22 @@
-//! A topic's delayed messages whose delay no record has ended. Each has one entry, however many subscriptions there are.
+//! The due times of a topic's delayed messages. Each has one entry, however many subscriptions there are.
 //!
-//! Invariant: `by_offset` and `by_due` hold the same entries, and `head` is the earliest due time.
+//! Invariants: `by_offset` and `by_due` hold the delays that no record has ended, `head` is their earliest due time, and
+//! none of them is in `ended`.
+
+use std::ops::Range;
 
 use millpond_protocol::Timestamp;
 
+use crate::state::offsets::set::OffsetSet;
+use crate::state::offsets::table::OffsetTable;
 use crate::table::{Owner, Store, Table, TableId};
 
 #[derive(Debug)]
 pub struct Delays {
-    pub(super) by_offset: Table<u64, Timestamp>,
+    pub(super) by_offset: OffsetTable<Timestamp>,
     pub(super) by_due: Table<(Timestamp, u64), ()>,
+    /// The due times of the stored messages whose delay has ended. Empty below `Level::Tasks`.
+    pub ended: OffsetTable<Timestamp>,
     head: Option<Timestamp>,
     /// Volatile: an `EndDelays` record has been proposed and not applied yet.
     pub is_step_proposed: bool,
@@ -18,11 +25,12 @@ pub struct Delays {
 }
 
 impl Delays {
-    /// Creates the owner's tables 0 and 1.
+    /// Creates the owner's tables 0, 1 and 15.
     pub fn new(owner: Owner, store: &Store) -> Self {
         Self {
-            by_offset: Table::new(TableId(owner, 0), store),
+            by_offset: OffsetTable::new(TableId(owner, 0), store),
             by_due: Table::new(TableId(owner, 1), store),
+            ended: OffsetTable::new(TableId(owner, 15), store),
             head: None,
             is_step_proposed: false,
             count_at: Timestamp(0),
@@ -31,7 +39,7 @@ impl Delays {
 
     pub fn insert(&mut self, offset: u64, due: Timestamp) {
         self.remove(offset);
-        self.by_offset.insert_new(offset, due);
+        self.by_offset.insert(offset, due);
         self.by_due.insert_new((due, offset), ());
         self.head = Some(self.head.map_or(due, |head| head.min(due)));
     }
@@ -45,15 +53,15 @@ impl Delays {
         Some(due)
     }
 
-    /// Removes up to `max` of the entries that are due by `now`, the earliest first, and returns their offsets.
-    pub fn take_ready(&mut self, now: Timestamp, max: usize) -> Vec<u64> {
+    /// Removes up to `max` of the entries that are due by `now`, the earliest first, and returns them.
+    pub fn take_ready(&mut self, now: Timestamp, max: usize) -> Vec<(Timestamp, u64)> {
         let ready = self.by_due.pop_many(..=(now, u64::MAX), max);
-        let offsets = Vec::from_iter(ready.into_iter().map(|((_, offset), ())| offset));
-        for offset in &offsets {
+        let ready = Vec::from_iter(ready.into_iter().map(|(entry, ())| entry));
+        for (_, offset) in &ready {
             self.by_offset.delete(*offset);
         }
         self.find_head();
-        offsets
+        ready
     }
 
     /// Removes the entries of the offsets below `end`.
@@ -68,12 +76,27 @@ impl Delays {
                 self.by_due.delete((*due, offset));
             }
         }
-        self.by_offset.remove_range(..end);
+        self.by_offset.remove_range(0..end);
+        self.find_head();
+    }
+
+    /// Forgets when the delays of these messages ended.
+    pub fn forget_ended(&mut self, offsets: Range<u64>) {
+        let first = self.ended.offsets().next_present(offsets.start);
+        if first.is_some_and(|first| first < offsets.end) {
+            self.ended.remove_range(offsets);
+        }
+    }
+
+    /// Rebuilds the derived state after a restore.
+    pub fn derive(&mut self) {
+        self.by_offset.derive();
+        self.ended.derive();
         self.find_head();
     }
 
     /// Reads the earliest due time from the table.
-    pub fn find_head(&mut self) {
+    fn find_head(&mut self) {
         self.head = self.by_due.first_in(..).map(|(due, _)| due);
     }
 
@@ -110,6 +133,19 @@ impl Delays {
         ready.into_iter().flatten()
     }
 
+    /// Counts the entries that are due by `now`.
+    pub fn ready_count(&self, now: Timestamp) -> u64 {
+        match self.head.is_some_and(|head| head <= now) {
+            true => self.by_due.count(..=(now, u64::MAX)),
+            false => 0,
+        }
+    }
+
+    /// Returns the entries that are due after `now`, ordered by (due time, offset).
+    pub fn later(&self, now: Timestamp) -> impl Iterator<Item = (Timestamp, u64)> {
+        self.by_due.keys((now.next(), 0)..)
+    }
+
     /// Returns the earliest due time after `now`.
     pub fn next_due(&self, now: Timestamp) -> Option<Timestamp> {
         if self.head? > now {
@@ -120,6 +156,11 @@ impl Delays {
 
     pub fn len(&self) -> u64 {
         self.by_offset.len()
+    }
+
+    /// Returns all delayed offsets.
+    pub fn offset_set(&self) -> &OffsetSet {
+        self.by_offset.offsets()
     }
 
     /// Returns the delayed offsets in `first..end`.
@@ -133,6 +174,12 @@ impl Delays {
     }
 
     pub fn check_invariants(&self) {
+        self.by_offset.check_invariants();
+        self.ended.check_invariants();
+        assert!(
+            !self.ended.keys(..).any(|at| self.offset_set().contains(at)),
+            "a delay that has ended is no longer pending"
+        );
         let mut entries = self.range(0, u64::MAX);
         assert!(
             entries.all(|(offset, due)| self.by_due.contains((due, offset)))

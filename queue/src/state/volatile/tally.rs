@@ -7,7 +7,8 @@ use millpond_protocol::call::{Durations, Figures};
 
 use super::counters::SubscriptionCounters;
 use crate::state::subscription::lease::LeaseRun;
-use crate::state::topic::Index;
+use crate::state::subscription::redelivery::Retries;
+use crate::state::topic::{Index, Topic};
 
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
@@ -18,8 +19,34 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
+    /// Notes the first delivery of messages. The wait of one with a retry entry was noted when that was leased.
+    pub fn note_first_deliveries(
+        &mut self,
+        Range { mut start, end }: Range<u64>,
+        retries: &Retries,
+        topic: &Topic,
+        now: Timestamp,
+    ) {
+        let (retries, ended) = (retries.offset_set(), &topic.delays.ended);
+        while start < end {
+            let others = [retries, ended.offsets()].map(|set| set.next_present(start));
+            let other = others.into_iter().flatten().fold(end, u64::min);
+            self.note_undelayed(start..other, &topic.index, now);
+            if other < end
+                && !retries.contains(other)
+                && let Some(due) = ended.get(other)
+            {
+                self.waiting.merge(Durations::between(*due, now, 1));
+            }
+            start = other + 1;
+        }
+    }
+
     /// Notes the first delivery of messages that were ready as soon as they were published.
-    pub fn note_first_deliveries(&mut self, offsets: Range<u64>, index: &Index, now: Timestamp) {
+    fn note_undelayed(&mut self, offsets: Range<u64>, index: &Index, now: Timestamp) {
+        if offsets.is_empty() {
+            return;
+        }
         let mut end = offsets.end;
         let rows = index.rows.partition_point(|row| row.first < end);
         for row in index.rows.range(..rows).rev() {

@@ -130,3 +130,28 @@ fn keys_beyond_those_that_are_read_count_as_much_as_they_could() {
         lanes.assert_runs(expected);
     }
 }
+
+#[test]
+fn a_key_does_not_count_while_its_cancelled_handler_may_still_run() {
+    let mut lanes = Lanes::new(ordered());
+    lanes.rig.end(1);
+    lanes.publish(&["a", "a"]);
+    let range = LeaseRange {
+        offset: Offset(0),
+        count: 1,
+        delivery: Delivery(1),
+    };
+    let take = crate::internal::TakeRecord {
+        subscription: lanes.sub,
+        kind: LeaseKind::Native,
+        lease_ms: 10_000,
+        ranges: vec![range],
+    };
+    lanes.rig.apply(&Record::WorkerTake(take));
+    let messages = Collection::Subscription(lanes.sub);
+    lanes.rig.edit(&messages, Change::CancelRunning, &[0]);
+    lanes.publish(&["b"]);
+    assert_eq!((lanes.rig.view(lanes.sub).ready, lanes.runnable()), (2, 1));
+    lanes.rig.wait(10_001);
+    lanes.assert_runs(2);
+}

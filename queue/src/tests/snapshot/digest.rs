@@ -67,8 +67,9 @@ fn a_slice_reads_few_pages_and_its_hash_does_not_depend_on_where_the_rows_are() 
     assert!(in_memory.len() > 5, "{in_memory:?}");
     for (hash, from) in in_memory {
         let (cold, cost_max) = (disk.restore(), 1_024);
+        let before = cold.table_usage().page_reads;
         assert_eq!(cold.digest(&DigestRecord { from, cost_max }).hash, hash);
-        assert!(cold.table_usage().page_reads <= 8);
+        assert!(cold.table_usage().page_reads - before <= 8);
     }
 }
 

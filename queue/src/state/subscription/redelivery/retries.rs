@@ -10,6 +10,7 @@ use millpond_protocol::Timestamp;
 use super::Retry;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::lease::LeaseRun;
+use crate::state::topic::delays::Delays;
 use crate::table::{BoxedTable, Owner, Store, Table, TableId, owns_tables};
 
 /// Offsets in the order of their due times.
@@ -18,6 +19,9 @@ pub type DueOrder = Table<(Timestamp, u64), ()>;
 #[derive(Debug)]
 pub struct Retries {
     entries: BoxedTable<u64, Retry>,
+    /// Derived: keys of `entries`, which queries combine with other sets without reading a page. It has those of all
+    /// messages that have had a delay, and all that were put since the last restore.
+    keys: OffsetSet,
     due: DueOrder,
     isolated: DueOrder,
     lost: Table<u64, ()>,
@@ -47,10 +51,31 @@ impl Retries {
     pub fn new(owner: Owner, store: &Store) -> Self {
         Self {
             entries: Table::new(TableId(owner, 0), store),
+            keys: OffsetSet::default(),
             due: Table::new(TableId(owner, 1), store),
             isolated: Table::new(TableId(owner, 2), store),
             lost: Table::new(TableId(owner, 3), store),
             sweep: Sweep::default(),
+        }
+    }
+
+    /// Rebuilds the set of offsets after a restore, as far as the topic has delays. Without any, it reads no page.
+    pub fn derive(&mut self, delays: &Delays) {
+        for delayed in [delays.offset_set(), delays.ended.offsets()] {
+            self.keys.extend(self.entries.keys(delayed.bounds()));
+        }
+    }
+
+    /// Returns offsets of entries, among them those of all messages that have had a delay.
+    pub fn offset_set(&self) -> &OffsetSet {
+        &self.keys
+    }
+
+    /// Returns the first offset from `from` on that has no entry.
+    pub fn next_absent(&self, from: u64) -> u64 {
+        match self.keys.len() == self.len() {
+            true => self.keys.next_absent(from),
+            false => self.entries.next_absent(from),
         }
     }
 
@@ -97,12 +122,14 @@ impl Retries {
         if retry.lost {
             self.lost.insert_new(offset, ());
         }
+        self.keys.insert(offset);
         self.entries.insert_new(offset, retry);
     }
 
     /// Removes and returns an entry.
     pub fn take(&mut self, offset: u64) -> Option<Box<Retry>> {
         let retry = self.entries.remove(offset)?;
+        self.keys.remove(offset);
         if let Some(due) = retry.due() {
             self.unschedule((due, offset), retry.may_be_isolated());
         }
@@ -160,6 +187,7 @@ impl Retries {
 
     pub fn clear(&mut self) {
         self.entries.clear();
+        self.keys.clear();
         self.due.clear();
         self.isolated.clear();
         self.lost.clear();
@@ -217,6 +245,10 @@ impl Retries {
     }
 
     pub fn check_invariants(&self) {
+        assert!(
+            self.keys.iter().all(|offset| self.contains(offset)),
+            "the set has only offsets of entries"
+        );
         let (mut waiting, mut lost) = (0, 0);
         for (offset, retry) in self.iter() {
             assert_eq!(

@@ -4,7 +4,7 @@ import time
 import tomllib
 
 from harness import wait_until
-from http_support import ORDERS, Api, metric
+from http_support import BILLING, ORDERS, Api, metric
 
 REPORT = "/v1/schedules/report"
 YEARLY = {"topic": "orders", "cron": "0 9 29 2 *", "time_zone": "Europe/Berlin"}
@@ -110,3 +110,69 @@ def test_export_and_apply_carry_schedules_to_another_broker(start_broker, tmp_pa
     assert all(part in errors for part in [":3: `tz`", ":4: schedule report needs", "also on line 1"]), errors
     file.write_text(bare.replace("orders", "other"))
     assert "publishes to orders" in target.run("apply", "-f", str(file)).stderr
+
+
+def test_a_schedule_shows_how_its_last_job_ended_although_the_topic_keeps_no_history(broker):
+    api = Api(broker).with_billing()
+    assert api.ok("PUT", REPORT, YEARLY | {"overlap": "skip"})["last_job"] is None
+
+    def last_job() -> tuple[str, str | None]:
+        (listed,) = broker.cli("schedule", "list")
+        assert listed["last_job"] == api.ok("GET", REPORT)["last_job"]
+        return listed["last_job"]["state"], listed["last_job"]["error"]
+
+    started = broker.cli("schedule", "run-now", "report")["last_job"]
+    (message,) = api.take()
+    assert (started["id"], started["offset"], started["state"]) == (message["id"], 0, "ready")
+    assert last_job() == ("running", None)
+    assert "still running in billing" in broker.run("schedule", "show", "report").stdout
+    api.settle(message, "reject", reason="no \x1b[2J database")
+    broker.kill()
+    broker.start()
+    assert last_job() == ("dead", "no \x1b[2J database")
+    shown = broker.run("schedule", "show", "report").stdout
+    assert "database" in shown
+    assert "\x1b" not in shown
+
+    broker.cli("dead-letters", "redrive", "orders", "billing", "--yes")
+    (message,) = api.take(wait="10s")
+    assert last_job()[0] == "running"
+    api.settle(message, "ack")
+    assert last_job() == ("succeeded", None)
+    assert "succeeded (" in broker.run("schedule", "list").stdout
+
+
+def test_a_job_that_no_worker_can_run_drops_no_slot_after_a_rename_and_such_jobs_do_not_pile_up(start_broker):
+    broker = start_broker(args=["--manual-clock"])
+    api = Api(broker).with_billing()
+    api.ok("PUT", REPORT, {"topic": "orders", "every": "1m", "overlap": "skip", "headers": {"millpond-task": "old"}})
+
+    def pass_slot(worker_has: str | None) -> tuple[int, int]:
+        """Returns the numbers of fired and of overlapping slots after the next one."""
+
+        def counts() -> tuple[int, int]:
+            shown = api.ok("GET", REPORT)
+            return shown["fired"], shown["dropped"]["overlap"]
+
+        before = counts()
+        api.ok("POST", "/v1/clock/advance", {"by": "58s"})
+        if worker_has:
+            queue = {"topic": "orders", "subscription": "billing", "slots": 1, "tasks": [{"task": worker_has}]}
+            api.ok("POST", "/v1/workers", {"worker": worker_has, "consumer": "w", "subscriptions": [queue]})
+        api.ok("POST", "/v1/clock/advance", {"by": "2s"})
+        wait_until(lambda: counts() != before)
+        return counts()
+
+    assert pass_slot("old") == (1, 0)
+    # The same message again would only wait beside the first.
+    assert pass_slot("new") == (1, 1)
+    assert "offset 0 waits in billing" in api.ok("GET", REPORT)["overlapping"]
+    api.ok("PATCH", REPORT, {"headers": {"millpond-task": "new"}})
+    assert pass_slot(None) == (1, 2)
+    assert pass_slot("old") == (1, 3)
+    broker.kill()
+    broker.start()
+    api = Api(broker)
+    assert pass_slot("new") == (2, 3)
+    assert pass_slot("third") == (2, 4)
+    assert api.ok("GET", f"{BILLING}/counts")["ready"] == 2

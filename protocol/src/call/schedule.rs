@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::tasks::task_among;
 use crate::cron;
 use crate::fields::{named, tagged};
 use crate::ids::{Offset, Timestamp};
@@ -139,6 +140,13 @@ tagged! {
 }
 
 impl ScheduledMessage {
+    /// Returns the task that its header `millpond-task` names.
+    #[must_use]
+    pub fn task(&self) -> Option<&str> {
+        let headers = self.headers.iter();
+        task_among(headers.map(|(name, value)| (&**name, &**value)))
+    }
+
     /// Returns the size of the payload, the key, and the names and values of the headers.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -181,6 +189,44 @@ tagged! {
         19 => message_bytes: u64,
         /// Only the reply to [`ShowSchedule`] has it.
         20 => message: Option<ScheduledMessage>,
+        /// The message at `last_offset`. A broker of 0.3.0 does not report it.
+        21 => last_job: Option<ScheduledJob>,
+        /// The reason why a slot that came now would be dropped as an overlap.
+        22 => overlapping: Option<String>,
+        /// The task that its message names. A broker of 0.3.0 does not report it.
+        23 => task: Option<String>,
+    }
+}
+
+named! {
+    /// What has become of a schedule's last message.
+    pub enum ScheduledJobState {
+        Delayed = "delayed",
+        Ready = "ready",
+        Running = "running",
+        Retrying = "retrying",
+        /// Every subscription that got it has acknowledged it.
+        Succeeded = "succeeded",
+        Dead = "dead",
+        Cancelled = "cancelled",
+        /// It has another outcome, such as `filtered`, `expired` or `purged`.
+        Removed = "removed",
+        /// It is finished, but the broker does not know how.
+        Forgotten = "forgotten",
+    }
+}
+
+tagged! {
+    /// A schedule's last message.
+    #[non_exhaustive]
+    pub struct ScheduledJob {
+        1 => id: String,
+        2 => offset: Offset,
+        3 => state: ScheduledJobState,
+        /// When it ended, or else when it was published.
+        4 => at: Option<Timestamp>,
+        /// Its last error, or the outcome of a removed job.
+        5 => error: Option<String>,
     }
 }
 

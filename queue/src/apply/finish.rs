@@ -58,6 +58,7 @@ impl Queue {
             }
             has_untested = note_cause(sub, topic, offsets.clone(), cause);
             topic.invalidate_usage(offsets.clone());
+            (topic.schedules).note_endings(sub, offsets.clone(), cause, self.last);
             if offsets.start < before && offsets.start >= topic.first && topic.ledger.is_some() {
                 // A returned message may have been the topic's first unhandled one.
                 self.finished.insert(topic.id);

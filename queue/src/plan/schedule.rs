@@ -10,6 +10,7 @@
 //! Invariants: a slot fires only once broker time has reached it, and `next` then moves past the current time. A change
 //! of timing also starts after the current time. No slot can therefore come up twice.
 
+mod jobs;
 mod settings;
 mod slots;
 mod view;
@@ -109,8 +110,7 @@ impl Queue {
         row: ScheduleRow,
         now: Timestamp,
     ) -> Result<SchedulePlan, WireError> {
-        let is_running = || row.offsets().any(|at| self.is_unfinished(topic, at));
-        let overlaps = row.schedule.skips_overlap && is_running();
+        let overlaps = self.overlapped_job(topic, &row, now).is_some();
         let mut schedule = row.schedule;
         let progress = &mut schedule.progress;
         let mut message = None;

@@ -5,13 +5,15 @@ use std::time::Duration;
 use millpond_protocol::WireError;
 use millpond_protocol::call::{
     CreateSchedule, Overlap, ScheduleDetails, ScheduleName, ScheduleSettings,
+    ScheduledJobState as State,
 };
 use millpond_protocol::limits::{SCHEDULE_MESSAGE_BYTES_MAX, SCHEDULES_MAX};
 
 use super::snapshot::tables::Disk;
 use super::*;
 use crate::internal::{
-    Calendar, Declared, DeclaredObject, DeclaredRecord, Level, Loss, SchedulePlan,
+    Calendar, Change, Collection, Declared, DeclaredObject, DeclaredRecord, Level, Loss,
+    SchedulePlan,
 };
 
 /// The calendar of tests that use only intervals.
@@ -209,7 +211,7 @@ fn firings_after_lost_entries_keep_their_offsets_and_are_not_repeated() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     rig.schedule("s", topic, each_second()).unwrap();
-    let mut salvaged = Queue::default();
+    let mut salvaged = queue_at(Options::default(), Level::NEWEST);
     rig.log
         .iter()
         .for_each(|logged| replay(&mut salvaged, logged));
@@ -386,4 +388,94 @@ fn the_records_of_schedules_have_these_bytes() {
             Ok(Record::Schedule(record.into()))
         );
     }
+}
+
+impl Rig {
+    fn last_job(&self) -> (State, Option<String>) {
+        let job = details(&self.queue, self.now).last_job.unwrap();
+        (job.state, job.error)
+    }
+}
+
+#[test]
+fn the_outcome_of_the_last_job_is_known_without_a_history_and_after_a_restart() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "a");
+    rig.schedule("s", topic, each_second()).unwrap();
+    assert_eq!(details(&rig.queue, rig.now).last_job, None);
+    rig.tick();
+    assert_eq!(rig.last_job(), (State::Ready, None));
+    rig.restart_from_snapshot();
+    rig.consumer(sub, 1, 1);
+    rig.run();
+    assert_eq!(rig.last_job(), (State::Running, None));
+    rig.ack(sub, 1, 0, 1);
+    let acked_at = rig.now;
+    rig.run();
+    rig.restart_from_snapshot();
+    let job = details(&rig.queue, rig.now).last_job.unwrap();
+    assert_eq!((job.state, job.at), (State::Succeeded, Some(acked_at)));
+
+    rig.tick();
+    rig.edit(&Collection::Subscription(sub), Change::Cancel, &[1]);
+    assert_eq!(rig.last_job(), (State::Cancelled, None));
+    rig.tick();
+    rig.apply(&Record::TopicPurge { topic });
+    assert_eq!(rig.last_job(), (State::Removed, Some("purged".to_owned())));
+    rig.tick();
+    rig.apply(&Record::SubscriptionDelete { subscription: sub });
+    assert_ne!(rig.last_job().0, State::Succeeded);
+}
+
+#[test]
+fn the_last_job_has_succeeded_only_if_no_subscription_has_failed_it() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let subs = [rig.sub(topic, "a"), rig.sub(topic, "b")];
+    rig.schedule("s", topic, each_second()).unwrap();
+    rig.tick();
+    let operator = "on call".to_owned();
+    let messages = Collection::Subscription(subs[0]);
+    rig.edit(&messages, Change::DeadLetter { operator }, &[0]);
+    rig.consumer(subs[1], 1, 1);
+    rig.run();
+    rig.ack(subs[1], 1, 0, 1);
+    assert_eq!(rig.last_job().0, State::Dead);
+}
+
+#[test]
+fn a_job_from_before_level_4_has_an_outcome_only_while_the_history_has_it() {
+    for (retention_ms, state) in [(0, State::Forgotten), (3_600_000, State::Succeeded)] {
+        let mut rig = Rig::at(Level::Causes);
+        let config = TopicConfig {
+            retention_ms,
+            ..TopicConfig::default()
+        };
+        let topic = rig.topic_with("t", config);
+        let sub = rig.sub(topic, "a");
+        rig.schedule("s", topic, each_second()).unwrap();
+        rig.tick();
+        rig.consumer(sub, 1, 1);
+        rig.run();
+        rig.ack(sub, 1, 0, 1);
+        assert_eq!(rig.last_job(), (state, None));
+    }
+}
+
+#[test]
+fn the_view_says_which_job_a_slot_overlaps_and_why_it_is_unfinished() {
+    let mut rig = Rig::new();
+    let topic = rig.topic("t");
+    let sub = rig.sub(topic, "a");
+    rig.schedule("s", topic, each_second().overlap(Overlap::Skip))
+        .unwrap();
+    let waits = "the job at offset 0 waits in a: the subscription has no consumers";
+    assert_eq!(rig.tick().overlapping.as_deref(), Some(waits));
+    rig.consumer(sub, 1, 1);
+    rig.run();
+    let runs = "the job at offset 0 is still running in a";
+    assert_eq!(rig.tick().overlapping.as_deref(), Some(runs));
+    rig.ack(sub, 1, 0, 1);
+    assert_eq!(details(&rig.queue, rig.now).overlapping, None);
 }

@@ -175,7 +175,7 @@ fn counts(endings: &[Ending], attempts: &Attempts) -> (u32, u32, u32) {
     (attempts.failures, deliveries, attempts.redrives)
 }
 
-const fn outcome_of(cause: Cause) -> MessageOutcome {
+pub(crate) const fn outcome_of(cause: Cause) -> MessageOutcome {
     match cause {
         Cause::Acked => MessageOutcome::Acked,
         Cause::DeadLettered => MessageOutcome::Dead,

@@ -4,6 +4,7 @@ use millpond_protocol::call::{
     CreateSchedule, ListSchedules, ScheduleDeleted, ScheduleDetails, ScheduleName, SchedulePage,
     ScheduleSettings, TokenLimits, UpdateSchedule,
 };
+use millpond_protocol::message_id::MessageId;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{Timestamp, WireError};
 use millpond_queue::internal::{Queue, Record, SchedulePlan};
@@ -124,9 +125,41 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns a plan whose reply is the schedule. Without the message, that is small enough to need no reserved memory.
     fn then_show<'a>(&mut self, plan: &SchedulePlan, name: &str) -> Plan<'a, ScheduleDetails> {
         let (record, name) = (self.push_message(plan).clone(), name.to_owned());
-        Plan::new(record, |queue, now, _| {
-            queue.schedule::<CronCalendar>(&ScheduleName { name, topic: None }, now)
+        let store_id = self.log.store_id();
+        Plan::new(record, move |queue, now, _| {
+            let target = ScheduleName { name, topic: None };
+            let mut details = queue.schedule::<CronCalendar>(&target, now)?;
+            complete(&mut details, queue, &store_id);
+            Ok(details)
         })
+    }
+
+    pub(super) fn show_schedule(
+        &self,
+        schedule: &ScheduleName,
+        now: Timestamp,
+    ) -> Result<ScheduleDetails, WireError> {
+        let mut details = show(&self.queue, schedule, now)?;
+        complete(&mut details, &self.queue, &self.log.store_id());
+        Ok(details)
+    }
+
+    pub(super) fn list_schedules(
+        &self,
+        list: &ListSchedules,
+        limits: &TokenLimits,
+        now: Timestamp,
+    ) -> Result<SchedulePage, WireError> {
+        let (queue, only) = (&self.queue, list.topic.as_deref());
+        only.map(|name| topics::id(queue, name)).transpose()?;
+        let is_listed = |topic: &str| {
+            only.is_none_or(|only| only == topic) && limits.allows(Action::Read, Some(topic))
+        };
+        let mut page = queue.schedules::<CronCalendar>(list.after.as_deref(), is_listed, now);
+        for details in &mut page.schedules {
+            complete(details, queue, &self.log.store_id());
+        }
+        Ok(page)
     }
 
     /// Logs the message of a plan, if it has one, and returns the record that must follow.
@@ -148,18 +181,17 @@ pub(super) fn show(
     Ok(details)
 }
 
-pub(super) fn list(
-    queue: &Queue,
-    list: &ListSchedules,
-    limits: &TokenLimits,
-    now: Timestamp,
-) -> Result<SchedulePage, WireError> {
-    let only = list.topic.as_deref();
-    only.map(|name| topics::id(queue, name)).transpose()?;
-    let is_listed = |topic: &str| {
-        only.is_none_or(|only| only == topic) && limits.allows(Action::Read, Some(topic))
-    };
-    Ok(queue.schedules::<CronCalendar>(list.after.as_deref(), is_listed, now))
+/// Adds the task that the schedule's message names, and the last job's ID, for which the queue lacks the store's.
+fn complete(details: &mut ScheduleDetails, queue: &Queue, store_id: &[u8; 16]) {
+    if let Some((job, topic)) = details
+        .last_job
+        .as_mut()
+        .zip(queue.topic_id(&details.topic))
+    {
+        job.id = MessageId::new(store_id, topic, job.offset).to_string();
+    }
+    let message = queue.schedule_message(&details.name);
+    details.task = message.ok().and_then(|it| it.task().map(str::to_owned));
 }
 
 /// Returns the settings that are given. The message is left out: it is the user's data.

@@ -1,9 +1,10 @@
 //! `millpond schedule`: manages the schedules with which the broker publishes messages at set times.
 
 mod settings;
-mod show;
+pub(super) mod show;
 
 use clap::{ArgGroup, Subcommand};
+use millpond_api::internal::Schedule;
 use millpond_api::json;
 use millpond_client::{Client, ErrorCode, ScheduleDetails, ScheduleSettings};
 use millpond_protocol::call::DeleteSchedule;
@@ -208,7 +209,7 @@ fn report_existing(
         );
         output::warn(format, text);
     }
-    let mut object = json::value(&json::Schedule::from(found));
+    let mut object = json::value(&Schedule::from(found));
     (object["created"], object["differences"]) = (json!(false), json!(keys));
     match format {
         Format::Json => output::json(&object),

@@ -1,5 +1,6 @@
 //! Prints schedules. People see the slots of a cron expression in its own time zone.
 
+use millpond_api::internal::Schedule;
 use millpond_api::json;
 use millpond_client::{ScheduleDetails, Timestamp};
 use millpond_parse::duration::format_exact;
@@ -8,9 +9,9 @@ use crate::failure::Failure;
 use crate::output::{self, Column, Format};
 use crate::values::{size, text, timestamp};
 
-/// The number of characters shown of a payload, a key or a header.
+/// The number of characters shown of a payload, a key, a header or an error.
 const SHOWN_CHARS_MAX: usize = 200;
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 8] = [
     Column::Left("NAME"),
     Column::Left("TOPIC"),
     Column::Text("WHEN"),
@@ -18,6 +19,7 @@ const COLUMNS: [Column; 7] = [
     Column::Left("NEXT"),
     Column::Right("FIRED"),
     Column::Right("DROPPED"),
+    Column::Left("LAST JOB"),
 ];
 
 pub fn list(all: &[ScheduleDetails], format: Format) -> Result<(), Failure> {
@@ -31,10 +33,11 @@ pub fn list(all: &[ScheduleDetails], format: Format) -> Result<(), Failure> {
                 .map_or_else(|| "-".to_owned(), |at| slot(one, at)),
             one.fired.to_string(),
             (one.dropped_missed + one.dropped_overlap + one.dropped_paused).to_string(),
+            last_job(one).unwrap_or_else(|| "-".to_owned()),
         ]
     };
     match format {
-        Format::Json => output::json_list(all.iter().map(json::Schedule::from)),
+        Format::Json => output::json_list(all.iter().map(Schedule::from)),
         Format::Human => output::table(&COLUMNS, all.iter().map(row), "no schedules"),
     }
 }
@@ -42,7 +45,7 @@ pub fn list(all: &[ScheduleDetails], format: Format) -> Result<(), Failure> {
 pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
     warn(one, format);
     if format == Format::Json {
-        return output::json(&json::Schedule::from(one));
+        return output::json(&Schedule::from(one));
     }
     let short = |bytes: &[u8]| text::short(bytes, SHOWN_CHARS_MAX);
     let mut fields = vec![
@@ -52,10 +55,18 @@ pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
         ("state", state(one).to_owned()),
     ];
     fields.extend(one.blocked.clone().map(|reason| ("blocked by", reason)));
+    let skipping = one.overlapping.as_ref().map(|it| short(it.as_bytes()));
+    fields.extend(skipping.map(|reason| ("skips while", reason)));
     let names = std::iter::once("next").chain(std::iter::repeat(""));
     fields.extend(names.zip(one.upcoming.iter().map(|at| slot(one, *at))));
     fields.extend(one.last_slot.map(|at| ("last fired", slot(one, at))));
     fields.extend(one.last_offset.map(|at| ("last offset", at.to_string())));
+    fields.extend(last_job(one).map(|text| ("last job", text)));
+    if let Some(job) = &one.last_job {
+        fields.push(("last job ID", job.id.clone()));
+        let error = job.error.as_ref().map(|error| short(error.as_bytes()));
+        fields.extend(error.map(|error| ("last error", error)));
+    }
     let dropped = format!(
         "{} missed, {} overlapping, {} in a pause",
         one.dropped_missed, one.dropped_overlap, one.dropped_paused
@@ -87,7 +98,7 @@ pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
 pub fn changed(one: &ScheduleDetails, verb: &str, format: Format) -> Result<(), Failure> {
     warn(one, format);
     if format == Format::Json {
-        let mut object = json::value(&json::Schedule::from(one));
+        let mut object = json::value(&Schedule::from(one));
         if verb == "created" {
             object["created"] = true.into();
         }
@@ -106,7 +117,7 @@ pub fn changed(one: &ScheduleDetails, verb: &str, format: Format) -> Result<(), 
 pub fn ran(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
     let offset = one.last_offset.unwrap_or_default();
     match format {
-        Format::Json => output::json(&json::Schedule::from(one)),
+        Format::Json => output::json(&Schedule::from(one)),
         Format::Human => output::line(format!("published to {} at offset {offset}", one.topic)),
     }
 }
@@ -117,14 +128,14 @@ fn warn(one: &ScheduleDetails, format: Format) {
     }
 }
 
-fn timing(one: &ScheduleDetails) -> String {
+pub fn timing(one: &ScheduleDetails) -> String {
     match one.cron.as_ref().zip(one.time_zone.as_ref()) {
         Some((expression, zone)) => format!("{expression} ({zone})"),
         None => format!("every {}", format_exact(one.every_ms.unwrap_or_default())),
     }
 }
 
-fn state(one: &ScheduleDetails) -> &'static str {
+pub fn state(one: &ScheduleDetails) -> &'static str {
     match one {
         _ if one.paused => "paused",
         _ if one.blocked.is_some() => "blocked",
@@ -132,7 +143,14 @@ fn state(one: &ScheduleDetails) -> &'static str {
     }
 }
 
-fn slot(one: &ScheduleDetails, at: Timestamp) -> String {
+/// Returns the state of the last job, with the time at which it ended or else was published.
+pub fn last_job(one: &ScheduleDetails) -> Option<String> {
+    let job = one.last_job.as_ref()?;
+    let at = job.at.map(|at| format!(" ({})", slot(one, at)));
+    Some(format!("{}{}", job.state.as_str(), at.unwrap_or_default()))
+}
+
+pub fn slot(one: &ScheduleDetails, at: Timestamp) -> String {
     let local = || {
         let zone = millpond_api::timestamp::time_zone(one.time_zone.as_ref()?).ok()?;
         let at = jiff::Timestamp::from_microsecond(at.0.try_into().ok()?).ok()?;

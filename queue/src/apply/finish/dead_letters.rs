@@ -102,6 +102,13 @@ impl Queue {
         self.finish_by(sub_id, offset..offset + 1, Cause::DeadLettered, |_| {
             fatal.map(|failure| failure.consumer.clone())
         });
+        if let Some(sub) = self.subscriptions.get(&sub_id)
+            && let Some(topic) = self.topics.get_mut(&sub.topic)
+        {
+            let error = retry.history().last().map(|failure| &*failure.error);
+            let error = error.filter(|error| !error.is_empty());
+            (topic.schedules).note_error(sub_id, offset, error.unwrap_or(reason.as_str()));
+        }
     }
 
     /// Journals a message's death and appends its dead letter. Returns where that is, or `None` if the subscription has

@@ -9,6 +9,7 @@ use crate::plan::schedule::unknown_schedule;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{DeclaredObject, ScheduleChange, ScheduleRecord};
+use crate::state::topic::last_job::LastJob;
 use crate::state::topic::schedule::{MessageRow, ScheduleRow};
 
 /// The number of unfinished messages that a schedule remembers apart from its last. Records depend on it.
@@ -48,6 +49,7 @@ impl Queue {
             (None, _) => return Outcome::Error(unknown_schedule(name)),
         };
         let unfinished = self.unfinished_runs(record, id);
+        let (new_job, knows_jobs) = (self.new_job(record), self.has_level(Level::Tasks));
         let topic = self.topics.get_mut(&record.topic).expect("checked above");
         let (tables, totals) = (&mut topic.schedules, &mut self.slot_counts);
         match &record.change {
@@ -55,16 +57,21 @@ impl Queue {
                 let old = tables.rows.remove(id);
                 let before = old.as_ref().map(|row| row.schedule.progress.counts);
                 totals.add_growth(before.unwrap_or_default(), schedule.progress.counts);
-                let row = ScheduleRow {
+                let mut row = ScheduleRow {
                     name: name.to_owned(),
                     schedule: schedule.clone(),
                     last_offset: old.as_ref().and_then(|row| row.last_offset),
+                    outdated_end: old.as_ref().map_or(0, |row| row.outdated_end),
+                    last_job: old.as_ref().and_then(|row| row.last_job.clone()),
                     earlier_offsets: old.map(|row| row.earlier_offsets).unwrap_or_default(),
                 };
-                tables.rows.insert_new(id, row);
                 if let Some(message) = message {
+                    if knows_jobs && tables.messages.get(id).is_some_and(|old| old.0 != message) {
+                        row.outdated_end = topic.next;
+                    }
                     tables.messages.insert(id, MessageRow(message.clone()));
                 }
+                tables.rows.insert_new(id, row);
             }
             ScheduleChange::Advance {
                 progress,
@@ -74,7 +81,13 @@ impl Queue {
                 tables.rows.edit(id, |row| {
                     totals.add_growth(row.schedule.progress.counts, progress.counts);
                     row.schedule.progress = *progress;
-                    row.last_offset = offset.map(Offset).or(row.last_offset);
+                    if let Some(offset) = offset {
+                        if let Some(before) = row.last_offset.replace(Offset(offset)) {
+                            tables.last_offsets.remove(&(before.0, id));
+                        }
+                        tables.last_offsets.insert((offset, id));
+                        row.last_job = new_job.filter(|_| knows_jobs);
+                    }
                     if let Some(unfinished) = unfinished {
                         row.earlier_offsets = unfinished;
                     }
@@ -83,6 +96,26 @@ impl Queue {
             ScheduleChange::Delete => self.remove_schedule(name),
         }
         Outcome::Done
+    }
+
+    /// Returns the job of the message that the record before this one has appended, if it has.
+    fn new_job(&self, record: &ScheduleRecord) -> Option<LastJob> {
+        let ScheduleChange::Advance {
+            has_published: true,
+            ..
+        } = record.change
+        else {
+            return None;
+        };
+        let topic = self.topics.get(&record.topic)?;
+        let offset = topic.next.checked_sub(1)?;
+        // Filters have seen it already.
+        let mut subs = self.subscriptions_of(topic);
+        let is_filtered = subs.any(|sub| sub.rules.filter.is_some() && sub.is_finished(offset));
+        Some(LastJob {
+            filtered_at: is_filtered.then_some(self.last),
+            ..LastJob::new(self.last)
+        })
     }
 
     /// Returns a schedule's unfinished messages if the record adds another, which may finish before they do.
@@ -116,7 +149,10 @@ impl Queue {
         if let Some((topic, id)) = self.schedule_names.remove(name)
             && let Some(topic) = self.topics.get_mut(&topic)
         {
-            topic.schedules.rows.remove(id);
+            let row = topic.schedules.rows.remove(id);
+            if let Some(offset) = row.and_then(|row| row.last_offset) {
+                topic.schedules.last_offsets.remove(&(offset.0, id));
+            }
             topic.schedules.messages.remove(id);
         }
     }
@@ -159,12 +195,14 @@ impl Queue {
         self.scheduler.schedules.blocked.remove(name);
     }
 
-    /// Rebuilds the index of names from the tables. Returns false if they contradict each other.
+    /// Rebuilds the indexes of names and of last offsets from the tables. Returns false if they contradict each other.
     pub(crate) fn index_schedules(&mut self) -> bool {
-        self.topics.values().all(|topic| {
-            let tables = &topic.schedules;
+        self.topics.values_mut().all(|topic| {
+            let tables = &mut topic.schedules;
             tables.rows.len() == tables.messages.len()
                 && tables.rows.range(..).all(|(id, row)| {
+                    let last = row.last_offset.map(|offset| (offset.0, id));
+                    tables.last_offsets.extend(last);
                     let name = row.name.as_str().into();
                     self.schedule_names.insert(name, (topic.id, id)).is_none()
                 })

@@ -127,7 +127,8 @@ impl Queue {
     }
 
     fn details<C: Calendar>(&self, name: &str, now: Timestamp) -> Option<ScheduleDetails> {
-        let (_, row) = self.schedule_row(name)?;
+        let (topic, row) = self.schedule_row(name)?;
+        let topic = self.topics.get(&topic)?;
         let (schedule, mut details) = (&row.schedule, ScheduleDetails::default());
         let mut progress = schedule.progress;
         details.blocked = self.scheduler.schedules.blocked.get(name).cloned();
@@ -136,9 +137,11 @@ impl Queue {
             let dropped = drop_passed::<C>(schedule, &mut progress, now);
             details.blocked = dropped.err().map(|error| error.message);
             progress.next = None;
+        } else {
+            details.overlapping = self.overlap_reason(topic, &row, now);
         }
         details.name = name.to_owned();
-        details.topic = self.schedule_topic(name)?.to_owned();
+        details.topic = topic.name.to_string();
         match schedule.timing.clone() {
             Timing::Every { ms } => details.every_ms = Some(ms),
             Timing::Cron { expression, zone } => {
@@ -158,6 +161,7 @@ impl Queue {
         details.next_at = progress.next;
         details.last_slot = progress.last_fired;
         details.last_offset = row.last_offset;
+        details.last_job = self.last_job(topic, &row, now);
         details.fired = progress.counts.fired;
         details.dropped_missed = progress.counts.missed;
         details.dropped_overlap = progress.counts.overlap;

@@ -3,13 +3,17 @@
 //! Invariant: the index of names has exactly one entry for each row, and each row has a message.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use millpond_protocol::{Offset, Timestamp, TopicId};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
+use super::last_job::LastJob;
 use crate::record::{Schedule, Timing};
+use crate::state::subscription::Subscription;
+use crate::state::subscription::ledger::Cause;
 use crate::table::codec::{Decoder, Encoder};
 use crate::table::{Owner, Row, Store, Table, TableId};
 
@@ -21,6 +25,12 @@ pub struct ScheduleRow {
     /// Its earlier messages that were unfinished when the last one was published, oldest first. Empty below level 2.
     #[serde(skip)]
     pub earlier_offsets: Vec<Offset>,
+    /// Its messages below this offset were published before its message last changed. 0 below `Level::Tasks`.
+    #[serde(skip)]
+    pub outdated_end: u64,
+    /// `None` if the last message was published below `Level::Tasks`.
+    #[serde(skip)]
+    pub last_job: Option<LastJob>,
 }
 
 impl ScheduleRow {
@@ -35,8 +45,12 @@ impl Row for ScheduleRow {
 
     fn encode(&self, out: &mut Vec<u8>) {
         out.value(self);
-        if !self.earlier_offsets.is_empty() {
+        let has_jobs = self.outdated_end > 0 || self.last_job.is_some();
+        if has_jobs || !self.earlier_offsets.is_empty() {
             out.value(&self.earlier_offsets);
+        }
+        if has_jobs {
+            out.value(&(self.outdated_end, &self.last_job));
         }
     }
 
@@ -45,12 +59,16 @@ impl Row for ScheduleRow {
         if !input.0.is_empty() {
             row.earlier_offsets = input.value()?;
         }
+        if !input.0.is_empty() {
+            (row.outdated_end, row.last_job) = input.value()?;
+        }
         Some(row)
     }
 
     fn heap_bytes(&self) -> usize {
         self.name.len()
             + size_of_val(&*self.earlier_offsets)
+            + self.last_job.as_ref().map_or(0, LastJob::heap_bytes)
             + match &self.schedule.timing {
                 Timing::Every { .. } => 0,
                 Timing::Cron { expression, zone } => expression.len() + zone.len(),
@@ -83,6 +101,8 @@ impl Row for MessageRow {
 pub struct TopicSchedules {
     pub rows: Table<u64, ScheduleRow>,
     pub messages: Table<u64, MessageRow>,
+    /// Derived: the last offset and the key of each row that has one.
+    pub last_offsets: BTreeSet<(u64, u64)>,
 }
 
 impl TopicSchedules {
@@ -90,8 +110,40 @@ impl TopicSchedules {
         Self {
             rows: Table::new(TableId(owner, 13), store),
             messages: Table::new(TableId(owner, 14), store),
+            last_offsets: BTreeSet::new(),
         }
     }
+
+    /// Notes that a subscription is about to finish those of these messages that are unfinished.
+    pub fn note_endings(
+        &mut self,
+        sub: &Subscription,
+        offsets: Range<u64>,
+        cause: Cause,
+        now: Timestamp,
+    ) {
+        let last = self.last_offsets.range((offsets.start, 0)..);
+        for &(offset, id) in last.take_while(|(offset, _)| *offset < offsets.end) {
+            if !sub.is_finished(offset) {
+                edit_last_job(&mut self.rows, id, |job| job.end(sub.id, cause, now));
+            }
+        }
+    }
+
+    /// Notes the error with which a message has just died.
+    pub fn note_error(&mut self, sub: SubscriptionId, offset: u64, error: &str) {
+        for &(_, id) in self.last_offsets.range((offset, 0)..=(offset, u64::MAX)) {
+            edit_last_job(&mut self.rows, id, |job| {
+                if let Some(ending) = job.failures.iter_mut().find(|it| it.subscription == sub) {
+                    error.clone_into(&mut ending.error);
+                }
+            });
+        }
+    }
+}
+
+fn edit_last_job(rows: &mut Table<u64, ScheduleRow>, id: u64, edit: impl FnOnce(&mut LastJob)) {
+    rows.edit(id, |row| row.last_job.as_mut().map(edit));
 }
 
 /// The topic and the row of each schedule, by name. Derived from the tables.

@@ -3,6 +3,7 @@
 //! A filter is stored and sent as the text of its conditions, so the syntax may gain forms but never change one.
 
 mod batch;
+mod change;
 mod slips;
 mod syntax;
 mod wrapper;

@@ -52,9 +52,44 @@ def test_a_filter_that_may_be_a_slip_gets_a_warning(broker):
         api.ok("POST", f"{BILLING}/messages/jobs?preview=true", job),
         api.ok("POST", f"{BILLING}/messages/jobs", job),
     ]:
-        (warning,) = response["warnings"]
-        assert "key is @key" in warning
-    assert "warnings" not in api.ok("PATCH", BILLING, {"filter": ["@key=a"]})
+        assert sum("key is @key" in warning for warning in response["warnings"]) == 1
+    assert "warnings" not in api.ok("PUT", f"{BILLING}3", {"filter": ["@key=a"]})
+
+
+def test_a_filter_that_would_discard_a_tasks_jobs_says_so_on_every_front_end(broker, tmp_path):
+    api = Api(broker).with_billing()
+    body = {"filter": ["millpond-task!=charge"]}
+    update = ["subscription", "update", "orders", "billing", "--filter", *body["filter"]]
+    file = tmp_path / "topics.toml"
+    file.write_text("[topics.orders.subscriptions.billing]\nfilter = ['millpond-task!=charge']\n")
+    for say in [
+        lambda: api.ok("PATCH", f"{BILLING}?preview=true", body)["warnings"][0],
+        lambda: api.ok("PATCH", BILLING, body)["warnings"][0],
+        lambda: broker.run(*update, "--dry-run").stderr,
+        lambda: broker.run(*update).stderr,
+        lambda: broker.run("apply", "--file", str(file), "--dry-run").stderr,
+        lambda: broker.run("apply", "--file", str(file), "--yes").stderr,
+    ]:
+        said = say()
+        assert "discards every new job" in said
+        assert "millpond task pause charge" in said
+        api.ok("PATCH", BILLING, {"filter": []})
+
+
+def test_none_removes_a_filter_on_every_front_end(broker, tmp_path):
+    api = Api(broker).with_billing()
+    file = tmp_path / "topics.toml"
+    file.write_text("[topics.orders.subscriptions.billing]\nfilter = 'none'\n")
+    for remove in [
+        lambda: api.ok("PATCH", BILLING, {"filter": "none"}),
+        lambda: api.ok("PATCH", BILLING, {"filter": ["none"]}),
+        lambda: broker.run("subscription", "update", "orders", "billing", "--filter", "none"),
+        lambda: broker.run("apply", "--file", str(file), "--yes"),
+    ]:
+        api.ok("PATCH", BILLING, {"filter": ['@"none"']})
+        assert api.ok("GET", BILLING)["rules"]["filter"]
+        remove()
+        assert not api.ok("GET", BILLING)["rules"].get("filter")
 
 
 def test_bad_and_contradictory_rules_are_refused(broker):
@@ -68,3 +103,16 @@ def test_bad_and_contradictory_rules_are_refused(broker):
         ({"order_by_key": True}, "fixed at creation"),
     ]:
         assert cause in api.refused(400, "PATCH", BILLING, body)
+
+
+def test_a_key_is_not_runnable_while_its_cancelled_handler_may_still_run(broker):
+    api = Api(broker).with_billing(order_by_key=True)
+    publish(api, "a", "a")
+    address = {"topic": "orders", "subscription": "billing"}
+    (part,) = api.ok("POST", "/v1/take", {"subscriptions": [address | {"lease": "1h"}]})["subscriptions"]
+    broker.cli("message", "cancel", "orders", "billing", "--offset", "0", "--running", "--yes")
+    shown = api.ok("GET", BILLING)
+    assert (shown["ready"], shown["runnable"]) == (1, 0)
+    ack = address | {"receipt": part["messages"][0]["receipt"], "outcome": "ack"}
+    api.ok("POST", "/v1/settle", {"settlements": [ack]})
+    assert api.ok("GET", BILLING)["runnable"] == 1

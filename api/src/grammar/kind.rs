@@ -113,7 +113,10 @@ impl Kind {
             (_, Value::Numbers(all)) => all.as_slice().into(),
             (_, Value::Flag(flag)) => (*flag).into(),
             (_, Value::Text(text)) => text.as_str().into(),
-            (_, Value::Filter(filter)) => filter.unambiguous().conditions().collect(),
+            (_, Value::Filter(filter)) => {
+                let filter = filter.unambiguous().with_none_quoted();
+                filter.conditions().collect()
+            }
         }
     }
 
@@ -158,6 +161,14 @@ impl Kind {
 }
 
 impl Value {
+    /// Drops the condition `none` from a filter, so that it removes the filter as it does other rules.
+    pub(crate) fn without_none(self) -> Self {
+        match self {
+            Self::Filter(filter) => Self::Filter(filter.without_none()),
+            other => other,
+        }
+    }
+
     /// Returns whether this is the value that removes a rule: false, 0 or empty.
     pub(crate) fn is_empty(&self) -> bool {
         match self {

@@ -65,7 +65,12 @@ impl<S: Settings> Change<S> {
                 rate::format(*per_hour)
             ));
         }
-        self.put(setting, Some(value));
+        let meant = value.clone().without_none();
+        if meant != value && !meant.is_empty() {
+            let text = r#"none is ignored beside other conditions; write @"none" for a header of that name"#;
+            self.doubts.push((setting.name, text.to_owned()));
+        }
+        self.put(setting, Some(meant));
         Ok(())
     }
 
@@ -84,7 +89,7 @@ impl<S: Settings> Change<S> {
     pub(super) fn of_parts(given: &S, is_given: impl Fn(&Setting<S>) -> bool) -> Self {
         let mut change = Self::default();
         for setting in S::TABLE {
-            let value = setting.value(given);
+            let value = setting.value(given).map(Value::without_none);
             let is_given = match setting.storage {
                 Storage::Rule => value.is_some(),
                 Storage::Backoff => value.is_some() && is_given(setting),

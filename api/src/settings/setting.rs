@@ -113,7 +113,8 @@ impl<S> Setting<S> {
     #[must_use]
     pub fn takes_none(&self) -> bool {
         matches!(self.storage, Storage::Limit | Storage::Rule)
-            && (self.kind.number_max().is_some() || matches!(self.kind, Kind::Codes | Kind::Url))
+            && (self.kind.number_max().is_some()
+                || matches!(self.kind, Kind::Codes | Kind::Url | Kind::Filter))
     }
 
     /// Returns its default as people write it.

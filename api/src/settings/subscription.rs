@@ -76,6 +76,7 @@ impl SubscriptionChange {
         if rules.is_push() && rules.breaker_codes.is_none() {
             rules.breaker_codes = Some(PUSH_BREAKER_CODES.into());
         }
+        rules.filter = rules.filter.map(|filter| filter.without_none());
         let wanted = SubscriptionSettings { config, rules };
         Self::between(&SubscriptionSettings::default(), &wanted)
     }

@@ -1,5 +1,6 @@
 use std::collections::BTreeSet;
 
+use millpond_protocol::filter::Filter;
 use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{Backoff, SubscriptionConfig, TopicConfig};
@@ -261,7 +262,7 @@ fn rules_that_are_limits_and_the_dead_letter_topic_can_be_removed() {
 fn values_that_look_like_removals_get_one_warning() {
     for (body, expected) in [
         (json!({"dead_letter": "none"}), "an empty name restores"),
-        (json!({"filter": "none"}), "an empty list removes"),
+        (json!({"filter": ["none", "a"]}), "none is ignored"),
         (
             json!({"fair": false, "max_in_flight_per_key": 2}),
             "fair sharing stays on",
@@ -274,6 +275,50 @@ fn values_that_look_like_removals_get_one_warning() {
             "{warnings:?}"
         );
         assert_eq!(resolved.change.warnings(Spelling::Keys), warnings);
+    }
+}
+
+#[test]
+fn none_removes_a_filter_and_a_stored_test_for_that_header_is_written_in_quotes() {
+    let current = created(json!({"filter": ["a=1"]})).settings;
+    for none in [json!("none"), json!(" None "), json!(["NONE"])] {
+        let after = updated(&current, json!({"filter": none})).settings;
+        assert_eq!(after.rules.filter, None);
+    }
+    let filter = Filter::new(["none"]).unwrap();
+    let rules = SubscriptionRules::new().filter(filter.clone());
+    let received = SubscriptionChange::of_update(&SubscriptionPatch::default(), rules);
+    assert_eq!(received.edit("filter"), Some(&Edit::Clear));
+
+    let written = Kind::Filter.format(&Value::Filter(filter.clone()));
+    assert_eq!(written, json!([r#"@"none""#]));
+    let after = updated(&current, json!({"filter": written})).settings;
+    assert_eq!(after.rules.filter, Some(filter));
+}
+
+#[test]
+fn an_update_that_narrows_a_filter_warns_and_names_the_way_to_pause_a_task() {
+    for (old, new, expected) in [
+        ("none", "region=eu", Some("discards every new message")),
+        ("region=eu", "region=eu,us", None),
+        ("region=eu", "none", None),
+        ("none", "millpond-task!=charge", Some("task pause charge`")),
+        ("millpond-task!=a", "millpond-task!=a,b", Some("pause b`")),
+        ("millpond-task=a,b", "millpond-task=b", Some("pause a`")),
+        ("none", "millpond-task=a", Some("pause NAME`")),
+        ("none", "millpond-task!=$(a)", Some("pause NAME`")),
+    ] {
+        let current = created(json!({"filter": old})).settings;
+        let resolved = updated(&current, json!({"filter": new}));
+        let warnings = resolved.warnings(&TopicConfig::default(), Spelling::Keys);
+        let found = warnings.iter().find(|text| text.contains("discards"));
+        assert_eq!(found.is_some(), expected.is_some(), "{new}: {warnings:?}");
+        assert!(
+            found
+                .zip(expected)
+                .is_none_or(|(it, part)| it.contains(part)),
+            "{found:?}"
+        );
     }
 }
 

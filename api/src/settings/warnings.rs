@@ -16,6 +16,9 @@ use super::{
 /// The maximum number of subscriptions that one change warns about by name.
 const NAMED_SUBSCRIPTIONS_MAX: usize = 10;
 
+/// The header in which the libraries name a job's task.
+const TASK_HEADER: &str = "millpond-task";
+
 /// The name of the subscription that makes its topic an SQS queue.
 pub const SQS_SUBSCRIPTION: &str = "sqs";
 const STILL_FAIR: &str = "fair sharing stays on because of the limit per key; remove that with --max-in-flight-per-key 0";
@@ -58,7 +61,7 @@ impl<S: Settings> Change<S> {
                     Spelling::Keys => text,
                 }));
             }
-            warnings.extend(literal_none(setting.kind, edit, spelling).map(str::to_owned));
+            warnings.extend(literal_none(setting.kind, edit).map(str::to_owned));
         }
         let edit = |name| S::setting(name).and_then(|setting| self.edit(setting.name));
         if let (Some(Edit::Clear), Some(Edit::Set(_))) =
@@ -156,7 +159,33 @@ impl Resolved<SubscriptionSettings> {
         }
         let mut warnings = self.change.warnings(spelling);
         warnings.extend(own.iter().map(|text| spelling.rewrite(text)));
+        warnings.extend(self.of_filter());
         warnings
+    }
+
+    /// Describes the messages that an update of the filter will discard.
+    fn of_filter(&self) -> Option<String> {
+        let old = self.current.as_ref()?.rules.filter.clone();
+        let (old, new) = (
+            old.unwrap_or_default(),
+            self.settings.rules.filter.as_ref()?,
+        );
+        if !new.narrows_header(&old, TASK_HEADER) {
+            let text = "from now on, this subscription discards every new message that does not match the filter, \
+                        without a dead letter";
+            return new.narrows(&old).then(|| text.to_owned());
+        }
+        // Any other name would need a shell's quotes, and could hold control characters.
+        let is_plain = |name: &&str| {
+            name.starts_with(char::is_alphanumeric)
+                && (name.chars()).all(|c| c.is_alphanumeric() || "_-.:/".contains(c))
+        };
+        let task = new.newly_excluded(&old, TASK_HEADER).filter(is_plain);
+        Some(format!(
+            "from now on, this subscription discards every new job of a task that the filter excludes, without a dead \
+             letter; to keep a task's jobs for later, run `millpond task pause {}` instead",
+            task.unwrap_or("NAME")
+        ))
     }
 
     /// Returns the warning for an update of the subscription `name` of `topic` that the SQS API of version 0.2.0
@@ -261,20 +290,12 @@ pub fn stored_warning(config: &SubscriptionConfig, spelling: Spelling) -> Option
 }
 
 /// Describes a `none` that removes other settings, but is a name here.
-fn literal_none(kind: Kind, edit: &Edit, spelling: Spelling) -> Option<&'static str> {
+fn literal_none(kind: Kind, edit: &Edit) -> Option<&'static str> {
     let is_none = |text: &str| text.eq_ignore_ascii_case("none");
     match (kind, edit.value()?) {
         (Kind::Topic, Value::Text(name)) if is_none(name) => Some(
             "dead letters go to a topic that is named none; an empty name restores the default dead-letter topic",
         ),
-        (_, Value::Filter(filter)) if filter.conditions().any(is_none) => Some(match spelling {
-            Spelling::Flags => {
-                "--filter none discards the messages without a header named none; --no-filter removes the filter"
-            }
-            Spelling::Keys => {
-                "the condition none discards the messages without a header named none; an empty list removes the filter"
-            }
-        }),
         _ => None,
     }
 }

@@ -306,8 +306,13 @@ impl Run<'_> {
             };
             notice(kind, name, Some(setting), &format!("{state}{text}"))
         };
-        let mut notices =
-            Vec::from_iter(accepted.keys().map(|it| about(NoticeKind::Changed, it, "")));
+        let mut notices = Vec::from_iter(accepted.iter().map(|(setting, value)| {
+            let text = match setting == "filter" && values::shown(value) != "none" {
+                true => "; new messages that do not match it are discarded",
+                false => "",
+            };
+            about(NoticeKind::Changed, setting, text)
+        }));
         for setting in &waiting {
             let text = format!(
                 "; this code may be outdated, so its value applies after {} s in which no program declares the other",

@@ -97,7 +97,7 @@ fn value_name<S>(setting: &Setting<S>) -> &'static str {
 fn help<S: Settings>(setting: &Setting<S>) -> String {
     let note = match setting.kind {
         _ if setting.is_fixed => " Fixed at creation.",
-        Kind::Filter => " Repeat the option for each condition.",
+        Kind::Filter => " Repeat the option for each condition; `none` removes the filter.",
         Kind::Rate => " Write it like `100/s`, `20/min` or `1/10s`; `none` removes it.",
         Kind::Url => " `none` removes it.",
         Kind::Codes => " `none` removes them.",

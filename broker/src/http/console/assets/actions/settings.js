@@ -24,7 +24,10 @@ export function editSettings({ path, noun, names, settings, stored }) {
       if (!isChanged(entered)) return { text: "Nothing is changed yet.", isPointless: true };
       const counts = await call("PATCH", path, { query: { preview: true }, body: change(entered), signal });
       const { text, isHarmful } = impact(counts);
-      return { text: [text, ...(counts.warnings ?? []).map(sentence)].join(" "), isHarmful };
+      const warnings = (counts.warnings ?? []).map(sentence);
+      // A filter leaves the waiting messages alone, so only its warning tells of the harm.
+      const discards = "filter" in change(entered) && warnings.length > 0;
+      return { text: [text, ...warnings].join(" "), isHarmful: isHarmful || discards };
     },
     run: (entered) => call("PATCH", path, { body: change(entered) }).then(() => "Saved the settings."),
   });

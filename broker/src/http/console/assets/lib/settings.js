@@ -77,7 +77,11 @@ function textOf(setting, stored) {
     case "text":
       return value.replace(/[\r\n]+/g, " ").trim();
     case "filter":
-      return value.join("\n").replace(/\r\n?/g, "\n");
+      // Without quotes, `none` would remove the filter.
+      return value
+        .join("\n")
+        .replace(/\r\n?/g, "\n")
+        .replace(/^none$/gim, '@"$&"');
     case "duration":
       return [value].flat().map(exactDuration).join(",");
     case "size":

@@ -9,6 +9,8 @@ export type DeadReason =
   "max_attempts" | "rejected" | "max_deliveries" | "max_age" | "expired" | "undecodable" | "damaged";
 
 export interface DeadLetter<T> extends Content {
+  /** The ID that its send returned. A broker of 0.3.0 does not report it. */
+  readonly id?: string | undefined;
   /** The offset in the dead-letter topic, by which a redrive selects it. */
   readonly offset: number;
   readonly sourceOffset: number;
@@ -65,6 +67,7 @@ export interface Redrive {
 }
 
 interface DeadLetterJson extends ContentJson {
+  id?: string;
   offset: number;
   source_offset: number;
   reason: DeadReason;
@@ -97,6 +100,7 @@ export async function* listDeadLetters<T>(
 
 function deadLetter<T>(json: DeadLetterJson, codec: DataCodec<T>): DeadLetter<T> {
   return Object.assign(new ReceivedContent(json), {
+    id: json.id,
     offset: json.offset,
     sourceOffset: json.source_offset,
     reason: json.reason,

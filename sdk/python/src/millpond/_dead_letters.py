@@ -30,6 +30,8 @@ class DeadLetter(Content, Generic[T]):
     def __init__(self, fields: Fields, codec: Codec[T]) -> None:
         super().__init__(fields)
         self._codec = codec
+        self.id: str | None = fields.get("id")
+        """The ID that its send returned. A broker of 0.3.0 does not report it."""
         self.offset: int = fields["offset"]
         """The offset in the dead-letter topic, which `Topic.redrive` takes."""
         self.source_offset: int = fields["source_offset"]

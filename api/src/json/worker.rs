@@ -1,4 +1,4 @@
-//! The response to a take over many subscriptions.
+//! The responses to a worker's registration, and to its take over many subscriptions.
 
 use serde::Serialize;
 
@@ -12,6 +12,10 @@ pub struct WorkerTaken<'a> {
     pub subscriptions: Vec<SubscriptionTaken<'a>>,
     /// The results of the settlements, in the order of the request.
     pub results: Vec<SettlementResult>,
+    /// Present if a queue of tasks does not know `registered_as`, as after a restart. The worker should register again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "bool"))]
+    pub unregistered: Option<bool>,
 }
 
 /// The messages of one subscription, or the reason why it cannot be taken from.
@@ -22,6 +26,33 @@ pub struct SubscriptionTaken<'a> {
     pub subscription: &'a str,
     #[serde(flatten)]
     pub taken: Taken<'a>,
+    /// The HTTP status that belongs to the error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "u16"))]
+    pub status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Error"))]
+    pub error: Option<Error>,
+}
+
+/// The result of a worker's registration or heartbeat.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct WorkerRegistration {
+    /// The wait before the next heartbeat.
+    pub repeat_ms: u64,
+    /// In the order of the request.
+    pub subscriptions: Vec<QueueRegistration>,
+}
+
+/// A worker's standing with one queue.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct QueueRegistration {
+    /// Whether the broker applies the worker's policies. If it is false without an error, send the tasks again.
+    pub registered: bool,
+    /// Up to 100 tasks that have ready jobs, and that none of the live workers has.
+    pub waiting_tasks: Vec<String>,
     /// The HTTP status that belongs to the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "u16"))]

@@ -9,6 +9,7 @@ pub(super) use crate::grammar::schema::nullable;
 use crate::grammar::schema::{choice, number, with};
 use crate::json::request::declare::Declarations;
 use crate::json::request::kinds::*;
+use crate::json::request::registration::{BreakerCodes, StatedTask, StatedTasks};
 use crate::json::request::reports::{JsonText, ProgressField, ResultFields, StackField};
 use crate::json::request::tasks::MissingHandler;
 use crate::json::request::worker::{Settlements, SubscriptionName};
@@ -96,6 +97,22 @@ impl Property for Settlements {
             about,
             json!({"type": "array", "items": items, "maxItems": BATCH_MAX}),
         );
+    }
+}
+
+impl Property for StatedTasks {
+    fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
+        let items = reference::<StatedTask>(object.generator);
+        let list = json!({"type": "array", "items": items, "maxItems": BATCH_MAX});
+        object.add(name, about, list);
+    }
+}
+
+impl Property for BreakerCodes {
+    fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
+        let items = number(1, u32::MAX.into());
+        let list = json!({"type": "array", "items": items, "maxItems": 16});
+        object.add(name, about, list);
     }
 }
 

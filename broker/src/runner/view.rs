@@ -2,14 +2,15 @@
 
 use millpond_protocol::call::{LaneCounts, LogSpace, TokenLimits};
 use millpond_protocol::control::StatusView;
-use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
-use millpond_queue::internal::{Queue, SortStep, StatsSlice};
+use millpond_protocol::{SubscriptionId, Timestamp, TopicId, WireError};
+use millpond_queue::internal::{Queue, Registration, SortStep, StatsSlice};
 use millpond_wal::LogIndex;
 use millpond_wal::storage::Storage;
 
 use crate::clock::Clock;
 use crate::finding::Finding;
 use crate::shard::manual_time::{Handlers, TimeStep};
+use crate::shard::registration::{Standing, WorkerQueue};
 use crate::shard::{Shard, lanes};
 
 /// The access to the shard that a query gets between rounds.
@@ -27,6 +28,11 @@ pub trait ShardView {
     fn sort_step(&mut self) -> Option<SortStep>;
     fn lane_counts(&self, id: SubscriptionId) -> Option<LaneCounts>;
     fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice;
+    fn note_worker(
+        &mut self,
+        worker: &Registration,
+        queue: WorkerQueue,
+    ) -> Result<Option<Standing>, WireError>;
 }
 
 impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
@@ -76,5 +82,13 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
 
     fn collect_stats(&mut self, from: Option<TopicId>, now: Timestamp) -> StatsSlice {
         Shard::collect_stats(self, from, now)
+    }
+
+    fn note_worker(
+        &mut self,
+        worker: &Registration,
+        queue: WorkerQueue,
+    ) -> Result<Option<Standing>, WireError> {
+        Shard::note_worker(self, worker, queue)
     }
 }

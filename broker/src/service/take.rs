@@ -38,6 +38,8 @@ pub use crate::shard::operation::{NotSettled, TakeOptions, Target};
 
 /// The memory for one more subscription of a waiting take, apart from its names.
 const WANT_BYTES: usize = 320;
+/// The same for a task that it excepts, of which it keeps two copies.
+const NAME_BYTES: usize = 328;
 /// When a take that could not wait should be repeated.
 const CROWDED_RETRY_MS: u32 = 1_000;
 
@@ -86,6 +88,8 @@ pub struct Response {
     pub settled: Vec<ItemResult>,
     /// The subscriptions that have messages or failed.
     pub taken: Vec<(Target, Result<Taken, WireError>)>,
+    /// A queue of tasks does not know the registration that the take names.
+    pub is_unregistered: bool,
 }
 
 /// Leases of one subscription.
@@ -153,6 +157,7 @@ pub async fn take(context: &Arc<Context>, caller: &Caller, take: Take) -> Result
             target,
             options,
             running: 0,
+            choice: None,
         }],
         is_crowded: take.is_crowded,
         ..Request::default()
@@ -183,11 +188,15 @@ pub async fn exchange(
     let room = (would_wait && !request.is_crowded).then(|| {
         // The connection's own memory covers one subscription.
         let others = request.wants.iter().skip(1);
+        let choices = request.wants.iter().flat_map(|want| &want.choice);
+        let excepted = choices
+            .flat_map(|choice| &choice.except)
+            .map(|name| NAME_BYTES + name.len());
         let bytes = others
             .map(|Want { target, .. }| WANT_BYTES + target.topic.len() + target.subscription.len());
         context
             .memory
-            .reserve_session(bytes.sum::<usize>() as u64, &caller.share)
+            .reserve_session(bytes.chain(excepted).sum::<usize>() as u64, &caller.share)
     });
     let room = room.and_then(Result::ok);
     match room {
@@ -197,7 +206,7 @@ pub async fn exchange(
             .iter_mut()
             .for_each(|want| want.options.wait_ms = 0),
     }
-    let reports = std::mem::take(&mut request.reports);
+    let reports = request.reports.clone();
     let (reply, response) = oneshot::channel();
     context
         .tasks
@@ -241,7 +250,7 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
     give_back_all(&context, lost).await;
     // Held until every lease is in the response or has been given back.
     let _pass = pass_gate(&context, &mut request, &turn).await;
-    let (store_id, settled, leased) =
+    let (store_id, mut response, leased) =
         match lease(&context, &caller, request, &turn, &mut reply).await {
             Ok(done) => done,
             Err(error) => return drop(reply.send(Err(error))),
@@ -256,7 +265,8 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
     taken.retain(|(_, taken)| {
         is_wanted && !taken.as_ref().is_ok_and(|taken| taken.messages.is_empty())
     });
-    if reply.send(Ok(Response { settled, taken })).is_err() || !is_wanted {
+    response.taken = taken;
+    if reply.send(Ok(response)).is_err() || !is_wanted {
         unseen.extend(sent);
     }
     give_back_all(&context, unseen).await;
@@ -278,14 +288,14 @@ async fn pass_gate(context: &Context, request: &mut Request, turn: &Turn<'_>) ->
 
 type PerSubscription<T> = Vec<(Target, Result<T, WireError>)>;
 
-/// Passes a request to the shard. Returns the store's id, the results of the settlements, and the leases.
+/// Passes a request to the shard. Returns the store's id, the response without any messages, and the leases.
 async fn lease(
     context: &Context,
     caller: &Caller,
     mut request: Request,
     turn: &Turn<'_>,
     reply: &mut Reply,
-) -> Result<([u8; 16], Vec<ItemResult>, PerSubscription<Leased>), WireError> {
+) -> Result<([u8; 16], Response, PerSubscription<Leased>), WireError> {
     if turn.is_repeat {
         // After an empty response, the worker would report the first one's messages as received.
         let text = "a take with this sequence has already arrived; send the next one";
@@ -294,6 +304,7 @@ async fn lease(
     let ask = Ask::new(context).await?;
     let store_id = ask.serving.store_id;
     let (settlements, places) = settlements::group(caller, &store_id, request.settlements);
+    let unrunnable = settlements::unrunnable(&settlements, &places, &request.reports);
     let reports = reports::prepare(context, &store_id, request.handler_reports).await;
     if turn.cancel.is_cancelled() {
         request.wants.clear();
@@ -303,6 +314,7 @@ async fn lease(
         by: requester(caller, request.consumer),
         settlements,
         reports,
+        unrunnable,
         wants: request.wants,
         budget: request.budget,
     };
@@ -319,12 +331,14 @@ async fn lease(
         settled,
         dead,
         taken,
+        is_unregistered,
     } = wait_for_leases(context, &ask, exchange, cancelled).await?;
-    Ok((
-        store_id,
-        settlements::in_order(places, &settled, &dead),
-        taken,
-    ))
+    let response = Response {
+        settled: settlements::in_order(places, &settled, &dead),
+        taken: Vec::new(),
+        is_unregistered,
+    };
+    Ok((store_id, response, taken))
 }
 
 /// Returns the shard's result. The wait is cut short when `cancelled` completes or a drain begins.

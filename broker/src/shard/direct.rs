@@ -48,6 +48,7 @@ pub fn settle_with_report<S: Storage, C: Clock>(
     let exchange = Exchange {
         by: Requester::default(),
         reports: vec![(item.0, item.1, report)],
+        unrunnable: Default::default(),
         settlements: vec![(target, vec![item])],
         wants: Vec::new(),
         budget: None,

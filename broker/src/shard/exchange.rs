@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{SubscriptionId, WireError};
-use millpond_queue::internal::{Requester, Settlement};
+use millpond_queue::internal::{Requester, Settlement, TaskChoice};
 
 use super::io::Output;
 use super::operation::{Leased, NotSettled, TakeOptions, Target};
+use super::registration::Unrunnable;
 use super::reports::Reports;
 
 /// Settlements, each with the id of the subscription that granted its lease.
@@ -24,6 +25,7 @@ pub(crate) struct Exchange {
     pub by: Requester,
     pub settlements: Vec<(Target, Items)>,
     pub reports: Reports,
+    pub unrunnable: Unrunnable,
     /// The subscriptions to take from. Without a budget there is at most one.
     pub wants: Vec<Want>,
     pub budget: Option<Budget>,
@@ -36,6 +38,8 @@ pub(crate) struct Want {
     pub options: TakeOptions,
     /// The number of its messages that the worker is running.
     pub running: u32,
+    /// The tasks that it accepts, if it comes from a worker that numbers its takes or chooses among tasks.
+    pub choice: Option<TaskChoice>,
 }
 
 /// A worker's limits for all subscriptions together.
@@ -53,6 +57,8 @@ pub(crate) struct Exchanged {
     pub dead: BTreeSet<(usize, usize)>,
     /// The subscriptions that have leased messages or failed, each once.
     pub taken: Vec<(Target, Result<Leased, WireError>)>,
+    /// A queue of tasks does not know the registration that the take names.
+    pub is_unregistered: bool,
 }
 
 impl Exchange {
@@ -62,10 +68,12 @@ impl Exchange {
             by,
             settlements: Vec::new(),
             reports: Vec::new(),
+            unrunnable: Unrunnable::new(),
             wants: vec![Want {
                 target,
                 options,
                 running: 0,
+                choice: None,
             }],
             budget: None,
         }

@@ -51,6 +51,7 @@ mod open;
 mod operate;
 pub mod operation;
 mod propose;
+pub(crate) mod registration;
 pub mod replica;
 pub(crate) mod reports;
 mod respond;

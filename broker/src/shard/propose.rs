@@ -130,7 +130,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 }
             }
             // Deliveries wait for these records.
-            Proposal::Log(record @ (Record::Lanes(_) | Record::Steer(_))) => {
+            Proposal::Log(record @ (Record::Lanes(_) | Record::Tasks(_) | Record::Steer(_))) => {
                 self.push(&record, Origin::Own)
             }
             Proposal::Log(record) => {

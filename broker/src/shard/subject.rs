@@ -134,6 +134,7 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
                 Subscription(subscription)
             }
         },
+        Record::Tasks(record) => Subscription(record.subscription),
         Record::Labelled(record) => sqs_target(record),
         Record::Steer(record) => edit_target(record)?,
         Record::Bulk(record) => bulk_target(record)?,

@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{Record, Settlement, TakePart, TakenMessage, Taker, WorkerTake};
+use millpond_queue::internal::{
+    Record, Settlement, TakePart, TakenMessage, Taker, TaskChoice, WorkerTake,
+};
 use millpond_wal::storage::Storage;
 
 use super::admin::messages::body_ref;
@@ -32,6 +34,7 @@ pub(super) struct Takes {
 struct OpenTake {
     sources: Vec<Source>,
     budget: Option<Budget>,
+    choices: BTreeMap<SubscriptionId, TaskChoice>,
     consumer: Option<String>,
     is_waiting: bool,
     /// It must not wait again, even if its records lease nothing.
@@ -83,6 +86,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     ) {
         let (by, mut result) = (exchange.by, Exchanged::default());
         let (mut endings, mut reports) = (Vec::new(), exchange.reports);
+        let (mut unrunnable, mut choices) = (exchange.unrunnable, BTreeMap::new());
         for (index, (target, items)) in exchange.settlements.into_iter().enumerate() {
             let ending = items
                 .iter()
@@ -91,9 +95,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             endings.push(Vec::from_iter(
                 ending.map(|(item, (id, lease, _))| (item, *id, lease.offset)),
             ));
-            if !reports.is_empty()
+            if !(reports.is_empty() && unrunnable.is_empty())
                 && let Ok(id) = subscriptions::id(&self.queue, &target)
             {
+                self.push_unrunnable(id, &mut unrunnable);
                 self.push_reports(id, &mut reports);
             }
             let then = |is_logged| Then::Exchange(index, is_logged);
@@ -108,6 +113,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             match self.resolve_want(stream, &want, now) {
                 Ok((topic, part)) => {
                     self.queue.note_consumer(part.subscription, &by, now);
+                    if let Some(choice) = want.choice {
+                        result.is_unregistered |=
+                            !self.note_worker_take(part.subscription, &choice, now);
+                        choices.extend(
+                            (choice != TaskChoice::default())
+                                .then_some((part.subscription, choice)),
+                        );
+                    }
                     sources.push(Source {
                         target: want.target,
                         topic,
@@ -127,6 +140,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             is_over: sources.is_empty(),
             sources,
             budget: exchange.budget,
+            choices,
             consumer: by.consumer.or(by.token),
             is_waiting: false,
             records: result.settled.iter().flatten().count(),
@@ -188,6 +202,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     count,
                     suspects,
                     parts,
+                    choices: open.choices.clone(),
                 },
             );
         } else if let [Source { target, part, .. }] = &open.sources[..]

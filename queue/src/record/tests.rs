@@ -225,7 +225,7 @@ fn the_bytes_of_a_sort_are_fixed_for_ever() {
     let messages = (3..).map(Offset).zip(verdicts);
     let record = Record::Lanes(Box::new(LaneRecord::Sort {
         subscription: SubscriptionId(1),
-        generation: millpond_protocol::Timestamp(2),
+        generation: Timestamp(2),
         messages: Vec::from_iter(
             messages.map(|(offset, verdict)| SortedMessage { offset, verdict }),
         ),
@@ -233,6 +233,78 @@ fn the_bytes_of_a_sort_are_fixed_for_ever() {
     let golden = [0, 1, 2, 3, 3, 0, 1, 4, 1, 6, 7, 1, 5, 2, 9, 0xac, 2];
     assert_eq!(bytes_of(&record), golden);
     assert_eq!(Record::decode(81, &golden), Ok(record));
+}
+
+#[test]
+fn the_bytes_of_the_records_of_tasks_are_fixed_for_ever() {
+    let rate = TaskRate {
+        per_day: 5,
+        burst: Some(6),
+    };
+    let policy = TaskPolicy {
+        max_attempts: Some(2),
+        backoff_ms: Some((3, 4)),
+        breaker_codes: vec![69],
+        rate,
+        max_in_flight: 7,
+    };
+    let mut tasks = TaskNames::default();
+    for name in [Some("a"), None, Some("a")] {
+        tasks.push(name);
+    }
+    let lease = LeaseName {
+        offset: Offset(2),
+        delivery: Delivery(3),
+    };
+    let state = TaskChange::State {
+        default_attempts: Some(9),
+        policies: vec![("a".to_owned(), policy)],
+    };
+    let control = TaskChange::Control {
+        task: "a".to_owned(),
+        resets: true,
+        paused: Some(false),
+        rate: Some(rate),
+        max_in_flight: None,
+    };
+    let sort = TaskChange::Sort {
+        generation: Timestamp(2),
+        messages: Vec::new(),
+        tasks,
+    };
+    let (from, offsets, tasks) = (Offset(2), vec![Offset(3)], TaskNames::default());
+    let set_aside = TaskChange::SetAside {
+        offsets: offsets.clone(),
+    };
+    let leases = vec![(lease, "b".to_owned())];
+    let golden: [(_, &[u8]); 7] = [
+        (
+            state,
+            &[1, 0, 1, 9, 1, 1, b'a', 1, 2, 1, 3, 4, 1, 69, 5, 1, 6, 7],
+        ),
+        (TaskChange::Withdraw, &[1, 1]),
+        (control, &[1, 2, 1, b'a', 1, 1, 0, 1, 5, 1, 6, 0]),
+        (sort, &[1, 3, 2, 0, 1, 1, b'a', 3, 1, 0, 0, 1, 0]),
+        (
+            TaskChange::SortDead {
+                from,
+                offsets,
+                tasks,
+            },
+            &[1, 4, 2, 1, 3, 0, 0],
+        ),
+        (set_aside, &[1, 5, 1, 3]),
+        (TaskChange::Unrunnable { leases }, &[1, 6, 1, 2, 3, 1, b'b']),
+    ];
+    for (change, bytes) in golden {
+        let subscription = SubscriptionId(1);
+        let record = Record::Tasks(Box::new(TaskRecord {
+            subscription,
+            change,
+        }));
+        assert_eq!(bytes_of(&record), bytes);
+        assert_eq!(Record::decode(82, bytes), Ok(record));
+    }
 }
 
 #[test]

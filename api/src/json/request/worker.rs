@@ -25,6 +25,8 @@ request! {
         consumer: Option<String> = ConsumerName;
         /// A random ID for this run of the worker.
         worker: Option<String> = ConsumerName;
+        /// The `worker` of a registration. The take then gets only the tasks that it has stated.
+        registered_as: Option<String> = ConsumerName;
         /// Rises with every take of the `worker`. A take ends the earlier ones.
         sequence: Option<u64> = AtLeast(1);
         /// The `sequence` of the last take whose response was read. The messages of a later one are given back.
@@ -45,6 +47,8 @@ request! {
         running: u32 = Or(Count(0, u32::MAX), 0);
         /// Default: the subscription's.
         lease_ms: Option<u64> = Lease;
+        /// Tasks of which it wants no job now. They are ignored if the subscription has rules about keys.
+        except_tasks: Option<Vec<String>> = Texts, where {"maxItems": BATCH_MAX};
     }
 
     pub struct WorkerSettle {

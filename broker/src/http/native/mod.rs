@@ -18,6 +18,7 @@ mod offload;
 mod overview;
 mod publish;
 mod push;
+mod registration;
 mod request;
 mod response;
 mod routes;
@@ -173,7 +174,7 @@ pub(super) fn body_bytes_max(path: &str) -> usize {
         _ if path.starts_with("/v1/schedules/") => SCHEDULE_BYTES_MAX,
         Some("messages" | "batch" | "ack-and-publish") => PAYLOAD_BYTES_MAX,
         _ if path == "/v1/take" => SETTLE_BYTES_MAX,
-        _ if path == "/v1/declare" => DECLARE_BYTES_MAX,
+        _ if path == "/v1/declare" || path == "/v1/workers" => DECLARE_BYTES_MAX,
         Some("settle") => SETTLE_BYTES_MAX,
         Some("resend") => RESEND_BYTES_MAX,
         _ => SETTINGS_BYTES_MAX,

@@ -1,11 +1,13 @@
 //! Takes and settles the messages of many subscriptions in one request.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use millpond_api::internal::{self as json, SubscriptionTaken, WorkerTaken};
-use millpond_api::json::request::{Fields, Outcome, Request, Source};
+use millpond_api::json::request::{BATCH_MAX, Fields, Outcome, Request, Source};
 use millpond_api::json::{SettlementResult, Word};
-use millpond_protocol::{WireError, name};
+use millpond_protocol::{ErrorCode, WireError, name};
+use millpond_queue::internal::TaskChoice;
 use serde_json::Value;
 
 use super::body::Verbatim;
@@ -13,6 +15,7 @@ use super::request::{ApiRequest, checked_name};
 use super::response::{Handled, ok};
 use super::{consume, offload};
 use crate::http::refusal::Refusal;
+use crate::service::registration;
 use crate::service::take::reports::ReceiptReports;
 use crate::service::take::workers::Sequence;
 use crate::service::take::{
@@ -47,6 +50,7 @@ pub(super) async fn take(mut request: ApiRequest) -> Handled {
         ok(&WorkerTaken {
             subscriptions: subscriptions.collect(),
             results: results(response.settled),
+            unregistered: response.is_unregistered.then_some(true),
         })
     };
     offload::convert(bytes, respond).await
@@ -68,6 +72,8 @@ pub(super) async fn settle(mut request: ApiRequest) -> Handled {
 
 fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
     let take = json::WorkerTake::read_all(request.object_with(REASONS)?)?;
+    let scoped = |id: &String| Arc::from(registration::scoped_id(&request.caller, id));
+    let worker = take.registered_as.as_ref().map(scoped);
     let want = |(index, item)| {
         let part = json::SubscriptionTake::read_all(Fields::of(item, Source::Item(index))?)?;
         let options = TakeOptions {
@@ -77,7 +83,21 @@ fn read_take(request: &mut ApiRequest) -> Result<service::Request, Refusal> {
             lease_ms: part.lease_ms,
             kind: LeaseKind::Native,
         };
+        let except = part.except_tasks.unwrap_or_default();
+        if except.len() > BATCH_MAX as usize {
+            let text = format!(
+                "\"except_tasks\" has {} names, but the limit is {BATCH_MAX}",
+                except.len()
+            );
+            return Err(WireError::new(ErrorCode::TooLarge, text));
+        }
+        let choice = TaskChoice {
+            worker: worker.clone(),
+            except: except.into_iter().collect(),
+        };
         Ok(Want {
+            choice: Some(choice)
+                .filter(|it| take.sequence.is_some() || *it != TaskChoice::default()),
             target: target(&part.name)?,
             options,
             running: part.running,
@@ -178,7 +198,7 @@ fn settlements(items: Vec<Value>) -> (Vec<SettleItem>, Vec<(usize, Report)>, Rec
     (items, reports, handler_reports)
 }
 
-fn target(given: &json::SubscriptionName) -> Result<Target, WireError> {
+pub(super) fn target(given: &json::SubscriptionName) -> Result<Target, WireError> {
     Ok(Target {
         topic: checked_name(&given.topic, name::check_topic)?,
         subscription: checked_name(&given.subscription, name::check_subscription)?,

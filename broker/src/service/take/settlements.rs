@@ -12,8 +12,10 @@ use super::{receipt, requester};
 use crate::service::Context;
 use crate::service::ask::{Ask, outcome_unknown, unexpected};
 use crate::service::auth::{Action, Caller};
+use crate::service::waiting_tasks::Report;
 use crate::shard::exchange::{Exchange, Items, Settled};
 use crate::shard::operation::{Done, NotSettled, Operation, Target};
+use crate::shard::registration::Unrunnable;
 
 /// A settlement with its subscription and its receipt, or the reason why it is malformed.
 pub type SettleItem = Result<(Target, String, Settlement), WireError>;
@@ -58,6 +60,7 @@ pub async fn settle(
             by,
             settlements: vec![(target, items)],
             reports: reports::prepare(context, &ask.serving.store_id, reports).await,
+            unrunnable: Default::default(),
             wants: Vec::new(),
             budget: None,
         };
@@ -94,6 +97,24 @@ pub(super) fn group(
     });
     let places = places.collect();
     (groups, places)
+}
+
+/// Returns the leases of the settlements that have these reports, which name them by their indexes in the request.
+pub(super) fn unrunnable(
+    groups: &[(Target, Items)],
+    places: &[Place],
+    reports: &[(usize, Report)],
+) -> Unrunnable {
+    let mut all = Unrunnable::new();
+    for (index, report) in reports {
+        if let Some(Ok((group, item))) = places.get(*index) {
+            let (id, lease, _) = groups[*group].1[*item];
+            all.entry(id)
+                .or_default()
+                .push((lease, report.reason().to_owned()));
+        }
+    }
+    all
 }
 
 /// Puts the results of the groups back into the order of the request.

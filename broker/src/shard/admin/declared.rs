@@ -30,6 +30,7 @@ properties! {
         }
         None => query("declare", &[c.name.topic()], On(Admin, c.name.topic())),
     };
+    StateTasks(c) => action("task.state", &path(&c.at), On(Consume, &c.at.topic));
 }
 
 /// The name of something that code can declare.

@@ -140,12 +140,14 @@ impl Jobs {
             target: target(topic),
             options: options(NATIVE, 10),
             running: 0,
+            choice: None,
         };
         let acks = (target("jobs"), self.items(acks, &Settlement::Ack));
         let exchange = Exchange {
             by: Requester::default(),
             settlements: Vec::from_iter((!acks.1.is_empty()).then_some(acks)),
             reports: Vec::new(),
+            unrunnable: Default::default(),
             wants: topics.iter().map(want).collect(),
             budget: Some(Budget {
                 count: 10,

@@ -1,0 +1,84 @@
+//! The request with which a worker states its tasks, and shows that it is alive.
+
+use std::marker::PhantomData;
+
+use millpond_protocol::WireError;
+use millpond_protocol::limits::DELAY_MS_MAX;
+use serde_json::Value;
+
+use super::kinds::*;
+use super::messages::BATCH_MAX;
+use super::worker::SubscriptionName;
+use super::{Fields, request};
+use crate::grammar::read;
+
+request! {
+    /// A worker sends this before its first take. It then repeats it as a heartbeat, without `tasks`.
+    pub struct RegisterWorker where {"examples": [{"worker": "f3a9", "consumer": "web-1", "subscriptions": [
+        {"topic": "orders", "subscription": "billing", "tasks": [{"task": "charge", "max_attempts": 5}]},
+    ]}]} {
+        /// A random ID for this run of the worker, which its takes give as `registered_as`.
+        worker: String = Required(ConsumerName);
+        /// The name that its takes give. Default: the token's name.
+        consumer: Option<String> = ConsumerName;
+        /// The application's version.
+        version: Option<String> = ConsumerName;
+        /// The library and its version.
+        library: Option<String> = ConsumerName;
+        /// How long it has been running. The policies of the most recently started live worker count.
+        uptime_ms: u64 = Or(AtLeast(0), 0);
+        /// Removes its registration with these subscriptions.
+        stopping: bool = Flag;
+        subscriptions: Vec<Value> = Items(BATCH_MAX, PhantomData::<RegisteredQueue>);
+    }
+
+    /// A queue whose tasks a worker runs.
+    pub struct RegisteredQueue {
+        name: SubscriptionName = inline();
+        /// The number of its jobs that the worker can run at once.
+        slots: Option<u32> = Count(1, u32::MAX);
+        /// The limit of a task that states none. Default: the subscription's.
+        max_attempts: Option<u32> = Count(1, u16::MAX.into());
+        /// All that the worker has. It gets no job of another task.
+        tasks: Option<Vec<Value>> = StatedTasks;
+    }
+
+    /// A task's settings in the application's code.
+    pub struct StatedTask {
+        task: String = Required(ConsumerName);
+        max_attempts: Option<u32> = Count(1, u16::MAX.into());
+        /// The first wait, which doubles. Default: the subscription's backoff, or 1 s if the longest wait is given.
+        backoff_initial_ms: Option<u64> = Duration(DELAY_MS_MAX);
+        /// The longest wait. Default: 10 minutes, or the first wait if that is longer.
+        backoff_max_ms: Option<u64> = Duration(DELAY_MS_MAX);
+        /// The codes of the nacks that may mean an outage of this task.
+        breaker_codes: Vec<u32> = BreakerCodes;
+        /// The most jobs to start in a period, such as `10/s` or `500/day`.
+        rate: Option<String> = Scalar(Text);
+        /// The most jobs to start at once under the rate. Default: one second's worth, and at least 1.
+        burst: Option<u32> = Count(1, 1_000_000);
+        /// The most jobs that run at once, over all workers.
+        max_in_flight: Option<u32> = Count(1, 100_000);
+    }
+}
+
+/// An optional array of tasks, which stay unread.
+pub(crate) struct StatedTasks;
+
+impl Kind for StatedTasks {
+    type Value = Option<Vec<Value>>;
+
+    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
+        fields.read(name, |value| read::objects(value, BATCH_MAX))
+    }
+}
+
+pub(crate) struct BreakerCodes;
+
+impl Kind for BreakerCodes {
+    type Value = Vec<u32>;
+
+    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
+        Ok(fields.decode(name)?.unwrap_or_default())
+    }
+}

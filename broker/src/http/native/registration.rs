@@ -1,0 +1,114 @@
+//! Takes a worker's registration, and its heartbeats.
+
+use std::collections::BTreeMap;
+
+use millpond_api::internal::{self as json, QueueRegistration, WorkerRegistration};
+use millpond_api::json::request::{Fields, Request, Source};
+use millpond_protocol::{ErrorCode, WireError};
+use millpond_queue::internal::{Registration, Statement, TaskPolicy, TaskRate};
+use serde_json::Value;
+
+use super::request::ApiRequest;
+use super::response::{Handled, ok};
+use super::{offload, worker};
+use crate::http::refusal::Refusal;
+use crate::service::registration::{self, HEARTBEAT_MS, Presence, WorkerQueue};
+
+/// The defaults of a backoff of which a task states only one end.
+const BACKOFF_INITIAL_MS: u64 = 1_000;
+const BACKOFF_MAX_MS: u64 = 600_000;
+
+pub(super) async fn register(mut request: ApiRequest) -> Handled {
+    let bytes = request.body.len();
+    let read = || {
+        let mut given: json::RegisterWorker = request.read()?;
+        let items = std::mem::take(&mut given.subscriptions).into_iter();
+        let queues = Vec::from_iter(
+            items
+                .enumerate()
+                .map(|item| read_queue(item, given.stopping)),
+        );
+        Ok::<_, Refusal>((given, queues))
+    };
+    let (given, queues) = offload::convert(bytes, read).await?;
+    let token = request.caller.token.clone();
+    let worker = Registration {
+        id: registration::scoped_id(&request.caller, &given.worker),
+        name: given.consumer.or(token).unwrap_or(given.worker),
+        version: given.version,
+        library: given.library,
+        uptime_ms: given.uptime_ms,
+        slots: None,
+    };
+    let results = registration::run(&request.context, &request.caller, worker, queues).await?;
+    let result = |result: Result<Option<Vec<String>>, WireError>| {
+        let refusal = result.as_ref().err().cloned().map(Refusal::from);
+        QueueRegistration {
+            registered: matches!(result, Ok(Some(_))),
+            waiting_tasks: result.ok().flatten().unwrap_or_default(),
+            status: refusal.as_ref().map(|refusal| refusal.status.as_u16()),
+            error: refusal.map(|refusal| refusal.error.into()),
+        }
+    };
+    ok(&WorkerRegistration {
+        repeat_ms: HEARTBEAT_MS,
+        subscriptions: results.into_iter().map(result).collect(),
+    })
+}
+
+fn read_queue((index, item): (usize, Value), is_stopping: bool) -> Result<WorkerQueue, WireError> {
+    let given = json::RegisteredQueue::read_all(Fields::of(item, Source::Item(index))?)?;
+    let presence = match given.tasks {
+        _ if is_stopping => Presence::Stopped,
+        None => Presence::Alive,
+        Some(tasks) => Presence::Stated {
+            slots: given.slots,
+            statement: Statement {
+                default_attempts: given.max_attempts,
+                policies: read_tasks(tasks)?,
+            },
+        },
+    };
+    let target = worker::target(&given.name)?;
+    Ok(WorkerQueue { target, presence })
+}
+
+fn read_tasks(items: Vec<Value>) -> Result<BTreeMap<String, TaskPolicy>, WireError> {
+    let mut policies = BTreeMap::new();
+    for (index, item) in items.into_iter().enumerate() {
+        let given = json::StatedTask::read_all(Fields::of(item, Source::Item(index))?)?;
+        let name = given.task.clone();
+        let invalid = |text: &str| {
+            WireError::new(
+                ErrorCode::InvalidPolicy,
+                format!("the task {name:?}: {text}"),
+            )
+        };
+        let policy = policy(given).map_err(|text| invalid(&text))?;
+        if policies.insert(name.clone(), policy).is_some() {
+            return Err(invalid("it is listed twice"));
+        }
+    }
+    Ok(policies)
+}
+
+fn policy(given: json::StatedTask) -> Result<TaskPolicy, String> {
+    let backoff_ms = match (given.backoff_initial_ms, given.backoff_max_ms) {
+        (None, None) => None,
+        (Some(initial_ms), max_ms) => {
+            Some((initial_ms, max_ms.unwrap_or(initial_ms.max(BACKOFF_MAX_MS))))
+        }
+        (None, Some(max_ms)) => Some((max_ms.min(BACKOFF_INITIAL_MS), max_ms)),
+    };
+    let rate = TaskRate {
+        per_day: given.rate.as_deref().map_or(Ok(0), json::parse_task_rate)?,
+        burst: given.burst,
+    };
+    Ok(TaskPolicy {
+        max_attempts: given.max_attempts,
+        backoff_ms,
+        breaker_codes: given.breaker_codes,
+        rate,
+        max_in_flight: given.max_in_flight.unwrap_or(0),
+    })
+}

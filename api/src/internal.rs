@@ -2,7 +2,7 @@
 
 pub use crate::__http_routes as http_routes;
 pub use crate::json::attention::{
-    Failing, Overview, Problem, SubscriptionActivity, SubscriptionRow,
+    Failing, Overview, Problem, ProblemOfTask, SubscriptionActivity, SubscriptionRow,
 };
 pub use crate::json::declared::{
     DeclarationResult, Notice, NoticeKind, SubscriptionReport, attempts_warning,

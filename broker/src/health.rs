@@ -1,4 +1,5 @@
-//! Tracks the broker's health, and reports each problem as a finding with a remedy (see `findings`).
+//! Tracks the broker's health, and reports each problem as a finding with a remedy (see `findings`). The problems of
+//! subscriptions and tasks are in `problems`.
 //!
 //! [`Health`] exists before the shard does, so readiness and metrics are available during recovery. Its monitor task
 //! turns low disk space into admission flags for the shard, and low disk space or memory into [`Pressure`] on
@@ -11,6 +12,7 @@ mod figures;
 mod findings;
 mod log;
 mod own;
+pub(crate) mod problems;
 mod tokens;
 
 use std::path::PathBuf;
@@ -18,14 +20,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use millpond_protocol::ErrorCode;
+use millpond_protocol::call::TaskStatus;
 use millpond_protocol::control::StatusView;
 use millpond_wal::storage::DirStorage;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use self::figures::Figures;
+use self::figures::{Figures, problem_samples};
 use self::findings::Observed;
 pub(crate) use self::findings::PROBE_WAIT;
+use self::problems::{Symptoms, Tasks};
 use crate::bodies::Cache;
 use crate::cluster_state::{MemberHealth, Settings};
 use crate::config::Config;
@@ -43,7 +47,7 @@ const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
 const PRESSURE_RETRY: Duration = Duration::from_millis(200);
 /// How long a scrape or a disk check waits for the shard before it continues without it.
 const SHARD_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a scrape waits for all slices of the status. The other metrics must still be sent before its request times out.
+/// How long a scrape waits for all its slices. The other metrics must still be sent before its request times out.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The source of the broker's status, metrics and readiness. Clones share the same state.
@@ -63,6 +67,7 @@ struct HealthState {
     data: PathBuf,
     stage: watch::Sender<Stage>,
     observed: Mutex<Observed>,
+    symptoms: Symptoms,
     settings: OnceLock<Settings>,
     disk: DiskMonitor,
     /// Set once recovery has finished.
@@ -104,6 +109,7 @@ impl Health {
                 data: config.data.clone(),
                 stage: watch::Sender::new(Stage::Recovering),
                 observed: Mutex::default(),
+                symptoms: Symptoms::default(),
                 settings: OnceLock::new(),
                 disk,
                 shard: OnceLock::new(),
@@ -127,6 +133,10 @@ impl Health {
             .member
             .get()
             .map(|health| health.borrow().clone())
+    }
+
+    pub(crate) fn symptoms(&self) -> &Symptoms {
+        &self.inner.symptoms
     }
 
     pub(crate) fn set_stage(&self, stage: Stage) {
@@ -166,11 +176,10 @@ impl Health {
         samples.extend(metrics::of_findings(&self.findings()));
         samples.extend(self.certificate_expiry().map(metrics::of_certificate));
         samples.extend(self.token_expiry().map(metrics::of_token_expiry));
-        match self.shard_samples().await {
-            Some(shard_samples) => samples.extend(shard_samples),
-            None => samples.push(metrics::of_readiness(false)),
-        }
-        self.metrics.scrape(samples)
+        let unready = || (vec![metrics::of_readiness(false)], Vec::new());
+        let (shard_samples, tasks) = self.shard_samples().await.unwrap_or_else(unready);
+        samples.extend(shard_samples);
+        self.metrics.scrape(samples, &tasks)
     }
 
     /// Checks disk space and memory periodically, and publishes the result to the shard and to producers.
@@ -213,15 +222,22 @@ impl Health {
         }
     }
 
-    /// Collects the shard's metrics. Returns `None` during recovery, or if the shard does not respond in time.
-    async fn shard_samples(&self) -> Option<Vec<Sample>> {
+    /// Collects the shard's metrics and tasks. Returns `None` during recovery, or if the shard does not respond in time.
+    async fn shard_samples(&self) -> Option<(Vec<Sample>, Vec<TaskStatus>)> {
         let (shard, _) = self.inner.shard.get()?;
+        let deadline = tokio::time::Instant::now() + SCRAPE_TIMEOUT;
         let scan = StatusScan::for_metrics();
         let collected = shard.status(scan, Figures::collect, SHARD_TIMEOUT);
-        let collected = tokio::time::timeout(SCRAPE_TIMEOUT, collected).await;
+        let collected = tokio::time::timeout_at(deadline, collected).await;
         let (mut status, figures) = collected.ok()?.ok()?;
         self.complete_status(&mut status);
-        Some(figures.into_samples(&status))
+        let mut samples = figures.into_samples(&status);
+        // If the time runs out now, the scrape lacks only the problems and the tasks.
+        let survey = self.survey(status.subscriptions, Tasks::All);
+        let survey = tokio::time::timeout_at(deadline, survey).await;
+        let (rows, tasks) = survey.ok().and_then(Result::ok).unwrap_or_default();
+        samples.extend(rows.iter().flat_map(problem_samples));
+        Some((samples, tasks))
     }
 
     /// Returns the memory use of components that enforce their own limit instead of taking permits.

@@ -16,12 +16,14 @@ mod sample;
 mod schedule;
 mod space;
 mod subscription;
+mod task;
 mod traces;
 
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use millpond_protocol::ErrorCode;
+use millpond_protocol::call::TaskStatus;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
@@ -37,12 +39,15 @@ pub(crate) use self::push::PushResult;
 pub(crate) use self::sample::of_tables;
 pub(crate) use self::schedule::of_schedules;
 pub(crate) use self::space::of_log_space;
+pub(crate) use self::task::of_task_problem;
 pub(crate) use self::traces::SpanLoss;
 pub use sample::{
     Sample, Value, of_clock, of_counters, of_disk, of_memory, of_readiness, of_status, of_topics,
 };
 pub(crate) use sample::{of_drops, of_unclaimed};
-pub(crate) use subscription::{of_demand, of_lanes, of_ledger, of_subscription_counters};
+pub(crate) use subscription::{
+    of_demand, of_lanes, of_ledger, of_problem, of_subscription_counters,
+};
 
 #[doc(hidden)]
 pub use crate::compat::metrics_aliases::*;
@@ -258,10 +263,11 @@ impl BrokerMetrics {
         out
     }
 
-    /// Returns the process metrics followed by the text of [`Self::encode`].
-    pub(crate) fn scrape(&self, samples: Vec<Sample>) -> String {
+    /// Returns the metrics of the process and of `tasks`, followed by the text of [`Self::encode`].
+    pub(crate) fn scrape(&self, samples: Vec<Sample>, tasks: &[TaskStatus]) -> String {
         let mut out = String::new();
         encode_registry(&mut out, &process::registry()).expect("writing to a String cannot fail");
+        task::encode(&mut out, tasks).expect("writing to a String cannot fail");
         out + &self.encode(samples)
     }
 }

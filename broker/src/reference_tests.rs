@@ -129,7 +129,7 @@ fn describe(text: &str) -> BTreeMap<String, (String, String)> {
     let describe_one = |(family, kind): (&str, &str)| {
         let (name, series) = match kind {
             "counter" => (format!("{family}_total"), format!("{family}_total")),
-            "histogram" => (family.to_owned(), format!("{family}_count")),
+            "histogram" | "summary" => (family.to_owned(), format!("{family}_count")),
             _ => (family.to_owned(), family.to_owned()),
         };
         let mut samples = text.lines().filter_map(|line| line.strip_prefix(&series));
@@ -181,6 +181,11 @@ fn metrics_of_a_busy_broker() -> String {
     let mut lanes = millpond_protocol::call::LaneCounts::default();
     (lanes.keys, lanes.priorities) = (Some(1), vec![1]);
     samples.extend(metrics::of_demand(subscription, 1));
+    samples.push(metrics::of_problem(subscription, "paused"));
+    let paused = millpond_protocol::call::TaskProblemKind::Paused;
+    samples.push(metrics::of_task_problem(subscription, None, paused));
+    let mut task = millpond_protocol::call::TaskStatus::default();
+    task.last_success_at = Some(Timestamp(0));
     samples.extend(metrics::of_lanes(subscription, &lanes));
     samples.extend(metrics::of_ledger(subscription, &Default::default()));
     let mut peer = PeerHealth {
@@ -199,7 +204,7 @@ fn metrics_of_a_busy_broker() -> String {
     metrics.refused(ErrorCode::Memory);
     metrics.api.responded("native", 200);
     metrics.observe_credit_wait(ErrorCode::Memory, Duration::ZERO);
-    metrics.encode(samples)
+    metrics.scrape(samples, &[task])
 }
 
 /// Returns a status with one topic and one subscription, in which every optional value is set.

@@ -130,7 +130,7 @@ fn run(command: Command, global: &GlobalArgs) -> Result<(), Failure> {
         Command::Bench(args) => block_on(runtime()?, bench::run(&args, global)),
         Command::Chaos(args) => block_on(runtime()?, chaos::run(&args, global)),
         Command::Demo(args) => block_on(runtime()?, demo::run(&args, global)),
-        Command::Doctor(_) => block_on(runtime()?, doctor::run(global)),
+        Command::Doctor(args) => block_on(runtime()?, doctor::run(&args, global)),
         Command::Request(command) => block_on(runtime()?, run_request(command, global)),
     }
 }

@@ -101,6 +101,7 @@ pub use millpond_protocol::call::{Fate, FoundMessage, FoundPage, MessageQuery};
 pub use millpond_protocol::call::{
     MissedSlots, Overlap, ScheduleDetails, ScheduleSettings, ScheduledMessage,
 };
+pub use millpond_protocol::call::{ProblemList, QueueProblem};
 pub use millpond_protocol::call::{PushSecret, PushSecrets};
 pub use millpond_protocol::control::{
     DeadFilter, DeadLetterView, DeadReason, HistoryView, LostReason, MessageState, PeekedMessage,

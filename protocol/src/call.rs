@@ -21,6 +21,7 @@ mod health;
 mod history;
 mod lanes;
 mod ledger;
+mod problems;
 mod push;
 mod schedule;
 mod selection;
@@ -71,6 +72,7 @@ pub use self::history::{
 };
 pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
 pub use self::ledger::Ledger;
+pub use self::problems::{ListProblems, ProblemList, QueueProblem};
 pub use self::push::{
     PushSecret, PushSecrets, RetirePushSecret, RotatePushSecret, ShowPushSecrets,
 };
@@ -237,7 +239,7 @@ methods! {
     61 => ReadBackup -> BackupBytes, idempotent: true;
     62 => EndBackup -> BackupEnded, idempotent: true;
     70 => CheckHealth -> HealthReport, idempotent: true;
-    // 71 is `ShowLogSpace`.
+    // 71 is `ShowLogSpace`, and 72 is `ListProblems`.
     80 => ShowStats -> Stats, idempotent: true;
     81 => GroupDeadLetterShapes -> DeadLetterGroups, idempotent: true;
     // 82 is `CountTasks`.

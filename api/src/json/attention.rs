@@ -1,11 +1,12 @@
 //! The summaries that say which subscriptions need attention. They replace the types of the same names in `compat.rs`,
 //! whose list of problems cannot grow.
 
+use millpond_protocol::call;
 use serde::Serialize;
 
 use super::ledger::FullLedger;
 use super::tasks::WaitingTask;
-use super::{Breaker, Broker, Counters, Lanes, Session, Subscription, Taker, Time, Totals};
+use super::{Breaker, Broker, Counters, Lanes, Session, Subscription, Taker, Time, Totals, Word};
 
 /// A broker's totals, what needs attention, and a page of subscriptions.
 #[derive(Serialize)]
@@ -28,7 +29,7 @@ pub struct Overview<'a> {
 pub struct SubscriptionRow<'a> {
     #[serde(flatten)]
     pub subscription: Subscription<'a>,
-    /// Why it needs attention, most urgent first. A dead letter is new for an hour.
+    /// Why it or one of its tasks needs attention, most urgent first. A dead letter is new for an hour.
     pub problems: &'a [Problem],
     pub counters: Counters,
     /// When the last message of the dead-letter topic died, if it is still there and came from here.
@@ -45,6 +46,48 @@ pub struct SubscriptionRow<'a> {
     pub failing: Option<Failing>,
     /// Up to 100 tasks that wait for a handler. Empty unless the token may read or consume the topic.
     pub waiting_tasks: Vec<WaitingTask<'a>>,
+    /// The 100 most urgent problems of its tasks. Empty unless the token may read or consume the topic.
+    pub task_problems: Vec<ProblemOfTask<'a>>,
+}
+
+/// A problem of one of a subscription's tasks.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct ProblemOfTask<'a> {
+    /// Null for the jobs that name no task, and for those of any task beyond the limit on names.
+    pub task: Option<&'a str>,
+    pub kind: Word<call::TaskProblemKind>,
+    /// A clause about the task, such as `is paused`. It may quote a worker's text.
+    pub text: &'a str,
+    pub since: Option<Time>,
+}
+
+/// A problem of a subscription, or of one of its tasks.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct QueueProblem<'a> {
+    /// One of a subscription's `problems`, or `task_` and the kind of a task's problem.
+    code: &'a str,
+    topic: &'a str,
+    subscription: &'a str,
+    /// Null also for jobs without a task's name, and unless the token may read or consume the topic.
+    task: Option<&'a str>,
+    /// A sentence that names the subscription and the task. It may quote a worker's text.
+    text: &'a str,
+    since: Option<Time>,
+}
+
+impl<'a> From<&'a call::QueueProblem> for QueueProblem<'a> {
+    fn from(problem: &'a call::QueueProblem) -> Self {
+        Self {
+            code: &problem.code,
+            topic: &problem.topic,
+            subscription: &problem.subscription,
+            task: problem.task.as_deref(),
+            text: &problem.text,
+            since: problem.since.map(Time),
+        }
+    }
 }
 
 /// A series of failed attempts without an ack.
@@ -57,7 +100,8 @@ pub struct Failing {
 
 /// A reason for an operator to look at a subscription, from the most urgent to the least. `failing` means that all
 /// recent attempts have failed. `stalled` means that deliveries are held back for another reason, which the subscription
-/// names. `no_handler` means that workers release jobs whose task they cannot run.
+/// names. `no_handler` means that jobs wait for a worker that can run their task. A task's `outage` counts as
+/// `breaker_open`, and its other problems under their own names.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -70,6 +114,23 @@ pub enum Problem {
     Paused,
     Stalled,
     DeadLetters,
+}
+
+impl Problem {
+    /// Returns the name used in JSON and in metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::BreakerOpen => "breaker_open",
+            Self::Failing => "failing",
+            Self::NewDeadLetters => "new_dead_letters",
+            Self::NoConsumers => "no_consumers",
+            Self::NoHandler => "no_handler",
+            Self::Paused => "paused",
+            Self::Stalled => "stalled",
+            Self::DeadLetters => "dead_letters",
+        }
+    }
 }
 
 /// A subscription with its counters, problems and consumers.

@@ -1,10 +1,11 @@
-//! The status of a broker, with what holds the disk space of its log.
+//! The status of a broker, with what holds the disk space of its log, and the problems of its subscriptions.
 
 use millpond_protocol::call;
 use millpond_protocol::control::StatusView;
 use serde::Serialize;
 
 use super::Status;
+use super::attention::QueueProblem;
 
 /// A broker with its topics and subscriptions.
 #[derive(Serialize)]
@@ -16,6 +17,14 @@ pub struct StatusWithSpace<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "LogSpace"))]
     log_space: Option<LogSpace>,
+    /// The problems of the subscriptions and their tasks, most urgent first. The list ends after about 1 MiB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<QueueProblem<'a>>"))]
+    problems: Option<Vec<QueueProblem<'a>>>,
+    /// The number of problems, including any beyond that limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "u64"))]
+    problems_total: Option<u64>,
 }
 
 /// What holds the log's disk space, in bytes. The first five figures are estimates that add up to its size.
@@ -51,11 +60,17 @@ struct HistorySize {
 }
 
 impl<'a> StatusWithSpace<'a> {
-    /// Joins the two replies. A broker before version 0.3.0 has no `space`.
+    /// Joins the replies. A broker before version 0.3.0 has no `space`, and one before 0.4.0 no `problems`.
     #[must_use]
-    pub fn new(view: &'a StatusView, space: Option<&call::LogSpace>) -> Self {
+    pub fn new(
+        view: &'a StatusView,
+        space: Option<&call::LogSpace>,
+        problems: Option<&'a call::ProblemList>,
+    ) -> Self {
         Self {
             status: view.into(),
+            problems: problems.map(|list| list.problems.iter().map(Into::into).collect()),
+            problems_total: problems.map(|list| list.total),
             log_space: space.map(|space| LogSpace {
                 recent: space.recent_bytes,
                 unfinished: space.unfinished_bytes,

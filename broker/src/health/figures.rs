@@ -4,6 +4,7 @@ use millpond_protocol::call::{LaneCounts, Ledger};
 use millpond_protocol::control::StatusView;
 use millpond_queue::internal::SubscriptionCounters;
 
+use super::problems::Row;
 use crate::clock;
 use crate::metrics::{self, Sample};
 use crate::runner::view::ShardView;
@@ -67,4 +68,12 @@ impl Figures {
         }
         samples
     }
+}
+
+/// Returns a sample for each problem of a subscription and its tasks.
+pub(super) fn problem_samples(row: &Row) -> impl Iterator<Item = Sample> {
+    let own = row.own_problems.iter();
+    let own = own.map(|problem| metrics::of_problem(&row.view, problem.as_str()));
+    let of_tasks = row.task_problems.iter();
+    own.chain(of_tasks.map(|it| metrics::of_task_problem(&row.view, it.task.as_deref(), it.kind)))
 }

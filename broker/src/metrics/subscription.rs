@@ -45,6 +45,15 @@ pub(crate) fn of_subscription_counters(
     ]
 }
 
+/// Returns the sample of a problem that none of the subscription's tasks accounts for.
+pub(crate) fn of_problem(view: &SubscriptionView, problem: &str) -> Sample {
+    let help = "1 while the subscription has this problem; `millpond doctor` describes it";
+    Sample::gauge("subscription_problem", help, 1.0)
+        .with("topic", &view.topic)
+        .with("subscription", &view.name)
+        .with("problem", problem)
+}
+
 /// Returns the figures to scale a subscription's workers by.
 pub(crate) fn of_demand(view: &SubscriptionView, runnable: u64) -> [Sample; 2] {
     let gauge = |name, help, value: u64| {

@@ -26,7 +26,7 @@
 //! | `sorter` | sorts backlogs into lanes, in the background |
 //! | `stats` | keeps the figures of the last hour and day |
 //! | `token` | generates and hashes tokens |
-//! | `waiting_tasks` | remembers the tasks that workers cannot run |
+//! | `waiting_tasks` | takes in the reports of tasks that workers cannot run |
 //! | `warnings` | limits the warnings of a background task |
 
 pub mod ack_and_publish;
@@ -105,7 +105,6 @@ pub struct Context {
     contests: declare::Contests,
     looks: admin::lookup::Looks,
     workers: take::workers::Workers,
-    waiting_tasks: waiting_tasks::WaitingTasks,
     /// Whether the broker's time moves only on request.
     pub(crate) has_manual_clock: bool,
     sqs_keys: SqsKeys,
@@ -142,7 +141,6 @@ impl Context {
             contests: declare::Contests::default(),
             looks: Default::default(),
             workers: Default::default(),
-            waiting_tasks: Default::default(),
             has_manual_clock: false,
             sqs_keys,
             next_id: AtomicU64::new(1),

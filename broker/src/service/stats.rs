@@ -4,7 +4,6 @@
 //! old one. They are lost when the process ends.
 
 mod series;
-mod streaks;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,8 +14,6 @@ use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, TopicId, WireError
 use millpond_queue::internal::{Queue, StatsSource};
 
 use self::series::{Interval, Row, Series};
-pub use self::streaks::Streak;
-use self::streaks::Streaks;
 use super::Context;
 use super::ask::stopped;
 use super::auth::Caller;
@@ -29,7 +26,6 @@ const COLLECT_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Statistics {
     hour: Mutex<Series>,
     day: Mutex<Series>,
-    streaks: Mutex<Streaks>,
     /// The maximum number of rows of each series, and of one collection.
     rows_max: usize,
 }
@@ -48,18 +44,8 @@ impl Statistics {
         Self {
             hour: Mutex::new(Series::new(3_600_000, 10_000, rows_max)),
             day: Mutex::new(Series::new(86_400_000, 300_000, rows_max)),
-            streaks: Mutex::default(),
             rows_max,
         }
-    }
-
-    /// Returns the failures of a subscription in which every recent attempt has failed.
-    pub fn failing(&self, id: SubscriptionId) -> Option<Streak> {
-        self.streaks().lasting(id)
-    }
-
-    fn streaks(&self) -> MutexGuard<'_, Streaks> {
-        self.streaks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn series(&self, span: StatsSpan) -> MutexGuard<'_, Series> {
@@ -106,8 +92,8 @@ async fn collect(context: &Context, start: Timestamp) -> Result<Timestamp, Stopp
         }
     }
     if !is_first {
+        context.health.symptoms().streaks.lock().update(&rows, end);
         let interval = Interval { start, end, rows };
-        context.stats.streaks().update(&interval);
         for span in StatsSpan::ALL {
             context.stats.series(span).push(interval.clone());
         }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use millpond_protocol::call::{CheckHealth, HealthReport, LogSpace, Members, ShowLogSpace};
+use millpond_protocol::call::{
+    CheckHealth, HealthReport, ListProblems, LogSpace, Members, ProblemList, ShowLogSpace,
+};
 
 use crate::client::{Client, ClientBuilder};
 use crate::connection::{Contact, Dialer, Target};
@@ -31,6 +33,14 @@ impl Client {
     /// `Version` if the broker is too old; `Rejected` if the token lacks the scope `read:*`.
     pub async fn check_health(&self) -> Result<HealthReport, Error> {
         self.call(&CheckHealth {}).await
+    }
+
+    /// Returns the problems of the subscriptions that the token may see, and of their tasks.
+    ///
+    /// # Errors
+    /// `Version` if the broker is too old.
+    pub async fn problems(&self) -> Result<ProblemList, Error> {
+        self.call(&ListProblems {}).await
     }
 
     /// Returns what holds the disk space of the broker's log.

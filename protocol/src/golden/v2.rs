@@ -373,3 +373,14 @@ fn the_call_that_counts_tasks_has_these_bytes() {
     exchange(&mut listing, "Call::CountTasks", &call, &TaskCounts { tasks: vec![task], next: Some(Offset(501)) });
     listing.assert_matches(include_str!("tasks.txt"));
 }
+
+#[test]
+#[rustfmt::skip]
+fn the_call_that_lists_problems_has_these_bytes() {
+    let problem = QueueProblem {
+        code: "c".into(), topic: "t".into(), subscription: "s".into(), task: Some("a".into()), text: "x".into(), since: Some(Timestamp(11)),
+    };
+    let mut listing = Listing::default();
+    exchange(&mut listing, "Call::ListProblems", &ListProblems {}, &ProblemList { problems: vec![problem], total: 12 });
+    listing.assert_matches(include_str!("problems.txt"));
+}

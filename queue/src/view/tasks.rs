@@ -62,6 +62,13 @@ impl Queue {
         self.task_queues.contains(&id)
     }
 
+    /// Returns the number of rows that [`Self::task_statuses`] reads.
+    #[must_use]
+    pub fn task_count(&self, id: SubscriptionId) -> usize {
+        let tasks = self.subscriptions.get(&id).and_then(Subscription::tasks);
+        tasks.map_or(0, |tasks| tasks.rows().count())
+    }
+
     /// Describes a queue's tasks, by name.
     #[must_use]
     pub fn task_statuses(
@@ -129,6 +136,13 @@ impl Queue {
             now,
         })
     }
+}
+
+/// Returns the number of ready jobs whose tasks are paused.
+pub(super) fn paused_jobs(sub: &Subscription) -> u64 {
+    let rows = sub.tasks().into_iter().flat_map(Tasks::rows);
+    let paused = rows.filter(|(_, task)| task.paused_at.is_some());
+    paused.map(|(_, task)| task.jobs.ready).sum()
 }
 
 impl TaskSurvey<'_> {

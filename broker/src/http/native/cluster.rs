@@ -9,12 +9,16 @@ use millpond_protocol::call::{
 
 use super::request::ApiRequest;
 use super::response::{Handled, ok};
-use crate::service::admin::command::ShowStatus;
+use crate::health::problems;
+use crate::service::overview::{self, Overview};
 
 pub(super) async fn status(request: ApiRequest) -> Handled {
     let space = (*request.run(ShowLogSpace {}).await?).clone();
-    let view = request.run(ShowStatus {}).await?;
-    ok(&StatusWithSpace::new(&view, Some(&space)))
+    let mut reply = Box::pin(overview::overview(&request.context, &request.caller)).await?;
+    let Overview { status, rows } = &mut reply.value;
+    let problems = problems::list(rows);
+    status.subscriptions = rows.drain(..).map(|row| row.view).collect();
+    ok(&StatusWithSpace::new(status, Some(&space), Some(&problems)))
 }
 
 pub(super) async fn show(request: ApiRequest) -> Handled {

@@ -8,16 +8,19 @@ use millpond_api::json::request::query::{self, Sort};
 use millpond_api::json::{
     self, Breaker, Counters, Lanes, Session, Time, TopicOverview, TopicRow, Totals,
 };
-use millpond_protocol::call::{ShowStats, StatsSpan};
+use millpond_protocol::call::{ShowStats, StatsSpan, TaskProblemKind};
 use millpond_protocol::control::{SubscriptionView, TopicView};
 use millpond_queue::internal::{ConsumerInfo, TakerInfo};
 
 use super::request::ApiRequest;
 use super::response::{Handled, ok};
-use crate::service::overview::{self, Overview, Row};
+use crate::health::problems::{NamedProblem, Row, Waits};
+use crate::service::overview::{self, Overview};
 
 /// The maximum number of subscriptions listed as needing attention.
 const ATTENTION_MAX: usize = 20;
+/// The maximum number of a subscription's waiting tasks, and of its tasks' problems.
+const TASKS_LISTED_MAX: usize = 100;
 
 /// The part of a list that a request asks for.
 struct Window {
@@ -179,9 +182,12 @@ fn row(
         failing,
         waits,
         problems,
+        task_problems,
+        ..
     }: &Row,
 ) -> SubscriptionRow<'_> {
     let counters = &activity.counters;
+    let listed = task_problems.iter().take(TASKS_LISTED_MAX);
     SubscriptionRow {
         subscription: view.into(),
         problems,
@@ -199,12 +205,37 @@ fn row(
             attempts: streak.failures,
             since: Time(streak.first_at),
         }),
-        waiting_tasks: Vec::from_iter(waits.iter().map(|(task, wait)| internal::WaitingTask {
-            task,
-            reason: &wait.reason,
-            since: Time(wait.since),
+        waiting_tasks: waiting_tasks(waits, task_problems),
+        task_problems: Vec::from_iter(listed.map(|problem| internal::ProblemOfTask {
+            task: problem.task.as_deref(),
+            kind: json::Word(problem.kind),
+            text: &problem.text,
+            since: problem.since.map(Time),
         })),
     }
+}
+
+/// Lists the tasks without a handler, each with the reason of the worker that released its job if there is one.
+fn waiting_tasks<'a>(
+    waits: &'a Waits,
+    problems: &'a [NamedProblem],
+) -> Vec<internal::WaitingTask<'a>> {
+    let missing = problems
+        .iter()
+        .filter(|problem| problem.kind == TaskProblemKind::NoHandler);
+    let waiting = missing.filter_map(|problem| {
+        let task = problem.task.as_deref()?;
+        let (reason, since) = match waits.get(task) {
+            Some(wait) => (&wait.reason, Time(wait.since)),
+            None => (&problem.text, Time(problem.since?)),
+        };
+        Some(internal::WaitingTask {
+            task,
+            reason,
+            since,
+        })
+    });
+    waiting.take(TASKS_LISTED_MAX).collect()
 }
 
 fn taker(taker: &TakerInfo) -> json::Taker<'_> {

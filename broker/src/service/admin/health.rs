@@ -1,13 +1,17 @@
-//! Reports the health and the statistics of the broker.
+//! Reports the health and the statistics of the broker, and the problems of its subscriptions.
 
 use std::time::Duration;
 
 use millpond_protocol::WireError;
-use millpond_protocol::call::{CheckHealth, HealthReport, ShowStats, Stats};
+use millpond_protocol::call::{
+    CheckHealth, HealthReport, ListProblems, ProblemList, ShowStats, Stats,
+};
 
 use super::tasks::Handler;
 use crate::finding::{Finding, is_critical};
+use crate::health::problems;
 use crate::runner::view::ShardView;
+use crate::service::ask::stopped;
 use crate::service::auth::Caller;
 use crate::service::{Context, stats};
 use crate::shard::admin::properties::properties;
@@ -18,6 +22,7 @@ const SLICE_WAIT: Duration = Duration::from_secs(1);
 
 properties! {
     CheckHealth(_) => query("health.check", &[], Broker(Read));
+    ListProblems(_) => query("status", &[], Nothing).lists();
     ShowStats(c) => query("stats.show", c.topic.as_deref().as_slice(), c.topic.as_deref().map_or(Nothing, See)).lists();
 }
 
@@ -29,6 +34,15 @@ impl Handler for CheckHealth {
             report.findings.extend(unclaimed(context).await);
         }
         Ok(report)
+    }
+}
+
+impl Handler for ListProblems {
+    async fn run(self, context: &Context, caller: &Caller) -> Result<ProblemList, WireError> {
+        let views = super::status(context, caller).await?.subscriptions;
+        let limits = caller.limits().cloned().unwrap_or_default();
+        let rows = context.health.survey_for(views, &limits).await;
+        Ok(problems::list(&rows.map_err(|_| stopped())?))
     }
 }
 

@@ -156,7 +156,7 @@ async fn explain_as(
     });
     let (mut explanation, letter, place) = found.await?;
     if let Some((id, body, now)) = place {
-        let waits = context.waiting_tasks.of(id, now);
+        let waits = context.health.symptoms().waits.of(id, now);
         task_counts::explain_wait(context, &waits, body, &mut explanation).await?;
     }
     if let Some(letter) = letter {

@@ -36,7 +36,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use millpond_protocol::call::ShowPushSecrets;
-use millpond_protocol::control::Response;
+use millpond_protocol::control::{Response, StatusView};
 use millpond_protocol::limits::CONTROL_BYTES_MAX;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 use millpond_queue::internal::Queue;
@@ -130,6 +130,7 @@ pub(super) async fn run_any(
     let is_status = matches!(
         command.kind,
         Kind::Query(Query::ShowStatus(_) | Query::ShowLogSpace(_))
+            | Kind::Task(Task::ListProblems(_))
     );
     let running = async {
         let ask = Ask::new(context).await?;
@@ -284,7 +285,7 @@ impl Started {
             }
             Kind::Query(Query::ShowStatus(_)) => {
                 let status = Box::pin(status(context, caller)).await?;
-                Ok((Ping {}.into_command(), Some(status)))
+                Ok(tasks::replied::<ShowStatus>(status))
             }
             _ => Ok((command, None)),
         }
@@ -339,14 +340,14 @@ impl Started {
 }
 
 /// Collects the status that `caller` may see.
-async fn status(context: &Context, caller: &Caller) -> Result<AnyReply, WireError> {
+async fn status(context: &Context, caller: &Caller) -> Result<StatusView, WireError> {
     let limits = caller.limits().cloned().unwrap_or_default();
     let scan = StatusScan::for_client(limits, context.push_origins.clone());
     let status = context
         .shard
         .status::<()>(scan, |(), _, _| {}, Duration::MAX);
     let (status, ()) = status.await.map_err(|_| stopped())?;
-    Ok(AnyReply::to::<ShowStatus>(status))
+    Ok(status)
 }
 
 /// Runs a query on the shard's thread, with the current broker time. In a cluster this does not confirm leadership.

@@ -12,10 +12,11 @@ use super::dead_letters::search_dead;
 use super::query;
 use super::scan::{Scan, search_from};
 use super::tasks::Handler;
+use crate::health::problems::Waits;
 use crate::service::Context;
 use crate::service::auth::Caller;
 use crate::service::body_reader::BodyReader;
-use crate::service::waiting_tasks::{Waits, was_released};
+use crate::service::waiting_tasks::was_released;
 use crate::shard::admin::messages;
 use crate::shard::admin::properties::properties;
 
@@ -40,7 +41,7 @@ impl Handler for CountTasks {
             });
             let (search, now) = found.await?;
             let waits = match search.collection {
-                Collection::Subscription(id) => context.waiting_tasks.of(id, now),
+                Collection::Subscription(id) => context.health.symptoms().waits.of(id, now),
                 _ => Waits::new(),
             };
             (search, waits)

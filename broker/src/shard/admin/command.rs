@@ -221,6 +221,7 @@ commands! { $
         NewToken -> CreatedToken, in AnyCall;
         ShowSqsKey -> SqsKeyPair, in AnyCall;
         CheckHealth -> HealthReport, in AnyCall;
+        ListProblems -> ProblemList, by NUMBER;
         ShowStats -> Stats, in AnyCall;
         ShowCluster -> ClusterView, in AnyCall;
         InviteMember -> Invitation, in AnyCall;

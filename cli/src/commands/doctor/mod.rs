@@ -1,16 +1,19 @@
 //! `millpond doctor`: prints the findings of a broker or cluster with their remedies.
 //!
-//! The broker decides its findings. `reach` adds those that only a client can make.
+//! The broker decides its findings. `reach` adds those that only a client can make, and `queues` the problems of
+//! subscriptions and tasks.
 
 mod loss;
+mod queues;
 mod reach;
 mod render;
 
 use std::time::Duration;
 
 use clap::Args;
-use millpond_client::{Client, Error, Finding, HealthReport, Probe, Severity};
+use millpond_client::{Client, Error, Finding, HealthReport, Probe, ProblemList, Severity};
 
+use crate::commands::status::unless_too_old;
 use crate::commands::stopping::until_stopped;
 use crate::connect;
 use crate::failure::Failure;
@@ -25,20 +28,27 @@ const CHECK_PAUSE: Duration = Duration::from_secs(1);
 ///
 /// The checks cover commits, elections, disks, backups, certificates, tokens, clocks, round trips, packet loss,
 /// differences between members, and whether this machine reaches every advertised address. The exit code is 0 if all is well, 1 if there is a
-/// problem, and 3 if no broker serves. The token needs the scope read:*.
+/// problem, and 3 if no broker serves. The problems of subscriptions and tasks are notices, which leave it at 0. The token needs
+/// the scope read:*.
 #[derive(Debug, Args)]
-pub struct DoctorArgs {}
+pub struct DoctorArgs {
+    /// Also exit with 1 for a problem of a subscription or task, except a pause or dead letters older than an hour.
+    #[arg(long)]
+    strict: bool,
+}
 
 /// The result of all checks.
 struct Diagnosis {
     report: HealthReport,
     probes: Vec<Probe>,
+    /// The number of problems of subscriptions and tasks.
+    queue_problems: u64,
     /// Why the broker gave no report.
     failure: Option<Failure>,
 }
 
-pub async fn run(global: &GlobalArgs) -> Result<(), Failure> {
-    let diagnosis = until_stopped(Box::pin(diagnose(global))).await?;
+pub async fn run(args: &DoctorArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let diagnosis = until_stopped(Box::pin(diagnose(args, global))).await?;
     match global.output {
         Format::Json => output::json(&render::json(&diagnosis))?,
         Format::Human => output::line(render::text(&diagnosis))?,
@@ -50,26 +60,35 @@ pub async fn run(global: &GlobalArgs) -> Result<(), Failure> {
     }
 }
 
-async fn diagnose(global: &GlobalArgs) -> Result<Diagnosis, Failure> {
-    let (mut report, failure) = match ask_broker(global).await {
-        Ok(report) => (report, None),
-        Err(failure) if reach::can_explain(&failure) => (HealthReport::default(), Some(failure)),
+async fn diagnose(args: &DoctorArgs, global: &GlobalArgs) -> Result<Diagnosis, Failure> {
+    let ((mut report, of_queues), failure) = match ask_broker(global).await {
+        Ok(replies) => (replies, None),
+        Err(failure) if reach::can_explain(&failure) => (Default::default(), Some(failure)),
         Err(failure) => return Err(failure),
     };
     let probes = reach::probe_all(global, &report).await?;
     let found = reach::findings(&probes, &report.findings, failure.as_ref());
     report.findings.extend(found);
     report.findings.extend(reach::losses(&probes).await);
+    // A released script may gate a deployment on the exit code, and that deployment may be the cure for a failing task.
+    let severity = match args.strict {
+        true => Severity::Warning,
+        false => Severity::Notice,
+    };
+    report
+        .findings
+        .extend(queues::findings(&of_queues, severity));
     let rank = |one: &Finding| (one.severity != Severity::Critical, !is_problem(one));
     report.findings.sort_by_key(rank);
     Ok(Diagnosis {
         report,
         probes,
+        queue_problems: of_queues.total,
         failure,
     })
 }
 
-async fn ask_broker(global: &GlobalArgs) -> Result<HealthReport, Failure> {
+async fn ask_broker(global: &GlobalArgs) -> Result<(HealthReport, ProblemList), Failure> {
     let client = connect::connect(global).await?;
     let mut result = check(&client).await;
     for _ in 1..CHECKS_MAX {
@@ -79,8 +98,16 @@ async fn ask_broker(global: &GlobalArgs) -> Result<HealthReport, Failure> {
         tokio::time::sleep(CHECK_PAUSE).await;
         result = check(&client).await;
     }
+    // A broker that is not ready may not respond about its subscriptions.
+    let is_critical = |one: &Finding| one.severity == Severity::Critical;
+    let of_queues = match &result {
+        Ok(report) if !report.findings.iter().any(is_critical) => {
+            unless_too_old(client.problems().await)
+        }
+        _ => Ok(None),
+    };
     client.close().await;
-    Ok(result?)
+    Ok((result?, of_queues?.unwrap_or_default()))
 }
 
 /// Asks for the broker's report. For a broker that predates reports, makes one of the warnings in its status.

@@ -57,7 +57,11 @@ pub(super) fn text(diagnosis: &Diagnosis) -> String {
     let mut sections = vec![output::table_text(&columns, rows, "no brokers")];
     sections.extend(diagnosis.report.findings.iter().map(paragraph));
     if problems(&diagnosis.report) == 0 {
-        sections.push("all is well".to_owned());
+        sections.push(match diagnosis.queue_problems {
+            0 => "all is well".to_owned(),
+            1 => "the broker is well, but its subscriptions have 1 problem".to_owned(),
+            count => format!("the broker is well, but its subscriptions have {count} problems"),
+        });
     }
     sections.join("\n\n")
 }

@@ -1,4 +1,4 @@
-//! `millpond status`: shows the state of the broker, its topics and its subscriptions.
+//! `millpond status`: shows the state of the broker, its topics and its subscriptions, with their problems.
 
 mod watch;
 
@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 use millpond_api::internal::StatusWithSpace;
-use millpond_client::{Client, Error, ErrorCode, LogSpace};
+use millpond_client::{Client, Error, ErrorCode, LogSpace, ProblemList};
 use millpond_protocol::control::StatusView;
 
 use crate::commands::{polling, subscription, topic};
 use crate::failure::Failure;
+use crate::output::terminal::printable;
 use crate::output::{self, Format};
 use crate::values::duration::{self, DurationError, format_ms};
 use crate::values::size;
@@ -47,24 +48,44 @@ pub async fn run(args: &StatusArgs, client: &Client, format: Format) -> Result<(
     if args.watch {
         return polling::while_output_is_read(watch::run(client, args.interval, format)).await;
     }
-    let (view, space) = fetch(client).await?;
+    let status = fetch(client).await?;
     match format {
-        Format::Json => output::json(&StatusWithSpace::new(&view, space.as_ref())),
-        Format::Human => output::line(to_text(&view, space.as_ref())),
+        Format::Json => output::json(&status.to_json()),
+        Format::Human => output::line(to_text(&status)),
     }
 }
 
-/// Returns the status, and what holds the log's space unless the broker is too old to say.
-async fn fetch(client: &Client) -> Result<(StatusView, Option<LogSpace>), Error> {
-    let view = client.status().await?;
-    match client.log_space().await {
-        Ok(space) => Ok((view, Some(space))),
-        Err(error) if error.code() == Some(ErrorCode::Version) => Ok((view, None)),
-        Err(error) => Err(error),
+/// The broker's replies. An old broker has only the first.
+struct Status {
+    view: StatusView,
+    space: Option<LogSpace>,
+    problems: Option<ProblemList>,
+}
+
+impl Status {
+    fn to_json(&self) -> StatusWithSpace<'_> {
+        StatusWithSpace::new(&self.view, self.space.as_ref(), self.problems.as_ref())
     }
 }
 
-fn to_text(view: &StatusView, space: Option<&LogSpace>) -> String {
+async fn fetch(client: &Client) -> Result<Status, Error> {
+    Ok(Status {
+        view: client.status().await?,
+        space: unless_too_old(client.log_space().await)?,
+        problems: unless_too_old(client.problems().await)?,
+    })
+}
+
+/// Returns a reply, or `None` if the broker is too old to know the call.
+pub fn unless_too_old<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.code() == Some(ErrorCode::Version) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn to_text(status: &Status) -> String {
+    let (view, space) = (&status.view, status.space.as_ref());
     let mut fields = fields(view).to_vec();
     let after_log = fields.iter().position(|(name, _)| *name == "log");
     let after_log = after_log.map_or(0, |at| at + 1);
@@ -77,16 +98,27 @@ fn to_text(view: &StatusView, space: Option<&LogSpace>) -> String {
         topic::table(&view.topics),
         subscription::table(&view.subscriptions),
     ];
-    let stalled = view.subscriptions.iter().filter_map(|view| {
-        let reason = view.stalled.as_ref()?;
-        Some(format!("{}/{} is stalled: {reason}", view.topic, view.name))
-    });
-    let remarks = view.remarks.iter().cloned().chain(stalled);
-    let remarks: Vec<_> = remarks.map(|remark| format!("! {remark}")).collect();
+    let remarks = view.remarks.iter().cloned().chain(problem_lines(status));
+    let remarks = Vec::from_iter(remarks.map(|remark| format!("! {remark}")));
     if !remarks.is_empty() {
         sections.push(remarks.join("\n"));
     }
     sections.join("\n\n")
+}
+
+/// Returns the problems of the subscriptions and tasks. An old broker reports only stalls.
+fn problem_lines(status: &Status) -> Vec<String> {
+    let Some(list) = &status.problems else {
+        let stalls = status.view.subscriptions.iter().filter_map(|view| {
+            let reason = view.stalled.as_ref()?;
+            Some(format!("{}/{} is stalled: {reason}", view.topic, view.name))
+        });
+        return stalls.collect();
+    };
+    let more = list.total.saturating_sub(list.problems.len() as u64);
+    let rest = (more > 0).then(|| format!("{more} less urgent problems are not shown"));
+    let texts = list.problems.iter().map(|problem| printable(&problem.text));
+    texts.chain(rest).collect()
 }
 
 fn fields(view: &StatusView) -> [(&'static str, String); 7] {

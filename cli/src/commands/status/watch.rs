@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use millpond_api::internal::StatusWithSpace;
 use millpond_client::Client;
 
 use super::{fetch, to_text};
@@ -17,18 +16,12 @@ pub async fn run(client: &Client, interval: Duration, format: Format) -> Result<
     let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
     loop {
         let on_outage = || output::warn(format, polling::OUTAGE);
-        let (view, space) = polling::retry(|| fetch(client), on_outage).await?;
-        let space = space.as_ref();
-        let text = || {
-            format!(
-                "{}\n\n{}",
-                timestamp::short(view.now),
-                to_text(&view, space)
-            )
-        };
+        let status = polling::retry(|| fetch(client), on_outage).await?;
+        let time = timestamp::short(status.view.now);
+        let text = || format!("{time}\n\n{}", to_text(&status));
         // The size is read for each frame, because the window may have been resized.
         match (format, Screen::detect()) {
-            (Format::Json, _) => output::json(&StatusWithSpace::new(&view, space))?,
+            (Format::Json, _) => output::json(&status.to_json())?,
             (Format::Human, Screen::Terminal { columns }) if !is_dumb => {
                 let rows = terminal::rows().unwrap_or(usize::MAX);
                 output::bytes(frame(&text(), columns, rows).as_bytes())?;

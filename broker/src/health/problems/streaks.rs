@@ -4,9 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use millpond_protocol::call::Figures;
 use millpond_protocol::{SubscriptionId, Timestamp};
-
-use super::series::Interval;
+use millpond_queue::internal::StatsSource;
 
 /// A streak is reported once it has this many failures, and they span this time. One bad moment is no outage.
 const FAILURES_MIN: u64 = 5;
@@ -16,20 +16,20 @@ const SILENCE_MS_MAX: u64 = 86_400_000;
 
 /// The failed attempts of a subscription since its last ack.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub struct Streak {
+pub(crate) struct Streak {
     pub failures: u64,
     pub first_at: Timestamp,
     last_at: Timestamp,
 }
 
 #[derive(Default)]
-pub(super) struct Streaks(BTreeMap<SubscriptionId, Streak>);
+pub(crate) struct Streaks(BTreeMap<SubscriptionId, Streak>);
 
 impl Streaks {
-    /// Takes in a collection. An ack or an empty backlog ends a streak.
-    pub fn update(&mut self, interval: &Interval) {
-        let (before, now) = (std::mem::take(&mut self.0), interval.end);
-        for ((_, id), figures) in &interval.rows {
+    /// Takes in a collection of the statistics. An ack or an empty backlog ends a streak.
+    pub fn update(&mut self, rows: &[(StatsSource, Figures)], now: Timestamp) {
+        let before = std::mem::take(&mut self.0);
+        for ((_, id), figures) in rows {
             let Some(id) = id.filter(|_| figures.acked == 0 && figures.backlog > 0) else {
                 continue;
             };
@@ -57,7 +57,6 @@ impl Streaks {
 #[cfg(test)]
 mod tests {
     use millpond_protocol::TopicId;
-    use millpond_protocol::call::Figures;
 
     use super::*;
 
@@ -68,12 +67,7 @@ mod tests {
             let mut figures = Figures::default();
             (figures.failed, figures.acked, figures.backlog) = (failed, acked, backlog);
             let end = Timestamp(0).plus_ms(second * 1_000);
-            let rows = vec![((TopicId(1), Some(id)), figures)];
-            streaks.update(&Interval {
-                start: end,
-                end,
-                rows,
-            });
+            streaks.update(&[((TopicId(1), Some(id)), figures)], end);
         }
         streaks.lasting(id).map(|streak| streak.failures)
     }

@@ -1,0 +1,99 @@
+//! Reads what decides the problems of subscriptions from the shard, in slices of bounded work. Cancel-safe.
+
+use std::vec::IntoIter;
+
+use millpond_protocol::Timestamp;
+use millpond_protocol::call::{TaskStatus, TokenLimits};
+use millpond_protocol::control::SubscriptionView;
+use millpond_queue::internal::{Activity, Queue, TaskView};
+
+use super::Row;
+use crate::health::Health;
+use crate::runner::thread::Stopped;
+
+/// The number of subscriptions and tasks after which a slice ends. The tasks of one queue are read together.
+const SLICE_ROWS_MAX: usize = 256;
+
+/// The tasks that a survey reads.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(crate) enum Tasks {
+    WithProblems,
+    All,
+}
+
+/// A subscription, with its tasks if it is a queue of tasks.
+type Reading = (SubscriptionView, Activity, Option<Vec<TaskStatus>>);
+
+impl Health {
+    /// Returns the rows of these subscriptions as a token may see them, except any that have been deleted since.
+    pub(crate) async fn survey_for(
+        &self,
+        views: Vec<SubscriptionView>,
+        limits: &TokenLimits,
+    ) -> Result<Vec<Row>, Stopped> {
+        let (mut rows, _) = self.survey(views, Tasks::WithProblems).await?;
+        for row in &mut rows {
+            row.restrict(limits);
+        }
+        Ok(rows)
+    }
+
+    /// Returns the rows of these subscriptions, and their tasks in the same order.
+    pub(in crate::health) async fn survey(
+        &self,
+        views: Vec<SubscriptionView>,
+        wanted: Tasks,
+    ) -> Result<(Vec<Row>, Vec<TaskStatus>), Stopped> {
+        let (shard, _) = self.inner.shard.get().ok_or(Stopped)?;
+        let (mut rows, mut all_tasks) = (Vec::with_capacity(views.len()), Vec::new());
+        let mut views = views.into_iter();
+        while views.len() > 0 {
+            let slice = shard.inspect_slice(move |shard| {
+                let now = shard.now();
+                let readings = read_slice(shard.engine(), &mut views, wanted, now);
+                (readings, views, now)
+            });
+            let (readings, rest, now) = slice.await?;
+            for (view, activity, tasks) in readings {
+                rows.push(Row::new(
+                    view,
+                    activity,
+                    tasks.as_deref(),
+                    self.symptoms(),
+                    now,
+                ));
+                all_tasks.extend(tasks.into_iter().flatten());
+            }
+            views = rest;
+        }
+        Ok((rows, all_tasks))
+    }
+}
+
+fn read_slice(
+    queue: &Queue,
+    views: &mut IntoIter<SubscriptionView>,
+    wanted: Tasks,
+    now: Timestamp,
+) -> Vec<Reading> {
+    let task_view = TaskView {
+        problems_only: wanted == Tasks::WithProblems,
+        ..TaskView::default()
+    };
+    let (mut readings, mut read) = (Vec::new(), 0);
+    while read < SLICE_ROWS_MAX
+        && let Some(view) = views.next()
+    {
+        let id = view.id;
+        read += 1 + queue.task_count(id);
+        let tasks = queue
+            .has_tasks(id)
+            .then(|| queue.task_statuses(id, &task_view, now));
+        readings.extend(
+            queue
+                .activity(id, now)
+                .map(|activity| (view, activity, tasks)),
+        );
+    }
+    readings
+}

@@ -211,10 +211,24 @@ groups:
           summary: "{{ $labels.topic }}/{{ $labels.subscription }} is not delivering its messages."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-subscription-is-stalled'
 
+      - alert: MillpondSubscriptionFailing
+        expr: |
+          max by (job, topic, subscription) (
+            millpond_subscription_problem{problem="failing", subscription!="on_dead"}
+            and on (job, instance) millpond:serving
+          )
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.topic }}/{{ $labels.subscription }} fails on every attempt."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#every-attempt-fails'
+
+      # This and MillpondNewDeadLetters give way to an alert that names the task.
       - alert: MillpondBacklogOld
         expr: |
           max by (job, topic, subscription) (
             millpond_oldest_ready_age_seconds > 3600
+            unless ignoring (task) millpond_task_oldest_ready_age_seconds > 3600
             and on (job, instance) millpond:serving
           )
         for: 15m
@@ -238,6 +252,7 @@ groups:
         expr: |
           max by (job, topic, subscription) (
             increase(millpond_subscription_dead_total{subscription!="on_dead"}[15m]) > 0
+            unless ignoring (task) increase(millpond_task_dead_total[15m]) > 0
             and on (job, instance) millpond:serving
           )
         labels: { severity: info }
@@ -263,6 +278,86 @@ groups:
         annotations:
           summary: "{{ $labels.topic }} has dropped unfinished messages."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#the-disk-fills-up'
+
+  # Only the leader knows the workers, so a follower's view of a task can differ.
+  - name: millpond-tasks
+    rules:
+      - alert: MillpondTaskFailing
+        expr: |
+          max by (job, topic, subscription, task) (
+            millpond_task_problem{problem="failing"}
+            and on (job, instance) millpond:serving
+          )
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "Task {{ or $labels.task \"(unnamed)\" }} of {{ $labels.topic }}/{{ $labels.subscription }} fails on every attempt."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-task-is-failing'
+
+      - alert: MillpondTaskOutage
+        expr: |
+          max by (job, topic, subscription, task) (
+            millpond_task_problem{problem="outage"}
+            and on (job, instance) millpond:serving
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Task {{ or $labels.task \"(unnamed)\" }} of {{ $labels.topic }}/{{ $labels.subscription }} has an outage, so its jobs wait."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-task-has-an-outage'
+
+      # The wait lets a deployment finish.
+      - alert: MillpondTaskNoHandler
+        expr: |
+          max by (job, topic, subscription, task) (
+            millpond_task_problem{problem="no_handler"}
+            and on (job, instance) millpond:serving
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Task {{ or $labels.task \"(unnamed)\" }} of {{ $labels.topic }}/{{ $labels.subscription }} has jobs that no live worker can run."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-task-has-no-handler'
+
+      # The counter also shows the dead letters that are not kept.
+      - alert: MillpondTaskNewDeadLetters
+        expr: |
+          max by (job, topic, subscription, task) (
+            (
+              millpond_task_problem{problem="new_dead_letters", subscription!="on_dead"}
+              or increase(millpond_task_dead_total{subscription!="on_dead"}[15m]) > 0
+            )
+            and on (job, instance) millpond:serving
+          )
+        labels: { severity: info }
+        annotations:
+          summary: "Task {{ or $labels.task \"(unnamed)\" }} of {{ $labels.topic }}/{{ $labels.subscription }} has new dead letters."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#dead-letters-pile-up'
+
+      - alert: MillpondTaskBacklogOld
+        expr: |
+          max by (job, topic, subscription, task) (
+            millpond_task_oldest_ready_age_seconds > 3600
+            unless ignoring (problem) millpond_task_problem{problem=~"outage|no_handler|paused"}
+            and on (job, instance) millpond:serving
+          )
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "Task {{ or $labels.task \"(unnamed)\" }} of {{ $labels.topic }}/{{ $labels.subscription }} has a job that has been ready for {{ $value | humanizeDuration }}."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-tasks-jobs-wait-too-long'
+
+      - alert: MillpondTaskLeftPaused
+        expr: |
+          max by (job, topic, subscription, task) (
+            millpond_task_problem{problem="paused"}
+            and on (job, instance) millpond:serving
+          )
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: "Task {{ or $labels.task \"(unnamed)\" }} of {{ $labels.topic }}/{{ $labels.subscription }} has been paused for over an hour."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-tasks-jobs-wait-too-long'
 
   - name: millpond-cluster
     rules:

@@ -9,6 +9,7 @@ group_eval_order:
   - millpond-objectives
   - millpond-brokers
   - millpond-subscriptions
+  - millpond-tasks
   - millpond-cluster
 
 tests:
@@ -173,6 +174,98 @@ tests:
             exp_annotations:
               summary: millpond t/s is using up its processing error budget within days.
               runbook_url: https://wiki.example/millpond/operate/monitoring.md#an-error-budget-is-burning
+
+  - name: each problem of a task alerts once, by name, and from the leader alone
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'millpond_cluster_role{job="millpond", instance="a", role="leader"}', values: 1x9 0x70 }
+      - { series: 'millpond_cluster_role{job="millpond", instance="b", role="leader"}', values: 0x9 1x70 }
+      - { series: 'millpond_cluster_role{job="millpond", instance="a", role="follower"}', values: 0x9 1x70 }
+      - { series: 'millpond_cluster_role{job="millpond", instance="b", role="follower"}', values: 1x9 0x70 }
+      - { series: 'millpond_cluster_role{job="millpond", instance="c", role="follower"}', values: 1x80 }
+      - series: 'millpond_task_problem{job="millpond", instance="a", topic="t", subscription="s", task="charge", problem="failing"}'
+        values: 1x80
+      - series: 'millpond_task_problem{job="millpond", instance="b", topic="t", subscription="s", task="charge", problem="failing"}'
+        values: 1x80
+      - series: 'millpond_task_problem{job="millpond", instance="a", topic="t", subscription="s", task="deployed", problem="no_handler"}'
+        values: 1x3 stale
+      - series: 'millpond_task_problem{job="millpond", instance="c", topic="t", subscription="s", task="only-c", problem="no_handler"}'
+        values: 1x80
+      - series: 'millpond_task_problem{job="millpond", instance="b", topic="t", subscription="s", task="sync", problem="outage"}'
+        values: 1x80
+      - series: 'millpond_task_problem{job="millpond", instance="b", topic="t", subscription="s", task="missing", problem="no_handler"}'
+        values: 1x80
+      - series: 'millpond_task_problem{job="millpond", instance="b", topic="t", subscription="s", task="export", problem="paused"}'
+        values: 1x80
+      - series: 'millpond_task_problem{job="millpond", instance="b", topic="t", subscription="s", problem="new_dead_letters"}'
+        values: 1x80
+    promql_expr_test:
+      - expr: &by_task count by (alertname, task) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="MillpondTaskFailing", task="charge"}', value: 1 }
+      - expr: *by_task
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{alertname="MillpondTaskFailing", task="charge"}', value: 1 }
+          - { labels: '{alertname="MillpondTaskNewDeadLetters"}', value: 1 }
+      - expr: *by_task
+        eval_time: 71m
+        exp_samples:
+          - { labels: '{alertname="MillpondTaskFailing", task="charge"}', value: 1 }
+          - { labels: '{alertname="MillpondTaskOutage", task="sync"}', value: 1 }
+          - { labels: '{alertname="MillpondTaskNoHandler", task="missing"}', value: 1 }
+          - { labels: '{alertname="MillpondTaskLeftPaused", task="export"}', value: 1 }
+          - { labels: '{alertname="MillpondTaskNewDeadLetters"}', value: 1 }
+    alert_rule_test:
+      - alertname: MillpondTaskFailing
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { job: millpond, topic: t, subscription: s, task: charge, severity: warning }
+            exp_annotations:
+              summary: Task charge of t/s fails on every attempt.
+              runbook_url: file:///usr/share/doc/millpond/docs/operate/troubleshooting.md#a-task-is-failing
+      - alertname: MillpondTaskNewDeadLetters
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: { job: millpond, topic: t, subscription: s, severity: info }
+            exp_annotations:
+              summary: Task (unnamed) of t/s has new dead letters.
+              runbook_url: file:///usr/share/doc/millpond/docs/operate/troubleshooting.md#dead-letters-pile-up
+
+  - name: a subscription's alert gives way to one that names the task, and a paused task has no old backlog
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - *single
+      - series: 'millpond_oldest_ready_age_seconds{job="millpond", instance="a", topic="t", subscription="s"}'
+        values: 5000x30
+      - series: 'millpond_task_oldest_ready_age_seconds{job="millpond", instance="a", topic="t", subscription="s", task="slow"}'
+        values: 4000x30
+      - series: 'millpond_task_oldest_ready_age_seconds{job="millpond", instance="a", topic="t", subscription="s", task="export"}'
+        values: 5000x30
+      - series: 'millpond_task_oldest_ready_age_seconds{job="millpond", instance="a", topic="t", subscription="s", task="mail"}'
+        values: 3600x30
+      - series: 'millpond_task_problem{job="millpond", instance="a", topic="t", subscription="s", task="export", problem="paused"}'
+        values: 1x30
+      - series: 'millpond_subscription_dead_total{job="millpond", instance="a", topic="t", subscription="s"}'
+        values: 0x10 1x20
+      - series: 'millpond_task_dead_total{job="millpond", instance="a", topic="t", subscription="s", task="charge"}'
+        values: 0x10 1x20
+      - series: 'millpond_subscription_problem{job="millpond", instance="a", topic="t", subscription="handler", problem="failing"}'
+        values: 1x30
+      - series: 'millpond_subscription_problem{job="millpond", instance="a", topic="t", subscription="on_dead", problem="failing"}'
+        values: 1x30
+    promql_expr_test:
+      - expr: *by_task
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="MillpondTaskBacklogOld", task="slow"}', value: 1 }
+          - { labels: '{alertname="MillpondTaskNewDeadLetters", task="charge"}', value: 1 }
+          - { labels: '{alertname="MillpondSubscriptionFailing"}', value: 1 }
 
   - name: a backup that stays more than twice its target behind is reported
     interval: 1m

@@ -14,6 +14,7 @@ from harness import REPOSITORY, free_address, wait_until
 from programs import DEPLOY, query, run, status
 
 DASHBOARD = json.loads((DEPLOY / "grafana/millpond.json").read_text())
+TASKS = ["charge", 'a"b\\c\nd\r} 1 # \u00e9']
 
 
 def alerts_in(name):
@@ -40,6 +41,41 @@ def test_every_alert_links_to_a_runbook_and_is_in_the_manual(rules, listing):
         assert anchor in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings], alert
         link = os.path.relpath(page, os.path.dirname(listing))
         assert f"| [`{alert['alert']}`]({link}#{anchor}) | {alert['labels']['severity']} |" in manual
+
+
+@pytest.mark.parametrize(
+    ("last_success", "hour", "fires"),
+    [
+        pytest.param("3600x40", 26, False, id="succeeded last night"),
+        pytest.param("3600x40", 28, True, id="missed a night"),
+        pytest.param("3600x2 stale", 26, False, id="the broker has restarted"),
+        pytest.param("stale", 1, True, id="never succeeded"),
+    ],
+)
+def test_the_manuals_rules_for_one_task(tmp_path, last_success, hour, fires):
+    (recipe,) = re.findall(r"```yaml\n(.*?)```", (REPOSITORY / "docs/operate/monitoring.md").read_text(), re.DOTALL)
+    waiting, nightly = yaml.safe_load(recipe)["groups"][0]["rules"]
+    series = {
+        'millpond:serving{instance="a"}': "1x40",
+        'millpond_task_oldest_ready_age_seconds{instance="a", task="reset_password"}': "61x40",
+        'millpond_task_oldest_ready_age_seconds{instance="b", task="reset_password"}': "99x40",
+        'millpond_task_last_success_timestamp_seconds{instance="a", task="nightly_report"}': last_success,
+    }
+    expected = {
+        waiting["expr"]: [{"labels": '{task="reset_password"}', "value": 61}],
+        nightly["expr"]: [{"labels": "{}", "value": 1}] * fires,
+    }
+    case = {
+        "interval": "1h",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {"expr": expr, "eval_time": f"{hour}h", "exp_samples": samples} for expr, samples in expected.items()
+        ],
+    }
+    (tmp_path / "rules.yml").write_text(recipe)
+    (tmp_path / "test.yml").write_text(yaml.safe_dump({"tests": [case]}))
+    run("promtool", "check", "rules", tmp_path / "rules.yml")
+    run("promtool", "test", "rules", tmp_path / "test.yml")
 
 
 def start_prometheus(programs, directory, jobs):
@@ -73,6 +109,16 @@ def make_traffic(broker):
     time.sleep(0.25)
 
 
+def run_jobs(broker):
+    """Fails a job of one task, and acknowledges one of a task whose name needs escaping."""
+    post = partial(requests.post, headers={"Authorization": f"Bearer {broker.token}"})
+    url = f"{broker.url}/v1/topics/tasks"
+    post(f"{url}/messages/batch", json=[{"payload": "{}", "headers": {"millpond-task": task}} for task in TASKS])
+    for message in post(f"{url}/subscriptions/run/take", json={"count": 10}).json().get("messages", []):
+        outcome = "reject" if message["headers"]["millpond-task"] == "charge" else "ack"
+        post(f"{url}/subscriptions/run/settle", json=[{"receipt": message["receipt"], "outcome": outcome}])
+
+
 def dashboard_queries(job):
     """Yields the row, the legend and the expression of every query, with Grafana's variables filled in."""
     for panel in DASHBOARD["panels"]:
@@ -92,6 +138,8 @@ def test_every_query_finds_data_on_a_broker_and_on_a_cluster(broker, cluster, pr
         first.cli("topic", "create", "orders")
         first.cli("subscription", "create", "orders", "billing")
         first.cli("subscription", "create", "orders", "idle")
+        first.cli("topic", "create", "tasks")
+        first.cli("subscription", "create", "tasks", "run", "--task-order", "fair")
         assert first.run("status", "--token=mp_wrong").returncode != 0
     prometheus = start_prometheus(programs, tmp_path, jobs)
 
@@ -110,7 +158,8 @@ def test_every_query_finds_data_on_a_broker_and_on_a_cluster(broker, cluster, pr
     def all_have_data():
         for first, *_ in jobs.values():
             make_traffic(first)
-        if len(query(prometheus, 'millpond:slo_burn_rate{window="30d", subscription!="idle"}')) == 6:
+            run_jobs(first)
+        if len(query(prometheus, 'millpond:slo_burn_rate{window="30d", subscription!="idle"}')) == 8:
             pending.difference_update([one for one in pending if has_data(*one)])
         return not pending
 
@@ -127,8 +176,12 @@ def test_every_query_finds_data_on_a_broker_and_on_a_cluster(broker, cluster, pr
     # The members all export the dead letters, but the dashboard must count them once.
     dead = next(panel for panel in DASHBOARD["panels"] if panel["title"] == "Dead letters")["targets"][0]["expr"]
     count = str(cluster.members[0].cli("subscription", "show", "orders", "billing")["dead"])
-    dead = dead.replace("$job", "millpond").replace("$topic", ".*")
+    dead = dead.replace("$job", "millpond").replace("$topic", "orders")
     wait_until(lambda: [one["value"][1] for one in query(prometheus, dead)] == [count], 60)
+
+    assert {one["metric"].get("task") for one in query(prometheus, "millpond_task_acked_total > 0")} == {TASKS[1]}
+    alerts = query(prometheus, 'ALERTS{job="millpond", alertname=~".*NewDeadLetters", topic="tasks"}')
+    assert [one["metric"].get("task") for one in alerts] == ["charge"]
 
     # A misspelled metric would make a rule silent for ever.
     rules = "".join((DEPLOY / "prometheus" / name).read_text() for name in ("recording.yml", "alerts.yml"))

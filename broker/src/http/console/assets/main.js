@@ -5,6 +5,7 @@ import { h, patch } from "./lib/dom.js";
 import { errorText } from "./lib/format.js";
 import { current, events, reload } from "./lib/location.js";
 import { forgetToken, session, storedToken } from "./lib/session.js";
+import { findsTasks } from "./lib/tasks.js";
 import { loginPage } from "./pages/login.js";
 import { route } from "./routes.js";
 import { applyTheme, frame } from "./ui/frame.js";
@@ -30,7 +31,11 @@ async function show() {
   const [{ path, query }, { hash }] = [current(), location];
   try {
     session.caller ??= await get("whoami", {}, signal);
-    const view = await route(path, { query, signal, once: keeper(signal) });
+    const once = keeper(signal);
+    session.hasTasks ||= await once("tasks", () => findsTasks(signal));
+    signal.throwIfAborted();
+    if (session.hasTasks && path === "" && Object.keys(query).length === 0) return location.replace("#/tasks");
+    const view = await route(path, { query, signal, once });
     signal.throwIfAborted();
     draw(path, view);
     shown = { hash, path, view };
@@ -39,7 +44,7 @@ async function show() {
     if (error instanceof ApiError && error.status === 401) return askForToken(error);
     drawError(path, error);
   } finally {
-    if (!signal.aborted) app.removeAttribute("aria-busy");
+    if (!signal.aborted && hash === location.hash) app.removeAttribute("aria-busy");
   }
   timer = setTimeout(poll, POLL_MS);
 }
@@ -86,7 +91,7 @@ function drawError(path, error) {
   }
   shown = null;
   const title = { 403: "Not allowed", 404: "Not found" }[status] ?? "This page cannot be shown";
-  const next = isOutage ? button("Try again", reload) : link("#/", "Go to the overview");
+  const next = isOutage ? button("Try again", reload) : link("#/overview", "Go to the overview");
   draw(path, { title, content: [pageHeader({ title }), notice("bad", errorText(error), h("p", {}, next))] });
 }
 

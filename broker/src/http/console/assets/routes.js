@@ -15,15 +15,24 @@ import { overviewPage } from "./pages/overview.js";
 import { schedulePage, schedulesPage } from "./pages/schedules.js";
 import { storedMessagePage } from "./pages/stored-message.js";
 import { subscriptionPage } from "./pages/subscription.js";
+import { taskPage } from "./pages/task.js";
+import { tasksPage } from "./pages/tasks.js";
 import { tokensPage } from "./pages/tokens.js";
 import { topicPage } from "./pages/topic.js";
 import { topicsPage } from "./pages/topics.js";
+import { runningPage, workersPage } from "./pages/workers.js";
 
 /** @import { View, Visit } from "./types.js" */
 
 /** @type {Record<string, (visit: Visit, ...names: string[]) => Promise<View>>} Each `*` is passed to the page. */
 const PAGES = {
   "": overviewPage,
+  overview: overviewPage,
+  tasks: tasksPage,
+  "tasks/*/*": taskPage,
+  "tasks/*/*/*": taskPage,
+  running: runningPage,
+  workers: workersPage,
   find: findPage,
   topics: topicsPage,
   "topics/*": topicPage,

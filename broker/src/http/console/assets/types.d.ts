@@ -21,6 +21,8 @@ export type {
   Member,
   Overview,
   Problem,
+  RunningJob,
+  RunningPage,
   Schedule,
   StatsPoint,
   Subscription,
@@ -29,9 +31,14 @@ export type {
   SubscriptionRow as Row,
   SubscriptionRules as Rules,
   TaskCounts,
+  TaskPage,
+  TaskProblem,
+  TaskStatus as Task,
   Token,
   TopicDetails as Topic,
   TopicOverview,
+  WorkerPage,
+  WorkerStatus as Worker,
 } from "../responses.js";
 
 export type Tone = "good" | "info" | "warn" | "bad";
@@ -52,7 +59,7 @@ export interface View {
 export type Content = Partial<Api.Content>;
 
 /** The fields that all forms of a stored message have. */
-export type Stored = Content & Pick<Api.ListedMessage, "offset" | "published_at">;
+export type Stored = Content & Pick<Api.ListedMessage, "offset" | "published_at"> & { id?: string | null };
 
 /** A group of dead letters, whose count the console adds up. */
 export type DeadGroup = Api.DeadLetterGroup & { count: number };

@@ -1,6 +1,7 @@
 // The conditions that select messages and dead letters: in the URL, in words, and as command-line flags.
 
 import { parseCount } from "./format.js";
+import { taskFilter } from "./tasks.js";
 
 /** @import { Conditions } from "../types.js" */
 
@@ -8,7 +9,8 @@ import { parseCount } from "./format.js";
  * @param {Record<string, string>} query
  * @returns {Conditions}
  */
-export function conditionsOf({ state, reason, code, error, error_contains, error_shape, filter, search }) {
+export function conditionsOf({ state, reason, code, error, error_contains, error_shape, filter, task, search }) {
+  const filters = [...(task ? [taskFilter(task)] : []), ...(filter ? [filter] : [])];
   const conditions = {
     state,
     reason,
@@ -16,7 +18,7 @@ export function conditionsOf({ state, reason, code, error, error_contains, error
     error_contains,
     error_shape,
     search,
-    filter: filter ? [filter] : undefined,
+    filter: filters.length > 0 ? filters : undefined,
   };
   return { ...conditions, code: code === undefined ? undefined : parseCount(code, "the code") };
 }

@@ -12,29 +12,31 @@ const GROUPS_MAX = 1_000;
 /** After a count, the next one waits this many times as long as it took, so that the broker is mostly left alone. */
 const REST_FACTOR = 10;
 
-/** @type {{page: string, tally: Tally, total: Int, restsUntil: number} | null} */
+/** @type {{key: string, tally: Tally, total: Int, restsUntil: number} | null} */
 let latest = null;
 
 /**
  * Returns the groups that are known so far, and counts again if the number of dead letters has changed.
  * @param {Subscription} sub
+ * @param {string[]} [filter] Counts only the dead letters with these headers, such as those of one task.
  * @returns {Promise<Tally>}
  */
-export async function deadGroups(sub) {
+export async function deadGroups(sub, filter) {
   const page = subscriptionHref(sub, ["dead"]);
+  const key = JSON.stringify([page, filter]);
   const isUsable = latest?.total === sub.dead || Date.now() < (latest?.restsUntil ?? 0);
-  if (latest?.page === page && isUsable) return latest.tally;
+  if (latest?.key === key && isUsable) return latest.tally;
   const started = Date.now();
   const tally = { groups: new Map(), counted: 0, isComplete: false };
-  let next = await countPart(sub, tally, 0);
+  let next = await countPart(sub, tally, { from: 0, filter });
   // A complete earlier count stays on the page until this one is complete too.
-  const isRecount = latest?.page === page && latest.tally.isComplete && next !== null;
-  const own = { page, tally: isRecount && latest ? latest.tally : tally, total: sub.dead, restsUntil: Infinity };
+  const isRecount = latest?.key === key && latest.tally.isComplete && next !== null;
+  const own = { key, tally: isRecount && latest ? latest.tally : tally, total: sub.dead, restsUntil: Infinity };
   latest = own;
   const finish = async () => {
     while (next !== null) {
       if (latest !== own || !location.hash.startsWith(page)) throw new Error("the page was left");
-      next = await countPart(sub, tally, next);
+      next = await countPart(sub, tally, { from: next, filter });
     }
     Object.assign(own, { tally, restsUntil: Date.now() + (Date.now() - started) * REST_FACTOR });
   };
@@ -46,11 +48,11 @@ export async function deadGroups(sub) {
 
 /**
  * Adds one response to the tally. Returns the offset at which to continue.
- * @type {(sub: Subscription, tally: Tally, from: Int) => Promise<Int | null>}
+ * @type {(sub: Subscription, tally: Tally, part: {from: Int, filter?: string[]}) => Promise<Int | null>}
  */
-async function countPart(sub, tally, from) {
+async function countPart(sub, tally, part) {
   /** @type {{groups: DeadGroup[], next: Int | null}} */
-  const { groups, next } = await get(subscriptionPath(sub, "dead", "groups"), { from, by: "shape" });
+  const { groups, next } = await get(subscriptionPath(sub, "dead", "groups"), { ...part, by: "shape" });
   for (const group of groups) {
     if (tally.groups.size >= GROUPS_MAX && !tally.groups.has(groupKey(group))) group.error = group.shape = null;
     const known = tally.groups.get(groupKey(group));

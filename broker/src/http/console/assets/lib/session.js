@@ -8,6 +8,8 @@ export const session = {
   /** @type {Caller | null} */
   caller: null,
   isPaused: false,
+  /** Whether the broker has shown this token a task. */
+  hasTasks: false,
 };
 
 export function storedToken() {
@@ -23,6 +25,7 @@ export function forgetToken() {
   sessionStorage.removeItem(TOKEN);
   localStorage.removeItem(TOKEN);
   session.caller = null;
+  session.hasTasks = false;
 }
 
 /** @param {"theme" | "read-only"} name */

@@ -1,15 +1,13 @@
-// Counts a subscription's messages by task. The broker counts a part with each request, so a large count goes on in the
-// background, and the page shows it as it grows.
+// Counts the jobs of a queue by task, if only workers of 0.3.0 serve it, so that the broker has no rows for its tasks. The
+// broker counts a part with each request, so a large count goes on in the background, and the page shows it as it grows.
 
 import { get, optional, subscriptionPath } from "./api.js";
-import { headerList } from "./content.js";
 import { current, redraw, subscriptionHref } from "./location.js";
 
-/** @import { Activity, Content, Int, TaskCounts } from "../types.js" */
+/** @import { Activity, Int, TaskCounts } from "../types.js" */
 /** @typedef {Record<(typeof FIGURES)[number], number>} Figures */
 /** @typedef {{tasks: Map<string | null, Figures>, counted: number, isComplete: boolean}} Tally */
 
-const TASK_HEADER = "millpond-task";
 const FIGURES = /** @type {const} */ (["ready", "leased", "delayed", "retrying", "dead", "no_handler"]);
 /** The maximum number of names. Further tasks are counted together, as the broker does. */
 const NAMES_MAX = 1_000;
@@ -69,14 +67,3 @@ async function countPart(sub, tally, dead, from) {
   }
   return part?.next ?? null;
 }
-
-/**
- * Returns the condition that selects the jobs of a task.
- * @param {string} name
- */
-export const taskFilter = (name) =>
-  /^[\w.-]+$/.test(name) ? `${TASK_HEADER}=${name}` : `${TASK_HEADER}=="${name.replace(/["\\]/g, "\\$&")}"`;
-
-/** @param {Content} message */
-export const taskOf = (message) =>
-  headerList(message).findLast(({ name, isBase64 }) => name === TASK_HEADER && !isBase64)?.value;

@@ -47,13 +47,17 @@ export async function deadLetterPage({ signal, once }, topic, name, offset) {
     history: letter.history,
     last: { tone: "bad", title: ["Became a dead letter ", badge(letter.reason, "bad")], at: letter.dead_at },
   });
-  const details = detailsCard(letter, [
-    ["Died", localTime(letter.dead_at)],
-    ["Failures", count(letter.attempts)],
-    ["Deliveries", count(letter.deliveries)],
-    ["Redrives", letter.redrives > 0 && count(letter.redrives)],
-    ["Dead-letter offset", letter.offset],
-  ]);
+  const details = detailsCard(
+    letter,
+    [
+      ["Died", localTime(letter.dead_at)],
+      ["Failures", count(letter.attempts)],
+      ["Deliveries", count(letter.deliveries)],
+      ["Redrives", letter.redrives > 0 && count(letter.redrives)],
+      ["Dead-letter offset", letter.offset],
+    ],
+    sub,
+  );
   /** @type {[string, string][]} */
   const trail = [...topicTrail(topic), [name, subscriptionHref(sub)], ["Dead letters", listHref]];
   const content = [

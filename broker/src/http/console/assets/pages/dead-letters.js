@@ -9,6 +9,7 @@ import { h } from "../lib/dom.js";
 import { subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
 import { groupsCard } from "../ui/group-table.js";
+import { jobColumn } from "../ui/job-name.js";
 import { jobsCard, jobsVersion } from "../ui/job-table.js";
 import { checkColumn, filterBar, listBody, listButton, loadListing, selectionBar } from "../ui/selection.js";
 import { loadActivity, loadJobs, subscriptionHeader } from "../ui/subscription-header.js";
@@ -23,7 +24,7 @@ export async function deadLettersPage(visit, topic, name) {
   const conditions = conditionsOf(visit.query);
   const hasLetters = Number(sub.dead) > 0;
   const [tally, listing] = await Promise.all([
-    deadGroups(sub),
+    deadGroups(sub, conditions.filter),
     loadListing(visit, `${hasLetters} ${jobsVersion(jobs)}`, async (page) => {
       const { items, next } = await getPage(subscriptionPath(sub, "dead"), { ...conditions, ...page }, visit.signal);
       return { rows: /** @type {DeadLetter[]} */ (items), next: next && String(next.from) };
@@ -34,7 +35,8 @@ export async function deadLettersPage(visit, topic, name) {
   const list = table(listing.rows, (letter) => letter.offset, [
     isAdmin && checkColumn(listing),
     { label: "Message", kind: "main", cell: (letter) => link(hrefOf(letter.offset), letter.source_offset) },
-    { label: "Key", cell: (letter) => h("code.clip", {}, keyText(letter)) },
+    jobColumn(listing.rows, { isSelectable: true }),
+    listing.rows.some(keyText) && { label: "Key", cell: (letter) => h("code.clip", {}, keyText(letter)) },
     {
       label: "Body and last error",
       kind: "text",

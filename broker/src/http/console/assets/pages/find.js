@@ -1,4 +1,4 @@
-// The results of the search box: topics and subscriptions by name, and messages with what has become of them.
+// The results of the search box: tasks, topics and subscriptions by name, and messages with what has become of them.
 
 import { get } from "../lib/api.js";
 import { excerpt, keyText } from "../lib/content.js";
@@ -6,10 +6,12 @@ import { h } from "../lib/dom.js";
 import { count, errorText, plural, sentence, setClock } from "../lib/format.js";
 import { href, hrefWith, redraw, subscriptionHref } from "../lib/location.js";
 import { Search } from "../lib/search.js";
-import { hasAny } from "../lib/session.js";
+import { hasAny, session } from "../lib/session.js";
+import { loadTasks, taskOf } from "../lib/tasks.js";
 import { fate } from "../ui/fate.js";
 import { subscriptionLink } from "../ui/subscription-table.js";
 import { table, tableFooter } from "../ui/table.js";
+import { taskLink } from "../ui/task-table.js";
 import {
   actions,
   badge,
@@ -25,9 +27,9 @@ import {
   time,
 } from "../ui/widgets.js";
 
-/** @import { FoundMessage, Overview, TopicOverview, View, Visit } from "../types.js" */
+/** @import { FoundMessage, Overview, Task, TopicOverview, View, Visit } from "../types.js" */
 
-/** The maximum number of subscriptions, and of topics, that are listed. */
+/** The maximum number of tasks, of subscriptions and of topics that are listed. */
 const NAMES_MAX = 6;
 /** The parameter of the broker's search for each place in which to look. */
 const PLACES = { search: "Anywhere", id: "ID", key: "Key", idempotency_key: "Idempotency key", filter: "Header" };
@@ -40,6 +42,7 @@ export async function findPage({ query, signal, once }) {
   const usual = MESSAGE_ID.test(text) ? "id" : "search";
   const place = Object.hasOwn(PLACES, query.in) ? query.in : usual;
   const names = text !== "" && (await once("names", () => findNames(text, signal)));
+  const tasks = text !== "" && session.hasTasks ? await once("named tasks", () => findTasks(text, signal)) : [];
   const search = await once("search", async () => {
     if (!hasAny("read", "admin")) return null;
     const started = new Search({ [place]: text || null });
@@ -55,6 +58,7 @@ export async function findPage({ query, signal, once }) {
   const title = text ? `Results for “${text}”` : "Latest messages";
   const content = [
     pageHeader({ title, buttons: text !== "" && search && choices("Where to look", places) }),
+    tasks.length > 0 && card("Tasks", {}, h("div.names", {}, tasks.map(taskLink))),
     names &&
       names.length > 0 &&
       card(
@@ -97,6 +101,13 @@ async function findNames(search, signal) {
   return [() => link(href(["topics", ...search.split("/", 2)]), `Open ${search} by its name`)];
 }
 
+/** @type {(search: string, signal: AbortSignal) => Promise<Task[]>} */
+async function findTasks(search, signal) {
+  const matches = (await loadTasks(signal)).filter(({ task }) => task?.toLowerCase().includes(search.toLowerCase()));
+  // The shortest names are the closest matches.
+  return matches.sort((a, b) => (a.task ?? "").length - (b.task ?? "").length).slice(0, NAMES_MAX);
+}
+
 /** @param {Search} search */
 function results(search) {
   const { messages, examined, remaining, running, next, error } = search;
@@ -133,7 +144,10 @@ function results(search) {
 function result(message) {
   const { topic, offset, subscriptions, more_subscriptions: more } = message;
   const key = keyText(message);
+  const task = taskOf(message);
   const tools = [
+    task && [muted("task"), h("code.clip", { title: task }, task), muted("·")],
+    message.id && [h("code.job-id", {}, message.id), muted("·")],
     key && [muted("key"), h("code.clip", {}, key), muted("·")],
     muted("published ", time(message.published_at), " ·"),
     link(href(["topics", topic, "offset", offset]), "Open"),

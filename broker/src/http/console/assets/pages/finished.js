@@ -2,12 +2,14 @@
 
 import { editMessages } from "../actions/messages.js";
 import { get, subscriptionPath } from "../lib/api.js";
+import { conditionsOf } from "../lib/conditions.js";
 import { excerpt, keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { sentence } from "../lib/format.js";
 import { hrefWith, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
 import { OUTCOMES } from "../ui/fate.js";
+import { jobColumn } from "../ui/job-name.js";
 import { checkColumn, listBody, listButton, loadListing, selectionBar } from "../ui/selection.js";
 import { loadActivity, subscriptionHeader } from "../ui/subscription-header.js";
 import { table } from "../ui/table.js";
@@ -18,11 +20,12 @@ import { badge, card, choices, copyable, figure, link, muted, notice, time } fro
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function finishedPage(visit, topic, name) {
   const sub = await loadActivity(visit, topic, name);
-  const { outcome: wanted = "" } = visit.query;
+  const { outcome: wanted = "", task } = visit.query;
   /** @type {{why: Explanation["no_history"]}} */
   const missing = await visit.once("missing", async () => ({ why: null }));
   const listing = await loadListing(visit, "", async ({ from: before, limit }) => {
-    const page = await get(subscriptionPath(sub, "finished"), { outcome: wanted || null, before, limit }, visit.signal);
+    const query = { outcome: wanted || null, task: task || null, before, limit };
+    const page = await get(subscriptionPath(sub, "finished"), query, visit.signal);
     missing.why = page.no_history;
     return { rows: /** @type {FinishedMessage[]} */ (page.messages), next: page.next };
   });
@@ -41,7 +44,8 @@ export async function finishedPage(visit, topic, name) {
     isAdmin && checkColumn(listing),
     { label: "Offset", kind: "main", cell: ({ offset }) => link(subscriptionHref(sub, ["messages", offset]), offset) },
     { label: "Outcome", cell: ({ outcome }) => badge(OUTCOMES[outcome].label, OUTCOMES[outcome].tone) },
-    { label: "Key", cell: (message) => h("code.clip", {}, keyText(message)) },
+    jobColumn(listing.rows, { isSelectable: true }),
+    listing.rows.some(keyText) && { label: "Key", cell: (message) => h("code.clip", {}, keyText(message)) },
     {
       label: "Body and last error",
       kind: "text",
@@ -61,7 +65,7 @@ export async function finishedPage(visit, topic, name) {
     card(
       "Finished messages",
       { tools: choices("Outcome", outcomes), isFlush: true },
-      selectionBar(listing, {}, again, "Last published first"),
+      selectionBar(listing, conditionsOf({ task }), again, "Last published first"),
       listBody(listing, "No finished message is retained", list, `Searched down to offset ${listing.next}`),
     ),
   ];

@@ -3,6 +3,7 @@
 
 import { get } from "../lib/api.js";
 import { h } from "../lib/dom.js";
+import { session } from "../lib/session.js";
 import { jobTable } from "../ui/job-table.js";
 import { card, empty, link, pageHeader } from "../ui/widgets.js";
 
@@ -16,7 +17,9 @@ export async function jobsPage({ signal }) {
   const ended = jobs.filter((job) => job.state !== "running");
   const nothing = empty(
     "No bulk action is running",
-    h("p", {}, "The ", link("#/", "overview"), " shows the messages that your workers are running."),
+    session.hasTasks
+      ? h("p", {}, "Your workers' ", link("#/running", "running jobs"), " have their own page.")
+      : h("p", {}, "The ", link("#/overview", "overview"), " shows the messages that your workers are running."),
   );
   const content = [
     pageHeader({

@@ -7,6 +7,7 @@ import { h } from "../lib/dom.js";
 import { count, duration, localTime, sentence } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
+import { ofLimit } from "../lib/tasks.js";
 import { fate, isUnfinished } from "../ui/fate.js";
 import { bodyCard, detailsCard, headersCard } from "../ui/message-content.js";
 import { reportCards } from "../ui/reports.js";
@@ -77,14 +78,18 @@ export async function messagePage(visit, topic, name, offset) {
         {},
         timelineCard({ publishedAt: message ? message.published_at : null, ...story, last }),
         (isOpen || story.outcome) &&
-          detailsCard(message || null, [
-            ["Due", story.state === "scheduled" && story.due && localTime(story.due)],
-            ["Finished", story.finished_at && localTime(story.finished_at)],
-            [isOpen ? "Running for" : "Ran for", story.duration_ms !== null && duration(story.duration_ms)],
-            ["Failures", `${count(story.failures)} of ${count(story.max_attempts)}`],
-            ["Deliveries", count(story.deliveries)],
-            ["Redrives", story.redrives > 0 && count(story.redrives)],
-          ]),
+          detailsCard(
+            message ? { id: story.id, ...message } : null,
+            [
+              ["Due", story.state === "scheduled" && story.due && localTime(story.due)],
+              ["Finished", story.finished_at && localTime(story.finished_at)],
+              [isOpen ? "Running for" : "Ran for", story.duration_ms !== null && duration(story.duration_ms)],
+              ["Failures", ofLimit(story.failures, story.max_attempts)],
+              ["Deliveries", count(story.deliveries)],
+              ["Redrives", story.redrives > 0 && count(story.redrives)],
+            ],
+            sub,
+          ),
       ),
       h(
         "div",

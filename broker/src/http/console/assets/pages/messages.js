@@ -7,7 +7,8 @@ import { excerpt, keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
 import { hrefWith, subscriptionHref } from "../lib/location.js";
 import { offers } from "../lib/session.js";
-import { taskFilter, taskOf } from "../lib/task-counts.js";
+import { taskOf } from "../lib/tasks.js";
+import { jobColumn } from "../ui/job-name.js";
 import { jobsCard, jobsVersion } from "../ui/job-table.js";
 import { checkColumn, filterBar, listBody, listButton, loadListing, selectionBar } from "../ui/selection.js";
 import { loadActivity, loadJobs, subscriptionHeader } from "../ui/subscription-header.js";
@@ -39,9 +40,11 @@ export async function messagesPage(visit, topic, name) {
     ready: sub.ready,
     leased: sub.in_flight,
   });
+  // The counts are those of the whole subscription.
+  const isNarrowed = describe({ ...conditions, state: undefined }).length > 0;
   const states = Object.entries({ "": ["All"], ...STATES }).map(([state, [label]]) => ({
     label,
-    count: counts[state],
+    count: isNarrowed ? null : counts[state],
     href: hrefWith({ state: state || null, from: null }),
     isCurrent: state === (conditions.state ?? ""),
   }));
@@ -55,8 +58,8 @@ export async function messagesPage(visit, topic, name) {
     isAdmin && checkColumn(listing),
     { label: "Offset", kind: "main", cell: ({ offset }) => link(hrefOf(offset), offset) },
     { label: "State", cell: (row) => (hasNoHandler(row) ? badge("No handler", "warn") : badge(...STATES[row.state])) },
-    listing.rows.some(taskOf) && { label: "Task", cell: taskLink },
-    { label: "Key", cell: (message) => h("code.clip", {}, keyText(message)) },
+    jobColumn(listing.rows, { isSelectable: true }),
+    listing.rows.some(keyText) && { label: "Key", cell: (message) => h("code.clip", {}, keyText(message)) },
     {
       label: "Body and last error",
       kind: "text",
@@ -80,12 +83,6 @@ export async function messagesPage(visit, topic, name) {
     ),
   ];
   return { title: `Messages of ${topic}/${name}`, content };
-}
-
-/** @param {Listed} message */
-function taskLink(message) {
-  const task = taskOf(message);
-  return task && link(hrefWith({ filter: taskFilter(task), from: null }), h("code.clip", {}, task));
 }
 
 /** @type {(listing: Listing<Listed>, target: Target) => HTMLElement[]} */

@@ -12,10 +12,11 @@ import {
 import { get, getPage, pathOf } from "../lib/api.js";
 import { keyText } from "../lib/content.js";
 import { h } from "../lib/dom.js";
-import { count, exactDuration, localTime, sentence } from "../lib/format.js";
+import { count, localTime, sentence } from "../lib/format.js";
 import { href, hrefWith } from "../lib/location.js";
 import { hasAny, offers, preference } from "../lib/session.js";
 import { bodyCard, headersCard } from "../ui/message-content.js";
+import { lastJob, timing } from "../ui/schedule-parts.js";
 import { table, tableFooter } from "../ui/table.js";
 import {
   badge,
@@ -41,7 +42,12 @@ export async function schedulesPage({ query, signal }) {
   const list = table(/** @type {Schedule[]} */ (items), (one) => one.name, [
     { label: "Name", kind: "main", cell: (one) => [link(href(["schedules", one.name]), one.name), " ", state(one)] },
     { label: "Topic", cell: (one) => link(href(["topics", one.topic]), one.topic) },
-    { label: "When", kind: "text", cell: timing },
+    items.some((/** @type {Schedule} */ one) => one.task) && {
+      label: "Task",
+      cell: (one) => h("span.clip", { title: one.task }, one.task),
+    },
+    { label: "When", cell: timing },
+    { label: "Last job", kind: "text", cell: lastJob },
     { label: "Next", kind: "number", cell: (one) => time(one.next_at) },
     { label: "Last fired", kind: "number", cell: (one) => time(one.last_slot) },
     { label: "Fired", kind: "number", cell: (one) => figure(one.fired) },
@@ -93,7 +99,18 @@ export async function schedulePage({ signal }, name) {
   const content = [
     pageHeader({ trail: [["Schedules", "#/schedules"]], title: name, badges: state(schedule), buttons }),
     schedule.blocked && notice("warn", "Its message cannot be published", h("p", {}, sentence(schedule.blocked))),
+    schedule.overlapping &&
+      notice("info", "A slot that came now would be dropped", h("p", {}, sentence(schedule.overlapping))),
     schedule.warnings.map((text) => notice("warn", sentence(text))),
+    schedule.last_job &&
+      card(
+        "Last job",
+        {},
+        facts([
+          ["State", h("div.wrapped", {}, lastJob(schedule))],
+          ["ID", h("code", {}, schedule.last_job.id)],
+        ]),
+      ),
     stats([
       { label: "Fired", value: count(schedule.fired) },
       { label: "Missed", value: count(dropped.missed) },
@@ -106,6 +123,7 @@ export async function schedulePage({ signal }, name) {
       { tools: removal },
       facts([
         ["Topic", link(href(["topics", topic]), topic)],
+        ["Task", schedule.task],
         ["When", timing(schedule)],
         ["Missed slots", MISSED[schedule.missed]],
         ["While one is unfinished", OVERLAP[schedule.overlap]],
@@ -124,10 +142,6 @@ export async function schedulePage({ signal }, name) {
 
 /** @param {Schedule} schedule */
 const state = ({ paused, blocked }) => (paused ? badge("Paused", "warn") : blocked && badge("Blocked", "bad"));
-
-/** @param {Schedule} schedule */
-const timing = ({ cron, time_zone: zone, every_ms: ms }) =>
-  ms === null ? [h("code", {}, cron), " ", muted(zone)] : `every ${exactDuration(ms)}`;
 
 /** @type {(at: string, zone: string | null) => string} */
 function inZone(at, zone) {

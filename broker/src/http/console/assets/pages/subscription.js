@@ -4,42 +4,35 @@ import { deleteSubscription, resume } from "../actions/subscription.js";
 import { get, subscriptionPath } from "../lib/api.js";
 import { command } from "../lib/command.js";
 import { h } from "../lib/dom.js";
-import { count, exactDuration, plural, rateText, sentence } from "../lib/format.js";
-import { subscriptionHref } from "../lib/location.js";
+import { count, plural, sentence } from "../lib/format.js";
+import { current, href, subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
 import { taskCounts } from "../lib/task-counts.js";
+import { loadPoints } from "../lib/task-points.js";
+import { ATTEMPTS_UNLIMITED, loadTasks, sortTasks } from "../lib/tasks.js";
 import { activityCharts, loadStats } from "../ui/chart.js";
 import { consumerName, ending } from "../ui/fate.js";
 import { ledgerCard } from "../ui/ledger.js";
-import { finding, stalls } from "../ui/problems.js";
+import { finding, ownProblems, stalls } from "../ui/problems.js";
 import { retrySchedule } from "../ui/retry-schedule.js";
 import { loadActivity, subscriptionHeader } from "../ui/subscription-header.js";
+import { settingFacts } from "../ui/subscription-settings.js";
 import { table, tableFooter } from "../ui/table.js";
-import { tasksCard } from "../ui/task-table.js";
-import {
-  badge,
-  button,
-  card,
-  copyable,
-  empty,
-  errorBox,
-  facts,
-  figure,
-  muted,
-  notice,
-  stats,
-  time,
-} from "../ui/widgets.js";
+import { taskTable } from "../ui/task-table.js";
+import { tallyCard } from "../ui/task-tally.js";
+import { badge, button, card, copyable, empty, errorBox, figure, muted, notice, stats, time } from "../ui/widgets.js";
 
 /** @import { Child } from "../lib/dom.js" */
-/** @import { Activity, Problem, Rules, StatsPoint, View, Visit } from "../types.js" */
+/** @import { Activity, Problem, Rules, StatsPoint, Task, View, Visit } from "../types.js" */
 
 /** The number of messages that a filter must exclude, without matching any, before it is reported. */
 const UNMATCHED_MIN = 20;
 /** The consumer name under which the broker takes the messages that it pushes. */
 const PUSHER = "push";
-/** The subscription of a queue of tasks. No other is counted by task, because that reads every unfinished message. */
+/** The libraries' name for the subscription of a queue of tasks. */
 const TASK_RUNNER = "run";
+/** The number of tasks that the page lists. */
+const TASKS_SHOWN = 10;
 
 /** @type {(visit: Visit, topic: string, name: string) => Promise<View>} */
 export async function subscriptionPage(visit, topic, name) {
@@ -49,20 +42,27 @@ export async function subscriptionPage(visit, topic, name) {
     get(subscriptionPath({ topic, name }), {}, visit.signal),
     loadStats(visit, { topic, subscription: name }),
   ]);
-  const mayBrowse = allows("read", topic) || allows("consume", topic);
-  const tally = name === TASK_RUNNER && sub.mode === "queue" && mayBrowse && (await taskCounts(sub));
+  const mayBrowse = sub.mode === "queue" && (allows("read", topic) || allows("consume", topic));
+  const tasks = mayBrowse ? await loadTasks(visit.signal, { topic, subscription: name }) : [];
+  // Workers of 0.3.0 do not register their tasks. Counting those reads every unfinished message.
+  const tally = tasks.length === 0 && name === TASK_RUNNER && mayBrowse && (await taskCounts(sub));
+  const isByTask = tasks.length > 0 || (name === TASK_RUNNER && sub.config.max_attempts === ATTEMPTS_UNLIMITED);
   const removal =
     offers("admin", topic) && button("Delete subscription", () => deleteSubscription(sub), "small.danger");
-  const schedule = sub.mode === "queue" && card("Retry schedule", {}, retrySchedule(sub.config));
-  const settingsCard = card("Settings", { tools: removal }, settings(sub, rules));
+  const schedule = sub.mode === "queue" && !isByTask && card("Retry schedule", {}, retrySchedule(sub.config));
+  const settingsCard = card("Settings", { tools: removal }, settingFacts(sub, rules, { isByTask }));
   const content = [
     subscriptionHeader(sub, ""),
     rules.description && h("p.muted", {}, rules.description),
-    stalls(sub).map((problem) => stall(sub, problem)),
+    // The table of tasks shows their problems.
+    stalls(sub)
+      .filter((problem) => tasks.length === 0 || ownProblems(sub).includes(problem))
+      .map((problem) => stall(sub, problem)),
     warnings.map((text) => notice("warn", sentence(text))),
     unmatched(sub),
     counts(sub),
-    tally && tasksCard(sub, tally),
+    tasks.length > 0 && (await tasksCard(sub, tasks)),
+    tally && tallyCard(sub, tally),
     activityCharts(points),
     h(
       "div.columns",
@@ -80,10 +80,21 @@ export async function subscriptionPage(visit, topic, name) {
   return { title: `${topic}/${name}`, content };
 }
 
+/** @type {(sub: Activity, tasks: Task[]) => Promise<HTMLElement>} */
+async function tasksCard({ topic, name: subscription }, tasks) {
+  const shown = sortTasks(tasks, current().query.sort).slice(0, TASKS_SHOWN);
+  await loadPoints(shown);
+  const more = tableFooter(`${count(shown.length)} of ${plural(tasks.length, "task")}`, [
+    ["Show all", href(["tasks"], { topic, subscription })],
+  ]);
+  return card("Tasks", { isFlush: true }, taskTable(shown, { showsQueue: false }), tasks.length > shown.length && more);
+}
+
 /** @type {(sub: Activity, problem: Problem) => HTMLElement} */
 function stall(sub, problem) {
   const { tone, text } = finding(sub, problem);
   const cause = problem === "breaker_open" && sub.breaker?.opened_by;
+  const isOpen = problem === "breaker_open" && Boolean(sub.breaker?.opened_at);
   const remedy = [
     cause && [
       h(
@@ -93,15 +104,13 @@ function stall(sub, problem) {
       ),
       cause.error && errorBox(cause.error),
     ],
-    problem === "breaker_open" &&
+    isOpen &&
       h(
         "p",
         {},
         "It closes by itself once probes succeed. Failed probes cost no attempts, until the breaker has been open for too long.",
       ),
-    problem === "breaker_open" &&
-      offers("admin", sub.topic) &&
-      button("Close the breaker now", () => resume(sub), "small"),
+    isOpen && offers("admin", sub.topic) && button("Close the breaker now", () => resume(sub), "small"),
     problem === "no_handler" &&
       sub.waiting_tasks.map(({ task, reason }) => h("p.wrapped", {}, h("code", {}, task), `: ${reason}`)),
     problem === "no_handler" && h("p", {}, "The jobs lose no attempts, and run once a worker has the code for them."),
@@ -181,57 +190,5 @@ function consumers({ sessions, takers, consumers: total, last_take_at: lastTake 
     rows.length > 0 && list,
     total > rows.length && tableFooter(`And ${count(total - rows.length)} more.`, []),
     !url && lastTake && tableFooter(["HTTP or SQS clients last asked for messages ", time(lastTake), "."], []),
-  ];
-}
-
-/** @type {(sub: Activity, rules: Rules) => HTMLElement} */
-function settings(sub, rules) {
-  const { config, mode, floor, dead_letter: deadLetter, breaker, lanes } = sub;
-  const none = () => muted("none");
-  const position = /** @type {[string, string]} */ (["Finished below", `offset ${floor}`]);
-  if (mode === "stream") return facts([position, ["Lease", exactDuration(config.lease_ms)]]);
-  const triggers = [
-    rules.breaker_after && `after ${plural(rules.breaker_after, "failure")}`,
-    rules.breaker_codes?.length && `at code ${rules.breaker_codes.join(", ")}`,
-  ];
-  const isFair = rules.fair || rules.max_in_flight_per_key || (rules.rate_per_key_per_hour && !rules.order_by_key);
-  return facts([
-    ...pushFacts(sub, rules),
-    ["Order", rules.order_by_key && `by key; a dead letter ${rules.block_key_on_dead ? "blocks" : "frees"} its key`],
-    ["Fair sharing", isFair ? "by key" : null],
-    ["Max in flight per key", rules.max_in_flight_per_key ? count(rules.max_in_flight_per_key) : null],
-    ["Rate limit per key", rules.rate_per_key_per_hour ? rateText(rules.rate_per_key_per_hour) : null],
-    ["Priorities", rules.priorities && "highest first"],
-    ["Filter", rules.filter?.map((condition) => h("div", {}, h("code", {}, condition)))],
-    ["Filtered since start", rules.filter && count(lanes?.filtered ?? 0)],
-    ["Max attempts", count(config.max_attempts)],
-    ["Max deliveries", count(config.max_deliveries)],
-    ["Max age", config.max_age_ms === null ? none() : exactDuration(config.max_age_ms)],
-    ["Rate limit", rules.rate_per_hour ? rateText(rules.rate_per_hour) : none()],
-    ["Circuit breaker", breaker ? `opens ${triggers.filter(Boolean).join(" or ")}` : none()],
-    [
-      "Max in flight",
-      count(breaker?.in_flight_limit ?? config.max_in_flight) +
-        (breaker?.in_flight_limit ? ", rising after an outage" : ""),
-    ],
-    ["Max waiting retries", rules.max_retrying ? count(rules.max_retrying) : null],
-    ["Processing timeout", exactDuration(config.processing_timeout_ms)],
-    ["Lease", exactDuration(config.lease_ms)],
-    ["Expired messages", rules.drop_expired ? "dropped" : null],
-    ["Dead-letter topic", deadLetter || null],
-    position,
-  ]);
-}
-
-/** @type {(sub: Activity, rules: Rules) => [Child, Child][]} */
-function pushFacts({ topic, name }, rules) {
-  if (!rules.push_url) return [];
-  const secret = allows("admin", topic) && copyable(command("subscription push-secret", [topic, name]));
-  return [
-    ["Pushes to", h("code.wrapped", {}, rules.push_url)],
-    ["Push timeout", rules.push_timeout_ms ? exactDuration(rules.push_timeout_ms) : null],
-    ["Push concurrency", rules.push_concurrency ? count(rules.push_concurrency) : null],
-    ["Dead-letters at statuses", rules.push_reject_codes?.join(", ")],
-    ["Push secret", secret],
   ];
 }

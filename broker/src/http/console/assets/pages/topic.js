@@ -9,6 +9,7 @@ import { h } from "../lib/dom.js";
 import { count, exactDuration, localTime, parseCount, size } from "../lib/format.js";
 import { href, hrefWith, reload, subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
+import { jobColumn } from "../ui/job-name.js";
 import { ledgerCard } from "../ui/ledger.js";
 import { subscriptionKey } from "../ui/subscription-table.js";
 import { PAGE_ROWS, pager, skipped, table, tableFooter } from "../ui/table.js";
@@ -105,6 +106,7 @@ async function storedMessages({ query, signal, once }, topic) {
       kind: "main",
       cell: ({ offset }) => link(href(["topics", topic.name, "offset", offset]), offset),
     },
+    jobColumn(messages, { isSelectable: false }),
     { label: "Key", cell: (message) => h("code.clip", {}, keyText(message)) },
     { label: "Body", kind: "text", cell: (message) => h("code", {}, excerpt(message)) },
     { label: "Published", kind: "number", cell: (message) => time(message.published_at) },

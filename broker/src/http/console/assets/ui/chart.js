@@ -2,12 +2,19 @@
 
 import { get, optional } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { compact, duration } from "../lib/format.js";
-import { current, hrefWith } from "../lib/location.js";
+import { compact, count, duration } from "../lib/format.js";
+import { hrefWith } from "../lib/location.js";
+import { span } from "../lib/tasks.js";
 import { choices } from "./widgets.js";
 
-/** @import { Int, StatsPoint, Visit } from "../types.js" */
-/** @typedef {{label: string, color: string, of: (point: StatsPoint) => Int | undefined}} Line */
+/** @import { Int, StatsPoint, Task, Visit } from "../types.js" */
+/**
+ * @typedef {object} Line
+ * @property {string} label
+ * @property {string} color
+ * @property {(point: StatsPoint) => Int | undefined} of
+ * @property {string} [legend] Shown in place of the latest value.
+ */
 /** @typedef {{format: (value: number) => string, topOf: (peak: number) => number}} Scale */
 
 /** The lengths of the time axis, in minutes. It is no longer than it must be, because a new broker has little history. */
@@ -25,11 +32,11 @@ const DURATIONS = {
   topOf: (ms) => 1_000 * (DURATION_TOPS_S.find((top) => top * 1_000 >= ms) ?? Math.ceil(ms / 86_400_000) * 86_400),
 };
 
-const isDay = () => current().query.span === "day";
+const isDay = () => span() === "day";
 
 /** @type {(visit: Visit, of?: {topic: string, subscription: string}) => Promise<StatsPoint[]>} */
 export async function loadStats({ signal }, of) {
-  return (await optional(get("stats", { ...of, span: isDay() ? "day" : "hour" }, signal)))?.points ?? [];
+  return (await optional(get("stats", { ...of, span: span() }, signal)))?.points ?? [];
 }
 
 /** @param {StatsPoint[]} points */
@@ -59,14 +66,63 @@ export function activityCharts(points) {
     ["Waiting time", DURATIONS, times("waiting")],
     ["Run time", DURATIONS, times("running")],
   ];
-  const spans = choices("Period of the charts", [
+  return chartGrid("", charts, points);
+}
+
+/**
+ * Draws a task's points. The legends are of the whole period, because most tasks are idle most of the time.
+ * @type {(points: StatsPoint[], recent: Task["recent"]) => HTMLElement}
+ */
+export function taskCharts(points, recent) {
+  /** @type {(label: string, color: string, name: "acked" | "failed" | "dead") => Line} */
+  const events = (label, color, name) => ({
+    label,
+    color,
+    // A line of zeros would cover the others.
+    of: (point) => (name === "acked" || Number(recent[name]) > 0 ? point[name] : undefined),
+    legend: count(recent[name]),
+  });
+  /** @type {(name: "waiting" | "running") => Line[]} */
+  const times = (name) => [
+    {
+      label: "mean",
+      color: "blue",
+      of: (point) => point[name]?.mean_ms,
+      legend: recent[name] ? duration(recent[name].mean_ms) : "–",
+    },
+    {
+      label: "longest",
+      color: "yellow",
+      of: (point) => point[name]?.max_ms,
+      legend: recent[name] ? duration(recent[name].max_ms) : "–",
+    },
+  ];
+  const attempts = [
+    events("succeeded", "green", "acked"),
+    events("failed", "yellow", "failed"),
+    events("died", "red", "dead"),
+  ];
+  /** @type {[string, Scale, Line[]][]} */
+  const charts = [
+    [`Attempts per ${isDay() ? "hour" : "minute"}`, COUNTS, attempts],
+    ["Run time", DURATIONS, times("running")],
+    ["Waiting time", DURATIONS, times("waiting")],
+  ];
+  return chartGrid("thirds", charts, points);
+}
+
+export const spanChoices = () =>
+  choices("Period of the charts", [
     { label: "Last hour", href: hrefWith({ span: null }), isCurrent: !isDay() },
     { label: "Last day", href: hrefWith({ span: "day" }), isCurrent: isDay() },
   ]);
+
+/** @type {(style: string, charts: [string, Scale, Line[]][], points: StatsPoint[]) => HTMLElement} */
+function chartGrid(style, charts, points) {
   return h(
-    "div.charts",
+    `div.charts.${style}`,
     { "data-key": "charts" },
-    h("header", {}, h("h2", {}, "Activity"), spans),
+    h("header", {}, h("h2", {}, "Activity"), spanChoices()),
     charts.map(([title, scale, lines]) => chart(title, scale, lines, points)),
   );
 }
@@ -103,9 +159,12 @@ function chart(title, { format, topOf }, lines, points) {
     const values = lines.map((line) => `${line.label} ${text(point && line.of(point))}`);
     plot.title = point ? [new Date(at).toLocaleTimeString(), ...values].join("\n") : "";
   };
-  const legend = lines.map(({ label, color, of }) => {
-    const recent = points.slice(-LEGEND_POINTS).map(of);
-    return h(`li.${color}`, {}, h("strong", {}, text(recent.findLast((value) => value !== undefined))), " ", label);
+  const legend = lines.map(({ label, color, of, legend: summary }) => {
+    const latest = points
+      .slice(-LEGEND_POINTS)
+      .map(of)
+      .findLast((value) => value !== undefined);
+    return h(`li.${color}`, {}, h("strong", {}, summary ?? text(latest)), " ", label);
   });
   const plot = h(
     "svg",

@@ -1,6 +1,7 @@
 // Puts into words what has become of a message in one subscription.
 
 import { count, relative } from "../lib/format.js";
+import { ATTEMPTS_UNLIMITED } from "../lib/tasks.js";
 import { DEATHS } from "./problems.js";
 
 /** @import { Attempt, Explanation, FoundMessage, Tone } from "../types.js" */
@@ -47,7 +48,11 @@ export const isUnfinished = ({ state }) => ["ready", "scheduled", "leased"].incl
 export function fate(story) {
   const { state, outcome, failures, due } = story;
   const times = ["once", "twice"][failures - 1] ?? `${count(failures)} times`;
-  const soFar = failures > 0 ? ` ${count(failures)} of its ${count(story.max_attempts)} attempts failed.` : "";
+  const failed =
+    story.max_attempts === ATTEMPTS_UNLIMITED
+      ? `It has failed ${times}`
+      : `${count(failures)} of its ${count(story.max_attempts)} attempts failed`;
+  const soFar = failures > 0 ? ` ${failed}.` : "";
   if (outcome || state === "dead") {
     const { label, tone, phrase } = OUTCOMES[outcome ?? "dead"];
     const because = story.dead_reason && `because ${DEATHS[story.dead_reason] ?? story.dead_reason}`;

@@ -26,7 +26,7 @@ export function applyTheme() {
   document.documentElement.dataset.theme = preference("theme");
 }
 
-/** The one box that finds messages, topics and subscriptions. */
+/** The one box that finds messages, tasks, topics and subscriptions. */
 function searchForm() {
   const { path, query } = current();
   /** @type {Record<string, string>} */
@@ -37,7 +37,7 @@ function searchForm() {
     const text = String(new FormData(event.currentTarget).get("q")).trim();
     go(href(["find"], { q: text || null, in: shown.in }));
   };
-  const label = "Find a message, topic or subscription";
+  const label = "Find a message, task, topic or subscription";
   const attributes = { type: "search", name: "q", value: shown.q ?? "", autocomplete: "off", spellcheck: "false" };
   const input = h("input", { ...attributes, placeholder: "Key, text or name", "aria-label": label });
   return h("form.search.find", { role: "search", onsubmit }, icon("search"), input);
@@ -46,6 +46,7 @@ function searchForm() {
 function navigation() {
   /** @type {[Parameters<typeof icon>[0], string, boolean][]} */
   const sections = [
+    ["tasks", "Tasks", session.hasTasks],
     ["overview", "Overview", true],
     ["topics", "Topics", true],
     ["dead", "Dead letters", true],
@@ -54,11 +55,13 @@ function navigation() {
     ["cluster", "Cluster", true],
     ["tokens", "Tokens", allows("admin", "*")],
   ];
-  const here = current().path.split("/")[0] || "overview";
-  const links = sections.map(([name, label, isShown]) => {
-    const target = name === "overview" ? "#/" : `#/${name}`;
-    return isShown && h("a", { href: target, "aria-current": name === here && "page" }, icon(name), label);
-  });
+  const page = current().path.split("/")[0] || "overview";
+  const here = page === "running" || page === "workers" || (session.hasTasks && current().query.task) ? "tasks" : page;
+  const links = sections.map(
+    ([name, label, isShown]) =>
+      isShown &&
+      h("a", { href: `#/${name}`, "data-key": name, "aria-current": name === here && "page" }, icon(name), label),
+  );
   return h("nav.sections", { "aria-label": "Sections" }, links);
 }
 

@@ -1,6 +1,7 @@
 // Shows dead letters in groups: by the shape of their errors, or by reason and code alone.
 
 import { redrive } from "../actions/dead-letters.js";
+import { conditionsOf as conditionsIn } from "../lib/conditions.js";
 import { groupKey } from "../lib/dead-groups.js";
 import { h } from "../lib/dom.js";
 import { count, plural } from "../lib/format.js";
@@ -18,19 +19,27 @@ const GROUPS_SHOWN = { few: 6, many: 100 };
 /** @type {(sub: Subscription, tally: Tally) => HTMLElement} */
 export function groupsCard(sub, tally) {
   const { query } = current();
+  const { filter } = conditionsIn(query);
   const [isByCode, showsMany] = [query.by === "code", query.groups === "all"];
   const groups = isByCode ? byCode([...tally.groups.values()]) : [...tally.groups.values()];
   const shown = groups.sort((a, b) => b.count - a.count).slice(0, GROUPS_SHOWN[showsMany ? "many" : "few"]);
   /** Returns nothing for the group of other errors, because no condition selects only its letters. */
   const conditionsOf = (/** @type {DeadGroup} */ { reason, code, error, shape, varies }) => {
-    if (isByCode) return { reason, code: code ?? undefined };
+    const common = { reason, code: code ?? undefined, filter };
+    if (isByCode) return common;
     if (error === null) return null;
-    return { reason, code: code ?? undefined, ...(varies ? { error_shape: shape ?? "" } : { error }) };
+    return { ...common, ...(varies ? { error_shape: shape ?? "" } : { error }) };
   };
   const name = (/** @type {DeadGroup} */ group) => {
     const conditions = conditionsOf(group);
     if (!conditions) return muted("Other errors");
-    const href = subscriptionHref(sub, ["dead"], { ...conditions, by: query.by, groups: query.groups });
+    const href = subscriptionHref(sub, ["dead"], {
+      ...conditions,
+      filter: query.filter,
+      task: query.task,
+      by: query.by,
+      groups: query.groups,
+    });
     const attributes = { href, title: group.error, "aria-current": href === location.hash && "true" };
     return h("a.wrapped", attributes, (group.varies ? group.shape : group.error) || "(no error text)");
   };
@@ -50,7 +59,7 @@ export function groupsCard(sub, tally) {
   const more = tableFooter(`The largest ${count(shown.length)} of ${plural(groups.length, "group")}`, [
     [showsMany ? "Show fewer" : "Show more", hrefWith({ groups: showsMany ? null : "all" })],
   ]);
-  const counted = `Counted ${count(tally.counted)} of ${count(sub.dead)}`;
+  const counted = `Counted ${count(tally.counted)}${filter ? "" : ` of ${count(sub.dead)}`}`;
   const tools = [
     !tally.isComplete && h("div.meter", {}, muted(counted), progress("Counting", tally.counted, sub.dead)),
     choices("Group by", [

@@ -4,6 +4,7 @@ import { h } from "../lib/dom.js";
 
 const CIRCLE = "M12 3a9 9 0 1 0 0 18a9 9 0 0 0 0-18";
 const PATHS = {
+  tasks: "M3.5 7l2 2l3.5-4M3.5 17l2 2l3.5-4M13 7h8M13 17h8",
   overview: "M3 12h4l3-7l4 14l3-7h4",
   topics: "M12 3l9 5l-9 5l-9-5zM3 12.5l9 5l9-5M3 16.5l9 5l9-5",
   dead: "M3 5h18v4H3zM5 9v10h14V9M10 13h4",

@@ -5,7 +5,9 @@ import { h } from "../lib/dom.js";
 import { localTime, size } from "../lib/format.js";
 import { indent, isValid } from "../lib/json.js";
 import { current, hrefWith } from "../lib/location.js";
-import { badge, button, card, choices, facts, muted } from "./widgets.js";
+import { session } from "../lib/session.js";
+import { taskHref, taskOf } from "../lib/tasks.js";
+import { badge, button, card, choices, facts, link, muted } from "./widgets.js";
 
 /** @import { Child } from "../lib/dom.js" */
 /** @import { Stored } from "../types.js" */
@@ -68,12 +70,20 @@ export function headersCard(message) {
   return card("Headers", {}, rows.length > 0 ? facts(rows) : muted("It has no headers."));
 }
 
-/** @type {(message: Stored | null, more: [Child, Child][]) => HTMLElement} */
-export function detailsCard(message, more) {
+/** @type {(message: Stored | null, more: [Child, Child][], sub?: {topic: string, name: string}) => HTMLElement} */
+export function detailsCard(message, more, sub) {
   const key = message && (keyText(message) ? h("code", {}, keyText(message)) : muted("none"));
+  const task = message && taskOf(message);
+  const page = task && sub && session.hasTasks && taskHref({ topic: sub.topic, subscription: sub.name, task });
   return card(
     "Details",
     {},
-    facts([["Key", key], ["Published", message?.published_at && localTime(message.published_at)], ...more]),
+    facts([
+      ["Task", page ? link(page, task) : task],
+      ["ID", message?.id && h("code", {}, message.id)],
+      ["Key", key],
+      ["Published", message?.published_at && localTime(message.published_at)],
+      ...more,
+    ]),
   );
 }

@@ -1,11 +1,13 @@
-// Puts into words why a subscription needs attention, and why a message died.
+// Puts into words why a subscription or a task needs attention, and why a message died.
 
 import { duration, plural, relative, sentence } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
+import { OTHER_JOBS, taskHref } from "../lib/tasks.js";
 import { badge } from "./widgets.js";
 
-/** @import { Member, Problem, Row, Tone } from "../types.js" */
+/** @import { Member, Problem, Row, Task, TaskProblem, Tone } from "../types.js" */
 /** @typedef {{tone: Tone, label: string, text: string, error?: string, href: string}} Finding */
+/** @typedef {Finding & {subject: string}} Entry A line of "Needs attention". */
 
 /** A member that is this many entries behind, or silent for this long, needs attention. */
 const LAG_MAX = 1_000;
@@ -24,10 +26,65 @@ export const DEATHS = {
   damaged: "its stored bytes are corrupt",
 };
 
+/** @type {Record<TaskProblem["kind"], {label: string, tone: Tone, inQueue: Problem}>} */
+export const TASK_PROBLEMS = {
+  outage: { label: "Outage", tone: "bad", inQueue: "breaker_open" },
+  failing: { label: "Failing", tone: "bad", inQueue: "failing" },
+  no_handler: { label: "No handler", tone: "warn", inQueue: "no_handler" },
+  new_dead_letters: { label: "New dead letters", tone: "bad", inQueue: "new_dead_letters" },
+  paused: { label: "Paused", tone: "warn", inQueue: "paused" },
+};
+
+/** @param {TaskProblem} problem */
+export function taskFinding({ kind, text, since }) {
+  // The clause may end by quoting a worker, whose words get a line of their own.
+  const [, clause = text, error] = /^(.*?); (?:the last error was|it said): (.*)$/s.exec(text) ?? [];
+  // The time of new dead letters is that of the last.
+  const age = since && kind !== "new_dead_letters" ? ` That began ${relative(since)}.` : "";
+  return { ...TASK_PROBLEMS[kind], text: sentence(`it ${clause}`) + age, error };
+}
+
+/** @type {(sub: Row) => Entry[]} */
+export const taskFindings = ({ topic, name, task_problems: problems }) =>
+  problems.map((problem) => ({
+    ...taskFinding(problem),
+    subject: problem.task ?? `${OTHER_JOBS} of ${topic}/${name}`,
+    href: taskHref({ topic, subscription: name, task: problem.task }),
+  }));
+
+/** @param {Task} task */
+export const taskBadges = ({ problems }) =>
+  problems.map(({ kind }) => badge(TASK_PROBLEMS[kind].label, TASK_PROBLEMS[kind].tone));
+
+/**
+ * Returns a subscription's problems, without those that only repeat the problems of its tasks.
+ * @param {Row} sub
+ */
+export function ownProblems(sub) {
+  const repeated = sub.task_problems.map(({ kind }) => TASK_PROBLEMS[kind].inQueue);
+  const isRepeated = (/** @type {Problem} */ problem) =>
+    repeated.includes(problem) && (isOfTasks(sub, problem) || (problem !== "paused" && problem !== "breaker_open"));
+  return sub.problems.filter((problem) => !isRepeated(problem));
+}
+
+/**
+ * Returns whether the subscription's own state shows that only tasks have one of its problems.
+ * @type {(sub: Row, problem: Problem) => boolean}
+ */
+const isOfTasks = (sub, problem) =>
+  (problem === "breaker_open" && !sub.breaker?.opened_at) ||
+  (problem === "failing" && !sub.failing) ||
+  (problem === "paused" && !sub.paused);
+
 /** @type {(sub: Row, problem: Problem) => Finding} */
 export function finding(sub, problem) {
   const [href, deadHref] = [subscriptionHref(sub), subscriptionHref(sub, ["dead"])];
   const letters = plural(sub.dead, "dead letter");
+  const ofTask = isOfTasks(sub, problem) && Object.values(TASK_PROBLEMS).find(({ inQueue }) => inQueue === problem);
+  if (ofTask) {
+    const text = "Some of its tasks have this problem. Their names need the right to read or consume the topic.";
+    return { tone: ofTask.tone, label: `Task ${ofTask.label.toLowerCase()}`, text, href };
+  }
   switch (problem) {
     case "breaker_open": {
       const { opened_at: opened, next_probe_at: probe, open_keys: keys } = sub.breaker ?? {};

@@ -3,9 +3,10 @@
 import { editSubscription, pause, resume, seek } from "../actions/subscription.js";
 import { get, optional, subscriptionPath } from "../lib/api.js";
 import { setClock } from "../lib/format.js";
-import { href, subscriptionHref } from "../lib/location.js";
+import { current, href, subscriptionHref } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
 import { statusBadge } from "./problems.js";
+import { taskHeader } from "./task-header.js";
 import { badge, button, choices, pageHeader } from "./widgets.js";
 
 /** @import { Activity, Job, Visit } from "../types.js" */
@@ -29,6 +30,9 @@ export const topicTrail = (topic) => [
 
 /** @type {(sub: Activity, tab: "" | "messages" | "finished" | "keys" | "dead") => HTMLElement[]} */
 export function subscriptionHeader(sub, tab) {
+  const { task } = current().query;
+  // Above one task's jobs, a button that pauses the whole queue would mislead.
+  if (task && tab !== "" && tab !== "keys") return taskHeader({ topic: sub.topic, subscription: sub.name, task }, tab);
   const mayRead = allows("read", sub.topic);
   const mayBrowse = mayRead || allows("consume", sub.topic);
   const keys = sub.lanes?.keys ?? null;

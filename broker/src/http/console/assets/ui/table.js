@@ -26,13 +26,15 @@ export const PAGE_ROWS = 25;
  * @param {T[]} rows
  * @param {(row: T) => string | number} key
  * @param {(Column<T> | false)[]} wanted
+ * @param {string} usualSort The order without a `sort` parameter.
  */
-export function table(rows, key, wanted) {
+export function table(rows, key, wanted, usualSort = "name") {
   const columns = wanted.filter((column) => column !== false);
   const cell = (/** @type {T} */ row) => (/** @type {Column<T>} */ column) =>
     h(`td.${column.kind ?? ""}`, { "data-label": column.label }, column.cell(row));
   const body = rows.map((row) => h("tr", { "data-key": key(row) }, columns.map(cell(row))));
-  return h("div.table", {}, h("table", {}, h("thead", {}, h("tr", {}, columns.map(heading))), h("tbody", {}, body)));
+  const headings = columns.map((column) => heading(column, current().query.sort ?? usualSort));
+  return h("div.table", {}, h("table", {}, h("thead", {}, h("tr", {}, headings)), h("tbody", {}, body)));
 }
 
 /**
@@ -75,13 +77,15 @@ export const skipped = () => Math.max(Number.parseInt(current().query.skip) || 0
 /**
  * Paging for a list whose length is known.
  * @param {number} total
+ * @param {number} rows The number of rows on a full page.
+ * @param {number} listed The number on this page, if the broker may have cut it short.
  */
-export function pager(total) {
+export function pager(total, rows = PAGE_ROWS, listed = rows) {
   const skip = skipped();
-  if (skip === 0 && total <= PAGE_ROWS) return null;
-  const end = Math.min(skip + PAGE_ROWS, total);
+  if (skip === 0 && total <= listed) return null;
+  const end = Math.min(skip + listed, total);
   return tableFooter(`${count(Math.min(skip + 1, end))} to ${count(end)} of ${count(total)}`, [
-    ["Previous", skip > 0 && hrefWith({ skip: Math.max(skip - PAGE_ROWS, 0) || null })],
+    ["Previous", skip > 0 && hrefWith({ skip: Math.max(skip - rows, 0) || null })],
     ["Next", end < total && hrefWith({ skip: end })],
   ]);
 }
@@ -95,10 +99,9 @@ export function tableFooter(text, links) {
   return h("footer.table-footer", {}, muted(text), actions(buttons));
 }
 
-/** @type {(column: Column<any>) => HTMLElement} */
-function heading({ label, kind, heading: content = label, sort }) {
-  const isSorted = sort !== undefined && sort === (current().query.sort ?? "name");
-  const order = isSorted && (sort === "name" ? "ascending" : "descending");
+/** @type {(column: Column<any>, sortedBy: string) => HTMLElement} */
+function heading({ label, kind, heading: content = label, sort }, sortedBy) {
+  const order = sort === sortedBy && (sort === "name" ? "ascending" : "descending");
   const shown = kind === "buttons" ? h("span.hidden", {}, label) : content;
   const inner = sort ? h("a", { href: hrefWith({ sort, skip: null }) }, shown) : shown;
   return h(`th.${kind ?? ""}`, { scope: "col", "aria-sort": order }, inner);

@@ -1,59 +1,68 @@
-// Shows a subscription's messages by task and state. Each figure leads to the list of its messages.
+// The table of tasks, on their own page and on a queue's.
 
 import { h } from "../lib/dom.js";
-import { count, plural } from "../lib/format.js";
-import { current, hrefWith, subscriptionHref } from "../lib/location.js";
-import { taskFilter } from "../lib/task-counts.js";
-import { table, tableFooter } from "./table.js";
-import { badge, card, figure, link, muted, progress } from "./widgets.js";
+import { count, duration, localTime, now } from "../lib/format.js";
+import { allows } from "../lib/session.js";
+import { everyStep, pointsOf } from "../lib/task-points.js";
+import { OTHER_JOBS, jobsHref, queueName, span, taskHref, taskKey } from "../lib/tasks.js";
+import { taskBadges } from "./problems.js";
+import { sparkline } from "./sparkline.js";
+import { table } from "./table.js";
+import { figure, link, muted } from "./widgets.js";
 
-/** @import { Figures, Tally } from "../lib/task-counts.js" */
-/** @import { Activity } from "../types.js" */
-/** @typedef {Figures & {name: string | null}} TaskRow */
+/** @import { TaskName } from "../lib/tasks.js" */
+/** @import { Int, Task } from "../types.js" */
 
-/** The number of tasks shown until the user asks for all. */
-const TASKS_SHOWN = 10;
-const STATES = /** @type {const} */ ([
-  ["ready", "Ready"],
-  ["leased", "In flight"],
-  ["delayed", "Delayed"],
-  ["retrying", "Retrying"],
-  ["dead", "Dead"],
-]);
+/** @param {TaskName} name */
+export const taskLink = (name) =>
+  h("a.wrapped", { href: taskHref(name) }, name.task === null ? h("em", {}, OTHER_JOBS) : name.task);
 
-/**
- * Returns nothing unless a message names a task.
- * @type {(sub: Activity, tally: Tally) => HTMLElement | null}
- */
-export function tasksCard(sub, tally) {
-  /** @type {TaskRow[]} */
-  const rows = Array.from(tally.tasks, ([name, figures]) => ({ name, ...figures }));
-  if (rows.every(({ name }) => name === null)) return null;
-  const total = (/** @type {TaskRow} */ row) => STATES.reduce((sum, [state]) => sum + row[state], 0);
-  rows.sort((a, b) => Math.sign(b.no_handler) - Math.sign(a.no_handler) || total(b) - total(a));
-  const showsAll = current().query.tasks === "all";
-  const hrefOf = (/** @type {string} */ name, /** @type {string | undefined} */ state) =>
-    state === "dead"
-      ? subscriptionHref(sub, ["dead"], { filter: taskFilter(name) })
-      : subscriptionHref(sub, ["messages"], { filter: taskFilter(name), state });
-  const title = (/** @type {TaskRow} */ { name, no_handler: waiting }) => [
-    name === null ? muted("Other messages") : h("a.wrapped", { href: hrefOf(name, undefined) }, name),
-    waiting > 0 && h("div", {}, badge(`No handler for ${count(waiting)}`, "warn")),
+/** @param {Task} task */
+function failingFor({ problems }) {
+  const since = problems.find(({ kind }) => kind === "outage" || kind === "failing")?.since;
+  return (
+    since && h("span.hint", { title: localTime(since) }, `for ${duration(Math.max(now() - Date.parse(since), 0))}`)
+  );
+}
+
+/** @type {(tasks: Task[], options: {showsQueue: boolean}) => HTMLElement} */
+export function taskTable(tasks, { showsQueue }) {
+  const title = (/** @type {Task} */ task) => [
+    h("div.task-name", {}, taskLink(task), showsQueue && muted(queueName(task)), taskBadges(task), failingFor(task)),
+    task.problems.some(({ kind }) => kind !== "paused" && kind !== "no_handler") &&
+      task.last_failure?.error &&
+      h("div.failure", { title: task.last_failure.error }, task.last_failure.error),
   ];
-  const list = table(showsAll ? rows : rows.slice(0, TASKS_SHOWN), ({ name }) => JSON.stringify(name), [
-    { label: "Task", kind: "text", cell: title },
-    ...STATES.map(([state, label]) => ({
-      label,
-      kind: /** @type {const} */ ("number"),
-      cell: (/** @type {TaskRow} */ row) =>
-        row.name === null || row[state] === 0 ? figure(row[state]) : link(hrefOf(row.name, state), count(row[state])),
-    })),
-  ]);
-  const more = tableFooter(plural(rows.length, "task"), [
-    [showsAll ? "Show fewer" : "Show all", hrefWith({ tasks: showsAll ? null : "all" })],
-  ]);
-  const all = Number(sub.backlog) + Number(sub.dead);
-  const counted = muted(`Counted ${count(tally.counted)} of ${count(all)}`);
-  const tools = !tally.isComplete && h("div.meter", {}, counted, progress("Counting", tally.counted, all));
-  return card("Tasks", { tools, isFlush: true }, list, rows.length > TASKS_SHOWN && more);
+  /** @type {(state: "ready" | "running" | "retrying", listed?: string) => (task: Task) => HTMLElement} */
+  const jobs =
+    (state, listed = state) =>
+    (task) =>
+      Number(task[state]) > 0 ? link(jobsHref(task, "messages", { state: listed }), count(task[state])) : figure(0);
+  const dead = (/** @type {Task} */ task) =>
+    Number(task.dead) > 0 && allows("read", task.topic)
+      ? link(jobsHref(task, "dead"), figure(task.dead, "bad"))
+      : figure(task.dead, "bad");
+  const time = (/** @type {Int | null | undefined} */ ms) =>
+    ms === null || ms === undefined ? muted("–") : duration(ms);
+  const runTime = (/** @type {Task} */ { recent: { running } }) =>
+    h("span", { title: running && `The mean. The longest took ${duration(running.max_ms)}.` }, time(running?.mean_ms));
+  const list = table(
+    tasks,
+    taskKey,
+    [
+      { label: "Task", kind: "text", sort: "name", cell: title },
+      { label: `Last ${span()}`, cell: (task) => sparkline(everyStep(pointsOf(task))) },
+      { label: "Succeeded", kind: "number", sort: "succeeded", cell: ({ recent }) => figure(recent.acked) },
+      { label: "Failed", kind: "number", sort: "failed", cell: ({ recent }) => figure(recent.failed, "bad") },
+      { label: "Run time", kind: "number", sort: "slowest", cell: runTime },
+      { label: "Ready", kind: "number", sort: "ready", cell: jobs("ready") },
+      { label: "Oldest", kind: "number", sort: "waiting", cell: (task) => time(task.oldest_ready_ms) },
+      { label: "Running", kind: "number", sort: "running", cell: jobs("running", "leased") },
+      { label: "Retrying", kind: "number", sort: "retrying", cell: jobs("retrying") },
+      { label: "Dead", kind: "number", sort: "dead", cell: dead },
+    ],
+    "problems",
+  );
+  list.classList.add("tasks");
+  return list;
 }

@@ -134,7 +134,7 @@ def test_a_schedule_shows_how_its_last_job_ended_although_the_topic_keeps_no_his
     assert "database" in shown
     assert "\x1b" not in shown
 
-    broker.cli("dead-letters", "redrive", "orders", "billing", "--yes")
+    broker.cli("dead-letters", "redrive", "orders", "billing", "--offset", "0")
     (message,) = api.take(wait="10s")
     assert last_job()[0] == "running"
     api.settle(message, "ack")

@@ -83,6 +83,13 @@ OUTDATED = {
         "the_node_tests_pass[payload]",
         "an_asynchronous_schema_inserts_in_order",
         "work_runs_under_gevent_or_says",
+        # A task's send may choose its attempts.
+        "mistakes_with_tasks_are_refused",
+        "mypy_checks_the_arguments_of_a_send",
+        # The broker ends a job at its task's limit, and keeps it from a worker without the task. These expect the
+        # texts with which a worker did that.
+        "a_task_from_any_sender_gets",
+        "jobs_that_an_old_worker_cannot_run",
     ],
 }
 

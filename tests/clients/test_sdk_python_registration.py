@@ -130,9 +130,9 @@ def test_failing_heartbeats_neither_stop_a_worker_nor_change_its_rules(broker, p
     fail = app.task(name="fail", max_attempts=1)(lambda: 1 / 0)
     # The first registration is repeated before any take.
     proxy.faults["workers"] = [refuse(503, 5)]
-    fail.send()
+    first = fail.send()
     with working(app):
-        wait_until(lambda: list(fail.dead_letters()))
+        wait_until(lambda: first.status().state == "dead")
         proxy.faults["workers"] = [proxy_page(403), proxy_page(200, b"{}"), refuse(500, 1), lambda forward: None]
         sent = 1
         while proxy.faults["workers"]:

@@ -151,7 +151,7 @@ class _Drain:
                 entries = self._transport.request("POST", "/v1/take", body).json()["subscriptions"]
                 if messages := [message for entry in entries for message in entry["messages"]]:
                     return messages
-        # This also brings a job whose task is missing. The test should see it, and the clock would stop at it.
+        # This also brings a job whose task is missing, so that the test sees its release and the error.
         return list(self._transport.request("POST", f"{spec.path}/take", to_json(request)).json()["messages"])
 
     def _post(self, spec: SubscriptionSpec, message: Fields, outcome: Outcome) -> Fields:

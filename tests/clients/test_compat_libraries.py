@@ -86,10 +86,13 @@ OUTDATED = {
         # A task's send may choose its attempts.
         "mistakes_with_tasks_are_refused",
         "mypy_checks_the_arguments_of_a_send",
+        "the_types_hold_without_those_of_node",
         # The broker ends a job at its task's limit, and keeps it from a worker without the task. These expect the
         # texts with which a worker did that.
         "a_task_from_any_sender_gets",
         "jobs_that_an_old_worker_cannot_run",
+        # Two of its eleven tests are the twins of `mistakes_with_tasks_are_refused` and `a_task_from_any_sender_gets`.
+        "the_node_tests_pass[tasks]",
     ],
 }
 

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import tomllib
 from pathlib import Path
@@ -59,7 +60,7 @@ def evaluate(directory, source, **env):
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    "name", ["client", "clusters", "failures", "fixture", "handles", "host", "payload", "tasks", "worker"]
+    "name", ["client", "clusters", "failures", "fixture", "handles", "host", "payload", "policies", "tasks", "worker"]
 )
 def test_the_node_tests_pass(name):
     assert re.search(r"^# pass [1-9]", run(HERE, "node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"), re.M)
@@ -109,6 +110,20 @@ def test_the_test_example_passes(project):
 
 def test_the_task_example_welcomes_its_user(secured, project, start):
     assert start(secured, project / "typescript_signup.js").stdout.readline() == "welcoming ada@example.com in de\n"
+
+
+def test_the_limits_example_keeps_its_job_while_its_service_is_down(broker, project, start, monkeypatch):
+    api = Api(broker)
+    api.ok("PUT", "/v1/topics/tasks")
+    api.ok("POST", "/v1/topics/tasks/messages?header=millpond-task=sync_contact", b'{"id": 7}')
+    # The port is bound and does not listen, so it refuses connections.
+    with socket.socket() as down:
+        down.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("CRM_URL", f"http://127.0.0.1:{down.getsockname()[1]}")
+        start(broker, project / "typescript_limits.js")
+        [task] = wait_until(lambda: [task for task in api.ok("GET", "/v1/tasks")["tasks"] if task["outage"]], 60)
+    assert (task["rate"], task["max_in_flight"], task["last_failure"]["code"], task["dead"]) == ("10/s", 4, 69, 0)
+    assert [worker["version"] for worker in api.ok("GET", "/v1/workers")["workers"]] == ["1.4.2"]
 
 
 def test_the_tracing_example_continues_the_trace(broker, project):
@@ -169,8 +184,8 @@ def test_the_types_hold_without_those_of_node(project, suffix):
         record(app).calls(greet)[0]?.name.trim();
         // @ts-expect-error
         greet.send({ name: 7 });
-        // @ts-expect-error
         greet.send({ name: "" }, { maxAttempts: 3 });
+        app.task("call", { outageFor: [RangeError, (error) => error === 503], rate: "10/s" }).limit({ rate: null });
         // @ts-expect-error
         app.task("count", { schema: (json) => ({ id: Number(json) }) }).work((job) => job.sendOnAck(greet, job.data));
         // @ts-expect-error

@@ -26,7 +26,6 @@ test("mistakes with tasks are refused", async () => {
   const mistakes = [
     [/could not decode/, () => add.send({ id: "1" })],
     [/must be an object/, () => app.task("any").send([1])],
-    [/where the task is declared/, () => add.send({ id: 1 }, { maxAttempts: 3 })],
     [/1 to 196 bytes/, () => add.send({ id: 1 }, { idempotencyKey: "" })],
     [/1 to 196 bytes/, () => add.send({ id: 1 }, { idempotencyKey: "k".repeat(197) })],
     [/plain object/, () => add.send({ id: 1 }, { headers: new Map() })],
@@ -116,7 +115,10 @@ test("a task from any sender gets the worker's attempts", async (t) => {
     const { messages } = /** @type {any} */ (await app.request("POST", `${RUN}/take`, {}));
     await app.request("POST", `${RUN}/settle`, [{ receipt: messages[0].receipt, outcome: "nack", delay_ms: 0 }]);
   }
-  assert.equal((await broker.drain(app))[0]?.reason, "the task fail has used up its 3 attempts");
+  assert.deepEqual(
+    (await collect(fail.deadLetters())).map(({ reason, attempts }) => `${reason} ${attempts}`),
+    ["max_attempts 3", "max_attempts 3"],
+  );
 });
 
 test("each task has its own idempotency keys", async (t) => {

@@ -10,6 +10,9 @@ pub use crate::json::declared::{
 pub use crate::json::jobs::{Edited, Job, JobStart, Redrive};
 pub use crate::json::keys::{KeyWithRate, KeysWithRates};
 pub use crate::json::ledger::FullLedger;
+pub use crate::json::listings::{
+    DeadLetter, FinishedMessage, FinishedPage, FoundMessage, FoundPage, ListedMessage, MessagePage,
+};
 pub use crate::json::published::{Published, PublishedBatch};
 pub use crate::json::reports::FullExplanation;
 pub use crate::json::request::coalesce::{CoalesceOptions, NewMessage, Output};
@@ -17,16 +20,27 @@ pub use crate::json::request::declare::Declare;
 pub use crate::json::request::find::FindById;
 pub use crate::json::request::jobs::{DeadLetterFilter, NewDeadLetterJob, NewRedrive};
 pub use crate::json::request::lookup::StateQuery;
+pub use crate::json::request::registration::{RegisterWorker, RegisteredQueue, StatedTask};
 pub use crate::json::request::reports::{
     AckAndPublish, ProgressField, ResultFields, StackField, quote_reports,
+};
+pub use crate::json::request::task_status::{
+    OfTask, TASK_PAGE_ROWS_MAX, TaskControl, TaskOptions, TaskScope, TaskWindow,
+    parse_task_concurrency, parse_task_rate,
 };
 pub use crate::json::request::tasks::{MissingHandler, TaskQuery};
 pub use crate::json::request::worker::{
     SubscriptionName, SubscriptionTake, WorkerSettle, WorkerTake,
 };
+pub use crate::json::scheduled_jobs::{Schedule, ScheduledJob};
 pub use crate::json::space::StatusWithSpace;
 pub use crate::json::summary::{Counts, MessageSummary, SummaryState};
+pub use crate::json::task_status::{
+    RunningJob, RunningPage, TaskPage, TaskStatus, WorkerPage, WorkerStatus,
+};
 pub use crate::json::tasks::{TaskCount, TaskCounts, WaitingTask};
-pub use crate::json::worker::{SubscriptionTaken, WorkerTaken};
+pub use crate::json::worker::{
+    QueueRegistration, SubscriptionTaken, WorkerRegistration, WorkerTaken,
+};
 pub use crate::settings::change::doubts;
 pub use crate::written::{exact_text, field_number, past_due_warning};

@@ -51,6 +51,11 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             .about("A lease that runs out counts as a failed attempt only for a suspect. Two in a row make their message one.")
             .body::<request::worker::WorkerTake>()
             .response::<worker::WorkerTaken>(200, "The leases and settlements are durable. Each subscription fails on its own.");
+        POST "/workers" [] body => registration::register,
+            "registerWorker": "State a worker's tasks and their policies, or show that it is alive"
+            .about("It makes each subscription a queue of tasks. A worker is alive for 10 s after its last request.")
+            .body::<internal::RegisterWorker>()
+            .response::<internal::WorkerRegistration>(200, "The policies are durable. Each subscription fails on its own.");
         POST "/settle" [] body => worker::settle,
             "settleMany": "Settle the messages of many subscriptions, or cancel a take"
             .body::<request::worker::WorkerSettle>()
@@ -124,10 +129,10 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
         GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}/explain" [] => subscriptions::explain,
             "explainMessage": "Show a message's failures, and its outcome or why it is waiting"
             .ok::<reports::FullExplanation>();
-        GET "/topics/{topic}/subscriptions/{subscription}/finished" [outcome, before, limit] => finished::list,
+        GET "/topics/{topic}/subscriptions/{subscription}/finished" [outcome, task, before, limit] => finished::list,
             "listFinished": "List the finished messages that the topic retains, newest first"
             .about("A page may be short or empty although more follow.")
-            .query::<query::Finished>().query::<query::Limit>().ok::<FinishedPage>();
+            .query::<query::Finished>().query::<internal::OfTask>().query::<query::Limit>().ok::<internal::FinishedPage>();
         GET "/topics/{topic}/subscriptions/{subscription}/counts" [] => lookup::counts,
             "countMessages": "Count a subscription's messages by state"
             .about("If the subscription does not exist yet, these are the messages with which it would start.")
@@ -141,17 +146,34 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             .ok::<internal::SubscriptionActivity>();
     }
 
+    "tasks" {
+        GET "/tasks" [topic, subscription, task, span, points, problems, skip, limit] => tasks::list,
+            "listTasks": "List tasks with their jobs, limits, times and problems"
+            .about(TASKS).query::<internal::TaskScope>().query::<internal::TaskOptions>().query::<internal::TaskWindow>()
+            .ok::<internal::TaskPage>();
+        POST "/topics/{topic}/subscriptions/{subscription}/tasks/control" [] body => tasks::control,
+            "controlTask": "Pause, resume or limit one task"
+            .about("The broker need not know the task yet. The subscription becomes a queue of tasks for good.")
+            .body::<internal::TaskControl>().ok::<internal::TaskStatus>();
+        GET "/workers" [topic, subscription, task, skip, limit] => tasks::workers,
+            "listWorkers": "List the live workers with their versions and tasks"
+            .about(TASKS).query::<internal::TaskScope>().query::<internal::TaskWindow>().ok::<internal::WorkerPage>();
+        GET "/running" [topic, subscription, task, limit] => tasks::running,
+            "listRunning": "List the running jobs, starting with the one that has run longest"
+            .about(TASKS).query::<internal::TaskScope>().query::<query::Limit>().ok::<internal::RunningPage>();
+    }
+
     "edits" {
         GET "/topics/{topic}/subscriptions/{subscription}/messages"
             [from, limit, state, code, error, error_contains, error_shape, filter, search] => edits::list,
             "listMessages": "List a subscription's unfinished messages"
             .about(SEARCH)
-            .query::<query::Start>().query::<query::Limit>().query_without::<Selection>(&["reason"]).ok::<MessagePage>();
+            .query::<query::Start>().query::<query::Limit>().query_without::<Selection>(&["reason"]).ok::<internal::MessagePage>();
         GET "/messages" [topic, id, key, idempotency_key, filter, search, from, limit] => find::run,
             "findMessages": "Find stored messages, newest first, with their state in each subscription"
             .about(SEARCH)
             .query::<query::Find>().query::<internal::FindById>().query::<query::Limit>()
-            .query_without::<Selection>(OF_SUBSCRIPTIONS).ok::<FoundPage>();
+            .query_without::<Selection>(OF_SUBSCRIPTIONS).ok::<internal::FoundPage>();
         GET "/messages/state" [id, idempotency_key, topic, subscription, wait] => lookup::state,
             "lookUpMessage": "Show the state and the result of one message, or wait until it is finished"
             .about("Give `id`, or `topic` and `idempotency_key`. The wait ends with the state at that time. An unknown ID ends it at once.")
@@ -162,7 +184,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
         GET "/topics/{topic}/delayed" [from, limit, filter, search] => edits::list,
             "listDelayed": "List a topic's delayed messages that are not due yet"
             .about(SEARCH)
-            .query::<query::Start>().query::<query::Limit>().query_without::<Selection>(OF_SUBSCRIPTIONS).ok::<MessagePage>();
+            .query::<query::Start>().query::<query::Limit>().query_without::<Selection>(OF_SUBSCRIPTIONS).ok::<internal::MessagePage>();
         POST "/topics/{topic}/delayed/edit" [preview] body => edits::edit,
             "editDelayed": "Cancel, reschedule or run delayed messages for all queue subscriptions"
             .query::<query::Preview>().body::<request::MessageEdit>().ok::<internal::Edited>();
@@ -191,9 +213,9 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             [from, limit, reason, code, error, error_contains, error_shape, filter, search] => dead_letters::list,
             "listDeadLetters": "List dead letters, oldest first"
             .query::<query::Start>().query::<query::Limit>().query_without::<Selection>(&["state"])
-            .ok::<Vec<DeadLetter>>().paged();
+            .ok::<Vec<internal::DeadLetter>>().paged();
         GET "/topics/{topic}/subscriptions/{subscription}/dead/{offset}" [] => dead_letters::show,
-            "showDeadLetter": "Show a dead letter" .ok::<DeadLetter>();
+            "showDeadLetter": "Show a dead letter" .ok::<internal::DeadLetter>();
         POST "/topics/{topic}/subscriptions/{subscription}/dead/redrive" [] body => dead_letters::redrive,
             "redrive": "Start a job that returns dead letters"
             .body_without::<internal::NewRedrive>("NewRedrive", OF_MESSAGES).ok::<internal::Redrive>();
@@ -230,23 +252,23 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
 
     "schedules" {
         GET "/schedules" [topic, after] => schedules::list,
-            "listSchedules": "List schedules by name" .query::<query::Schedules>().ok::<Vec<Schedule>>().paged();
+            "listSchedules": "List schedules by name" .query::<query::Schedules>().ok::<Vec<internal::Schedule>>().paged();
         GET "/schedules/{schedule}" [] => schedules::show,
-            "showSchedule": "Show a schedule with its message" .ok::<Schedule>();
+            "showSchedule": "Show a schedule with its message" .ok::<internal::Schedule>();
         PUT "/schedules/{schedule}" [] body => schedules::create,
-            "createSchedule": "Create a schedule" .body::<request::NewSchedule>().created::<Created<Schedule>>();
+            "createSchedule": "Create a schedule" .body::<request::NewSchedule>().created::<Created<internal::Schedule>>();
         PATCH "/schedules/{schedule}" [] body => schedules::update,
             "updateSchedule": "Change the settings that are given"
-            .about("Only a different timing moves the next slot.").body::<request::ScheduleSettings>().ok::<Schedule>();
+            .about("Only a different timing moves the next slot.").body::<request::ScheduleSettings>().ok::<internal::Schedule>();
         DELETE "/schedules/{schedule}" [] => schedules::delete,
             "deleteSchedule": "Delete a schedule" .ok::<Deleted>();
         POST "/schedules/{schedule}/pause" [] => schedules::pause,
-            "pauseSchedule": "Drop the slots until the schedule is resumed" .ok::<Schedule>();
+            "pauseSchedule": "Drop the slots until the schedule is resumed" .ok::<internal::Schedule>();
         POST "/schedules/{schedule}/resume" [] => schedules::resume,
-            "resumeSchedule": "Go on with the first slot from now on" .ok::<Schedule>();
+            "resumeSchedule": "Go on with the first slot from now on" .ok::<internal::Schedule>();
         POST "/schedules/{schedule}/run-now" [] => schedules::run_now,
             "runSchedule": "Publish the schedule's message now"
-            .about("`last_offset` is the message's offset.").ok::<Schedule>();
+            .about("`last_offset` is the message's offset.").ok::<internal::Schedule>();
     }
 
     "tokens" {

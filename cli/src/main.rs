@@ -34,7 +34,7 @@ use crate::commands::stopping::until_stopped;
 use crate::commands::{
     Command, RequestCommand, apply, backup, bench, chaos, cluster, completions, dead_letters, demo,
     doctor, export, job, log, man, message, outbox, peek, receive, schedule, send, serve, stats,
-    status, subscription, token, topic,
+    status, subscription, task, token, topic,
 };
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
@@ -156,6 +156,7 @@ async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Fa
     let result = match command {
         RequestCommand::Topic(command) => topic::run(command, &client, format).await,
         RequestCommand::Subscription(command) => subscription::run(command, &client, format).await,
+        RequestCommand::Task(command) => task::run(command, &client, format).await,
         RequestCommand::DeadLetters(command) => dead_letters::run(command, &client, format).await,
         RequestCommand::Message(command) => message::run(command, &client, format).await,
         RequestCommand::Job(command) => job::run(command, &client, format).await,

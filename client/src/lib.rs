@@ -95,11 +95,16 @@ pub use millpond_protocol::call::{
 pub use millpond_protocol::call::{
     BrokerFigures, Finding, HealthReport, HistorySize, LogSpace, Severity,
 };
+pub use millpond_protocol::call::{
+    ControlTask, ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, TaskFailure,
+    TaskOutage, TaskPage, TaskProblem, TaskProblemKind, TaskStatus, WorkerPage, WorkerStatus,
+};
 pub use millpond_protocol::call::{Durations, Figures, Stats, StatsPoint, StatsSpan};
 pub use millpond_protocol::call::{EarlierOutcome, FinishedMessage, FinishedPage, MessageOutcome};
 pub use millpond_protocol::call::{Fate, FoundMessage, FoundPage, MessageQuery};
 pub use millpond_protocol::call::{
-    MissedSlots, Overlap, ScheduleDetails, ScheduleSettings, ScheduledMessage,
+    MissedSlots, Overlap, ScheduleDetails, ScheduleSettings, ScheduledJob, ScheduledJobState,
+    ScheduledMessage,
 };
 pub use millpond_protocol::call::{ProblemList, QueueProblem};
 pub use millpond_protocol::call::{PushSecret, PushSecrets};

@@ -51,8 +51,9 @@ pub use self::configure::{
     PreviewConfigure,
 };
 pub use self::dead_letters::{
-    DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, FindDeadLetters,
-    GroupCounter, GroupDeadLetterShapes, GroupDeadLetters, Replacement, ResendDeadLetter, Resent,
+    DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, DeadLettersWithIds,
+    FindDeadLetters, FindDeadLettersWithIds, GroupCounter, GroupDeadLetterShapes, GroupDeadLetters,
+    Replacement, ResendDeadLetter, Resent,
 };
 pub use self::dry_run::DryRun;
 pub use self::edits::{
@@ -79,7 +80,8 @@ pub use self::push::{
 pub use self::schedule::{
     CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap, RUN_NOW_HEADER,
     RunSchedule, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleDeleted, ScheduleDetails,
-    ScheduleName, SchedulePage, ScheduleSettings, ScheduledMessage, ShowSchedule, UpdateSchedule,
+    ScheduleName, SchedulePage, ScheduleSettings, ScheduledJob, ScheduledJobState,
+    ScheduledMessage, ShowSchedule, UpdateSchedule,
 };
 pub use self::selection::{PendingState, Selection};
 pub use self::space::{HistorySize, LogSpace, ShowLogSpace};
@@ -246,6 +248,7 @@ methods! {
     90 => ShowPushSecrets -> PushSecrets, idempotent: true;
     91 => RotatePushSecret -> PushSecrets, idempotent: false;
     92 => RetirePushSecret -> PushSecrets, idempotent: false;
+    // 100 to 103 are in `task_status`, and 104 is `FindDeadLettersWithIds`.
 }
 
 released_calls! {

@@ -31,7 +31,8 @@ def test_a_token_finds_messages_in_the_topics_that_it_may_read(secured: Broker) 
     found = api.ok("GET", "/v1/messages?key=4711")["messages"]
     assert found == json.loads(secured.run("--output", "json", "message", "find", "--key", "4711").stdout)
     explained = api.ok("GET", f"{BILLING}/messages/0/explain")
-    for detail in ["result", "result_error", "progress", "stacks", "duration_ms", "replaced_by"]:
+    assert explained.pop("id") == found[1]["id"]
+    for detail in ["task", "result", "result_error", "progress", "stacks", "duration_ms", "replaced_by"]:
         assert not explained.pop(detail, None)
     assert found[1]["subscriptions"] == [{"subscription": "billing"} | explained]
     api.refused(404, "GET", "/v1/messages?topic=missing")

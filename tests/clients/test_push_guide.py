@@ -19,9 +19,10 @@ def steps():
 
 
 def normalize(output):
-    """Replaces times, durations and column widths, which vary between runs."""
+    """Replaces times, durations, IDs and column widths, which vary between runs."""
     output = re.sub(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\dZ", "TIME", output)
     output = re.sub(r"\b\d+(ms|s)\b( \d+ms)?", "DURATION", output)
+    output = re.sub(r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b", "ID", output)
     return re.sub(r" +", " ", output)
 
 

@@ -150,7 +150,9 @@ def test_a_restored_broker_has_the_state_and_another_identity(brokers, tmp_path)
 
     def state(broker):
         retrying = rows(broker, "message", "list", "orders", "billing", "--state", "retrying")
-        return stored(broker), retrying, rows(broker, "dead-letters", "list", "orders", "billing")
+        dead = rows(broker, "dead-letters", "list", "orders", "billing")
+        # A restore gives every message a new ID.
+        return stored(broker), *([row | {"id": None} for row in listing] for listing in (retrying, dead))
 
     expected = state(original)
     publish(original, "after the backup")

@@ -17,6 +17,10 @@ use super::{Explanation, Time, value};
 pub struct FullExplanation<'a> {
     #[serde(flatten)]
     pub explanation: Explanation<'a>,
+    /// The UUID that its publish returned. Null if the state is `gone`.
+    pub id: Option<&'a str>,
+    /// The value of the header `millpond-task`. Null if there is none, or if the message is no longer stored.
+    pub task: Option<&'a str>,
     /// The result that came with the ack which finished it last. Null if there is none.
     pub result: Value,
     /// Why an acknowledged message has no result to show, although it may have had one.
@@ -52,6 +56,8 @@ impl FullExplanation<'_> {
         });
         let full = FullExplanation {
             explanation: explanation.into(),
+            id: explanation.id.as_deref(),
+            task: explanation.task.as_deref(),
             result: Value::Null,
             result_error: explanation.result_error.as_deref(),
             progress: Value::Null,

@@ -15,6 +15,7 @@ const JOB: &str = "The job covers the offsets that exist when it starts. With `p
 /// The fields of a job that do not apply to dead letters.
 const OF_MESSAGES: &[&str] = &["state", "at", "delay", "delay_ms", "running"];
 const OVERVIEW: &str = "It covers what the status does: the first 5,000 topics and subscriptions that the token may see.";
+const TASKS: &str = "It covers the queues of tasks whose topics the token may read or consume.";
 /// The conditions that need a subscription.
 const OF_SUBSCRIPTIONS: &[&str] = &[
     "state",

@@ -45,6 +45,7 @@ pub(crate) mod handover;
 pub mod overview;
 pub mod publish;
 pub(crate) mod push;
+pub(crate) mod registration;
 mod rights;
 pub(crate) mod sorter;
 pub(crate) mod stats;

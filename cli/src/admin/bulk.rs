@@ -82,8 +82,14 @@ pub fn due_warning(edit: &Edit) -> Option<String> {
 
 /// Prints the result of a dry run.
 pub fn print_count(count: &MatchCount, action: EditAction, format: Format) -> Result<(), Failure> {
-    let text = describe(action, count.matched).0 + &skipped(action, count.skipped);
+    let text = describe_count(count, action);
     output::dry_run(format, &text, json::JobPreview::from(count))
+}
+
+/// Returns the phrase for changing the counted matches, in the infinitive.
+#[must_use]
+pub fn describe_count(count: &MatchCount, action: EditAction) -> String {
+    describe(action, count.matched).0 + &skipped(action, count.skipped)
 }
 
 /// Warns of the dead letters that a redrive will skip. It is for a command that does not wait for the result.
@@ -134,6 +140,11 @@ pub fn no_room(topic: &str, count: &MatchCount) -> String {
 pub async fn wait(client: &Client, status: JobStatus, format: Format) -> Result<(), Failure> {
     let status = follow(client, status, format).await?;
     print(&status, format)?;
+    check_complete(&status)
+}
+
+/// Fails if a job that has ended did not change every match.
+pub fn check_complete(status: &JobStatus) -> Result<(), Failure> {
     match status.state {
         JobState::Finished => fail_if_skipped(status.edit.action, status.skipped),
         _ => Err(Failure::PartlyChanged(format!(
@@ -265,7 +276,8 @@ pub fn place(topic: &str, subscription: Option<&str>) -> String {
     subscription.map_or_else(|| topic.to_owned(), |name| format!("{topic}/{name}"))
 }
 
-async fn count(client: &Client, job: &BulkEdit, format: Format) -> Result<MatchCount, Failure> {
+/// Counts a job's matches, and shows the progress.
+pub async fn count(client: &Client, job: &BulkEdit, format: Format) -> Result<MatchCount, Failure> {
     let progress = progress::spinner(format, "counting");
     let show =
         |count: &MatchCount| progress.set_message(format!("counting: {} so far", count.matched));

@@ -13,10 +13,10 @@ use crate::args::{is_switch, verbs};
 const HARMLESS: &[&str] = &[
     // These only read.
     "list", "show", "keys", "groups", "export", "jobs", "explain", "wait", "peek", "sqs", "status", "doctor", "verify",
-    "dump", "completions", "find", "finished", "stats", "schema", "tasks",
+    "dump", "completions", "find", "finished", "stats", "schema", "tasks", "running", "workers",
     // These only add, or are undone by another command.
     "serve", "send", "create", "new", "invite", "restore", "man", "pause", "resume", "transfer", "schedule update",
-    "schedule run-now",
+    "schedule run-now", "task limit",
     // These work on temporary data of their own.
     "dev", "demo", "bench", "chaos",
     // It consumes messages, and has `--release` to leave them.

@@ -28,6 +28,7 @@ pub mod stats;
 pub mod status;
 pub mod stopping;
 pub mod subscription;
+pub mod task;
 pub mod token;
 pub mod topic;
 
@@ -95,6 +96,9 @@ pub enum RequestCommand {
     /// Create, inspect, update and delete subscriptions.
     #[command(subcommand)]
     Subscription(subscription::SubscriptionCommand),
+    /// Inspect, pause, limit and retry tasks, and list their workers and running jobs.
+    #[command(subcommand)]
+    Task(task::TaskCommand),
     /// Inspect, export, redrive and purge dead letters.
     #[command(subcommand)]
     DeadLetters(dead_letters::DeadLettersCommand),
@@ -216,6 +220,11 @@ mod tests {
             "message reschedule orders --all",
             "message reschedule orders --all --in 1h --at 2026-01-31T09:30:00Z",
             "peek orders --count many",
+            "task limit charge",
+            "task limit charge --max-in-flight 0",
+            "task limit charge --max-in-flight 1 --burst 5",
+            "task pause charge --new",
+            "task list --queue a/b/c",
             "schedule create report orders text",
             "schedule create report orders --every 1h --cron @daily",
             "schedule create report orders --every 1h --tz UTC",

@@ -25,9 +25,18 @@ pub struct StatsArgs {
 }
 
 #[derive(Copy, Clone, Debug, ValueEnum)]
-enum Span {
+pub enum Span {
     Hour,
     Day,
+}
+
+impl From<Span> for StatsSpan {
+    fn from(span: Span) -> Self {
+        match span {
+            Span::Hour => Self::Hour,
+            Span::Day => Self::Day,
+        }
+    }
 }
 
 const ROWS_MAX: usize = 12;
@@ -44,12 +53,8 @@ const COLUMNS: [Column; 9] = [
 ];
 
 pub async fn run(args: &StatsArgs, client: &Client, format: Format) -> Result<(), Failure> {
-    let span = match args.span {
-        Span::Hour => StatsSpan::Hour,
-        Span::Day => StatsSpan::Day,
-    };
     let (topic, subscription) = (args.topic.as_deref(), args.subscription.as_deref());
-    let stats = client.stats(topic, subscription, span).await?;
+    let stats = client.stats(topic, subscription, args.span.into()).await?;
     if format == Format::Json {
         return output::json(&json::Stats::from(&stats));
     }
@@ -80,13 +85,14 @@ fn row(points: &[StatsPoint]) -> Vec<String> {
     ]
 }
 
-fn times(durations: Durations) -> String {
+/// Formats the mean and the maximum of some durations.
+pub fn times(durations: Durations) -> String {
     let text = |it: json::Durations| format!("{} ({})", rough(it.mean_ms), rough(it.max_ms));
     json::Durations::of(durations).map_or_else(|| "-".to_owned(), text)
 }
 
 /// Formats a duration, from a second on in whole seconds.
-fn rough(ms: u64) -> String {
+pub fn rough(ms: u64) -> String {
     format_ms(if ms < 1_000 {
         ms
     } else {

@@ -74,6 +74,8 @@ pub enum Failure {
         "nothing was redriven: the dead letters at these offsets were already consumed, or do not match --reason"
     )]
     NothingToRedrive,
+    #[error("{0}")]
+    NoSuchTask(String),
     #[error("no message was changed")]
     NothingChanged,
     #[error("not all were changed: {0}")]
@@ -244,6 +246,7 @@ impl Failure {
             | Self::Input(_)
             | Self::TopicFile(_)
             | Self::NoSuchDeadLetter(_)
+            | Self::NoSuchTask(_)
             | Self::NoFailedRow
             | Self::NothingChanged
             | Self::NothingToRedrive => json!(ErrorClass::RequestFatal),

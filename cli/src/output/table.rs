@@ -15,12 +15,14 @@ pub enum Column {
     Right(&'static str),
     /// Free text, such as an error or a payload. It is shortened to fit.
     Text(&'static str),
+    /// A message's ID. It is shown whole, and is the first to move below its row.
+    Id(&'static str),
 }
 
 impl Column {
     const fn title(self) -> &'static str {
         match self {
-            Self::Left(title) | Self::Right(title) | Self::Text(title) => title,
+            Self::Left(title) | Self::Right(title) | Self::Text(title) | Self::Id(title) => title,
         }
     }
 
@@ -104,7 +106,7 @@ impl Table {
         // Start with every column in the line, and free text at its narrowest.
         let narrowest = |(column, &needed): (&Column, &usize)| match column {
             Column::Text(_) => Some(needed.min(TEXT_CELLS_MIN)),
-            Column::Left(_) | Column::Right(_) => Some(needed),
+            Column::Left(_) | Column::Right(_) | Column::Id(_) => Some(needed),
         };
         let columns = self.columns.iter().zip(&self.needed);
         let mut layout = Layout {
@@ -122,12 +124,15 @@ impl Table {
         layout
     }
 
-    /// Moves columns out of the line until it fits: free text first, each kind from the right. The
+    /// Moves columns out of the line until it fits: IDs first, then free text, each kind from the right. The
     /// first column identifies the row and always stays.
     fn narrow(&self, layout: &mut Layout, available: usize) {
         let movable = (1..self.columns.len()).rev();
-        let (text, whole): (Vec<_>, Vec<_>) = movable.partition(|&at| self.columns[at].is_text());
-        for at in text {
+        let (ids, others): (Vec<_>, Vec<_>) =
+            movable.partition(|&at| matches!(self.columns[at], Column::Id(_)));
+        let is_text = |&at: &usize| self.columns[at].is_text();
+        let (text, whole): (Vec<_>, Vec<_>) = others.into_iter().partition(is_text);
+        for at in ids.into_iter().chain(text) {
             if layout.total() > available {
                 layout.widths[at] = None;
             }
@@ -171,7 +176,9 @@ impl Table {
             let padding = " ".repeat(width.saturating_sub(terminal::width(&cell)));
             match column {
                 Column::Right(_) => line.extend([&padding, &*cell]),
-                Column::Left(_) | Column::Text(_) => line.extend([&*cell, &padding]),
+                Column::Left(_) | Column::Text(_) | Column::Id(_) => {
+                    line.extend([&*cell, &padding])
+                }
             }
             line.push_str(&" ".repeat(layout.gap));
         }
@@ -285,6 +292,18 @@ mod tests {
                 assert!(lines.iter().any(|line| line.contains(whole)), "{lines:#?}");
             }
         }
+    }
+
+    #[test]
+    fn an_id_makes_room_for_free_text_and_stays_whole() {
+        let columns = [COLUMNS[1], Column::Id("ID"), COLUMNS[2]];
+        let (id, error) = ("i".repeat(36), "e".repeat(40));
+        let row = vec!["7".to_owned(), id.clone(), error.clone()];
+        let lines = Table::new(&columns).render([row], Screen::Terminal { columns: 60 });
+        assert_eq!(
+            lines[1..],
+            [format!("    7  {error}"), format!("  ID: {id}")]
+        );
     }
 
     #[test]

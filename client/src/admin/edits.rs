@@ -9,9 +9,9 @@ use std::time::Duration;
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
     BulkEdit, CancelJob, CountMatches, DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, Edit,
-    EditMessages, EditedMessage, FindDeadLetters, GroupCounter, GroupDeadLetterShapes,
-    GroupDeadLetters, JobState, JobStatus, ListJobs, ListMessages, MatchCount, MessagePage, Method,
-    Replacement, ResendDeadLetter, Selection, ShowJob,
+    EditMessages, EditedMessage, FindDeadLetters, FindDeadLettersWithIds, GroupCounter,
+    GroupDeadLetterShapes, GroupDeadLetters, JobState, JobStatus, ListJobs, ListMessages,
+    MatchCount, MessagePage, Method, Replacement, ResendDeadLetter, Selection, ShowJob,
 };
 use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::limits::{EDIT_OFFSETS_MAX, HEADERS_MAX};
@@ -31,6 +31,8 @@ const JOB_POLL: Duration = Duration::from_millis(100);
 pub struct DeadLetterMatches {
     /// The dead letters, oldest first.
     pub letters: Vec<DeadLetterDetails>,
+    /// For each dead letter, the UUID that consumers see. The list is empty if the broker is too old to report them.
+    pub ids: Vec<String>,
     /// Where the next page starts, unless this is the last one.
     pub next: Option<Offset>,
 }
@@ -229,17 +231,19 @@ impl Client {
         selection.check().map_err(Error::Rejected)?;
         let (topic, subscription, selection) =
             (topic.to_owned(), subscription.to_owned(), selection.clone());
-        let found = self
-            .call(&FindDeadLetters {
-                topic,
-                subscription,
-                selection,
-                from,
-                limit,
-            })
-            .await?;
+        let call = FindDeadLettersWithIds::from(FindDeadLetters {
+            topic,
+            subscription,
+            selection,
+            from,
+            limit,
+        });
+        let (found, ids) = match self.call(&call).await {
+            Err(Error::Version(_)) => (self.call(&call.of).await?, Vec::new()),
+            page => page.map(|page| (page.found, page.ids))?,
+        };
         let (letters, next) = (found.letters, found.next);
-        Ok(DeadLetterMatches { letters, next })
+        Ok(DeadLetterMatches { letters, ids, next })
     }
 
     /// Counts the selected dead letters by reason, code and error text, and returns the groups, largest first.

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Method;
 use super::error_shape::error_shape;
 use super::selection::Selection;
 use crate::control::{DeadLetterView, DeadReason, RedriveTarget};
@@ -35,6 +36,36 @@ tagged! {
         1 => letters: Vec<DeadLetterDetails>,
         /// Where the next page starts, unless this is the last one.
         2 => next: Option<Offset>,
+    }
+}
+
+tagged! {
+    /// Like [`FindDeadLetters`], whose reply cannot gain fields, but also returns the IDs of the messages.
+    #[non_exhaustive]
+    pub struct FindDeadLettersWithIds {
+        1 => of: FindDeadLetters,
+    }
+}
+
+impl Method for FindDeadLettersWithIds {
+    const NUMBER: u32 = 104;
+    const IS_IDEMPOTENT: bool = true;
+    type Reply = DeadLettersWithIds;
+}
+
+impl From<FindDeadLetters> for FindDeadLettersWithIds {
+    fn from(of: FindDeadLetters) -> Self {
+        Self { of }
+    }
+}
+
+tagged! {
+    /// The reply to [`FindDeadLettersWithIds`].
+    #[non_exhaustive]
+    pub struct DeadLettersWithIds {
+        1 => found: DeadLettersFound,
+        /// For each dead letter, the UUID that consumers see.
+        2 => ids: Vec<String>,
     }
 }
 

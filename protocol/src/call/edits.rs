@@ -125,6 +125,8 @@ tagged! {
         8 => published_at: Option<Timestamp>,
         /// The encoded message, or empty if it is corrupt. Parse it with [`MessageView::split`](crate::MessageView::split).
         9 => message: Bytes,
+        /// The UUID that consumers see. Empty if the broker is too old to report it.
+        10 => id: String,
     }
 }
 

@@ -63,6 +63,10 @@ tagged! {
         22 => stacks: Vec<Stack>,
         /// The time since the take of its current lease, or from the take to an ack that had a result.
         23 => duration_ms: Option<u64>,
+        /// The UUID that consumers see, unless the state is `Gone`. A search leaves this and the next out.
+        24 => id: Option<String>,
+        /// Its task, if it names one and its topic still stores it.
+        25 => task: Option<String>,
     }
 }
 

@@ -66,6 +66,8 @@ tagged! {
         5 => subscriptions: Vec<Fate>,
         /// The number of further ones.
         6 => more_subscriptions: u32,
+        /// The UUID that consumers see. Empty if the broker is too old to report it.
+        7 => id: String,
     }
 }
 

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use super::explain::{FailedAttempt, WaitReason};
+use super::tasks::task_of;
 use crate::fields::{named, tagged};
 use crate::ids::{Offset, Timestamp};
 
@@ -71,6 +72,19 @@ tagged! {
     }
 }
 
+impl FinishedPage {
+    /// Keeps only the first `limit` messages of one task. If that leaves some out, the next page has them.
+    #[doc(hidden)]
+    pub fn keep_task(&mut self, task: &str, limit: usize) {
+        let messages = &mut self.messages;
+        messages.retain(|one| task_of(&one.message) == Some(task));
+        if let Some(left_out) = messages.get(limit) {
+            self.next = Some(left_out.offset.next());
+        }
+        messages.truncate(limit);
+    }
+}
+
 tagged! {
     /// A finished message.
     #[non_exhaustive]
@@ -87,5 +101,7 @@ tagged! {
         7 => published_at: Option<Timestamp>,
         /// The encoded message, or empty if it is corrupt. Parse it with [`MessageView::split`](crate::MessageView::split).
         8 => message: Bytes,
+        /// The UUID that consumers see. Empty if the broker is too old to report it.
+        9 => id: String,
     }
 }

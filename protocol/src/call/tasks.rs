@@ -97,7 +97,12 @@ pub fn task_of(message: &[u8]) -> Option<&str> {
 #[doc(hidden)]
 #[must_use]
 pub fn task_in<'a>(view: &MessageView<'a>) -> Option<&'a str> {
-    let headers = view.headers().flatten();
+    task_among(view.headers().flatten())
+}
+
+pub(super) fn task_among<'a>(
+    headers: impl Iterator<Item = (&'a str, &'a [u8])>,
+) -> Option<&'a str> {
     let (_, value) = headers.filter(|(name, _)| *name == TASK_HEADER).last()?;
     let name = std::str::from_utf8(value).ok()?;
     (1..=NAME_BYTES_MAX).contains(&name.len()).then_some(name)

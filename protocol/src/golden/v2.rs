@@ -121,7 +121,7 @@ fn protocol_2_has_these_bytes() {
             Call::ListMessages(arguments) => {
                 let message = ListedMessage {
                     offset: Offset(500), state: PendingState::Delayed, due: Some(Timestamp(11)), failures: 12, deliveries: 13,
-                    code: Some(14), error: "e".into(), published_at: Some(Timestamp(15)), message: "m".into(),
+                    code: Some(14), error: "e".into(), published_at: Some(Timestamp(15)), message: "m".into(), id: String::new(),
                 };
                 exchange(&mut listing, name, arguments, &MessagePage { messages: vec![message], next: Some(Offset(501)) })
             }
@@ -164,7 +164,7 @@ fn protocol_2_has_these_bytes() {
                 let fate = Fate { subscription: "s".into(), explanation: Explanation { failures: 1, ..Default::default() } };
                 let found = FoundMessage {
                     topic: "t".into(), offset: Offset(500), published_at: Timestamp(11), message: "m".into(), subscriptions: vec![fate],
-                    more_subscriptions: 12,
+                    more_subscriptions: 12, id: String::new(),
                 };
                 exchange(&mut listing, name, arguments, &FoundPage { messages: vec![found], next: Some("n".into()), examined: 13, remaining: 14 })
             }
@@ -210,7 +210,7 @@ fn protocol_2_has_these_bytes() {
                     missed: MissedSlots::Latest, overlap: Overlap::Skip, paused: true, created_at: Timestamp(12),
                     next_at: Some(Timestamp(13)), upcoming: vec![Timestamp(14)], last_slot: Some(Timestamp(15)),
                     last_offset: Some(Offset(16)), fired: 17, dropped_missed: 18, dropped_overlap: 19, dropped_paused: 20,
-                    blocked: Some("b".into()), message_bytes: 21, message: Some(message),
+                    blocked: Some("b".into()), message_bytes: 21, message: Some(message), last_job: None, overlapping: None, task: None,
                 };
                 exchange(&mut listing, name, arguments, &reply)
             }
@@ -320,7 +320,7 @@ fn history(name: &str, arguments: &ListFinished) -> CallFrame {
     let no_history = || Some(WaitReason { code: "c".into(), text: "t".into(), command: None });
     let message = FinishedMessage {
         offset: Offset(499), outcome: MessageOutcome::Dead, finished_at: Timestamp(11), finished_by: Some("c".into()), failures: 12,
-        error: "e".into(), published_at: Some(Timestamp(13)), message: "m".into(),
+        error: "e".into(), published_at: Some(Timestamp(13)), message: "m".into(), id: String::new(),
     };
     let mut listing = Listing::default();
     let page = FinishedPage { messages: vec![message], next: Some(Offset(499)), no_history: no_history() };
@@ -336,7 +336,12 @@ fn history(name: &str, arguments: &ListFinished) -> CallFrame {
 }
 
 /// Adds a call and its reply, and returns the call's frame.
-fn exchange<M>(listing: &mut Listing, name: &str, arguments: &M, reply: &M::Reply) -> CallFrame
+pub(super) fn exchange<M>(
+    listing: &mut Listing,
+    name: &str,
+    arguments: &M,
+    reply: &M::Reply,
+) -> CallFrame
 where
     M: Method<Reply: PartialEq + std::fmt::Debug>,
 {

@@ -1,15 +1,14 @@
 //! Lists, groups, exports, redrives, resends and purges dead letters, and follows redrive jobs.
 
-use millpond_api::internal::{DeadLetterFilter, Job, NewRedrive, Redrive};
+use millpond_api::internal::{DeadLetter, DeadLetterFilter, Job, NewRedrive, Redrive};
 use millpond_api::json::request::{self as given, Resend, query};
 use millpond_api::json::{
-    self, Change, Conditions, DeadLetter, DeadLetterGroups, DeadLetterPurgeCounts, RedriveJob,
-    Resent,
+    self, Change, Conditions, DeadLetterGroups, DeadLetterPurgeCounts, RedriveJob, Resent,
 };
 use millpond_protocol::call::{
-    BulkEdit, CountMatches, DeadLetterDetails, DeadLettersFound, EditAction, FindDeadLetters,
-    GroupDeadLetterShapes, GroupDeadLetters, Impact, ListRedrives, Replacement, ResendDeadLetter,
-    Selection,
+    BulkEdit, CountMatches, DeadLettersWithIds, EditAction, FindDeadLetters,
+    FindDeadLettersWithIds, GroupDeadLetterShapes, GroupDeadLetters, Impact, ListRedrives,
+    Replacement, ResendDeadLetter, Selection,
 };
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, WireError};
@@ -27,42 +26,33 @@ pub(super) async fn list(mut request: ApiRequest) -> Handled {
     let query::Limit { limit } = request.query()?;
     let (found, next) = find(&mut request, limit).await?;
     let next = next.map(|query| format!("{query}&limit={limit}"));
-    offload::convert(message_bytes(&found), || {
-        page(found.letters.iter().map(letter), next)
-    })
-    .await
+    offload::convert(message_bytes(&found), || page(letters(&found), next)).await
 }
 
 pub(super) async fn export(mut request: ApiRequest) -> Handled {
     let (found, next) = find(&mut request, PAGE_ROWS_MAX).await?;
-    offload::convert(message_bytes(&found), || {
-        lines(found.letters.iter().map(letter), next)
-    })
-    .await
+    offload::convert(message_bytes(&found), || lines(letters(&found), next)).await
 }
 
 pub(super) async fn show(mut request: ApiRequest) -> Handled {
     let (topic, subscription) = request.names();
     let from = Offset(request.path_number("offset")?);
-    let (selection, limit) = (Selection::all(), 1);
-    let found = request
-        .run(FindDeadLetters {
-            topic,
-            subscription,
-            selection,
-            from,
-            limit,
-        })
-        .await?;
-    let details = found
-        .letters
-        .iter()
-        .find(|one| one.letter.offset == from)
-        .ok_or_else(|| {
+    let call = FindDeadLetters {
+        topic,
+        subscription,
+        selection: Selection::all(),
+        from,
+        limit: 1,
+    };
+    let found = request.run(FindDeadLettersWithIds::from(call)).await?;
+    let respond = || {
+        let letter = letters(&found).find(|one| one.common.offset == from.0);
+        ok(&letter.ok_or_else(|| {
             let text = format!("this subscription has no dead letter at offset {from}");
             WireError::new(ErrorCode::OffsetOutOfRange, text)
-        })?;
-    offload::convert(message_bytes(&found), || ok(&letter(details))).await
+        })?)
+    };
+    offload::convert(message_bytes(&found), respond).await
 }
 
 pub(super) async fn groups(mut request: ApiRequest) -> Handled {
@@ -111,21 +101,20 @@ pub(super) async fn resend(mut request: ApiRequest) -> Handled {
 async fn find(
     request: &mut ApiRequest,
     limit: u32,
-) -> Result<(DeadLettersFound, Option<String>), Refusal> {
+) -> Result<(DeadLettersWithIds, Option<String>), Refusal> {
     let (topic, subscription) = request.names();
     let from = Offset(request.query::<query::Start>()?.from);
     let selection = Selection::try_from(request.query::<given::Selection>()?)?;
     let conditions = json::value(&Conditions::from(&selection));
-    let found = request
-        .run(FindDeadLetters {
-            topic,
-            subscription,
-            selection,
-            from,
-            limit,
-        })
-        .await?;
-    let next = found.next.map(|next| {
+    let call = FindDeadLetters {
+        topic,
+        subscription,
+        selection,
+        from,
+        limit,
+    };
+    let page = request.run(FindDeadLettersWithIds::from(call)).await?;
+    let next = page.found.next.map(|next| {
         let mut query = form_urlencoded::Serializer::new(format!("from={next}"));
         for (name, value) in conditions.as_object().into_iter().flatten() {
             for value in value
@@ -142,21 +131,21 @@ async fn find(
         }
         query.finish()
     });
-    Ok((found.value, next))
+    Ok((page.value, next))
 }
 
-fn letter(details: &DeadLetterDetails) -> DeadLetter<'_> {
-    let mut letter = DeadLetter::from(details);
-    letter.content.limit_escapes();
-    letter
+fn letters(page: &DeadLettersWithIds) -> impl Iterator<Item = DeadLetter<'_>> {
+    let with_ids = page.found.letters.iter().zip(&page.ids);
+    with_ids.map(|(details, id)| {
+        let mut letter = DeadLetter::new(details, id);
+        letter.common.content.limit_escapes();
+        letter
+    })
 }
 
-fn message_bytes(found: &DeadLettersFound) -> usize {
-    found
-        .letters
-        .iter()
-        .map(|one| one.letter.message.len())
-        .sum()
+fn message_bytes(page: &DeadLettersWithIds) -> usize {
+    let letters = page.found.letters.iter();
+    letters.map(|one| one.letter.message.len()).sum()
 }
 
 pub(super) async fn redrive(mut request: ApiRequest) -> Handled {

@@ -1,9 +1,11 @@
 //! Lists and changes unfinished messages, and starts and follows jobs. A path without a subscription concerns the
 //! topic's delayed messages.
 
-use millpond_api::internal::{Edited, Job, JobStart, NewDeadLetterJob, past_due_warning};
+use millpond_api::internal::{
+    Edited, Job, JobStart, ListedMessage, MessagePage, NewDeadLetterJob, past_due_warning,
+};
 use millpond_api::json::request::{JobOptions, MessageEdit, NewMessageJob, Selection, query};
-use millpond_api::json::{self, JobPreview, ListedMessage, MessagePage};
+use millpond_api::json::{self, JobPreview};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
     BulkEdit, CancelJob, CountMatches, Edit, EditAction, EditMessages, ListJobs, ListMessages,
@@ -29,7 +31,7 @@ pub(super) async fn list(mut request: ApiRequest) -> Handled {
         let mut messages: Vec<_> = found.messages.iter().map(ListedMessage::from).collect();
         messages
             .iter_mut()
-            .for_each(|one| one.content.limit_escapes());
+            .for_each(|one| one.common.content.limit_escapes());
         let next = found.next.map(|offset| offset.0);
         ok(&MessagePage { messages, next })
     };

@@ -1,8 +1,7 @@
 //! Searches the stored messages of one topic or of all.
 
 use bytes::Bytes;
-use millpond_api::internal::FindById;
-use millpond_api::json::FoundPage;
+use millpond_api::internal::{FindById, FoundPage};
 use millpond_api::json::request::{Selection, query};
 use millpond_protocol::call::{FindMessages, MessageQuery};
 
@@ -27,12 +26,9 @@ pub(super) async fn run(mut request: ApiRequest) -> Handled {
     let found = request.run(FindMessages { query, from, limit }).await?;
     let bytes = found.messages.iter().map(|one| one.message.len()).sum();
     let respond = || {
-        let mut page = FoundPage {
-            warnings,
-            ..FoundPage::from(&*found)
-        };
+        let mut page = FoundPage::new(&found, warnings);
         for one in &mut page.messages {
-            one.content.limit_escapes();
+            one.common.content.limit_escapes();
         }
         ok(&page)
     };

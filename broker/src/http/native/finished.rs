@@ -1,13 +1,19 @@
 //! Lists the finished messages of a subscription.
 
-use millpond_api::json::FinishedPage;
+use std::time::{Duration, Instant};
+
+use millpond_api::internal::{FinishedPage, OfTask};
 use millpond_api::json::request::query;
-use millpond_protocol::Offset;
-use millpond_protocol::call::ListFinished;
+use millpond_protocol::call::{self, ListFinished};
+use millpond_protocol::limits::PAGE_ROWS_MAX;
+use millpond_protocol::{Offset, WireError};
 
 use super::offload;
 use super::request::ApiRequest;
 use super::response::{Handled, ok};
+
+/// The time after which the search for one task's jobs returns an empty page.
+const SEARCH_TIME: Duration = Duration::from_millis(500);
 
 pub(super) async fn list(mut request: ApiRequest) -> Handled {
     let (topic, subscription) = request.names();
@@ -19,14 +25,35 @@ pub(super) async fn list(mut request: ApiRequest) -> Handled {
         before: before.map(Offset),
         limit: request.query::<query::Limit>()?.limit,
     };
-    let found = request.run(call).await?;
+    let found = match request.query::<OfTask>()?.task {
+        Some(task) => of_task(&request, call, &task).await?,
+        None => request.run(call).await?.value,
+    };
     let bytes = found.messages.iter().map(|one| one.message.len()).sum();
     let respond = || {
-        let mut page = FinishedPage::from(&*found);
+        let mut page = FinishedPage::from(&found);
         for message in &mut page.messages {
-            message.content.limit_escapes();
+            message.common.content.limit_escapes();
         }
         ok(&page)
     };
     offload::convert(bytes, respond).await
+}
+
+/// Returns the first page that has jobs of this task. Only their messages name it, so the others are read too.
+async fn of_task(
+    request: &ApiRequest,
+    mut call: ListFinished,
+    task: &str,
+) -> Result<call::FinishedPage, WireError> {
+    let (limit, started) = (call.limit as usize, Instant::now());
+    call.limit = PAGE_ROWS_MAX;
+    loop {
+        let mut page = request.run(call.clone()).await?.value;
+        page.keep_task(task, limit);
+        if !page.messages.is_empty() || page.next.is_none() || started.elapsed() >= SEARCH_TIME {
+            return Ok(page);
+        }
+        call.before = page.next;
+    }
 }

@@ -63,7 +63,7 @@ const SETTLE_BYTES_MAX: usize = 4 << 20;
 const RESEND_BYTES_MAX: usize = 2 * REPLACEMENT_BYTES_MAX;
 /// The maximum size of a schedule, whose message may be escaped throughout.
 const SCHEDULE_BYTES_MAX: usize = 512 << 10;
-/// The maximum size of all settings and schedules of an application.
+/// The maximum size of all settings and schedules of an application, or of all its tasks.
 const DECLARE_BYTES_MAX: usize = 2 << 20;
 /// The maximum size of any other body that carries no messages.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;

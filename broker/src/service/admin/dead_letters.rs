@@ -1,9 +1,9 @@
 //! Lists, searches and groups dead letters, and edits the copy of one. The shard selects the offsets.
 
 use millpond_protocol::call::{
-    DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, FindDeadLetters,
-    GroupCounter, GroupDeadLetterShapes, GroupDeadLetters, ResendDeadLetter, Selection,
-    compared_error,
+    DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, DeadLettersWithIds,
+    FindDeadLetters, FindDeadLettersWithIds, GroupCounter, GroupDeadLetterShapes, GroupDeadLetters,
+    ResendDeadLetter, Selection, compared_error,
 };
 use millpond_protocol::control::DeadLetterView;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
@@ -12,6 +12,7 @@ use millpond_protocol::{ErrorCode, Message, MessageView, Offset, Sequence, WireE
 use millpond_queue::internal::{CandidateRow, Collection, DeadPage, Search};
 
 use super::command::{ListDeadLetters, Page, StoreCopy, Typed};
+use super::identity::Ids;
 use super::scan::{Scan, search_from};
 use super::tasks::{Handler, Prepare};
 use super::{PAGE_BYTES, Prepared, query};
@@ -24,6 +25,7 @@ use crate::shard::admin::{dead_letters, messages};
 properties! {
     ListDeadLetters(c) => dead_letter_listing(c.at.topic.as_str(), c.at.subscription.as_str());
     FindDeadLetters(c) => dead_letter_listing(&c.topic, &c.subscription);
+    FindDeadLettersWithIds(c) => c.of.properties();
     GroupDeadLetters(c) => dead_letter_listing(&c.topic, &c.subscription);
     GroupDeadLetterShapes(c) => dead_letter_listing(&c.of.topic, &c.of.subscription);
     // The new contents are left out: they are the user's data.
@@ -73,17 +75,25 @@ impl Handler for ListDeadLetters {
 }
 
 impl Handler for FindDeadLetters {
-    async fn run(self, context: &Context, _: &Caller) -> Result<DeadLettersFound, WireError> {
+    async fn run(self, context: &Context, caller: &Caller) -> Result<DeadLettersFound, WireError> {
+        let with_ids = FindDeadLettersWithIds::from(self);
+        Ok(with_ids.run(context, caller).await?.found)
+    }
+}
+
+impl Handler for FindDeadLettersWithIds {
+    async fn run(self, context: &Context, _: &Caller) -> Result<DeadLettersWithIds, WireError> {
+        let (call, ids) = (self.of, Ids::new(context).await?);
         let search = search_dead(
             context,
-            (self.topic, self.subscription),
-            self.selection,
-            self.from,
+            (call.topic, call.subscription),
+            call.selection,
+            call.from,
         );
-        let limit = self.limit.clamp(1, PAGE_ROWS_MAX) as usize;
+        let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut scan = Scan::new(context, search.await?, limit);
-        let (mut page, mut bytes) = (DeadLettersFound::default(), 0);
-        while page.letters.len() < limit
+        let (mut page, mut bytes) = (DeadLettersWithIds::default(), 0);
+        while page.ids.len() < limit
             && let Some(candidate) = scan.next_match().await?
         {
             let CandidateRow::Dead(letter) = &candidate.row else {
@@ -93,15 +103,18 @@ impl Handler for FindDeadLetters {
             let errors = dead_letter::attempt_errors(letter, &failure);
             let body = scan.body(&candidate).await?;
             let letter = dead_letter::view(candidate.offset, letter, failure, body.as_ref());
-            bytes +=
-                dead_letter::view_bytes(&letter) + errors.iter().map(String::len).sum::<usize>();
-            if bytes > PAGE_BYTES && !page.letters.is_empty() {
-                page.next = Some(candidate.offset);
+            let id = ids.of(candidate.body);
+            let texts = errors.iter().chain([&id]);
+            bytes += dead_letter::view_bytes(&letter) + texts.map(String::len).sum::<usize>();
+            if bytes > PAGE_BYTES && !page.ids.is_empty() {
+                page.found.next = Some(candidate.offset);
                 return Ok(page);
             }
-            page.letters.push(DeadLetterDetails { letter, errors });
+            let details = DeadLetterDetails { letter, errors };
+            page.found.letters.push(details);
+            page.ids.push(id);
         }
-        page.next = scan.remainder();
+        page.found.next = scan.remainder();
         Ok(page)
     }
 }

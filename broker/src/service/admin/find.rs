@@ -25,6 +25,7 @@ use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, MessageView, Offset, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{STORED_SLICE_MAX, StoredSlice, Unsearched};
 
+use super::identity::{Ids, Job};
 use super::scan::SCAN_TIME;
 use super::tasks::Handler;
 use super::{PAGE_BYTES, messages, query};
@@ -354,13 +355,14 @@ impl<'a> Search<'a> {
         let Some(((topic, subscriptions, more), run)) = names.zip(run) else {
             return Ok(None);
         };
+        let job = Job::of(&run.messages);
         let fates = subscriptions.into_iter().map(|subscription| {
             let call = Explain {
                 topic: topic.clone(),
                 subscription,
                 offset: at.offset,
             };
-            fate(self.context, call)
+            fate(self.context, call, job.as_ref())
         });
         let fates = join_all(fates).await.into_iter();
         let mut found = FoundMessage::default();
@@ -368,6 +370,7 @@ impl<'a> Search<'a> {
             .filter_map(Result::transpose)
             .collect::<Result<_, _>>()?;
         (found.topic, found.offset, found.more_subscriptions) = (topic, at.offset, more);
+        found.id = Ids::new(self.context).await?.of(body);
         // Copied, so that the page does not keep whole records in memory.
         (found.published_at, found.message) = (run.stamp, Bytes::copy_from_slice(&run.messages));
         // A message of the maximum size leaves little room in a reply.
@@ -379,13 +382,21 @@ impl<'a> Search<'a> {
 }
 
 /// Explains a message, unless its subscription has just been deleted.
-async fn fate(context: &Context, call: Explain) -> Result<Option<Fate>, WireError> {
+async fn fate(
+    context: &Context,
+    call: Explain,
+    job: Option<&Job>,
+) -> Result<Option<Fate>, WireError> {
     let mut fate = Fate::default();
     fate.subscription.clone_from(&call.subscription);
-    fate.explanation = match messages::explain(context, call).await {
+    fate.explanation = match messages::explain(context, call.clone()).await {
         Err(error) if DELETED.contains(&error.code) => return Ok(None),
         explained => explained?,
     };
+    if let Some(job) = job {
+        job.correct_attempts(context, call, &mut fate.explanation)
+            .await?;
+    }
     Ok(Some(fate))
 }
 

@@ -8,6 +8,7 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{Offset, WireError};
 use millpond_queue::internal::{Collection, FinishedWindow};
 
+use super::identity::Ids;
 use super::tasks::Handler;
 use super::{PAGE_BYTES, query};
 use crate::service::Context;
@@ -21,7 +22,7 @@ properties! {
 }
 
 /// An upper bound on the fields of a finished message, apart from its bytes and its texts.
-const ROW_BYTES: usize = 128;
+const ROW_BYTES: usize = 192;
 
 impl Handler for ListFinished {
     async fn run(self, context: &Context, _: &Caller) -> Result<FinishedPage, WireError> {
@@ -42,6 +43,7 @@ impl Handler for ListFinished {
             Ok((page, bodies))
         });
         let (mut page, bodies) = selected.await?;
+        let ids = Ids::new(context).await?;
 
         // The log is read forward. If the page turns out too large, its lowest offsets are left to the next one.
         let mut reader = BodyReader::new(&context.bodies);
@@ -54,6 +56,7 @@ impl Handler for ListFinished {
                 (message.published_at, message.message) =
                     (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
             }
+            message.id = ids.of(bodies[nth]);
             bytes += bytes_of(&message);
             kept.push_front(message);
             while bytes > PAGE_BYTES

@@ -13,7 +13,7 @@ use millpond_queue::internal::{Queue, StateCounts};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
-use super::command::{Ping, Target};
+use super::command::{ExplainState, Ping, Target};
 use super::{query, run};
 use crate::runner::waiters::{Awaited, Watch};
 use crate::service::ask::stopped;
@@ -188,12 +188,12 @@ async fn look(
         && let Some(subscription) = found.subscription.clone()
     {
         let (topic, offset) = (found.topic.clone(), found.offset);
-        let explain = Explain {
+        let of = Explain {
             topic,
             subscription,
             offset,
         };
-        found.explanation = run(context, caller, explain).await?.value;
+        found.explanation = run(context, caller, ExplainState { of }).await?.value;
     } else {
         run(context, caller, Ping {}).await?;
     }

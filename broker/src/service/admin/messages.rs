@@ -4,14 +4,15 @@ use bytes::Bytes;
 use millpond_protocol::call::{
     Explain, Explanation, FailedAttempt, ListMessages, MessagePage, ReadMessages,
 };
-use millpond_protocol::control::PeekedMessage;
+use millpond_protocol::control::{MessageState, PeekedMessage};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{Offset, Timestamp, WireError};
+use millpond_protocol::{Offset, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{CandidateRow, Collection};
 use millpond_wal::storage::DirStorage;
 
-use super::command::{Page, Peek};
+use super::command::{ExplainState, Page, Peek};
+use super::identity::{Ids, read_job};
 use super::scan::{Scan, search_from};
 use super::tasks::Handler;
 use super::{PAGE_BYTES, push, query, task_counts};
@@ -31,10 +32,11 @@ properties! {
     ReadMessages(c) => query("topic.browse", &[&c.topic], Messages(&c.topic)).reads_log();
     ListMessages(c) => query("message.list", &names(&c.topic, &c.subscription), Messages(&c.topic)).reads_log();
     Explain(c) => query("message.explain", &[&c.topic, &c.subscription], Messages(&c.topic));
+    ExplainState(c) => c.of.properties();
 }
 
 /// An upper bound on the fields of a listed message, apart from its bytes and its error text.
-const ROW_BYTES: usize = 128;
+const ROW_BYTES: usize = 192;
 
 impl Handler for Peek {
     async fn run(self, context: &Context, _: &Caller) -> Result<Page<PeekedMessage>, WireError> {
@@ -64,6 +66,7 @@ impl Handler for ListMessages {
         let limit = self.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut scan = Scan::new(context, search.await?, limit);
         let (mut page, mut bytes) = (MessagePage::default(), 0);
+        let ids = Ids::new(context).await?;
         while page.messages.len() < limit
             && let Some(candidate) = scan.next_match().await?
         {
@@ -82,6 +85,7 @@ impl Handler for ListMessages {
                 (message.published_at, message.message) =
                     (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
             }
+            message.id = ids.of(candidate.body);
             page.messages.push(message);
         }
         page.next = scan.remainder();
@@ -97,28 +101,53 @@ enum Reports {
 }
 
 impl Handler for Explain {
-    /// Explains a message, with what its handlers have reported if `caller` may read the topic.
     async fn run(self, context: &Context, caller: &Caller) -> Result<Explanation, WireError> {
-        let denied = (!caller
-            .limits()
-            .is_none_or(|it| it.allows(Action::Read, Some(&self.topic))))
-        .then(|| self.topic.clone());
-        let mut explanation = explain_as(context, self, Reports::Included).await?;
-        if let Some(topic) = denied {
-            let has_result =
-                explanation.result.take().is_some() || explanation.result_error.is_some();
-            let text =
-                || format!("the token lacks the scope read:{topic}, which reading a result needs");
-            explanation.result_error = has_result.then(text);
-            (explanation.progress, explanation.stacks) = (None, Vec::new());
+        let (mut explanation, body) = explain_to(context, caller, self.clone()).await?;
+        if let Some(body) = body.filter(|_| explanation.state != Some(MessageState::Gone)) {
+            explanation.id = Some(Ids::new(context).await?.of(body));
+            if let Some(job) = read_job(context, caller, body).await {
+                job.correct_attempts(context, self, &mut explanation)
+                    .await?;
+                explanation.task = job.task;
+            }
         }
         Ok(explanation)
     }
 }
 
+impl Handler for ExplainState {
+    async fn run(self, context: &Context, caller: &Caller) -> Result<Explanation, WireError> {
+        Ok(explain_to(context, caller, self.of).await?.0)
+    }
+}
+
+/// An explanation, and the place of its message's body.
+type Explained = (Explanation, Option<(TopicId, Offset)>);
+
+/// Explains a message, with what its handlers have reported if `caller` may read the topic.
+async fn explain_to(
+    context: &Context,
+    caller: &Caller,
+    call: Explain,
+) -> Result<Explained, WireError> {
+    let denied = (!caller
+        .limits()
+        .is_none_or(|it| it.allows(Action::Read, Some(&call.topic))))
+    .then(|| call.topic.clone());
+    let (mut explanation, body) = explain_as(context, call, Reports::Included).await?;
+    if let Some(topic) = denied {
+        let has_result = explanation.result.take().is_some() || explanation.result_error.is_some();
+        let text =
+            || format!("the token lacks the scope read:{topic}, which reading a result needs");
+        explanation.result_error = has_result.then(text);
+        (explanation.progress, explanation.stacks) = (None, Vec::new());
+    }
+    Ok((explanation, body))
+}
+
 /// Explains a message, for a list.
 pub(super) async fn explain(context: &Context, call: Explain) -> Result<Explanation, WireError> {
-    explain_as(context, call, Reports::LeftOut).await
+    Ok(explain_as(context, call, Reports::LeftOut).await?.0)
 }
 
 /// Explains a message. The history of a dead one is read from the log.
@@ -126,7 +155,7 @@ async fn explain_as(
     context: &Context,
     call: Explain,
     reports: Reports,
-) -> Result<Explanation, WireError> {
+) -> Result<Explained, WireError> {
     let origins = context.push_origins.clone();
     let found = query(context, move |queue, now| {
         let (mut explanation, mut place) = (Explanation::default(), None);
@@ -176,7 +205,7 @@ async fn explain_as(
             by.get_or_insert_with(|| fatal.consumer.clone());
         }
     }
-    Ok(explanation)
+    Ok((explanation, place.map(|(_, body, _)| body)))
 }
 
 /// Reads the messages of a peek. A corrupt message is listed with an empty body. The others are copied, so that the

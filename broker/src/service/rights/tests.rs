@@ -1,12 +1,13 @@
 //! Tries every request and every call with every kind of scope.
 
 use millpond_protocol::call::{
-    AnyCall as Call, BulkEdit, CancelJob, Configure, CountMatches, CreateSchedule, DeleteSchedule,
-    Describe, EditAction, EditMessages, Execute, Explain, FindDeadLetters, FindMessages,
-    GroupDeadLetterShapes, GroupDeadLetters, ListFinished, ListKeys, ListMessages, ListReady,
-    ListSchedules, MessageQuery, Method, NewToken, Preview, ReadMessages, ResendDeadLetter,
-    RetirePushSecret, RotatePushSecret, RunSchedule, ScheduleName, ShowJob, ShowLogSpace,
-    ShowMessage, ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule, has_impact,
+    AnyCall as Call, BulkEdit, CancelJob, Configure, ControlTask, CountMatches, CreateSchedule,
+    DeleteSchedule, Describe, EditAction, EditMessages, Execute, Explain, FindDeadLetters,
+    FindDeadLettersWithIds, FindMessages, GroupDeadLetterShapes, GroupDeadLetters, ListFinished,
+    ListKeys, ListMessages, ListReady, ListRunning, ListSchedules, ListTasks, ListWorkers,
+    MessageQuery, Method, NewToken, Preview, ReadMessages, ResendDeadLetter, RetirePushSecret,
+    RotatePushSecret, RunSchedule, ScheduleName, ShowJob, ShowLogSpace, ShowMessage,
+    ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule, has_impact,
 };
 use millpond_protocol::control::Request;
 use millpond_protocol::rules::SubscriptionRules;
@@ -175,6 +176,23 @@ fn calls() -> Vec<(Call, Allowed)> {
     calls
 }
 
+/// Returns the calls that the broker decodes by their numbers.
+#[rustfmt::skip]
+fn numbered_calls() -> Vec<(WireRequest, Allowed)> {
+    fn of<M: Method>(call: &M) -> WireRequest {
+        WireRequest::decode_call(M::NUMBER, &call.encode())
+    }
+    let (mut tasks, mut workers, mut running) = (ListTasks::default(), ListWorkers::default(), ListRunning::default());
+    let mut calls = Vec::from([of(&ShowLogSpace {}), of(&tasks), of(&workers), of(&running)].map(|call| (call, Allowed::Always)));
+    (tasks.topic, workers.topic, running.topic) = (Some(t()), Some(t()), Some(t()));
+    calls.extend([of(&tasks), of(&workers), of(&running)].map(|call| (call, BROWSE)));
+    let mut control = ControlTask::default();
+    (control.topic, control.subscription, control.task, control.paused) = (t(), s(), s(), Some(true));
+    let dead = FindDeadLettersWithIds::from(FindDeadLetters { topic: t(), subscription: s(), ..any() });
+    calls.extend([(of(&control), ADMIN), (of(&dead), READ)]);
+    calls
+}
+
 async fn run(context: &Context, caller: &Caller, request: WireRequest) -> Result<(), WireError> {
     let mut registration = context.register().await.unwrap();
     let session = AdminSession::new(context, caller, registration.id);
@@ -203,8 +221,7 @@ async fn try_everything(context: &Context, caller: &Caller, expected: impl Fn(Al
         let calls = calls()
             .into_iter()
             .map(|(it, allowed)| (WireRequest::of_call(it), allowed));
-        let space = WireRequest::decode_call(ShowLogSpace::NUMBER, &[]);
-        for (mut request, allowed) in requests.chain(calls).chain([(space, Allowed::Always)]) {
+        for (mut request, allowed) in requests.chain(calls).chain(numbered_calls()) {
             if is_preview {
                 request.command.is_preview = true;
                 request.encode = Box::new(|result| WireResponse::Reply(result.map(|_| any())));

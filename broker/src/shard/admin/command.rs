@@ -15,7 +15,9 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Offset, StartAt, SubscriptionConfig, TopicId};
-use millpond_queue::internal::{Declared, MoveView, QueueChange, QueueInfo, QueueRules};
+use millpond_queue::internal::{
+    Declared, MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord,
+};
 
 use super::declared::{Name, Observed};
 pub use crate::shard::operation::Target;
@@ -130,6 +132,7 @@ commands! { $
         DeleteSubscription { at: Target } -> ();
         RotatePushSecret -> PushSecrets, in AnyCall;
         RetirePushSecret -> PushSecrets, in AnyCall;
+        ControlTask -> TaskStatus, by NUMBER;
 
         EditMessages -> Edited, in AnyCall;
         BulkEdit -> JobStatus;
@@ -154,6 +157,9 @@ commands! { $
 
         /// Logs what code has declared for an object that is still as it was `seen`, together with the update that follows.
         Declare { name: Name, seen: Observed, declared: Declared, update: Option<Box<Mutation>> } -> ();
+
+        /// Logs the policies that a worker's registration has changed.
+        StateTasks { at: Target, record: TaskRecord } -> ();
 
         /// The logged part of `NewToken`. The shard sees only the secret's hash.
         StoreToken { name: String, hash: [u8; 32], limits: TokenLimits } -> ();
@@ -209,12 +215,18 @@ commands! { $
         FindMessages -> FoundPage, in AnyCall;
         ListMessages -> MessagePage, in AnyCall;
         Explain -> Explanation, in AnyCall;
+        /// Leaves out the ID and the task, and so spares a read of the message.
+        ExplainState { of: Explain } -> Explanation;
         ListFinished -> FinishedPage, in AnyCall;
         ListKeys -> KeyList, in AnyCall;
         CountMatches -> MatchCount, in AnyCall;
         CountTasks -> TaskCounts, by NUMBER;
+        ListTasks -> TaskPage, by NUMBER;
+        ListWorkers -> WorkerPage, by NUMBER;
+        ListRunning -> RunningPage, by NUMBER;
         ListDeadLetters { at: Target, from: Offset, limit: u32 } -> Page<DeadLetterView>;
         FindDeadLetters -> DeadLettersFound, in AnyCall;
+        FindDeadLettersWithIds -> DeadLettersWithIds, by NUMBER;
         GroupDeadLetters -> DeadLetterGroups, in AnyCall;
         GroupDeadLetterShapes -> DeadLetterGroups, in AnyCall;
         ResendDeadLetter -> Resent, in AnyCall;

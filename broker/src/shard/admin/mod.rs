@@ -20,6 +20,7 @@ mod queues;
 mod schedules;
 pub(crate) mod status;
 pub(crate) mod subscriptions;
+mod tasks;
 mod tokens;
 pub(crate) mod topics;
 
@@ -178,8 +179,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Query::ShowJob(c) => reply(c, queue.job_status(c.job)?),
             Query::ListRedrives(c) => reply(c, jobs::list_redrives(queue, c, limits)),
             Query::ShowRedrive(c) => reply(c, jobs::show_redrive(queue, c.job)?),
-            Query::ListSchedules(c) => reply(c, schedules::list(queue, c, limits, now)?),
-            Query::ShowSchedule(c) => reply(c, schedules::show(queue, &c.schedule, now)?),
+            Query::ListSchedules(c) => reply(c, self.list_schedules(c, limits, now)?),
+            Query::ShowSchedule(c) => reply(c, self.show_schedule(&c.schedule, now)?),
             Query::ListTokens(c) => reply(c, tokens::list(queue, c.after.as_deref(), now)),
             Query::ListTokenNames(c) => reply(c, queue.tokens()),
             Query::DescribeQueue(c) => reply(c, queues::describe(queue, &c.at, limits, now)?),
@@ -210,6 +211,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::DeleteSubscription(c) => subscriptions::delete(queue, &c.at)?.of(c),
             M::RotatePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), rotate_secret)?.of(c),
             M::RetirePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), retire_secret)?.of(c),
+            M::ControlTask(c) => tasks::control(queue, c)?.of(c),
             M::EditMessages(c) => messages::edit(queue, c, name, now)?.of(c),
             M::BulkEdit(c) => jobs::start(queue, c, name, now)?.of(c),
             M::CancelJob(c) => jobs::cancel(queue, c.job)?.of(c),
@@ -224,6 +226,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::RunSchedule(c) => self.run_schedule(&c.schedule, now)?.of(c),
             M::DeleteSchedule(c) => self.delete_schedule(&c.schedule)?.of(c),
             M::Declare(c) => self.declare(c, operator, now)?.of(c),
+            M::StateTasks(c) => Plan::done(Record::Tasks(Box::new(c.record.clone()))).of(c),
             M::StoreToken(c) => tokens::store(c)?.of(c),
             M::RevokeToken(c) => tokens::revoke(queue, &c.name)?.of(c),
             M::CreateQueue(c) => sqs()?.create(c).of(c),

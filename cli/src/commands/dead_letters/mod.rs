@@ -9,16 +9,17 @@ mod search;
 use std::collections::BTreeSet;
 
 use clap::{ArgGroup, Args, Subcommand};
-use millpond_api::json;
+use millpond_api::internal::DeadLetter;
 use millpond_client::{
     BulkEdit, Client, DeadLetterDetails, EditAction, EditResult, Error, ErrorCode, Request,
 };
+use millpond_protocol::call::task_of;
 use millpond_protocol::control::{DeadLetterView, DeadReason, HistoryView};
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
 use millpond_protocol::{MessageView, Offset};
 use serde_json::json;
 
-use self::search::find;
+use self::search::Found;
 use crate::admin::bulk::{self, Extent};
 use crate::admin::change;
 use crate::admin::conditions::{CONDITIONS, ConditionArgs};
@@ -26,7 +27,7 @@ use crate::admin::confirm::ConfirmArgs;
 use crate::args::{DryRunArgs, Kinds, LimitArgs, WaitArgs};
 use crate::failure::Failure;
 use crate::output::table::TEXT_CHARS_MAX;
-use crate::output::{self, Column, Format};
+use crate::output::{self, Column, Format, terminal};
 use crate::values::duration::format_ms;
 use crate::values::{text, timestamp};
 
@@ -148,10 +149,10 @@ pub async fn run(
             subscription,
             offset,
         } => {
-            let letter = find(client, &topic, &subscription, Offset(offset)).await?;
+            let found = search::find_with_id(client, &topic, &subscription, Offset(offset)).await?;
             match format {
-                Format::Json => output::json(&json::DeadLetter::from(&letter)),
-                Format::Human => show(&letter),
+                Format::Json => output::json(&object(&found)),
+                Format::Human => show(&found),
             }
         }
         DeadLettersCommand::Redrive(args) => redrive::run(client, args, format).await,
@@ -250,7 +251,7 @@ async fn has_many(client: &Client, topic: &str, subscription: &str) -> bool {
     view.is_ok_and(|view| view.dead > PURGE_QUICK_MAX)
 }
 
-const COLUMNS: [Column; 9] = [
+const COLUMNS: [Column; 11] = [
     Column::Right("OFFSET"),
     Column::Right("SOURCE"),
     Column::Right("ATTEMPTS"),
@@ -259,10 +260,17 @@ const COLUMNS: [Column; 9] = [
     Column::Text("ERROR"),
     Column::Left("FIRST ATTEMPT"),
     Column::Left("DEAD AT"),
+    Column::Id("ID"),
+    Column::Left("TASK"),
     Column::Text("PAYLOAD"),
 ];
 
-fn row(letter: &DeadLetterView) -> Vec<String> {
+fn object(found: &Found) -> DeadLetter<'_> {
+    DeadLetter::new(&found.details, &found.id)
+}
+
+fn row(found: &Found) -> Vec<String> {
+    let letter = &found.details.letter;
     vec![
         letter.offset.to_string(),
         letter.source_offset.to_string(),
@@ -274,8 +282,15 @@ fn row(letter: &DeadLetterView) -> Vec<String> {
             .first_attempt_at
             .map_or_else(String::new, timestamp::short),
         timestamp::short(letter.dead_at),
+        found.id.clone(),
+        task(&letter.message),
         payload(&letter.message, TEXT_CHARS_MAX),
     ]
+}
+
+/// Returns the task of an encoded message in a form that is safe to print, or else an empty string.
+pub(super) fn task(message: &[u8]) -> String {
+    terminal::printable(task_of(message).unwrap_or_default())
 }
 
 pub(super) fn payload(message: &[u8], max_chars: usize) -> String {
@@ -285,8 +300,9 @@ pub(super) fn payload(message: &[u8], max_chars: usize) -> String {
     }
 }
 
-fn show(DeadLetterDetails { letter, errors }: &DeadLetterDetails) -> Result<(), Failure> {
-    output::fields(&fields(letter))?;
+fn show(found: &Found) -> Result<(), Failure> {
+    let DeadLetterDetails { letter, errors } = &found.details;
+    output::fields(&fields(letter, &found.id))?;
     if letter.history.is_empty() {
         return Ok(());
     }
@@ -294,10 +310,12 @@ fn show(DeadLetterDetails { letter, errors }: &DeadLetterDetails) -> Result<(), 
     history_table(&letter.history, errors)
 }
 
-fn fields(letter: &DeadLetterView) -> Vec<(&'static str, String)> {
+fn fields(letter: &DeadLetterView, id: &str) -> Vec<(&'static str, String)> {
     let source = format!("{} offset {}", letter.source_topic, letter.source_offset);
-    let mut fields = vec![
-        ("offset", letter.offset.to_string()),
+    let mut fields = vec![("offset", letter.offset.to_string())];
+    let identity = [("id", id.to_owned()), ("task", task(&letter.message))];
+    fields.extend(identity.into_iter().filter(|(_, text)| !text.is_empty()));
+    fields.extend([
         ("source", source),
         ("subscription", letter.subscription.clone()),
         ("reason", letter.reason.as_str().to_owned()),
@@ -308,7 +326,7 @@ fn fields(letter: &DeadLetterView) -> Vec<(&'static str, String)> {
         ("releases", letter.releases.to_string()),
         ("redrives", letter.redrives.to_string()),
         ("published", timestamp::rfc3339(letter.published_at)),
-    ];
+    ]);
     if let Some(at) = letter.first_attempt_at {
         fields.push(("first attempt", timestamp::rfc3339(at)));
     }
@@ -326,7 +344,8 @@ fn fields(letter: &DeadLetterView) -> Vec<(&'static str, String)> {
         }
     }
     fields.push(("payload", payload(&letter.message, 1_024)));
-    fields
+    let printable = |(name, value): (_, String)| (name, terminal::printable(&value));
+    fields.into_iter().map(printable).collect()
 }
 
 fn history_table(history: &[HistoryView], errors: &[String]) -> Result<(), Failure> {
@@ -410,7 +429,7 @@ mod tests {
             letter,
             errors: Vec::new(),
         };
-        json::value(&json::DeadLetter::from(&details))
+        millpond_api::json::value(&DeadLetter::new(&details, ""))
     }
 
     #[test]
@@ -442,7 +461,7 @@ mod tests {
         let mut letter = letter(b"hello");
         letter.consumer = "c\x1b[2J".into();
         letter.history[0].consumer.clone_from(&letter.consumer);
-        let fields = fields(&letter).into_iter().map(|(_, value)| value);
+        let fields = fields(&letter, "").into_iter().map(|(_, value)| value);
         let shown: Vec<String> = fields
             .chain(history_row(&letter.history[0], "e\x1b[2J"))
             .collect();

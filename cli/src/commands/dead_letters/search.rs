@@ -9,7 +9,7 @@ use millpond_client::{
 };
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 
-use super::{COLUMNS, parse_reason, row};
+use super::{COLUMNS, object, parse_reason, row};
 use crate::admin::conditions::ConditionArgs;
 use crate::admin::position;
 use crate::args::Kinds;
@@ -58,6 +58,12 @@ enum Grouping {
     Text,
 }
 
+/// A dead letter and its message's ID, which is empty if the broker is too old to report it.
+pub struct Found {
+    pub details: DeadLetterDetails,
+    pub id: String,
+}
+
 impl SearchArgs {
     fn selection(&self, format: Format) -> Result<Selection, Failure> {
         let mut selection = self.conditions.clone().selection(format)?;
@@ -69,8 +75,7 @@ impl SearchArgs {
 pub async fn list(client: &Client, args: &ListArgs, format: Format) -> Result<(), Failure> {
     let selection = args.search_args.selection(format)?;
     let mut pages = Pages::new(format, &COLUMNS);
-    let print =
-        |page: &[_]| pages.print(page, json::DeadLetter::from, |details| row(&details.letter));
+    let print = |page: &[_]| pages.print(page, object, row);
     for_each_page(client, args, &selection, print).await?;
     pages.finish(no_matches(&selection))
 }
@@ -81,10 +86,10 @@ pub async fn export(client: &Client, args: &ListArgs, format: Format) -> Result<
     // On a terminal, the spinner would be mixed with the output.
     let progress = (!io::stdout().is_terminal()).then(|| progress::spinner(format, "exporting"));
     let mut count = 0;
-    let print = |page: &[DeadLetterDetails]| {
+    let print = |page: &[Found]| {
         let lines = page
             .iter()
-            .map(|details| json::value(&json::DeadLetter::from(details)).to_string() + "\n");
+            .map(|found| json::value(&object(found)).to_string() + "\n");
         count += page.len();
         if let Some(progress) = &progress {
             progress.set_message(format!("exported {count}"));
@@ -135,10 +140,20 @@ pub async fn find(
     subscription: &str,
     offset: Offset,
 ) -> Result<DeadLetterDetails, Failure> {
+    let found = find_with_id(client, topic, subscription, offset).await?;
+    Ok(found.details)
+}
+
+pub async fn find_with_id(
+    client: &Client,
+    topic: &str,
+    subscription: &str,
+    offset: Offset,
+) -> Result<Found, Failure> {
     let (letters, _) = page(client, (topic, subscription), &Selection::all(), offset, 1).await?;
     let found = letters
         .into_iter()
-        .find(|details| details.letter.offset == offset);
+        .find(|one| one.details.letter.offset == offset);
     found.ok_or(Failure::NoSuchDeadLetter(offset.0))
 }
 
@@ -146,13 +161,13 @@ async fn for_each_page(
     client: &Client,
     args: &ListArgs,
     selection: &Selection,
-    mut print: impl FnMut(&[DeadLetterDetails]) -> Result<(), Failure>,
+    mut print: impl FnMut(&[Found]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let search = &args.search_args;
     let names = (&*search.topic, &*search.subscription);
     let first_from = async |mut from: Offset| loop {
         let (letters, next) = page(client, names, &Selection::all(), from, 1).await?;
-        match (letters.first(), next) {
+        match (letters.first().map(|one| &one.details), next) {
             (None, Some(next)) => from = next,
             (first, _) => return Ok(first.map(|one| (one.letter.offset, one.letter.dead_at))),
         }
@@ -182,8 +197,8 @@ async fn page(
     selection: &Selection,
     from: Offset,
     limit: u32,
-) -> Result<(Vec<DeadLetterDetails>, Option<Offset>), Error> {
-    match client
+) -> Result<(Vec<Found>, Option<Offset>), Error> {
+    let (letters, ids, next) = match client
         .find_dead_letters(topic, subscription, selection, from, limit)
         .await
     {
@@ -195,13 +210,17 @@ async fn page(
                 letter,
                 errors: Vec::new(),
             };
-            Ok((
-                page.letters.into_iter().map(details).collect(),
-                page.more.then_some(page.next),
-            ))
+            let letters = page.letters.into_iter().map(details).collect();
+            (letters, Vec::new(), page.more.then_some(page.next))
         }
-        found => found.map(|found| (found.letters, found.next)),
-    }
+        found => found.map(|found| (found.letters, found.ids, found.next))?,
+    };
+    let mut ids = ids.into_iter();
+    let found = |details| Found {
+        details,
+        id: ids.next().unwrap_or_default(),
+    };
+    Ok((letters.into_iter().map(found).collect(), next))
 }
 
 fn no_matches(selection: &Selection) -> &'static str {

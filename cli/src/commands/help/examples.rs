@@ -18,6 +18,41 @@ pub const ALL: &[(&str, &[&str])] = &[
         "millpond send orders 'order 1'",
         "millpond receive orders billing --limit 1",
     ]),
+    ("task", &[
+        "millpond task list",
+        "millpond task show charge",
+        "millpond task pause charge",
+    ]),
+    ("task list", &[
+        "# Which tasks are slowest?",
+        "millpond task list --sort slowest -n 5",
+        "# Which fail, with what, and since when?",
+        "millpond task list --failing",
+    ]),
+    ("task show", &[
+        "millpond task show charge",
+        "# Two queues have a task of this name",
+        "millpond task show cleanup --queue reports --span day",
+    ]),
+    ("task pause", &[
+        "millpond task pause charge",
+        "# Hold the jobs of a task that is yet to be deployed",
+        "millpond task pause refund --queue tasks --new",
+    ]),
+    ("task resume", &["millpond task resume charge"]),
+    ("task limit", &[
+        "millpond task limit sync_contact --rate 10/s --max-in-flight 4",
+        "# Follow the code again",
+        "millpond task limit sync_contact --reset",
+    ]),
+    ("task retry", &[
+        "# The bug is fixed: retry everything that has failed",
+        "millpond task retry charge --waiting",
+        "# Count the dead letters with one error",
+        "millpond task retry charge --error-contains timeout --dry-run",
+    ]),
+    ("task running", &["millpond task running", "millpond task running export -n 10"]),
+    ("task workers", &["millpond task workers", "millpond task workers export"]),
     ("schedule", &[
         "millpond schedule create report jobs --cron '0 9 * * 1-5' 'daily report'",
         "millpond schedule list",

@@ -6,7 +6,7 @@ use millpond_client::{Client, Explanation, FailedAttempt, Offset, Timestamp, Wai
 
 use crate::failure::Failure;
 use crate::output::table::TEXT_CHARS_MAX;
-use crate::output::{self, Column, Format};
+use crate::output::{self, Column, Format, terminal};
 use crate::values::duration::format_ms;
 use crate::values::{text, timestamp};
 
@@ -29,6 +29,9 @@ pub async fn run(
         state => state,
     };
     let mut fields = vec![("state", state.to_owned())];
+    fields.extend(explanation.id.clone().map(|id| ("id", id)));
+    let task = explanation.task.as_deref();
+    fields.extend(task.map(|name| ("task", terminal::printable(name))));
     if let Some(at) = explanation.finished_at {
         fields.push(("finished", when(at, explanation.finished_by.as_deref())));
     }

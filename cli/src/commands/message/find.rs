@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use millpond_api::json::{self, Named};
+use millpond_api::internal as json;
+use millpond_api::json::Named;
 use millpond_client::{
     Client, Explanation, Filter, FoundMessage, MessageQuery, MessageState, Selection,
 };
@@ -12,7 +13,7 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 
 use crate::admin::conditions::ContentArgs;
 use crate::args::Kinds;
-use crate::commands::dead_letters::payload;
+use crate::commands::dead_letters::{payload, task};
 use crate::failure::Failure;
 use crate::output::pages::Pages;
 use crate::output::table::TEXT_CHARS_MAX;
@@ -126,7 +127,7 @@ fn print(
     }
 }
 
-const COLUMNS: [Column; 11] = [
+const COLUMNS: [Column; 13] = [
     Column::Left("TOPIC"),
     Column::Right("OFFSET"),
     Column::Left("SUBSCRIPTION"),
@@ -137,6 +138,8 @@ const COLUMNS: [Column; 11] = [
     Column::Text("BY"),
     Column::Text("LAST ERROR"),
     Column::Text("KEY"),
+    Column::Id("ID"),
+    Column::Left("TASK"),
     Column::Text("PAYLOAD"),
 ];
 
@@ -155,6 +158,8 @@ fn rows(found: &FoundMessage, filters: &Filters) -> Vec<Vec<String>> {
             by,
             error,
             text::short(key, TEXT_CHARS_MAX),
+            found.id.clone(),
+            task(&found.message),
             payload(&found.message, TEXT_CHARS_MAX),
         ]
     };

@@ -2,13 +2,14 @@
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use millpond_api::json;
+use millpond_api::internal as json;
 use millpond_client::{Client, FinishedMessage, MessageOutcome, Offset};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 
 use super::explain::no_history_text;
 use crate::args::Kinds;
-use crate::commands::dead_letters::payload;
+use crate::commands::dead_letters::{payload, task};
+use crate::commands::task::parse_task;
 use crate::failure::Failure;
 use crate::output::pages::Pages;
 use crate::output::table::TEXT_CHARS_MAX;
@@ -22,6 +23,9 @@ pub struct FinishedArgs {
     /// Select by outcome.
     #[arg(long, value_parser = outcome())]
     outcome: Option<MessageOutcome>,
+    /// Select by task.
+    #[arg(long, value_parser = parse_task)]
+    task: Option<String>,
     /// List only the messages below this offset.
     #[arg(long, value_name = "OFFSET")]
     before: Option<u64>,
@@ -34,10 +38,14 @@ pub async fn run(client: &Client, args: FinishedArgs, format: Format) -> Result<
     let (mut before, mut left) = (args.before.map(Offset), args.limit.unwrap_or(u64::MAX));
     let mut pages = Pages::new(format, &COLUMNS);
     loop {
-        let rows = left.min(PAGE_ROWS_MAX.into()) as u32;
-        let page = client
+        let wanted = args.task.as_ref().map_or(left, |_| u64::MAX);
+        let rows = wanted.min(PAGE_ROWS_MAX.into()) as u32;
+        let mut page = client
             .finished_messages(&args.topic, &args.subscription, args.outcome, before, rows)
             .await?;
+        if let Some(task) = &args.task {
+            page.keep_task(task, left.try_into().unwrap_or(usize::MAX));
+        }
         pages.print(&page.messages, json::FinishedMessage::from, row)?;
         (before, left) = (page.next, left.saturating_sub(page.messages.len() as u64));
         if before.is_none() || left == 0 {
@@ -59,13 +67,15 @@ fn outcome() -> impl TypedValueParser<Value = MessageOutcome> {
         .map(|name| MessageOutcome::from_name(&name).unwrap_or_default())
 }
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 9] = [
     Column::Right("OFFSET"),
     Column::Left("OUTCOME"),
     Column::Left("FINISHED"),
     Column::Left("BY"),
     Column::Right("FAILURES"),
     Column::Text("ERROR"),
+    Column::Id("ID"),
+    Column::Left("TASK"),
     Column::Text("PAYLOAD"),
 ];
 
@@ -78,6 +88,8 @@ fn row(message: &FinishedMessage) -> Vec<String> {
         text::short(by.as_bytes(), TEXT_CHARS_MAX),
         message.failures.to_string(),
         text::short(message.error.as_bytes(), TEXT_CHARS_MAX),
+        message.id.clone(),
+        task(&message.message),
         payload(&message.message, TEXT_CHARS_MAX),
     ]
 }

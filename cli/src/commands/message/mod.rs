@@ -8,7 +8,7 @@ mod postponed;
 mod tasks;
 
 use clap::{Args, Subcommand, ValueEnum};
-use millpond_api::json;
+use millpond_api::internal as json;
 use millpond_client::{
     Client, Edit, EditAction, ListedMessage, Offset, PendingState, Selection, StartAt, Timestamp,
 };
@@ -16,7 +16,7 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 
 use self::edit::{EditArgs, RunAgainArgs};
 use self::find::FindArgs;
-use super::dead_letters::payload;
+use super::dead_letters::{payload, task};
 use crate::admin::conditions::ConditionArgs;
 use crate::admin::position;
 use crate::args::{Kinds, parse_time};
@@ -44,6 +44,8 @@ pub enum MessageCommand {
     /// List the finished messages of a subscription that its topic retains, newest first.
     Finished(finished::FinishedArgs),
     /// Count a subscription's unfinished messages and dead letters by task and state.
+    ///
+    /// It reads every message. `millpond task list` shows more, and is faster for a queue of tasks.
     Tasks(tasks::TasksArgs),
     /// Show a message's state and failures, and its outcome or every reason why it is waiting.
     #[command(visible_aliases = ["why", "show"])]
@@ -182,13 +184,15 @@ async fn list(
     Ok(())
 }
 
-const COLUMNS: [Column; 7] = [
+const COLUMNS: [Column; 9] = [
     Column::Right("OFFSET"),
     Column::Left("STATE"),
     Column::Left("DUE"),
     Column::Right("FAILURES"),
     Column::Right("CODE"),
     Column::Text("ERROR"),
+    Column::Id("ID"),
+    Column::Left("TASK"),
     Column::Text("PAYLOAD"),
 ];
 
@@ -202,6 +206,8 @@ fn row(message: &ListedMessage) -> Vec<String> {
             .code
             .map_or_else(String::new, |code| code.to_string()),
         text::short(message.error.as_bytes(), TEXT_CHARS_MAX),
+        message.id.clone(),
+        task(&message.message),
         payload(&message.message, TEXT_CHARS_MAX),
     ]
 }

@@ -90,10 +90,11 @@ impl<'a> Records<'a> {
 
     /// Names each field that is left in `object`, the first time that it occurs.
     fn warn_of_ignored(&mut self, object: &Object, line: u64, mut warn: impl FnMut(String)) {
-        for name in object
-            .keys()
-            .filter(|name| !EXPORT_FIELDS.contains(&name.as_str()))
-        {
+        let is_listed = object.contains_key("offset") && object.contains_key("published_at");
+        let is_exported = |name: &str| {
+            EXPORT_FIELDS.contains(&name) || (is_listed && IDENTITY_FIELDS.contains(&name))
+        };
+        for name in object.keys().filter(|name| !is_exported(name)) {
             let name = text::short(name.as_bytes(), NAME_CHARS_MAX);
             if self.ignored.len() > IGNORED_NAMED_MAX || !self.ignored.insert(name.clone()) {
                 continue;
@@ -301,6 +302,9 @@ fn wrong_type(field: &str, expected: &'static str) -> InputError {
 /// The number of ignored fields that get a warning, and the length to which their names are cut.
 const IGNORED_NAMED_MAX: usize = 100;
 const NAME_CHARS_MAX: usize = 100;
+
+/// These are ignored silently only in a line from a listing. In any other, their author may expect them to have an effect.
+const IDENTITY_FIELDS: [&str; 2] = ["id", "task"];
 
 /// Fields that `receive`, `peek` and `dead-letters` print about a message's history. They are ignored silently.
 const EXPORT_FIELDS: &[&str] = &[

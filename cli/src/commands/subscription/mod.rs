@@ -4,11 +4,11 @@ mod keys;
 mod push_secret;
 mod settings;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use millpond_api::internal::{FullLedger, SubscriptionReport};
 use millpond_api::json;
 use millpond_api::settings::{Spelling, SubscriptionSettings, stored_warning};
-use millpond_client::{Client, DeclaredSetting, Request, SubscriptionDetails};
+use millpond_client::{Client, DeclaredSetting, ListTasks, Request, SubscriptionDetails};
 use millpond_protocol::StartAt;
 use millpond_protocol::call::UNMATCHED_REPORTED_MIN;
 use millpond_protocol::control::SubscriptionView;
@@ -18,10 +18,14 @@ use crate::admin::confirm::ConfirmArgs;
 use crate::admin::settings::SETTINGS;
 use crate::admin::{change, details, existence, position, replay};
 use crate::args::LimitArgs;
+use crate::commands::task::{self, Switch, TaskArgs};
 use crate::failure::Failure;
 use crate::output::{self, Column, Format};
 use crate::values::duration::format_ms;
 use crate::values::{size, text, timestamp};
+
+/// The attempts that the libraries declare for a queue of tasks, so that only the limit of each task counts.
+const ATTEMPTS_OF_TASKS: u32 = 65_535;
 
 #[derive(Debug, Subcommand)]
 pub enum SubscriptionCommand {
@@ -45,9 +49,9 @@ pub enum SubscriptionCommand {
     /// A queue subscription has its secret before it has a URL, so the endpoint can be set up first.
     PushSecret(push_secret::PushSecretArgs),
     /// Stop delivering messages until the subscription is resumed. Uses up no attempts.
-    Pause { topic: String, name: String },
+    Pause(SwitchArgs),
     /// Resume delivering messages.
-    Resume { topic: String, name: String },
+    Resume(SwitchArgs),
     /// Move a subscription to a position. Earlier messages are skipped, and later acknowledged ones are delivered again.
     Seek {
         topic: String,
@@ -68,6 +72,15 @@ pub enum SubscriptionCommand {
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct SwitchArgs {
+    topic: String,
+    name: String,
+    /// Only this task, as `millpond task` does.
+    #[arg(long, value_parser = task::parse_task)]
+    task: Option<String>,
 }
 
 /// Runs a `subscription` subcommand.
@@ -106,20 +119,14 @@ pub async fn run(
                     let report = SubscriptionReport::new(object, &all.declared, all.runnable);
                     output::json(&FullLedger::within(&report, ledger))
                 }
-                Format::Human => show(&all),
+                Format::Human => show(&all, &attempts(client, &all).await),
             }
         }
         SubscriptionCommand::Keys(args) => keys::run(&args, client, format).await,
         SubscriptionCommand::Update(args) => settings::update(&args, client, format).await,
         SubscriptionCommand::PushSecret(args) => push_secret::run(&args, client, format).await,
-        SubscriptionCommand::Pause { topic, name } => {
-            client.pause_subscription(&topic, &name).await?;
-            output::done(format, &format!("paused subscription {topic}/{name}"))
-        }
-        SubscriptionCommand::Resume { topic, name } => {
-            client.resume_subscription(&topic, &name).await?;
-            output::done(format, &format!("resumed subscription {topic}/{name}"))
-        }
+        SubscriptionCommand::Pause(args) => switch(client, args, Switch::Pause, format).await,
+        SubscriptionCommand::Resume(args) => switch(client, args, Switch::Resume, format).await,
         SubscriptionCommand::Seek {
             topic,
             name,
@@ -160,6 +167,49 @@ pub async fn run(
     }
 }
 
+async fn switch(
+    client: &Client,
+    args: SwitchArgs,
+    to: Switch,
+    format: Format,
+) -> Result<(), Failure> {
+    let SwitchArgs { topic, name, task } = args;
+    let verb = match (task, to) {
+        (Some(task), _) => {
+            return task::switch(client, TaskArgs::new(topic, name, task), to, format).await;
+        }
+        (None, Switch::Pause) => client
+            .pause_subscription(&topic, &name)
+            .await
+            .map(|_| "paused")?,
+        (None, Switch::Resume) => client
+            .resume_subscription(&topic, &name)
+            .await
+            .map(|_| "resumed")?,
+    };
+    output::done(format, &format!("{verb} subscription {topic}/{name}"))
+}
+
+/// Describes the limit on attempts. In a queue of tasks, the setting only caps the limits of the tasks.
+async fn attempts(client: &Client, all: &SubscriptionDetails) -> String {
+    let (view, limit) = (&all.view, all.view.config.max_attempts);
+    let mut query = ListTasks::default();
+    (query.topic, query.subscription) = (Some(view.topic.clone()), Some(view.name.clone()));
+    query.limit = 1;
+    let has_tasks = client.tasks(&query).await.is_ok_and(|page| page.total > 0);
+    // This also finds the queues of workers that do not register, and needs no right to see tasks.
+    let has_tasks = has_tasks || all.declared.iter().any(lifts_attempts);
+    match (has_tasks, u32::from(limit) == ATTEMPTS_OF_TASKS) {
+        (false, _) => limit.to_string(),
+        (true, true) => "set by each task".to_owned(),
+        (true, false) => format!("set by each task, but at most {limit}"),
+    }
+}
+
+fn lifts_attempts(setting: &DeclaredSetting) -> bool {
+    setting.name == "max_attempts" && setting.value == ATTEMPTS_OF_TASKS.to_string()
+}
+
 /// Formats subscriptions as a table.
 pub fn table(views: &[SubscriptionView]) -> String {
     let columns = [
@@ -197,7 +247,7 @@ const fn mode(view: &SubscriptionView) -> &'static str {
     }
 }
 
-fn show(all: &SubscriptionDetails) -> Result<(), Failure> {
+fn show(all: &SubscriptionDetails, attempts: &str) -> Result<(), Failure> {
     let SubscriptionDetails {
         view,
         rules,
@@ -240,6 +290,7 @@ fn show(all: &SubscriptionDetails) -> Result<(), Failure> {
             .iter()
             .flat_map(|lanes| details::lane_fields(lanes, rules)),
     );
+    fields.push(("max attempts", attempts.to_owned()));
     fields.extend(policy(&view.config));
     let rules = details::rule_fields(&SubscriptionSettings {
         config: view.config.clone(),
@@ -250,6 +301,11 @@ fn show(all: &SubscriptionDetails) -> Result<(), Failure> {
     fields.extend(rules);
     for setting in declared {
         let DeclaredSetting { name, value, .. } = setting;
+        let value = if lifts_attempts(setting) {
+            "set by each task"
+        } else {
+            value
+        };
         let state = match setting.state.as_str() {
             "overridden" => " (overridden; set this value to follow the code again)",
             "refused" => " (refused; the worker's log has the reason)",
@@ -277,10 +333,9 @@ fn show(all: &SubscriptionDetails) -> Result<(), Failure> {
     output::fields(&fields)
 }
 
-fn policy(config: &SubscriptionConfig) -> [(&'static str, String); 9] {
+fn policy(config: &SubscriptionConfig) -> [(&'static str, String); 8] {
     let none = || "none".to_owned();
     [
-        ("max attempts", config.max_attempts.to_string()),
         ("max deliveries", config.max_deliveries.to_string()),
         ("max age", config.max_age_ms.map_or_else(none, format_ms)),
         ("max in flight", config.max_in_flight.to_string()),
@@ -295,7 +350,8 @@ fn policy(config: &SubscriptionConfig) -> [(&'static str, String); 9] {
     ]
 }
 
-fn backoff(backoff: &Backoff) -> String {
+/// Describes a backoff in words.
+pub fn backoff(backoff: &Backoff) -> String {
     match backoff {
         Backoff::Exponential {
             initial_ms,

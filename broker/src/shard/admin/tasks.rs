@@ -1,0 +1,69 @@
+//! Pauses, resumes and limits tasks.
+
+use millpond_parse::rate::format_per_day;
+use millpond_protocol::call::{ControlTask, TaskStatus};
+use millpond_protocol::limits::NAME_BYTES_MAX;
+use millpond_protocol::{ErrorCode, WireError};
+use millpond_queue::internal::{Queue, TaskView};
+use serde_json::{Value, json};
+
+use super::properties::{given, properties};
+use super::{Plan, Planned, subscriptions};
+
+properties! {
+    ControlTask(c) => {
+        let name = match c.paused.filter(|_| !changes_limits(c)) {
+            Some(true) => "task.pause",
+            Some(false) => "task.resume",
+            None => "task.limit",
+        };
+        action(name, &[&c.topic, &c.subscription], On(Admin, &c.topic)).with(detail(c))
+    };
+}
+
+pub(super) fn control<'a>(queue: &Queue, call: &ControlTask) -> Planned<'a, TaskStatus> {
+    // Even an empty control would turn its subscription into a queue of tasks for good.
+    if call.paused.is_none() && !changes_limits(call) {
+        let text = "the control changes nothing; give paused, rate, max_in_flight or reset";
+        return Err(WireError::new(ErrorCode::Malformed, text));
+    }
+    let id = subscriptions::find(queue, &call.topic, &call.subscription)?;
+    let record = queue.control_task_record(id, call)?;
+    // A task without jobs, workers or controls may have no row.
+    let mut idle = TaskStatus::default();
+    (idle.topic, idle.subscription) = (call.topic.clone(), call.subscription.clone());
+    idle.task = Some(call.task.clone());
+    Ok(Plan::new(record, move |queue, now, _| {
+        let view = TaskView {
+            task: idle.task.as_deref(),
+            ..TaskView::default()
+        };
+        let found = queue.task_statuses(id, &view, now).pop();
+        Ok(found.unwrap_or(idle))
+    }))
+}
+
+const fn changes_limits(call: &ControlTask) -> bool {
+    call.reset
+        || call.rate_per_day.is_some()
+        || call.burst.is_some()
+        || call.max_in_flight.is_some()
+}
+
+/// Returns the changes for the audit log. A limit that is removed appears as `none`.
+fn detail(call: &ControlTask) -> Value {
+    let rate = call.rate_per_day.map(|per_day| match per_day {
+        0 => "none".to_owned(),
+        _ => format_per_day(per_day),
+    });
+    let max_in_flight = call.max_in_flight.map(|limit| match limit {
+        0 => json!("none"),
+        _ => json!(limit),
+    });
+    // The name has not been checked yet.
+    let task: String = call.task.chars().take(NAME_BYTES_MAX).collect();
+    given(json!({
+        "task": task, "paused": call.paused, "rate": rate, "burst": call.burst, "max_in_flight": max_in_flight,
+        "reset": call.reset.then_some(true),
+    }))
+}

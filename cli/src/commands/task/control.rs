@@ -1,0 +1,132 @@
+//! `millpond task pause`, `resume` and `limit`.
+//!
+//! The broker takes a control for any name. So these commands first find the task, unless `--new` says that it is yet to
+//! be deployed.
+
+use clap::{ArgGroup, Args};
+use millpond_api::internal::{self as json, parse_task_concurrency, parse_task_rate};
+use millpond_client::{Client, ControlTask, ListTasks, TaskStatus};
+
+use super::find::TaskArgs;
+use super::words::{self, full_name};
+use crate::admin::change::counted;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+#[derive(Debug, Args)]
+pub struct SwitchArgs {
+    #[command(flatten)]
+    task: TaskArgs,
+    /// Accept a name that the broker does not know yet, such as that of a task that is about to be deployed.
+    #[arg(long, requires = "queue")]
+    new: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("limits").required(true).multiple(true).args(["rate", "max_in_flight", "reset"])))]
+pub struct LimitTaskArgs {
+    #[command(flatten)]
+    target: SwitchArgs,
+    /// The most jobs to start in a period, as in `10/s` or `500/day`, or `none`.
+    #[arg(short, long, value_name = "RATE", value_parser = parse_task_rate)]
+    rate: Option<u64>,
+    /// The most jobs to start at once under that rate [default: one second's worth].
+    #[arg(long, value_name = "N", requires = "rate", value_parser = clap::value_parser!(u32).range(1..))]
+    burst: Option<u32>,
+    /// The most jobs that run at once on all workers together, or `none`.
+    #[arg(long, visible_alias = "concurrency", value_name = "N", value_parser = parse_task_concurrency)]
+    max_in_flight: Option<u32>,
+    /// Return to the limits in the code.
+    #[arg(long)]
+    reset: bool,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Switch {
+    Pause,
+    Resume,
+}
+
+impl SwitchArgs {
+    pub(super) async fn run(
+        &self,
+        client: &Client,
+        to: Switch,
+        format: Format,
+    ) -> Result<(), Failure> {
+        let mut control = self.control(client, format).await?;
+        control.paused = Some(to == Switch::Pause);
+        let task = client.control_task(&control).await?;
+        let sentence = match to {
+            Switch::Resume => format!("resumed {}", full_name(&task)),
+            Switch::Pause if task.running == 0 => format!("paused {}", full_name(&task)),
+            Switch::Pause => format!(
+                "paused {}; its {} will finish",
+                full_name(&task),
+                counted(task.running, "running job")
+            ),
+        };
+        report(&task, &sentence, format)?;
+        if to == Switch::Resume {
+            warn_if_queue_is_paused(client, &task, format).await;
+        }
+        Ok(())
+    }
+
+    /// Returns a control of the task that changes nothing yet.
+    async fn control(&self, client: &Client, format: Format) -> Result<ControlTask, Failure> {
+        let mut control = ControlTask::default();
+        self.task.name().clone_into(&mut control.task);
+        (control.topic, control.subscription) = match self.task.queue().filter(|_| self.new) {
+            Some((topic, subscription)) => (topic.to_owned(), subscription.to_owned()),
+            None => {
+                let (task, _) = self.task.find(client, ListTasks::default(), format).await?;
+                (task.topic, task.subscription)
+            }
+        };
+        Ok(control)
+    }
+}
+
+/// Pauses or resumes a task that the broker knows.
+pub async fn switch(
+    client: &Client,
+    task: TaskArgs,
+    to: Switch,
+    format: Format,
+) -> Result<(), Failure> {
+    SwitchArgs { task, new: false }
+        .run(client, to, format)
+        .await
+}
+
+pub async fn limit(client: &Client, args: &LimitTaskArgs, format: Format) -> Result<(), Failure> {
+    let mut control = args.target.control(client, format).await?;
+    (control.rate_per_day, control.burst) = (args.rate, args.burst);
+    (control.max_in_flight, control.reset) = (args.max_in_flight, args.reset);
+    let task = client.control_task(&control).await?;
+    let (rate, running) = (words::rate(&task), words::max_in_flight(&task));
+    let sentence = format!(
+        "set the limits of {}: rate {rate}; max in flight {running}",
+        full_name(&task)
+    );
+    report(&task, &sentence, format)
+}
+
+/// Warns if the task's jobs cannot start because its whole queue is paused. A look-up that fails is left out.
+pub(super) async fn warn_if_queue_is_paused(client: &Client, task: &TaskStatus, format: Format) {
+    let view = client.subscription(&task.topic, &task.subscription).await;
+    if view.is_ok_and(|view| view.paused) {
+        let queue = words::queue_name(&task.topic, &task.subscription);
+        let text =
+            format!("the whole queue is paused; `millpond subscription resume {queue}` resumes it");
+        output::warn(format, text);
+    }
+}
+
+fn report(task: &TaskStatus, sentence: &str, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json => output::json(&json::TaskStatus::from(task)),
+        Format::Human => output::line(sentence),
+    }
+}

@@ -1,0 +1,298 @@
+//! Loads the tasks of some queues, and finds one by its name.
+//!
+//! The broker keeps rows only for queues of tasks. For another subscription that the user has named, it reads and counts
+//! the messages instead, so that the tasks of workers that do not register can be listed, paused and retried too.
+
+use std::collections::BTreeSet;
+
+use clap::Args;
+use millpond_client::{
+    Client, Error, ErrorCode, ListTasks, TaskCount, TaskPage, TaskStatus, Timestamp,
+};
+use millpond_protocol::limits::NAME_BYTES_MAX;
+use millpond_protocol::name;
+
+use super::words::queue_name;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// The subscription that the libraries give every queue.
+const RUN: &str = "run";
+/// The maximum number of names that an error suggests.
+const SUGGESTIONS_MAX: usize = 5;
+
+// The queues that a command concerns. A doc comment here would replace the help text of the commands.
+#[derive(Clone, Debug, Args)]
+pub struct QueueArgs {
+    /// Only this queue: a topic, or TOPIC/SUBSCRIPTION [default: all that the token may read or consume].
+    #[arg(long, value_name = "QUEUE", value_parser = parse_queue)]
+    queue: Option<Queue>,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(mut_arg("queue", |arg| arg.help("The task's queue, if several have a task of this name: a topic, or TOPIC/SUBSCRIPTION")))]
+pub struct TaskArgs {
+    /// The name of the task.
+    #[arg(value_parser = parse_task)]
+    task: String,
+    #[command(flatten)]
+    queues: QueueArgs,
+}
+
+#[derive(Clone, Debug)]
+struct Queue {
+    topic: String,
+    subscription: Option<String>,
+}
+
+impl QueueArgs {
+    /// Returns the topic and the subscription for a call.
+    pub(super) fn names(&self) -> (Option<String>, Option<String>) {
+        match self.queue.clone() {
+            Some(queue) => (Some(queue.topic), queue.subscription),
+            None => (None, None),
+        }
+    }
+
+    /// Returns all pages of the tasks that `query` selects in these queues.
+    pub(super) async fn load(
+        &self,
+        client: &Client,
+        mut query: ListTasks,
+    ) -> Result<TaskPage, Error> {
+        (query.topic, query.subscription) = self.names();
+        let (mut all, mut seen) = (TaskPage::default(), BTreeSet::new());
+        loop {
+            let page = client.tasks(&query).await?;
+            (all.total, all.now) = (page.total, page.now);
+            let is_empty = page.tasks.is_empty();
+            query.skip += page.tasks.len() as u32;
+            // A new task shifts the pages, which then repeat a row.
+            let is_new = |task: &TaskStatus| {
+                seen.insert((
+                    queue_name(&task.topic, &task.subscription),
+                    task.task.clone(),
+                ))
+            };
+            all.tasks.extend(page.tasks.into_iter().filter(is_new));
+            if is_empty || u64::from(query.skip) >= all.total {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Returns all tasks of these queues. If one queue is named and the broker has no rows for it, it counts the jobs.
+    pub(super) async fn load_or_count(
+        &self,
+        client: &Client,
+        query: ListTasks,
+        format: Format,
+    ) -> Result<TaskPage, Failure> {
+        let (loaded, named) = (self.load(client, query).await, self.one());
+        let (topic, subscription) = match (loaded, named) {
+            (Ok(TaskPage { total: 0, .. }) | Err(Error::Version(_)), Some(names)) => names,
+            (loaded, _) => return Ok(loaded?),
+        };
+        let counts = match client.count_tasks(topic, subscription).await {
+            // The user has not named this subscription.
+            Err(error)
+                if self.names().1.is_none()
+                    && error.code() == Some(ErrorCode::UnknownSubscription) =>
+            {
+                Vec::new()
+            }
+            counts => counts?,
+        };
+        if !counts.is_empty() {
+            let text = format!(
+                "no worker has registered its tasks with {topic}/{subscription}, so the broker knows only the numbers of its jobs"
+            );
+            output::warn(format, text);
+        }
+        let mut page = TaskPage::default();
+        let counted = counts.into_iter();
+        page.tasks = counted
+            .map(|count| of_count(topic, subscription, count))
+            .collect();
+        Ok(page)
+    }
+
+    /// Returns the tasks of this name, of which there is at least one.
+    pub(super) async fn find_all(
+        &self,
+        client: &Client,
+        name: &str,
+        mut query: ListTasks,
+        format: Format,
+    ) -> Result<TaskPage, Failure> {
+        query.task = Some(name.to_owned());
+        match self.load(client, query).await {
+            Ok(TaskPage { total: 0, .. }) | Err(Error::Version(_)) => {}
+            found => return Ok(found?),
+        }
+        let mut page = self
+            .load_or_count(client, ListTasks::default(), format)
+            .await?;
+        let is_named = |task: &TaskStatus| task.task.as_deref() == Some(name);
+        if !page.tasks.iter().any(is_named) {
+            return Err(self.unknown(name, &page.tasks));
+        }
+        page.tasks.retain(is_named);
+        Ok(page)
+    }
+
+    /// Returns the one subscription that the option stands for, if it is given.
+    fn one(&self) -> Option<(&str, &str)> {
+        let queue = self.queue.as_ref()?;
+        Some((&queue.topic, queue.subscription.as_deref().unwrap_or(RUN)))
+    }
+
+    fn unknown(&self, name: &str, known: &[TaskStatus]) -> Failure {
+        let names = known.iter().filter_map(|task| task.task.as_deref());
+        let similar = Vec::from_iter(similar(name, names).iter().map(|name| format!("{name:?}")));
+        let advice = match (&*similar, &self.queue) {
+            ([], None) => {
+                "`millpond task list` shows the tasks; if its workers do not register, give --queue"
+                    .to_owned()
+            }
+            ([], Some(_)) => "`millpond task list` shows the tasks".to_owned(),
+            _ => format!("did you mean {}?", similar.join(" or ")),
+        };
+        let place = if self.queue.is_some() {
+            " in this queue"
+        } else {
+            ""
+        };
+        Failure::NoSuchTask(format!(
+            "the broker knows no task {name:?}{place}; {advice}"
+        ))
+    }
+}
+
+impl TaskArgs {
+    /// Names a task of one subscription.
+    #[must_use]
+    pub fn new(topic: String, subscription: String, task: String) -> Self {
+        let subscription = Some(subscription);
+        let queue = Some(Queue {
+            topic,
+            subscription,
+        });
+        Self {
+            task,
+            queues: QueueArgs { queue },
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.task
+    }
+
+    /// Returns the task and the broker's time. Fails unless exactly one queue has it.
+    pub(super) async fn find(
+        &self,
+        client: &Client,
+        query: ListTasks,
+        format: Format,
+    ) -> Result<(TaskStatus, Timestamp), Failure> {
+        let found = self
+            .queues
+            .find_all(client, &self.task, query, format)
+            .await?;
+        match <[_; 1]>::try_from(found.tasks) {
+            Ok([task]) => Ok((task, found.now)),
+            Err(several) => {
+                let mut queues = Vec::from_iter(
+                    several
+                        .iter()
+                        .take(SUGGESTIONS_MAX)
+                        .map(|task| queue_name(&task.topic, &task.subscription)),
+                );
+                queues.extend((several.len() > SUGGESTIONS_MAX).then(|| "others".to_owned()));
+                Err(Failure::Conflict(format!(
+                    "{} queues have a task {:?}; choose one with --queue: {}",
+                    several.len(),
+                    self.task,
+                    queues.join(", ")
+                )))
+            }
+        }
+    }
+
+    /// Returns the topic and the subscription that `--queue` names.
+    pub(super) fn queue(&self) -> Option<(&str, &str)> {
+        self.queues.one()
+    }
+}
+
+/// Checks the length of a task's name.
+pub fn parse_task(text: &str) -> Result<String, String> {
+    match text.len() {
+        1..=NAME_BYTES_MAX => Ok(text.to_owned()),
+        bytes => Err(format!(
+            "the name has {bytes} bytes, but must have 1 to {NAME_BYTES_MAX}"
+        )),
+    }
+}
+
+fn parse_queue(text: &str) -> Result<Queue, name::NameError> {
+    let parts = text.split_once('/');
+    let (topic, subscription) = parts.map_or((text, None), |(topic, name)| (topic, Some(name)));
+    name::check_topic(topic)?;
+    subscription.map(name::check_subscription).transpose()?;
+    Ok(Queue {
+        topic: topic.to_owned(),
+        subscription: subscription.map(str::to_owned),
+    })
+}
+
+fn of_count(topic: &str, subscription: &str, count: TaskCount) -> TaskStatus {
+    let mut task = TaskStatus::default();
+    (task.topic, task.subscription) = (topic.to_owned(), subscription.to_owned());
+    (task.task, task.ready, task.running) = (count.task, count.ready, count.leased);
+    (task.delayed, task.retrying, task.dead) = (count.delayed, count.retrying, count.dead);
+    task
+}
+
+/// Returns the closest of the names that contain `wanted`, or that a few edits would turn into it. Case is ignored.
+fn similar<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let wanted = wanted.to_lowercase();
+    let edits_max = (wanted.chars().count() / 3).clamp(1, 3);
+    let close = names.filter_map(|name| {
+        let lower = name.to_lowercase();
+        let edits = edit_distance(&wanted, &lower);
+        (edits <= edits_max || lower.contains(&wanted)).then_some((edits, name))
+    });
+    let close = BTreeSet::from_iter(close).into_iter().take(SUGGESTIONS_MAX);
+    close.map(|(_, name)| name).collect()
+}
+
+/// Returns the Levenshtein distance.
+fn edit_distance(from: &str, to: &str) -> usize {
+    // `row[n]` is the distance from the characters of `from` so far to the first `n` of `to`.
+    let mut row = Vec::from_iter(0..=to.chars().count());
+    for old in from.chars() {
+        let mut diagonal = row[0];
+        row[0] += 1;
+        for (at, new) in to.chars().enumerate() {
+            let replaced = diagonal + usize::from(old != new);
+            diagonal = row[at + 1];
+            row[at + 1] = replaced.min(diagonal + 1).min(row[at] + 1);
+        }
+    }
+    row[row.len() - 1]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slip_or_a_part_of_a_name_suggests_the_name() {
+        let similar = |wanted| similar(wanted, ["charge", "shop.jobs.export", "mail"].into_iter());
+        assert_eq!(similar("chrage"), ["charge"]);
+        assert_eq!(similar("Mails"), ["mail"]);
+        assert_eq!(similar("export"), ["shop.jobs.export"]);
+        assert!(similar("refund").is_empty());
+    }
+}

@@ -1,0 +1,182 @@
+//! `millpond task list`: prints a row for each task, and then the problems.
+
+use std::cmp::Reverse;
+
+use clap::{Args, ValueEnum};
+use millpond_api::internal as json;
+use millpond_client::{Client, ListTasks, TaskStatus};
+
+use super::find::QueueArgs;
+use super::words::{self, queue_name, task_name};
+use crate::args::LimitArgs;
+use crate::commands::stats::{Span, rough, times};
+use crate::failure::Failure;
+use crate::output::table::TEXT_CHARS_MAX;
+use crate::output::{self, Column, Format};
+use crate::values::{text, timestamp};
+
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    #[command(flatten)]
+    queues: QueueArgs,
+    /// The order of the tasks. Figures come greatest first.
+    #[arg(long, value_enum, value_name = "ORDER", default_value = "name")]
+    sort: Order,
+    /// List only the tasks that have failed in the period or are still failing, with their last errors.
+    #[arg(long)]
+    failing: bool,
+    /// List only the tasks that need attention.
+    #[arg(long)]
+    problems: bool,
+    /// The period of the counts of finished jobs, and of the times.
+    #[arg(long, value_enum, default_value = "hour")]
+    span: Span,
+    #[command(flatten)]
+    limit: LimitArgs,
+}
+
+#[derive(Copy, Clone, Debug, ValueEnum)]
+enum Order {
+    /// By queue and name.
+    Name,
+    /// By mean run time.
+    #[value(alias = "slow")]
+    Slowest,
+    /// By the wait of the next job, and then by mean wait.
+    Waiting,
+    /// By ready jobs.
+    Ready,
+    /// By failed attempts.
+    Failed,
+    /// By dead letters.
+    Dead,
+}
+
+pub async fn run(client: &Client, args: &ListArgs, format: Format) -> Result<(), Failure> {
+    let mut query = ListTasks::default();
+    query.span = Some(args.span.into());
+    let page = args.queues.load_or_count(client, query, format).await?;
+    let empty = match page.tasks.len() {
+        0 => {
+            "no tasks; the broker learns them when a worker starts, and --queue counts the jobs of any other queue"
+        }
+        _ if args.failing => "no task is failing",
+        _ => "no task needs attention",
+    };
+    let mut tasks = page.tasks;
+    tasks.retain(|task| !args.failing || has_failed(task));
+    tasks.retain(|task| !args.problems || !task.problems.is_empty());
+    tasks.sort_by_key(|task| Reverse(args.sort.figures(task)));
+    let tasks = args.limit.first(tasks);
+    match format {
+        Format::Json => output::json_list(tasks.iter().map(json::TaskStatus::from)),
+        Format::Human if args.failing => {
+            output::table(&FAILURE_COLUMNS, tasks.iter().map(failure_row), empty)
+        }
+        Format::Human => {
+            output::table(&COLUMNS, tasks.iter().map(row), empty)?;
+            print_problems(&tasks)
+        }
+    }
+}
+
+impl Order {
+    fn figures(self, task: &TaskStatus) -> [Option<u64>; 2] {
+        match self {
+            Self::Name => [None, None],
+            Self::Slowest => [task.recent.running.mean_us(), None],
+            Self::Waiting => [task.oldest_ready_ms, task.recent.waiting.mean_us()],
+            Self::Ready => [Some(task.ready), None],
+            Self::Failed => [Some(task.recent.failed), None],
+            Self::Dead => [Some(task.dead), None],
+        }
+    }
+}
+
+const fn has_failed(task: &TaskStatus) -> bool {
+    let recent = &task.recent;
+    recent.failed > 0 || recent.dead > 0 || task.failures_in_a_row > 0 || task.outage.is_some()
+}
+
+const COLUMNS: [Column; 14] = [
+    Column::Left("TASK"),
+    Column::Left("STATE"),
+    Column::Right("READY"),
+    Column::Right("RUNNING"),
+    Column::Right("DELAYED"),
+    Column::Right("RETRYING"),
+    Column::Right("DEAD"),
+    Column::Right("ACKED"),
+    Column::Right("FAILED"),
+    Column::Right("RUN (MAX)"),
+    Column::Right("WAIT (MAX)"),
+    Column::Right("OLDEST"),
+    Column::Right("WORKERS"),
+    Column::Left("QUEUE"),
+];
+
+fn row(task: &TaskStatus) -> Vec<String> {
+    vec![
+        task_name(task.task.as_deref()),
+        words::state(task).to_owned(),
+        task.ready.to_string(),
+        task.running.to_string(),
+        task.delayed.to_string(),
+        task.retrying.to_string(),
+        task.dead.to_string(),
+        task.recent.acked.to_string(),
+        task.recent.failed.to_string(),
+        times(task.recent.running),
+        times(task.recent.waiting),
+        task.oldest_ready_ms.map_or_else(|| "-".to_owned(), rough),
+        task.workers.to_string(),
+        queue_name(&task.topic, &task.subscription),
+    ]
+}
+
+const FAILURE_COLUMNS: [Column; 9] = [
+    Column::Left("TASK"),
+    Column::Right("ACKED"),
+    Column::Right("FAILED"),
+    Column::Right("IN A ROW"),
+    Column::Left("FAILING SINCE"),
+    Column::Left("LAST FAILURE"),
+    Column::Left("QUEUE"),
+    Column::Right("CODE"),
+    Column::Text("ERROR"),
+];
+
+fn failure_row(task: &TaskStatus) -> Vec<String> {
+    let time = |at: Option<_>| at.map_or_else(|| "-".to_owned(), timestamp::short);
+    let last = task.last_failure.as_ref();
+    vec![
+        task_name(task.task.as_deref()),
+        task.recent.acked.to_string(),
+        task.recent.failed.to_string(),
+        task.failures_in_a_row.to_string(),
+        time(task.failing_since),
+        time(last.map(|failure| failure.at)),
+        queue_name(&task.topic, &task.subscription),
+        last.map_or_else(String::new, |failure| failure.code.to_string()),
+        last.map_or_else(String::new, |failure| {
+            text::short(failure.error.as_bytes(), TEXT_CHARS_MAX)
+        }),
+    ]
+}
+
+fn print_problems(tasks: &[TaskStatus]) -> Result<(), Failure> {
+    if tasks.iter().all(|task| task.problems.is_empty()) {
+        return Ok(());
+    }
+    output::line("\nProblems, whose remedies `millpond task show TASK` gives:")?;
+    for task in tasks {
+        for problem in &task.problems {
+            output::line(format!(
+                "  - {} {}",
+                words::full_name(task),
+                words::problem(problem)
+            ))?;
+        }
+    }
+    Ok(())
+}

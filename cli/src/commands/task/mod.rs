@@ -1,0 +1,52 @@
+//! `millpond task`: shows, pauses, limits and retries tasks, and lists their workers and running jobs.
+
+mod control;
+mod find;
+mod list;
+mod retry;
+mod running;
+mod schedules;
+mod show;
+mod words;
+
+use clap::Subcommand;
+use millpond_client::Client;
+
+pub use self::control::{Switch, switch};
+pub use self::find::{TaskArgs, parse_task};
+use crate::failure::Failure;
+use crate::output::Format;
+
+#[derive(Debug, Subcommand)]
+pub enum TaskCommand {
+    /// List tasks with their jobs, their run times and their problems.
+    List(list::ListArgs),
+    /// Show one task: its jobs, limits, failures and schedules, and what to do about its problems.
+    Show(show::ShowArgs),
+    /// Start no more jobs of a task until it is resumed. Its jobs are kept, and other tasks go on.
+    Pause(control::SwitchArgs),
+    /// Start the jobs of a paused task again, and close its circuit breaker.
+    Resume(control::SwitchArgs),
+    /// Limit the rate or the concurrency of a task, in place of any limit in its code.
+    Limit(control::LimitTaskArgs),
+    /// Redrive the dead letters of a task, and optionally run its waiting retries now.
+    Retry(retry::RetryArgs),
+    /// List the running jobs and their workers, starting with the one that has run longest.
+    Running(running::RunningArgs),
+    /// List the live workers with their versions and tasks.
+    Workers(running::WorkersArgs),
+}
+
+/// Runs a `task` subcommand.
+pub async fn run(command: TaskCommand, client: &Client, format: Format) -> Result<(), Failure> {
+    match command {
+        TaskCommand::List(args) => list::run(client, &args, format).await,
+        TaskCommand::Show(args) => show::run(client, &args, format).await,
+        TaskCommand::Pause(args) => args.run(client, Switch::Pause, format).await,
+        TaskCommand::Resume(args) => args.run(client, Switch::Resume, format).await,
+        TaskCommand::Limit(args) => control::limit(client, &args, format).await,
+        TaskCommand::Retry(args) => retry::run(client, &args, format).await,
+        TaskCommand::Running(args) => running::jobs(client, &args, format).await,
+        TaskCommand::Workers(args) => running::workers(client, &args, format).await,
+    }
+}

@@ -1,0 +1,246 @@
+//! `millpond task show`: prints one task, the remedies of its problems, and its schedules.
+
+use clap::Args;
+use millpond_api::internal as json;
+use millpond_client::{
+    Client, Figures, ListTasks, SubscriptionView, TaskProblemKind, TaskStatus, Timestamp,
+};
+
+use super::find::TaskArgs;
+use super::schedules;
+use super::words::{self, command, past, queue_name, task_name};
+use crate::commands::stats::{Span, rough};
+use crate::commands::subscription::backoff;
+use crate::failure::Failure;
+use crate::output::{self, Format, terminal};
+use crate::values::duration::format_ms;
+use crate::values::timestamp;
+
+#[derive(Debug, Args)]
+pub struct ShowArgs {
+    #[command(flatten)]
+    task: TaskArgs,
+    /// The period of the counts of finished jobs, and of the times.
+    #[arg(long, value_enum, default_value = "hour")]
+    span: Span,
+}
+
+type Fields = Vec<(&'static str, String)>;
+
+pub async fn run(client: &Client, args: &ShowArgs, format: Format) -> Result<(), Failure> {
+    let mut query = ListTasks::default();
+    (query.span, query.with_points) = (Some(args.span.into()), format == Format::Json);
+    let (task, now) = args.task.find(client, query, format).await?;
+    let schedules = schedules::of(client, &task, format).await;
+    if format == Format::Json {
+        let mut object = millpond_api::json::value(&json::TaskStatus::from(&task));
+        object["schedules"] = schedules::json(schedules.as_deref());
+        return output::json(&object);
+    }
+    let queue = client.subscription(&task.topic, &task.subscription).await?;
+    let period = match args.span {
+        Span::Hour => "last hour",
+        Span::Day => "last day",
+    };
+    let mut fields = jobs(&task, &queue);
+    fields.extend(limits(&task, &queue));
+    fields.extend(figures(period, &task.recent));
+    fields.extend(failures(&task, now));
+    output::fields(&fields)?;
+    print_problems(&task, &queue)?;
+    schedules::print(schedules.as_deref().unwrap_or_default())
+}
+
+fn jobs(task: &TaskStatus, queue: &SubscriptionView) -> Fields {
+    let state = if queue.paused {
+        "its queue is paused"
+    } else {
+        words::state(task)
+    };
+    let oldest = task
+        .oldest_ready_ms
+        .map(|ms| format!(", the next for {}", rough(ms)));
+    vec![
+        ("task", task_name(task.task.as_deref())),
+        ("queue", queue_name(&task.topic, &task.subscription)),
+        ("state", state.to_owned()),
+        ("workers", task.workers.to_string()),
+        (
+            "ready",
+            format!("{}{}", task.ready, oldest.unwrap_or_default()),
+        ),
+        ("runnable", task.runnable.to_string()),
+        ("running", task.running.to_string()),
+        ("delayed", task.delayed.to_string()),
+        ("retrying", task.retrying.to_string()),
+        ("dead", task.dead.to_string()),
+    ]
+}
+
+fn limits(task: &TaskStatus, queue: &SubscriptionView) -> Fields {
+    let attempts = match (task.max_attempts, queue.config.max_attempts) {
+        (Some(limit), cap) if limit == cap => format!("{limit} (the most that its queue allows)"),
+        (Some(limit), _) => limit.to_string(),
+        (None, cap) if cap < u16::MAX.into() => format!("at most {cap}; no worker has stated them"),
+        (None, _) => "no worker has stated them".to_owned(),
+    };
+    let own = [
+        ("from", task.backoff_initial_ms),
+        ("up to", task.backoff_max_ms),
+    ];
+    let own = own
+        .into_iter()
+        .filter_map(|(word, ms)| Some(format!("{word} {}", format_ms(ms?))));
+    let backoff = match Vec::from_iter(own).join(" ") {
+        own if own.is_empty() => format!("{} (its queue's)", backoff(&queue.config.backoff)),
+        own => own,
+    };
+    let origin = |name: &str| match task.overridden.iter().any(|one| one == name) {
+        true => " (set by an operator; `task limit --reset` returns to the code's)",
+        false => "",
+    };
+    vec![
+        ("max attempts", attempts),
+        ("backoff", backoff),
+        ("rate", words::rate(task) + origin("rate")),
+        (
+            "max in flight",
+            words::max_in_flight(task) + origin("max_in_flight"),
+        ),
+    ]
+}
+
+fn figures(period: &'static str, figures: &Figures) -> Fields {
+    let Figures {
+        acked,
+        failed,
+        dead,
+        ..
+    } = figures;
+    let mut fields = vec![(
+        period,
+        format!("{acked} acked, {failed} failed, {dead} died"),
+    )];
+    for (label, durations) in [("run time", figures.running), ("wait", figures.waiting)] {
+        if let Some(times) = millpond_api::json::Durations::of(durations) {
+            let (mean, max) = (rough(times.mean_ms), rough(times.max_ms));
+            fields.push((label, format!("{mean} on average, {max} at most")));
+        }
+    }
+    fields
+}
+
+fn failures(task: &TaskStatus, now: Timestamp) -> Fields {
+    let mut fields = Fields::new();
+    fields.extend(
+        task.last_success_at
+            .map(|at| ("last success", past(at, now))),
+    );
+    if let Some(since) = task.failing_since {
+        let count = task.failures_in_a_row;
+        fields.push((
+            "failing since",
+            format!("{}, {count} in a row", past(since, now)),
+        ));
+    }
+    if let Some(failure) = &task.last_failure {
+        let (at, offset, code) = (past(failure.at, now), failure.offset, failure.code);
+        fields.push((
+            "last failure",
+            format!("{at}, at offset {offset}, with code {code}"),
+        ));
+        fields.push(("last error", terminal::printable(&failure.error)));
+    }
+    fields.extend(
+        task.last_dead_at
+            .map(|at| ("last dead letter", past(at, now))),
+    );
+    if let Some(outage) = &task.outage {
+        fields.extend([
+            ("outage since", past(outage.since, now)),
+            ("next probe", timestamp::short(outage.probe_at)),
+            ("attempts free until", timestamp::short(outage.free_until)),
+        ]);
+    }
+    fields
+}
+
+fn print_problems(task: &TaskStatus, queue: &SubscriptionView) -> Result<(), Failure> {
+    let own = task.problems.iter();
+    let own = own.map(|problem| {
+        (
+            format!("it {}", words::problem(problem)),
+            remedies(task, problem.kind),
+        )
+    });
+    let resume = format!(
+        "millpond subscription resume {}",
+        queue_name(&queue.topic, &queue.name)
+    );
+    let of_queue = queue.paused.then(|| {
+        (
+            "its queue is paused".to_owned(),
+            vec![(resume, "start the jobs of all its tasks")],
+        )
+    });
+    for (nth, (text, remedies)) in of_queue.into_iter().chain(own).enumerate() {
+        if nth == 0 {
+            output::line("\nProblems:")?;
+        }
+        output::line(format!("  - {text}"))?;
+        for (command, purpose) in remedies {
+            output::line(format!("      {command}  # {purpose}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the commands that help with a problem, each with its purpose.
+fn remedies(task: &TaskStatus, kind: TaskProblemKind) -> Vec<(String, &'static str)> {
+    let queue = queue_name(&task.topic, &task.subscription);
+    let filter = words::shell_word(&words::condition(task.task.as_deref().unwrap_or_default()));
+    let explain = task.last_failure.as_ref().map(|failure| {
+        (
+            format!("millpond message explain {queue} {}", failure.offset),
+            "see the last failure",
+        )
+    });
+    let remedies = match kind {
+        TaskProblemKind::Outage => [
+            explain,
+            Some((
+                command("resume", task),
+                "once the service is back, stop waiting for a probe",
+            )),
+        ],
+        TaskProblemKind::Failing => [
+            explain,
+            (!task.paused).then(|| {
+                (
+                    command("pause", task),
+                    "save its attempts until it is fixed",
+                )
+            }),
+        ],
+        TaskProblemKind::NoHandler => [
+            Some((
+                format!("millpond task workers --queue={queue}"),
+                "see what is deployed",
+            )),
+            Some((
+                format!("millpond message cancel {queue} --all --filter {filter} --dry-run"),
+                "if the task is gone for good",
+            )),
+        ],
+        TaskProblemKind::NewDeadLetters => [
+            Some((
+                format!("millpond dead-letters groups {queue} --filter {filter}"),
+                "see their errors",
+            )),
+            Some((command("retry", task), "run them again")),
+        ],
+        TaskProblemKind::Paused => [Some((command("resume", task), "start its jobs")), None],
+        _ => [None, None],
+    };
+    remedies.into_iter().flatten().collect()
+}

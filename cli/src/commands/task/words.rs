@@ -1,0 +1,111 @@
+//! Describes tasks for a terminal. Their names and errors come from clients, and may hold any character.
+
+use millpond_client::{TaskProblem, TaskProblemKind, TaskStatus, Timestamp};
+use millpond_parse::rate::format_per_day;
+
+use crate::commands::stats::rough;
+use crate::output::terminal::printable;
+use crate::values::{text, timestamp};
+
+/// The header in which a job names its task.
+const TASK_HEADER: &str = "millpond-task";
+
+/// Returns the name of a task, or that of the row which the other jobs share.
+pub fn task_name(task: Option<&str>) -> String {
+    printable(task.unwrap_or("(others)"))
+}
+
+pub fn queue_name(topic: &str, subscription: &str) -> String {
+    format!("{topic}/{subscription}")
+}
+
+/// Returns the name of a task with its queue, for a sentence.
+pub fn full_name(task: &TaskStatus) -> String {
+    let queue = queue_name(&task.topic, &task.subscription);
+    format!("task {} of {queue}", task_name(task.task.as_deref()))
+}
+
+/// Returns a task's most urgent problem, or else whether it has a limit.
+pub fn state(task: &TaskStatus) -> &'static str {
+    match task.problems.first().map(|problem| problem.kind) {
+        _ if task.paused => "paused",
+        Some(TaskProblemKind::NoHandler) => "no handler",
+        Some(TaskProblemKind::NewDeadLetters) => "new dead letters",
+        Some(kind) => kind.as_str(),
+        None if task.rate_per_day.is_some() || task.max_in_flight.is_some() => "limited",
+        None => "ok",
+    }
+}
+
+/// Returns the clause about a problem, with its beginning.
+pub fn problem(problem: &TaskProblem) -> String {
+    let since = problem.since.map(timestamp::short);
+    let since = since.map_or_else(String::new, |at| format!(" (since {at})"));
+    printable(&problem.text) + &since
+}
+
+/// Returns a time, and how long before `now` it was.
+pub fn past(at: Timestamp, now: Timestamp) -> String {
+    format!("{} ({} ago)", timestamp::short(at), rough(now.ms_since(at)))
+}
+
+/// Returns the rate limit in force, with its burst.
+pub fn rate(task: &TaskStatus) -> String {
+    match (task.rate_per_day.map(format_per_day), task.burst) {
+        (Some(rate), Some(burst)) => format!("{rate}, in bursts of {burst}"),
+        (rate, _) => rate.unwrap_or_else(|| "none".to_owned()),
+    }
+}
+
+pub fn max_in_flight(task: &TaskStatus) -> String {
+    let limit = task.max_in_flight.map(|limit| limit.to_string());
+    limit.unwrap_or_else(|| "none".to_owned())
+}
+
+/// Returns `millpond task WORDS` for this task, ready to be pasted into a shell.
+pub fn command(words: &str, task: &TaskStatus) -> String {
+    let queue = queue_name(&task.topic, &task.subscription);
+    let name = task.task.as_deref().unwrap_or_default();
+    let separator = if name.starts_with('-') { " --" } else { "" };
+    format!(
+        "millpond task {words} --queue={queue}{separator} {}",
+        shell_word(name)
+    )
+}
+
+/// Returns the condition of a filter that selects the jobs of a task.
+pub fn condition(name: &str) -> String {
+    let escaped = name.replace('\\', r"\\").replace('"', r#"\""#);
+    format!("{TASK_HEADER}==\"{escaped}\"")
+}
+
+/// Quotes a word for a shell. One with characters that must not reach a terminal gets the form `$'...'`.
+pub fn shell_word(word: &str) -> String {
+    if printable(word) == word {
+        return text::shell_word(word);
+    }
+    format!("$'{}'", word.as_bytes().escape_ascii())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_names_any_task_without_control_characters() {
+        for (name, end) in [
+            ("charge", " charge"),
+            ("a b", " 'a b'"),
+            ("-x", " -- -x"),
+            ("it's\x1b[2J", r" $'it\'s\x1b[2J'"),
+        ] {
+            let mut task = TaskStatus::default();
+            (task.topic, task.subscription) = ("t".to_owned(), "s".to_owned());
+            task.task = Some(name.to_owned());
+            assert_eq!(
+                command("show", &task),
+                format!("millpond task show --queue=t/s{end}")
+            );
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! Samples of the calls about tasks, workers and running jobs, and of the IDs and tasks in other replies.
+
+use super::Listing;
+use super::v2::exchange;
+use crate::call::*;
+use crate::{Offset, Timestamp};
+
+#[test]
+#[rustfmt::skip]
+fn the_calls_about_tasks_have_these_bytes() {
+    let (t, s, a) = (|| "t".to_owned(), || "s".to_owned(), || "a".to_owned());
+    let mut listing = Listing::default();
+
+    let figures = |acked| Figures { acked, ..Figures::default() };
+    let task = TaskStatus {
+        topic: t(), subscription: s(), task: Some(a()), ready: 11, running: 12, delayed: 13, retrying: 14, dead: 15,
+        oldest_ready_ms: Some(16), workers: 17, max_attempts: Some(18), backoff_initial_ms: Some(19), backoff_max_ms: Some(20),
+        paused: true, rate_per_day: Some(21), burst: Some(22), max_in_flight: Some(23), overridden: vec!["rate".into()],
+        outage: Some(TaskOutage { since: Timestamp(24), probe_at: Timestamp(25), free_until: Timestamp(26) }),
+        failures_in_a_row: 27, failing_since: Some(Timestamp(28)), last_success_at: Some(Timestamp(29)),
+        last_failure: Some(TaskFailure { at: Timestamp(30), offset: Offset(31), code: 32, error: "e".into() }),
+        last_dead_at: Some(Timestamp(33)), totals: figures(34), recent: figures(35),
+        points: vec![StatsPoint { start: Timestamp(36), end: Timestamp(37), figures: figures(38) }],
+        problems: vec![TaskProblem { kind: TaskProblemKind::Paused, text: "p".into(), since: Some(Timestamp(39)) }],
+        runnable: 40,
+    };
+    let list = ListTasks {
+        topic: Some(t()), subscription: Some(s()), task: Some(a()), span: Some(StatsSpan::Day), with_points: true,
+        problems_only: true, skip: 11, limit: 12,
+    };
+    exchange(&mut listing, "Call::ListTasks", &list, &TaskPage { tasks: vec![task], total: 41, now: Timestamp(42) });
+
+    let control = ControlTask {
+        topic: t(), subscription: s(), task: a(), paused: Some(false), rate_per_day: Some(11), burst: Some(12),
+        max_in_flight: Some(0), reset: true,
+    };
+    exchange(&mut listing, "Call::ControlTask", &control, &TaskStatus { task: Some(a()), ..TaskStatus::default() });
+
+    let list = ListWorkers { topic: Some(t()), subscription: Some(s()), task: Some(a()), skip: 11, limit: 12 };
+    let worker = WorkerStatus {
+        topic: t(), subscription: s(), name: "w".into(), version: Some("v".into()), library: Some("l".into()),
+        started_at: Some(Timestamp(11)), slots: Some(12), seen_at: Some(Timestamp(13)), running: 14, tasks: vec![a()],
+    };
+    exchange(&mut listing, "Call::ListWorkers", &list, &WorkerPage { workers: vec![worker], total: 15, now: Timestamp(16) });
+
+    let list = ListRunning { topic: Some(t()), subscription: Some(s()), task: Some(a()), limit: 11 };
+    let job = RunningJob {
+        topic: t(), subscription: s(), offset: Offset(500), id: "i".into(), task: Some(a()), worker: "w".into(),
+        started_at: Some(Timestamp(11)), attempt: 12, max_attempts: 13,
+    };
+    exchange(&mut listing, "Call::ListRunning", &list, &RunningPage { jobs: vec![job], total: 14, now: Timestamp(15) });
+
+    let find = FindDeadLettersWithIds { of: FindDeadLetters { topic: t(), subscription: s(), ..FindDeadLetters::default() } };
+    let found = DeadLettersFound { letters: Vec::new(), next: Some(Offset(501)) };
+    exchange(&mut listing, "Call::FindDeadLettersWithIds", &find, &DeadLettersWithIds { found, ids: vec!["i".into()] });
+
+    listing.bytes("ListedMessage(id)", &ListedMessage { id: "i".into(), ..Default::default() }.encode());
+    listing.bytes("FinishedMessage(id)", &FinishedMessage { id: "i".into(), ..Default::default() }.encode());
+    listing.bytes("FoundMessage(id)", &FoundMessage { id: "i".into(), ..Default::default() }.encode());
+    listing.bytes("Explanation(id, task)", &Explanation { id: Some("i".into()), task: Some(a()), ..Default::default() }.encode());
+    listing.bytes("ScheduleDetails(task)", &ScheduleDetails { task: Some(a()), ..Default::default() }.encode());
+    listing.assert_matches(include_str!("task_status.txt"));
+}

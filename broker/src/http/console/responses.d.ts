@@ -186,6 +186,8 @@ export interface components {
             every_ms: Int | null;
             /** Format: uint64 */
             fired: Int;
+            /** @description The message at `last_offset`. */
+            last_job: components["schemas"]["ScheduledJob"] | null;
             /** Format: uint64 */
             last_offset: Int | null;
             /**
@@ -205,7 +207,11 @@ export interface components {
              */
             next_at: string | null;
             overlap: components["schemas"]["Overlap"];
+            /** @description Why a slot that came now would be dropped as an overlap. */
+            overlapping: string | null;
             paused: boolean;
+            /** @description The task that its message names in the header `millpond-task`. */
+            task: string | null;
             time_zone: string | null;
             topic: string;
             /** @description Up to five slots from `next_at` on. Empty in a list. */
@@ -329,6 +335,8 @@ export interface components {
             } | null;
             /** @description The last 10 failures, oldest first. */
             history: components["schemas"]["Attempt"][];
+            /** @description The UUID that its publish returned. It stays the same through retries, as a dead letter and after a redrive. */
+            id: string;
             /** @description Null if there is none. */
             key?: string | null;
             /** @description Replaces `key` if the key is not UTF-8. */
@@ -352,6 +360,8 @@ export interface components {
             source_offset: Int;
             source_topic: string;
             subscription: string;
+            /** @description The value of the header `millpond-task`. Null if there is none. */
+            task: string | null;
         };
         /** @description The dead letters that have the same reason, code, and error text or shape. */
         DeadLetterGroup: {
@@ -530,6 +540,8 @@ export interface components {
             /** @description The consumer or the token behind the outcome. Null if the broker decided it. */
             finished_by: string | null;
             history: components["schemas"]["Attempt"][];
+            /** @description The UUID that its publish returned. Null if the state is `gone`. */
+            id: string | null;
             /** Format: uint32 */
             max_attempts: number;
             /** @description Null unless it is finished and has no outcome. */
@@ -554,6 +566,8 @@ export interface components {
             /** @description The stack traces of its latest failures, oldest first. */
             stacks: components["schemas"]["Stack"][];
             state: components["schemas"]["MessageState"];
+            /** @description The value of the header `millpond-task`. Null if there is none, or if the message is no longer stored. */
+            task: string | null;
         };
         /** @description A series of failed attempts without an ack. */
         Failing: {
@@ -615,6 +629,8 @@ export interface components {
             headers: {
                 [key: string]: string;
             } | null;
+            /** @description The UUID that its publish returned. It stays the same through retries, as a dead letter and after a redrive. */
+            id: string;
             /** @description Null if there is none. */
             key?: string | null;
             /** @description Replaces `key` if the key is not UTF-8. */
@@ -630,6 +646,8 @@ export interface components {
              * @description Null if the stored message is corrupt.
              */
             published_at: string | null;
+            /** @description The value of the header `millpond-task`. Null if there is none. */
+            task: string | null;
         };
         /** @description A page of finished messages, by falling offset. */
         FinishedPage: {
@@ -650,6 +668,8 @@ export interface components {
             headers: {
                 [key: string]: string;
             } | null;
+            /** @description The UUID that its publish returned. It stays the same through retries, as a dead letter and after a redrive. */
+            id: string;
             /** @description Null if there is none. */
             key?: string | null;
             /** @description Replaces `key` if the key is not UTF-8. */
@@ -668,6 +688,8 @@ export interface components {
             published_at: string;
             /** @description The first 50 queue subscriptions that it has entered, by name. */
             subscriptions: components["schemas"]["Fate"][];
+            /** @description The value of the header `millpond-task`. Null if there is none. */
+            task: string | null;
             topic: string;
         };
         /** @description A page of a search. */
@@ -956,6 +978,8 @@ export interface components {
             headers: {
                 [key: string]: string;
             } | null;
+            /** @description The UUID that its publish returned. It stays the same through retries, as a dead letter and after a redrive. */
+            id: string;
             /** @description Null if there is none. */
             key?: string | null;
             /** @description Replaces `key` if the key is not UTF-8. */
@@ -971,6 +995,8 @@ export interface components {
              */
             published_at: string | null;
             state: components["schemas"]["PendingState"];
+            /** @description The value of the header `millpond-task`. Null if there is none. */
+            task: string | null;
         };
         /** @description What holds the log's disk space, in bytes. The first five figures are estimates that add up to its size. */
         LogSpace: {
@@ -1203,10 +1229,20 @@ export interface components {
         /** @enum {string} */
         PendingState: "delayed" | "retrying" | "ready" | "leased";
         /**
-         * @description A reason for an operator to look at a subscription, from the most urgent to the least. `failing` means that all recent attempts have failed. `stalled` means that deliveries are held back for another reason, which the subscription names. `no_handler` means that workers release jobs whose task they cannot run.
+         * @description A reason for an operator to look at a subscription, from the most urgent to the least. `failing` means that all recent attempts have failed. `stalled` means that deliveries are held back for another reason, which the subscription names. `no_handler` means that jobs wait for a worker that can run their task. A task's `outage` counts as `breaker_open`, and its other problems under their own names.
          * @enum {string}
          */
         Problem: "breaker_open" | "failing" | "new_dead_letters" | "no_consumers" | "no_handler" | "paused" | "stalled" | "dead_letters";
+        /** @description A problem of one of a subscription's tasks. */
+        ProblemOfTask: {
+            kind: components["schemas"]["TaskProblemKind"];
+            /** Format: date-time */
+            since: string | null;
+            /** @description Null for the jobs that name no task, and for those of any task beyond the limit on names. */
+            task: string | null;
+            /** @description A clause about the task, such as `is paused`. It may quote a worker's text. */
+            text: string;
+        };
         /** @description A message that is durable. */
         Published: {
             /** @description The message was not stored, because its key was claimed. */
@@ -1250,6 +1286,32 @@ export interface components {
             secrets: components["schemas"]["PushSecret"][];
             subscription: string;
             topic: string;
+        };
+        /** @description A problem of a subscription, or of one of its tasks. */
+        QueueProblem: {
+            /** @description One of a subscription's `problems`, or `task_` and the kind of a task's problem. */
+            code: string;
+            /** Format: date-time */
+            since: string | null;
+            subscription: string;
+            /** @description Null also for jobs without a task's name, and unless the token may read or consume the topic. */
+            task: string | null;
+            /** @description A sentence that names the subscription and the task. It may quote a worker's text. */
+            text: string;
+            topic: string;
+        };
+        /** @description A worker's standing with one queue. */
+        QueueRegistration: {
+            error?: components["schemas"]["Error"];
+            /** @description Whether the broker applies the worker's policies. If it is false without an error, send the tasks again. */
+            registered: boolean;
+            /**
+             * Format: uint16
+             * @description The HTTP status that belongs to the error.
+             */
+            status?: number;
+            /** @description Up to 100 tasks that have ready jobs, and that none of the live workers has. */
+            waiting_tasks: string[];
         };
         /** @description A message that a take could get now. */
         ReadyMessage: {
@@ -1356,6 +1418,36 @@ export interface components {
              */
             offset: Int;
         };
+        /** @description A job that a worker holds. */
+        RunningJob: {
+            /** Format: uint32 */
+            attempt: number;
+            id: string;
+            /** Format: uint32 */
+            max_attempts: number;
+            /** Format: uint64 */
+            offset: Int;
+            /**
+             * Format: date-time
+             * @description Null if the worker has prefetched the job, and has not started it.
+             */
+            started_at: string | null;
+            subscription: string;
+            task: string | null;
+            topic: string;
+            worker: string;
+        };
+        /** @description The jobs that have run longest. */
+        RunningPage: {
+            jobs: components["schemas"]["RunningJob"][];
+            /** Format: date-time */
+            now: string;
+            /**
+             * Format: uint64
+             * @description The number of matches, including those beyond the limit.
+             */
+            total: Int;
+        };
         /** @description A schedule and its figures. */
         Schedule: {
             /** @description Why the due slot cannot be published. */
@@ -1368,6 +1460,8 @@ export interface components {
             every_ms: Int | null;
             /** Format: uint64 */
             fired: Int;
+            /** @description The message at `last_offset`. */
+            last_job: components["schemas"]["ScheduledJob"] | null;
             /** Format: uint64 */
             last_offset: Int | null;
             /**
@@ -1387,7 +1481,11 @@ export interface components {
              */
             next_at: string | null;
             overlap: components["schemas"]["Overlap"];
+            /** @description Why a slot that came now would be dropped as an overlap. */
+            overlapping: string | null;
             paused: boolean;
+            /** @description The task that its message names in the header `millpond-task`. */
+            task: string | null;
             time_zone: string | null;
             topic: string;
             /** @description Up to five slots from `next_at` on. Empty in a list. */
@@ -1395,6 +1493,23 @@ export interface components {
             /** @description The parts of the cron expression or its zone that do not do what they appear to say. */
             warnings: string[];
         };
+        /** @description A schedule's last message. */
+        ScheduledJob: {
+            /**
+             * Format: date-time
+             * @description When it ended, or else when it was published.
+             */
+            at: string | null;
+            /** @description Its last error, or the outcome of a `removed` job. */
+            error: string | null;
+            id: string;
+            /** Format: uint64 */
+            offset: Int;
+            /** @description `succeeded` means that every subscription that got it has acked it. A `forgotten` job is finished, but the broker does not know how. */
+            state: components["schemas"]["ScheduledJobState"];
+        };
+        /** @enum {string} */
+        ScheduledJobState: "delayed" | "ready" | "running" | "retrying" | "succeeded" | "dead" | "cancelled" | "removed" | "forgotten";
         /** @description The message that a schedule publishes. */
         ScheduledMessage: {
             /** @description The exact headers, if a name is repeated or itself ends in `_base64`. */
@@ -1531,6 +1646,13 @@ export interface components {
             memory: components["schemas"]["MemoryUsage"];
             /** Format: date-time */
             now: string;
+            /** @description The problems of the subscriptions and their tasks, most urgent first. The list ends after about 1 MiB. */
+            problems?: components["schemas"]["QueueProblem"][];
+            /**
+             * Format: uint64
+             * @description The number of problems, including any beyond that limit.
+             */
+            problems_total?: Int;
             ready: boolean;
             /** Format: uint32 */
             recovery_epoch: number;
@@ -1635,7 +1757,7 @@ export interface components {
             paused: boolean;
             /** Format: uint64 */
             pinned_bytes: Int;
-            /** @description Why it needs attention, most urgent first. A dead letter is new for an hour. */
+            /** @description Why it or one of its tasks needs attention, most urgent first. A dead letter is new for an hour. */
             problems: components["schemas"]["Problem"][];
             /** Format: uint64 */
             ready: Int;
@@ -1647,6 +1769,8 @@ export interface components {
             stalled: string | null;
             /** @description The first 100 HTTP and SQS consumers that hold messages, or have given their name within a minute. */
             takers: components["schemas"]["Taker"][];
+            /** @description The 100 most urgent problems of its tasks. Empty unless the token may read or consume the topic. */
+            task_problems: components["schemas"]["ProblemOfTask"][];
             topic: string;
             /** @description Up to 100 tasks that wait for a handler. Empty unless the token may read or consume the topic. */
             waiting_tasks: components["schemas"]["WaitingTask"][];
@@ -1813,7 +1937,7 @@ export interface components {
             paused: boolean;
             /** Format: uint64 */
             pinned_bytes: Int;
-            /** @description Why it needs attention, most urgent first. A dead letter is new for an hour. */
+            /** @description Why it or one of its tasks needs attention, most urgent first. A dead letter is new for an hour. */
             problems: components["schemas"]["Problem"][];
             /** Format: uint64 */
             ready: Int;
@@ -1821,6 +1945,8 @@ export interface components {
             scheduled: Int;
             /** @description Why deliveries are blocked. */
             stalled: string | null;
+            /** @description The 100 most urgent problems of its tasks. Empty unless the token may read or consume the topic. */
+            task_problems: components["schemas"]["ProblemOfTask"][];
             topic: string;
             /** @description Up to 100 tasks that wait for a handler. Empty unless the token may read or consume the topic. */
             waiting_tasks: components["schemas"]["WaitingTask"][];
@@ -1868,6 +1994,11 @@ export interface components {
             rate_per_hour: number | null;
             /** @description Limit the deliveries of each key, retries included; implies fair sharing unless there is order by key. Messages without a key are not limited. */
             rate_per_key_per_hour: number | null;
+            /**
+             * @description Which task's job is delivered next. With order by key or fair sharing, the keys take turns instead.
+             * @enum {string|null}
+             */
+            task_order: "auto" | "fair" | "sent" | null;
         };
         /** @description The messages of one subscription, or the reason why it cannot be taken from. */
         SubscriptionTaken: {
@@ -1990,6 +2121,157 @@ export interface components {
             next: Int | null;
             /** @description Sorted by name. */
             tasks: components["schemas"]["TaskCount"][];
+        };
+        /** @description A failed attempt of one of a task's jobs. */
+        TaskFailure: {
+            /** Format: date-time */
+            at: string;
+            /** Format: uint32 */
+            code: number;
+            error: string;
+            /** Format: uint64 */
+            offset: Int;
+        };
+        /** @description The events of a task in some period. */
+        TaskFigures: {
+            /** Format: uint64 */
+            acked: Int;
+            /**
+             * Format: uint64
+             * @description Jobs that became dead letters.
+             */
+            dead: Int;
+            /**
+             * Format: uint64
+             * @description Failed attempts.
+             */
+            failed: Int;
+            /** @description The time from the start of a job to its ack or failure. Null if none was measured. */
+            running: components["schemas"]["Durations"] | null;
+            /** @description The time from a send, or from the due time of a retry, to the delivery. Null if none was measured. */
+            waiting: components["schemas"]["Durations"] | null;
+        };
+        /** @description The state of a task whose circuit breaker is open. */
+        TaskOutage: {
+            /**
+             * Format: date-time
+             * @description When failed probes begin to cost attempts.
+             */
+            free_until: string;
+            /**
+             * Format: date-time
+             * @description When a job that has already failed is tried next.
+             */
+            probe_at: string;
+            /** Format: date-time */
+            since: string;
+        };
+        /** @description A page of tasks. */
+        TaskPage: {
+            /** Format: date-time */
+            now: string;
+            /** @description By topic, subscription and name. */
+            tasks: components["schemas"]["TaskStatus"][];
+            /**
+             * Format: uint64
+             * @description The number of matches on all pages.
+             */
+            total: Int;
+        };
+        /** @enum {string} */
+        TaskProblemKind: "outage" | "failing" | "no_handler" | "new_dead_letters" | "paused";
+        /** @description One task of one queue. */
+        TaskStatus: {
+            /**
+             * Format: uint64
+             * @description Null, like `backoff_max_ms`, if the queue's backoff applies.
+             */
+            backoff_initial_ms: Int | null;
+            /** Format: uint64 */
+            backoff_max_ms: Int | null;
+            /** Format: uint32 */
+            burst: number | null;
+            /** Format: uint64 */
+            dead: Int;
+            /** Format: uint64 */
+            delayed: Int;
+            /**
+             * Format: date-time
+             * @description When the first of those failed.
+             */
+            failing_since: string | null;
+            /**
+             * Format: uint64
+             * @description The failed attempts since the last success.
+             */
+            failures_in_a_row: Int;
+            /** Format: date-time */
+            last_dead_at: string | null;
+            last_failure: components["schemas"]["TaskFailure"] | null;
+            /** Format: date-time */
+            last_success_at: string | null;
+            /**
+             * Format: uint32
+             * @description The limit of a job whose send has chosen none, after any cap. Null until a worker has stated it.
+             */
+            max_attempts: number | null;
+            /** Format: uint32 */
+            max_in_flight: number | null;
+            /**
+             * Format: uint64
+             * @description How long the next job has been ready.
+             */
+            oldest_ready_ms: Int | null;
+            /** @description Null unless its circuit breaker is open. */
+            outage: components["schemas"]["TaskOutage"] | null;
+            /** @description The limits that an operator has set in place of the code's: `rate` and `max_in_flight`. */
+            overridden: string[];
+            paused: boolean;
+            /** @description On request, the minutes of the last hour or the hours of the last day in which anything happened, oldest first. Their `published`, `backlog` and `oldest_ready_ms` are 0. */
+            points: components["schemas"]["StatsPoint"][];
+            /** @description The most urgent comes first. */
+            problems: components["schemas"]["TaskStatusProblem"][];
+            /** @description The rate limit in force, such as `10/s`. */
+            rate: string | null;
+            /**
+             * Format: uint64
+             * @description The same as a number.
+             */
+            rate_per_day: Int | null;
+            /** Format: uint64 */
+            ready: Int;
+            /** @description The events of the last hour or day. */
+            recent: components["schemas"]["TaskFigures"];
+            /** Format: uint64 */
+            retrying: Int;
+            /**
+             * Format: uint64
+             * @description The ready jobs that could start now, under the task's own limits and its circuit breaker.
+             */
+            runnable: Int;
+            /** Format: uint64 */
+            running: Int;
+            subscription: string;
+            /** @description Null for the jobs that name no task, and for those of any task beyond the limit on names. */
+            task: string | null;
+            topic: string;
+            /** @description The events since the broker started. */
+            totals: components["schemas"]["TaskFigures"];
+            /** @description Present if a control has named a task of which the broker knows no job and no worker. */
+            warnings?: string[];
+            /**
+             * Format: uint32
+             * @description The number of live workers that have the task.
+             */
+            workers: number;
+        };
+        /** @description A reason for an operator to look at a task. */
+        TaskStatusProblem: {
+            kind: components["schemas"]["TaskProblemKind"];
+            /** Format: date-time */
+            since: string | null;
+            /** @description For people: a clause about the task, such as `is paused`. */
+            text: string;
         };
         /** @description A token, without its secret. */
         Token: {
@@ -2361,12 +2643,55 @@ export interface components {
             command: string | null;
             text: string;
         };
+        /** @description A page of workers. It is cut short if they have very many tasks. */
+        WorkerPage: {
+            /** Format: date-time */
+            now: string;
+            /**
+             * Format: uint64
+             * @description The number of matches on all pages.
+             */
+            total: Int;
+            workers: components["schemas"]["WorkerStatus"][];
+        };
+        /** @description The result of a worker's registration or heartbeat. */
+        WorkerRegistration: {
+            /**
+             * Format: uint64
+             * @description The wait before the next heartbeat.
+             */
+            repeat_ms: Int;
+            /** @description In the order of the request. */
+            subscriptions: components["schemas"]["QueueRegistration"][];
+        };
+        /** @description One worker of one queue. */
+        WorkerStatus: {
+            /** @description Such as `python 0.4.0`. Null, like `started_at` and `slots`, for a consumer that does not register. */
+            library: string | null;
+            /** @description The name that its attempts have in failure histories. */
+            name: string;
+            /** Format: uint64 */
+            running: Int;
+            /** Format: date-time */
+            seen_at: string | null;
+            /** Format: uint32 */
+            slots: number | null;
+            /** Format: date-time */
+            started_at: string | null;
+            subscription: string;
+            tasks: string[];
+            topic: string;
+            /** @description The application's version, if the worker states one. */
+            version: string | null;
+        };
         /** @description The result of a take over many subscriptions. */
         WorkerTaken: {
             /** @description The results of the settlements, in the order of the request. */
             results: components["schemas"]["SettlementResult"][];
             /** @description Only those that have messages or an error. */
             subscriptions: components["schemas"]["SubscriptionTaken"][];
+            /** @description Present if a queue of tasks does not know `registered_as`, as after a restart. The worker should register again. */
+            unregistered?: boolean;
         };
     };
     responses: never;
@@ -2448,18 +2773,25 @@ export type PeekedMessage = components['schemas']['PeekedMessage'];
 export type PeekedPage = components['schemas']['PeekedPage'];
 export type PendingState = components['schemas']['PendingState'];
 export type Problem = components['schemas']['Problem'];
+export type ProblemOfTask = components['schemas']['ProblemOfTask'];
 export type Published = components['schemas']['Published'];
 export type PublishedBatch = components['schemas']['PublishedBatch'];
 export type PublishedOutput = components['schemas']['PublishedOutput'];
 export type PushSecret = components['schemas']['PushSecret'];
 export type PushSecrets = components['schemas']['PushSecrets'];
+export type QueueProblem = components['schemas']['QueueProblem'];
+export type QueueRegistration = components['schemas']['QueueRegistration'];
 export type ReadyMessage = components['schemas']['ReadyMessage'];
 export type Redrive = components['schemas']['Redrive'];
 export type RedriveJob = components['schemas']['RedriveJob'];
 export type RedriveTarget = components['schemas']['RedriveTarget'];
 export type RemovedMember = components['schemas']['RemovedMember'];
 export type Resent = components['schemas']['Resent'];
+export type RunningJob = components['schemas']['RunningJob'];
+export type RunningPage = components['schemas']['RunningPage'];
 export type Schedule = components['schemas']['Schedule'];
+export type ScheduledJob = components['schemas']['ScheduledJob'];
+export type ScheduledJobState = components['schemas']['ScheduledJobState'];
 export type ScheduledMessage = components['schemas']['ScheduledMessage'];
 export type SeekCounts = components['schemas']['SeekCounts'];
 export type Session = components['schemas']['Session'];
@@ -2486,6 +2818,13 @@ export type TakenMessage = components['schemas']['TakenMessage'];
 export type Taker = components['schemas']['Taker'];
 export type TaskCount = components['schemas']['TaskCount'];
 export type TaskCounts = components['schemas']['TaskCounts'];
+export type TaskFailure = components['schemas']['TaskFailure'];
+export type TaskFigures = components['schemas']['TaskFigures'];
+export type TaskOutage = components['schemas']['TaskOutage'];
+export type TaskPage = components['schemas']['TaskPage'];
+export type TaskProblemKind = components['schemas']['TaskProblemKind'];
+export type TaskStatus = components['schemas']['TaskStatus'];
+export type TaskStatusProblem = components['schemas']['TaskStatusProblem'];
 export type Token = components['schemas']['Token'];
 export type Topic = components['schemas']['Topic'];
 export type TopicConfig = components['schemas']['TopicConfig'];
@@ -2503,6 +2842,9 @@ export type UpdatePreview = components['schemas']['UpdatePreview'];
 export type Upgraded = components['schemas']['Upgraded'];
 export type WaitingTask = components['schemas']['WaitingTask'];
 export type WaitReason = components['schemas']['WaitReason'];
+export type WorkerPage = components['schemas']['WorkerPage'];
+export type WorkerRegistration = components['schemas']['WorkerRegistration'];
+export type WorkerStatus = components['schemas']['WorkerStatus'];
 export type WorkerTaken = components['schemas']['WorkerTaken'];
 export type $defs = Record<string, never>;
 export type operations = Record<string, never>;

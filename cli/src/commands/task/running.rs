@@ -58,7 +58,7 @@ pub async fn jobs(client: &Client, args: &RunningArgs, format: Format) -> Result
         return output::json_list(page.jobs.iter().map(json::RunningJob::from));
     }
     let rows = page.jobs.iter().map(|job| job_row(job, page.now));
-    output::table(&JOB_COLUMNS, rows, "no running jobs")
+    output::table(&JOB_COLUMNS, rows, "no running jobs in a queue of tasks")
 }
 
 pub async fn workers(client: &Client, args: &WorkersArgs, format: Format) -> Result<(), Failure> {
@@ -83,7 +83,7 @@ pub async fn workers(client: &Client, args: &WorkersArgs, format: Format) -> Res
         return output::json_list(workers.iter().map(json::WorkerStatus::from));
     }
     let rows = workers.iter().map(|worker| worker_row(worker, now));
-    output::table(&WORKER_COLUMNS, rows, "no live workers")
+    output::table(&WORKER_COLUMNS, rows, "no live workers of a queue of tasks")
 }
 
 /// Fails if a listing is empty because no task has this name.

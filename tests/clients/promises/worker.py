@@ -1,0 +1,65 @@
+"""The application of the columns in Python. worker.js is its twin. As a program, it sends the jobs in its argument."""
+
+import json
+import os
+import sys
+from http.client import HTTPConnection
+from typing import Any
+from urllib.parse import urlsplit
+
+import millpond
+
+SETUP = json.loads(os.environ["SETUP"])
+SERVICE = urlsplit(SETUP["service"])
+OUTAGE_CODE = 69
+
+app = millpond.App()
+
+
+def call_service() -> None:
+    job, connection = millpond.current_job(), HTTPConnection(SERVICE.netloc)
+    headers = {"millpond-header-job": job.headers["job"], "millpond-attempt": str(job.attempt)}
+    try:
+        connection.request("POST", SERVICE.path, headers=headers | {"last-attempt": json.dumps(job.last_attempt)})
+        response = connection.getresponse()
+        text = response.read().decode()
+    finally:
+        connection.close()
+    if after := response.headers["retry-after"]:
+        raise millpond.Retry(text, after=int(after))
+    if response.status == 422:
+        raise millpond.Reject(text)
+    if response.status != 200:
+        raise ConnectionError(text) if response.status == 503 else RuntimeError(text)
+
+
+def handle(job: millpond.Job[Any]) -> None:
+    try:
+        call_service()
+    except ConnectionError as error:
+        raise millpond.Retry(str(error), code=OUTAGE_CODE) from error
+
+
+def send(options: dict[str, Any]) -> None:
+    if SETUP["has_tasks"]:
+        task.options(**options).send()
+    else:
+        topic.send({}, **options)
+
+
+if SETUP["has_tasks"]:
+    queue = app.queue("tasks", **SETUP["rules"])
+    outages: dict[str, Any] = {"outage_for": ConnectionError} if SETUP["has_breaker"] else {}
+    task = queue.task(call_service, name="charge", **SETUP["policy"], **outages)
+    for name in SETUP["others"]:
+        queue.task(call_service, name=name)
+else:
+    outages = {"breaker_code": [OUTAGE_CODE]} if SETUP["has_breaker"] else {}
+    topic = app.topic("charge")
+    topic.handler("run", **SETUP["rules"], **SETUP["policy"], **outages)(handle)
+    for name in SETUP["others"]:
+        app.topic(name).handler("run", **SETUP["rules"])(handle)
+
+if __name__ == "__main__":
+    for one in json.loads(sys.argv[1]):
+        send(one)

@@ -15,7 +15,7 @@ import requests
 
 from bad_day import checks
 from bad_day.day import HANGING_KIND, Day, repeating, subscription_path
-from bad_day.deployment import KINDS, SHOPS, Deployment, shop_environment, wait_for_listener
+from bad_day.deployment import KINDS, QUIET_TASK, SHOPS, Deployment, shop_environment, wait_for_listener
 from bad_day.incidents import LENGTH_S, TIMETABLE
 from bad_day.webhooks import Partner
 from harness import REPOSITORY, Broker, free_address, wait_until
@@ -72,17 +72,20 @@ def test_a_shop_survives_a_bad_day(shop, default_broker, postgres, empty_databas
             wait_until(lambda: not any(checks.every_order_is_confirmed(day)), 60)
             wait_until(lambda: not any(checks.every_outbox_row_is_stored_once(day)), 60)
             wait_until(lambda: not any(checks.every_event_reaches_the_partner_in_its_customers_order(day)), 60)
+            wait_until(lambda: not any(checks.an_outage_or_a_flood_costs_no_task_a_job(day)), 90)
             wait_until(lambda: not any(checks.a_job_that_hangs_or_crashes_is_tried_again(day)), 60)
 
     waits, slowest = [wait for _, wait in checks.waits(day)], max(visit.seconds for visit in day.visits)
     print(f"{len(waits)} jobs waited {statistics.median(waits):.2f} s (median) and up to {max(waits):.1f} s")
+    print("the quiet task's waits in s:", *(f"{wait:.1f}" for job, wait in checks.waits(day) if job.kind == QUIET_TASK))
     print(f"the workers started in {day.startup_s:.1f} s")
     print(f"{len(day.orders)} orders were placed, and the slowest request took {slowest:.1f} s")
     print(f"the partner accepted {len(day.partner.accepted)} events, and {len(day.partner.failed)} met a fault")
     breaches = {check.__name__: list(check(day)) for check in checks.CHECKS}
     report = [f"{name}, {len(found)} times: {one}" for name, found in breaches.items() for one in found[:3]]
     assert not report, "\n".join(report)
-    assert day.orders and day.partner.failed and {job.kind for job in day.healthy_jobs} == set(range(KINDS))
+    assert day.orders and day.partner.failed and day.flood
+    assert {job.kind for job in day.healthy_jobs} == {*range(KINDS), QUIET_TASK}
 
 
 def test_one_command_starts_each_shop_and_ctrl_c_ends_it(postgres, empty_database, programs, tmp_path):

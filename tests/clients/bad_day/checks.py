@@ -1,16 +1,20 @@
 """The promises of a bad day. Each check yields a sentence for each breach. List new ones in `CHECKS`."""
 
 import signal
+import statistics
 from collections.abc import Iterator
 
-from .day import Day, Job, subscription_path
-from .deployment import CRASH_EXIT_CODE, KINDS
+from .day import TASKS_PATH, Day, Job, subscription_path
+from .deployment import CRASH_EXIT_CODE, CRM_TASK, KINDS, QUIET_TASK
+from .incidents import FLOOD_S
 from .webhooks import CUSTOMERS
 
 # These leave time for a restart, and are far below a lease or a long job.
 RESPONSE_S_MAX = 10
 WAIT_S_MAX = 10
 CANCEL_S_MAX = 2
+# The workers' slots, each of which may end one job of a flood before it is free for another task.
+FLOOD_JOBS_AHEAD_MAX = 64
 
 
 def the_website_keeps_answering(day: Day) -> Iterator[str]:
@@ -91,6 +95,33 @@ def only_broken_jobs_die(day: Day) -> Iterator[str]:
                 yield f"a job of kind {kind} died: {letter['error']}"
 
 
+def an_outage_or_a_flood_costs_no_task_a_job(day: Day) -> Iterator[str]:
+    for letter in day.api.ok("GET", f"{TASKS_PATH}/dead"):
+        yield f"a job of {letter['headers']['millpond-task']} died: {letter['error']}"
+    for job in [*day.flood, *(job for job in day.jobs if job.kind == CRM_TASK)]:
+        if not day.entries(job, "finished"):
+            yield f"{job} never finished"
+
+
+def a_quiet_task_passes_a_flood(day: Day) -> Iterator[str]:
+    """Counts jobs instead of seconds, and takes the median, because a deployment delays both tasks."""
+    ends = [entry.at for job in day.flood for entry in day.entries(job, "finished")]
+    floods = {job.due_at for job in day.flood}
+    ahead = [
+        sum(job.due_at < end < start.at for end in ends)
+        for job in day.jobs
+        if job.kind == QUIET_TASK and any(0 < job.due_at - began < FLOOD_S for began in floods)
+        for start in day.entries(job, "started")[:1]
+    ]
+    if not ahead or statistics.median(ahead) > FLOOD_JOBS_AHEAD_MAX:
+        yield f"the quiet task's jobs waited for these numbers of the flood's: {ahead}"
+
+
+def an_outage_is_reported_for_its_task_alone(day: Day) -> Iterator[str]:
+    if (tasks := {task for task, kind in day.task_problems if kind == "outage"}) != {CRM_TASK}:
+        yield f"outages were reported for {tasks or 'no task'}"
+
+
 def workers_end_only_when_they_are_told_to_or_crashed(day: Day) -> Iterator[str]:
     for worker in day.shop.exits:
         if worker.wait() != CRASH_EXIT_CODE:
@@ -114,6 +145,9 @@ CHECKS = [
     a_cancelled_job_does_not_run_again,
     a_job_that_hangs_or_crashes_is_tried_again,
     only_broken_jobs_die,
+    an_outage_or_a_flood_costs_no_task_a_job,
+    a_quiet_task_passes_a_flood,
+    an_outage_is_reported_for_its_task_alone,
     workers_end_only_when_they_are_told_to_or_crashed,
 ]
 

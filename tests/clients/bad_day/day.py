@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
@@ -17,10 +17,14 @@ from http_support import Api
 from postgres_support import Postgres
 from sdk_support import Program
 
-from .deployment import KINDS, Deployment
+from .deployment import CRM_TASK, FLOOD_TASK, KINDS, QUIET_TASK, Deployment
 from .webhooks import Partner
 
-Action = Literal["work", "hang", "crash"]
+Action = Literal["work", "hang", "crash", "sync", "import"]
+Kind = int | str
+"""The number of a handler, or the name of a task."""
+
+TASKS_PATH = "/v1/topics/tasks/subscriptions/run"
 
 HANGING_KIND = 0
 """Its timeout is shortened on a short day, so only quick and hanging jobs have this kind."""
@@ -49,7 +53,7 @@ class Job:
     """A job that the website has accepted."""
 
     number: int
-    kind: int
+    kind: Kind
     action: Action
     due_at: float
     offset: int
@@ -69,6 +73,9 @@ class Day:
     startup_s: float = 0
     """How long the first workers needed to start."""
     jobs: list[Job] = field(default_factory=list)
+    flood: list[Job] = field(default_factory=list)
+    task_problems: set[tuple[str, str]] = field(default_factory=set)
+    """Each task and kind of problem that the broker has reported."""
     orders: list[int] = field(default_factory=list)
     visits: list[Visit] = field(default_factory=list)
     killed_pids: dict[int, float] = field(default_factory=dict)
@@ -91,13 +98,17 @@ class Day:
 
     @contextmanager
     def customers(self) -> Iterator[None]:
-        """Sends about ten jobs a second, one at a time and of each kind in turn, one order and three events."""
+        """Sends about ten jobs a second, one at a time and of each kind in turn, one order and three events.
+
+        Each second, it also sends a job of the quiet task and one for the CRM, and looks at the console.
+        """
         kinds = itertools.cycle(range(KINDS))
         jobs = repeating(0.1, lambda: self.send(next(kinds)))
-        with jobs, repeating(1, self._order), repeating(0.3, self.partner.save_event):
+        tasks = repeating(1, self._send_tasks_and_note_problems)
+        with jobs, repeating(1, self._order), repeating(0.3, self.partner.save_event), tasks:
             yield
 
-    def send(self, kind: int, action: Action = "work", *, seconds: float = 0, delay: float = 0) -> Job | None:
+    def send(self, kind: Kind, action: Action = "work", *, seconds: float = 0, delay: float = 0) -> Job | None:
         """Has the website send a job whose first delivery takes `seconds`. Returns None if the website fails."""
         number = next(self._numbers)
         sent = self.visit("/jobs", number=number, kind=kind, action=action, seconds=seconds, delay=delay)
@@ -105,6 +116,15 @@ class Day:
             return None
         self.jobs.append(job := Job(number, kind, action, time.time() + max(delay, 0), **sent))
         return job
+
+    def send_flood(self, count: int, *, slow_until: float) -> None:
+        """Sends jobs as an import script does. Each takes a second if it starts before `slow_until`."""
+        numbers, payload = list(itertools.islice(self._numbers, count)), json.dumps({"slow_until": slow_until})
+        batch = [{"payload": payload, "headers": {"millpond-task": FLOOD_TASK, "number": str(n)}} for n in numbers]
+        stored = self.api.ok("POST", "/v1/topics/tasks/messages/batch", batch)["messages"]
+        sent_at = time.time()
+        for number, message in zip(numbers, stored, strict=True):
+            self.flood.append(Job(number, FLOOD_TASK, "import", sent_at, message["offset"], payload))
 
     def start(self, kind: int, action: Action = "work", *, seconds: float = 0) -> Job:
         """Sends a job, and waits until it runs."""
@@ -137,13 +157,21 @@ class Day:
         """Returns the length of a period without the broker's outages, which no client can shorten."""
         return end - start - sum(max(min(end, up) - max(start, down), 0) for down, up in self.broker_outages)
 
+    def _send_tasks_and_note_problems(self) -> None:
+        self.send(QUIET_TASK)
+        self.send(CRM_TASK, "sync")
+        with suppress(requests.ConnectionError):
+            response = self.api.send("GET", f"{TASKS_PATH}/activity")
+            problems = response.json().get("task_problems", []) if response.ok else []
+            self.task_problems |= {(problem["task"], problem["kind"]) for problem in problems}
+
     def _order(self) -> None:
         if order := self.visit("/orders", email="ada@example.com", cents=250):
             self.orders.append(order["id"])
 
 
-def subscription_path(kind: int) -> str:
-    return f"/v1/topics/kind-{kind}/subscriptions/run"
+def subscription_path(kind: Kind) -> str:
+    return TASKS_PATH if isinstance(kind, str) else f"/v1/topics/kind-{kind}/subscriptions/run"
 
 
 @contextmanager

@@ -14,6 +14,8 @@ from sdk_support import Program, Programs
 SHOPS = ["django-shop", "node-shop"]
 KINDS = 47
 """The handlers that are added to a shop's own tasks."""
+QUIET_TASK, CRM_TASK, FLOOD_TASK = "reset_password", "sync_crm", "import_row"
+"""The tasks that are added to the queue of a shop's payments."""
 CRASH_EXIT_CODE = 70
 PROXY_ERRORS = [500, 502, 503, 504, 404, 403]
 
@@ -82,6 +84,8 @@ class Deployment:
         self.address = free_address()
         self.journal = programs.directory / "journal.jsonl"
         self.journal.touch()
+        self.crm_outage = programs.directory / "crm-is-down"
+        """The CRM refuses connections while this file exists."""
         self.workers: list[Program] = []
         self.exits: list[Program] = []
         """The workers that have ended without being told to."""
@@ -92,6 +96,7 @@ class Deployment:
         self._env |= {
             "MILLPOND_API": f"http://{self.nginx.address}",
             "BAD_DAY_JOURNAL": str(self.journal),
+            "BAD_DAY_CRM_OUTAGE": str(self.crm_outage),
             "BAD_DAY_KINDS": str(KINDS),
             "DJANGO_SETTINGS_MODULE": "bad_day.django_jobs.settings",
             "PYTHONPATH": str(Path(__file__).parents[1]),

@@ -1,6 +1,7 @@
 """The incidents of a bad day. To add one, write a function and give it a time in `TIMETABLE`."""
 
 import signal
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -9,6 +10,8 @@ from outbox_support import insert_many
 
 from .day import HANGING_KIND, Day, subscription_path
 from .deployment import KINDS, PROXY_ERRORS
+
+CRM_OUTAGE_S, FLOOD_S = 25, 18
 
 
 def kill_a_worker(day: Day) -> None:
@@ -72,6 +75,17 @@ def import_a_customer_and_kill_the_relay(day: Day) -> None:
     day.shop.kill_and_restart_relay()
 
 
+def take_the_crm_down(day: Day) -> None:
+    """Makes every job of one task fail for a while. Each has a single attempt."""
+    day.shop.crm_outage.touch()
+    threading.Timer(CRM_OUTAGE_S, day.shop.crm_outage.unlink, [True]).start()
+
+
+def flood_a_task(day: Day) -> None:
+    """In the order of their sends, these would keep the payments and the quiet task waiting to the end."""
+    day.send_flood(800, slow_until=time.time() + FLOOD_S)
+
+
 def redeploy_the_broker(day: Day) -> None:
     assert day.shop.broker.stop() == 0
     down = time.time()
@@ -95,9 +109,11 @@ TIMETABLE: list[tuple[float, Callable[[Day], None]]] = [
     (4, hang_a_job),
     (4, cancel_a_job),
     (6, restart_the_database),
+    (8, take_the_crm_down),
     (9, return_proxy_errors),
     (13, make_many_jobs_due_at_once),
     (23, redeploy_the_workers),
+    (25, flood_a_task),
     (27, start_long_jobs),
     (32, import_a_customer_and_kill_the_relay),
     (38, redeploy_the_broker),

@@ -1,4 +1,4 @@
-"""Handlers that do what a job's headers say, and write each run to the journal. Those of odd kinds are async."""
+"""Handlers and tasks that do what a job's headers say, and write each run to the journal."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.db import connection
-from millpond import Job
+from millpond import Job, current_job
 from millpond.django import app
 from pydantic import BaseModel, Field
 
@@ -69,6 +69,28 @@ async def handle_async(job: Job[Any]) -> None:
     await sync_to_async(handle)(job)
 
 
+@app.task
+def reset_password(number: int) -> None:
+    handle(current_job())
+
+
+@app.task(max_attempts=1, outage_for=ConnectionError)
+def sync_crm(number: int) -> None:
+    job = current_job()
+    note(job, "started", repr(job.data))
+    if os.path.exists(os.environ["BAD_DAY_CRM_OUTAGE"]):
+        raise ConnectionRefusedError("the CRM is down")
+    note(job, "finished")
+
+
+@app.task
+def import_row(slow_until: float) -> None:
+    if time.time() < slow_until:
+        time.sleep(1)
+    note(current_job(), "finished")
+
+
+tasks = {task.name: task for task in (reset_password, sync_crm)}
 topics = [
     app.topic(f"kind-{kind}", SAMPLES[kind % len(SAMPLES)][0]) for kind in range(int(os.environ["BAD_DAY_KINDS"]))
 ]

@@ -91,7 +91,7 @@ def test_the_console_leads_from_a_missing_handler_to_the_jobs_of_each_task(broke
     filled(broker)
     console = tab(broker).open()
     finding = console.section("Needs attention").get_by_role("link").filter(has_text="No handler")
-    expect(finding).to_contain_text("“invoice”")
+    expect(finding.locator(".subject")).to_have_text("invoice")
     finding.click()
     expect(console.rows("Tasks")).to_have_count(4)
     expect(console.rows("Tasks").first.get_by_role("cell")).to_have_text(["invoiceNo handler for 1", *"10200"])

@@ -37,8 +37,9 @@ export async function loadPoints(tasks) {
   for (const task of tasks) {
     const entry = known.get(keyOf(task)) ?? { points: [], events: 0, askedAt: 0 };
     entries.set(keyOf(task), entry);
-    const events = Number(task.recent.acked) + Number(task.recent.failed);
-    if (events === entry.events || Date.now() < entry.askedAt + FRESH_MS) continue;
+    // The totals tell whether it has done more. The recent figures of a steady task stay the same.
+    const [events, recent] = [task.totals, task.recent].map(({ acked, failed }) => Number(acked) + Number(failed));
+    if (recent === 0 || events === entry.events || Date.now() < entry.askedAt + FRESH_MS) continue;
     Object.assign(entry, { events, askedAt: Date.now() });
     due.push({ task, entry });
   }

@@ -34,18 +34,20 @@ export function attention(overview, cluster, ofTasks = overview.attention.flatMa
   const ofSubscriptions = overview.attention.flatMap((sub) =>
     ownProblems(sub).map((problem) => ({ ...finding(sub, problem), subject: subscriptionKey(sub) })),
   );
+  /** @type {Entry[]} */
   const all = [...brokerFindings(overview, cluster), ...ofTasks, ...ofSubscriptions];
   if (all.length === 0) return notice("good", "Nothing needs attention.");
+  const showsQueue = ofTasks.some(({ queue }) => queue !== ofTasks[0].queue);
   const items = all
     .sort((a, b) => URGENCY.indexOf(a.tone) - URGENCY.indexOf(b.tone))
     .slice(0, showsAll ? all.length : FINDINGS_SHOWN)
-    .map(({ tone, label, subject, text, error, href }) =>
+    .map(({ tone, label, subject, queue, text, error, href }) =>
       h(
         `a.finding.${tone}`,
         { href, "data-key": `${href} ${subject} ${label}` },
         icon(tone),
         h("strong", {}, label),
-        h("span.subject", {}, subject),
+        h("span.subject", {}, subject, showsQueue && queue && h("div.hint", {}, queue)),
         muted(text, error && h("span.failure", {}, error)),
       ),
     );

@@ -7,7 +7,7 @@ import { badge } from "./widgets.js";
 
 /** @import { Member, Problem, Row, Task, TaskProblem, Tone } from "../types.js" */
 /** @typedef {{tone: Tone, label: string, text: string, error?: string, href: string}} Finding */
-/** @typedef {Finding & {subject: string}} Entry A line of "Needs attention". */
+/** @typedef {Finding & {subject: string, queue?: string}} Entry A line of "Needs attention". A task's has its queue. */
 
 /** A member that is this many entries behind, or silent for this long, needs attention. */
 const LAG_MAX = 1_000;
@@ -48,7 +48,8 @@ export function taskFinding({ kind, text, since }) {
 export const taskFindings = ({ topic, name, task_problems: problems }) =>
   problems.map((problem) => ({
     ...taskFinding(problem),
-    subject: problem.task ?? `${OTHER_JOBS} of ${topic}/${name}`,
+    subject: problem.task ?? OTHER_JOBS,
+    queue: `${topic}/${name}`,
     href: taskHref({ topic, subscription: name, task: problem.task }),
   }));
 

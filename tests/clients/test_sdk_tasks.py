@@ -103,7 +103,7 @@ def test_jobs_that_an_old_worker_cannot_run_wait_for_the_new_one_at_no_cost(appl
 
     wait_until(lambda: len(waiting()) == 2)
     assert "import the task's module" in old.log
-    assert "none of the live workers" in waiting()["invoice"] and "fit the task greet" in waiting()["greet"]
+    assert "has no task" in waiting()["invoice"] and "fit the task greet" in waiting()["greet"]
     assert old.stop() == 0
     assert len(old.events("greet")) == 1 and old.log.count("waits for a deployment") == 2
 

@@ -53,6 +53,10 @@ pub struct QueueRegistration {
     pub registered: bool,
     /// Up to 100 tasks that have ready jobs, and that none of the live workers has.
     pub waiting_tasks: Vec<String>,
+    /// Present if the queue keeps sending order or has rules about keys, so that reserving slots would be of no use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "bool"))]
+    pub ignores_except_tasks: Option<bool>,
     /// The HTTP status that belongs to the error.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "u16"))]

@@ -10,7 +10,7 @@ use super::ask::{Ask, stopped};
 use super::auth::{Action, Caller};
 use super::{Context, admin};
 use crate::shard::registration::Standing;
-pub(crate) use crate::shard::registration::{Presence, WorkerQueue};
+pub(crate) use crate::shard::registration::{Advice, Presence, WorkerQueue};
 
 /// The wait between a worker's heartbeats. It stays alive if two are lost.
 pub(crate) const HEARTBEAT_MS: u64 = WORKER_ALIVE_MS * 3 / 10;
@@ -21,13 +21,13 @@ pub(crate) fn scoped_id(caller: &Caller, worker: &str) -> String {
     format!("{}:{token}{worker}", token.len())
 }
 
-/// Returns for each queue that knows the worker the tasks that no live worker has. Cancel-safe.
+/// Returns the advice of each queue that knows the worker. Cancel-safe.
 pub(crate) async fn run(
     context: &Context,
     caller: &Caller,
     worker: Registration,
     queues: Vec<Result<WorkerQueue, WireError>>,
-) -> Result<Vec<Result<Option<Vec<String>>, WireError>>, WireError> {
+) -> Result<Vec<Result<Option<Advice>, WireError>>, WireError> {
     caller.check_valid()?;
     // Only the member that serves takes has a use for the registration.
     Ask::new(context).await?;
@@ -55,10 +55,10 @@ async fn store(
     context: &Context,
     caller: &Caller,
     standing: Standing,
-) -> Result<Vec<String>, WireError> {
+) -> Result<Advice, WireError> {
     if let Some(record) = standing.policies {
         let at = standing.target;
         Box::pin(admin::run(context, caller, StateTasks { at, record })).await?;
     }
-    Ok(standing.missing_tasks)
+    Ok(standing.advice)
 }

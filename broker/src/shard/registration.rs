@@ -36,7 +36,15 @@ pub struct Standing {
     pub(crate) target: Target,
     /// The record that must be logged before the worker takes a job.
     pub(crate) policies: Option<TaskRecord>,
-    pub(crate) missing_tasks: Vec<String>,
+    pub(crate) advice: Advice,
+}
+
+/// What a worker is told about a queue.
+#[derive(Default)]
+pub(crate) struct Advice {
+    /// The tasks that have ready jobs, and that no live worker has.
+    pub missing_tasks: Vec<String>,
+    pub ignores_excepted_tasks: bool,
 }
 
 /// Released leases that their worker cannot run, by the subscription that granted them, each with the reason.
@@ -72,7 +80,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(Some(Standing {
             target,
             policies: self.queue.stated_policies(id, now),
-            missing_tasks: self.queue.missing_tasks(id, MISSING_TASKS_MAX, now),
+            advice: Advice {
+                missing_tasks: self.queue.missing_tasks(id, MISSING_TASKS_MAX, now),
+                ignores_excepted_tasks: self.queue.ignores_excepted_tasks(id),
+            },
         }))
     }
 

@@ -52,6 +52,8 @@ struct Source {
     target: Target,
     topic: TopicId,
     part: TakePart,
+    /// The take is a library's that has not registered, and so applies its tasks' limits itself.
+    counts_attempts: bool,
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
@@ -113,18 +115,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             match self.resolve_want(stream, &want, now) {
                 Ok((topic, part)) => {
                     self.queue.note_consumer(part.subscription, &by, now);
+                    let counts_attempts = want.choice == Some(TaskChoice::default());
                     if let Some(choice) = want.choice {
                         result.is_unregistered |=
                             !self.note_worker_take(part.subscription, &choice, now);
-                        choices.extend(
-                            (choice != TaskChoice::default())
-                                .then_some((part.subscription, choice)),
-                        );
+                        choices.extend((!counts_attempts).then_some((part.subscription, choice)));
                     }
                     sources.push(Source {
                         target: want.target,
                         topic,
                         part,
+                        counts_attempts,
                     });
                 }
                 Err(error) => result.taken.push((want.target, Err(error))),
@@ -343,7 +344,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 .find(|source| source.part.subscription == id)
         {
             let queue = &self.queue;
-            let flags = |message: &TakenMessage| queue.attempt_flags(id, message.lease.offset);
+            let flags = |message: &TakenMessage| {
+                let offset = message.lease.offset;
+                let mut flags = queue.attempt_flags(id, offset);
+                if flags.is_last && source.counts_attempts {
+                    flags.is_last = queue.is_last_without_task(id, offset);
+                }
+                flags
+            };
             let located = |message: TakenMessage| {
                 (
                     message,

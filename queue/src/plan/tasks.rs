@@ -32,6 +32,7 @@ impl Queue {
     ) -> Result<(), WireError> {
         self.check_task_queue(id)?;
         check_statement(&statement)?;
+        self.check_room_for_tasks(id, &statement, now)?;
         self.forget_workers(WORKER_REMEMBERED_MS, now);
         let Some(workers) = self.subscriptions.get(&id).map(|it| &it.dispatch.workers) else {
             return Ok(());
@@ -194,14 +195,20 @@ fn changed_policies(sub: &Subscription, now: Timestamp) -> Option<TaskChange> {
     let (statements, tasks) = (sub.dispatch.workers.statements(now), sub.tasks());
     let default_attempts = statements.first()?.0.default_attempts;
     let mut wanted = BTreeMap::new();
-    for (name, policy) in statements.iter().flat_map(|(it, _)| &it.policies) {
-        wanted.entry(name).or_insert(policy);
+    for (statement, _) in &statements {
+        // A task keeps the default of a worker that has it, whatever newer workers state.
+        for (name, policy) in &statement.policies {
+            wanted.entry(name).or_insert_with(|| TaskPolicy {
+                max_attempts: policy.max_attempts.or(statement.default_attempts),
+                ..policy.clone()
+            });
+        }
     }
     let stored = |name| tasks?.row(tasks?.id(name)?).policy.as_ref();
     let changed = wanted
         .into_iter()
         .filter(|(name, policy)| stored(name) != Some(policy));
-    let changed = changed.map(|(name, policy)| (name.clone(), policy.clone()));
+    let changed = changed.map(|(name, policy)| (name.clone(), policy));
     let policies = Vec::from_iter(changed.take(STATEMENT_TASKS_MAX));
     let head = tasks.map(|it| (it.stored().is_stated, it.stored().default_attempts));
     (head != Some((true, default_attempts)) || !policies.is_empty()).then_some(TaskChange::State {

@@ -380,6 +380,30 @@ fn sending_order_holds_where_an_earlier_release_promised_it() {
 }
 
 #[test]
+fn a_take_passes_over_tasks_unless_the_queue_keeps_sending_order() {
+    for (rules, taken) in [(rules(), 2), (rules().task_order(TaskOrder::Sent), 0)] {
+        let mut shop = Shop::with(rules, &["a", "b"]);
+        shop.send("a a b");
+        assert_eq!(shop.take_except(1, &["a"]), [taken]);
+    }
+}
+
+#[test]
+fn a_delay_that_ends_does_not_hide_the_age_of_a_backlog() {
+    for layout in layouts() {
+        let mut shop = Shop::with(layout, &["a"]);
+        shop.publish(vec![Message {
+            delay_ms: 50_000,
+            ..job("a")
+        }]);
+        shop.send("a");
+        shop.rig.wait(60_000);
+        shop.send("a");
+        assert_eq!(shop.status("a").oldest_ready_ms, Some(60_000));
+    }
+}
+
+#[test]
 fn tasks_need_their_feature_level() {
     let mut shop = Shop::on(Rig::at(Level::Causes), rules());
     let (queue, now) = (&mut shop.rig.queue, shop.rig.now);

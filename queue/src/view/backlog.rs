@@ -148,7 +148,11 @@ pub(super) fn oldest_ready_ms(
 }
 
 /// Returns the first ready message that has had neither a delay nor a delivery.
-fn first_undelayed(sub: &Subscription, topic: &Topic, budget: &mut ScanBudget) -> Option<u64> {
+pub(super) fn first_undelayed(
+    sub: &Subscription,
+    topic: &Topic,
+    budget: &mut ScanBudget,
+) -> Option<u64> {
     let others = [
         &sub.done,
         sub.retries.offset_set(),

@@ -6,6 +6,7 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 use crate::limits::TAKER_NAME;
 use crate::queue::Queue;
+use crate::state::subscription::redelivery::Retry;
 
 /// A consumer that takes messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +60,18 @@ impl Queue {
         sub.is_some_and(|sub| {
             sub.is_finished(offset.0)
                 && (sub.dead.contains(offset.0) || sub.parked.contains(offset.0))
+        })
+    }
+
+    /// Returns whether an attempt is a message's last even without its task's limit. A worker of version 0.3.0 applies
+    /// that limit itself, and reports the job as rejected, only if the broker does not call the attempt the last.
+    #[must_use]
+    pub fn is_last_without_task(&self, id: SubscriptionId, offset: Offset) -> bool {
+        self.subscriptions.get(&id).is_some_and(|sub| {
+            let (retry, first) = (sub.retries.get(offset.0), Retry::default());
+            let retry = retry.as_deref().unwrap_or(&first);
+            self.overrides(sub, offset.0, retry).max_attempts > 0
+                || retry.failures + 1 >= sub.config.max_attempts
         })
     }
 

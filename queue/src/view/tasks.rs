@@ -10,6 +10,7 @@ use millpond_protocol::call::{Figures, StatsSpan, TaskFailure, TaskOutage, TaskS
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 pub(super) use self::reasons::task_reasons;
+use super::backlog::{ScanBudget, first_undelayed};
 use super::dead_letters::dead;
 use crate::queue::Queue;
 use crate::state::subscription::Subscription;
@@ -62,6 +63,13 @@ impl Queue {
         self.task_queues.contains(&id)
     }
 
+    /// Returns whether a take gets even the tasks that it excepts.
+    #[must_use]
+    pub fn ignores_excepted_tasks(&self, id: SubscriptionId) -> bool {
+        let sub = self.subscriptions.get(&id);
+        sub.is_some_and(|sub| sub.ignores_excepted_tasks(self.fair_from))
+    }
+
     /// Returns the number of rows that [`Self::task_statuses`] reads.
     #[must_use]
     pub fn task_count(&self, id: SubscriptionId) -> usize {
@@ -80,13 +88,13 @@ impl Queue {
         let Some(survey) = self.task_survey(id, now) else {
             return Vec::new();
         };
-        let in_keys = survey.oldest_in_keys();
+        let oldest = survey.oldest_in_backlog();
         let rows = survey.tasks.rows_by_name();
         let rows = rows.filter(|(id, task)| match view.task {
             Some(name) => *id != TaskId::OTHER && task.name == name,
             None => survey.is_listed(*id, task),
         });
-        let statuses = rows.map(|(id, _)| survey.status(id, in_keys.get(&id).copied(), view));
+        let statuses = rows.map(|(id, _)| survey.status(id, oldest.get(&id).copied(), view));
         Vec::from_iter(statuses.filter(|it| !view.problems_only || !it.problems.is_empty()))
     }
 
@@ -157,7 +165,7 @@ impl TaskSurvey<'_> {
         all.fold((0, 0), |sums, one| (sums.0 + one.0, sums.1 + one.1))
     }
 
-    fn status(&self, id: TaskId, in_keys: Option<Timestamp>, view: &TaskView<'_>) -> TaskStatus {
+    fn status(&self, id: TaskId, oldest: Option<Timestamp>, view: &TaskView<'_>) -> TaskStatus {
         let (task, jobs, now) = (self.tasks.row(id), self.jobs(id), self.now);
         let mut status = TaskStatus::default();
         (status.topic, status.subscription) =
@@ -166,8 +174,9 @@ impl TaskSurvey<'_> {
         (status.ready, status.running) = (jobs.ready, jobs.running);
         (status.delayed, status.retrying, status.dead) =
             (jobs.delayed, jobs.retrying, self.dead(id));
-        (status.runnable, status.workers) = (self.runnable_of(id), self.workers(id));
-        let ready_at = self.oldest_ready_at(id).into_iter().chain(in_keys).min();
+        let free = self.sub.free_leases_after(self.sub.dispatch.count);
+        (status.runnable, status.workers) = (self.runnable_of(id).min(free), self.workers(id));
+        let ready_at = self.oldest_ready_at(id).into_iter().chain(oldest).min();
         status.oldest_ready_ms = ready_at.map(|at| now.ms_since(at));
         self.describe_settings(id, &mut status);
 
@@ -275,29 +284,25 @@ impl TaskSurvey<'_> {
         times.chain(came_due.map(|(_, at)| *at)).min()
     }
 
-    /// Where the lanes are keys, returns since when each task has had a ready job among the earliest members.
-    fn oldest_in_keys(&self) -> BTreeMap<TaskId, Timestamp> {
-        let mut oldest = BTreeMap::new();
-        if !self.lanes.layout.uses_keys {
-            return oldest;
-        }
-        let earliest = self.lanes.members.starting_at(0).take(KEYS_READ_MAX);
+    /// Returns since when tasks have had a ready job, for those jobs that need not be the first in a line of their task.
+    fn oldest_in_backlog(&self) -> BTreeMap<TaskId, Timestamp> {
+        let (lanes, mut oldest) = (self.lanes, BTreeMap::new());
+        let read_max = if lanes.layout.uses_keys {
+            KEYS_READ_MAX
+        } else {
+            0
+        };
+        let earliest = lanes.members.starting_at(0).take(read_max);
         // Delayed jobs may fill the start of the backlog, but the keys that have a turn begin with a ready one.
-        let turns = self
-            .lanes
-            .turns_from(Default::default())
-            .take(KEYS_READ_MAX);
-        let heads = turns.filter_map(|(_, key)| {
-            let offset = self
-                .lanes
-                .keys
-                .get(key)?
-                .lines()
-                .find_map(|line| line.first())?;
-            Some((offset, self.lanes.members.get(offset)?))
-        });
+        let turns = lanes.turns_from(Default::default()).take(read_max);
+        let heads =
+            turns.filter_map(|(_, key)| lanes.keys.get(key)?.lines().find_map(|line| line.first()));
+        // A job whose delay has just ended goes before those that were sent later, however long they have waited.
+        let undelayed = first_undelayed(self.sub, self.topic, &mut ScanBudget::default());
+        let others = heads.chain(undelayed);
+        let others = others.filter_map(|offset| Some((offset, lanes.members.get(offset)?)));
         for (offset, member) in earliest
-            .chain(heads)
+            .chain(others)
             .filter(|(_, it)| it.stage().is_ready())
         {
             if let Some(at) = self.sub.ready_since(offset, self.topic) {

@@ -12,7 +12,7 @@ use super::request::ApiRequest;
 use super::response::{Handled, ok};
 use super::{offload, worker};
 use crate::http::refusal::Refusal;
-use crate::service::registration::{self, HEARTBEAT_MS, Presence, WorkerQueue};
+use crate::service::registration::{self, Advice, HEARTBEAT_MS, Presence, WorkerQueue};
 
 /// The defaults of a backoff of which a task states only one end.
 const BACKOFF_INITIAL_MS: u64 = 1_000;
@@ -41,11 +41,14 @@ pub(super) async fn register(mut request: ApiRequest) -> Handled {
         slots: None,
     };
     let results = registration::run(&request.context, &request.caller, worker, queues).await?;
-    let result = |result: Result<Option<Vec<String>>, WireError>| {
+    let result = |result: Result<Option<Advice>, WireError>| {
         let refusal = result.as_ref().err().cloned().map(Refusal::from);
+        let registered = matches!(result, Ok(Some(_)));
+        let advice = result.ok().flatten().unwrap_or_default();
         QueueRegistration {
-            registered: matches!(result, Ok(Some(_))),
-            waiting_tasks: result.ok().flatten().unwrap_or_default(),
+            registered,
+            waiting_tasks: advice.missing_tasks,
+            ignores_except_tasks: advice.ignores_excepted_tasks.then_some(true),
             status: refusal.as_ref().map(|refusal| refusal.status.as_u16()),
             error: refusal.map(|refusal| refusal.error.into()),
         }

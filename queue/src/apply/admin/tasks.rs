@@ -14,7 +14,7 @@ use crate::state::subscription::dispatch::Unrunnable;
 use crate::state::subscription::flow::Bucket;
 use crate::state::subscription::lanes::Stage;
 use crate::state::subscription::tasks::{
-    TASKS_MAX, TASKS_OF_JOBS_MAX, TASKS_OF_QUEUE_MAX, Task, TaskId, Tasks,
+    Statement, TASKS_MAX, TASKS_OF_JOBS_MAX, TASKS_OF_QUEUE_MAX, Task, TaskId, Tasks,
 };
 
 impl Queue {
@@ -53,6 +53,25 @@ impl Queue {
         has_level.ok_or_else(|| WireError::new(ErrorCode::InvalidPolicy, text))
     }
 
+    /// Checks that the tasks of a worker have rows, or can get them.
+    pub(crate) fn check_room_for_tasks(
+        &self,
+        id: SubscriptionId,
+        statement: &Statement,
+        now: Timestamp,
+    ) -> Result<(), WireError> {
+        let tasks = self.subscriptions.get(&id).and_then(Subscription::tasks);
+        let in_queue = TASKS_OF_QUEUE_MAX.saturating_sub(tasks.map_or(0, Tasks::name_count));
+        let added = in_queue.min(TASKS_MAX.saturating_sub(self.task_name_count()));
+        let rows = tasks.into_iter().flat_map(|tasks| tasks.rows().skip(1));
+        let reused =
+            rows.filter(|(_, it)| it.is_unused(now) && !statement.policies.contains_key(&it.name));
+        let names = statement.policies.keys();
+        let mut new = names.filter(|name| tasks.is_none_or(|it| it.id(name).is_none()));
+        let first_without_room = new.nth(added + reused.count());
+        first_without_room.map_or(Ok(()), |name| Err(no_room(name)))
+    }
+
     /// Returns the row of each job's task, and adds those that are missing and fit. Without tasks, the list is empty.
     pub(in crate::apply) fn number_tasks<'a>(
         &mut self,
@@ -75,7 +94,11 @@ impl Queue {
             is_full = added.is_none();
             added
         };
-        names.map(number).map(Option::unwrap_or_default).collect()
+        let numbers = names.map(number).map(Option::unwrap_or_default).collect();
+        if let Some(tasks) = self.tasks_mut(id).filter(|_| is_full) {
+            tasks.stored_mut().has_overflowed = true;
+        }
+        numbers
     }
 
     fn change_tasks(
@@ -99,7 +122,7 @@ impl Queue {
                 rate,
                 max_in_flight,
             } => {
-                self.begin_tasks(id, now);
+                self.name_tasks(id, [task], now);
                 self.named_task(id, task)?.configure(now, |task| {
                     if *resets {
                         (task.rate_override, task.max_in_flight_override) = (None, None);
@@ -150,7 +173,7 @@ impl Queue {
         policies: &[(String, TaskPolicy)],
         now: Timestamp,
     ) -> Result<(), WireError> {
-        self.begin_tasks(id, now);
+        self.name_tasks(id, policies.iter().map(|(name, _)| name), now);
         if let Some(stored) = self.tasks_mut(id).map(Tasks::stored_mut) {
             (stored.is_stated, stored.default_attempts) = (true, default_attempts);
         }
@@ -186,24 +209,46 @@ impl Queue {
         }
     }
 
-    /// Returns the row of a task that a worker or an operator names, which is added if it is missing.
+    /// Adds the rows that fit for the tasks that a worker or an operator names. If names of jobs have not fitted before,
+    /// some of those may be among them, so the backlog is sorted again.
+    fn name_tasks<'a>(
+        &mut self,
+        id: SubscriptionId,
+        names: impl IntoIterator<Item = &'a String>,
+        now: Timestamp,
+    ) {
+        self.begin_tasks(id, now);
+        let mut has_added = false;
+        for name in names {
+            match self.named_task(id, name) {
+                Ok(task) => task.active_at = now,
+                Err(_) => has_added |= self.add_task(id, name, TASKS_OF_QUEUE_MAX).is_some(),
+            }
+        }
+        if let Some(tasks) = self.tasks_mut(id).filter(|_| has_added)
+            && std::mem::take(&mut tasks.stored_mut().has_overflowed)
+            && !tasks.row(TaskId::OTHER).jobs.is_empty()
+        {
+            self.rebuild_lanes(id, now);
+        }
+    }
+
+    /// Returns the row of a task, which `name_tasks` has added unless there was no room.
     fn named_task(&mut self, id: SubscriptionId, name: &str) -> Result<&mut Task, WireError> {
-        let known = self.tasks_mut(id).and_then(|tasks| tasks.id(name));
-        let task = known.or_else(|| self.add_task(id, name, TASKS_OF_QUEUE_MAX));
+        let task = self.tasks_mut(id).and_then(|tasks| tasks.id(name));
         let found = self.tasks_mut(id).zip(task);
-        found.map(|(tasks, task)| tasks.row_mut(task)).ok_or_else(|| {
-            let text = format!(
-                "there is no room for the task {name:?}: a queue may have {TASKS_OF_QUEUE_MAX} tasks, and a broker \
-                 {TASKS_MAX}; remove the jobs, dead letters and controls of tasks that are no longer used"
-            );
-            WireError::new(ErrorCode::LimitReached, text)
-        })
+        let found = found.map(|(tasks, task)| tasks.row_mut(task));
+        found.ok_or_else(|| no_room(name))
+    }
+
+    fn task_name_count(&self) -> usize {
+        let queues = self.task_queues.iter();
+        let queues = queues.filter_map(|id| self.subscriptions.get(id)?.tasks());
+        queues.map(Tasks::name_count).sum()
     }
 
     fn add_task(&mut self, id: SubscriptionId, name: &str, names_max: usize) -> Option<TaskId> {
-        let queues = self.task_queues.iter();
-        let queues = queues.filter_map(|id| self.subscriptions.get(id)?.tasks());
-        let (in_all, now) = (queues.map(Tasks::name_count).sum::<usize>(), self.last);
+        let (in_all, now) = (self.task_name_count(), self.last);
         // The names of jobs leave as much room in the broker as they do in their queue.
         let has_room = in_all < TASKS_MAX - (TASKS_OF_QUEUE_MAX - names_max);
         let tasks = self.tasks_mut(id)?;
@@ -284,4 +329,12 @@ impl Subscription {
             }
         }
     }
+}
+
+fn no_room(name: &str) -> WireError {
+    let text = format!(
+        "there is no room for the task {name:?}: a queue may have {TASKS_OF_QUEUE_MAX} tasks, and a broker {TASKS_MAX}; \
+         remove the jobs, dead letters and controls of this queue's unused tasks, or delete an unused queue"
+    );
+    WireError::new(ErrorCode::LimitReached, text)
 }

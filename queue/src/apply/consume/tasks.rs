@@ -11,9 +11,6 @@ use crate::state::subscription::tasks::{
     BreakerRules, Charge, Event, FailureClass, LastFailure, TaskId, Tasks,
 };
 
-/// The wait after a failure that cost no attempt, which gives other jobs the time to succeed. Records depend on it.
-const EXCUSED_WAIT_MS: u64 = 1_000;
-
 impl Queue {
     /// Returns how the end of a lease counts, as far as the job's task is concerned.
     pub(super) fn ending_for_task(
@@ -38,7 +35,7 @@ impl Queue {
         };
         let class = match kind {
             FailureKind::Nack if sub.is_breaker_code(id, code) => Some(FailureClass::Suspicious {
-                started_at: ended.run.durable_start(now),
+                started_at: ended.run.logged_start().unwrap_or(now),
                 is_last_attempt: self.is_last_attempt(sub, offset),
             }),
             FailureKind::Nack | FailureKind::ProcessingTimeout => Some(sub.ordinary_class()),
@@ -69,8 +66,8 @@ impl Queue {
             .note(Event::Failed(running.unwrap_or_default()), now);
 
         match class.map(|class| judge(tasks, (id, offset), class, rules, now)) {
-            Some(Charge::Free) => LeaseEnd::Uncharged {
-                delay_ms: delay_ms.or(Some(EXCUSED_WAIT_MS)),
+            Some(Charge::Free { wait_ms }) => LeaseEnd::Uncharged {
+                delay_ms: delay_ms.or(Some(wait_ms)),
                 has_failed: true,
             },
             _ => ending,

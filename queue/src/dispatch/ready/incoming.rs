@@ -70,7 +70,7 @@ impl Dispatcher<'_> {
         let Some(lanes) = &self.sub.lanes else {
             return false;
         };
-        // Every task's lane is empty, and the takes share the incoming jobs in their order.
+        // No lane has a job for this take, and the takes share the incoming jobs in their order.
         if lanes.layout.is_by_task() {
             return true;
         }

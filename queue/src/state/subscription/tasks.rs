@@ -87,6 +87,8 @@ pub struct Stored {
     pub failing: u32,
     /// The dead letters below this offset are in `dead`.
     pub dead_sorted_to: u64,
+    /// Whether the row without a name may have jobs whose names found no room.
+    pub has_overflowed: bool,
 }
 
 impl Tasks {

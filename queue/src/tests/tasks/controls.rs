@@ -46,6 +46,21 @@ fn keys_keep_their_shares_within_a_limited_task() {
 }
 
 #[test]
+fn the_jobs_of_a_resumed_task_fill_a_take_up_to_the_limit_of_their_key() {
+    for (rules, word, count) in [
+        (rules().max_in_flight_per_key(10), "a:k ", 10),
+        (rules().order_by_key(true), "a ", 16),
+    ] {
+        let mut shop = Shop::with(rules, &["a"]);
+        shop.pause("a", true);
+        shop.send(&word.repeat(20));
+        assert_eq!(shop.take(1), NONE);
+        shop.pause("a", false);
+        assert_eq!(shop.take(16).len(), count);
+    }
+}
+
+#[test]
 fn a_task_runs_at_most_its_limit_at_once() {
     for layout in layouts() {
         let mut shop = Shop::new(layout);

@@ -144,6 +144,56 @@ fn a_few_bad_jobs_die_and_hold_up_none() {
 }
 
 #[test]
+fn a_bad_job_dies_among_slow_ones() {
+    let (mut shop, mut running, mut runs) = (shop(rules(), 3), Vec::new(), 0);
+    shop.send("call");
+    for second in 0..60 {
+        shop.send("call");
+        for offset in shop.take(SLOTS as u32) {
+            if offset == 0 {
+                runs += 1;
+                shop.fail(0, DOWN);
+            } else {
+                running.push((second + 6, offset));
+            }
+        }
+        shop.rig.wait(1_000);
+        for (_, offset) in running.extract_if(.., |(end, _)| *end == second) {
+            shop.ack(offset);
+        }
+    }
+    assert_eq!(shop.status("call").dead, 1);
+    assert!(runs <= 12, "{runs} runs");
+}
+
+#[test]
+fn long_jobs_from_before_an_outage_do_not_keep_its_probes_waiting() {
+    let mut shop = shop(rules(), 3);
+    shop.send(&"call ".repeat(8));
+    for offset in shop.take(8).split_off(3) {
+        shop.fail(offset, DOWN);
+    }
+    shop.send(&"call ".repeat(50));
+    let probes = [shop.take(8), shop.take(8), shop.take(8)].concat();
+    assert_eq!(probes.len(), 2);
+}
+
+#[test]
+fn an_outage_and_its_ramp_end_when_only_delayed_jobs_are_left() {
+    let mut shop = shop(rules().breaker_max_ms(60_000), 1);
+    shop.publish(vec![Message {
+        delay_ms: 86_400_000,
+        ..job("call")
+    }]);
+    shop.send("call");
+    assert_eq!(shop.work(&with_bad([1]), 200_000, nothing).dead, [1]);
+    shop.send(&"call ".repeat(10));
+    assert_eq!(shop.work(&down(Some(0..20_000)), 90_000, nothing).dead, [1]);
+    shop.send(&"call ".repeat(100));
+    assert_eq!(shop.take(100).len(), 100);
+}
+
+#[test]
 fn the_bad_jobs_of_a_quiet_task_wait_for_one_success() {
     let mut shop = shop(rules(), 2);
     shop.send("call call");

@@ -112,3 +112,49 @@ fn stray_names_share_a_row_and_crowd_out_no_stated_task() {
     assert_eq!(shop.status("stray0").max_attempts, Some(1));
     shop.rig.queue.check_invariants();
 }
+
+#[test]
+fn a_pause_holds_the_jobs_whose_name_had_found_no_room() {
+    let mut shop = Shop::on(Rig::large(), rules().task_order(TaskOrder::Sent));
+    let names = (0..TASKS_OF_JOBS_MAX).map(|number| job(&format!("stray{number}")));
+    shop.publish(names.collect());
+    shop.send("late late");
+    shop.pause("late", true);
+    assert_eq!(shop.counts("late")[0], 2);
+    assert_eq!(shop.runnable(), TASKS_OF_JOBS_MAX as u64);
+    shop.rig.queue.check_invariants();
+}
+
+#[test]
+fn a_worker_whose_tasks_do_not_fit_is_refused_before_anything_is_logged() {
+    let mut shop = Shop::on(Rig::large(), rules());
+    for worker in ["v", "w"] {
+        let names = Vec::from_iter((0..1_000).map(|number| format!("{worker}{number}")));
+        let tasks = Vec::from_iter(names.iter().map(|name| (name.as_str(), attempts(1))));
+        shop.register(worker, 16, &tasks);
+    }
+    let statement = Statement {
+        default_attempts: None,
+        policies: [("one_more".to_owned(), attempts(1))].into(),
+    };
+    let (queue, now) = (&mut shop.rig.queue, shop.rig.now);
+    let refused = queue.register_worker(shop.sub, Registration::default(), statement, now);
+    assert!(refused.unwrap_err().message.contains("no room"));
+    assert!(queue.stated_policies(shop.sub, now).is_none());
+}
+
+#[test]
+fn a_worker_without_a_task_does_not_change_its_limit() {
+    let mut shop = Shop::with(rules(), &["a"]);
+    let statement = Statement {
+        default_attempts: Some(1),
+        policies: [("b".to_owned(), TaskPolicy::default())].into(),
+    };
+    shop.rig.wait(1);
+    let (queue, now) = (&mut shop.rig.queue, shop.rig.now);
+    let registered = queue.register_worker(shop.sub, Registration::default(), statement, now);
+    registered.unwrap();
+    shop.heartbeat("w");
+    let limits = ["a", "b"].map(|task| shop.status(task).max_attempts);
+    assert_eq!(limits, [Some(16), Some(1)]);
+}

@@ -115,7 +115,7 @@ impl TaskSurvey<'_> {
         let misfit = misfit.filter(|it| it.until > now && status.ready + status.retrying > 0);
         if status.ready > 0 && self.is_missing(id) {
             let text = format!(
-                "has {}, and none of the live workers has the task",
+                "has {}, but the code of the live workers has no task of this name",
                 jobs(status.ready, "ready job")
             );
             let since = status

@@ -45,11 +45,7 @@ pub(in crate::view) fn task_reasons(
         ));
     }
     let (kind, rules) = (sub.job_kind(offset), BreakerRules::of(&sub.rules));
-    if task
-        .breaker
-        .probe_allowance(kind, task.jobs.running, rules, now)
-        .is_some()
-    {
+    if task.breaker.probe_allowance(kind, rules, now).is_some() {
         let text = "its task has an outage, so only probes are delivered until one succeeds";
         reasons.push(reason("task_outage", text, command("resume", "")));
     }

@@ -11,7 +11,7 @@ use super::walk::Walk;
 use crate::dispatch::ready::Dispatcher;
 use crate::effect::Proposal;
 use crate::limits::LANE_SKIPS_MAX;
-use crate::record::{Record, TaskChange, TaskRecord};
+use crate::record::{KeyHash, Record, TaskChange, TaskRecord};
 use crate::state::subscription::lanes::Lanes;
 use crate::state::subscription::tasks::{AsideKey, Tasks};
 
@@ -127,10 +127,8 @@ impl Dispatcher<'_> {
             walk.aside
                 .turns
                 .insert(*all.start(), head.group().end().next());
-            // This pass does not count against a key's limits, so it gives such a key one job.
-            let is_limited = self.sub.has_limited_keys();
             let jobs = tasks.aside.keys(head.group()).map(AsideKey::offset);
-            let jobs = jobs.take(if is_limited { 1 } else { LANE_SKIPS_MAX });
+            let jobs = jobs.take(self.room_of_key(head.key()).min(LANE_SKIPS_MAX));
             let jobs = jobs
                 .filter(|offset| !offsets.contains(offset) && self.may_lease_aside(head, *offset));
             for offset in Vec::from_iter(jobs.take(wanted as usize)) {
@@ -139,6 +137,21 @@ impl Dispatcher<'_> {
                 walk.aside.last = Some(*all.end());
             }
         }
+    }
+
+    /// Returns how many of a key's jobs a pass may try. It does not count against rates and probes, so these allow one.
+    fn room_of_key(&self, key: KeyHash) -> usize {
+        let Some(lanes) = self.sub.lanes.as_deref() else {
+            return 0;
+        };
+        if lanes.layout.orders(key)
+            || lanes.rates.limits(key)
+            || self.sub.flow.keys.outages.contains_key(&key)
+        {
+            return 1;
+        }
+        let leases = lanes.keys.get(key).map_or(0, |row| row.leases);
+        self.sub.key_leases_max().saturating_sub(leases) as usize
     }
 
     fn may_lease_aside(&self, group: AsideKey, offset: u64) -> bool {

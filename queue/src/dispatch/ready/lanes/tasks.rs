@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 
 use millpond_protocol::Timestamp;
-use millpond_protocol::rules::TaskOrder;
 
 use super::walk::{Cursor, Kind, Walk};
 use crate::dispatch::ready::Dispatcher;
@@ -82,13 +81,23 @@ impl Dispatcher<'_> {
             let Some((index, kind)) = next else { break };
             let lane = &mut open[index];
             if !self.accepts(lane.task) {
-                (lane.is_declined, walk.tasks.has_declined) = (true, true);
+                // Many may be declined, and each would otherwise cost a comparison of all.
+                for lane in &mut open {
+                    lane.is_declined = !self.accepts(lane.task);
+                }
+                walk.tasks.has_declined = true;
                 continue;
             }
 
             // Step 2: take a job from it. A lane that has none to give has none for any consumer of this pass.
             let Some((offset, kind)) = self.next_of_task(&mut walk.tasks, lanes, lane, kind) else {
-                open.swap_remove(index);
+                // Likewise, many may be held.
+                if tasks.row(open.swap_remove(index).task).is_restricted() {
+                    open.retain(|it| {
+                        let mut kinds = [JobKind::Untried, JobKind::Tried].into_iter();
+                        kinds.any(|kind| self.room_of(&mut walk.tasks, tasks, it.task, kind) > 0)
+                    });
+                }
                 continue;
             };
             if !self.is_retry_available(offset) {
@@ -129,13 +138,7 @@ impl Dispatcher<'_> {
             return true;
         };
         let name = &tasks.row(id).name;
-        // Where keys take turns, passing over a task would set its whole backlog aside.
-        let has_keys = self
-            .sub
-            .lanes
-            .as_ref()
-            .is_some_and(|it| it.layout.uses_keys);
-        (has_keys || !choice.except.contains(name))
+        (!choice.except.contains(name) || self.sub.ignores_excepted_tasks(self.fair_from))
             && self
                 .worker(taker)
                 .is_none_or(|worker| worker.has_task(name))
@@ -218,16 +221,14 @@ impl Dispatcher<'_> {
                     .worker(self.taker)
                     .is_none_or(|it| it.registration.slots == Some(1))
         };
-        match self.sub.rules.task_order {
-            Some(order) => order == TaskOrder::Fair,
-            None => {
-                tasks.stored().is_stated
-                    && self.sub.id >= self.fair_from
-                    && self.sub.config.max_in_flight > 1
-                    && self.sub.rules.max_retrying.is_none()
-                    && !may_have_one_slot()
-            }
-        }
+        let is_fair_by_default = || {
+            tasks.stored().is_stated
+                && self.sub.config.max_in_flight > 1
+                && self.sub.rules.max_retrying.is_none()
+                && !may_have_one_slot()
+        };
+        !self.sub.promises_sending_order(self.fair_from)
+            && (self.sub.rules.task_order.is_some() || is_fair_by_default())
     }
 
     /// Returns the lane whose job was sent first. Within a priority, those of the kind `first` precede the others.

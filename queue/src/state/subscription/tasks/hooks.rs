@@ -2,8 +2,9 @@
 
 use std::ops::Range;
 
-use millpond_protocol::Timestamp;
 use millpond_protocol::call::Durations;
+use millpond_protocol::rules::TaskOrder;
+use millpond_protocol::{SubscriptionId, Timestamp};
 
 use super::{BreakerRules, Event, JobKind, Task, TaskId, Tasks};
 use crate::state::subscription::Subscription;
@@ -48,6 +49,19 @@ impl Subscription {
         self.tasks().is_some() && !self.rules.is_fair() && !self.rules.is_push()
     }
 
+    /// Returns whether its setting or its age rules out any other order of tasks. `fair_from` is that of the queue.
+    pub fn promises_sending_order(&self, fair_from: SubscriptionId) -> bool {
+        let order = self.rules.task_order;
+        order.map_or(self.id < fair_from, |it| it != TaskOrder::Fair)
+    }
+
+    /// Returns whether a take gets the tasks that it excepts. Where keys take turns, passing over a task would set its
+    /// whole backlog aside.
+    pub fn ignores_excepted_tasks(&self, fair_from: SubscriptionId) -> bool {
+        self.lanes.as_ref().is_some_and(|it| it.layout.uses_keys)
+            || self.promises_sending_order(fair_from)
+    }
+
     /// Returns the number of failures after which a message dies, if its send has chosen `own`, or 0 for none.
     ///
     /// Where workers state policies, the subscription's setting is an operator's cap and no default.
@@ -71,10 +85,7 @@ impl Subscription {
         now: Timestamp,
     ) -> Allowance {
         let (own, rules) = (task.allowance(given, now), BreakerRules::of(&self.rules));
-        match task
-            .breaker
-            .probe_allowance(kind, task.jobs.running, rules, now)
-        {
+        match task.breaker.probe_allowance(kind, rules, now) {
             Some(probe) if own.count > 0 => Allowance {
                 count: probe.count.saturating_sub(given),
                 ..probe
@@ -113,7 +124,7 @@ impl Subscription {
             return;
         }
         let rules = BreakerRules::of(&self.rules);
-        let started_at = run.map_or(Timestamp(0), |run| run.durable_start(now));
+        let started_at = run.map_or(Some(Timestamp(0)), LeaseRun::logged_start);
         let running = since(run.and_then(LeaseRun::start), now);
         for offset in offsets {
             let Some((id, tasks)) = self.task_id(offset).zip(self.tasks_mut()) else {
@@ -146,12 +157,12 @@ impl Subscription {
 impl LeaseRun {
     /// Returns when its attempt began, as far as this member knows.
     pub fn start(&self) -> Option<Timestamp> {
-        self.started_at.or(self.term.map(|term| term.taken_at))
+        self.started_at.or(self.logged_start())
     }
 
-    /// Returns when its attempt began, as far as the log shows. That of a session is taken to begin as it ends.
-    pub fn durable_start(&self, now: Timestamp) -> Timestamp {
-        self.term.map_or(now, |term| term.taken_at)
+    /// Returns when its attempt began, unless it is a session's, for which the log does not show that.
+    pub fn logged_start(&self) -> Option<Timestamp> {
+        self.term.map(|term| term.taken_at)
     }
 }
 

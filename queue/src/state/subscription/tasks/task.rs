@@ -90,7 +90,7 @@ impl Task {
         if before == Some(Stage::Leased) {
             self.breaker.end_probe(|probe| probe == offset);
         }
-        if self.jobs.is_empty() {
+        if self.jobs.ready + self.jobs.running + self.jobs.retrying == 0 {
             // Nothing is left to probe with, so the next failure is judged afresh.
             self.breaker.reset();
         }
@@ -167,7 +167,7 @@ impl Task {
     }
 
     /// Returns whether its row may go to another name. One that the record being applied has named may not.
-    pub(super) fn is_unused(&self, now: Timestamp) -> bool {
+    pub fn is_unused(&self, now: Timestamp) -> bool {
         let kept_ms = self.policy.as_ref().map_or(0, |_| STATED_KEPT_MS);
         self.jobs.is_empty()
             && self.dead == 0

@@ -32,9 +32,10 @@ pub struct TaskStatus<'a> {
     runnable: u64,
     running: u64,
     delayed: u64,
+    /// The jobs that wait for another delivery, after a failure, a release or an operator's postponement.
     retrying: u64,
     dead: u64,
-    /// How long the next job has been ready.
+    /// How long the oldest ready job has been ready.
     oldest_ready_ms: Option<u64>,
     /// The number of live workers that have the task.
     workers: u32,

@@ -52,10 +52,12 @@ tagged! {
         3 => task: Option<String>,
         4 => ready: u64,
         5 => running: u64,
+        /// Those that wait for their first delivery.
         6 => delayed: u64,
+        /// Those that wait for another delivery, after a failure, a release or an operator's postponement.
         7 => retrying: u64,
         8 => dead: u64,
-        /// How long the next job has been ready.
+        /// How long the oldest ready job has been ready.
         9 => oldest_ready_ms: Option<u64>,
         /// The number of live workers that have the task.
         10 => workers: u32,

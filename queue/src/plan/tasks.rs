@@ -75,6 +75,7 @@ impl Queue {
             && let Some(worker) = dispatch.workers.all.remove(worker)
         {
             dispatch.taker_names.remove(&worker.registration.name);
+            dispatch.workers.compared_at = Timestamp(0);
         }
     }
 

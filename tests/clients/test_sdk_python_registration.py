@@ -41,7 +41,8 @@ def mail():
 
 @app.task
 def load():
-    app.task(name="late")(lambda: report("late")).send()
+    app.task(name="late")(lambda: None).send().result(20)
+    report("late")
 
 @app.task(max_attempts=1)
 def fail():
@@ -143,9 +144,50 @@ def test_failing_heartbeats_neither_stop_a_worker_nor_change_its_rules(broker, p
     assert [dead.reason for dead in fail.dead_letters()] == ["max_attempts"] * sent
 
 
-def test_a_task_that_is_declared_after_the_start_gets_its_jobs(supervise, broker):
+@pytest.mark.parametrize("fault", [proxy_page(502), proxy_page(401), lambda forward: None], ids=["502", "401", "cut"])
+def test_a_worker_that_cannot_register_says_once_what_is_not_applied(proxy, caplog, monkeypatch, fault):
+    monkeypatch.setattr("millpond._worker.registration._START_S", 0.5)
+    app = millpond.App(proxy.url)
+    task = app.task(name="sync", rate="1/min")(lambda: None)
+    proxy.faults["workers"] = [fault] * 1_000
+    with working(app):
+        task.send().result(30)
+        count = len(proxy.bodies("workers"))
+        wait_until(lambda: len(proxy.bodies("workers")) > count + 1)
+    [error] = logged(caplog, logging.ERROR)
+    assert "nothing applies rate of sync" in error and "will keep trying" in error
+
+
+def test_a_worker_that_is_not_registered_reports_no_outage(proxy):
+    proxy.hidden.add("/v1/workers")
+    app = millpond.App(proxy.url)
+    sync = app.task(name="sync", max_attempts=2, backoff_initial=0.01, outage_for=ArithmeticError, retry_for=())(
+        lambda: 1 / 0
+    )
+    with working(app), pytest.raises(millpond.JobFailed):
+        sync.send().result(30)
+    sent = [one for body in proxy.bodies("take") + proxy.bodies("settle") for one in body["settlements"]]
+    assert {(one["outcome"], one.get("code")) for one in sent} == {("nack", None), ("reject", None)}
+
+
+def test_a_running_job_can_declare_a_task_and_wait_for_its_result(supervise, broker):
     send(Api(broker), "load")
-    supervise(broker).wait_for("late")
+    worker = supervise(broker)
+    worker.wait_for("late")
+    assert "Traceback" not in worker.log
+
+
+def test_a_worker_withdraws_its_registration_if_a_further_task_is_refused(broker):
+    app = millpond.App(broker.url)
+    for number in range(1_000):
+        app.task(name=f"task-{number}")(lambda: None)
+    with working(app):
+        wait_until(lambda: workers(broker))
+        late = app.task(name="late")(lambda: "done")
+        # Without a control, the broker would know no further name, and give the job to any worker.
+        late.limit(max_in_flight=5)
+        assert late.send().result(20) == "done"
+        assert not any(one["library"] for one in workers(broker))
 
 
 @pytest.mark.parametrize(
@@ -173,6 +215,38 @@ def test_the_slow_jobs_of_one_task_leave_slots_for_the_others(supervise, broker,
     assert len(proxy.bodies("take")) <= takes + 2
     (tmp_path / "go").touch()
     wait_until(lambda: len(worker.events("export")) == 40, 20)
+
+
+def test_with_one_job_per_process_no_process_is_reserved(supervise, broker):
+    send(Api(broker), "export", 8)
+    supervise(broker, "--one-job-per-process", "--processes", "8").wait_for("export", 8)
+
+
+@pytest.mark.parametrize(("limit", "job_s"), [(16, 0.05), (16, 0), (None, 0)])
+def test_a_busy_handler_does_not_keep_a_quiet_task_from_the_reserve(broker, limit, job_s):
+    app, go, started = millpond.App(broker.url, concurrency=limit), threading.Event(), []
+    export = app.task(name="export")(lambda: started.append("export") or go.wait(60))
+    mail = app.task(name="mail")(lambda: None)
+    events = app.topic("events")
+
+    @events.handler("count")
+    def count(job):
+        started.append("event")
+        if job_s:
+            job.send_on_ack(events, 1)
+        time.sleep(job_s)
+
+    with working(app):
+        try:
+            export.send_many(export.message() for _ in range(12))
+            wait_until(lambda: len(started) == 12)
+            backlog = 100 if job_s else 5_000
+            events.send_many(range(backlog))
+            wait_until(lambda: len(started) > 40)
+            mail.send().result(10)
+            assert job_s or len(started) < backlog
+        finally:
+            go.set()
 
 
 def test_a_stated_limit_includes_the_reserve_which_serves_every_cluster(start_broker):
@@ -210,6 +284,29 @@ def test_a_queue_whose_tasks_cannot_pass_each_other_uses_all_its_slots(broker, p
     export.send_many(export.options(key=str(key)).message() for key in range(8))
     with working(app):
         try:
+            wait_until(lambda: len(started) == 8)
+        finally:
+            go.set()
+
+
+def test_the_reserve_follows_the_order_that_an_operator_sets(broker):
+    app, go, started = millpond.App(broker.url, concurrency=8), threading.Event(), []
+    export = app.task(name="export")(lambda: started.append(1) or go.wait(60))
+    mail = app.task(name="mail")(lambda: None)
+
+    def set_order(order, slots):
+        broker.cli("subscription", "update", "tasks", "run", "--task-order", order)
+        wait_until(lambda: workers(broker)[0]["slots"] == slots)
+
+    with working(app):
+        try:
+            wait_until(lambda: workers(broker))
+            set_order("sent", 8)
+            set_order("fair", 7)
+            export.send_many(export.message() for _ in range(9))
+            mail.send().result(30)
+            wait_until(lambda: len(started) == 7)
+            set_order("sent", 8)
             wait_until(lambda: len(started) == 8)
         finally:
             go.set()

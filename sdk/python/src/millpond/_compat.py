@@ -11,7 +11,7 @@ from ._declare import SubscriptionSpec, TaskLimits
 from ._errors import Error
 from ._http import Transport, log
 from ._messages import Fields
-from ._outcomes import Outcome, reject
+from ._outcomes import IS_UNREGISTERED, Outcome, reject
 
 TASKS_API_LEVEL = 4
 UPGRADE = "upgrade the broker to Millpond 0.4.0 or later"
@@ -29,6 +29,7 @@ _jitter = random.SystemRandom()
 
 def apply_limits(limits: TaskLimits, message: Fields) -> None:
     """Marks a taken message with what follows if this attempt fails."""
+    message[IS_UNREGISTERED] = True
     # The broker itself charges the attempt of a job that kills its whole worker.
     if message["attempt"] > limits.max_attempts:
         message[_USED_UP] = limits.max_attempts

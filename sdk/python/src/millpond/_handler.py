@@ -15,6 +15,7 @@ from ._job import Job, Signal, running_job
 from ._messages import Content, Fields
 from ._outcomes import (
     ACK,
+    IS_UNREGISTERED,
     OUTAGE_CODE,
     STOPPED,
     Outcome,
@@ -183,7 +184,8 @@ class Handler:
             if not job._dies_of_failure:
                 log.warning("%r failed", job, exc_info=error)
             _log_death(job, "%r failed, so it becomes a dead letter", error)
-            outcome = nack(describe(error), code=OUTAGE_CODE) if is_outage else nack(describe(error))
+            has_code = is_outage and IS_UNREGISTERED not in job._fields
+            outcome = nack(describe(error), code=OUTAGE_CODE) if has_code else nack(describe(error))
             return Result(with_stack(outcome, error), error, job)
         if isinstance(verdict, Reject) or (isinstance(verdict, Retry) and job._dies_of_failure):
             log.error("%r becomes a dead letter", job, exc_info=error)

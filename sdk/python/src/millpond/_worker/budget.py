@@ -2,7 +2,7 @@
 
 A queue with several tasks keeps a reserve of slots for the tasks of which it runs no job, so that slow jobs cannot
 fill the worker. Where a limit is stated, the reserve is a part of it. No job belongs to the reserve: whichever job
-ends first restores it. There is none unless the broker knows the tasks, because a take could not choose among them.
+ends first restores it. There is none unless the broker lets a take choose among the tasks.
 """
 
 from collections import Counter, defaultdict
@@ -33,6 +33,7 @@ class Subscription:
     is_limited: bool
     """Whether the application or the command line has stated its slots."""
     registration: Registration | None = None
+    is_registered: bool = False
     has_reserve: bool = False
     reserve_opens_at: float = 0.0
     running: int = 0
@@ -90,6 +91,7 @@ class Budget:
     is_shared: bool = False
     """Otherwise it is the sum of its handlers' own slots."""
     keeps_headroom: bool = False
+    allows_reserve: bool = True
     subscriptions: list[Subscription] = field(default_factory=list)
     running: int = 0
     reserve: int = 0
@@ -107,12 +109,25 @@ class Budget:
         # handlers with a backlog cannot fill the worker, and one that has no job can use the last slot.
         return (free - running + 1) // 2 if self.keeps_headroom else free
 
-    def update_reserve(self) -> None:
-        """Follows a change of the registrations."""
+    def follow_registrations(self) -> bool:
+        """Returns whether a queue has gained or lost its registration or its reserve."""
+        has_changed = False
         for one in self.subscriptions:
-            queue = one.registration
-            one.has_reserve = bool(queue and queue.is_applied and _lets_tasks_pass(queue.spec))
+            if queue := one.registration:
+                before = one.is_registered, one.has_reserve
+                wants_reserve = self.allows_reserve and queue.lets_tasks_pass
+                one.is_registered, one.has_reserve = queue.is_applied, queue.is_applied and wants_reserve
+                queue.slots = self._ordinary_slots(one, wants_reserve)
+                has_changed |= before != (one.is_registered, one.has_reserve)
         self.reserve = self._planned_reserve() if any(one.has_reserve for one in self.subscriptions) else 0
+        return has_changed
+
+    def _ordinary_slots(self, queue: Subscription, has_reserve: bool) -> int:
+        """Returns how many jobs of one task a registered queue can run at once."""
+        most = (self.slots + 1) // 2 if self.keeps_headroom else self.slots
+        if has_reserve:
+            return min(queue._slots_beside_reserve(), most - self._planned_reserve())
+        return min(queue.slots, most)
 
     def _planned_reserve(self) -> int:
         # Headroom already leaves slots free.
@@ -136,22 +151,10 @@ def plan(specs: Sequence[SubscriptionSpec], options: Options) -> list[Budget]:
         budget.slots = sum(subscription.slots for subscription in budget.subscriptions)
     shared.keeps_headroom = not limit and len(shared.subscriptions) > 1
     budgets = [budget for budget in (shared, *stated.values()) if budget.subscriptions]
-    for one in (one for budget in budgets for one in budget.subscriptions if one.spec.tasks):
-        one.registration = Registration(one.spec, _ordinary_slots(one))
+    for budget in budgets:
+        # A reserved slot would be a whole idle process.
+        budget.allows_reserve = not options.one_job_per_process
+        for one in budget.subscriptions:
+            one.registration = Registration(one.spec, one.slots) if one.spec.tasks else None
+        budget.follow_registrations()
     return budgets
-
-
-def _ordinary_slots(queue: Subscription) -> int:
-    """Returns how many jobs of one task a registered queue can run at once."""
-    if not _lets_tasks_pass(queue.spec):
-        return queue.room()
-    return min(queue._slots_beside_reserve(), queue.budget.room() - queue.budget._planned_reserve())
-
-
-def _lets_tasks_pass(spec: SubscriptionSpec) -> bool:
-    """Returns whether a job may start before an earlier one of another task, because of their tasks."""
-    settings = spec.settings
-    has_key_rules = settings.get("order") == "key" or any(
-        settings.get(name) for name in ("fair", "max_in_flight_per_key", "rate_per_key")
-    )
-    return len(spec.tasks or ()) > 1 and not has_key_rules and settings.get("task_order") != "sent"

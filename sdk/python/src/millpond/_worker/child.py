@@ -26,6 +26,7 @@ from .start_marks import StartMarks
 
 _PR_SET_PDEATHSIG = 1
 _FAILED_EXIT_WAIT_S = 3.0
+_NEW_TASKS_POLL_S = 0.25
 
 
 class Manifest(NamedTuple):
@@ -139,12 +140,17 @@ async def _serve(app: App, pipe: Pipe, marks: StartMarks) -> None:
         # Without the supervisor no lease is renewed, so the jobs will soon run elsewhere.
         os._exit(1)
 
+    def watch_tasks() -> None:
+        while not threading.Event().wait(_NEW_TASKS_POLL_S):
+            executor.report_new_tasks()
+
     specs = [handler.spec for handler in handlers]
     configs = {name: config.resolved() for name, config in app._clusters.configs().items()}
     has_shutdown_hooks = bool(app._lifecycle.shutdown)
     declared = app._clusters.declared()
     channel.send(Manifest(configs, specs, declared, app._concurrency, has_shutdown_hooks, executor.wants_confirmations))
     threading.Thread(target=obey, name="millpond commands", daemon=True).start()
+    threading.Thread(target=watch_tasks, name="millpond tasks", daemon=True).start()
     await ended.wait()
     await executor.settled_calls.finish()
     await app._lifecycle.stop()

@@ -54,7 +54,10 @@ class Demand:
     for_reserve: dict[Subscription, frozenset[str]] = field(default_factory=dict)
     """The subscriptions that may bring one job for a reserved slot, with the tasks that it must not be of."""
     is_beyond_budget: bool = False
-    """Whether only the budget's reserve is free."""
+    """Whether it asks only for the reserve."""
+    is_probe: bool = False
+    """Whether ordinary slots are free meanwhile, so that its take must not wait."""
+    is_outdated: bool = False
     is_cancelled: bool = False
 
 
@@ -112,11 +115,12 @@ class Dispatcher:
             self._placement.waiting += filter(None, [unexplained[-1:], unexplained[:-1:2], unexplained[1:-1:2]])
             self._advance()
 
-    def update_reserves(self) -> None:
-        """Follows a change of the registrations."""
+    def follow_registrations(self) -> None:
+        """Updates the reserves, and replaces the waiting takes that were sent under other rules."""
         with self._changed:
-            for budget in self._budgets:
-                budget.update_reserve()
+            changed = [budget for budget in self._budgets if budget.follow_registrations()]
+            for demand in self._waiting_takes:
+                demand.is_outdated |= demand.share.budget in changed
             self._advance()
 
     def wait_for_slots(self, share: Share) -> Demand | None:
@@ -148,9 +152,12 @@ class Dispatcher:
         with self._changed:
             self._waiting_takes.pop(demand, None)
             ordinary, share, fitting = [], demand.share, len(taken)
+            share.is_crowded = not demand.is_beyond_budget and demand.total <= len(taken) < sum(demand.counts.values())
             if demand.is_beyond_budget:
                 fitting = share.budget.free
-                if share.has_backlog and not taken:
+                if demand.is_probe and not taken:
+                    share.probe_at = now() + _RESERVE_DELAY_S
+                elif share.has_backlog and not taken:
                     # Such a take does not wait, because its share would lose its turns meanwhile.
                     share.reserve_opens_at = now() + _RESERVE_DELAY_S
             elif share.rivals:
@@ -275,6 +282,9 @@ class Dispatcher:
         total = min(slots, sum(map(self._placement.room, loads)))
         if total <= 0 or self.leases[share.cluster].unsettled >= _UNSETTLED_MAX:
             return None
+        if not is_beyond_budget and (stalled := _passed_over(share, loads)):
+            counts = dict.fromkeys(stalled, 1)
+            return Demand(share, 1, counts, [], not self._suspect, stalled, is_beyond_budget=True, is_probe=True)
         counts = _counts(share.subscriptions, loads)
         for_reserve = _for_reserve([one for one in share.subscriptions if one not in counts], loads)
         counts |= dict.fromkeys(for_reserve, 1)
@@ -297,7 +307,7 @@ class Dispatcher:
         self._changed.notify_all()
 
     def _is_outdated(self, demand: Demand) -> bool:
-        if self._placement.is_stopping or not (demand.takes_suspect or self._suspect):
+        if demand.is_outdated or self._placement.is_stopping or not (demand.takes_suspect or self._suspect):
             return True
         if demand.share.rivals and not demand.is_beyond_budget and _has_only_reserve(demand.share):
             return True
@@ -377,21 +387,36 @@ def _counts(subscriptions: list[Subscription], loads: list[Load]) -> dict[Subscr
 
 
 def _has_only_reserve(share: Share) -> bool:
-    """Returns whether the other slots of its budget have been full for a while."""
-    budget = share.budget
-    return budget.room() <= 0 < budget.free and now() >= max(budget.reserve_opens_at, share.reserve_opens_at)
+    """Returns whether the other slots of its budget are full, and it or a queue has started no job for a while."""
+    budget, time = share.budget, now()
+    if not budget.room() <= 0 < budget.free or time < share.reserve_opens_at:
+        return False
+    return time >= budget.reserve_opens_at or any(
+        one.has_reserve and one.running and time >= one.reserve_opens_at for one in share.subscriptions
+    )
 
 
-def _for_reserve(full: list[Subscription], loads: list[Load]) -> dict[Subscription, frozenset[str]]:
-    """Returns those of `full` that could start a job in a reserved slot of `loads`, each with its running tasks."""
+def _for_reserve(among: list[Subscription], loads: list[Load]) -> dict[Subscription, frozenset[str]]:
+    """Returns the subscriptions that could start a job in a reserved slot of `loads`, each with its running tasks."""
     time = now()
     return {
         one: frozenset(one.running_tasks)
-        for one in full
+        for one in among
         if time >= max(one.reserve_opens_at, one.paused_until)
         and one.may_use_reserve()
         and any(load.jobs_left and load.counts[one] < one.slots_per_process + one.extra_per_process for load in loads)
     }
+
+
+def _passed_over(share: Share, loads: list[Load]) -> dict[Subscription, frozenset[str]]:
+    """Returns the queues that need a take of their own for the reserve, each with its running tasks.
+
+    The broker gives each slot to the subscription with the fewest jobs. Beside a handler of short jobs, that is never a
+    queue with slow ones.
+    """
+    if not share.is_crowded or now() < share.probe_at:
+        return {}
+    return _for_reserve([one for one in share.subscriptions if one.has_reserve and one.running], loads)
 
 
 def _is_full(demand: Demand, taken: list[Lease]) -> bool:

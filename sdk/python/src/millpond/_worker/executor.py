@@ -102,7 +102,7 @@ class Executor:
         self._loop.call_soon_threadsafe(self._report_alive, [run.number for run in runs if run.handler.is_async])
 
     def report_new_tasks(self) -> None:
-        """Any thread may call it. The broker gives a worker no job of a task that it has not stated."""
+        """One further thread must call it often. The broker gives a worker no job of a task that it has not stated."""
         for index, queue in self._queues:
             if (count := len(queue.handlers)) != self._task_counts[index]:
                 self._task_counts[index] = count
@@ -170,7 +170,6 @@ class Executor:
         del self._runs[run.number]
         if run.settled_as and run.result:
             run.settled_as.add_done_callback(partial(self._call_settled, run.result))
-        self.report_new_tasks()
         self._report((run.number, outcome))
 
     def _call_settled(self, result: Result, settled_as: Future[str]) -> None:

@@ -48,6 +48,7 @@ class Link:
         self._taking = self._threads.start("startup", lambda: self._run(specs, declared))
 
     def tick(self) -> None:
+        self._registrar.hurry_if_outdated()
         if not self._leases.unsettled:
             self._settled_at = now()
         if (refusal := self._refusal_of_all()) and not self._access.survives(refusal):
@@ -87,8 +88,8 @@ class Link:
             self._name_culprit()
             raise
         self._registrar.start(self._stop)
-        self._dispatcher.update_reserves()
-        self._threads.start("registrar", partial(self._registrar.repeat, self._dispatcher.update_reserves))
+        self._dispatcher.follow_registrations()
+        self._threads.start("registrar", partial(self._registrar.repeat, self._dispatcher.follow_registrations))
         names = ", ".join(str(one.spec) for share in self._shares for one in share.subscriptions)
         consumer, slots = self._transport.config.consumer_name(), sum(share.budget.slots for share in self._shares)
         log.info("%s is working on %s%s, with %d slots", consumer, names, self._place, slots)

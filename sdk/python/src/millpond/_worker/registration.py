@@ -32,7 +32,7 @@ _START_S, _START_PAUSE_S = 3.0, 0.2
 
 @dataclass(eq=False, slots=True)
 class Registration:
-    """One queue of tasks. Any thread may read it, and may replace `spec` by one with more tasks."""
+    """One queue of tasks. Any thread may read it, change `slots`, and replace `spec` by one with more tasks."""
 
     spec: SubscriptionSpec
     slots: int
@@ -40,6 +40,18 @@ class Registration:
     """Whether the broker decides the retries."""
     stated: dict[str, TaskLimits] | None = None
     """The tasks that the broker knows this worker to have."""
+    stated_slots: int = 0
+    ignores_except_tasks: bool = False
+
+    @property
+    def lets_tasks_pass(self) -> bool:
+        """Whether a take can ask for the jobs of other tasks than those that are running."""
+        return len(self.spec.tasks or ()) > 1 and not self.ignores_except_tasks
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether it has changed since the broker accepted it."""
+        return self.stated is not None and (self.stated is not self.spec.tasks or self.stated_slots != self.slots)
 
     def admit(self, message: Fields) -> tuple[str | None, float | None]:
         """Chooses the rules for a taken job. Returns its task if the worker has that, and the task's own timeout."""
@@ -58,7 +70,7 @@ class Registrar:
 
     def __init__(self, transport: Transport, consumer: str, queues: list[Registration]) -> None:
         self.id: str | None = None
-        """What takes send as `registered_as`. It is None until the broker has shown that it knows the field."""
+        """What takes send as `registered_as`. It is None while no queue is registered, as with an older broker."""
         self.due_at = 0.0
         self._transport = transport
         self._queues = queues
@@ -67,6 +79,10 @@ class Registrar:
             self._identity["version"] = version
         self._started_at = now()
         self._logged: dict[Registration, str] = {}
+        self._failure: str | None = None
+        """Why the last attempt has brought no verdict."""
+        self._leaving: list[Registration] = []
+        """The queues that must forget this worker."""
         self._warn_at: dict[tuple[Registration, str], float] = {}
         self._wake, self._closed = threading.Event(), threading.Event()
 
@@ -74,8 +90,13 @@ class Registrar:
         """Registers, and briefly waits out a failure. Under the older rules, an outage would kill the first jobs."""
         deadline = now() + _START_S
         self.send()
-        while not all(queue.is_applied or queue in self._logged for queue in self._queues):
-            if now() >= deadline or stop.wait(_START_PAUSE_S):
+        while pending := [queue for queue in self._queues if not queue.is_applied and queue not in self._logged]:
+            if now() >= deadline:
+                for queue in pending if self._failure else ():
+                    cause = f"it cannot register them, and will keep trying: {self._failure}"
+                    self._fall_back(queue, cause, logging.WARNING)
+                return
+            if stop.wait(_START_PAUSE_S):
                 return
             self.send()
 
@@ -83,14 +104,20 @@ class Registrar:
         """Sends a heartbeat, and the tasks that the broker lacks. It raises no `Error`."""
         if not self._queues:
             return
-        self.due_at = now() + _PAUSE_S_MIN
+        self.due_at, self._failure = now() + _PAUSE_S_MIN, None
         try:
             if self._post() and not self._closed.is_set():
                 self._post()
-        except Refused as error:
-            self._note_refusal(error)
         except Error as error:
+            self._failure = str(error)
             log.debug("cannot send a heartbeat: %s", error)
+            if isinstance(error, Refused):
+                self._note_refusal(error)
+        if self._leaving:
+            self._leave(self._leaving, _TIMEOUT_S)
+            self._leaving = []
+        if not any(queue.is_applied for queue in self._queues):
+            self.id = None
 
     def repeat(self, afterwards: Callable[[], None]) -> None:
         """Sends heartbeats until `close`."""
@@ -107,6 +134,10 @@ class Registrar:
         self.due_at = 0.0
         self._wake.set()
 
+    def hurry_if_outdated(self) -> None:
+        if any(queue.is_outdated for queue in self._queues):
+            self.hurry()
+
     def retract(self) -> None:
         """Returns to the older rules, because an older broker has taken the place of the one that had the tasks."""
         self.id = None
@@ -119,31 +150,36 @@ class Registrar:
         self._closed.set()
         self._wake.set()
         if self.id:
-            with suppress(Error):
-                self._request([queue.spec.address for queue in self._queues], _LEAVE_TIMEOUT_S, {"stopping": True})
+            self._leave(self._queues, _LEAVE_TIMEOUT_S)
+
+    def _leave(self, queues: list[Registration], timeout_s: float) -> None:
+        """Makes one attempt, because the broker soon forgets a silent worker anyway."""
+        with suppress(Error):
+            self._request([queue.spec.address for queue in queues], timeout_s, {"stopping": True})
 
     def _post(self) -> bool:
         """Returns whether the broker has forgotten some tasks."""
-        specs = [queue.spec for queue in self._queues]
+        sent = [(queue, queue.spec, queue.slots) for queue in self._queues]
         items = [
-            spec.address | ({} if queue.stated == spec.tasks else _policies(spec, queue.slots))
-            for queue, spec in zip(self._queues, specs, strict=True)
+            spec.address | ({} if (queue.stated, queue.stated_slots) == (spec.tasks, slots) else _policies(spec, slots))
+            for queue, spec, slots in sent
         ]
         response = self._request(items, _TIMEOUT_S, {})
         self.due_at = now() + response["repeat_ms"] / 1000
         self._warn_at = {key: time for key, time in self._warn_at.items() if time > now()}
         has_forgotten = False
-        for queue, spec, result in zip(self._queues, specs, response["subscriptions"], strict=True):
+        for (queue, spec, slots), result in zip(sent, response["subscriptions"], strict=True):
             if result["registered"]:
                 self.id = self._identity["worker"]
-                queue.is_applied, queue.stated = True, spec.tasks
+                queue.ignores_except_tasks = bool(result.get("ignores_except_tasks"))
+                queue.is_applied, queue.stated, queue.stated_slots = True, spec.tasks, slots
                 if self._logged.pop(queue, None):
                     log.info("%s: the broker now applies the settings of its tasks", spec)
                 self._warn_of_missing(queue, result.get("waiting_tasks") or [])
             elif not (error := result.get("error")):
                 queue.stated, has_forgotten = None, True
             elif is_temporary(error):
-                self.due_at = now() + _PAUSE_S_MIN
+                self.due_at, self._failure = now() + _PAUSE_S_MIN, error["message"]
             elif error["code"] in MISSING:
                 # The takes report this.
                 queue.is_applied, queue.stated = False, None
@@ -169,10 +205,11 @@ class Registrar:
                 log.warning("%s: a job waits for a deployment: %s", queue.spec, missing_task(task))
 
     def _note_refusal(self, error: Refused) -> None:
-        # Once the route has worked, a proxy's refusal is an outage. A refused token is a matter for the takes.
-        if error.status == 401 or error.status >= 500 or (error.code is None and self.id):
+        # A proxy that has let the same request through has an outage. A refused token is a matter for the takes.
+        has_passed = self.id and not any(queue.stated and queue.stated != queue.spec.tasks for queue in self._queues)
+        if error.status == 401 or error.status >= 500 or (error.code is None and has_passed):
             return
-        self.id, self.due_at = None, now() + _PROBE_S
+        self.due_at = now() + _PROBE_S
         if error.code is None:
             cause, level = f"a proxy must let POST /v1/workers through: {error}", logging.WARNING
         elif error.status == 404:
@@ -183,6 +220,9 @@ class Registrar:
             self._fall_back(queue, cause, level)
 
     def _fall_back(self, queue: Registration, cause: str, level: int) -> None:
+        if queue.is_applied:
+            # With its earlier registration, the worker would never get the jobs of the tasks that it has added since.
+            self._leaving.append(queue)
         queue.is_applied, queue.stated = False, None
         text = "the broker does not know its tasks, so this worker counts their attempts"
         if unapplied := unapplied_settings(queue.spec):

@@ -34,6 +34,9 @@ class Share:
     reservation_s: float = _RESERVATION_S_MIN
     reserve_opens_at: float = 0.0
     """When it may next ask for a job for the budget's reserve, which is another thing than its reservation."""
+    is_crowded: bool = False
+    """Whether its last take was too small for all its subscriptions, so that the broker may have passed some over."""
+    probe_at: float = 0.0
 
     def room(self, can_take: Callable[["Share"], object]) -> int:
         """Returns how many messages its next take may ask for."""

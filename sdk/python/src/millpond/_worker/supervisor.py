@@ -3,6 +3,7 @@
 This process runs none of the application's code. Only the main thread starts and reaps children.
 """
 
+import itertools
 import math
 import threading
 from collections.abc import Callable
@@ -116,15 +117,19 @@ class _Supervisor:
 
     def _read(self, source: ChildProcess) -> None:
         """Runs on a thread of its own. Reports go straight to the dispatcher, and all else to the main thread."""
-        batches = source.channel.receive()
+        batches, is_accepted = source.channel.receive(), threading.Event()
         match next(batches, None):
-            case [Manifest() as manifest]:
+            case [Manifest() as manifest, *first]:
                 self.events.put(partial(self._on_ready, source, manifest))
+                self.events.put(is_accepted.set)
+                # The child may report new tasks at any time, and the dispatcher must know it by then.
+                is_accepted.wait()
+                batches = itertools.chain([first], batches)
             case [Error() as error]:
                 self.events.put(partial(self._on_error, error))
         reports: list[Report]
         for reports in batches:
-            assert self._worker, "a child gets no job before there is a worker"
+            assert self._worker, "the first manifest makes the worker"
             self._worker.dispatcher.report(source, reports)
         if self._worker:
             self._worker.dispatcher.close_runner(source)

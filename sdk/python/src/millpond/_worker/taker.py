@@ -73,7 +73,8 @@ class Taker:
         self._sequence += 1
         settlements, started_at = self._leases.claim(), now()
         # Only a response shows that a refusal has ended.
-        wait_s = 0 if settlements or self._share.has_backlog or self._routes.access.is_refused else self._wait_s
+        is_urgent = settlements or demand.is_probe or self._share.has_backlog or self._routes.access.is_refused
+        wait_s = 0 if is_urgent else self._wait_s
         if len(demand.counts) > _SUBSCRIPTIONS_MAX:
             demand.counts = dict(random.sample(list(demand.counts.items()), _SUBSCRIPTIONS_MAX))
             wait_s = min(wait_s, _SAMPLE_WAIT_S)
@@ -89,7 +90,7 @@ class Taker:
                 self._note_failure(error, now() - started_at)
             elif error.status == 400 and "registered_as" in request:
                 self._registrar.retract()
-                self._dispatcher.update_reserves()
+                self._dispatcher.follow_registrations()
             elif not self._routes.access.survives(error):
                 raise
             return False
@@ -97,7 +98,7 @@ class Taker:
         if response.get("unregistered"):
             self._registrar.hurry()
         taken = self._read(demand, response["subscriptions"])
-        self._leases.has_backlog = len(taken) == request["count"]
+        self._leases.has_backlog = demand.is_probe or len(taken) == request["count"]
         self._leases.hold(taken)
         self._leases.confirm(settlements, response.get("results") or [])
         if self._dispatcher.isolates:

@@ -288,11 +288,14 @@ export class Topic<T> extends SendingTopic<T> {
   }
 }
 
-/** A version that is too long is shortened, because it must not keep the worker from registering. */
-function versionOf({ version = process.env.MILLPOND_APP_VERSION }: MillpondOptions): string | undefined {
+/** The variable's value is cut to fit, so that it cannot stop a worker. */
+function versionOf({ version }: MillpondOptions): string | undefined {
   if (version !== undefined && typeof version !== "string")
     throw new TypeError('version must be text, such as "1.4.2"');
-  return version ? cut(version, VERSION_BYTES_MAX) : undefined;
+  const bytes = Buffer.byteLength(version ?? "");
+  if (bytes > VERSION_BYTES_MAX)
+    throw new RangeError(`version has ${bytes} bytes, but the limit is ${VERSION_BYTES_MAX}`);
+  return cut(version ?? process.env.MILLPOND_APP_VERSION ?? "", VERSION_BYTES_MAX) || undefined;
 }
 
 /** Returns the name of a cluster's environment variable. No cluster falls back on another's address or token. */

@@ -24,13 +24,15 @@ export interface Room<T> {
   counts: [T, number][];
   /** The handlers that have no ordinary slot, and may fill one reserved slot. */
   reserves: T[];
+  /** The queues whose jobs have not turned over, and that may fill a reserved slot whether or not they have another. */
+  stalled: T[];
 }
 
 /** Well below PostgreSQL's default of 100 connections. */
 const SHARED_SLOTS = 32;
 const SLOTS_PER_RESERVED = 8;
 /** Reserved slots are used once no ordinary one has turned over for this long, so fast jobs cost no extra take. */
-const STALL_MS = 100;
+export const STALL_MS = 100;
 /** A handler alone gets half of the shared slots. */
 const DEFAULT_SLOTS = SHARED_SLOTS / 2;
 const DEFAULT_RESERVE = DEFAULT_SLOTS / SLOTS_PER_RESERVED;
@@ -67,8 +69,8 @@ export function roomOf<T extends Claimant>(
   const reserved = limit !== undefined && handlers.some(({ hasReserve }) => hasReserve) ? reserveOf(limit) : 0;
   const ordinary = free - reserved;
   const total = limit === undefined ? Math.ceil(free / 2) : Math.max(ordinary, Math.min(free, 1));
-  const shared: Room<T> = { total, counts: [], reserves: [] };
-  const own: Room<T> = { total: 0, counts: [], reserves: [] };
+  const shared: Room<T> = { total, counts: [], reserves: [], stalled: [] };
+  const own: Room<T> = { total: 0, counts: [], reserves: [], stalled: [] };
   for (const handler of handlers) {
     const room = hasOwnSlots(handler, limit) ? own : shared;
     if (room === shared && free <= 0) continue;
@@ -78,6 +80,7 @@ export function roomOf<T extends Claimant>(
       ? ordinarySlots(handler, limit) - handler.busySlots
       : Math.ceil((free - handler.busySlots) / 2);
     const count = room === own ? wanted : Math.min(wanted, ordinary);
+    if (handler.busySlots > 0 && mayUseReserve(handler, handlers, limit)) room.stalled.push(handler);
     if (count > 0) room.counts.push([handler, count]);
     else if (mayUseReserve(handler, handlers, limit)) room.reserves.push(handler);
     else continue;

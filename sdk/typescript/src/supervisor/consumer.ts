@@ -89,8 +89,6 @@ const REFUSAL_PAUSE_MS = 5000;
 const OUTAGE_PAUSE_MS = 500;
 /** How long the start and the end of a worker wait for the broker to learn of them. */
 const [REGISTER_WAIT_MS, UNREGISTER_WAIT_MS] = [3000, 500];
-/** With these settings keys take turns, and the broker cannot leave tasks out of a take. */
-const KEY_RULES = ["fair", "max_in_flight_per_key", "rate_per_key"];
 
 export class Consumer implements Claimant, Holder, Served {
   readonly id: number;
@@ -116,8 +114,6 @@ export class Consumer implements Claimant, Holder, Served {
   readonly #jobs = new Map<number, Dispatched>();
   readonly #waitWarnings = new WaitWarnings();
   #tasks = new Set<string>();
-  /** The queue has several tasks, whose jobs may pass each other. */
-  #wantsReserve = false;
   #hasStated = false;
   #nextId = 0;
   #ticks = 0;
@@ -156,6 +152,11 @@ export class Consumer implements Claimant, Holder, Served {
     return this.#wantsReserve && this.#link.registration.covers(this);
   }
 
+  /** The queue has several tasks, and a take can choose among them. */
+  get #wantsReserve(): boolean {
+    return this.#tasks.size > 1 && !this.#link.registration.ignoresExceptTasks(this);
+  }
+
   get started(): number {
     return [...this.#jobs.keys()].filter((id) => id < this.shared.cursor).length;
   }
@@ -185,11 +186,8 @@ export class Consumer implements Claimant, Holder, Served {
   }
 
   setTasks(roster: Roster): void {
-    const { settings } = this.#config.subscription;
-    const keepsOrder = settings.task_order === "sent" || settings.order === "key";
     this.roster = roster;
     this.#tasks = new Set(roster.tasks.map(({ task }) => task));
-    this.#wantsReserve = this.#tasks.size > 1 && !keepsOrder && !KEY_RULES.some((name) => settings[name]);
     if (this.#hasStated && (this.state === "starting" || this.state === "running"))
       void this.#link.heartbeat.state(this);
   }

@@ -172,14 +172,12 @@ export class Pool implements TakerEvents {
   #offerRoom(): void {
     // A message that one subscription has finished may be gone before the topic's next subscription exists.
     const starting = new Set(this.#consumers.filter(({ state }) => state === "starting").map(({ topic }) => topic));
-    for (const [index, { total, counts, reserves }] of this.share.room().entries()) {
+    const isEligible = ({ consumer, count }: Claim) => consumer.mayTake(count) && !starting.has(consumer.topic);
+    for (const [index, { total, counts, reserves, stalled }] of this.share.room().entries()) {
       const claims: Claim[] = counts.map(([consumer, count]) => ({ consumer, count }));
-      for (const consumer of reserves) {
-        const exceptTasks = consumer.hasReserve ? consumer.exceptTasks() : [];
-        if (exceptTasks) claims.push({ consumer, count: 1, exceptTasks });
-      }
-      const eligible = claims.filter(({ consumer, count }) => consumer.mayTake(count) && !starting.has(consumer.topic));
-      this.#takers[index]?.offer({ total, claims: eligible }, this.#host.suspect ? 0 : 1);
+      const eligible = [...claims, ...reserves.flatMap(claimOnReserve)].filter(isEligible);
+      const probes = () => stalled.flatMap(claimOnReserve).filter(isEligible);
+      this.#takers[index]?.offer({ total, claims: eligible, probes }, this.#host.suspect ? 0 : 1);
     }
   }
 
@@ -198,4 +196,10 @@ export class Pool implements TakerEvents {
     void this.#leases.renew(now);
     this.onProgress();
   }
+}
+
+/** Returns nothing for a queue that runs a job of each of its tasks. */
+function claimOnReserve(consumer: Consumer): Claim[] {
+  const exceptTasks = consumer.hasReserve ? consumer.exceptTasks() : [];
+  return exceptTasks ? [{ consumer, count: 1, exceptTasks }] : [];
 }

@@ -2,6 +2,10 @@
 //
 // Slots are filled only by this take's response, so its counts stay safe while it waits. It is cancelled when it lacks
 // a subscription that has room, lists one that is stopping, or leaves out tasks that may now run.
+//
+// The broker gives each slot to the subscription with the fewest jobs. Beside a handler of short jobs, that is never a
+// queue with slow ones. So a take that was too small for all is followed by a probe: a take of one job, without a wait,
+// for the other tasks of such queues.
 
 import { randomUUID } from "node:crypto";
 
@@ -9,6 +13,7 @@ import { sleep } from "../clock.js";
 import { ATTEMPT_TIMEOUT_MS, backoffMs } from "../connection.js";
 import { isVerdict, type MillpondError, toMillpondError } from "../errors.js";
 import { BATCH_MAX } from "../message.js";
+import { STALL_MS } from "./budget.js";
 import type { Consumer } from "./consumer.js";
 import type { Leases, RequestEvents } from "./leases.js";
 import type { Link } from "./link.js";
@@ -26,6 +31,7 @@ export interface Claim {
 interface Offer {
   total: number;
   claims: Claim[];
+  probes(): Claim[];
 }
 
 export interface TakerEvents extends RequestEvents {
@@ -44,6 +50,7 @@ interface Flight {
   suspects: number;
   /** That of the registration when the take was sent. */
   generation: number;
+  isProbe: boolean;
   /** Set while a take that waits has no response. */
   waiting?: AbortController | undefined;
   /** Set once it is cancelled. It aborts a take that still does not return. */
@@ -82,6 +89,9 @@ export class Taker {
   #sequence = 0;
   #received = 0;
   #failures = 0;
+  /** The last take was too small for all its subscriptions, so the broker may have passed some over. */
+  #isCrowded = false;
+  #probeAt = 0;
   #waitMs: number;
 
   /** `share` is given for the slots that other clusters may fill too. */
@@ -126,8 +136,11 @@ export class Taker {
 
   async #take(room: Offer, suspects: number): Promise<void> {
     const { generation } = this.#link.registration;
-    const flight: Flight = (this.#flight = { listed: listOf(room, ++this.#sequence), suspects, generation });
-    if (await this.#exchange(flight, Math.min(room.total, BATCH_MAX))) {
+    const probes = this.#isCrowded && performance.now() >= this.#probeAt ? room.probes() : [];
+    const isProbe = probes.length > 0;
+    const listed = listOf(isProbe ? probes : room.claims, ++this.#sequence);
+    const flight: Flight = (this.#flight = { listed, suspects, generation, isProbe });
+    if (await this.#exchange(flight, isProbe ? 1 : Math.min(room.total, BATCH_MAX))) {
       this.#failures = 0;
     } else {
       this.#events.onProgress();
@@ -147,15 +160,11 @@ export class Taker {
     const batch = this.#leases.batchForTake();
     this.isSettling = batch.length > 0;
     // Only a response shows that a refusal has ended.
-    if (!this.isSettling && !this.#share?.hasBacklog && !this.#events.isRefused) flight.waiting = new AbortController();
+    const isUrgent = this.isSettling || flight.isProbe || this.#share?.hasBacklog || this.#events.isRefused;
+    if (!isUrgent) flight.waiting = new AbortController();
     else if (this.#events.hasRivals) flight.abandoning = new AbortController();
-    if (this.#share?.hasBacklog)
-      this.#share.reserve(
-        Math.min(
-          count,
-          [...flight.listed.values()].reduce((sum, claim) => sum + claim.count, 0),
-        ),
-      );
+    const claimed = [...flight.listed.values()].reduce((sum, claim) => sum + claim.count, 0);
+    if (this.#share?.hasBacklog) this.#share.reserve(Math.min(count, claimed));
     const waitMs = flight.listed.size < BATCH_MAX ? this.#waitMs : ROTATION_WAIT_MS;
     const request = {
       worker: this.#id,
@@ -187,12 +196,14 @@ export class Taker {
     this.#received = this.#sequence;
     if (elapsedMs >= this.#waitMs) this.#waitMs = Math.min(this.#waitMs + WAIT_STEP_MS, this.#waitMsMax);
     const taken = response.subscriptions.reduce((sum, { messages }) => sum + messages.length, 0);
+    this.#isCrowded = !flight.isProbe && count <= taken && taken < claimed;
+    if (flight.isProbe && taken === 0) this.#probeAt = performance.now() + STALL_MS;
     if (taken > 0 && this.#share?.lacksSlot && !hasStopping(flight))
       await hold(flight, this.#share, response.subscriptions);
     const isFull = (one: Taken) => one.messages.length >= (flight.listed.get(keyOf(one))?.count ?? Infinity);
     this.#events.onTaken(
       response.subscriptions.map((one) => [flight.listed.get(keyOf(one)) as Claim, one]),
-      this.#share?.conclude(taken, taken >= count || response.subscriptions.some(isFull)) ?? taken,
+      this.#share?.conclude(taken, flight.isProbe || taken >= count || response.subscriptions.some(isFull)) ?? taken,
     );
     // A broker that is stopping, or has too many waiting requests, ends a take early.
     return response.subscriptions.length > 0 || flight.abortTimer !== undefined || elapsedMs >= request.wait_ms / 2;
@@ -220,7 +231,7 @@ async function hold(flight: Flight, share: Share<Consumer>, entries: Taken[]): P
 }
 
 /** Chooses a consumer for each subscription: of several, the one with the most room. */
-function listOf({ claims }: Offer, sequence: number): Flight["listed"] {
+function listOf(claims: Claim[], sequence: number): Flight["listed"] {
   const listed: Flight["listed"] = new Map();
   const first = claims.length > BATCH_MAX ? (sequence * BATCH_MAX) % claims.length : 0;
   for (let index = 0; index < claims.length && listed.size < BATCH_MAX; index++) {

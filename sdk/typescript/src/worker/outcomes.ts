@@ -48,17 +48,20 @@ export class Release extends Error {
   }
 }
 
-/** With `retryFor`, an error of any other class is a reject, unless it chooses its own outcome or means an outage. */
+/**
+ * With `retryFor`, an error of any other class is a reject, unless it chooses its own outcome or means an outage. A worker
+ * that counts attempts itself reports no outage, or the broker might excuse a failure that it has logged as a death.
+ */
 export function settlementOf(
   thrown: unknown,
   { retryFor, isOutage }: Partial<Pick<TaskLimits, "retryFor" | "isOutage">>,
+  isRegistered: boolean,
 ): Settlement {
   const chosen = (thrown as { [SETTLEMENT]?: Settlement } | null | undefined)?.[SETTLEMENT];
   const isRetried = retryFor?.some((kind) => thrown instanceof kind) ?? true;
   let settlement = chosen ?? { outcome: isRetried ? "nack" : "reject", reason: cut(describe(thrown)) };
-  const mayBeOutage = !chosen || (chosen.outcome === "nack" && chosen.code === undefined);
-  if (mayBeOutage && isOutage?.(thrown)) {
-    settlement = { ...(settlement as Extract<Settlement, { outcome: "nack" }>), outcome: "nack", code: OUTAGE_CODE };
+  if (!chosen && isOutage?.(thrown)) {
+    settlement = { outcome: "nack", reason: cut(describe(thrown)), ...(isRegistered && { code: OUTAGE_CODE }) };
   }
   if (settlement.outcome !== "nack" && settlement.outcome !== "reject") return settlement;
   const stack = stackOf(thrown);

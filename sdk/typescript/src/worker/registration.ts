@@ -32,6 +32,7 @@ interface Entry {
   /** The roster on which the broker has last ruled. While it is the queue's own, a heartbeat is enough. */
   stated?: Roster | undefined;
   isRegistered: boolean;
+  ignoresExceptTasks?: boolean;
   /** The tasks whose options have been logged as not applied. */
   readonly reported: Set<string>;
   /** A failure or a refusal has been logged since the queue was last registered. */
@@ -41,6 +42,7 @@ interface Entry {
 interface ResultJson {
   registered: boolean;
   waiting_tasks?: string[];
+  ignores_except_tasks?: boolean;
   status?: number;
   error?: ErrorJson;
 }
@@ -106,6 +108,11 @@ export class Registration {
     return this.#entries.get(keyOf(queue))?.isRegistered ?? false;
   }
 
+  /** Returns true if the broker has said that a take cannot leave out tasks of this queue. */
+  ignoresExceptTasks(queue: Pick<Served, "topic" | "subscription">): boolean {
+    return this.#entries.get(keyOf(queue))?.ignoresExceptTasks ?? false;
+  }
+
   /** Notes that a broker has refused the fields of a registered worker's take, as after a rollback. */
   suspend(): void {
     for (const entry of this.#entries.values()) entry.isRegistered = false;
@@ -143,7 +150,7 @@ export class Registration {
       // A proxy that has let the tasks through refuses a heartbeat only for a while, as during a deployment.
       const isSettled = entry.isRegistered && isHeartbeat;
       if (result?.registered) {
-        this.#accept(entry, roster);
+        this.#accept(entry, roster, result.ignores_except_tasks ?? false);
         for (const task of result.waiting_tasks ?? []) entry.queue.onWaiting?.(task);
       } else if (!error) {
         entry.stated = undefined;
@@ -160,9 +167,12 @@ export class Registration {
     return isComplete;
   }
 
-  #accept(entry: Entry, roster: Roster): void {
-    if (entry.stated !== roster || !entry.isRegistered) this.generation++;
-    [entry.stated, entry.isRegistered, entry.hasWarned] = [roster, true, false];
+  #accept(entry: Entry, roster: Roster, ignoresExceptTasks: boolean): void {
+    const [{ slots }, hasFlipped] = [entry.queue, ignoresExceptTasks !== (entry.ignoresExceptTasks ?? false)];
+    if (entry.stated !== roster || !entry.isRegistered || hasFlipped) this.generation++;
+    [entry.isRegistered, entry.ignoresExceptTasks, entry.hasWarned] = [true, ignoresExceptTasks, false];
+    // The queue's slots depend on its reserve, and only a full statement has them.
+    entry.stated = entry.queue.slots === slots ? roster : undefined;
     entry.reported.clear();
   }
 

@@ -209,10 +209,10 @@ export class Runner {
 
   #settlementOf(route: Route, job: RunningJob<unknown>): Settlement {
     try {
-      return settlementOf(job.error, route);
+      return settlementOf(job.error, route, job.isRegistered);
     } catch (error) {
       this.warn(`outageFor of the task ${job.task} has failed, so the error is no outage: ${describe(error)}`);
-      return settlementOf(job.error, { retryFor: route.retryFor });
+      return settlementOf(job.error, { retryFor: route.retryFor }, job.isRegistered);
     }
   }
 

@@ -106,6 +106,7 @@ test("bad policies and limits are refused", async () => {
     [/outageFor must be/, () => app.task("a", { outageFor: [async () => false] })],
     [/one of auto, fair, sent/, () => app.queue("tasks", { taskOrder: "fifo" })],
     [/version must be text/, () => new Millpond(Object({ version: 2 }))],
+    [/version has 202 bytes, but the limit is 200/, () => new Millpond({ version: "é".repeat(101) })],
     [/limit needs rate or maxInFlight/, () => task.limit({})],
     [/concurrency is not a setting/, () => task.limit({ concurrency: 2 })],
     [/burst needs a rate/, () => task.limit({ rate: null, burst: 2 })],
@@ -143,7 +144,7 @@ test("outageFor takes classes and functions, and gives only their errors the cod
     [new RangeError("a"), "nack", 69],
     [new Down(), "nack", 69],
     [{ response: { status: 503 } }, "nack", 69],
-    [new Retry("b", { cause: refused() }), "nack", 69],
+    [new Retry("b", { cause: refused() }), "nack", 0],
     [new Retry("c", { code: 7, cause: refused() }), "nack", 7],
     [new Reject("d", { cause: refused() }), "reject", 0],
     [{ response: { status: 400 } }, "reject", 0],
@@ -336,6 +337,15 @@ test("with an older broker, a drain rejects a last attempt, and a job that has u
   assert.equal((await broker.drain(app))[0]?.reason, "the task fail has used up its 2 attempts");
 });
 
+test("a worker that is not registered reports no outage", async (t) => {
+  const { broker, app, proxy } = await behindProxy(t, "older", { startWorkers: false });
+  const call = app.task("call", { maxAttempts: 2, backoffInitial: 0, outageFor: isConnectionError, retryFor: [] });
+  call.work(refused);
+  await call.send({});
+  assert.deepEqual(outcomes(await broker.drain(app)), ["nack", "reject"]);
+  assert.doesNotMatch(JSON.stringify(proxy.requests), /"code":69/);
+});
+
 test("a queue that the broker refuses follows the worker's own rules, and its other queues stay registered", async (t) => {
   const { app, admin, errors } = await behindProxy(t, "current");
   const extremes = { rate: "1/d", burst: 1_000_000, maxInFlight: 100_000, backoffInitial: "30d", maxAttempts: 65_535 };
@@ -403,6 +413,55 @@ test("the reserve of a client's concurrency is also open to a handler without a 
     await orders.send(1);
     await until(() => billing.stats.acked === 1);
     assert.equal(held.started, 7);
+  } finally {
+    held.open();
+  }
+});
+
+for (const [concurrency, jobMs] of [
+  [16, 50],
+  [16, 0],
+  [undefined, 0],
+]) {
+  test(`a handler's jobs of ${jobMs} ms keep no task from the reserve of ${concurrency ?? "default"} slots`, async (t) => {
+    const { app, orders } = await setUp(t, "real", { concurrency });
+    const [slow, mail, held] = [app.task("slow"), app.task("mail"), gate()];
+    slow.work(held.handler);
+    const [tasks, billing] = [mail.work(() => {}), orders.work("billing", () => (jobMs ? sleep(jobMs) : undefined))];
+    const backlog = jobMs ? 1000 : 5000;
+    try {
+      await slow.sendMany(Array(12).fill({}));
+      await until(() => held.started === 12);
+      await orders.sendMany(Array(backlog).fill(1));
+      await until(() => billing.stats.acked > 30);
+      await mail.send({});
+      await until(() => tasks.stats.acked === 1);
+      assert.ok(billing.stats.acked < backlog - 100);
+    } finally {
+      held.open();
+    }
+  });
+}
+
+test("the reserve follows the order that an operator sets", async (t) => {
+  const { app } = await setUp(t, "real", { concurrency: 8 });
+  const [slow, mail, held] = [app.task("slow"), app.task("mail"), gate()];
+  slow.work(held.handler);
+  const worker = mail.work(() => {});
+  /** @type {(order: string, slots: number) => Promise<void>} */
+  const setOrder = async (task_order, slots) => {
+    await app.request("PATCH", RUN, { task_order });
+    await until(async () => (await get(app, "/v1/workers")).workers[0]?.slots === slots);
+  };
+  try {
+    await worker.ready;
+    await setOrder("sent", 8);
+    await setOrder("fair", 7);
+    await slow.sendMany(Array(9).fill({}));
+    await mail.send({});
+    await until(() => worker.stats.acked === 1 && held.started === 7);
+    await setOrder("sent", 8);
+    await until(() => held.started === 8);
   } finally {
     held.open();
   }

@@ -5,7 +5,9 @@ A program is left out while a later release or today's tests have an identical c
 """
 
 import ast
+import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -15,8 +17,10 @@ from pathlib import Path
 
 import pytest
 
-from harness import REPOSITORY
+from harness import REPOSITORY, Broker, free_address, wait_until
+from http_support import Api
 from releases import RELEASED_BINARY, RELEASES, TESTED, has_tasks, source_of
+from sdk_support import environment
 
 HERE = Path(__file__).parent
 
@@ -87,13 +91,34 @@ OUTDATED = {
         "mistakes_with_tasks_are_refused",
         "mypy_checks_the_arguments_of_a_send",
         "the_types_hold_without_those_of_node",
-        # The broker ends a job at its task's limit, and keeps it from a worker without the task. These expect the
-        # texts with which a worker did that.
+        # The broker ends a job at its task's limit. This expects the text with which a worker did that.
         "a_task_from_any_sender_gets",
-        "jobs_that_an_old_worker_cannot_run",
-        # Two of its eleven tests are the twins of `mistakes_with_tasks_are_refused` and `a_task_from_any_sender_gets`.
-        "the_node_tests_pass[tasks]",
     ],
+}
+# The twins of such tests in a file of Node tests, whose others still run.
+OUTDATED_IN_NODE = {
+    "0.3.0": {"tasks": ["mistakes with tasks are refused", "a task from any sender gets the worker's attempts"]},
+}
+
+HOOKED_WORKER = """
+import json, millpond
+
+app = millpond.App()
+app.task(name="fail", max_attempts=1)(lambda: 1 / 0)
+app.on_settled(lambda job, outcome, error: print(json.dumps({"event": "settled", "outcome": outcome}), flush=True))
+"""
+ORDERED_WORKERS = {
+    "python": """
+import asyncio, millpond
+
+app = millpond.App()
+app.queue("tasks", task_order="fair", lease=%d).task(name="greet")(lambda: print('{"event": "greet"}', flush=True))
+asyncio.run(app.work())
+""",
+    "typescript": """
+const app = new (require("millpond").Millpond)();
+app.queue("tasks", { taskOrder: "fair", lease: "%ds" }).task("greet").work(() => console.log('{"event": "greet"}'));
+""",
 }
 
 pytestmark = pytest.mark.timeout(3600 if RELEASED_BINARY else 300)
@@ -172,6 +197,11 @@ def tests(release, tmp_path):
         if (source / name).exists():
             shutil.copytree(source / name, tmp_path / name)
     shutil.copy(source / "README.md", tmp_path)
+    for name, titles in OUTDATED_IN_NODE.get(release, {}).items():
+        file = tmp_path / f"tests/clients/sdk/typescript/{name}.test.js"
+        for title in titles:
+            before, after = file.read_text().split(f'test("{title}"')
+            file.write_text(f'{before}test.skip("{title}"{after}')
     modules = tmp_path / "tests/clients/node_modules"
     modules.mkdir()
     for package in (HERE / "node_modules").iterdir():
@@ -223,6 +253,89 @@ def test_the_released_libraries_work_with_the_broker(release, tests, tmp_path):
     path = f"{tmp_path / 'venv/bin'}:{os.environ['PATH']}"
     assert str(python) in run(tests, "python", "-c", "import millpond; print(millpond.__file__)", PATH=path)
     run_tests(tests, present(release, SCENARIOS), [], PATH=path)
+
+
+def test_a_worker_of_0_3_0_beside_a_new_one_still_tells_its_hooks_of_a_reject(broker, programs, tmp_path):
+    (tmp_path / "hooked.py").write_text(HOOKED_WORKER)
+    api, command = Api(broker), [sys.executable, "-m", "millpond", "work", "hooked"]
+    new = programs.start(command, environment(broker))
+    old = programs.start(command, environment(broker) | {"PYTHONPATH": str(source_of("0.3.0") / "sdk/python/src")})
+    wait_until(lambda: {bool(one["library"]) for one in api.ok("GET", "/v1/workers")["workers"]} == {True, False}, 60)
+
+    def have_both_settled():
+        api.ok("POST", "/v1/topics/tasks/messages/batch", [{"payload": "{}", "headers": {"millpond-task": "fail"}}] * 5)
+        return old.events("settled") and new.events("settled")
+
+    wait_until(have_both_settled, 60)
+    assert [{event["outcome"] for event in one.events("settled")} for one in (old, new)] == [{"reject"}] * 2
+
+
+def start_ordered_worker(programs, language, lease_s, env):
+    runner = [sys.executable, "-c"] if language == "python" else ["node", "--eval"]
+    return programs.start(
+        [*runner, ORDERED_WORKERS[language] % lease_s], env | {"NODE_PATH": str(HERE / "node_modules")}
+    )
+
+
+@pytest.mark.parametrize("language", ORDERED_WORKERS)
+def test_a_worker_creates_its_queue_although_the_feature_level_forbids_its_order(broker, proxy, programs, language):
+    text = "the settings of tasks need feature level 4; upgrade every member, and run `millpond cluster upgrade`"
+    refusal = 400, json.dumps({"code": 47, "class": "request_fatal", "message": text}).encode()
+    proxy.faults["run"] = [lambda forward: refusal if b"task_order" in proxy.last_body else forward()] * 10
+    worker = start_ordered_worker(programs, language, 7, environment(proxy))
+    wait_until(lambda: proxy.bodies("take"), 60)
+    assert len(proxy.faults["run"]) <= 8
+    assert Api(broker).ok("GET", "/v1/topics/tasks/subscriptions/run")["config"]["lease_ms"] == 7_000
+    assert worker.stop() == 0
+
+
+@pytest.mark.parametrize("language", ORDERED_WORKERS)
+def test_a_token_that_could_only_consume_a_queue_may_also_register_with_it(secured, programs, language):
+    api = Api(secured)
+    api.ok("PUT", "/v1/topics/tasks")
+    api.ok("PUT", "/v1/topics/tasks/subscriptions/run", {"max_attempts": 65_535, "max_deliveries": 1_000_000})
+    api.ok("POST", "/v1/topics/tasks/messages?header=millpond-task=greet", b"{}")
+    token = secured.cli("token", "create", "worker", "--allow", "consume:tasks")["token"]
+    worker = start_ordered_worker(programs, language, 7, environment(secured) | {"MILLPOND_TOKEN": token})
+    worker.wait_for("greet")
+    assert [(one["library"].split()[0], one["tasks"]) for one in api.ok("GET", "/v1/workers")["workers"]] == [
+        (language, ["greet"])
+    ]
+    assert worker.stop() == 0
+
+
+@pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")
+@pytest.mark.parametrize("language", ORDERED_WORKERS)
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["released_broker", "cluster_at_its_level"])
+def test_a_task_order_costs_no_other_setting_before_an_upgrade(
+    tmp_path, only_loopback, programs, request, language, is_replaced
+):
+    peer = free_address()
+    broker = Broker(tmp_path / "broker", args=["--peer-listen", peer])
+    request.addfinalizer(broker.kill)
+    today, broker.binary = broker.binary, RELEASED_BINARY
+    broker.cli(
+        "cluster", "init", "--config", str(broker.config), "--advertise", broker.listen, "--peer-advertise", peer
+    )
+    broker.start()
+    if Api(broker).ok("GET", "/v1/whoami").get("api_level") != 3:
+        pytest.skip("only 0.3.0 has declarations and no order of tasks")
+    if is_replaced:
+        if broker.cli("cluster", "status")["level"] != 3:
+            pytest.skip("this binary founds its cluster at another level than 0.3.0")
+        wait_until(lambda: broker.run("topic", "create", "first").returncode == 0)
+        broker.stop()
+        broker.binary = today
+        broker.start()
+    api = Api(broker)
+    # The first worker creates the queue, and the second changes it.
+    for lease_s in (7, 9):
+        worker = start_ordered_worker(programs, language, lease_s, environment(broker))
+        wait_until(lambda worker=worker: re.search("task_order|taskOrder", worker.log), 60)
+        api.ok("POST", "/v1/topics/tasks/messages?header=millpond-task=greet", b"{}")
+        worker.wait_for("greet")
+        assert api.ok("GET", "/v1/topics/tasks/subscriptions/run")["config"]["lease_ms"] == 1_000 * lease_s
+        assert worker.stop() == 0
 
 
 @pytest.mark.skipif(not RELEASED_BINARY, reason="run .ci/released")

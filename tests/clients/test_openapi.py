@@ -63,6 +63,10 @@ def test_every_operation_succeeds_with_exactly_the_documented_fields(cluster):
         "startDelayedJob": {"action": "run_now"},
         "startDeadLetterJob": {"action": "purge", "code": 1},
         "resendDeadLetter": {"payload": "corrected"},
+        "registerWorker": {
+            "worker": "w",
+            "subscriptions": [{"topic": "orders", "subscription": "billing", "tasks": [{"task": "charge"}]}],
+        },
         "controlTask": {"task": "charge", "paused": True, "rate": "10/s"},
         "createSchedule": {"topic": "orders", "cron": "@yearly", "payload": "report"},
         "declare": {

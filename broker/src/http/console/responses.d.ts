@@ -1303,6 +1303,8 @@ export interface components {
         /** @description A worker's standing with one queue. */
         QueueRegistration: {
             error?: components["schemas"]["Error"];
+            /** @description Present if the queue keeps sending order or has rules about keys, so that reserving slots would be of no use. */
+            ignores_except_tasks?: boolean;
             /** @description Whether the broker applies the worker's policies. If it is false without an error, send the tasks again. */
             registered: boolean;
             /**
@@ -2219,7 +2221,7 @@ export interface components {
             max_in_flight: number | null;
             /**
              * Format: uint64
-             * @description How long the next job has been ready.
+             * @description How long the oldest ready job has been ready.
              */
             oldest_ready_ms: Int | null;
             /** @description Null unless its circuit breaker is open. */
@@ -2242,7 +2244,10 @@ export interface components {
             ready: Int;
             /** @description The events of the last hour or day. */
             recent: components["schemas"]["TaskFigures"];
-            /** Format: uint64 */
+            /**
+             * Format: uint64
+             * @description The jobs that wait for another delivery, after a failure, a release or an operator's postponement.
+             */
             retrying: Int;
             /**
              * Format: uint64

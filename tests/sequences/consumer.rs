@@ -3,10 +3,10 @@
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
-use crate::book::{Cause, Lease};
-use crate::features::{BACKOFF_S, OUTAGE_CODE};
-use crate::reports;
+use crate::book::{Cause, Lease, Task};
+use crate::features::{OUTAGE_CODE, TASK_OUTAGE_CODE};
 use crate::user::{Messages, User};
+use crate::{reports, worker};
 
 /// The name under which messages are taken over HTTP.
 pub const CONSUMER: &str = "worker";
@@ -16,9 +16,21 @@ const RELEASE_DELAY_S: u64 = 24;
 pub enum Outcome {
     Ack,
     Nack,
+    /// A nack with the code that a task's policy may take for an outage.
+    Outage,
     Reject,
     /// A release with a delay.
     Postpone,
+}
+
+impl Outcome {
+    /// Returns the code of a nack.
+    fn code(self) -> u32 {
+        match self {
+            Self::Outage => TASK_OUTAGE_CODE,
+            _ => OUTAGE_CODE,
+        }
+    }
 }
 
 impl User {
@@ -34,6 +46,9 @@ impl User {
 
     pub async fn take_natively(&mut self, count: usize) -> Result<Vec<Lease>> {
         self.prepare_take().await?;
+        if self.account().worker.is_some() {
+            return worker::take(self, count, &[]).await;
+        }
         let taken: Messages<Lease> = self
             .api
             .post(&self.route("/take"), &take_request(count))
@@ -41,9 +56,12 @@ impl User {
         self.record_deliveries(taken.messages)
     }
 
-    /// Brings the book up to date if it has to tell which message of a key is next.
+    /// Brings the book up to date if it has to tell which message of a key is next, or which jobs of a task still run.
     pub async fn prepare_take(&mut self) -> Result<()> {
-        match self.account().is_ordered() {
+        let account = self.account();
+        let may_lose_lease = self.book.evicts() && !account.held.is_empty();
+        let counts_leases = may_lose_lease && account.tasks.rows.values().any(Task::is_limited);
+        match account.is_ordered() || counts_leases {
             true => self.refresh().await,
             false => Ok(()),
         }
@@ -56,19 +74,32 @@ impl User {
             self.is_stale = true;
         }
         self.account_mut().held.extend(leases.iter().cloned());
+        for lease in &leases {
+            self.book.deliver_job(self.at, lease, self.api.now_s)?;
+        }
         Ok(leases)
     }
 
     /// Settles leases that are known to be valid, all of one API.
     pub async fn settle(&mut self, settlements: &[(Lease, Outcome)]) -> Result<()> {
+        // In a queue of tasks it matters whether a success comes before a failure, and one request has no order.
+        let has_tasks = self.account().tasks.are_known;
+        let is_ack = |settlement: &(Lease, Outcome)| settlement.1 == Outcome::Ack;
+        for some in settlements.chunk_by(|a, b| !has_tasks || is_ack(a) == is_ack(b)) {
+            self.settle_together(some).await?;
+        }
+        Ok(())
+    }
+
+    async fn settle_together(&mut self, settlements: &[(Lease, Outcome)]) -> Result<()> {
         let mut entries = Vec::new();
         for (lease, outcome) in settlements {
             reports::check_running(self, lease).await?;
             let (receipt, reason) = (&lease.receipt, self.record_outcome(lease, *outcome)?);
             let mut entry = match outcome {
                 Outcome::Ack => json!({"receipt": receipt, "outcome": "ack"}),
-                Outcome::Nack => {
-                    json!({"receipt": receipt, "outcome": "nack", "code": OUTAGE_CODE, "reason": reason})
+                Outcome::Nack | Outcome::Outage => {
+                    json!({"receipt": receipt, "outcome": "nack", "code": outcome.code(), "reason": reason})
                 }
                 Outcome::Reject => {
                     json!({"receipt": receipt, "outcome": "reject", "reason": reason})
@@ -80,9 +111,8 @@ impl User {
             reports::add(self, lease, &mut entry);
             entries.push(entry);
         }
-        match (settlements.first(), &self.queue) {
-            (None, _) => Ok(()),
-            (Some((lease, _)), Some(queue)) if lease.is_sqs => {
+        match &self.queue {
+            Some(queue) if settlements[0].0.is_sqs => {
                 queue.settle(&self.api, settlements).await?;
                 self.api.settle_down().await
             }
@@ -108,7 +138,6 @@ impl User {
     /// Books a settlement, and returns the error text that a failure is to have.
     pub fn record_outcome(&mut self, lease: &Lease, outcome: Outcome) -> Result<String> {
         let (offset, now_s) = (lease.offset, self.api.now_s);
-        let may_expire = self.book.may_expire_by(self.at, offset, now_s);
         self.is_stale = true;
         let account = self.account_mut();
         account.held.retain(|held| held.offset != offset);
@@ -122,23 +151,9 @@ impl User {
                 account.errors.push((offset, error.clone()));
                 account.note_death(offset);
             }
-            Outcome::Nack => {
+            Outcome::Nack | Outcome::Outage => {
                 account.errors.push((offset, error.clone()));
-                // An open breaker charges nothing, and an SQS queue counts deliveries instead of attempts.
-                let attempts = account.settings["max_attempts"].as_u64();
-                let is_charged = !account.has_breaker() && !may_expire;
-                let debt = account.debt(offset);
-                debt.due_s = is_charged.then_some(now_s + BACKOFF_S);
-                debt.failures = debt
-                    .failures
-                    .filter(|_| is_charged && attempts.is_some())
-                    .map(|count| count + 1);
-                if debt
-                    .failures
-                    .is_some_and(|count| Some(u64::from(count)) >= attempts)
-                {
-                    account.note_death(offset);
-                }
+                self.book.fail(self.at, lease, outcome.code(), now_s);
             }
         }
         Ok(error)

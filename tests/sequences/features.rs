@@ -14,8 +14,12 @@ pub const DEAD_BYTES_MAX: usize = 16 << 10;
 pub const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 pub const BACKOFF_S: u64 = 16;
 pub const BREAKER_AFTER: usize = 2;
-/// The code of every nack, which is also the status of a failed push.
+/// The code of an ordinary nack, which is also the status of a failed push.
 pub const OUTAGE_CODE: u32 = 500;
+pub const TASK_HEADER: &str = "millpond-task";
+pub const TASKS: [&str; 3] = ["mail", "export", "sync"];
+/// The code with which a worker reports that the service behind a task is down.
+pub const TASK_OUTAGE_CODE: u32 = 69;
 /// The status with which the receiver rejects a push.
 pub const REJECT_CODE: u32 = 422;
 /// A schedule's interval. Its first 20 slots avoid whole seconds.
@@ -50,6 +54,7 @@ named_enum! {
         Declared,
         Coalesce,
         Results,
+        Tasks,
     }
 }
 
@@ -73,10 +78,13 @@ impl Feature {
             .with_context(|| format!("`{name}` is not one of {:?}", Self::ALL))
     }
 
+    /// Returns the features that a sequence draws. `Tasks` touches all of them, so it joins many sequences on top of those.
+    pub fn drawn() -> impl Iterator<Item = Self> {
+        Self::ALL.iter().copied().filter(|it| *it != Self::Tasks)
+    }
+
     pub fn pairs() -> Vec<[Self; 2]> {
-        let all = Self::ALL
-            .iter()
-            .flat_map(|a| Self::ALL.iter().map(|b| [*a, *b]));
+        let all = Self::drawn().flat_map(|a| Self::drawn().map(move |b| [a, b]));
         all.filter(|[a, b]| a < b && a.combines_with(*b)).collect()
     }
 
@@ -191,6 +199,13 @@ impl Feature {
                     "push_concurrency": dice.pick([1, 3]), "push_reject_codes": [REJECT_CODE], "push_timeout_ms": 900_000,
                 }),
             ),
+            // Without an order, it becomes a queue of tasks only with a worker or a control, which may come late.
+            Self::Tasks => {
+                plan.subscription["max_attempts"] = dice.pick([2, 3, 65_535]).into();
+                if let Some(order) = dice.pick([None, None, None, Some("fair"), Some("sent")]) {
+                    plan.subscription["task_order"] = order.into();
+                }
+            }
             // The operation `Deploy` declares its own settings.
             Self::Declared => {}
             // These have no settings: see `Plan::decorate`, and `User::set_up` for the queue.
@@ -220,10 +235,24 @@ impl Plan {
         self.features.contains(&feature)
     }
 
+    /// Lets most messages name a task, if the plan has tasks.
+    pub fn name_task(&self, message: &mut Value, dice: &mut Dice) {
+        if self.has(Feature::Tasks) && dice.pick(0..8) > 0 {
+            message["headers"][TASK_HEADER] = dice.pick(TASKS).into();
+        }
+    }
+
     /// Gives a message the options that the features call for. Only some messages get a delay or a time to live.
     pub fn decorate(&self, message: &mut Value, dice: &mut Dice) {
         if self.has(Feature::Priorities) {
             message["priority"] = json!(dice.pick([0, 4, 4, 9]));
+        }
+        if self.has(Feature::Tasks) {
+            match dice.pick(0..8) {
+                0 => message["max_attempts"] = dice.pick([1, 3]).into(),
+                1 => message["backoff_initial_ms"] = 4_000.into(),
+                _ => {}
+            }
         }
         if self.has(Feature::UniqueKeys) {
             message["idempotency_key"] = message["payload"]

@@ -42,6 +42,7 @@ pub struct Unfinished {
     #[serde(skip)]
     pub due_s: u64,
     pub failures: u32,
+    pub task: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Deserialize)]
@@ -52,6 +53,7 @@ pub struct DeadLetter {
     pub payload: String,
     pub reason: String,
     pub deliveries: u32,
+    pub task: Option<String>,
 }
 
 #[derive(Deserialize)]

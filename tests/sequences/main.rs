@@ -11,7 +11,9 @@
 //! - a key finds its message while that has a history, as its ID does (`lookups`);
 //! - with healthy consumers the backlog drains, and a refusal that says "try later" succeeds later (`scenario`);
 //! - the remedy that `explain` suggests works (`remedies`);
-//! - a feature keeps its own promise beside the others (`promises`).
+//! - a task's policy, pause and limits hold for each of its jobs, and its counts agree with the listings (`book::tasks`,
+//!   `worker`, `task_views`);
+//! - a feature keeps its own promise beside the others (`promises`, `task_promises`).
 //!
 //! A run reports each kind of fault once, with a shrunk sequence, its requests and the command that replays it.
 //! CONTRIBUTING.md lists the environment variables.
@@ -57,7 +59,10 @@ mod scenario;
 mod sequence;
 mod settings;
 mod sqs;
+mod task_promises;
+mod task_views;
 mod user;
+mod worker;
 mod world;
 
 use std::collections::BTreeSet;

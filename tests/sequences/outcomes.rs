@@ -148,7 +148,7 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
     let reported = account.errors.iter().filter(|(at, _)| *at == offset);
     let reported = Vec::from_iter(reported.map(|(_, error)| error));
     // A breaker does not count the failures of an outage.
-    let are_right = match account.has_breaker() {
+    let are_right = match account.has_breaker() || account.tasks.excused.contains(&offset) {
         true => errors.iter().all(|error| reported.contains(error)),
         false if is_cut => reported.ends_with(&errors),
         false => errors == reported,

@@ -14,9 +14,10 @@ use crate::operations::updates;
 use crate::publisher::Write;
 use crate::push::{self, Until};
 use crate::user::{User, slot};
+use crate::{task_promises, task_views};
 
 /// Long enough for a rate's burst to return and for a short delay to end.
-const REST_S: u64 = 10;
+pub const REST_S: u64 = 10;
 
 /// Checks the promises of the plan's features, and returns whether that has left messages to drain.
 pub async fn check(user: &mut User) -> Result<bool> {
@@ -25,14 +26,19 @@ pub async fn check(user: &mut User) -> Result<bool> {
         Feature::Breaker,
         Feature::Fairness,
         Feature::Schedule,
+        Feature::Tasks,
     ];
     user.at = 0;
-    if !user.account().is_main || !promising.into_iter().any(|it| user.plan.has(it)) {
+    let promised = promising.iter().filter(|it| user.plan.has(**it)).count();
+    if !user.account().is_main || promised == 0 {
         return Ok(false);
     }
     restore_settings(user).await?;
     if user.plan.has(Feature::Push) {
         return check_with_push(user).await;
+    }
+    if user.plan.has(Feature::Tasks) && (promised == 1 || user.dice.coin()) {
+        return task_promises::check(user).await.map(|()| true);
     }
     if user.plan.has(Feature::Breaker) {
         // Too few messages may have been left for the probes to close it.
@@ -95,9 +101,8 @@ async fn the_breaker_opens_for_a_failing_receiver_and_probes_it(user: &mut User)
     user.write(Write::Batch(batch.to_vec())).await?;
     push::resume(user).await?;
     let failed = push::serve(user, Until::Idle, &mut |_| Outcome::Nack).await?;
-    let details: Value = user.api.get(&user.route("")).await?;
     ensure!(
-        details["breaker"]["state"] == "open",
+        breaker_state(user).await? == "open",
         "the breaker does not open for a failing receiver: {failed:?} have failed"
     );
     // The backoff ends too, in case every message has failed.
@@ -159,13 +164,24 @@ async fn the_breaker_opens_in_an_outage(user: &mut User) -> Result<()> {
         );
         user.settle(&[(lease, Outcome::Nack)]).await?;
     }
-    let details: Value = user.api.get(&user.route("")).await?;
-    let is_closed = details["breaker"]["state"] == "closed";
+    let is_closed = breaker_state(user).await? == "closed";
     ensure!(
         !is_closed || failed.len() < BREAKER_AFTER,
         "the breaker stays closed in an outage: the keys {failed:?} have failed with no ack"
     );
     Ok(())
+}
+
+/// Returns the state of the breaker for messages without a task. In a queue of tasks, these have one of their own.
+async fn breaker_state(user: &User) -> Result<Value> {
+    if user.account().tasks.are_known {
+        let rows = task_views::read(user, user.account()).await?;
+        if rows.get("").is_some_and(|row| !row["outage"].is_null()) {
+            return Ok("open".into());
+        }
+    }
+    let mut details: Value = user.api.get(&user.route("")).await?;
+    Ok(details["breaker"]["state"].take())
 }
 
 /// One tenant's messages all fail. Another tenant's are then done without any wait but that for a rate.

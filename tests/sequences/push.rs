@@ -246,7 +246,7 @@ fn respond(user: &mut User, call: Call, choose: Choice<'_>) -> Result<u64> {
     let offset = call.offset;
     let (outcome, status) = match choose(user.book.message(offset)) {
         Outcome::Ack => (Outcome::Ack, 200),
-        Outcome::Nack | Outcome::Postpone => (Outcome::Nack, OUTAGE_CODE),
+        Outcome::Nack | Outcome::Outage | Outcome::Postpone => (Outcome::Nack, OUTAGE_CODE),
         Outcome::Reject => (Outcome::Reject, REJECT_CODE),
     };
     let error = user.record_outcome(&lease_of(&call), outcome)?;
@@ -260,6 +260,7 @@ fn lease_of(call: &Call) -> Lease {
         payload: call.payload.clone(),
         receipt: String::new(),
         is_sqs: false,
+        last_attempt: None,
     }
 }
 

@@ -2,24 +2,32 @@
 //!
 //! A command is translated to its HTTP route. An unknown command fails the test, so that it gets added.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::features::{Feature, merge};
 use crate::jobs;
 use crate::operations::dead_letters::{self, Target};
+use crate::operations::tasks;
+use crate::sequence::ROUND_S;
 use crate::user::User;
+use crate::worker::{self, Worker};
 
 /// The reasons whose remedy every full run has to follow at least once.
-pub const EXPECTED: [&str; 7] = [
+pub const EXPECTED: [&str; 12] = [
     "backoff",
     "behind_key",
     "breaker_open",
     "delayed",
     "key_dead",
     "max_retrying",
+    "no_handler",
     "rate",
+    "task_max_in_flight",
+    "task_outage",
+    "task_paused",
+    "task_rate",
 ];
 /// More than a message can have reasons and blocking dead letters.
 const STEPS_MAX: usize = 64;
@@ -82,7 +90,7 @@ pub async fn end_long_delays(user: &mut User) -> Result<bool> {
         let edit = json!({"action": "run_now", "offsets": offsets});
         user.api.change("POST", &path, &edit).await?;
         for offset in offsets {
-            account.debt(offset).due_s = Some(now_s);
+            account.reschedule(offset, now_s);
         }
         (account.listing.is_outdated, has_ended) = (true, true);
     }
@@ -108,6 +116,11 @@ pub async fn follow_any(user: &mut User) -> Result<bool> {
     let Some(offset) = user.dice.pick_any(waiting) else {
         return Ok(false);
     };
+    follow_all(user, offset).await
+}
+
+/// Follows every remedy for a message that is listed as waiting, and returns whether it had one.
+pub async fn follow_all(user: &mut User, offset: u64) -> Result<bool> {
     let followed = follow(user, offset, Which::All).await?;
     user.remedies.extend_from_slice(&followed);
     Ok(!followed.is_empty())
@@ -123,9 +136,11 @@ async fn follow(user: &mut User, offset: u64, which: Which) -> Result<Vec<String
             "`explain` gives no reason for a waiting message: {offset} is {}",
             explanation.state
         );
+        check_task_reasons(user, offset, &explanation)?;
         let mut reasons = explanation.reasons;
         reasons.retain(|reason| {
-            reason.command.is_some() && (which == Which::All || reason.code == "key_dead")
+            let has_remedy = reason.command.is_some() || reason.code == "no_handler";
+            has_remedy && (which == Which::All || reason.code == "key_dead")
         });
         // Starting a consumer is the remedy for this one, and the drain does that.
         reasons.retain(|reason| reason.code != "no_consumer");
@@ -147,7 +162,14 @@ async fn follow(user: &mut User, offset: u64, which: Which) -> Result<Vec<String
         let Some(reason) = reasons.into_iter().next() else {
             return Ok(followed.into_iter().map(|reason| reason.code).collect());
         };
-        run(user, reason.command.as_ref().unwrap()).await?;
+        match &reason.command {
+            Some(command) if reason.code != "no_handler" => run(user, command).await?,
+            // No command can deploy the missing task.
+            _ => {
+                let worker = Worker::complete(user, &json!({}));
+                worker::replace(user, worker).await?;
+            }
+        }
         followed.push(reason);
         // While a new rate took effect, a schedule's slot may have pushed the message out of a full topic.
         if !user.account().listing.unfinished.contains_key(&offset) {
@@ -155,6 +177,35 @@ async fn follow(user: &mut User, offset: u64, which: Which) -> Result<Vec<String
         }
     }
     bail!("the remedies do not end: {followed:?}")
+}
+
+/// Checks that `explain` blames a job's task only for what is true of it, and names a pause.
+fn check_task_reasons(user: &User, offset: u64, explanation: &Explanation) -> Result<()> {
+    let (account, name) = (user.account(), user.book.task_of(offset));
+    let (tasks, reasons) = (&account.tasks, &explanation.reasons);
+    let is_paused = tasks.is(name, |task| task.is_paused);
+    for reason in reasons {
+        let is_possible = match reason.code.as_str() {
+            "task_paused" => is_paused,
+            "task_rate" => tasks.is(name, |task| task.rate().is_some()),
+            // For a time after an outage, the broker sets a limit of its own.
+            "task_max_in_flight" if reason.command.is_none() => !tasks.excused.is_empty(),
+            "task_max_in_flight" => tasks.is(name, |task| task.max_in_flight().is_some()),
+            "task_outage" => account.may_probe(name),
+            "no_handler" => account.worker.as_ref().is_some_and(|it| !it.has(name)),
+            _ => true,
+        };
+        ensure!(
+            is_possible,
+            "`explain` gives the reason `{}` without that cause: {offset} of `{name}`",
+            reason.code
+        );
+    }
+    ensure!(
+        !is_paused || reasons.iter().any(|reason| reason.code == "task_paused"),
+        "`explain` does not say that a job's task is paused: {offset} of `{name}` has {reasons:?}"
+    );
+    Ok(())
 }
 
 async fn run(user: &mut User, command: &str) -> Result<()> {
@@ -174,6 +225,12 @@ async fn run(user: &mut User, command: &str) -> Result<()> {
             "a remedy names another subscription: {command}"
         );
     }
+    if let ["millpond", "task", _, "--queue", queue, ..] = words[..] {
+        ensure!(
+            queue == format!("{}/{}", user.topic_name, user.account().name),
+            "a remedy names another queue: {command}"
+        );
+    }
     match words[1..] {
         ["message", "run-now", _, _, "--offset", offset] => {
             let offset: u64 = offset.parse()?;
@@ -185,8 +242,11 @@ async fn run(user: &mut User, command: &str) -> Result<()> {
                 )
                 .await?;
             let now_s = user.api.now_s;
-            let debt = user.account_mut().debts.get_mut(&offset);
-            debt.context("a remedy names a finished message")?.due_s = Some(now_s);
+            ensure!(
+                user.account().debts.contains_key(&offset),
+                "a remedy names a finished message: {offset}"
+            );
+            user.account_mut().reschedule(offset, now_s);
         }
         ["message", "explain", _, _, offset] => {
             let offset = offset.parse()?;
@@ -227,6 +287,23 @@ async fn run(user: &mut User, command: &str) -> Result<()> {
         }
         ["subscription", "update", _, _, flag, "N"] => {
             user.api.change("PATCH", &path, &raise(flag)).await?
+        }
+        ["task", "resume", "--queue", _, task] => {
+            tasks::control(user, json!({"task": task, "paused": false})).await?
+        }
+        ["task", "limit", "--queue", _, "--max-in-flight", "N", task] => {
+            tasks::control(user, json!({"task": task, "max_in_flight": GENEROUS})).await?
+        }
+        // A higher rate needs time to take effect, and a round has little to spare before its restart.
+        ["task", "limit", "--queue", _, "--rate", "RATE", task] => {
+            if user.api.now_s.is_multiple_of(ROUND_S) {
+                let rate = format!("{}/min", 60 * GENEROUS);
+                tasks::control(user, json!({"task": task, "rate": rate, "burst": GENEROUS}))
+                    .await?;
+                user.sleep(1).await?;
+            } else {
+                tasks::control(user, json!({"task": task, "rate": "none"})).await?;
+            }
         }
         ["topic", "update", _, flag, "N"] => {
             user.api.change("PATCH", &user.topic, &raise(flag)).await?;

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::dice::Dice;
 use crate::features::{Plan, plain_subscription};
-use crate::operations::{Operation, lifecycle, overlap, updates};
+use crate::operations::{Operation, lifecycle, overlap, tasks, updates};
 use crate::publisher::Write;
 use crate::sequence::{ROUND_S, ROUND_STEPS, STEPS, Sequence, stop_at};
 use crate::user::User;
@@ -107,6 +107,7 @@ async fn drain(user: &mut User) -> Result<()> {
     if let Some(schedule) = user.schedule.take() {
         user.api.change("DELETE", &schedule, &Value::Null).await?;
     }
+    tasks::lift_controls(user).await?;
     user.refresh().await?;
     user.at = 0;
     push::release(user).await?;

@@ -1,4 +1,4 @@
-//! A sequence: three to five features and 80 operations, all drawn from one seed.
+//! A sequence: three to five features, perhaps tasks, and 80 operations, all drawn from one seed.
 //!
 //! The operations come in rounds, between which ten seconds pass. Each has dice of its own, so it does much the same when
 //! others are removed.
@@ -15,6 +15,8 @@ use crate::world::Stop;
 pub const STEPS: usize = 80;
 pub const ROUND_STEPS: usize = 8;
 pub const ROUND_S: u64 = 10;
+/// One sequence in this many has tasks.
+const TASKS_EVERY: usize = 3;
 
 #[derive(Clone)]
 pub struct Sequence {
@@ -45,8 +47,11 @@ impl Sequence {
                     .all(|it| it != new && it.combines_with(*new))
             };
             // Seeks and histories need a retention, so it is drawn more often.
-            let all = Feature::ALL.iter().copied().chain([Feature::Retention; 3]);
+            let all = Feature::drawn().chain([Feature::Retention; 3]);
             features.push(dice.pick(all.filter(fits)));
+        }
+        if Dice::new(seed, "tasks").below(TASKS_EVERY) == 0 {
+            features.push(Feature::Tasks);
         }
         features.sort();
         let weighted = Operation::ALL

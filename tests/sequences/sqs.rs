@@ -76,8 +76,11 @@ impl Queue {
     }
 
     pub fn send_request(&self, message: &Value) -> Value {
-        let region = json!({"DataType": "String", "StringValue": message["headers"]["region"]});
-        let mut request = json!({"QueueUrl": self.url(), "MessageBody": message["payload"], "MessageAttributes": {"region": region}});
+        let mut attributes = message["headers"].clone();
+        for value in attributes.as_object_mut().unwrap().values_mut() {
+            *value = json!({"DataType": "String", "StringValue": value});
+        }
+        let mut request = json!({"QueueUrl": self.url(), "MessageBody": message["payload"], "MessageAttributes": attributes});
         if self.has_groups {
             request["MessageGroupId"] = message["key"].clone();
         }
@@ -114,6 +117,7 @@ impl Queue {
                     .context("no receipt handle")?
                     .to_owned(),
                 is_sqs: true,
+                last_attempt: None,
             })
         };
         messages.iter().map(lease).collect()

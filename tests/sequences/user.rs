@@ -1,6 +1,6 @@
 //! A user of one topic, who writes every response into the book. `publisher` and `consumer` have the user's programs.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -14,6 +14,8 @@ use crate::publisher::Write;
 use crate::push::{self, Webhook};
 use crate::reader::Reader;
 use crate::sqs::Queue;
+use crate::task_views;
+use crate::worker::{self, Worker};
 use crate::world::Api;
 
 pub struct User {
@@ -39,7 +41,9 @@ pub struct User {
     /// The route of the schedule, while it runs.
     pub schedule: Option<String>,
     pub slots_fired: u64,
-    names_made: u64,
+    /// The task whose jobs all fail for now.
+    pub task_down: Option<&'static str>,
+    pub names_made: u64,
     /// The requests that were refused with "try later".
     pub postponed: Vec<Write>,
     /// The reasons of `explain` whose remedy was followed.
@@ -75,6 +79,7 @@ impl User {
             reader: None,
             schedule: None,
             slots_fired: 0,
+            task_down: None,
             names_made: 0,
             postponed: Vec::new(),
             remedies: Vec::new(),
@@ -84,6 +89,10 @@ impl User {
             push::set_up(&mut user).await?;
         }
         user.reader = Reader::subscribe(&user, "earliest").await?;
+        if user.plan.has(Feature::Tasks) && !user.book.accounts.is_empty() && user.dice.coin() {
+            let worker = Worker::random(&mut user);
+            worker::replace(&mut user, worker).await?;
+        }
         if let Some(mut settings) = user.plan.schedule.clone() {
             settings["topic"] = user.topic_name.as_str().into();
             let path = user.schedule.insert(format!("/v1/schedules/{name}"));
@@ -115,16 +124,25 @@ impl User {
     /// Lists every subscription and audits the listings against the book.
     pub async fn audit(&mut self) -> Result<Effect> {
         self.api.settle_down().await?;
-        let mut listings = Vec::new();
+        let (mut listings, mut changed) = (Vec::new(), Vec::new());
         for account in &self.book.accounts {
-            listings.push(account.listing.read_again(&self.api, &account.path).await?);
+            let listing = account.listing.read_again(&self.api, &account.path).await?;
+            changed.push(listing != account.listing);
+            listings.push(listing);
         }
         let topic: Option<Value> = match self.book.unclaimed().is_empty() {
             true => None,
             false => Some(self.api.get(&self.topic).await?),
         };
         self.is_stale = false;
-        self.book.audit(listings, topic.as_ref(), self.api.now_s)
+        let effect = self.book.audit(listings, topic.as_ref(), self.api.now_s)?;
+        for (account, has_changed) in self.book.accounts.iter().zip(changed) {
+            if account.tasks.are_known && has_changed {
+                let checked = task_views::check(self, account).await;
+                checked.with_context(|| format!("in `{}`", account.name))?;
+            }
+        }
+        Ok(effect)
     }
 
     /// Audits, unless the listings are current.

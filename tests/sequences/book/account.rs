@@ -7,7 +7,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::matches;
+use super::tasks::{Run, Tasks};
 use crate::listing::Listing;
+use crate::worker::Worker;
 
 #[derive(Default)]
 pub struct Account {
@@ -38,6 +40,9 @@ pub struct Account {
     pub deliveries: BTreeMap<String, Vec<u64>>,
     /// The result of each ack that had one, by the index of its exit.
     pub results: BTreeMap<usize, Value>,
+    pub tasks: Tasks,
+    /// The one worker that has registered and not stopped.
+    pub worker: Option<Worker>,
 }
 
 #[derive(Default)]
@@ -57,6 +62,9 @@ pub struct Debt {
     /// These two are `None` if the manual leaves them open. They are then taken from the next listing.
     pub due_s: Option<u64>,
     pub failures: Option<u32>,
+    pub(super) run: Run,
+    /// An operator has changed its due time in this subscription.
+    pub is_rescheduled: bool,
     pub returned: Option<Return>,
     /// A command since the last audit was free to remove it, for this cause.
     pub may_leave: Option<Cause>,
@@ -87,6 +95,8 @@ pub struct Lease {
     pub receipt: String,
     #[serde(default)]
     pub is_sqs: bool,
+    /// `None` for a push, and over SQS.
+    pub last_attempt: Option<bool>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -111,23 +121,24 @@ impl Account {
         };
         let times = self.deliveries.entry(key.to_owned()).or_default();
         times.push(now_s);
-        for (count, since_s) in (1..).zip(times.iter().rev()) {
-            // Each record moves the clock by a microsecond, which no second of the book shows.
-            let period_ms = (now_s - since_s) * 1_000 + 50;
-            ensure!(
-                count <= burst + per_hour * period_ms / 3_600_000,
-                "a key exceeds its rate: {key} was delivered at {times:?} s"
-            );
-        }
+        ensure!(
+            is_within_rate(times, per_hour, burst),
+            "a key exceeds its rate: {key} was delivered at {times:?} s"
+        );
         Ok(())
     }
 
     pub fn new(topic: &str, name: &str, settings: Value) -> Self {
         let path = format!("{topic}/subscriptions/{name}");
+        let tasks = Tasks {
+            are_known: settings["task_order"].is_string(),
+            ..Tasks::default()
+        };
         Self {
             name: name.to_owned(),
             path,
             settings,
+            tasks,
             ..Self::default()
         }
     }
@@ -169,6 +180,11 @@ impl Account {
         for offset in Vec::from_iter(excluded.map(|(offset, _)| *offset)) {
             self.note_exit(offset, vec![Cause::Filtered], false);
         }
+    }
+
+    pub fn reschedule(&mut self, offset: u64, due_s: u64) {
+        let debt = self.debt(offset);
+        (debt.due_s, debt.is_rescheduled) = (Some(due_s), true);
     }
 
     pub fn note_death(&mut self, offset: u64) {
@@ -222,4 +238,23 @@ impl Account {
     pub fn has_breaker(&self) -> bool {
         self.settings["breaker_probe_ms"].is_u64()
     }
+
+    pub fn has_key_rules(&self) -> bool {
+        let rules = [
+            "order_by_key",
+            "fair",
+            "max_in_flight_per_key",
+            "rate_per_key_per_hour",
+        ];
+        rules.iter().any(|rule| !self.settings[rule].is_null())
+    }
+}
+
+/// Returns whether no period that ends with the last of these deliveries has had more than the burst plus the rate allow.
+pub(super) fn is_within_rate(times_s: &[u64], per_hour: u64, burst: u64) -> bool {
+    (1..).zip(times_s.iter().rev()).all(|(count, since_s)| {
+        // Each record moves the clock by a microsecond, which no second of the book shows.
+        let period_ms = (times_s[times_s.len() - 1] - since_s) * 1_000 + 50;
+        count <= burst + per_hour * period_ms / 3_600_000
+    })
 }

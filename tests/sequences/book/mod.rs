@@ -1,10 +1,12 @@
 //! The user's own record of every message: what the broker has accepted, and what each command has done to it.
 //!
 //! The book does not predict which message comes next. It holds a *debt* for each message in each subscription
-//! (`account`), and remembers which messages are still unhandled. `audit` compares it with the broker's listings.
+//! (`account`), and remembers which messages are still unhandled. `tasks` has each job's limit and the cost of its failures.
+//! `audit` compares the book with the broker's listings.
 
 mod account;
 mod audit;
+mod tasks;
 
 use std::collections::BTreeSet;
 
@@ -13,6 +15,7 @@ use serde_json::Value;
 
 pub use self::account::{Account, Cause, Exit, Lease};
 pub use self::audit::Effect;
+pub use self::tasks::Task;
 
 /// The manual lets expiry be a second late.
 const EXPIRY_LATE_S: u64 = 2;
@@ -148,11 +151,12 @@ impl Book {
     pub fn finish(&mut self, index: usize, offset: u64, cause: Cause) -> Result<()> {
         let account = &mut self.accounts[index];
         let debt = account.debts.remove(&offset).filter(|debt| !debt.is_dead);
-        ensure!(
-            debt.is_some(),
-            "a message is finished twice: {offset}, now as {cause:?}"
-        );
+        let debt = debt
+            .with_context(|| format!("a message is finished twice: {offset}, now as {cause:?}"))?;
         account.note_exit(offset, vec![cause], true);
+        if cause == Cause::Acked {
+            self.note_success(index, offset, debt.run);
+        }
         self.messages[offset as usize].custody = Custody::Handled;
         Ok(())
     }
@@ -364,6 +368,14 @@ impl Book {
         for field in ["delay_ms", "ttl_ms", "coalesce_key"] {
             copy[field] = Value::Null;
         }
+        copy
+    }
+
+    /// Returns a copy that the broker has published by itself. The manual leaves open whether it keeps its send's attempts
+    /// and backoff.
+    pub fn republished(&self, offset: u64) -> Value {
+        let mut copy = self.copy_of(offset);
+        copy["is_republished"] = true.into();
         copy
     }
 }

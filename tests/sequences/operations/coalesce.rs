@@ -22,6 +22,7 @@ pub async fn send(user: &mut User) -> Result<bool> {
         let mut message = user.new_message(ordering_key);
         message["headers"]["region"] = user.dice.pick(["eu", "eu", "eu", "us"]).into();
         message["coalesce_key"] = key.into();
+        user.plan.name_task(&mut message, &mut user.dice);
         let is_debounced = key == "quiet" || key == "mixed" && user.dice.coin();
         if is_debounced {
             let times = json!({"debounce_ms": DEBOUNCE_S * 1_000, "debounce_max_ms": DEBOUNCE_MAX_S * 1_000});

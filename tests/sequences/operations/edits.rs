@@ -61,7 +61,7 @@ pub async fn reschedule(user: &mut User) -> Result<bool> {
         }
     };
     for offset in &changed {
-        user.account_mut().debt(*offset).due_s = Some(due_s);
+        user.account_mut().reschedule(*offset, due_s);
         if user.book.may_expire_by(user.at, *offset, due_s) {
             let path = user.route(&format!("/messages/{offset}/explain"));
             let explanation = user.api.get::<Value>(&path).await?.to_string();

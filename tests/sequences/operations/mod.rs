@@ -12,6 +12,7 @@ pub mod lifecycle;
 pub mod overlap;
 mod queries;
 mod resets;
+pub mod tasks;
 mod traffic;
 pub mod updates;
 
@@ -60,6 +61,12 @@ named_enum! {
         Overlap,
         Race,
         Interrupt,
+        DeployWorker,
+        ControlTask,
+        ChangeTaskOrder,
+        TaskOutage,
+        TakeOtherTasks,
+        ExplainHeldTask,
     }
 }
 
@@ -91,6 +98,10 @@ impl Operation {
             Deploy => with(Feature::Declared, 8),
             EditDelayed => with(Feature::Delay, 6).max(with(Feature::Coalesce, 3)),
             Coalesce => with(Feature::Coalesce, 40),
+            ControlTask => with(Feature::Tasks, 14),
+            DeployWorker | TaskOutage | ExplainHeldTask => with(Feature::Tasks, 8),
+            TakeOtherTasks => with(Feature::Tasks, 5),
+            ChangeTaskOrder => with(Feature::Tasks, 2),
             // It has fixed places in every sequence.
             Interrupt => 0,
         }
@@ -143,6 +154,12 @@ impl Operation {
             Overlap => overlap::together(user).await,
             Race => overlap::cancel_against_take(user).await,
             Interrupt => overlap::interrupted(user).await,
+            DeployWorker => tasks::deploy(user).await,
+            ControlTask => tasks::control_any(user).await,
+            ChangeTaskOrder => tasks::change_order(user).await,
+            TaskOutage => tasks::outage(user).await,
+            TakeOtherTasks => tasks::take_others(user).await,
+            ExplainHeldTask => tasks::explain_held(user).await,
         }?;
         push::release_if_revoked(user).await?;
         Ok(had_effect)

@@ -7,13 +7,14 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use super::dead_letters::{self, Target};
-use super::{edits, lifecycle, resets, traffic, updates};
+use super::{edits, lifecycle, resets, tasks, traffic, updates};
 use crate::book::{Cause, Lease};
 use crate::consumer::take_request;
-use crate::features::merge;
+use crate::features::{Feature, merge};
 use crate::http::Response;
 use crate::publisher::Write;
 use crate::user::{Messages, User};
+use crate::worker::{self, Worker};
 use crate::world::{Request, Stop};
 use crate::{jobs, push};
 
@@ -30,6 +31,8 @@ enum Command {
     Purge,
     PurgeDeadLetters,
     Unsubscribe,
+    Register,
+    ControlTask,
 }
 
 use Command::*;
@@ -44,7 +47,7 @@ const OTHERS: [Command; 6] = [
     Unsubscribe,
 ];
 
-/// Sends up to three commands at once, and the first of them twice.
+/// Sends a few commands at once, and the first of them twice.
 pub async fn together(user: &mut User) -> Result<bool> {
     user.read_topic().await?;
     let mut commands = COMMUTING.to_vec();
@@ -65,6 +68,9 @@ pub async fn together(user: &mut User) -> Result<bool> {
     }
     if user.dice.pick([true, false, false]) {
         commands = vec![user.dice.pick(OTHERS)];
+    }
+    if commands != [Unsubscribe] {
+        commands.extend(pick_for_tasks(user));
     }
     let planned = commands
         .into_iter()
@@ -98,6 +104,7 @@ pub async fn together(user: &mut User) -> Result<bool> {
 /// Kills the broker during a command, and repeats the command if it got no response. Returns whether it got none.
 pub async fn interrupted(user: &mut User) -> Result<bool> {
     let command = user.dice.pick(COMMUTING.into_iter().chain(OTHERS));
+    let command = pick_for_tasks(user).unwrap_or(command);
     // A blocked slot fires at a restart, which would race with the command.
     let is_quiet = user.schedule.is_none() || user.book.limit().is_none();
     user.read_topic().await?;
@@ -118,6 +125,15 @@ pub async fn interrupted(user: &mut User) -> Result<bool> {
         user.account_mut().allow_second_test();
     }
     audit_restart(user).await.map(|()| was_cut_off)
+}
+
+/// Sometimes returns a command about tasks. The first of these makes the broker sort the backlog by task.
+fn pick_for_tasks(user: &mut User) -> Option<Command> {
+    if !user.plan.has(Feature::Tasks) || user.book.accounts.is_empty() {
+        return None;
+    }
+    let first = user.account().worker.is_none().then_some(Register);
+    user.dice.pick([first, first, Some(ControlTask), None])
 }
 
 /// Restarts a broker that is at rest, which must change nothing.
@@ -143,6 +159,9 @@ async fn audit_restart(user: &mut User) -> Result<()> {
     push::note_restart(user).await?;
     for account in &mut user.book.accounts {
         account.listing.forget();
+        if let Some(worker) = &mut account.worker {
+            worker.seen_s = None;
+        }
     }
     user.audit().await.map(drop)
 }
@@ -209,6 +228,11 @@ impl Command {
             }
             Purge => return Some(resets::purge_request(user)),
             Unsubscribe => return lifecycle::pick_deletion(user),
+            Register => return Some(Worker::random(user).registration(user)),
+            ControlTask => {
+                let body = tasks::pick_control(user);
+                return Some(tasks::control_request(user, body));
+            }
         };
         Some(Request::post(user.route(route), body))
     }
@@ -254,6 +278,14 @@ impl Command {
             Purge => resets::record_purge(user)?,
             PurgeDeadLetters => user.account_mut().debts.retain(|_, debt| !debt.is_dead),
             Unsubscribe => lifecycle::record_deletion(user).await?,
+            Register => {
+                let mut worker = Worker::of_registration(user, &body);
+                for response in responses {
+                    worker.record_registration(user, response)?;
+                }
+                worker::adopt(user, worker);
+            }
+            ControlTask => user.account_mut().tasks.control(&body),
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::updates;
 use crate::book::Lease;
 use crate::consumer::Outcome;
-use crate::features::{DEAD_BYTES_MAX, Feature, KEYS, merge};
+use crate::features::{DEAD_BYTES_MAX, Feature, KEYS, TASK_HEADER, merge};
 use crate::publisher::Write;
 use crate::push;
 use crate::user::User;
@@ -41,13 +41,14 @@ pub async fn publish(user: &mut User) -> Result<bool> {
     user.write(Write::Batch(batch)).await
 }
 
-/// Returns a few messages with mixed keys and regions.
+/// Returns a few messages with mixed keys, regions and tasks.
 pub fn new_batch(user: &mut User) -> Vec<Value> {
     let size = user.dice.pick([1, 2, 3, 4]);
     let message = |_| {
         let key = user.dice.pick(KEYS);
         let mut message = user.new_message(key);
         message["headers"]["region"] = user.dice.pick(["eu", "eu", "eu", "us"]).into();
+        user.plan.name_task(&mut message, &mut user.dice);
         message
     };
     (0..size).map(message).collect()
@@ -125,14 +126,19 @@ fn receipts(user: &User) -> Vec<Lease> {
         .collect()
 }
 
-/// Returns a handler whose result depends only on the payload. Pushes arrive in no fixed order, and SQS does not tell
+/// Returns a handler whose result depends only on the message. Pushes arrive in no fixed order, and SQS does not tell
 /// equal payloads apart.
 fn new_handler(user: &mut User) -> impl Fn(&Value) -> Outcome + use<> {
-    use Outcome::{Ack, Nack, Postpone, Reject};
-    let mut outcomes = [Ack, Ack, Ack, Ack, Nack, Nack, Reject, Reject, Postpone];
+    use Outcome::{Ack, Nack, Outage, Postpone, Reject};
+    let mut outcomes = vec![Ack, Ack, Ack, Ack, Nack, Nack, Reject, Reject, Postpone];
+    if user.plan.has(Feature::Tasks) {
+        outcomes.extend([Nack, Outage, Outage]);
+    }
     user.dice.shuffle(&mut outcomes);
+    let task_down = user.task_down;
     move |message| match message["payload"].as_str().unwrap() {
         big if big.starts_with("big") => Reject,
+        _ if task_down.is_some_and(|task| message["headers"][TASK_HEADER] == task) => Outage,
         payload => outcomes[crc32fast::hash(payload.as_bytes()) as usize % outcomes.len()],
     }
 }

@@ -199,7 +199,7 @@ async fn attempts(client: &Client, all: &SubscriptionDetails) -> String {
     let has_tasks = client.tasks(&query).await.is_ok_and(|page| page.total > 0);
     // This also finds the queues of workers that do not register, and needs no right to see tasks.
     let has_tasks = has_tasks || all.declared.iter().any(lifts_attempts);
-    match (has_tasks, u32::from(limit) == ATTEMPTS_OF_TASKS) {
+    match (has_tasks, limit == ATTEMPTS_OF_TASKS) {
         (false, _) => limit.to_string(),
         (true, true) => "set by each task".to_owned(),
         (true, false) => format!("set by each task, but at most {limit}"),

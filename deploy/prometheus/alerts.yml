@@ -223,7 +223,7 @@ groups:
           summary: "{{ $labels.topic }}/{{ $labels.subscription }} fails on every attempt."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#every-attempt-fails'
 
-      # This and MillpondNewDeadLetters give way to an alert that names the task.
+      # This, MillpondBreakerOpened and MillpondNewDeadLetters give way to an alert that names the task.
       - alert: MillpondBacklogOld
         expr: |
           max by (job, topic, subscription) (
@@ -241,6 +241,7 @@ groups:
         expr: |
           max by (job, topic, subscription) (
             increase(millpond_subscription_breaker_openings_total[15m]) > 0
+            unless ignoring (task) max_over_time(millpond_task_breaker_open[15m]) > 0
             and on (job, instance) millpond:serving
           )
         labels: { severity: warning }

@@ -255,6 +255,10 @@ tests:
         values: 0x10 1x20
       - series: 'millpond_task_dead_total{job="millpond", instance="a", topic="t", subscription="s", task="charge"}'
         values: 0x10 1x20
+      - series: 'millpond_subscription_breaker_openings_total{job="millpond", instance="a", topic="t", subscription="s"}'
+        values: 0x10 1x20
+      - series: 'millpond_task_breaker_open{job="millpond", instance="a", topic="t", subscription="s", task="sync"}'
+        values: 0x10 1x2 0x17
       - series: 'millpond_subscription_problem{job="millpond", instance="a", topic="t", subscription="handler", problem="failing"}'
         values: 1x30
       - series: 'millpond_subscription_problem{job="millpond", instance="a", topic="t", subscription="on_dead", problem="failing"}'

@@ -83,6 +83,17 @@ def test_the_console_opens_on_the_tasks_and_finds_the_slow_the_failing_and_the_w
     assert shop.status("charge")["outage"] is None
 
 
+def test_an_outage_by_the_rules_of_the_queue_holds_up_no_other_task(broker: Broker, tab: Tab) -> None:
+    shop = Shop(broker, NAMES)
+    broker.cli("subscription", "update", "tasks", "run", "--breaker-code", str(OUTAGE))
+    shop.run("charge", "nack", 8, code=OUTAGE, reason="the bank is down")
+    console = tab(broker).open("tasks/tasks/run/mail")
+    expect(console.section("Limits and retries")).to_be_visible()
+    expect(console.main).not_to_contain_text("Its whole queue is held up")
+    follow(console.page.get_by_role("navigation", name="Sections"), "Overview")
+    expect(console.section("Needs attention").locator(".subject")).to_have_text(["charge"])
+
+
 def test_running_jobs_workers_and_schedules_lead_to_each_other(broker: Broker, tab: Tab) -> None:
     shop = Shop(broker, NAMES)
     for name, task in {"nightly": "report", "digest": "mail"}.items():

@@ -48,6 +48,8 @@ pub struct SubscriptionRow<'a> {
     pub waiting_tasks: Vec<WaitingTask<'a>>,
     /// The 100 most urgent problems of its tasks. Empty unless the token may read or consume the topic.
     pub task_problems: Vec<ProblemOfTask<'a>>,
+    /// Whether `breaker` only sums up the breakers of its tasks, each of which holds no other task's jobs.
+    pub breaks_by_task: bool,
 }
 
 /// A problem of one of a subscription's tasks.

@@ -78,7 +78,7 @@ impl Row {
         let a_task_has = |kind| task_problems.iter().any(|problem| problem.kind == kind);
 
         let breaker = activity.breaker.as_ref();
-        let is_open = breaker.is_some_and(|breaker| breaker.opened_at.is_some());
+        let is_open = !activity.breaks_by_task && breaker.is_some_and(|it| it.opened_at.is_some());
         let is_failure_explained =
             is_open || a_task_has(TaskProblemKind::Outage) || a_task_has(TaskProblemKind::Failing);
         let is_new = |at| now.ms_since(at) < DEAD_NEW_MS;

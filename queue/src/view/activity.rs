@@ -13,6 +13,8 @@ pub struct Activity {
     pub counters: SubscriptionCounters,
     /// `None` if the subscription has no circuit breaker.
     pub breaker: Option<BreakerStatus>,
+    /// Whether `breaker` only sums up the breakers of its tasks, each of which holds no other task's jobs.
+    pub breaks_by_task: bool,
     /// Whether it has a consumer session, a timed lease, or a take that is waiting or was recent.
     pub is_consumed: bool,
     /// When a client without a session last took messages.
@@ -48,6 +50,7 @@ impl Queue {
         Some(Activity {
             counters: sub.counters,
             breaker: self.breaker_status(id),
+            breaks_by_task: sub.breaks_by_task(),
             is_consumed: sub.is_consumed(now),
             last_take_at: sub.dispatch.last_take_at,
             last_dead_at,

@@ -1715,6 +1715,8 @@ export interface components {
              */
             backlog: Int;
             breaker?: components["schemas"]["Breaker"];
+            /** @description Whether `breaker` only sums up the breakers of its tasks, each of which holds no other task's jobs. */
+            breaks_by_task: boolean;
             config: components["schemas"]["SubscriptionConfig"];
             /** @description Whether a consumer is connected, or an HTTP or SQS client has been at work within the last minute. */
             consumed: boolean;
@@ -1900,6 +1902,8 @@ export interface components {
              */
             backlog: Int;
             breaker?: components["schemas"]["Breaker"];
+            /** @description Whether `breaker` only sums up the breakers of its tasks, each of which holds no other task's jobs. */
+            breaks_by_task: boolean;
             config: components["schemas"]["SubscriptionConfig"];
             /** @description Whether a consumer is connected, or an HTTP or SQS client has been at work within the last minute. */
             consumed: boolean;

@@ -201,6 +201,7 @@ fn row(
         consumed: activity.is_consumed,
         last_take_at: activity.last_take_at.map(Time),
         breaker: activity.breaker.as_ref().map(Breaker::from),
+        breaks_by_task: activity.breaks_by_task,
         failing: failing.map(|streak| Failing {
             attempts: streak.failures,
             since: Time(streak.first_at),

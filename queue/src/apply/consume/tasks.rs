@@ -42,8 +42,10 @@ impl Queue {
             _ => None,
         };
         let rules = BreakerRules::of(&sub.rules);
-        let sub = self.subscriptions.get_mut(&ended.sub);
-        let Some(tasks) = sub.and_then(Subscription::tasks_mut) else {
+        let Some(sub) = self.subscriptions.get_mut(&ended.sub) else {
+            return ending;
+        };
+        let Some(tasks) = sub.tasks_mut() else {
             return ending;
         };
 
@@ -65,7 +67,14 @@ impl Queue {
         task.activity
             .note(Event::Failed(running.unwrap_or_default()), now);
 
-        match class.map(|class| judge(tasks, (id, offset), class, rules, now)) {
+        let was_closed = task.breaker.outage().is_none();
+        let charge = class.map(|class| judge(tasks, (id, offset), class, rules, now));
+        let has_opened = was_closed && tasks.row(id).breaker.outage().is_some();
+        // The breakers of its tasks are then what the subscription shows as its own.
+        if has_opened && sub.rules.has_breaker() && sub.breaks_by_task() {
+            sub.counters.breaker_openings += 1;
+        }
+        match charge {
             Some(Charge::Free { wait_ms }) => LeaseEnd::Uncharged {
                 delay_ms: delay_ms.or(Some(wait_ms)),
                 has_failed: true,

@@ -13,7 +13,7 @@ import { ATTEMPTS_UNLIMITED, loadTasks, sortTasks } from "../lib/tasks.js";
 import { activityCharts, loadStats } from "../ui/chart.js";
 import { consumerName, ending } from "../ui/fate.js";
 import { ledgerCard } from "../ui/ledger.js";
-import { finding, ownProblems, stalls } from "../ui/problems.js";
+import { finding, isBreakerOpen, ownProblems, stalls } from "../ui/problems.js";
 import { retrySchedule } from "../ui/retry-schedule.js";
 import { loadActivity, subscriptionHeader } from "../ui/subscription-header.js";
 import { settingFacts } from "../ui/subscription-settings.js";
@@ -93,8 +93,8 @@ async function tasksCard({ topic, name: subscription }, tasks) {
 /** @type {(sub: Activity, problem: Problem) => HTMLElement} */
 function stall(sub, problem) {
   const { tone, text } = finding(sub, problem);
-  const cause = problem === "breaker_open" && sub.breaker?.opened_by;
-  const isOpen = problem === "breaker_open" && Boolean(sub.breaker?.opened_at);
+  const isOpen = problem === "breaker_open" && isBreakerOpen(sub);
+  const cause = isOpen && sub.breaker?.opened_by;
   const remedy = [
     cause && [
       h(

@@ -69,11 +69,17 @@ export function ownProblems(sub) {
 }
 
 /**
+ * Returns whether a subscription's own breaker is open, rather than that of a task.
+ * @param {Row} sub
+ */
+export const isBreakerOpen = (sub) => Boolean(sub.breaker?.opened_at) && !sub.breaks_by_task;
+
+/**
  * Returns whether the subscription's own state shows that only tasks have one of its problems.
  * @type {(sub: Row, problem: Problem) => boolean}
  */
 const isOfTasks = (sub, problem) =>
-  (problem === "breaker_open" && !sub.breaker?.opened_at) ||
+  (problem === "breaker_open" && !isBreakerOpen(sub)) ||
   (problem === "failing" && !sub.failing) ||
   (problem === "paused" && !sub.paused);
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use millpond_api::internal::TASK_PAGE_ROWS_MAX;
 use millpond_protocol::call::{
     ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, StatsSpan, TaskPage, WorkerPage,
-    WorkerStatus,
 };
 use millpond_protocol::limits::{NAME_BYTES_MAX, PAGE_ROWS_MAX};
 use millpond_protocol::scope::Action;
@@ -126,22 +125,23 @@ impl Listing for Tasks {
 
 impl Listing for Workers {
     fn visit(&mut self, queue: &Queue, id: SubscriptionId, now: Timestamp) -> usize {
-        let all = queue.task_workers(id, now);
-        let examined = all.iter().map(|worker| 1 + worker.tasks.len()).sum();
-        let wanted = self.call.task.as_ref();
-        let has_task =
-            |worker: &WorkerStatus| wanted.is_none_or(|task| worker.tasks.contains(task));
-        for worker in all.into_iter().filter(has_task) {
-            let has_room = self.page.workers.len() < page_rows(self.call.limit)
-                && self.bytes < WORKER_PAGE_BYTES;
-            if has_room && self.page.total >= self.call.skip.into() {
-                let names = worker.tasks.iter();
-                self.bytes += names
-                    .map(|name| size_of::<String>() + name.len())
-                    .sum::<usize>();
-                self.page.workers.push(worker);
-            }
-            self.page.total += 1;
+        let skip = u64::from(self.call.skip).saturating_sub(self.page.total) as usize;
+        let found = queue.task_workers(id, self.call.task.as_deref(), skip, now);
+        let Some((total, mut workers)) = found else {
+            return 0;
+        };
+        self.page.total += total as u64;
+        let mut examined = total;
+        while self.page.workers.len() < page_rows(self.call.limit)
+            && self.bytes < WORKER_PAGE_BYTES
+            && let Some(worker) = workers.next()
+        {
+            let names = worker.tasks.iter();
+            self.bytes += names
+                .map(|name| size_of::<String>() + name.len())
+                .sum::<usize>();
+            examined += worker.tasks.len() + worker.running as usize;
+            self.page.workers.push(worker);
         }
         examined
     }
@@ -153,12 +153,7 @@ impl Listing for Running {
             0 => RUNNING_DEFAULT,
             limit => limit.min(PAGE_ROWS_MAX),
         } as usize;
-        let mut jobs = queue.leased_jobs(id, self.call.task.as_deref());
-        let count = jobs.len();
-        if count > limit {
-            jobs.select_nth_unstable_by_key(limit, seniority);
-            jobs.truncate(limit);
-        }
+        let (count, jobs) = queue.leased_jobs(id, self.call.task.as_deref(), limit);
         for mut job in jobs {
             if let Some(topic) = queue.topic_id(&job.topic) {
                 job.id = self.ids.of(queue.body_of(topic, job.offset));

@@ -67,7 +67,7 @@ fn a_task_reports_its_times_and_its_failures() {
     assert_eq!(shop.status("b").oldest_ready_ms, Some(200));
     shop.take(1);
     shop.rig.wait(700);
-    let running = shop.rig.queue.leased_jobs(shop.sub, Some("b"));
+    let (_, running) = shop.rig.queue.leased_jobs(shop.sub, Some("b"), 10);
     assert_eq!(
         (running.len(), running[0].attempt, running[0].max_attempts),
         (1, 1, 1)
@@ -83,11 +83,12 @@ fn a_task_reports_its_times_and_its_failures() {
     assert_eq!(shop.status("a").last_failure.unwrap().error, "Refused: no");
     assert!(shop.problems("b").is_empty());
     shop.rig.wait(3_600_000);
-    assert_eq!(
-        (shop.problems("a").len(), shop.status("a").recent.failed),
-        (0, 0)
-    );
-    assert_eq!(shop.status("a").totals.failed, 5);
+    let status = shop.status("a");
+    assert_eq!((status.recent.failed, status.totals.failed), (0, 5));
+    assert_eq!(shop.problems("a"), ["failing"]);
+    shop.send("a");
+    shop.drain();
+    assert!(shop.problems("a").is_empty());
 }
 
 #[test]

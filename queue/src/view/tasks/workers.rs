@@ -1,5 +1,6 @@
 //! Describes a queue's live workers, and the jobs that they run.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::call::{RunningJob, WorkerStatus};
@@ -12,65 +13,84 @@ use crate::state::subscription::lease::LeaseRun;
 use crate::state::subscription::redelivery::Retry;
 
 impl Queue {
-    /// Returns a subscription's live workers by name, including the consumers that do not register. Visits every run of
-    /// leases.
-    #[must_use]
-    pub fn task_workers(&self, id: SubscriptionId, now: Timestamp) -> Vec<WorkerStatus> {
-        let Some((sub, topic)) = self.subscription_and_topic(id) else {
-            return Vec::new();
-        };
-        let mut running = BTreeMap::<_, u64>::new();
-        for run in sub.leases.iter() {
-            *running.entry(self.holder_name(sub, run)).or_default() += run.end - run.first;
+    /// Returns the number of a subscription's live workers, or of those that have `task`, and those after the first
+    /// `skip` by name. Consumers that do not register are workers without tasks.
+    ///
+    /// A worker is described only when the iterator reaches it. The first one visits every run of leases.
+    pub fn task_workers(
+        &self,
+        id: SubscriptionId,
+        task: Option<&str>,
+        skip: usize,
+        now: Timestamp,
+    ) -> Option<(usize, impl Iterator<Item = WorkerStatus>)> {
+        let (sub, topic) = self.subscription_and_topic(id)?;
+        let workers = &sub.dispatch.workers;
+        let wanted = workers
+            .alive(now)
+            .filter(|worker| task.is_none_or(|task| worker.has_task(task)));
+        let mut all = Vec::from_iter(
+            wanted.map(|it| (it.registration.name.as_str(), Some(it.seen_at), Some(it))),
+        );
+        if task.is_none() {
+            // A registered worker that has gone silent is not alive, although its name is still among those of the takes.
+            let mut names =
+                BTreeSet::from_iter(workers.all.values().map(|it| it.registration.name.as_str()));
+            let takers = sub.dispatch.taker_names.active(now);
+            let takers = takers.map(|(name, at)| (name, Some(at), None));
+            let sessions = sub.sessions.iter().filter_map(|id| self.sessions.get(id));
+            let others = takers.chain(sessions.map(|session| (&*session.consumer, None, None)));
+            all.extend(others.filter(|(name, ..)| names.insert(name)));
         }
-        let named = |name: &str, seen_at| {
+        all.sort_by_key(|(name, ..)| *name);
+        let running = LazyCell::new(move || {
+            let mut running = BTreeMap::<_, u64>::new();
+            for run in sub.leases.iter() {
+                *running.entry(self.holder_name(sub, run)).or_default() += run.end - run.first;
+            }
+            running
+        });
+        let (total, rest) = (all.len(), all.into_iter().skip(skip));
+        let described = rest.map(move |(name, seen_at, worker)| {
             let mut status = WorkerStatus::default();
             (status.topic, status.subscription) = (topic.name.to_string(), sub.name.to_string());
             (status.name, status.seen_at) = (name.to_owned(), seen_at);
             status.running = running.get(name).copied().unwrap_or(0);
+            if let Some(worker) = worker {
+                let own = &worker.registration;
+                (status.version, status.library) = (own.version.clone(), own.library.clone());
+                (status.started_at, status.slots) = (Some(worker.started_at), own.slots);
+                status.tasks = worker.statement.policies.keys().cloned().collect();
+            }
             status
-        };
-        let workers = &sub.dispatch.workers;
-        let mut all = Vec::from_iter(workers.alive(now).map(|worker| {
-            let own = &worker.registration;
-            let mut status = named(&own.name, Some(worker.seen_at));
-            (status.version, status.library) = (own.version.clone(), own.library.clone());
-            (status.started_at, status.slots) = (Some(worker.started_at), own.slots);
-            status.tasks = worker.statement.policies.keys().cloned().collect();
-            status
-        }));
-        // A registered worker that has gone silent is not alive, although its name is still among those of the takes.
-        let mut names =
-            BTreeSet::from_iter(workers.all.values().map(|it| it.registration.name.as_str()));
-        let takers = sub
-            .dispatch
-            .taker_names
-            .active(now)
-            .map(|(name, at)| (name, Some(at)));
-        let sessions = sub.sessions.iter().filter_map(|id| self.sessions.get(id));
-        let others = takers.chain(sessions.map(|session| (&*session.consumer, None)));
-        all.extend(
-            others
-                .filter(|(name, _)| names.insert(name))
-                .map(|(name, at)| named(name, at)),
-        );
-        all.sort_by(|a, b| a.name.cmp(&b.name));
-        all
+        });
+        Some((total, described))
     }
 
-    /// Returns a subscription's leased messages, or those of one task, by offset. Their `id` is left empty.
+    /// Returns the number of a subscription's leased messages, or of those of one task, and the `limit` of them that
+    /// started first. Their `id` is left empty.
     #[must_use]
-    pub fn leased_jobs(&self, id: SubscriptionId, task: Option<&str>) -> Vec<RunningJob> {
+    pub fn leased_jobs(
+        &self,
+        id: SubscriptionId,
+        task: Option<&str>,
+        limit: usize,
+    ) -> (usize, Vec<RunningJob>) {
         let Some((sub, topic)) = self.subscription_and_topic(id) else {
-            return Vec::new();
+            return (0, Vec::new());
         };
-        let leases = sub.leases.iter();
-        let leases = leases.flat_map(|run| (run.first..run.end).map(move |offset| (offset, run)));
+        let (wanted, total) = match task.map(|name| Some((sub.tasks()?, sub.tasks()?.id(name)?))) {
+            None => (None, sub.leases.count() as usize),
+            Some(Some((tasks, task))) => (Some(task), tasks.row(task).jobs.running as usize),
+            Some(None) => return (0, Vec::new()),
+        };
+        let mut runs = Vec::from_iter(sub.leases.iter());
+        runs.sort_by_key(|run| (run.start().is_none(), run.start(), run.first));
+        let runs = runs.into_iter();
+        let leases = runs.flat_map(|run| (run.first..run.end).map(move |offset| (offset, run)));
+        let own = leases.filter(|(offset, _)| wanted.is_none() || sub.task_id(*offset) == wanted);
         let describe = |(offset, run): (u64, &LeaseRun)| {
             let name = self.task_of(id, Offset(offset));
-            if task.is_some() && name != task {
-                return None;
-            }
             let (retry, first) = (sub.retries.get(offset), Retry::default());
             let retry = retry.as_deref().unwrap_or(&first);
             let mut job = RunningJob::default();
@@ -79,9 +99,9 @@ impl Queue {
             (job.worker, job.started_at) = (self.holder_name(sub, run).to_owned(), run.start());
             (job.attempt, job.max_attempts) =
                 (retry.failures + 1, self.max_attempts(sub, offset, retry));
-            Some(job)
+            job
         };
-        leases.filter_map(describe).collect()
+        (total, own.take(limit.min(total)).map(describe).collect())
     }
 
     fn holder_name<'a>(&'a self, sub: &'a Subscription, run: &LeaseRun) -> &'a str {

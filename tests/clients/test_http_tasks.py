@@ -349,6 +349,53 @@ def test_the_tasks_of_workers_that_do_not_register_are_counted_and_can_be_paused
     wait_until(lambda: names(broker.cli("task", "list")) == ["charge", "mail"])
 
 
+def test_a_queue_whose_workers_do_not_register_gets_no_all_clear(queue):
+    broker, named = queue.broker, ["--queue", "tasks"]
+    queue.run("charge", "reject")
+    queue.run("sync", "nack", delay="1h")
+    queue.send("mail"), queue.take()
+    for option in ("--problems", "--failing"):
+        assert [line.split() for line in text(broker, "task", "list", option, *named).splitlines()[1:]] == [
+            ["charge", "-", "0", "0", "0", "0", "1", *"------", "tasks/run"],
+            ["sync", "-", "0", "0", "0", "1", "0", *"------", "tasks/run"],
+        ]
+    shown = [line.split() for line in text(broker, "task", "show", "charge", *named).splitlines()]
+    assert [" ".join(words[:-1]) for words in shown if words[-1] == "-"] == [
+        "state",
+        "workers",
+        "runnable",
+        "last hour",
+    ]
+    for command in (["running"], ["running", "mail"], ["workers"]):
+        assert "`millpond message list tasks run --state leased`" in broker.run("task", *command, *named).stderr
+    warning = broker.run("task", "pause", "charge", *named).stderr
+    assert "made tasks/run a queue of tasks" in warning and "knows only" not in warning
+    assert "warning" not in broker.run("task", "running", "charge", *named).stderr
+
+
+def test_a_page_has_the_longest_running_jobs_and_the_next_workers_of_all_queues(queue):
+    other = Queue(queue.broker, "other")
+    for one in (queue, other):
+        one.register("a", "b").register("b", worker="w2")
+    started = []
+    for one, task in [(queue, "a"), (other, "b"), (queue, "b"), (queue, "a"), (queue, "b"), (queue, "b")]:
+        started.append(one.send(task))
+        one.take()
+        one.advance("1s")
+    for query, expected, total in [("limit=3", [0, 1, 2], 6), ("limit=2&task=b", [1, 2], 4), ("task=a", [0, 3], 2)]:
+        page = queue.api.ok("GET", f"/v1/running?{query}")
+        assert ([job["id"] for job in page["jobs"]], page["total"]) == ([started[at] for at in expected], total)
+    for query, expected, total in [
+        ("skip=1&limit=2", [("other", "w2", 0), ("tasks", "w1", 5)], 4),
+        ("skip=1&task=a", [("tasks", "w1", 5)], 2),
+    ]:
+        page = queue.api.ok("GET", f"/v1/workers?{query}")
+        assert ([picked(one, "topic", "name", "running") for one in page["workers"]], page["total"]) == (
+            expected,
+            total,
+        )
+
+
 def test_pages_cover_all_tasks_of_all_queues_in_order(queue):
     many = [f"task{number:03}" for number in range(450)]
     queue.register(*many)

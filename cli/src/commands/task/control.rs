@@ -54,9 +54,9 @@ impl SwitchArgs {
         to: Switch,
         format: Format,
     ) -> Result<(), Failure> {
-        let mut control = self.control(client, format).await?;
+        let mut control = ControlTask::default();
         control.paused = Some(to == Switch::Pause);
-        let task = client.control_task(&control).await?;
+        let task = self.apply(client, control, format).await?;
         let sentence = match to {
             Switch::Resume => format!("resumed {}", full_name(&task)),
             Switch::Pause if task.running == 0 => format!("paused {}", full_name(&task)),
@@ -73,18 +73,32 @@ impl SwitchArgs {
         Ok(())
     }
 
-    /// Returns a control of the task that changes nothing yet.
-    async fn control(&self, client: &Client, format: Format) -> Result<ControlTask, Failure> {
-        let mut control = ControlTask::default();
+    /// Finds the task, and returns it as `control` has changed it.
+    async fn apply(
+        &self,
+        client: &Client,
+        mut control: ControlTask,
+        format: Format,
+    ) -> Result<TaskStatus, Failure> {
         self.task.name().clone_into(&mut control.task);
+        let mut was_counted = false;
         (control.topic, control.subscription) = match self.task.queue().filter(|_| self.new) {
             Some((topic, subscription)) => (topic.to_owned(), subscription.to_owned()),
             None => {
-                let (task, _) = self.task.find(client, ListTasks::default(), format).await?;
-                (task.topic, task.subscription)
+                let found = self.task.find(client, ListTasks::default()).await?;
+                was_counted = found.is_counted;
+                (found.rows.topic, found.rows.subscription)
             }
         };
-        Ok(control)
+        let task = client.control_task(&control).await?;
+        if was_counted {
+            let queue = words::queue_name(&task.topic, &task.subscription);
+            let text = format!(
+                "this has made {queue} a queue of tasks, for good; the broker now keeps the figures of each task"
+            );
+            output::warn(format, text);
+        }
+        Ok(task)
     }
 }
 
@@ -101,10 +115,10 @@ pub async fn switch(
 }
 
 pub async fn limit(client: &Client, args: &LimitTaskArgs, format: Format) -> Result<(), Failure> {
-    let mut control = args.target.control(client, format).await?;
+    let mut control = ControlTask::default();
     (control.rate_per_day, control.burst) = (args.rate, args.burst);
     (control.max_in_flight, control.reset) = (args.max_in_flight, args.reset);
-    let task = client.control_task(&control).await?;
+    let task = args.target.apply(client, control, format).await?;
     let (rate, running) = (words::rate(&task), words::max_in_flight(&task));
     let sentence = format!(
         "set the limits of {}: rate {rate}; max in flight {running}",

@@ -45,6 +45,33 @@ struct Queue {
     subscription: Option<String>,
 }
 
+/// What a look-up has found.
+pub(super) struct Found<T> {
+    pub rows: T,
+    pub now: Timestamp,
+    /// Whether the rows come from counting messages. They then have only the numbers of jobs by state.
+    pub is_counted: bool,
+}
+
+impl From<TaskPage> for Found<Vec<TaskStatus>> {
+    fn from(page: TaskPage) -> Self {
+        Self {
+            rows: page.tasks,
+            now: page.now,
+            is_counted: false,
+        }
+    }
+}
+
+/// Warns that the row of this task comes from counting messages.
+pub(super) fn warn_of_counting(task: &TaskStatus, format: Format) {
+    let queue = queue_name(&task.topic, &task.subscription);
+    let text = format!(
+        "no worker has registered its tasks with {queue}, so the broker knows only the numbers of its jobs"
+    );
+    output::warn(format, text);
+}
+
 impl QueueArgs {
     /// Returns the topic and the subscription for a call.
     pub(super) fn names(&self) -> (Option<String>, Option<String>) {
@@ -86,12 +113,11 @@ impl QueueArgs {
         &self,
         client: &Client,
         query: ListTasks,
-        format: Format,
-    ) -> Result<TaskPage, Failure> {
+    ) -> Result<Found<Vec<TaskStatus>>, Failure> {
         let (loaded, named) = (self.load(client, query).await, self.one());
         let (topic, subscription) = match (loaded, named) {
             (Ok(TaskPage { total: 0, .. }) | Err(Error::Version(_)), Some(names)) => names,
-            (loaded, _) => return Ok(loaded?),
+            (loaded, _) => return Ok(loaded?.into()),
         };
         let counts = match client.count_tasks(topic, subscription).await {
             // The user has not named this subscription.
@@ -103,18 +129,38 @@ impl QueueArgs {
             }
             counts => counts?,
         };
-        if !counts.is_empty() {
-            let text = format!(
-                "no worker has registered its tasks with {topic}/{subscription}, so the broker knows only the numbers of its jobs"
-            );
-            output::warn(format, text);
-        }
-        let mut page = TaskPage::default();
         let counted = counts.into_iter();
-        page.tasks = counted
-            .map(|count| of_count(topic, subscription, count))
-            .collect();
-        Ok(page)
+        Ok(Found {
+            rows: Vec::from_iter(counted.map(|count| of_count(topic, subscription, count))),
+            now: Timestamp::default(),
+            is_counted: true,
+        })
+    }
+
+    /// Warns if one queue is named and the broker has no rows for it, so that it lists no workers or running jobs.
+    pub(super) async fn warn_unless_listed(
+        &self,
+        client: &Client,
+        format: Format,
+    ) -> Result<(), Failure> {
+        let Some((topic, subscription)) = self.one() else {
+            return Ok(());
+        };
+        let mut query = ListTasks::default();
+        ((query.topic, query.subscription), query.limit) = (self.names(), 1);
+        if client.tasks(&query).await?.total > 0 {
+            return Ok(());
+        }
+        let (queue, subscription) = match client.subscription(topic, subscription).await {
+            Ok(_) => (queue_name(topic, subscription), subscription),
+            Err(_) => (topic.to_owned(), "SUBSCRIPTION"),
+        };
+        let text = format!(
+            "no worker has registered its tasks with {queue}, so its workers and running jobs are not listed here; \
+             `millpond message list {topic} {subscription} --state leased` lists the jobs"
+        );
+        output::warn(format, text);
+        Ok(())
     }
 
     /// Returns the tasks of this name, of which there is at least one.
@@ -123,22 +169,19 @@ impl QueueArgs {
         client: &Client,
         name: &str,
         mut query: ListTasks,
-        format: Format,
-    ) -> Result<TaskPage, Failure> {
+    ) -> Result<Found<Vec<TaskStatus>>, Failure> {
         query.task = Some(name.to_owned());
         match self.load(client, query).await {
             Ok(TaskPage { total: 0, .. }) | Err(Error::Version(_)) => {}
-            found => return Ok(found?),
+            found => return Ok(found?.into()),
         }
-        let mut page = self
-            .load_or_count(client, ListTasks::default(), format)
-            .await?;
+        let mut found = self.load_or_count(client, ListTasks::default()).await?;
         let is_named = |task: &TaskStatus| task.task.as_deref() == Some(name);
-        if !page.tasks.iter().any(is_named) {
-            return Err(self.unknown(name, &page.tasks));
+        if !found.rows.iter().any(is_named) {
+            return Err(self.unknown(name, &found.rows));
         }
-        page.tasks.retain(is_named);
-        Ok(page)
+        found.rows.retain(is_named);
+        Ok(found)
     }
 
     /// Returns the one subscription that the option stands for, if it is given.
@@ -188,19 +231,19 @@ impl TaskArgs {
         &self.task
     }
 
-    /// Returns the task and the broker's time. Fails unless exactly one queue has it.
+    /// Returns the task. Fails unless exactly one queue has it.
     pub(super) async fn find(
         &self,
         client: &Client,
         query: ListTasks,
-        format: Format,
-    ) -> Result<(TaskStatus, Timestamp), Failure> {
-        let found = self
-            .queues
-            .find_all(client, &self.task, query, format)
-            .await?;
-        match <[_; 1]>::try_from(found.tasks) {
-            Ok([task]) => Ok((task, found.now)),
+    ) -> Result<Found<TaskStatus>, Failure> {
+        let found = self.queues.find_all(client, &self.task, query).await?;
+        match <[_; 1]>::try_from(found.rows) {
+            Ok([task]) => Ok(Found {
+                rows: task,
+                now: found.now,
+                is_counted: found.is_counted,
+            }),
             Err(several) => {
                 let mut queues = Vec::from_iter(
                     several

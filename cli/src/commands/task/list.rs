@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use millpond_api::internal as json;
 use millpond_client::{Client, ListTasks, TaskStatus};
 
-use super::find::QueueArgs;
+use super::find::{QueueArgs, warn_of_counting};
 use super::words::{self, queue_name, task_name};
 use crate::args::LimitArgs;
 use crate::commands::stats::{Span, rough, times};
@@ -42,7 +42,7 @@ enum Order {
     /// By mean run time.
     #[value(alias = "slow")]
     Slowest,
-    /// By the wait of the next job, and then by mean wait.
+    /// By the wait of the oldest ready job, and then by mean wait.
     Waiting,
     /// By ready jobs.
     Ready,
@@ -55,21 +55,32 @@ enum Order {
 pub async fn run(client: &Client, args: &ListArgs, format: Format) -> Result<(), Failure> {
     let mut query = ListTasks::default();
     query.span = Some(args.span.into());
-    let page = args.queues.load_or_count(client, query, format).await?;
-    let empty = match page.tasks.len() {
+    let found = args.queues.load_or_count(client, query).await?;
+    let mut tasks = found.rows;
+    if let Some(task) = tasks.first().filter(|_| found.is_counted) {
+        warn_of_counting(task, format);
+    }
+    let empty = match tasks.len() {
         0 => {
             "no tasks; the broker learns them when a worker starts, and --queue counts the jobs of any other queue"
         }
+        _ if found.is_counted => "no task has retrying jobs or dead letters",
         _ if args.failing => "no task is failing",
         _ => "no task needs attention",
     };
-    let mut tasks = page.tasks;
-    tasks.retain(|task| !args.failing || has_failed(task));
-    tasks.retain(|task| !args.problems || !task.problems.is_empty());
+    if !found.is_counted {
+        tasks.retain(|task| !args.failing || has_failed(task));
+        tasks.retain(|task| !args.problems || !task.problems.is_empty());
+    } else if args.failing || args.problems {
+        tasks.retain(|task| task.retrying + task.dead > 0);
+    }
     tasks.sort_by_key(|task| Reverse(args.sort.figures(task)));
     let tasks = args.limit.first(tasks);
     match format {
         Format::Json => output::json_list(tasks.iter().map(json::TaskStatus::from)),
+        Format::Human if found.is_counted => {
+            output::table(&COLUMNS, tasks.iter().map(counted_row), empty)
+        }
         Format::Human if args.failing => {
             output::table(&FAILURE_COLUMNS, tasks.iter().map(failure_row), empty)
         }
@@ -132,6 +143,23 @@ fn row(task: &TaskStatus) -> Vec<String> {
         task.workers.to_string(),
         queue_name(&task.topic, &task.subscription),
     ]
+}
+
+/// Returns the row of a task of which only the numbers of jobs are known.
+fn counted_row(task: &TaskStatus) -> Vec<String> {
+    let unknown = || "-".to_owned();
+    let mut cells = vec![task_name(task.task.as_deref()), unknown()];
+    let jobs = [
+        task.ready,
+        task.running,
+        task.delayed,
+        task.retrying,
+        task.dead,
+    ];
+    cells.extend(jobs.iter().map(u64::to_string));
+    cells.resize_with(COLUMNS.len() - 1, unknown);
+    cells.push(queue_name(&task.topic, &task.subscription));
+    cells
 }
 
 const FAILURE_COLUMNS: [Column; 9] = [

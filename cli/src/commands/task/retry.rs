@@ -40,7 +40,7 @@ pub struct RetryArgs {
 }
 
 pub async fn run(client: &Client, args: &RetryArgs, format: Format) -> Result<(), Failure> {
-    let (task, _) = args.task.find(client, ListTasks::default(), format).await?;
+    let task = args.task.find(client, ListTasks::default()).await?.rows;
     let edits = args.edits(&task, format)?;
     let mut object = json!({
         "topic": task.topic, "subscription": task.subscription, "task": task.task, "waiting": null,

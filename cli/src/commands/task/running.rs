@@ -45,7 +45,7 @@ pub async fn jobs(client: &Client, args: &RunningArgs, format: Format) -> Result
     (query.task, query.limit) = (args.task.clone(), args.limit);
     let page = client.running_jobs(&query).await?;
     if page.total == 0 {
-        check_name(client, args.task.as_deref(), &args.queues, format).await?;
+        explain_empty(client, args.task.as_deref(), &args.queues, format).await?;
     }
     if page.total > PAGE_ROWS_MAX.into() && args.limit == PAGE_ROWS_MAX {
         let text = format!(
@@ -76,7 +76,7 @@ pub async fn workers(client: &Client, args: &WorkersArgs, format: Format) -> Res
         }
     };
     if workers.is_empty() {
-        check_name(client, args.task.as_deref(), &args.queues, format).await?;
+        explain_empty(client, args.task.as_deref(), &args.queues, format).await?;
     }
     let workers = args.limit.first(workers);
     if format == Format::Json {
@@ -86,19 +86,17 @@ pub async fn workers(client: &Client, args: &WorkersArgs, format: Format) -> Res
     output::table(&WORKER_COLUMNS, rows, "no live workers of a queue of tasks")
 }
 
-/// Fails if a listing is empty because no task has this name.
-async fn check_name(
+/// Fails if a listing is empty because no task has this name, and warns if it is because the queue has no tasks.
+async fn explain_empty(
     client: &Client,
     task: Option<&str>,
     queues: &QueueArgs,
     format: Format,
 ) -> Result<(), Failure> {
     if let Some(name) = task {
-        queues
-            .find_all(client, name, ListTasks::default(), format)
-            .await?;
+        queues.find_all(client, name, ListTasks::default()).await?;
     }
-    Ok(())
+    queues.warn_unless_listed(client, format).await
 }
 
 const JOB_COLUMNS: [Column; 7] = [

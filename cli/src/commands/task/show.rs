@@ -6,7 +6,7 @@ use millpond_client::{
     Client, Figures, ListTasks, SubscriptionView, TaskProblemKind, TaskStatus, Timestamp,
 };
 
-use super::find::TaskArgs;
+use super::find::{TaskArgs, warn_of_counting};
 use super::schedules;
 use super::words::{self, command, past, queue_name, task_name};
 use crate::commands::stats::{Span, rough};
@@ -30,7 +30,11 @@ type Fields = Vec<(&'static str, String)>;
 pub async fn run(client: &Client, args: &ShowArgs, format: Format) -> Result<(), Failure> {
     let mut query = ListTasks::default();
     (query.span, query.with_points) = (Some(args.span.into()), format == Format::Json);
-    let (task, now) = args.task.find(client, query, format).await?;
+    let found = args.task.find(client, query).await?;
+    let (task, now) = (found.rows, found.now);
+    if found.is_counted {
+        warn_of_counting(&task, format);
+    }
     let schedules = schedules::of(client, &task, format).await;
     if format == Format::Json {
         let mut object = millpond_api::json::value(&json::TaskStatus::from(&task));
@@ -46,6 +50,14 @@ pub async fn run(client: &Client, args: &ShowArgs, format: Format) -> Result<(),
     fields.extend(limits(&task, &queue));
     fields.extend(figures(period, &task.recent));
     fields.extend(failures(&task, now));
+    if found.is_counted {
+        for (label, value) in &mut fields {
+            let is_unknown = ["workers", "runnable", period].contains(label);
+            if is_unknown || (*label == "state" && !queue.paused) {
+                "-".clone_into(value);
+            }
+        }
+    }
     output::fields(&fields)?;
     print_problems(&task, &queue)?;
     schedules::print(schedules.as_deref().unwrap_or_default())
@@ -59,7 +71,7 @@ fn jobs(task: &TaskStatus, queue: &SubscriptionView) -> Fields {
     };
     let oldest = task
         .oldest_ready_ms
-        .map(|ms| format!(", the next for {}", rough(ms)));
+        .map(|ms| format!(", the oldest for {}", rough(ms)));
     vec![
         ("task", task_name(task.task.as_deref())),
         ("queue", queue_name(&task.topic, &task.subscription)),

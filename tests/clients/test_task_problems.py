@@ -135,6 +135,32 @@ def test_an_outage_and_a_death_are_listed_under_their_tasks_only(manual: Broker)
     assert metric(manual, f'millpond_task_breaker_open{{{LABELS},task="sync"}}') == 1
 
 
+def test_an_outage_by_the_rules_of_the_subscription_is_counted_there_but_listed_under_its_task(manual: Broker) -> None:
+    shop = Shop(manual, "charge", "mail")
+    manual.cli("subscription", "update", "tasks", "run", "--breaker-code", "75", "--max-in-flight", "1")
+    for _ in range(8):
+        shop.run("charge", "nack", code=75, delay="1h")
+    assert shop.problems() == {("task_outage", "charge")}
+    assert shop.api.ok("GET", RUN)["breaker"]["state"] == "open"
+
+    shop.send("mail", "mail")
+    assert len(shop.api.ok("POST", f"{RUN}/take", {"wait": "10s"})["messages"]) == 1
+    assert shop.problems() == {("task_outage", "charge"), ("stalled", None)}
+
+
+@pytest.mark.parametrize(("code", "openings"), [("69", 1), (None, 0)])
+def test_a_subscription_with_a_breaker_counts_the_opening_of_a_tasks(
+    manual: Broker, code: str | None, openings: int
+) -> None:
+    shop = Shop(manual, "charge")
+    if code:
+        manual.cli("subscription", "update", "tasks", "run", "--breaker-code", code)
+    for _ in range(8):
+        shop.run("charge", "nack", code=69, delay="1h")
+    assert metric(manual, f'millpond_task_breaker_open{{{LABELS},task="charge"}}') == 1
+    assert metric(manual, f"millpond_subscription_breaker_openings_total{{{LABELS}}}") == openings
+
+
 def test_a_task_that_the_registered_workers_lack_is_named_until_one_has_it(manual: Broker) -> None:
     shop = Shop(manual, "welcome")
     shop.send("invoice")
@@ -180,6 +206,13 @@ def test_a_name_cannot_forge_a_line_of_the_output(manual: Broker) -> None:
         text = manual.run(command).stdout
         assert 'task "a ! forged [2J" of tasks/run' in text and "\x1b" not in text and "\n! forged" not in text
     assert f'millpond_task_paused{{{LABELS},task="a\\n! forged\x1b[2J"}} 1\n' in scrape(manual)
+
+
+def test_a_remedy_names_a_task_with_control_characters_exactly(manual: Broker) -> None:
+    shop = Shop(manual)
+    shop.pause("a\tb\x1b")
+    [finding] = shop.findings()
+    assert finding["remedy"] == r"run `millpond task resume $'a\tb\x1b' --queue tasks/run`"
 
 
 def test_the_problems_of_a_subscription_without_tasks_are_in_the_same_list(manual: Broker) -> None:

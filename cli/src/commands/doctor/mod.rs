@@ -41,8 +41,8 @@ pub struct DoctorArgs {
 struct Diagnosis {
     report: HealthReport,
     probes: Vec<Probe>,
-    /// The number of problems of subscriptions and tasks.
-    queue_problems: u64,
+    /// The number of problems of subscriptions and tasks, unless the broker has failed to list them.
+    queue_problems: Option<u64>,
     /// Why the broker gave no report.
     failure: Option<Failure>,
 }
@@ -61,7 +61,7 @@ pub async fn run(args: &DoctorArgs, global: &GlobalArgs) -> Result<(), Failure> 
 }
 
 async fn diagnose(args: &DoctorArgs, global: &GlobalArgs) -> Result<Diagnosis, Failure> {
-    let ((mut report, of_queues), failure) = match ask_broker(global).await {
+    let ((mut report, of_queues), failure) = match ask_broker(args, global).await {
         Ok(replies) => (replies, None),
         Err(failure) if reach::can_explain(&failure) => (Default::default(), Some(failure)),
         Err(failure) => return Err(failure),
@@ -75,20 +75,23 @@ async fn diagnose(args: &DoctorArgs, global: &GlobalArgs) -> Result<Diagnosis, F
         true => Severity::Warning,
         false => Severity::Notice,
     };
-    report
-        .findings
-        .extend(queues::findings(&of_queues, severity));
+    if let Some(list) = &of_queues {
+        report.findings.extend(queues::findings(list, severity));
+    }
     let rank = |one: &Finding| (one.severity != Severity::Critical, !is_problem(one));
     report.findings.sort_by_key(rank);
     Ok(Diagnosis {
         report,
         probes,
-        queue_problems: of_queues.total,
+        queue_problems: of_queues.map(|list| list.total),
         failure,
     })
 }
 
-async fn ask_broker(global: &GlobalArgs) -> Result<(HealthReport, ProblemList), Failure> {
+async fn ask_broker(
+    args: &DoctorArgs,
+    global: &GlobalArgs,
+) -> Result<(HealthReport, Option<ProblemList>), Failure> {
     let client = connect::connect(global).await?;
     let mut result = check(&client).await;
     for _ in 1..CHECKS_MAX {
@@ -107,7 +110,15 @@ async fn ask_broker(global: &GlobalArgs) -> Result<(HealthReport, ProblemList), 
         _ => Ok(None),
     };
     client.close().await;
-    Ok((result?, of_queues?.unwrap_or_default()))
+    let mut report = result?;
+    match of_queues {
+        // Only `--strict` lets the subscriptions decide the exit code.
+        Err(error) if !args.strict => {
+            report.findings.push(queues::unchecked(&error));
+            Ok((report, None))
+        }
+        list => Ok((report, Some(list?.unwrap_or_default()))),
+    }
 }
 
 /// Asks for the broker's report. For a broker that predates reports, makes one of the warnings in its status.

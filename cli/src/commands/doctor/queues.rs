@@ -1,9 +1,9 @@
 //! Turns the problems of subscriptions and tasks into findings, with commands as their remedies.
 
-use millpond_client::{Finding, ProblemList, QueueProblem, Severity};
+use millpond_client::{Error, Finding, ProblemList, QueueProblem, Severity};
 
+use crate::commands::task::shell_word;
 use crate::output::terminal::printable;
-use crate::values::text::shell_word;
 
 /// The number of problems of one kind that get a finding each.
 const ALIKE_MAX: usize = 20;
@@ -41,6 +41,17 @@ pub(super) fn findings(list: &ProblemList, severity: Severity) -> Vec<Finding> {
     found
 }
 
+/// Returns the notice that the broker has not listed the problems.
+pub(super) fn unchecked(error: &Error) -> Finding {
+    let problem = format!("the subscriptions could not be checked: {error}");
+    Finding::new(
+        "subscriptions_unchecked",
+        Severity::Notice,
+        &printable(&problem),
+        "run `millpond status`",
+    )
+}
+
 /// Returns the remedy of a problem. Jobs without a task's name get that of their subscription.
 fn remedy(problem: &QueueProblem) -> String {
     let kind = problem.code.trim_start_matches("task_");
@@ -52,7 +63,7 @@ fn remedy(problem: &QueueProblem) -> String {
 }
 
 fn task_remedy(kind: &str, task: &str, queue: &str) -> String {
-    let name = shell_word(printable(task));
+    let name = shell_word(task);
     let command = |verb| match task.starts_with('-') {
         true => format!("`millpond task {verb} {queue} -- {name}`"),
         false => format!("`millpond task {verb} {name} {queue}`"),

@@ -58,9 +58,12 @@ pub(super) fn text(diagnosis: &Diagnosis) -> String {
     sections.extend(diagnosis.report.findings.iter().map(paragraph));
     if problems(&diagnosis.report) == 0 {
         sections.push(match diagnosis.queue_problems {
-            0 => "all is well".to_owned(),
-            1 => "the broker is well, but its subscriptions have 1 problem".to_owned(),
-            count => format!("the broker is well, but its subscriptions have {count} problems"),
+            None => "the broker is well, but its subscriptions were not checked".to_owned(),
+            Some(0) => "all is well".to_owned(),
+            Some(1) => "the broker is well, but its subscriptions have 1 problem".to_owned(),
+            Some(count) => {
+                format!("the broker is well, but its subscriptions have {count} problems")
+            }
         });
     }
     sections.join("\n\n")

@@ -14,6 +14,7 @@ use millpond_client::Client;
 
 pub use self::control::{Switch, switch};
 pub use self::find::{TaskArgs, parse_task};
+pub use self::words::shell_word;
 use crate::failure::Failure;
 use crate::output::Format;
 

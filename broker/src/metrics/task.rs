@@ -28,7 +28,7 @@ enum Read {
 #[rustfmt::skip]
 const FAMILIES: [Family; 11] = [
     Family("jobs", "Jobs of a task by state", Read::States),
-    Family("oldest_ready_age_seconds", "How long the task's next job has been ready",
+    Family("oldest_ready_age_seconds", "How long the task's oldest ready job has waited",
         Read::Gauge(|it| Some(it.oldest_ready_ms.unwrap_or(0) as f64 / 1e3))),
     Family("acked", "Jobs that succeeded", Read::Counter(|it| it.totals.acked)),
     Family("failed", "Failed attempts", Read::Counter(|it| it.totals.failed)),

@@ -1,7 +1,8 @@
-//! The ordered keys whose running message was cancelled, and whose handler has yet to stop. Volatile.
+//! The handlers whose message was cancelled, and that have yet to stop. Volatile.
 //!
-//! A worker learns of a cancel only at its next renewal. Dispatch withholds the key's next message until the worker
-//! settles the cancelled lease or stops renewing it, and at most [`HANDLER_STOP_MS_MAX`] beyond the lease's deadline.
+//! A worker learns of a cancel only at its next renewal. Such a handler keeps its ordered key, and its place under its
+//! task's `max_in_flight`, until the worker settles the cancelled lease or stops renewing it, and at most
+//! [`HANDLER_STOP_MS_MAX`] beyond the lease's deadline.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +11,22 @@ use millpond_protocol::control::LeaseName;
 
 use super::Subscription;
 use super::takes::TakeScope;
+use super::tasks::TaskId;
 use crate::record::{KeyHash, Settlement};
 
 /// How long a cancelled handler may keep its key. The libraries give up on a handler after half of this.
 const HANDLER_STOP_MS_MAX: u64 = 60_000;
-/// The maximum number of keys that one subscription withholds.
+/// The maximum number of keys, and of places of tasks, that one subscription withholds.
 const STOPPING_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
-pub struct StoppingHandlers(BTreeMap<KeyHash, Handler>);
+pub struct StoppingHandlers {
+    keys: BTreeMap<KeyHash, Handler>,
+    /// By task and offset.
+    places: BTreeMap<(TaskId, u64), Handler>,
+}
 
-#[derive(Debug)]
+#[derive(Copy, Clone, Debug)]
 struct Handler {
     lease: LeaseName,
     lease_ms: u64,
@@ -31,7 +37,8 @@ struct Handler {
 impl StoppingHandlers {
     /// Notes a settlement. A renewal shows that the handler still runs, and any other that it has stopped.
     pub fn note(&mut self, lease: LeaseName, settlement: &Settlement, now: Timestamp) {
-        if let Some(handler) = self.0.values_mut().find(|handler| handler.lease == lease) {
+        let all = self.keys.values_mut().chain(self.places.values_mut());
+        for handler in all.filter(|handler| handler.lease == lease) {
             handler.until = match settlement {
                 Settlement::Extend { lease_ms } => now
                     .plus_ms(lease_ms.unwrap_or(handler.lease_ms))
@@ -41,20 +48,30 @@ impl StoppingHandlers {
         }
     }
 
-    /// Frees the keys whose time is up, and returns when the next one's is.
+    /// Frees the keys and places whose time is up, and returns when the next one's is.
     pub fn expire(&mut self, now: Timestamp) -> Option<Timestamp> {
-        self.0.retain(|_, handler| handler.until > now);
-        self.0.values().map(|handler| handler.until).min()
+        self.keys.retain(|_, handler| handler.until > now);
+        self.places.retain(|_, handler| handler.until > now);
+        let all = self.keys.values().chain(self.places.values());
+        all.map(|handler| handler.until).min()
+    }
+
+    /// Returns the number of a task's places that are withheld at `now`.
+    pub fn places(&self, task: TaskId, now: Timestamp) -> u64 {
+        let of_task = self.places.range((task, 0)..=(task, u64::MAX));
+        of_task.filter(|(_, handler)| handler.until > now).count() as u64
     }
 
     /// Returns whether a key is withheld at `now`. Without consumers, nothing calls `expire`.
     pub fn holds(&self, key: KeyHash, now: Timestamp) -> bool {
-        self.0.get(&key).is_some_and(|handler| handler.until > now)
+        self.keys
+            .get(&key)
+            .is_some_and(|handler| handler.until > now)
     }
 
     /// Returns the keys that are withheld at `now`.
     pub fn keys(&self, now: Timestamp) -> impl Iterator<Item = KeyHash> {
-        self.0
+        self.keys
             .keys()
             .copied()
             .filter(move |key| self.holds(*key, now))
@@ -62,13 +79,11 @@ impl StoppingHandlers {
 }
 
 impl Subscription {
-    /// Withholds the key of a message that is about to be cancelled, if it is ordered and a worker runs it.
+    /// Withholds the ordered key and the place of a message that is about to be cancelled, if a worker runs it.
     pub fn await_handler(&mut self, offset: u64) {
-        if let Some(key) = self.ordered_key(offset)
-            && let Some(run) = self.leases.get(offset)
+        if let Some(run) = self.leases.get(offset)
             && let Some((take, term)) = self.leases.take_of(run).zip(run.term)
             && take.scope == TakeScope::Worker
-            && self.dispatch.stopping.0.len() < STOPPING_MAX
         {
             let handler = Handler {
                 lease: run.name_of(offset),
@@ -76,13 +91,23 @@ impl Subscription {
                 until: term.deadline,
                 latest: term.deadline.plus_ms(HANDLER_STOP_MS_MAX),
             };
-            self.dispatch.stopping.0.insert(key, handler);
+            let is_limited = self
+                .task(offset)
+                .is_some_and(|it| it.max_in_flight().is_some());
+            let (key, task) = (self.ordered_key(offset), self.task_id(offset));
+            let StoppingHandlers { keys, places } = &mut self.dispatch.stopping;
+            if let Some(key) = key.filter(|_| keys.len() < STOPPING_MAX) {
+                keys.insert(key, handler);
+            }
+            if let Some(task) = task.filter(|_| is_limited && places.len() < STOPPING_MAX) {
+                places.insert((task, offset), handler);
+            }
         }
     }
 
     /// Returns whether a cancelled handler still has this message's key.
     pub fn is_key_stopping(&self, offset: u64) -> bool {
-        let stopping = &self.dispatch.stopping.0;
+        let stopping = &self.dispatch.stopping.keys;
         !stopping.is_empty()
             && self
                 .ordered_key(offset)

@@ -1,6 +1,7 @@
 //! Pause, rate and concurrency per task, in every layout of the lanes.
 
 use super::*;
+use crate::internal::{Change, Collection};
 use crate::policy::mix;
 
 #[test]
@@ -79,6 +80,23 @@ fn a_task_runs_at_most_its_limit_at_once() {
         shop.control("a", |it| it.reset = true);
         shop.ack(1);
         assert_eq!(shop.take(9), NONE);
+    }
+}
+
+#[test]
+fn a_cancelled_job_keeps_its_place_until_its_handler_has_stopped() {
+    for layout in layouts() {
+        let mut shop = Shop::with(layout, &["a"]);
+        shop.control("a", |it| it.max_in_flight = Some(1));
+        shop.send("a:1 a:2");
+        assert_eq!(shop.take(2), [0]);
+        let (lease, jobs) = (shop.lease(0), Collection::Subscription(shop.sub));
+        shop.rig.edit(&jobs, Change::CancelRunning, &[0]);
+        assert_eq!((shop.take(1), shop.runnable()), (vec![], 0));
+        let items = [(lease, Action::Ack)];
+        let record = shop.rig.queue.settle_taken_record(shop.sub, items);
+        shop.rig.apply(&record);
+        assert_eq!(shop.take(1), [1]);
     }
 }
 

@@ -110,6 +110,14 @@ impl TaskSurvey<'_> {
         {
             let text = format!("has failed {count} times in a row; the last error was: {error}");
             add(TaskProblemKind::Failing, text, Some(since));
+        } else if let Some(((since, _), died_at)) = task.streak.zip(task.last_dead_at)
+            && died_at >= since
+            && status.dead > 0
+            && !is_recent(died_at)
+        {
+            // A nightly job that has died must still show in the morning.
+            let text = format!("has had no success since a job died; the last error was: {error}");
+            add(TaskProblemKind::Failing, text, Some(since));
         }
         let misfit = self.sub.dispatch.unrunnable.get(&id);
         let misfit = misfit.filter(|it| it.until > now && status.ready + status.retrying > 0);
@@ -131,7 +139,7 @@ impl TaskSurvey<'_> {
                 "has {}, the last from within the hour",
                 jobs(status.dead, "dead letter")
             );
-            add(TaskProblemKind::NewDeadLetters, text, task.last_dead_at);
+            add(TaskProblemKind::NewDeadLetters, text, None);
         }
         if status.paused {
             let text = format!("is paused, with {}", jobs(status.ready, "ready job"));

@@ -46,7 +46,12 @@ pub(in crate::view) fn task_reasons(
     }
     let (kind, rules) = (sub.job_kind(offset), BreakerRules::of(&sub.rules));
     if task.breaker.probe_allowance(kind, rules, now).is_some() {
-        let text = "its task has an outage, so only probes are delivered until one succeeds";
+        // An excused failure is in no job's history.
+        let error = task.last_failure.as_ref().map_or("", |it| &it.error);
+        let text = format!(
+            "its task has an outage, so only probes are delivered until one succeeds; the task's last error was: {}",
+            error.lines().next().unwrap_or_default()
+        );
         reasons.push(reason("task_outage", text, command("resume", "")));
     }
     if task
@@ -56,8 +61,9 @@ pub(in crate::view) fn task_reasons(
         let text = "its task is at its rate limit";
         reasons.push(reason("task_rate", text, command("limit", " --rate RATE")));
     }
-    if task.free_leases() == 0 {
-        let running = task.jobs.running;
+    let stopping = sub.dispatch.stopping.places(id, now);
+    if task.free_leases() <= stopping {
+        let running = task.jobs.running + stopping;
         reasons.push(match task.max_in_flight().filter(|max| running >= u64::from(*max)) {
             Some(max) => {
                 let text = format!("{running} jobs of its task are running, and the limit is {max}");

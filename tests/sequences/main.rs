@@ -65,7 +65,6 @@ mod user;
 mod worker;
 mod world;
 
-use std::collections::BTreeSet;
 use std::env::var;
 use std::time::Duration;
 
@@ -122,11 +121,12 @@ async fn random_sequences_do_what_the_manual_says() {
             failed.len()
         );
     }
+    let gaps = coverage_gaps(&passed);
     let report = runner::report(failed, number("MILLPOND_SEQUENCES_SHRINK", 3)).await;
     assert!(report.is_empty(), "{report}");
     // Fewer sequences, or those of one feature, do not reach every state.
     if total >= Feature::pairs().len() && var("MILLPOND_SEQUENCES_WITH").is_err() {
-        assert_coverage(&passed);
+        assert!(gaps.is_empty(), "{gaps:#?}");
     }
 }
 
@@ -154,9 +154,10 @@ fn number(variable: &str, default: usize) -> usize {
     })
 }
 
-/// Checks that the sequences still reach the states that the operations and remedies are about.
-fn assert_coverage(verdicts: &[Verdict]) {
-    let mut rare: Vec<&Operation> = Vec::new();
+/// Prints how often the sequences have reached the states that the operations and remedies are about, and describes those
+/// that they no longer reach.
+fn coverage_gaps(verdicts: &[Verdict]) -> Vec<String> {
+    let mut gaps = Vec::new();
     for operation in Operation::ALL {
         let runs = verdicts.iter().flat_map(|it| &it.coverage.operations);
         let effects = Vec::from_iter(runs.filter(|it| it.0 == *operation).map(|it| it.1));
@@ -170,15 +171,17 @@ fn assert_coverage(verdicts: &[Verdict]) {
             Operation::Interrupt => 0,
             _ => effects.len() / 8,
         };
-        rare.extend((effective <= too_few).then_some(operation));
+        if effective <= too_few {
+            gaps.push(format!("{operation:?} rarely has an effect"));
+        }
     }
-    assert!(rare.is_empty(), "these rarely have an effect: {rare:?}");
-    let followed = verdicts.iter().flat_map(|it| &it.coverage.remedies);
-    let followed = BTreeSet::from_iter(followed.map(String::as_str));
     for reason in remedies::EXPECTED {
-        assert!(
-            followed.contains(reason),
-            "the remedy for `{reason}` was never followed, only {followed:?}"
-        );
+        let followed = verdicts.iter().flat_map(|it| &it.coverage.remedies);
+        let times = followed.filter(|it| *it == reason).count();
+        eprintln!("the remedy for `{reason}` was followed {times} times");
+        if times == 0 {
+            gaps.push(format!("the remedy for `{reason}` is never followed"));
+        }
     }
+    gaps
 }

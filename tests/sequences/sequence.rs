@@ -16,7 +16,7 @@ pub const STEPS: usize = 80;
 pub const ROUND_STEPS: usize = 8;
 pub const ROUND_S: u64 = 10;
 /// One sequence in this many has tasks.
-const TASKS_EVERY: usize = 3;
+const TASKS_EVERY: usize = 4;
 
 #[derive(Clone)]
 pub struct Sequence {

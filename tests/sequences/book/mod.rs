@@ -375,7 +375,7 @@ impl Book {
     /// and backoff.
     pub fn republished(&self, offset: u64) -> Value {
         let mut copy = self.copy_of(offset);
-        copy["is_republished"] = true.into();
+        copy["is_policy_unknown"] = true.into();
         copy
     }
 }

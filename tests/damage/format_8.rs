@@ -10,7 +10,7 @@ use millpond_protocol::call::{CreateSchedule, RunSchedule, ScheduleName, Schedul
 use millpond_protocol::control::RejectKind;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{MessageView, SubscriptionConfig, SubscriptionId};
+use millpond_protocol::{Message, MessageView, SubscriptionConfig, SubscriptionId};
 use millpond_queue::internal::{LeaseKind, Level, Settlement};
 
 use crate::commands::{new_subscription, new_topic, redrive, rewind, set_rules, target};
@@ -36,7 +36,7 @@ fn format_8_opens_with_its_ledgers_filters_and_redriven_messages() {
 
 fn check(store: &Contents) {
     let mut driver = Driver::begin(&Disk::of(store), 10);
-    sort(&mut driver);
+    sort(&mut driver, &keyed("a"));
     for name in NAMES {
         let queue = driver.shard.engine();
         let usage =
@@ -94,7 +94,7 @@ fn fill_with_dead_letters(driver: &mut Driver, name: &str) {
     for settlement in [Settlement::Ack, reject(), reject()] {
         settle_next(driver, name, settlement);
     }
-    sort(driver);
+    sort(driver, &keyed("a"));
     driver.run(redrive(&target(name), Some(1)));
 }
 
@@ -156,9 +156,9 @@ pub fn settle_next(driver: &mut Driver, topic: &str, settlement: Settlement) {
     operate(driver, Operation::Settle(target(topic), vec![item]));
 }
 
-/// Sorts every backlog. All of their messages have the key `a`.
-fn sort(driver: &mut Driver) {
-    let bytes = encode(&[keyed("a")]);
+/// Sorts every backlog. All of their messages are copies of `message`.
+pub fn sort(driver: &mut Driver, message: &Message) {
+    let bytes = encode(std::slice::from_ref(message));
     let (message, _) = MessageView::split(&bytes).expect("it was just encoded");
     while let Some(mut step) = driver.shard.sort_step() {
         while step.next_body().is_some() {

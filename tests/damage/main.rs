@@ -15,6 +15,7 @@ mod commands;
 mod cut;
 mod disk;
 mod driver;
+mod format_10;
 mod format_6;
 mod format_7;
 mod format_8;

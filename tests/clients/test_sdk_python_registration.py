@@ -7,10 +7,14 @@ import socket
 import sys
 import threading
 import time
+import urllib.request
 from contextlib import contextmanager
 
+import httpx
 import millpond
 import pytest
+import requests
+import urllib3
 
 from harness import wait_until
 from http_support import Api
@@ -344,6 +348,60 @@ def test_an_outage_implies_a_retry_and_a_drain_goes_through_it(millpond_broker):
     is_down = False
     assert [run.outcome for run in millpond_broker.drain(app, advance=120)] == ["ack"] * 10
     assert not any(one["library"] for one in app.request("GET", "/v1/workers")["workers"])
+
+
+def failure_code(broker, function):
+    """Runs a job of a task that has `outage_for=ConnectionError`, and returns the code of its failure."""
+    app = millpond.App()
+    app.task(name="call", outage_for=ConnectionError)(function).send()
+    assert len(broker.drain(app)) == 1
+    [task] = app.request("GET", "/v1/tasks")["tasks"]
+    return task["last_failure"]["code"]
+
+
+def get_with_async_httpx(url):
+    asyncio.run(httpx.AsyncClient().get(url))
+
+
+@pytest.mark.parametrize(
+    "get",
+    [urllib.request.urlopen, requests.get, httpx.get, lambda url: urllib3.request("GET", url), get_with_async_httpx],
+    ids=["urllib", "requests", "httpx", "urllib3", "async_httpx"],
+)
+def test_a_refused_connection_is_an_outage_with_any_http_client(millpond_broker, get):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        assert failure_code(millpond_broker, lambda: get(url)) == 69
+
+
+def caused(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+def in_a_cycle():
+    first = KeyError()
+    return caused(first, caused(ValueError(), first))
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (caused(KeyError(), ExceptionGroup("", [ValueError(), caused(OSError(), ConnectionError())])), 69),
+        (caused(KeyError(), TimeoutError()), 0),
+        (in_a_cycle(), 0),
+        (caused(millpond.Retry(), ConnectionError()), 0),
+        (caused(millpond.Reject(), ConnectionError()), 0),
+        (ExceptionGroup("", [KeyError(), caused(millpond.Retry(), ConnectionError())]), 0),
+    ],
+    ids=["nested", "other", "cycle", "retry", "reject", "grouped_retry"],
+)
+def test_the_causes_of_an_error_can_make_it_an_outage_unless_it_is_a_verdict(millpond_broker, error, code):
+    def call():
+        raise error
+
+    assert failure_code(millpond_broker, call) == code
 
 
 def test_a_sends_attempts_and_backoff_win_over_its_tasks(millpond_broker):

@@ -4,7 +4,8 @@ During a deployment, senders and workers have different code. A broker keeps a j
 lack its task. Any other job that does not fit is released with a delay, which costs no attempt.
 """
 
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from .._clock import now
@@ -14,7 +15,7 @@ from .._handler import Handler, Hook, Result
 from .._http import log
 from .._job import Job, Signal
 from .._messages import TASK_HEADER, Content, Fields
-from .._outcomes import missing_task, summarize, wait_for_handler
+from .._outcomes import Verdict, missing_task, summarize, wait_for_handler
 from .arguments import Arguments
 from .results import Results
 
@@ -30,6 +31,7 @@ _MISMATCH_WAITS_MAX = 124  # About an hour.
 _MISMATCHES = (ValueError, TypeError, RecursionError)
 _WARNING_INTERVAL_S = 60.0
 _WARNED_NAMES_MAX = 1_000
+_CAUSES_MAX = 10_000
 
 
 class Router:
@@ -129,7 +131,7 @@ class _TaskHandler(Handler):
         return self._stated.retry_for is None or _matches(error, self._stated.retry_for)
 
     def _is_outage(self, error: BaseException) -> bool:
-        return _matches(error, self._stated.outage_for)
+        return any(isinstance(one, self._stated.outage_for) for one in _with_causes(error))
 
     def _fault_in(self, error: Exception) -> Exception | None:
         if not isinstance(error, _MISMATCHES):
@@ -170,6 +172,23 @@ def _matches(error: BaseException, kinds: tuple[type[BaseException], ...]) -> bo
     """Returns whether `error`, or any exception in its group, is of one of `kinds`."""
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     return isinstance(error, kinds) or any(_matches(member, kinds) for member in members)
+
+
+def _with_causes(error: BaseException) -> Iterator[BaseException]:
+    """Yields `error`, its causes and the members of its groups, nearest first. It leaves out verdicts and their causes.
+
+    HTTP clients wrap the system's errors in their own. A suppressed context counts, as httpcore raises `from None`.
+    """
+    pending, seen = deque([error]), set[int]()
+    while pending and len(seen) < _CAUSES_MAX:
+        one = pending.popleft()
+        if id(one) in seen or isinstance(one, Verdict):
+            continue
+        seen.add(id(one))
+        yield one
+        pending.extend(cause for cause in (one.__cause__, one.__context__) if cause is not None)
+        if isinstance(one, BaseExceptionGroup):
+            pending.extend(one.exceptions)
 
 
 def _waits(message: Fields) -> int:

@@ -156,7 +156,7 @@ async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Fa
     let result = match command {
         RequestCommand::Topic(command) => topic::run(command, &client, format).await,
         RequestCommand::Subscription(command) => subscription::run(command, &client, format).await,
-        RequestCommand::Task(command) => task::run(command, &client, format).await,
+        RequestCommand::Task(command) => task::run(command, &client, global).await,
         RequestCommand::DeadLetters(command) => dead_letters::run(command, &client, format).await,
         RequestCommand::Message(command) => message::run(command, &client, format).await,
         RequestCommand::Job(command) => job::run(command, &client, format).await,

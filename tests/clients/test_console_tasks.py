@@ -94,6 +94,28 @@ def test_an_outage_by_the_rules_of_the_queue_holds_up_no_other_task(broker: Brok
     expect(console.section("Needs attention").locator(".subject")).to_have_text(["charge"])
 
 
+def test_a_task_whose_workers_are_all_dead_comes_first_and_can_be_alerted_on(broker: Broker, tab: Tab) -> None:
+    shop = Shop(broker, NAMES)
+    shop.run("charge", "reject")
+    shop.send("mail")
+    shop.api.ok("POST", "/v1/clock/advance", {"by": "20s"})
+    console = tab(broker).open("tasks")
+    expect(console.rows("All tasks").first).to_contain_text(re.compile("mail.*No workers"))
+    follow(console.rows("All tasks").first, "mail")
+    expect(console.main).to_contain_text("It has 1 ready job, but no live worker")
+    expect(console.section("Alert on this task")).to_contain_text(re.compile(r'ready_age_seconds{.*"mail"} > 60'))
+
+
+def test_an_outage_shows_its_cut_error_without_a_link_to_the_job(broker: Broker, tab: Tab) -> None:
+    reason = "Error: no route" + "\n    at call (shop.js:1:1)" * 20
+    Shop(broker, NAMES).run("sync", "nack", 6, code=OUTAGE, reason=reason)
+    console = tab(broker).open("tasks")
+    expect(console.rows("All tasks").first.locator(".failure")).to_have_text("Error: no route")
+    follow(console.rows("All tasks").first, "sync")
+    expect(console.section("Last failure").locator("pre")).to_have_text(reason[:256] + "…")
+    expect(console.section("Last failure")).not_to_contain_text("Open the job")
+
+
 def test_running_jobs_workers_and_schedules_lead_to_each_other(broker: Broker, tab: Tab) -> None:
     shop = Shop(broker, NAMES)
     for name, task in {"nightly": "report", "digest": "mail"}.items():

@@ -11,7 +11,8 @@ use crate::output::{self, Format};
 
 /// Print the topics, subscriptions and schedules as a TOML file for `millpond apply`.
 ///
-/// The file has every setting that differs from its default. It has no stored messages, positions or tokens.
+/// The file has every setting that differs from its default. It has no stored messages, positions or tokens,
+/// and no pauses or limits of tasks.
 #[derive(Debug, Args)]
 pub struct ExportArgs {
     /// The topics to export [default: all].

@@ -8,6 +8,7 @@ use millpond_api::internal::{self as json, parse_task_concurrency, parse_task_ra
 use millpond_client::{Client, ControlTask, ListTasks, TaskStatus};
 
 use super::find::TaskArgs;
+use super::schedules;
 use super::words::{self, full_name};
 use crate::admin::change::counted;
 use crate::failure::Failure;
@@ -16,7 +17,7 @@ use crate::output::{self, Format};
 #[derive(Debug, Args)]
 pub struct SwitchArgs {
     #[command(flatten)]
-    task: TaskArgs,
+    pub(super) task: TaskArgs,
     /// Accept a name that the broker does not know yet, such as that of a task that is about to be deployed.
     #[arg(long, requires = "queue")]
     new: bool,
@@ -26,7 +27,7 @@ pub struct SwitchArgs {
 #[command(group(ArgGroup::new("limits").required(true).multiple(true).args(["rate", "max_in_flight", "reset"])))]
 pub struct LimitTaskArgs {
     #[command(flatten)]
-    target: SwitchArgs,
+    pub(super) target: SwitchArgs,
     /// The most jobs to start in a period, as in `10/s` or `500/day`, or `none`.
     #[arg(short, long, value_name = "RATE", value_parser = parse_task_rate)]
     rate: Option<u64>,
@@ -67,8 +68,9 @@ impl SwitchArgs {
             ),
         };
         report(&task, &sentence, format)?;
-        if to == Switch::Resume {
-            warn_if_queue_is_paused(client, &task, format).await;
+        match to {
+            Switch::Pause => schedules::warn_of_piling_up(client, &task, format).await,
+            Switch::Resume => warn_if_queue_is_paused(client, &task, format).await,
         }
         Ok(())
     }

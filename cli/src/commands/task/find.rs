@@ -20,6 +20,8 @@ use crate::output::{self, Format};
 const RUN: &str = "run";
 /// The maximum number of names that an error suggests.
 const SUGGESTIONS_MAX: usize = 5;
+/// The maximum number of queues that an error lists.
+const QUEUES_LISTED_MAX: usize = 20;
 
 // The queues that a command concerns. A doc comment here would replace the help text of the commands.
 #[derive(Clone, Debug, Args)]
@@ -27,6 +29,9 @@ pub struct QueueArgs {
     /// Only this queue: a topic, or TOPIC/SUBSCRIPTION [default: all that the token may read or consume].
     #[arg(long, value_name = "QUEUE", value_parser = parse_queue)]
     queue: Option<Queue>,
+    /// Whether the command has a token, which may hide some queues.
+    #[arg(skip)]
+    pub(super) has_token: bool,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -36,7 +41,7 @@ pub struct TaskArgs {
     #[arg(value_parser = parse_task)]
     task: String,
     #[command(flatten)]
-    queues: QueueArgs,
+    pub(super) queues: QueueArgs,
 }
 
 #[derive(Clone, Debug)]
@@ -79,6 +84,44 @@ impl QueueArgs {
             Some(queue) => (Some(queue.topic), queue.subscription),
             None => (None, None),
         }
+    }
+
+    /// Returns the words that qualify a statement that nothing was found.
+    pub(super) const fn visible(&self) -> &'static str {
+        if self.has_token {
+            " that this token may see"
+        } else {
+            ""
+        }
+    }
+
+    /// If the named queue does not exist, replaces the broker's advice to create a topic with the queues that do.
+    pub(super) async fn explain(&self, client: &Client, mut failure: Failure) -> Failure {
+        let everywhere = Self {
+            queue: None,
+            has_token: self.has_token,
+        };
+        if let (Failure::Client(Error::Rejected(error)), Some(queue)) = (&mut failure, &self.queue)
+            && error.code == ErrorCode::UnknownTopic
+            && let Ok(page) = everywhere.load(client, ListTasks::default()).await
+        {
+            let names = page
+                .tasks
+                .iter()
+                .map(|task| queue_name(&task.topic, &task.subscription));
+            let mut names = Vec::from_iter(BTreeSet::from_iter(names));
+            if names.len() > QUEUES_LISTED_MAX {
+                let more = names.split_off(QUEUES_LISTED_MAX).len();
+                names.push(format!("and {more} more"));
+            }
+            let visible = self.visible();
+            let known = match names.join(", ") {
+                names if names.is_empty() => format!("the broker has no queue of tasks{visible}"),
+                names => format!("the queues of tasks{visible} are: {names}"),
+            };
+            error.message = format!("there is no queue {:?}; {known}", queue.topic);
+        }
+        failure
     }
 
     /// Returns all pages of the tasks that `query` selects in these queues.
@@ -207,7 +250,8 @@ impl QueueArgs {
             ""
         };
         Failure::NoSuchTask(format!(
-            "the broker knows no task {name:?}{place}; {advice}"
+            "the broker knows no task {name:?}{place}{}; {advice}",
+            self.visible()
         ))
     }
 }
@@ -223,7 +267,10 @@ impl TaskArgs {
         });
         Self {
             task,
-            queues: QueueArgs { queue },
+            queues: QueueArgs {
+                queue,
+                has_token: false,
+            },
         }
     }
 

@@ -11,14 +11,13 @@ use super::words::{self, queue_name, task_name};
 use crate::args::LimitArgs;
 use crate::commands::stats::{Span, rough, times};
 use crate::failure::Failure;
-use crate::output::table::TEXT_CHARS_MAX;
 use crate::output::{self, Column, Format};
-use crate::values::{text, timestamp};
+use crate::values::timestamp;
 
 #[derive(Debug, Args)]
 pub struct ListArgs {
     #[command(flatten)]
-    queues: QueueArgs,
+    pub(super) queues: QueueArgs,
     /// The order of the tasks. Figures come greatest first.
     #[arg(long, value_enum, value_name = "ORDER", default_value = "name")]
     sort: Order,
@@ -60,17 +59,19 @@ pub async fn run(client: &Client, args: &ListArgs, format: Format) -> Result<(),
     if let Some(task) = tasks.first().filter(|_| found.is_counted) {
         warn_of_counting(task, format);
     }
+    let none = format!(
+        "no tasks{}; the broker learns them when a worker starts, and --queue counts the jobs of any other queue",
+        args.queues.visible()
+    );
     let empty = match tasks.len() {
-        0 => {
-            "no tasks; the broker learns them when a worker starts, and --queue counts the jobs of any other queue"
-        }
+        0 => none.as_str(),
         _ if found.is_counted => "no task has retrying jobs or dead letters",
         _ if args.failing => "no task is failing",
         _ => "no task needs attention",
     };
     if !found.is_counted {
         tasks.retain(|task| !args.failing || has_failed(task));
-        tasks.retain(|task| !args.problems || !task.problems.is_empty());
+        tasks.retain(|task| !args.problems || needs_attention(task));
     } else if args.failing || args.problems {
         tasks.retain(|task| task.retrying + task.dead > 0);
     }
@@ -102,6 +103,10 @@ impl Order {
             Self::Dead => [Some(task.dead), None],
         }
     }
+}
+
+fn needs_attention(task: &TaskStatus) -> bool {
+    !task.problems.is_empty() || words::lacks_workers(task)
 }
 
 const fn has_failed(task: &TaskStatus) -> bool {
@@ -186,24 +191,19 @@ fn failure_row(task: &TaskStatus) -> Vec<String> {
         time(last.map(|failure| failure.at)),
         queue_name(&task.topic, &task.subscription),
         last.map_or_else(String::new, |failure| failure.code.to_string()),
-        last.map_or_else(String::new, |failure| {
-            text::short(failure.error.as_bytes(), TEXT_CHARS_MAX)
-        }),
+        last.map_or_else(String::new, |failure| words::error_line(&failure.error)),
     ]
 }
 
 fn print_problems(tasks: &[TaskStatus]) -> Result<(), Failure> {
-    if tasks.iter().all(|task| task.problems.is_empty()) {
+    if !tasks.iter().any(needs_attention) {
         return Ok(());
     }
     output::line("\nProblems, whose remedies `millpond task show TASK` gives:")?;
     for task in tasks {
-        for problem in &task.problems {
-            output::line(format!(
-                "  - {} {}",
-                words::full_name(task),
-                words::problem(problem)
-            ))?;
+        let problems = task.problems.iter().map(words::problem);
+        for clause in words::no_workers(task).into_iter().chain(problems) {
+            output::line(format!("  - {} {clause}", words::full_name(task)))?;
         }
     }
     Ok(())

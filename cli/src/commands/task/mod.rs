@@ -13,9 +13,11 @@ use clap::Subcommand;
 use millpond_client::Client;
 
 pub use self::control::{Switch, switch};
+use self::find::QueueArgs;
 pub use self::find::{TaskArgs, parse_task};
 pub use self::words::shell_word;
 use crate::failure::Failure;
+use crate::global::GlobalArgs;
 use crate::output::Format;
 
 #[derive(Debug, Subcommand)]
@@ -38,8 +40,36 @@ pub enum TaskCommand {
     Workers(running::WorkersArgs),
 }
 
+impl TaskCommand {
+    const fn queues_mut(&mut self) -> &mut QueueArgs {
+        match self {
+            Self::List(args) => &mut args.queues,
+            Self::Show(args) => &mut args.task.queues,
+            Self::Pause(args) | Self::Resume(args) => &mut args.task.queues,
+            Self::Limit(args) => &mut args.target.task.queues,
+            Self::Retry(args) => &mut args.task.queues,
+            Self::Running(args) => &mut args.queues,
+            Self::Workers(args) => &mut args.queues,
+        }
+    }
+}
+
 /// Runs a `task` subcommand.
-pub async fn run(command: TaskCommand, client: &Client, format: Format) -> Result<(), Failure> {
+pub async fn run(
+    mut command: TaskCommand,
+    client: &Client,
+    global: &GlobalArgs,
+) -> Result<(), Failure> {
+    let queues = command.queues_mut();
+    queues.has_token = global.token.is_some() || global.token_file.is_some();
+    let queues = queues.clone();
+    match dispatch(command, client, global.output).await {
+        Ok(()) => Ok(()),
+        Err(failure) => Err(queues.explain(client, failure).await),
+    }
+}
+
+async fn dispatch(command: TaskCommand, client: &Client, format: Format) -> Result<(), Failure> {
     match command {
         TaskCommand::List(args) => list::run(client, &args, format).await,
         TaskCommand::Show(args) => show::run(client, &args, format).await,

@@ -21,7 +21,7 @@ use crate::output::{self, Format};
 #[command(mut_arg("wait", |arg| arg.help("Wait until all are queued again. This is the default")))]
 pub struct RetryArgs {
     #[command(flatten)]
-    task: TaskArgs,
+    pub(super) task: TaskArgs,
     /// Also run the jobs that wait for a retry now.
     #[arg(long)]
     waiting: bool,

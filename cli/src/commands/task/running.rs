@@ -22,7 +22,7 @@ pub struct RunningArgs {
     #[arg(value_parser = parse_task)]
     task: Option<String>,
     #[command(flatten)]
-    queues: QueueArgs,
+    pub(super) queues: QueueArgs,
     /// List at most N jobs, up to 1,000.
     #[arg(long, limit(), default_value_t = PAGE_ROWS_MAX, value_parser = clap::value_parser!(u32).range(1..=i64::from(PAGE_ROWS_MAX)))]
     limit: u32,
@@ -34,7 +34,7 @@ pub struct WorkersArgs {
     #[arg(value_parser = parse_task)]
     task: Option<String>,
     #[command(flatten)]
-    queues: QueueArgs,
+    pub(super) queues: QueueArgs,
     #[command(flatten)]
     limit: LimitArgs,
 }
@@ -58,7 +58,9 @@ pub async fn jobs(client: &Client, args: &RunningArgs, format: Format) -> Result
         return output::json_list(page.jobs.iter().map(json::RunningJob::from));
     }
     let rows = page.jobs.iter().map(|job| job_row(job, page.now));
-    output::table(&JOB_COLUMNS, rows, "no running jobs in a queue of tasks")
+    let visible = args.queues.visible();
+    let empty = format!("no running jobs in a queue of tasks{visible}");
+    output::table(&JOB_COLUMNS, rows, &empty)
 }
 
 pub async fn workers(client: &Client, args: &WorkersArgs, format: Format) -> Result<(), Failure> {
@@ -83,7 +85,9 @@ pub async fn workers(client: &Client, args: &WorkersArgs, format: Format) -> Res
         return output::json_list(workers.iter().map(json::WorkerStatus::from));
     }
     let rows = workers.iter().map(|worker| worker_row(worker, now));
-    output::table(&WORKER_COLUMNS, rows, "no live workers of a queue of tasks")
+    let visible = args.queues.visible();
+    let empty = format!("no live workers of a queue of tasks{visible}");
+    output::table(&WORKER_COLUMNS, rows, &empty)
 }
 
 /// Fails if a listing is empty because no task has this name, and warns if it is because the queue has no tasks.

@@ -2,14 +2,13 @@
 
 use millpond_api::internal::Schedule;
 use millpond_api::json;
-use millpond_client::{Client, Error, ScheduleDetails, TaskStatus};
+use millpond_client::{Client, Error, Overlap, ScheduleDetails, TaskStatus};
 use serde_json::Value;
 
+use super::words;
 use crate::commands::schedule::show::{last_job, slot, state, timing};
 use crate::failure::Failure;
-use crate::output::table::TEXT_CHARS_MAX;
 use crate::output::{self, Column, Format};
-use crate::values::text;
 
 /// Returns the task's schedules, or `None` with a warning if they cannot be read.
 pub async fn of(
@@ -18,10 +17,32 @@ pub async fn of(
     format: Format,
 ) -> Option<Vec<ScheduleDetails>> {
     let warn = |error: &Error| output::warn(format, format!("its schedules are left out: {error}"));
-    let listed = client.schedules(Some(&task.topic)).await;
-    let mut schedules = listed.inspect_err(warn).ok()?;
+    load(client, task).await.inspect_err(warn).ok()
+}
+
+async fn load(client: &Client, task: &TaskStatus) -> Result<Vec<ScheduleDetails>, Error> {
+    let mut schedules = client.schedules(Some(&task.topic)).await?;
     schedules.retain(|schedule| schedule.task == task.task);
-    Some(schedules)
+    Ok(schedules)
+}
+
+/// Warns of each schedule that keeps sending jobs to a paused task. A look-up that fails is left out.
+pub async fn warn_of_piling_up(client: &Client, task: &TaskStatus, format: Format) {
+    for schedule in load(client, task).await.unwrap_or_default() {
+        if !schedule.paused && schedule.overlap != Overlap::Skip {
+            let (name, pause) = (&schedule.name, command("pause", &schedule));
+            let text = format!(
+                "the schedule {name} keeps sending jobs, which pile up and all run after the pause; `{pause}` stops it"
+            );
+            output::warn(format, text);
+        }
+    }
+}
+
+/// Returns `millpond schedule WORDS` for this schedule, ready to be pasted into a shell.
+pub fn command(words: &str, schedule: &ScheduleDetails) -> String {
+    let name = words::last_argument(&schedule.name);
+    format!("millpond schedule {words} {name}")
 }
 
 pub fn json(schedules: Option<&[ScheduleDetails]>) -> Value {
@@ -57,6 +78,6 @@ fn row(schedule: &ScheduleDetails) -> Vec<String> {
         state(schedule).to_owned(),
         known(schedule.next_at.map(|at| slot(schedule, at))),
         known(last_job(schedule)),
-        text::short(error.unwrap_or_default().as_bytes(), TEXT_CHARS_MAX),
+        words::error_line(error.unwrap_or_default()),
     ]
 }

@@ -3,7 +3,8 @@
 use clap::Args;
 use millpond_api::internal as json;
 use millpond_client::{
-    Client, Figures, ListTasks, SubscriptionView, TaskProblemKind, TaskStatus, Timestamp,
+    Client, Figures, ListTasks, ScheduleDetails, SubscriptionView, TaskProblemKind, TaskStatus,
+    Timestamp,
 };
 
 use super::find::{TaskArgs, warn_of_counting};
@@ -12,20 +13,22 @@ use super::words::{self, command, past, queue_name, task_name};
 use crate::commands::stats::{Span, rough};
 use crate::commands::subscription::backoff;
 use crate::failure::Failure;
-use crate::output::{self, Format, terminal};
+use crate::output::{self, Format};
 use crate::values::duration::format_ms;
 use crate::values::timestamp;
 
 #[derive(Debug, Args)]
 pub struct ShowArgs {
     #[command(flatten)]
-    task: TaskArgs,
+    pub(super) task: TaskArgs,
     /// The period of the counts of finished jobs, and of the times.
     #[arg(long, value_enum, default_value = "hour")]
     span: Span,
 }
 
 type Fields = Vec<(&'static str, String)>;
+/// Commands, each with its purpose.
+type Remedies = Vec<(String, &'static str)>;
 
 pub async fn run(client: &Client, args: &ShowArgs, format: Format) -> Result<(), Failure> {
     let mut query = ListTasks::default();
@@ -59,8 +62,13 @@ pub async fn run(client: &Client, args: &ShowArgs, format: Format) -> Result<(),
         }
     }
     output::fields(&fields)?;
-    print_problems(&task, &queue)?;
-    schedules::print(schedules.as_deref().unwrap_or_default())
+    let schedules = schedules.unwrap_or_default();
+    let mut problems = Vec::from_iter(paused_queue(&queue));
+    if !found.is_counted {
+        problems.extend(own_problems(&task, &schedules));
+    }
+    print_problems(problems)?;
+    schedules::print(&schedules)
 }
 
 fn jobs(task: &TaskStatus, queue: &SubscriptionView) -> Fields {
@@ -161,7 +169,7 @@ fn failures(task: &TaskStatus, now: Timestamp) -> Fields {
             "last failure",
             format!("{at}, at offset {offset}, with code {code}"),
         ));
-        fields.push(("last error", terminal::printable(&failure.error)));
+        fields.push(("last error", words::error(&failure.error)));
     }
     fields.extend(
         task.last_dead_at
@@ -177,25 +185,40 @@ fn failures(task: &TaskStatus, now: Timestamp) -> Fields {
     fields
 }
 
-fn print_problems(task: &TaskStatus, queue: &SubscriptionView) -> Result<(), Failure> {
-    let own = task.problems.iter();
-    let own = own.map(|problem| {
-        (
-            format!("it {}", words::problem(problem)),
-            remedies(task, problem.kind),
-        )
+fn own_problems(task: &TaskStatus, schedules: &[ScheduleDetails]) -> Vec<(String, Remedies)> {
+    let no_workers = words::no_workers(task).map(|clause| {
+        let queue = queue_name(&task.topic, &task.subscription);
+        let workers = format!("millpond task workers --queue={queue}");
+        let remedies = vec![(workers, "check them after you have started a worker")];
+        (format!("it {clause}"), remedies)
     });
+    let reported = task.problems.iter().map(|problem| {
+        let mut remedies = remedies(task, problem.kind);
+        if problem.kind == TaskProblemKind::NoHandler {
+            let delete = |one| schedules::command("delete", one);
+            let purpose = "if the task is gone for good, as this schedule adds more jobs";
+            remedies.extend(schedules.iter().map(|one| (delete(one), purpose)));
+        }
+        (format!("it {}", words::problem(problem)), remedies)
+    });
+    no_workers.into_iter().chain(reported).collect()
+}
+
+fn paused_queue(queue: &SubscriptionView) -> Option<(String, Remedies)> {
     let resume = format!(
         "millpond subscription resume {}",
         queue_name(&queue.topic, &queue.name)
     );
-    let of_queue = queue.paused.then(|| {
+    queue.paused.then(|| {
         (
             "its queue is paused".to_owned(),
             vec![(resume, "start the jobs of all its tasks")],
         )
-    });
-    for (nth, (text, remedies)) in of_queue.into_iter().chain(own).enumerate() {
+    })
+}
+
+fn print_problems(problems: Vec<(String, Remedies)>) -> Result<(), Failure> {
+    for (nth, (text, remedies)) in problems.into_iter().enumerate() {
         if nth == 0 {
             output::line("\nProblems:")?;
         }
@@ -207,8 +230,8 @@ fn print_problems(task: &TaskStatus, queue: &SubscriptionView) -> Result<(), Fai
     Ok(())
 }
 
-/// Returns the commands that help with a problem, each with its purpose.
-fn remedies(task: &TaskStatus, kind: TaskProblemKind) -> Vec<(String, &'static str)> {
+/// Returns the commands that help with a problem.
+fn remedies(task: &TaskStatus, kind: TaskProblemKind) -> Remedies {
     let queue = queue_name(&task.topic, &task.subscription);
     let filter = words::shell_word(&words::condition(task.task.as_deref().unwrap_or_default()));
     let explain = task.last_failure.as_ref().map(|failure| {
@@ -218,8 +241,9 @@ fn remedies(task: &TaskStatus, kind: TaskProblemKind) -> Vec<(String, &'static s
         )
     });
     let remedies = match kind {
+        // A job's history has no failures that cost it nothing.
         TaskProblemKind::Outage => [
-            explain,
+            None,
             Some((
                 command("resume", task),
                 "once the service is back, stop waiting for a probe",

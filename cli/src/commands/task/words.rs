@@ -2,13 +2,19 @@
 
 use millpond_client::{TaskProblem, TaskProblemKind, TaskStatus, Timestamp};
 use millpond_parse::rate::format_per_day;
+use millpond_protocol::limits::ERROR_BYTES_COMPARED;
 
+use crate::admin::change::counted;
 use crate::commands::stats::rough;
 use crate::output::terminal::printable;
 use crate::values::{text, timestamp};
 
 /// The header in which a job names its task.
 const TASK_HEADER: &str = "millpond-task";
+/// The words by which a problem quotes an error.
+const ERROR_FOLLOWS: &str = "; the last error was: ";
+/// The maximum number of characters of an error in a table.
+const ERROR_CHARS_MAX: usize = 80;
 
 /// Returns the name of a task, or that of the row which the other jobs share.
 pub fn task_name(task: Option<&str>) -> String {
@@ -25,10 +31,26 @@ pub fn full_name(task: &TaskStatus) -> String {
     format!("task {} of {queue}", task_name(task.task.as_deref()))
 }
 
+/// Returns whether a task's jobs wait because its queue has no live worker. The broker reports that only for the queue.
+pub fn lacks_workers(task: &TaskStatus) -> bool {
+    let is_missing = |problem: &TaskProblem| problem.kind == TaskProblemKind::NoHandler;
+    task.ready > 0
+        && task.workers == 0
+        && task.running == 0
+        && !task.problems.iter().any(is_missing)
+}
+
+/// Returns the clause about a task that lacks workers.
+pub fn no_workers(task: &TaskStatus) -> Option<String> {
+    let ready = counted(task.ready, "ready job");
+    lacks_workers(task).then(|| format!("has {ready}, but no live worker has registered it"))
+}
+
 /// Returns a task's most urgent problem, or else whether it has a limit.
 pub fn state(task: &TaskStatus) -> &'static str {
     match task.problems.first().map(|problem| problem.kind) {
         _ if task.paused => "paused",
+        _ if lacks_workers(task) => "no workers",
         Some(TaskProblemKind::NoHandler) => "no handler",
         Some(TaskProblemKind::NewDeadLetters) => "new dead letters",
         Some(kind) => kind.as_str(),
@@ -41,7 +63,29 @@ pub fn state(task: &TaskStatus) -> &'static str {
 pub fn problem(problem: &TaskProblem) -> String {
     let since = problem.since.map(timestamp::short);
     let since = since.map_or_else(String::new, |at| format!(" (since {at})"));
-    printable(&problem.text) + &since
+    let text = match problem.text.split_once(ERROR_FOLLOWS) {
+        Some((clause, quoted)) => printable(clause) + ERROR_FOLLOWS + &error(quoted),
+        None => printable(&problem.text),
+    };
+    text + &since
+}
+
+/// Returns a task's last error. It ends with an ellipsis if it is as long as those that the broker has cut.
+pub fn error(text: &str) -> String {
+    // The cut falls before a character, which has up to four bytes.
+    let is_cut = text.len() + 4 > ERROR_BYTES_COMPARED;
+    printable(text) + if is_cut { "…" } else { "" }
+}
+
+/// Returns the first line of an error for a table. A long one is cut between words, if it has any.
+pub fn error_line(text: &str) -> String {
+    let line = text.trim_start().lines().next().unwrap_or_default();
+    if line.chars().count() <= ERROR_CHARS_MAX {
+        return printable(line);
+    }
+    let kept = String::from_iter(line.chars().take(ERROR_CHARS_MAX - 1));
+    let word_end = kept.rfind(' ').filter(|&at| at > kept.len() / 2);
+    printable(&kept[..word_end.unwrap_or(kept.len())]) + "…"
 }
 
 /// Returns a time, and how long before `now` it was.
@@ -65,12 +109,14 @@ pub fn max_in_flight(task: &TaskStatus) -> String {
 /// Returns `millpond task WORDS` for this task, ready to be pasted into a shell.
 pub fn command(words: &str, task: &TaskStatus) -> String {
     let queue = queue_name(&task.topic, &task.subscription);
-    let name = task.task.as_deref().unwrap_or_default();
-    let separator = if name.starts_with('-') { " --" } else { "" };
-    format!(
-        "millpond task {words} --queue={queue}{separator} {}",
-        shell_word(name)
-    )
+    let name = last_argument(task.task.as_deref().unwrap_or_default());
+    format!("millpond task {words} --queue={queue} {name}")
+}
+
+/// Quotes a name for the end of a command, where it must not pass for an option.
+pub fn last_argument(name: &str) -> String {
+    let separator = if name.starts_with('-') { "-- " } else { "" };
+    format!("{separator}{}", shell_word(name))
 }
 
 /// Returns the condition of a filter that selects the jobs of a task.

@@ -15,14 +15,19 @@ const TASK_HEADER = "millpond-task";
 /** After a list of several pages, the next one waits this many times as long as it took. */
 const REST_FACTOR = 10;
 /** The kinds of problem, from the most urgent. */
-const URGENCY = ["outage", "failing", "no_handler", "new_dead_letters", "paused"];
+const URGENCY = ["no_workers", "outage", "failing", "no_handler", "new_dead_letters", "paused"];
+/** The broker keeps 256 bytes of a task's last error, and cuts before a character, which has up to four. */
+const CUT_ERROR_BYTES_MIN = 253;
 /** The libraries give a queue this many attempts, so that only the limit of each task counts. */
 export const ATTEMPTS_UNLIMITED = 65_535;
 export const OTHER_JOBS = "Other jobs";
 
 /** @type {Record<string, (task: Task) => number[]>} The figures behind each order. The greatest comes first. */
 const ORDERS = {
-  problems: ({ problems }) => [problems.length > 0 ? -URGENCY.indexOf(problems[0].kind) : -URGENCY.length],
+  problems: (task) => {
+    const kind = lacksWorkers(task) ? "no_workers" : task.problems.at(0)?.kind;
+    return [kind ? -URGENCY.indexOf(kind) : -URGENCY.length];
+  },
   slowest: ({ recent }) => [Number(recent.running?.mean_ms ?? -1)],
   failed: ({ recent }) => [Number(recent.failed)],
   waiting: (task) => [Number(task.oldest_ready_ms ?? -1), Number(task.recent.waiting?.mean_ms ?? -1)],
@@ -88,6 +93,20 @@ export async function loadTask({ topic, subscription, task }, signal) {
   setClock(page.now);
   return page.tasks.find((one) => one.task === task) ?? null;
 }
+
+/**
+ * Returns whether a task's jobs wait because its queue has no live worker. The broker reports that only for the queue.
+ * @param {Task} task
+ */
+export const lacksWorkers = ({ ready, running, workers, problems }) =>
+  Number(ready) > 0 && Number(running) === 0 && workers === 0 && !problems.some(({ kind }) => kind === "no_handler");
+
+/**
+ * Adds an ellipsis to a task's last error if it is as long as those that the broker has cut.
+ * @param {string} error
+ */
+export const markedIfCut = (error) =>
+  new TextEncoder().encode(error).length < CUT_ERROR_BYTES_MIN ? error : `${error}…`;
 
 /** @type {(tasks: Task[], order?: string) => Task[]} */
 export function sortTasks(tasks, order = "problems") {

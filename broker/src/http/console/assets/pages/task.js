@@ -14,7 +14,7 @@ import { finding, ownProblems, taskBadges } from "../ui/problems.js";
 import { lastJob, timing } from "../ui/schedule-parts.js";
 import { loadActivity, loadJobs } from "../ui/subscription-header.js";
 import { table, tableFooter } from "../ui/table.js";
-import { alertCard, controllable, failureCard, limitsCard, problemNotice } from "../ui/task-cards.js";
+import { alertCard, controllable, failureCard, limitsCard, noWorkersNotice, problemNotice } from "../ui/task-cards.js";
 import { taskHeader, tasksRefused } from "../ui/task-header.js";
 import { button, card, empty, link, muted, notice, stats, time } from "../ui/widgets.js";
 import { runningTable, workerTable } from "../ui/worker-tables.js";
@@ -65,6 +65,7 @@ export async function taskPage(visit, topic, subscription, named) {
   const content = [
     taskHeader(name, "", { badges: taskBadges(task), note, buttons }),
     queueNotices(sub),
+    noWorkersNotice(task),
     task.problems.map((problem) => problemNotice(task, problem)),
     counts(task),
     jobsCard(jobs.filter((job) => job.state === "running" && isOwn(job))),

@@ -2,7 +2,7 @@
 
 import { duration, plural, relative, sentence } from "../lib/format.js";
 import { subscriptionHref } from "../lib/location.js";
-import { OTHER_JOBS, taskHref } from "../lib/tasks.js";
+import { OTHER_JOBS, lacksWorkers, markedIfCut, taskHref } from "../lib/tasks.js";
 import { badge } from "./widgets.js";
 
 /** @import { Member, Problem, Row, Task, TaskProblem, Tone } from "../types.js" */
@@ -41,7 +41,7 @@ export function taskFinding({ kind, text, since }) {
   const [, clause = text, error] = /^(.*?); (?:the last error was|it said): (.*)$/s.exec(text) ?? [];
   // The time of new dead letters is that of the last.
   const age = since && kind !== "new_dead_letters" ? ` That began ${relative(since)}.` : "";
-  return { ...TASK_PROBLEMS[kind], text: sentence(`it ${clause}`) + age, error };
+  return { ...TASK_PROBLEMS[kind], text: sentence(`it ${clause}`) + age, error: error && markedIfCut(error) };
 }
 
 /** @type {(sub: Row) => Entry[]} */
@@ -54,8 +54,10 @@ export const taskFindings = ({ topic, name, task_problems: problems }) =>
   }));
 
 /** @param {Task} task */
-export const taskBadges = ({ problems }) =>
-  problems.map(({ kind }) => badge(TASK_PROBLEMS[kind].label, TASK_PROBLEMS[kind].tone));
+export const taskBadges = (task) => [
+  lacksWorkers(task) && badge("No workers", "warn"),
+  ...task.problems.map(({ kind }) => badge(TASK_PROBLEMS[kind].label, TASK_PROBLEMS[kind].tone)),
+];
 
 /**
  * Returns a subscription's problems, without those that only repeat the problems of its tasks.

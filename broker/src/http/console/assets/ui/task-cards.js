@@ -5,7 +5,7 @@ import { h } from "../lib/dom.js";
 import { count, duration, localTime, now, plural, relative } from "../lib/format.js";
 import { href } from "../lib/location.js";
 import { allows, offers } from "../lib/session.js";
-import { ATTEMPTS_UNLIMITED, jobsHref, queueHref, queueName } from "../lib/tasks.js";
+import { ATTEMPTS_UNLIMITED, jobsHref, lacksWorkers, markedIfCut, queueHref, queueName } from "../lib/tasks.js";
 import { taskFinding } from "./problems.js";
 import { actions, badge, button, card, copyable, errorBox, facts, link, muted, notice, time } from "./widgets.js";
 
@@ -18,6 +18,15 @@ import { actions, badge, button, card, copyable, errorBox, facts, link, muted, n
  * @type {(task: Task) => NamedTask | false}
  */
 export const controllable = (task) => task.task !== null && offers("admin", task.topic) && { ...task, task: task.task };
+
+/** @param {Task} task */
+export function noWorkersNotice(task) {
+  if (!lacksWorkers(task)) return null;
+  const text = `It has ${plural(task.ready, "ready job")}, but no live worker has registered it.`;
+  const box = notice("warn", text, h("p", {}, "Start a worker. The jobs lose no attempts while they wait."));
+  box.dataset.key = "no_workers";
+  return box;
+}
 
 /** @type {(task: Task, problem: TaskProblem) => HTMLElement} */
 export function problemNotice(task, problem) {
@@ -59,7 +68,7 @@ function remedy(task, { kind }) {
       ];
     case "no_handler":
       return [
-        "Deploy a worker that can run these jobs, or cancel them. They lose no attempts while they wait.",
+        "Deploy a worker that can run these jobs, or cancel them and delete any schedule of the task. They lose no attempts while they wait.",
         open("See the workers", href(["workers"], { topic, subscription })),
         open("See the jobs", jobsHref(task, "messages")),
       ];
@@ -78,11 +87,12 @@ function remedy(task, { kind }) {
 export function failureCard(task) {
   const { last_failure: failure, failing_since: since, failures_in_a_row: streak } = task;
   if (!failure) return null;
-  const job = link(queueHref(task, ["messages", failure.offset]), "Open the job");
+  // A job's history has no failures that cost it nothing.
+  const job = !task.outage && link(queueHref(task, ["messages", failure.offset]), "Open the job");
   return card(
     "Last failure",
     { tools: job },
-    failure.error ? errorBox(failure.error) : muted("It had no error text."),
+    failure.error ? errorBox(markedIfCut(failure.error)) : muted("It had no error text."),
     facts([
       ["When", [time(failure.at), failure.code !== 0 && `, with code ${failure.code}`]],
       ["Failing since", since && `${localTime(since)}, ${plural(streak, "attempt")} in a row`],
@@ -135,13 +145,18 @@ function backoff({ backoff_initial_ms: initial, backoff_max_ms: max }, { exponen
 export function alertCard({ topic, subscription, task }) {
   if (task === null) return null;
   // A JSON string is also one of PromQL.
-  const labels = Object.entries({ topic, subscription, task }).map(
-    ([name, value]) => `${name}=${JSON.stringify(value)}`,
-  );
+  const labels = Object.entries({ topic, subscription, task })
+    .map(([name, value]) => `${name}=${JSON.stringify(value)}`)
+    .join(", ");
+  const unserved = `millpond_task_oldest_ready_age_seconds{${labels}} > 60 and millpond_task_workers == 0`;
   return card(
     "Alert on this task",
     {},
-    h("p.muted", {}, "In Prometheus, this expression has a result while the task has any problem but a pause."),
-    copyable(`millpond_task_problem{${labels.join(", ")}, problem!="paused"}`),
+    h(
+      "p.muted",
+      {},
+      "In Prometheus, this expression has a result while the task has any problem but a pause, or has no worker for a job that has waited a minute.",
+    ),
+    copyable(`millpond_task_problem{${labels}, problem!="paused"} or (${unserved})`),
   );
 }

@@ -4,7 +4,7 @@ import { h } from "../lib/dom.js";
 import { count, duration, localTime, now } from "../lib/format.js";
 import { allows } from "../lib/session.js";
 import { everyStep, pointsOf } from "../lib/task-points.js";
-import { OTHER_JOBS, jobsHref, queueName, span, taskHref, taskKey } from "../lib/tasks.js";
+import { OTHER_JOBS, jobsHref, markedIfCut, queueName, span, taskHref, taskKey } from "../lib/tasks.js";
 import { taskBadges } from "./problems.js";
 import { sparkline } from "./sparkline.js";
 import { table } from "./table.js";
@@ -16,6 +16,9 @@ import { figure, link, muted } from "./widgets.js";
 /** @param {TaskName} name */
 export const taskLink = (name) =>
   h("a.wrapped", { href: taskHref(name) }, name.task === null ? h("em", {}, OTHER_JOBS) : name.task);
+
+/** @param {string} error */
+const errorLine = (error) => h("div.failure", { title: error }, error.trimStart().split("\n")[0]);
 
 /** @param {Task} task */
 function failingFor({ problems }) {
@@ -31,7 +34,7 @@ export function taskTable(tasks, { showsQueue }) {
     h("div.task-name", {}, taskLink(task), showsQueue && muted(queueName(task)), taskBadges(task), failingFor(task)),
     task.problems.some(({ kind }) => kind !== "paused" && kind !== "no_handler") &&
       task.last_failure?.error &&
-      h("div.failure", { title: task.last_failure.error }, task.last_failure.error),
+      errorLine(markedIfCut(task.last_failure.error)),
   ];
   /** @type {(state: "ready" | "running" | "retrying", listed?: string) => (task: Task) => HTMLElement} */
   const jobs =

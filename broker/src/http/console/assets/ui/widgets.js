@@ -142,5 +142,7 @@ export function copyable(text) {
       getSelection()?.selectAllChildren(pressed.previousElementSibling ?? pressed);
     }
   };
-  return h("div.copyable", {}, h("code", {}, text), h("button.button.small", { type: "button", onclick }, "Copy"));
+  // A long text scrolls, which must also work from the keyboard.
+  const code = h("code", { tabindex: text.length > 200 ? 0 : null }, text);
+  return h("div.copyable", {}, code, h("button.button.small", { type: "button", onclick }, "Copy"));
 }

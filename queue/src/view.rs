@@ -29,7 +29,6 @@ mod topics;
 pub use self::activity::{Activity, ConsumerInfo};
 pub use self::dead_letters::DeadPage;
 pub use self::history::FinishedWindow;
-pub(crate) use self::history::outcome_of;
 pub use self::impact::Survey;
 pub use self::lanes::{KeyPage, KeyView, LaneStatus};
 pub use self::lookup::StateCounts;

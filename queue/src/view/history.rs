@@ -54,7 +54,7 @@ impl Queue {
         for (run, cause) in runs.take_while(|(run, _)| run.end > lowest) {
             let (first, mut end) = (run.start.max(lowest), run.end);
             let is_replayed = sub.next_unfinished_run(first..end) == Some(first..end);
-            let is_listed = is_wanted(outcome_of(cause)) && !is_replayed;
+            let is_listed = is_wanted(cause.outcome()) && !is_replayed;
             while first < end {
                 if steps >= FINISHED_SCAN_MAX
                     || bytes >= window.bytes_max
@@ -153,7 +153,7 @@ fn outcomes(endings: &[Ending], attempts: &Attempts) -> Vec<EarlierOutcome> {
         let mut history: Vec<FailedAttempt> = own.map(failed_attempt).collect();
         history.drain(..history.len().saturating_sub(HISTORY_MAX));
         let mut outcome = EarlierOutcome::default();
-        (outcome.outcome, outcome.at) = (outcome_of(ending.cause), ending.at);
+        (outcome.outcome, outcome.at) = (ending.cause.outcome(), ending.at);
         outcome.by = (!ending.by.is_empty()).then(|| ending.by.to_string());
         outcome.history = history;
         outcome
@@ -173,20 +173,6 @@ fn counts(endings: &[Ending], attempts: &Attempts) -> (u32, u32, u32) {
     let is_later = is_acked && last.is_some_and(|ending| ending.at > attempts.at);
     let deliveries = attempts.deliveries.saturating_add(is_later.into());
     (attempts.failures, deliveries, attempts.redrives)
-}
-
-pub(crate) const fn outcome_of(cause: Cause) -> MessageOutcome {
-    match cause {
-        Cause::Acked => MessageOutcome::Acked,
-        Cause::DeadLettered => MessageOutcome::Dead,
-        Cause::Cancelled => MessageOutcome::Cancelled,
-        Cause::Replaced => MessageOutcome::Replaced,
-        Cause::Filtered => MessageOutcome::Filtered,
-        Cause::Expired => MessageOutcome::Expired,
-        Cause::Dropped => MessageOutcome::Dropped,
-        Cause::Purged => MessageOutcome::Purged,
-        Cause::Skipped | Cause::NotAddressed => MessageOutcome::Skipped,
-    }
 }
 
 /// Returns why a queue subscription keeps no history, if it keeps none.

@@ -9,7 +9,6 @@ use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
 use crate::state::topic::last_job::LastJob;
 use crate::state::topic::schedule::ScheduleRow;
-use crate::view::outcome_of;
 
 /// A state, the time that goes with it, and an error.
 type Standing = (State, Option<Timestamp>, Option<String>);
@@ -107,7 +106,7 @@ impl Queue {
             let sub = self.subscriptions.get(&ending.subscription);
             sub.is_none_or(|sub| sub.is_finished(offset.0))
         })?;
-        let (state, at, cause) = ended(outcome_of(ending.cause), ending.at);
+        let (state, at, cause) = ended(ending.cause.outcome(), ending.at);
         let error = (!ending.error.is_empty()).then(|| ending.error.clone());
         Some((state, at, error.or(cause)))
     }

@@ -4,6 +4,7 @@
 //! and `entered` from the end of the topic, so a publish does not touch the ledger.
 
 use millpond_protocol::Timestamp;
+use millpond_protocol::call::MessageOutcome;
 use serde::{Deserialize, Serialize};
 
 /// Why a message is finished. Snapshots depend on the order of the variants.
@@ -26,6 +27,22 @@ pub enum Cause {
     NotAddressed,
     /// By a newer debounced message. Only from `Level::Causes` on.
     Replaced,
+}
+
+impl Cause {
+    pub(crate) const fn outcome(self) -> MessageOutcome {
+        match self {
+            Self::Acked => MessageOutcome::Acked,
+            Self::DeadLettered => MessageOutcome::Dead,
+            Self::Cancelled => MessageOutcome::Cancelled,
+            Self::Replaced => MessageOutcome::Replaced,
+            Self::Filtered => MessageOutcome::Filtered,
+            Self::Expired => MessageOutcome::Expired,
+            Self::Dropped => MessageOutcome::Dropped,
+            Self::Purged => MessageOutcome::Purged,
+            Self::Skipped | Self::NotAddressed => MessageOutcome::Skipped,
+        }
+    }
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

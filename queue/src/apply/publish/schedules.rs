@@ -65,13 +65,17 @@ impl Queue {
                     last_job: old.as_ref().and_then(|row| row.last_job.clone()),
                     earlier_offsets: old.map(|row| row.earlier_offsets).unwrap_or_default(),
                 };
+                if let Some(message) = message
+                    && knows_jobs
+                    && tables.messages.get(id).is_some_and(|old| old.0 != message)
+                {
+                    row.outdated_end = topic.next;
+                }
+                // The order of these two decides the numbers of their pages in a snapshot.
+                tables.rows.insert_new(id, row);
                 if let Some(message) = message {
-                    if knows_jobs && tables.messages.get(id).is_some_and(|old| old.0 != message) {
-                        row.outdated_end = topic.next;
-                    }
                     tables.messages.insert(id, MessageRow(message.clone()));
                 }
-                tables.rows.insert_new(id, row);
             }
             ScheduleChange::Advance {
                 progress,

@@ -39,7 +39,7 @@ pub struct Standing {
     pub(crate) advice: Advice,
 }
 
-/// What a worker is told about a queue.
+/// The facts about a queue that a registration returns to its worker.
 #[derive(Default)]
 pub(crate) struct Advice {
     /// The tasks that have ready jobs, and that no live worker has.

@@ -200,7 +200,7 @@ tagged! {
 }
 
 named! {
-    /// What has become of a schedule's last message.
+    /// The state of a schedule's last message.
     pub enum ScheduledJobState {
         Delayed = "delayed",
         Ready = "ready",

@@ -1,4 +1,4 @@
-//! What a filter means as the new setting of a subscription: the word `none`, and what it excludes beyond the old one.
+//! Interprets a subscription's new filter: the word `none`, and the messages that only the new filter excludes.
 
 use super::{Condition, Filter, Test};
 

@@ -1,4 +1,4 @@
-//! What the workers and operators of one subscription have said about its tasks, and what follows for each job.
+//! The policies and controls of one subscription's tasks, and their effect on each job.
 //!
 //! Jobs without a task share the row with the empty name.
 
@@ -61,7 +61,7 @@ pub struct Rate {
     pub burst: u64,
 }
 
-/// What the manual says that a failure costs.
+/// The cost of a failure, according to the manual.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Cost {
     Attempt,

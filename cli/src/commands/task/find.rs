@@ -50,7 +50,7 @@ struct Queue {
     subscription: Option<String>,
 }
 
-/// What a look-up has found.
+/// The result of a look-up.
 pub(super) struct Found<T> {
     pub rows: T,
     pub now: Timestamp,

@@ -28,7 +28,7 @@ pub struct JobEnding {
     pub subscription: SubscriptionId,
     pub cause: Cause,
     pub at: Timestamp,
-    /// What a dead message last failed with.
+    /// The last error of a dead message.
     pub error: String,
 }
 

@@ -166,7 +166,7 @@ impl Task {
             || self.max_in_flight_override.is_some()
     }
 
-    /// Returns whether its row may go to another name. One that the record being applied has named may not.
+    /// Returns whether its row may go to another name. A row that the current record has named may not.
     pub fn is_unused(&self, now: Timestamp) -> bool {
         let kept_ms = self.policy.as_ref().map_or(0, |_| STATED_KEPT_MS);
         self.jobs.is_empty()

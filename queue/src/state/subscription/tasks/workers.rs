@@ -9,7 +9,7 @@ use millpond_protocol::Timestamp;
 use crate::limits::WORKER_ALIVE_MS;
 use crate::record::TaskPolicy;
 
-/// What a worker says about itself.
+/// A worker's description of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Registration {
     /// Identifies one run of a worker. The caller makes sure that no token can use the ids of another.
@@ -49,7 +49,7 @@ pub struct Worker {
 
 #[derive(Debug, Default)]
 pub struct Workers {
-    /// By the ids of their registrations. One that has gone silent stays until its room is needed.
+    /// By the ids of their registrations. A silent worker stays until its room is needed.
     pub all: BTreeMap<String, Worker>,
     /// The last request of any of them.
     pub seen_at: Timestamp,

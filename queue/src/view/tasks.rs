@@ -263,8 +263,7 @@ impl TaskSurvey<'_> {
             Some(_) => u64::from(task.jobs.running == 0),
             None => u64::MAX,
         };
-        let stopping = self.sub.dispatch.stopping.places(id, self.now);
-        let free = task.free_leases().saturating_sub(stopping);
+        let free = self.sub.free_places(id, self.now);
         let allowed = task.allowance(0, self.now).count.min(free);
         self.jobs(id).ready.min(allowed).min(max)
     }

@@ -105,6 +105,12 @@ impl Subscription {
         }
     }
 
+    /// Returns how many more of a task's jobs may run at once, beside its cancelled handlers. Not for `apply`.
+    pub fn free_places(&self, id: TaskId, now: Timestamp) -> u64 {
+        let free = self.tasks().map_or(u64::MAX, |it| it.row(id).free_leases());
+        free.saturating_sub(self.dispatch.stopping.places(id, now))
+    }
+
     /// Returns whether a cancelled handler still has this message's key.
     pub fn is_key_stopping(&self, offset: u64) -> bool {
         let stopping = &self.dispatch.stopping.keys;

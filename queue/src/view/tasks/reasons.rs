@@ -61,9 +61,8 @@ pub(in crate::view) fn task_reasons(
         let text = "its task is at its rate limit";
         reasons.push(reason("task_rate", text, command("limit", " --rate RATE")));
     }
-    let stopping = sub.dispatch.stopping.places(id, now);
-    if task.free_leases() <= stopping {
-        let running = task.jobs.running + stopping;
+    if sub.free_places(id, now) == 0 {
+        let running = task.jobs.running + sub.dispatch.stopping.places(id, now);
         reasons.push(match task.max_in_flight().filter(|max| running >= u64::from(*max)) {
             Some(max) => {
                 let text = format!("{running} jobs of its task are running, and the limit is {max}");

@@ -196,10 +196,8 @@ impl Dispatcher<'_> {
         let given = pass.given.get(&id).copied().unwrap_or(0);
         let allowance = self.sub.task_allowance(task, kind, given, self.now);
         pass.more_at = pass.more_at.into_iter().chain(allowance.more_at).min();
-        let taken = given + self.sub.dispatch.stopping.places(id, self.now);
-        allowance
-            .count
-            .min(task.free_leases().saturating_sub(taken))
+        let free = self.sub.free_places(id, self.now);
+        allowance.count.min(free.saturating_sub(given))
     }
 
     fn choice(&self, taker: Option<u64>) -> Option<&TaskChoice> {

@@ -307,6 +307,8 @@ def test_the_reserve_follows_the_order_that_an_operator_sets(broker):
             wait_until(lambda: workers(broker))
             set_order("sent", 8)
             set_order("fair", 7)
+            # A take for eight jobs may still be waiting, and this job ends it.
+            mail.send().result(30)
             export.send_many(export.message() for _ in range(9))
             mail.send().result(30)
             wait_until(lambda: len(started) == 7)

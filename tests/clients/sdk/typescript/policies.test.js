@@ -457,9 +457,12 @@ test("the reserve follows the order that an operator sets", async (t) => {
     await worker.ready;
     await setOrder("sent", 8);
     await setOrder("fair", 7);
+    // A take for eight jobs may still be waiting, and this job ends it.
+    await mail.send({});
+    await until(() => worker.stats.acked === 1);
     await slow.sendMany(Array(9).fill({}));
     await mail.send({});
-    await until(() => worker.stats.acked === 1 && held.started === 7);
+    await until(() => worker.stats.acked === 2 && held.started === 7);
     await setOrder("sent", 8);
     await until(() => held.started === 8);
   } finally {

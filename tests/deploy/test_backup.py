@@ -11,6 +11,7 @@ import signal
 import subprocess
 import textwrap
 import time
+from base64 import b64encode
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -79,9 +80,9 @@ def publish(broker, *payloads, topic="orders"):
 
 
 def fill(broker, mib, topic="orders"):
-    """Publishes distinct messages of 256 KiB."""
+    """Publishes distinct messages of 256 KiB, which compress to about half."""
     for _ in range(mib):
-        publish(broker, *[os.urandom(8).hex() * (16 << 10) for _ in range(4)], topic=topic)
+        publish(broker, *[os.urandom(128 << 10).hex() for _ in range(4)], topic=topic)
 
 
 def take(broker, count, topic="orders"):
@@ -128,6 +129,10 @@ def wait_for_backup(broker):
     wait_until(lambda: time.monotonic() - called > metric(broker, "backup_lag_seconds"), 120)
 
 
+def size_of(directory):
+    return sum(file.stat().st_size for file in directory.rglob("*") if file.is_file())
+
+
 def now():
     return datetime.now(UTC).isoformat()
 
@@ -143,7 +148,7 @@ def test_a_restored_broker_has_the_state_and_another_identity(brokers, tmp_path)
     settle(original, [dead], "reject", reason="bad")
     fill(original, 10)
     first = original.cli("backup", "create", "--to", url)
-    assert first["uploaded_bytes"] == first["bytes"] > 10 * MIB
+    assert first["bytes"] > 10 * MIB > first["uploaded_bytes"] == size_of(tmp_path / "backups/data")
     publish(original, "f")
     second = original.cli("backup", "create", "--to", url)
     assert (second["number"], second["uploaded_bytes"] < MIB) == (2, True)
@@ -170,6 +175,21 @@ def test_a_restored_broker_has_the_state_and_another_identity(brokers, tmp_path)
     restored.cli("log", "verify", str(restored.data))
     restored.start()
     assert state(restored) == expected
+
+
+def test_a_backup_of_single_jobs_costs_little_more_than_their_payloads(brokers, tmp_path):
+    url, jobs = f"file://{tmp_path}/backups", 200
+    original = start(brokers("original", f'backup.to = "{url}"\n'))
+    original.cli("subscription", "create", "orders", "keeps-the-jobs")
+    for _ in range(jobs):
+        post(original, "orders/messages/batch", [{"payload_base64": b64encode(os.urandom(1024)).decode()}])
+        assert settle(original, take(original, 1), "ack")["failed"] == 0
+    expected = original.cli("peek", "orders", "--count", "1000")
+    original.stop()
+    assert jobs * 1024 < size_of(tmp_path / "backups") < 1.5 * jobs * 1024
+    found = restore(brokers("restored"), url).cli("peek", "orders", "--count", "1000")
+    assert [row["payload_base64"] for row in found] == [row["payload_base64"] for row in expected]
+    assert len(found) == jobs
 
 
 def test_private_keys_are_included_only_on_request(brokers, tmp_path):
@@ -482,7 +502,7 @@ def test_an_upload_continues_after_the_command_the_broker_and_the_store_are_kill
     assert process.returncode in (0, 3)
     before = uploaded()
     created = broker.cli("backup", "create", "--to", url)
-    assert before > 0 and created["uploaded_bytes"] < created["bytes"]
+    assert before > 0 and created["uploaded_bytes"] <= uploaded() - before
     assert broker.cli("backup", "verify", "--from", url)["problems"] == []
     assert stored(restore(brokers("restored"), url)) == stored(broker)
 

@@ -137,17 +137,20 @@ async fn costs(bench: &Bench<'_>) -> Result<Costs> {
     let (create, create_mib) = run(scratch.path(), &Job::Create { broker, to }).await?;
     let broker_mib = mib(broker_peak.finish());
 
-    // Both read the backup from the page cache, and both end with their files on the disk.
+    // Both read from the page cache, and both end with their files on the disk.
     let (from, data) = (path("backups"), path("restored"));
     let (restore, restore_mib) = run(scratch.path(), &Job::Restore { from, data }).await?;
     let began = Instant::now();
     let mut copy = Command::new("sh");
     copy.args([
         "-c",
-        "cp -r --reflink=never backups copy && sync --file-system copy",
+        "cp -r --reflink=never restored copy && sync --file-system copy",
     ]);
     let status = copy.current_dir(scratch.path()).status().await?;
-    ensure!(status.success(), "copying the backup exited with {status}");
+    ensure!(
+        status.success(),
+        "copying the restored files exited with {status}"
+    );
     Ok(Costs {
         create,
         create_mib,

@@ -4,6 +4,7 @@
 //! PREFIX/backups/NUMBER              one backup: its time, its manifest, and the parts of its files
 //! PREFIX/latest                      the highest number, so that the loss of the newest backup is noticed
 //! PREFIX/data/KEY/START-END-DIGEST   a piece of a part: at most 4 MiB of one file, shared by all backups that need it
+//! PREFIX/data/KEY/START-END-DIGEST-SIZE.zst    the same, as one Zstandard frame
 //! PREFIX/pending/WRITER              the keys that an unfinished backup needs
 //! PREFIX/pruning/PRUNER              the keys that a running prune may delete
 //! ```
@@ -36,6 +37,7 @@ pub use self::download::{LostMessages, Moment, Selected};
 pub use self::error::BackupError;
 pub use self::location::Location;
 pub use self::prune::{Keep, Pruned};
+pub(crate) use self::record::ALLOWS_COMPRESSION;
 pub use self::record::Backup;
 pub use self::repository::Repository;
 pub(crate) use self::trial::{Loss, Scratch};

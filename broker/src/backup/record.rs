@@ -5,6 +5,8 @@
 //! JSON
 //! ```
 //!
+//! A backup that may have compressed pieces has format 2, so that a release that cannot read those says so.
+//!
 //! Stored backups must stay readable, so no field may be renamed or change its meaning.
 
 use std::collections::BTreeMap;
@@ -22,6 +24,12 @@ use super::BackupError;
 
 const MAGIC: &str = "millpond-backup";
 const FORMAT: &str = "1";
+const COMPRESSED_FORMAT: &str = "2";
+
+/// Ends the description of a capture that no release without compression can open. Other backups stay plain, because
+/// a rollback or a member of the older release may need them. `BackupPlan` cannot gain a field, and a description's
+/// readers ignore the bytes after its manifest.
+pub(crate) const ALLOWS_COMPRESSION: &[u8] = b"\0compression allowed";
 
 /// One complete backup. It has no `Debug`, because it may hold private keys.
 #[derive(Clone, Serialize, Deserialize)]
@@ -90,6 +98,17 @@ impl Backup {
         !self.keys.is_empty()
     }
 
+    pub(super) fn allows_compression(&self) -> bool {
+        self.description.0.ends_with(ALLOWS_COMPRESSION)
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        match self.allows_compression() {
+            true => encode_as(COMPRESSED_FORMAT, self),
+            false => encode(self),
+        }
+    }
+
     pub(crate) fn key_file(&self, name: &str) -> Option<&[u8]> {
         self.keys.get(name).map(|bytes| &bytes.0[..])
     }
@@ -115,9 +134,13 @@ impl<'de> Deserialize<'de> for Base64 {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+    encode_as(FORMAT, value)
+}
+
+fn encode_as(format: &str, value: &impl Serialize) -> Vec<u8> {
     let json = serde_json::to_string(value).expect("the value has only plain data") + "\n";
     format!(
-        "{MAGIC} {FORMAT} {:032x}\n{json}",
+        "{MAGIC} {format} {:032x}\n{json}",
         xxh3_128(json.as_bytes())
     )
     .into_bytes()
@@ -130,7 +153,8 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8], object: String) -> Resul
     let digest = format!("{:032x}", xxh3_128(json.as_bytes()));
     match head.split(' ').collect::<Vec<_>>()[..] {
         [MAGIC, format, stored] if stored == digest => {
-            let value = serde_json::from_str(json).ok().filter(|_| format == FORMAT);
+            let is_known = [FORMAT, COMPRESSED_FORMAT].contains(&format);
+            let value = serde_json::from_str(json).ok().filter(|_| is_known);
             value.ok_or(BackupError::NewerFormat { object })
         }
         _ => Err(BackupError::Corrupt { object }),

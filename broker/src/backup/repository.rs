@@ -140,15 +140,15 @@ impl Repository {
             }
         };
         let name = piece_name(key, &piece);
-        let bytes = self.get(&name).await?;
-        if (bytes.len() as u64) < piece.bytes() {
-            return Err(self.truncated(key, &piece, bytes.len() as u64));
+        let object = self.get(&name).await?;
+        if (object.len() as u64) < piece.object_bytes() {
+            return Err(self.truncated(key, &piece, object.len() as u64));
         }
-        if Piece::new(key, piece.range.start, &bytes) != piece {
-            return Err(BackupError::Corrupt {
+        let bytes = piece
+            .unpack(key, object)
+            .ok_or_else(|| BackupError::Corrupt {
                 object: self.url(&name),
-            });
-        }
+            })?;
         let within = |position: u64| (position - piece.range.start) as usize;
         Ok((
             range.start,
@@ -159,11 +159,11 @@ impl Repository {
     pub(super) async fn write_piece(
         &self,
         key: &str,
-        start: u64,
-        bytes: Bytes,
+        piece: &Piece,
+        object: Bytes,
     ) -> Result<(), BackupError> {
-        let name = piece_name(key, &Piece::new(key, start, &bytes));
-        let written = self.store.put(&self.path(&name), bytes.into()).await;
+        let name = piece_name(key, piece);
+        let written = self.store.put(&self.path(&name), object.into()).await;
         written.map(drop).map_err(self.failed("write", &name))
     }
 
@@ -186,7 +186,7 @@ impl Repository {
     /// Writes a backup's object. Returns false if its number is taken.
     pub(super) async fn commit(&self, backup: &Backup) -> Result<bool, BackupError> {
         let name = backup_name(backup.number);
-        let (path, bytes) = (self.path(&name), Bytes::from(record::encode(backup)));
+        let (path, bytes) = (self.path(&name), Bytes::from(backup.encode()));
         let put = |mode: PutMode| {
             self.store
                 .put_opts(&path, bytes.clone().into(), mode.into())
@@ -275,7 +275,7 @@ impl Repository {
         BackupError::Truncated {
             object: self.url(&piece_name(key, piece)),
             bytes,
-            expected: piece.bytes(),
+            expected: piece.object_bytes(),
         }
     }
 

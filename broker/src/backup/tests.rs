@@ -202,6 +202,60 @@ async fn the_stored_names_and_bytes_never_change() {
     );
 }
 
+/// A log with one growing part of repeated bytes.
+struct Growing {
+    end: u64,
+    is_upgraded: bool,
+}
+
+impl Source for Growing {
+    async fn begin(&self, call: BeginBackup) -> Result<BackupPlan, WireError> {
+        let mut plan = (&fake(self.end, &["a"])).begin(call).await?;
+        plan.parts[0].end = self.end;
+        if self.is_upgraded {
+            plan.description = [&plan.description, ALLOWS_COMPRESSION].concat().into();
+        }
+        Ok(plan)
+    }
+
+    async fn read(&self, call: ReadBackup) -> Result<BackupBytes, WireError> {
+        let positions = call.start..call.start + u64::from(call.bytes);
+        Ok(BackupBytes {
+            bytes: positions.map(|position| (position % 7) as u8).collect(),
+            warning: None,
+        })
+    }
+
+    async fn end(&self, _: u64) {}
+}
+
+#[tokio::test]
+async fn a_series_is_plain_until_the_upgrade_and_then_mixes_both_kinds_of_pieces() {
+    let (directory, repository) = repository();
+    let mut uploaded = Vec::new();
+    for (end, is_upgraded) in [(10_000, false), (20_000, true)] {
+        let uploader = Uploader::new(&repository, Growing { end, is_upgraded });
+        let created = uploader.create(Trust::Listing, &|_, _| ()).await.unwrap();
+        uploaded.push(created.uploaded_bytes);
+    }
+    assert!(matches!(uploaded[..], [10_000, 1..100]), "{uploaded:?}");
+    for number in [1, 2] {
+        let file = directory.path().join(format!("backups/{number:012}"));
+        let text = std::fs::read_to_string(file).unwrap();
+        assert!(text.starts_with(&format!("millpond-backup {number} ")));
+    }
+    assert_eq!(problems(&repository).await, [""; 0]);
+    let mut bytes = Vec::new();
+    for tile in repository.tiles("a", 0..20_000).await.unwrap() {
+        bytes.extend(repository.read_tile("a", tile).await.unwrap().1);
+    }
+    assert!(bytes.into_iter().eq((0..7).cycle().take(20_000)));
+
+    create(&repository, &fake(30_000, &["b"])).await.unwrap();
+    let pruned = prune(&repository, Keep::Newest(1)).await.unwrap();
+    assert_eq!(pruned.removed_bytes, uploaded.iter().sum::<u64>());
+}
+
 #[tokio::test]
 async fn a_former_leader_needs_no_backup_once_its_successor_has_written_one() {
     let (_directory, repository) = repository();

@@ -11,7 +11,7 @@ use futures_util::{TryStreamExt, stream};
 use millpond_protocol::call::{BackupBytes, BackupPlan, BeginBackup, ReadBackup};
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 
-use super::piece::{PIECE_BYTES_MAX, Tile, split};
+use super::piece::{PIECE_BYTES_MAX, Piece, Tile, split};
 use super::prune::PENDING_LIFETIME;
 use super::record::{Backup, Part};
 use super::repository::{LATEST, PENDING};
@@ -50,6 +50,7 @@ pub enum Trust {
 /// The result of a backup.
 pub struct Created {
     pub backup: Backup,
+    /// The size of the pieces that it has added to the store, after compression.
     pub uploaded_bytes: u64,
     /// Whether the backup before it has the private keys.
     pub follows_keys: bool,
@@ -228,13 +229,14 @@ impl<'a, S: Source> Uploader<'a, S> {
             done.set(done.get() + bytes);
             progress(done.get(), total);
         };
-        let mut kept_alive_at = Instant::now();
+        let (mut kept_alive_at, may_compress) = (Instant::now(), backup.allows_compression());
         for (number, part) in (0..).zip(&backup.parts) {
             // Listing the parts of a large store that has them all can take longer than a capture may be idle.
             if kept_alive_at.elapsed() > KEEP_ALIVE
                 && let Some(range) = split(part.range.clone()).next()
             {
-                self.upload((capture, number), part, range).await?;
+                self.upload((capture, number), part, range, may_compress)
+                    .await?;
                 kept_alive_at = Instant::now();
             }
             let gaps = self.gaps(part, trusted.get(&part.key).copied()).await?;
@@ -242,7 +244,7 @@ impl<'a, S: Source> Uploader<'a, S> {
             let ranges = stream::iter(gaps.into_iter().flat_map(split).map(Ok));
             let advance = &advance;
             let upload = |range| async move {
-                self.upload((capture, number), part, range)
+                self.upload((capture, number), part, range, may_compress)
                     .await
                     .map(advance)
             };
@@ -318,12 +320,13 @@ impl<'a, S: Source> Uploader<'a, S> {
         Ok(tiles.into_iter().filter_map(gap).collect())
     }
 
-    /// Copies one piece from the source to the store, and returns its size.
+    /// Copies one piece from the source to the store, and returns the size of its range.
     async fn upload(
         &self,
         (capture, number): (u64, u32),
         part: &Part,
         range: Range<u64>,
+        may_compress: bool,
     ) -> Result<u64, BackupError> {
         let bytes = range.end - range.start;
         let call = ReadBackup {
@@ -347,10 +350,12 @@ impl<'a, S: Source> Uploader<'a, S> {
         if self.warnings.borrow().len() < WARNINGS_MAX {
             self.warnings.borrow_mut().extend(read.warning);
         }
+        let (piece, object) = Piece::pack(&part.key, range.start, read.bytes, may_compress);
         self.repository
-            .write_piece(&part.key, range.start, read.bytes)
+            .write_piece(&part.key, &piece, object)
             .await?;
-        self.uploaded_bytes.set(self.uploaded_bytes.get() + bytes);
+        self.uploaded_bytes
+            .set(self.uploaded_bytes.get() + piece.stored_bytes);
         Ok(bytes)
     }
 

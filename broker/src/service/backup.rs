@@ -13,6 +13,7 @@ use millpond_protocol::call::{
     BACKUP_READ_BYTES_MAX, BackupBytes, BackupPart, BackupPlan, BeginBackup, ReadBackup,
 };
 use millpond_protocol::{ErrorCode, WireError};
+use millpond_queue::internal::Level;
 use millpond_wal::storage::DirStorage;
 use millpond_wal::{Capture, LogIndex};
 use parking_lot::Mutex;
@@ -23,9 +24,10 @@ use super::Context;
 use super::auth::Caller;
 use super::cluster::Cluster;
 use super::rights::{self, Need};
-use crate::backup::{KEY_FILES, random_id};
+use crate::backup::{ALLOWS_COMPRESSION, KEY_FILES, random_id};
 use crate::cluster_state::Serving;
 use crate::runner::thread::ControlMessage;
+use crate::runner::view::ShardView;
 use crate::shard::admin::command::{Command, Kind, Task};
 use crate::small_file::read_if_exists;
 use crate::tls;
@@ -128,6 +130,12 @@ async fn capture(
     serving: Option<Serving>,
 ) -> Result<BackupPlan, WireError> {
     let stopped = || WireError::new(ErrorCode::Recovering, "the broker is shutting down");
+    // The level never falls, so the capture has at least this one.
+    let is_new = |shard: &mut dyn ShardView| shard.engine().has_level(Level::Tasks);
+    let suffix = match context.shard.inspect(is_new).await.unwrap_or(false) {
+        true => ALLOWS_COMPRESSION,
+        false => &[],
+    };
     let (reply, response) = oneshot::channel();
     let sent = context.shard.control(ControlMessage::Capture(reply)).await;
     sent.map_err(|_| stopped())?;
@@ -161,7 +169,7 @@ async fn capture(
             time,
             fingerprint: capture.fingerprint(capture.index()),
             previous_fingerprint: capture.fingerprint(LogIndex(call.previous_index)),
-            description: capture.description().into(),
+            description: [&capture.description(), suffix].concat().into(),
             parts: parts.collect(),
             keys,
         };

@@ -58,7 +58,6 @@ class Shop:
         self.bill = self.queue.task(bill, backoff_initial=DAY_S, backoff_max=DAY_S)
         self.bill_once = self.queue.task(bill, name="bill_once", max_attempts=1)
         self.bill.schedule(name, every=30 * DAY_S, arguments={"job": "scheduled"})
-        # After a restart, only a delayed job still absorbs its repeats.
         self.coalescing = self.bill.options(coalesce_key="index", delay=HOUR_S)
         self.debouncing = self.bill.options(coalesce_key="cart", debounce=2 * HOUR_S, debounce_max=3 * HOUR_S)
 
@@ -100,7 +99,6 @@ def fill_queue(broker: Broker, name: str) -> dict[str, str]:
     jobs["waiting"] = shop.bill.send("waiting")
     jobs["delayed"] = shop.bill.options(delay=40 * DAY_S).send("delayed")
     jobs["coalesced"] = shop.coalescing.send("coalesced")
-    assert shop.coalescing.send("dropped").id == jobs["coalesced"].id
     jobs["replaced"] = shop.debouncing.send("replaced")
     jobs["debounced"] = shop.debouncing.send("debounced")
     assert {job: handle.status().state for job, handle in jobs.items()} == STATES

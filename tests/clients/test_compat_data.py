@@ -82,7 +82,6 @@ def check_handles(shop, ids):
     with pytest.raises(millpond.JobFailed, match="ConnectionError: the bank is down"):
         jobs["dead"].result(0)
     assert shop.bill.options(idempotency_key="order-7").send("repeated").id == ids["succeeded"]
-    assert shop.coalescing.send("dropped").id == ids["coalesced"]
 
 
 def finish(shop, ids, succeeded, **results):

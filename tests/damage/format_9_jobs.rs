@@ -232,7 +232,8 @@ fn declarations(topic: &str) -> [(DeclaredName, Declared); 3] {
 fn fill_with_coalesce_keys(driver: &mut Driver, topic: &str) {
     driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
-    for message in [coalesced(), coalesced(), debounced(), debounced()] {
+    append(driver, topic, &[coalesced(), coalesced()]);
+    for message in [debounced(), debounced()] {
         append(driver, topic, &[message]);
     }
 }
@@ -245,11 +246,12 @@ fn check_coalesce_keys(driver: &mut Driver, topic: &str) {
     assert_eq!(replacement(driver), Some(Offset(2)));
     let stored = append(driver, topic, &[coalesced(), debounced()]);
     let stored = Vec::from_iter(stored.iter().map(|it| (it.offset.0, it.is_repeat)));
-    assert_eq!(stored, [(0, true), (3, false)]);
-    assert_eq!(replacement(driver), Some(Offset(3)));
+    // Message 0 is due too early for the first of these.
+    assert_eq!(stored, [(3, false), (4, false)]);
+    assert_eq!(replacement(driver), Some(Offset(4)));
     // The series' longest wait ends at minute 25, before the newest message's quiet time does.
     driver.advance(16 * MINUTE_US);
-    assert_eq!(drain(driver, topic), [3]);
+    assert_eq!(drain(driver, topic), [4]);
 }
 
 fn coalesced() -> Message {

@@ -167,7 +167,7 @@ impl User {
             if result.duplicate && message["unique"] == true {
                 self.book.check_repeat(&message, result.offset)?;
             } else if result.duplicate && message["coalesce_key"].is_string() {
-                coalesce::check_repeat(&self.book, &message, result.offset)?;
+                coalesce::check_repeat(&self.book, &message, result.offset, self.api.now_s)?;
             } else {
                 let offset = self.book.accept(message, self.api.now_s);
                 ensure!(

@@ -54,6 +54,8 @@ pub struct Debt {
     /// It may have entered after later messages.
     pub(super) is_late: bool,
     pub(super) was_delivered: bool,
+    /// Since its delivery, a newer message with its coalesce key has succeeded.
+    pub(super) is_outdated: bool,
     /// It may hold its key: it was delivered, or leased for a push that a pause then called off.
     pub(super) may_hold_key: bool,
     pub is_dead: bool,

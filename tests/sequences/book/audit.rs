@@ -128,6 +128,7 @@ impl Book {
             is_leased || !self.must_expire_by(index, offset, now_s),
             "a waiting message outlives its time to live or max age: {offset}"
         );
+        let may_inherit = self.may_inherit(index, offset, message.due_s);
         let account = &mut self.accounts[index];
         ensure!(
             is_leased == account.holds(offset),
@@ -150,6 +151,9 @@ impl Book {
             "a message has a wrong number of failures: {offset} has {}, not {failures}",
             message.failures
         );
+        if may_inherit && debt.due_s <= Some(now_s) {
+            debt.due_s = Some(message.due_s);
+        }
         let due_s = now_s.max(*debt.due_s.get_or_insert(message.due_s));
         let state = match (due_s > now_s, failures) {
             (false, _) => "ready",
@@ -226,6 +230,10 @@ impl Book {
         let mut causes = Vec::from_iter(debt.may_leave);
         causes.extend(debt.is_excluded.then_some(Cause::Filtered));
         causes.extend((is_expired && !debt.is_excluded).then_some(Cause::Expired));
+        causes.extend(
+            self.may_be_replaced(index, offset)
+                .then_some(Cause::Replaced),
+        );
         let (is_certain, may_drop) = (
             !debt.is_optional,
             self.excess() > 0 && self.topic["on_limit"] == "drop",
@@ -254,7 +262,13 @@ impl Book {
         let (ttl_ms, may_evict) = (self.topic["ttl_ms"].as_u64(), self.excess() > 0);
         let (mut min, mut max) = (0, 0);
         for offset in self.unclaimed() {
+            // Without subscriptions, the topic itself merges the messages of a coalesce key.
+            let may_be_replaced =
+                self.accounts.is_empty() && self.siblings(offset).any(|new| new > offset);
             let sent = &mut self.messages[offset as usize];
+            if may_be_replaced {
+                sent.custody = Custody::Doubtful;
+            }
             if ttl_ms.is_some_and(|ms| sent.at_s + ms / 1_000 <= now_s)
                 || (may_evict && offset < first)
             {

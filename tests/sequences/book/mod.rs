@@ -2,10 +2,11 @@
 //!
 //! The book does not predict which message comes next. It holds a *debt* for each message in each subscription
 //! (`account`), and remembers which messages are still unhandled. `tasks` has each job's limit and the cost of its failures.
-//! `audit` compares the book with the broker's listings.
+//! `siblings` has the rules for coalesce keys, and `audit` compares the book with the broker's listings.
 
 mod account;
 mod audit;
+mod siblings;
 mod tasks;
 
 use std::collections::BTreeSet;
@@ -156,6 +157,7 @@ impl Book {
         account.note_exit(offset, vec![cause], true);
         if cause == Cause::Acked {
             self.note_success(index, offset, debt.run);
+            self.outdate_siblings(index, offset);
         }
         self.messages[offset as usize].custody = Custody::Handled;
         Ok(())
@@ -309,6 +311,7 @@ impl Book {
             !account.is_paused,
             "a paused subscription delivers: {offset}"
         );
+        self.check_siblings(index, offset)?;
         let key = &self.message(offset)["key"];
         let others = account.debts.iter().filter(|_| account.is_ordered());
         for (&at, other) in
@@ -326,7 +329,7 @@ impl Book {
                 at > offset || (other.is_late && debt.may_hold_key) || batch.contains(&at);
             let may_be_dead = other.failures.is_none() || self.may_expire_by(index, at, now_s);
             ensure!(
-                may_pass || may_be_dead,
+                may_pass || may_be_dead || self.may_be_replaced(index, at),
                 "a message passes an earlier one of its key: {offset} passes {at}"
             );
             ensure!(

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 
 use crate::book::{Book, Cause, Custody, matches};
-use crate::features::{KEYS, merge};
+use crate::features::{Feature, KEYS, merge};
 use crate::publisher::Write;
 use crate::user::User;
 
@@ -15,14 +15,17 @@ const DEBOUNCE_MAX_S: u64 = 26;
 /// Sends a few messages with one coalesce key, one at a time.
 pub async fn send(user: &mut User) -> Result<bool> {
     let key = user.dice.pick(["plain", "quiet", "quiet", "mixed"]);
-    let mut own = None;
+    let (mut own, usual_key) = (None, user.dice.pick(KEYS));
     for _ in 0..user.dice.pick(1..=3) {
         user.refresh().await?;
-        let ordering_key = user.dice.pick(KEYS);
+        let ordering_key = user.dice.pick([usual_key, usual_key, KEYS[0]]);
         let mut message = user.new_message(ordering_key);
         message["headers"]["region"] = user.dice.pick(["eu", "eu", "eu", "us"]).into();
         message["coalesce_key"] = key.into();
         user.plan.name_task(&mut message, &mut user.dice);
+        if user.plan.has(Feature::Priorities) {
+            message["priority"] = user.dice.pick([0, 4, 4, 9]).into();
+        }
         let is_debounced = key == "quiet" || key == "mixed" && user.dice.coin();
         if is_debounced {
             let times = json!({"debounce_ms": DEBOUNCE_S * 1_000, "debounce_max_ms": DEBOUNCE_MAX_S * 1_000});
@@ -39,7 +42,10 @@ pub async fn send(user: &mut User) -> Result<bool> {
         }
         // Nothing has touched a message of this operation, unless the broker has pushed it.
         let is_untouched = |at: &u64| own == Some(*at) && waits_for(book, *at, &message);
-        let untouched = earlier.filter(is_untouched);
+        let untouched = earlier.filter(|at| is_untouched(at) && is_alike(book, *at, &message));
+        let may_expire = (0..book.accounts.len()).any(|index| book.has_expiry(index));
+        // An SQS queue has a max age that the book does not know.
+        let may_expire = may_expire || user.plan.has(Feature::Sqs);
         let (offset, postponed) = (book.end(), user.postponed.len());
         if !user.write(Write::Batch(vec![message])).await? {
             user.postponed.truncate(postponed);
@@ -57,7 +63,7 @@ pub async fn send(user: &mut User) -> Result<bool> {
             );
         } else {
             ensure!(
-                !is_stored || untouched.is_none() || user.webhook.is_some(),
+                !is_stored || untouched.is_none() || may_expire || user.webhook.is_some(),
                 "a message is stored although one with its coalesce key has not started: {offset}"
             );
         }
@@ -66,20 +72,42 @@ pub async fn send(user: &mut User) -> Result<bool> {
     Ok(own.is_some())
 }
 
-/// Checks that a message was discarded only for one that has yet to start wherever it would have run itself.
-pub fn check_repeat(book: &Book, message: &Value, claimant: u64) -> Result<()> {
+/// Checks that a message was discarded only for one that has yet to start wherever it would have run itself, and that
+/// gives it all that it has asked for.
+pub fn check_repeat(book: &Book, message: &Value, claimant: u64, now_s: u64) -> Result<()> {
     ensure!(
         book.message(claimant)["coalesce_key"] == message["coalesce_key"],
         "a message is discarded as a repeat of one with another key: {claimant}"
     );
-    for account in &book.accounts {
+    ensure!(
+        book.messages[claimant as usize].due_s <= now_s,
+        "a send for now waits for a delayed message: {claimant}"
+    );
+    for (index, account) in book.accounts.iter().enumerate() {
+        if !matches(&account.settings["filter"], message, "") {
+            continue;
+        }
         ensure!(
-            account.is_unstarted(claimant) || !matches(&account.settings["filter"], message, ""),
+            account.is_unstarted(claimant),
             "an update is lost, because no run starts after it: {claimant} in `{}`",
+            account.name
+        );
+        ensure!(
+            book.honors(index, claimant, message, book.end()),
+            "an update loses its priority or its place: {claimant} in `{}`",
             account.name
         );
     }
     Ok(())
+}
+
+/// Returns whether the last stored message is at `offset`, and asks for the same as `message`.
+fn is_alike(book: &Book, offset: u64, message: &Value) -> bool {
+    let fields = ["key", "headers", "priority", "debounce_ms"];
+    offset + 1 == book.end()
+        && fields
+            .iter()
+            .all(|it| book.message(offset)[it] == message[it])
 }
 
 /// Returns whether some subscriptions want `message`, and exactly those wait for the one at `offset`.

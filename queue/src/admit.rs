@@ -6,6 +6,7 @@
 
 mod ack_and_publish;
 mod coalesce;
+pub(crate) mod demands;
 pub(crate) mod eviction;
 mod keys;
 pub(crate) mod reports;

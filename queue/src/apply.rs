@@ -48,6 +48,7 @@ impl Queue {
         self.begin_for_operator(record);
         let outcome = self.apply_record(at, record, out);
         self.end_for_operator(&outcome);
+        self.settle_siblings();
         self.pass_on_reports(record);
         if let Some(publish) = record.as_publish() {
             self.note_publish_work(publish.topic, publish.count, self.work() - work_before);

@@ -31,6 +31,7 @@ impl Queue {
             sub.leases.check_invariants();
             sub.retries.check_invariants();
             sub.history.check_invariants();
+            sub.check_siblings();
             assert!(
                 sub.history.is_empty() || self.keeps_history(sub.id),
                 "only a topic that is to keep a history has one"
@@ -203,6 +204,7 @@ impl Queue {
             "the index covers the first offset"
         );
         topic.delays.check_invariants();
+        topic.coalesced.check_invariants();
         assert!(
             topic.delays.ended.keys(..).all(|at| topic.retains(at)),
             "no due time outlives its message"

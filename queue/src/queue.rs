@@ -34,6 +34,7 @@ use crate::state::volatile::finishes::Finishes;
 use crate::state::volatile::gap_recovery::GapRecovery;
 use crate::state::volatile::journal::Journal;
 use crate::state::volatile::lent::LentDeadLetters;
+use crate::state::volatile::sibling_events::SiblingEvents;
 use crate::state::volatile::timers::Timers;
 use crate::table::Store;
 
@@ -77,6 +78,7 @@ pub struct Queue {
     pub(crate) delay_heads: BTreeSet<(Timestamp, TopicId)>,
     /// Topics that may have finished messages to trim. Drained at the end of each `apply`.
     pub(crate) finished: BTreeSet<TopicId>,
+    pub(crate) sibling_events: SiblingEvents,
     pub(crate) dirty: Dirty,
     pub(crate) store: Store,
     pub(crate) lent: LentDeadLetters,
@@ -178,6 +180,7 @@ impl Queue {
             pins: Pins::new(&store),
             delay_heads: BTreeSet::new(),
             finished: BTreeSet::new(),
+            sibling_events: SiblingEvents::new(),
             dirty: Dirty::default(),
             store,
             lent: LentDeadLetters::default(),

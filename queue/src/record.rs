@@ -38,6 +38,7 @@ pub use failure::{FailureHistory, FailureKind, HistoryItem, SettleEntry};
 pub use hint::{ProducerHint, RecoveryHint, TopicHint};
 pub use hot::{LEASE_FIXED_BYTES, PUBLISH_FIXED_BYTES, publish_header};
 pub use lanes::{KeyHash, LaneId, LaneRecord, PRIORITIES, SortedMessage, Verdict};
+pub(crate) use lanes::{PRIORITY_DEFAULT, priority_of};
 pub use named::NamedRecord;
 pub use publish::PublishRecord;
 pub(crate) use publish::views;

@@ -82,6 +82,59 @@ def test_a_debounced_job_gets_the_newest_payload_and_keeps_its_deadline_across_a
     assert [(one["ledger"]["replaced"], one["ledger"]["cancelled"]) for one in shown] == [(2, 0)] * 4
 
 
+def test_a_send_keeps_its_time_to_live_due_time_priority_attempts_and_place(timed):
+    api = Api(timed).with_billing()
+
+    def is_stored(name, **options):
+        message = {"payload": "x", "coalesce_key": name, **options}
+        return not api.ok("POST", f"{MESSAGES}/batch", [message])["messages"][0]["duplicate"]
+
+    api.ok("PATCH", BILLING, {"priorities": True})
+    for name, values in [("ttl", ["1m", "1h"]), ("priority", [2, 7]), ("max_attempts", [1, 30])]:
+        less, more = ({name: value} for value in values)
+        assert [is_stored(name, **less), is_stored(name, **more), is_stored(name, **less)] == [True, True, False], name
+    assert [is_stored("delay", delay="1d"), is_stored("delay"), is_stored("delay", delay="2d")] == [True] * 3
+    assert sorted(message["offset"] for message in api.take(count=100)) == [1, 3, 5, 7]
+
+    api.ok("DELETE", f"{BILLING}?force=true")
+    api.ok("PUT", BILLING, {"order_by_key": True})
+    assert [is_stored(name, key="7") for name in ["put", "put", "remove", "put"]] == [True, False, True, True]
+
+
+def test_a_failing_key_keeps_one_job_whose_success_ends_the_wait_of_every_send(timed):
+    api = Api(timed).with_billing()
+    api.ok("PATCH", ORDERS, {"history": "1d"})
+    ids = []
+    for draft in range(30):
+        ids.append(api.ok("POST", f"{MESSAGES}?coalesce_key=doc&debounce=1s", b"%d" % draft)["id"])
+        advance(api, 2)
+        [running] = api.take(count=10)
+        assert (running["payload"], running["attempt"]) == (str(draft), 1)
+        api.settle(running, "nack")
+    assert api.ok("GET", BILLING)["backlog"] == 1
+
+    advance(api, 2)
+    api.settle(api.take()[0], "ack")
+    states = [api.ok("GET", f"/v1/messages/state?id={id}") for id in ids]
+    assert {(state["id"], state["state"]) for state in states} == {(ids[-1], "succeeded")}
+
+
+def test_a_prefetching_consumer_gets_a_successor_only_after_the_run_before_it(broker):
+    api = Api(broker).with_billing()
+    api.ok("POST", f"{MESSAGES}?coalesce_key=index", b"first")
+    [running] = api.take()
+    api.ok("POST", f"{MESSAGES}?coalesce_key=index", b"second")
+    api.ok("POST", MESSAGES, b"other")
+
+    def receive():
+        return broker.run("receive", "orders", "billing", "--count", "1").stdout.split()
+
+    assert receive() == ["other"]
+    assert "coalesce_key" in [reason["code"] for reason in api.ok("GET", f"{BILLING}/messages/1/explain")["reasons"]]
+    api.settle(running, "ack")
+    assert receive() == ["second"]
+
+
 def test_wrong_options_are_refused(broker):
     api = Api(broker).with_billing(max_age="1h")
     for query, problem in [

@@ -16,7 +16,7 @@ use super::{Ledger, value};
 pub struct FullLedger {
     #[serde(flatten)]
     common: Ledger,
-    /// Replaced by a newer debounced message before they were due.
+    /// Replaced by a newer message with the same coalesce key.
     replaced: u64,
 }
 

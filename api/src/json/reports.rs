@@ -31,7 +31,7 @@ pub struct FullExplanation<'a> {
     pub stacks: Vec<Stack<'a>>,
     /// The time since the take of its current lease, or from the take to an ack that had a result.
     pub duration_ms: Option<u64>,
-    /// If a debounce has replaced it, the offset of the newest message of its series.
+    /// If a newer message with its coalesce key has replaced it, the offset of the one that runs in its place.
     pub replaced_by: Option<u64>,
 }
 

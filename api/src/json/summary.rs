@@ -16,7 +16,7 @@ pub struct MessageSummary<'a> {
     pub state: Word<SummaryState>,
     /// False for an unknown message.
     pub finished: bool,
-    /// Null, like `topic` and `offset`, if no message has the ID or the key. After a debounce, that of the replacement.
+    /// Null, like `topic` and `offset`, if no message has the ID or the key. If it was replaced, that of the replacement.
     pub id: Option<String>,
     pub topic: Option<&'a str>,
     /// Null if the subscription does not exist yet.

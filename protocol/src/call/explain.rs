@@ -50,7 +50,7 @@ tagged! {
         16 => earlier: Vec<EarlierOutcome>,
         /// Why a finished message has no outcome: `no_retention`, `not_retained` or `not_recorded`.
         17 => no_history: Option<WaitReason>,
-        /// If a debounce has replaced it, the offset of the newest message of its series. It needs no history.
+        /// If a newer message with its coalesce key has replaced it, the offset of the one that runs in its place. It needs no history.
         18 => replaced_by: Option<Offset>,
         /// The JSON text that came with the ack which finished it last. Like the next three, it needs the right to read
         /// the topic, and a search leaves it out.

@@ -28,7 +28,7 @@ named! {
         Dead = "dead",
     }
     added {
-        /// A newer debounced message replaced it before it was due.
+        /// A newer message with its coalesce key replaced it.
         Replaced = "replaced",
     }
 }

@@ -34,7 +34,7 @@ tagged! {
         10 => purged: u64,
         /// Passed by a seek, or taken away by a move task, a redrive or a resend.
         11 => skipped: u64,
-        /// Replaced by a newer debounced message before it was due.
+        /// Replaced by a newer message with the same coalesce key.
         12 => replaced: u64,
     }
 }

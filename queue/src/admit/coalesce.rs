@@ -1,17 +1,28 @@
 //! Decides whether a message with a coalesce key is a repeat of one that has not started.
 //!
 //! A repeat is dropped, so it needs a run that starts after its admission in every subscription that would have got it.
-//! Only admission can promise that, because a delivery may leave before its lease is logged. In any doubt the message
-//! is stored. A debounced message is always stored, and `apply/publish/coalesce.rs` decides what it replaces.
+//! Only admission can promise that, because a delivery may leave before its lease is logged. From `Level::Tasks` on, that
+//! run must also be due when the repeat is, and cover its demands. In any doubt the message is stored.
+//! A debounced message is always stored, and `apply/publish/coalesce.rs` decides what it replaces.
 
 use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Timestamp, WireError};
 
+use super::demands::{Demands, NO_STRETCH};
 use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::{PublishRecord, views};
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
+
+/// Where a message that is being admitted stands in its ordering key.
+#[derive(Copy, Clone, PartialEq, Eq)]
+pub(super) enum Position {
+    /// It directly follows the stored messages.
+    Next,
+    /// Messages that are not applied yet may come before it.
+    Unknown,
+}
 
 impl Queue {
     /// Returns the offset of the waiting message of which `message` is a repeat by its coalesce key.
@@ -22,6 +33,7 @@ impl Queue {
         &self,
         topic: &Topic,
         message: &MessageView<'_>,
+        position: Position,
         now: Timestamp,
     ) -> Result<Option<u64>, WireError> {
         let Some(coalescing) = message.coalescing() else {
@@ -37,7 +49,11 @@ impl Queue {
         let claim = topic.claims.coalescing(coalescing.key);
         let claim = claim.filter(|claim| claim.expires_at > now);
         let offset = claim.map(|claim| claim.offset);
-        Ok(offset.filter(|offset| self.will_run_for(topic, *offset, message, now)))
+        let offset = offset.filter(|offset| self.will_run_for(topic, *offset, message, now));
+        Ok(offset.filter(|offset| {
+            !self.has_level(Level::Tasks)
+                || self.is_covered(topic, *offset, (message, position), now)
+        }))
     }
 
     /// Notes a publish that may replace messages, so that dispatch starts none of them before it is applied.
@@ -69,7 +85,8 @@ impl Queue {
         // A stream subscription reads every message at once, and reports that only later.
         let is_waiting = |sub: &Subscription| {
             sub.is_queue()
-                && sub.awaits_first_delivery(offset)
+                && (sub.awaits_first_delivery(offset)
+                    || !sub.is_held() && sub.is_unstarted_sibling(offset))
                 && sub.dispatch.proposed_until(offset).is_none()
                 && sub.untested(offset..offset + 1).is_empty()
                 && !sub.has_expired(offset, topic, now)
@@ -77,5 +94,31 @@ impl Queue {
         let recipients = self.subscriptions_of(topic).filter(|sub| sub.wants(later));
         let mut recipients = recipients.peekable();
         recipients.peek().is_some() && recipients.all(is_waiting)
+    }
+
+    /// Returns whether the message at `offset` meets the demands of `later` in its recipients.
+    fn is_covered(
+        &self,
+        topic: &Topic,
+        offset: u64,
+        (later, position): (&MessageView<'_>, Position),
+        now: Timestamp,
+    ) -> bool {
+        let both = Demands::of_stored(topic, offset).zip(Demands::of_send(topic, later, now));
+        let Some((job, mut send)) = both.filter(|(job, send)| job.are_due_with(send, now)) else {
+            return false;
+        };
+        if position == Position::Unknown && send.terms.ordering_key.is_some() {
+            send.terms.stretch = NO_STRETCH;
+        }
+        if topic.subscriptions.is_empty() {
+            return job.cover(&send, None, offset);
+        }
+        let mut recipients = self.subscriptions_of(topic).filter(|sub| sub.wants(later));
+        recipients.all(|sub| {
+            // The job may be waiting out the backoff of one that it has replaced.
+            let due = sub.retries.get(offset).and_then(|retry| retry.due());
+            job.cover(&send, Some(sub), offset) && due < Some(send.end_of_life())
+        })
     }
 }

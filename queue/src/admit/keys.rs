@@ -7,6 +7,7 @@ use millpond_protocol::message::MessageView;
 use millpond_protocol::{ErrorCode, Offset, Sequence, Timestamp, TopicId, WireError};
 
 use super::Batching;
+use super::coalesce::Position;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{KeyCheck, KeyedPublish, PUBLISH_FIXED_BYTES, PublishRecord, Record, views};
@@ -139,14 +140,22 @@ impl Queue {
         now: Timestamp,
         holds: impl Fn(Claim, &MessageView<'a>) -> bool,
     ) -> Result<KeyCheck, WireError> {
-        let mut repeats = Vec::new();
+        let (mut repeats, mut ordering_keys) = (Vec::new(), BTreeSet::new());
         for (index, message) in messages {
-            let waiting = self.coalesces_into(topic, &message, now)?;
+            let position =
+                match topic.admitted.messages > 0 || ordering_keys.contains(message.key()) {
+                    true => Position::Unknown,
+                    false => Position::Next,
+                };
+            let waiting = self.coalesces_into(topic, &message, position, now)?;
             let claim = message
                 .idempotency_key()
                 .and_then(|key| topic.claim_on(key.bytes));
             let claim = claim.filter(|claim| holds(*claim, &message));
             let claimant = claim.map(|claim| claim.offset).or(waiting);
+            if claimant.is_none() && topic.coalesced.has_stretches() {
+                ordering_keys.insert(message.key());
+            }
             repeats.extend(claimant.map(|offset| (index, Offset(offset))));
         }
         let next = Offset(topic.next);

@@ -7,5 +7,6 @@ pub(super) mod lease_end;
 mod reports;
 pub(super) mod sessions;
 pub(super) mod settle;
+mod siblings;
 mod tasks;
 mod timed;

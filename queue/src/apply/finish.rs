@@ -45,6 +45,7 @@ impl Queue {
             self.record_ending(id, offsets.clone(), cause, by);
         }
         self.prune_foreign(id);
+        self.note_siblings_finished(id, offsets.clone(), cause);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };

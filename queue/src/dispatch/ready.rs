@@ -153,6 +153,10 @@ impl Queue {
             );
             return nothing;
         }
+        if sub.dispatch.stopping.has_coalesce_keys() {
+            // Earlier passes have skipped the jobs of a key that may be free now.
+            sub.dispatch.reset_scan_hints();
+        }
         if let Some(at) = sub.dispatch.stopping.expire(now) {
             self.scheduler.timers.arm(Timer::Subscription(id), at);
         }
@@ -418,6 +422,12 @@ impl Dispatcher<'_> {
                 Some(expires_at) => expires_at <= self.now,
                 None => offset < self.ttl_end,
             }
+    }
+
+    /// Returns whether a cancelled handler, which has yet to stop, has a message's coalesce key.
+    fn is_withheld(&self, offset: u64) -> bool {
+        self.sub
+            .is_coalesce_key_stopping(offset, self.topic, self.now)
     }
 
     /// Proposes a lease record that gives these ranges to a session.

@@ -230,6 +230,7 @@ impl Queue {
         let overrides = topic.overrides.keys(start..end);
         let of_topic = overrides
             .chain(topic.delays.offsets(start, end))
+            .chain(topic.coalesced.keys(start..end))
             .chain(topic.dead_letters.keys(start..end))
             .chain(topic.aliases.keys(start..end));
         let mut rows = of_topic.take(rows_max + 1).count();
@@ -242,6 +243,7 @@ impl Queue {
             let keys = sub.retries.offsets(start, end).chain(dead);
             rows += keys.take(rows_max + 1 - rows).count();
             rows += sub.ready_set.count_between(start, end) as usize;
+            rows += sub.siblings.count_in(start..end) as usize;
             rows += skipped_rows(sub, start..end.min(scope.skipped_end), rows_max);
             if sub.keeps_history(topic) {
                 let left = (rows_max + 1).saturating_sub(rows);

@@ -11,7 +11,6 @@ use std::ops::Range;
 
 use millpond_protocol::call::task_in;
 use millpond_protocol::filter::Filter;
-use millpond_protocol::message::PRIORITY_HEADER;
 use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp, TopicId};
 use siphasher::sip::SipHasher13;
 
@@ -20,15 +19,13 @@ use crate::limits::{SORT_COST_MAX, SORT_SHARERS_MAX, SORT_STEP_MAX};
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{
-    KeyHash, LaneId, LaneRecord, Record, SortedMessage, TaskChange, TaskNames, TaskRecord, Verdict,
+    KeyHash, LaneId, LaneRecord, PRIORITY_DEFAULT, Record, SortedMessage, TaskChange, TaskNames,
+    TaskRecord, Verdict, priority_of,
 };
 use crate::state::dead_letter::DeadLetter;
 use crate::state::offsets::span::Span;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lanes::Layout;
-
-/// Replaying a publish depends on this value.
-pub(crate) const PRIORITY_DEFAULT: u8 = 4;
 
 /// A subscription's rule for finding the lane of a message.
 #[derive(Copy, Clone, Debug)]
@@ -54,7 +51,7 @@ impl LaneRule {
         let priority = uses_priorities.then(|| priority_of(message));
         LaneId {
             key: key.map_or(KeyHash::NONE, |key| self.hash(key)),
-            priority: priority.flatten().unwrap_or(PRIORITY_DEFAULT),
+            priority: priority.unwrap_or(PRIORITY_DEFAULT),
         }
     }
 
@@ -62,14 +59,6 @@ impl LaneRule {
         let mut hasher = SipHasher13::new_with_keys(self.salt.0, self.salt.1);
         hasher.write(key);
         KeyHash((hasher.finish() >> (u64::BITS - KeyHash::BITS)).max(1))
-    }
-}
-
-fn priority_of(message: &MessageView<'_>) -> Option<u8> {
-    let mut headers = message.headers().flatten();
-    match headers.find(|(name, _)| *name == PRIORITY_HEADER)?.1 {
-        [digit @ b'0'..=b'9'] => Some(digit - b'0'),
-        _ => None,
     }
 }
 

@@ -1,7 +1,11 @@
 //! The records that sort a subscription's messages and fill its lanes.
 
-use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+use millpond_protocol::message::PRIORITY_HEADER;
+use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp};
 use serde::{Deserialize, Serialize};
+
+/// Replaying a publish depends on this value.
+pub(crate) const PRIORITY_DEFAULT: u8 = 4;
 
 /// A change to a subscription's lanes. Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,5 +74,13 @@ impl LaneId {
     pub fn lines(self) -> (u64, u64) {
         let main = self.key.0 << 5 | u64::from(self.priority) << 1;
         (main, main | 1)
+    }
+}
+
+pub(crate) fn priority_of(message: &MessageView<'_>) -> u8 {
+    let mut headers = message.headers().flatten();
+    match headers.find(|(name, _)| *name == PRIORITY_HEADER) {
+        Some((_, [digit @ b'0'..=b'9'])) => digit - b'0',
+        _ => PRIORITY_DEFAULT,
     }
 }

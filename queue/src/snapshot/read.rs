@@ -380,6 +380,7 @@ impl Queue {
             topic.trim_proposed = topic.first;
             topic.ttl_proposed = topic.ttl_floor;
             topic.delays.derive();
+            topic.coalesced.derive();
             topic
                 .delays
                 .head()
@@ -401,6 +402,7 @@ impl Queue {
                 ));
             }
             sub.arrivals.derive();
+            sub.siblings.derive();
             if let Some(topic) = self.topics.get(&sub.topic) {
                 sub.retries.derive(&topic.delays);
             }

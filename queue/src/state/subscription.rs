@@ -24,6 +24,7 @@ pub mod lease;
 pub mod ledger;
 pub mod redelivery;
 pub mod redriven;
+pub mod siblings;
 pub mod sorting;
 pub mod sqs_queue;
 pub mod stopping;
@@ -54,6 +55,7 @@ use self::lease::{LeaseRun, Leases};
 use self::ledger::Ledger;
 use self::redelivery::{Retries, Retry};
 use self::redriven::Arrivals;
+use self::siblings::Siblings;
 use self::sorting::Sorting;
 use self::sqs_queue::SqsQueue;
 use crate::level::Level;
@@ -134,6 +136,7 @@ pub struct Subscription {
     /// Maps each dead message's offset to the topic and offset of its dead letter.
     pub dead: Table<u64, (TopicId, Offset)>,
     pub arrivals: Arrivals,
+    pub siblings: Siblings,
     pub ack_results: AckResults,
     pub cancelled_leases: CancelledLeases,
     pub sessions: BTreeSet<SessionId>,
@@ -193,6 +196,7 @@ impl Subscription {
             lanes: None,
             dead: Table::new(TableId(owner, 4), store),
             arrivals: Arrivals::new(owner, store),
+            siblings: Siblings::new(owner, store),
             ack_results: AckResults::new(owner, store),
             cancelled_leases: CancelledLeases::new(owner, store),
             sessions: BTreeSet::new(),
@@ -213,6 +217,7 @@ impl Subscription {
             .chain(self.arrivals.tables())
             .chain(self.ack_results.tables())
             .chain(self.history.tables())
+            .chain(self.siblings.tables())
             .chain(of_lanes)
     }
 
@@ -225,6 +230,7 @@ impl Subscription {
             .chain(self.arrivals.tables_mut())
             .chain(self.ack_results.tables_mut())
             .chain(self.history.tables_mut())
+            .chain(self.siblings.tables_mut())
             .chain(of_lanes)
     }
 

@@ -10,6 +10,7 @@
 
 pub mod active_subscriptions;
 pub mod claims;
+pub mod coalesced;
 pub mod delays;
 pub mod finished;
 pub mod last_job;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use self::active_subscriptions::ActiveSubscriptions;
 use self::claims::Claims;
+use self::coalesced::Coalesced;
 use self::delays::Delays;
 use self::finished::RecentlyFinished;
 use self::ledger::TopicLedger;
@@ -95,6 +97,7 @@ pub struct Topic {
     /// For each message redriven to this topic, the topic and offset under which its body was published.
     pub aliases: Table<u64, (TopicId, Offset)>,
     pub claims: Claims,
+    pub coalesced: Coalesced,
     /// The subscriptions that send their dead letters to this topic.
     pub sources: BTreeSet<SubscriptionId>,
     /// Whether this is a dead-letter topic. Its subscriptions have no dead-letter topics of their own.
@@ -129,7 +132,7 @@ pub struct Topic {
     usage: Mutex<UsageCache>,
 }
 
-owns_tables!(Topic: delays.by_offset.table, delays.by_due, delays.ended.table, dead_letters.rows.table, dead_letters.sources, dead_letters.unseen.table, returned.sizes, overrides, expirations, aliases, claims.rows, schedules.rows, schedules.messages);
+owns_tables!(Topic: delays.by_offset.table, delays.by_due, delays.ended.table, dead_letters.rows.table, dead_letters.sources, dead_letters.unseen.table, returned.sizes, overrides, expirations, aliases, claims.rows, coalesced.rows.table, coalesced.tails.table, schedules.rows, schedules.messages);
 
 /// The size of a dead letter or a redriven message, which counts as much as the body that it refers to.
 #[derive(Copy, Clone, Debug, Default)]
@@ -209,6 +212,7 @@ impl Topic {
             schedules: TopicSchedules::new(owner, store),
             aliases: Table::new(TableId(owner, 6), store),
             claims: Claims::new(owner, (created_at.0, id.0.into()), store),
+            coalesced: Coalesced::new(owner, store),
             sources: BTreeSet::new(),
             is_dead_letter: false,
             expirations_proposed: None,
@@ -282,6 +286,7 @@ impl Topic {
         dirty: &mut Dirty,
     ) -> u64 {
         let offset = self.append(1, size.indexed, timestamp, dirty);
+        self.coalesced.end_all_stretches();
         self.sizes.push(offset..offset + 1, size.exact);
         self.sizes_appended(offset, dirty);
         offset
@@ -387,14 +392,15 @@ impl Topic {
     }
 
     /// Returns the first offset after the next `many` messages, starting at `from`, that have the same kind of
-    /// per-message state (overrides, a delay or a body reference). Returns `None` if no kind has that many.
+    /// per-message state (overrides, a delay, a coalesce key or a body reference). Returns `None` if no kind has that many.
     pub fn offset_after_overrides(&self, from: u64, many: usize) -> Option<u64> {
         let overrides = self.overrides.keys(from..).nth(many);
         let letter = self.dead_letters.keys(from..).nth(many);
         let alias = self.aliases.keys(from..).nth(many);
         let delay = self.delays.range(from, u64::MAX).nth(many);
         let delay = delay.map(|(at, _)| at);
-        [overrides, letter, alias, delay]
+        let coalesced = self.coalesced.keys(from..u64::MAX).nth(many);
+        [overrides, letter, alias, delay, coalesced]
             .into_iter()
             .flatten()
             .min()
@@ -419,6 +425,7 @@ impl Topic {
     /// again.
     pub fn remove_overrides(&mut self, first: u64, end: u64) {
         self.delays.forget_ended(first..end);
+        self.coalesced.remove(first..end);
         if !self.expirations.is_empty() {
             for (offset, overrides) in self.overrides.range(first..end) {
                 if let Some(expires_at) = overrides.expires_at {

@@ -9,5 +9,6 @@ pub mod gap_recovery;
 pub(crate) mod journal;
 pub mod lent;
 pub(crate) mod progress;
+pub mod sibling_events;
 pub(crate) mod tally;
 pub mod timers;

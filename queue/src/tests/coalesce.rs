@@ -1,14 +1,19 @@
 //! Coalesce keys: messages that are unique until they start, and debounced ones.
 
+mod promises;
+mod siblings;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use millpond_protocol::call::MessageOutcome;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::hot::AckKind;
 use millpond_protocol::policy::OnLimit;
-use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::rules::{SubscriptionRules, TaskOrder};
 
 use super::*;
+use crate::internal::{LeaseKind, Rules, Settlement as Action, Taker};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -41,7 +46,69 @@ fn with_subscription() -> (Rig, TopicId, SubscriptionId) {
     (rig, topic, sub)
 }
 
+/// Returns rules for each way in which a subscription finds its next message.
+fn layouts() -> [SubscriptionRules; 5] {
+    let rules = SubscriptionRules::new;
+    [
+        rules(),
+        rules().task_order(TaskOrder::Fair),
+        rules().priorities(true),
+        rules().fair(true),
+        rules().order_by_key(true),
+    ]
+}
+
+fn taker(count: u32, until: Timestamp) -> Taker {
+    Taker {
+        id: 0,
+        count,
+        bytes: 1 << 20,
+        kind: LeaseKind::Native,
+        lease_ms: 36_000_000,
+        until,
+    }
+}
+
 impl Rig {
+    fn ruled_sub(
+        &mut self,
+        topic: TopicId,
+        name: &str,
+        rules: SubscriptionRules,
+    ) -> SubscriptionId {
+        let (config, start) = (plain(), StartPosition::Earliest);
+        let mut record = Record::SubscriptionCreate {
+            topic,
+            name,
+            config,
+            start,
+        };
+        if !rules.is_empty() {
+            record = record.with_rules(Rules::Subscription(rules)).unwrap();
+        }
+        match self.apply(&record) {
+            Outcome::SubscriptionCreated(id) => id,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Takes messages without waiting. As in the broker, a take whose leases are all refused tries again.
+    fn take_granted(&mut self, sub: SubscriptionId, count: u32) -> Vec<LeaseName> {
+        for _ in 0..1_000 {
+            let logged = self.log.len();
+            self.queue
+                .add_taker(sub, taker(count, self.now), self.now)
+                .unwrap();
+            self.run();
+            self.queue.cancel_taker(sub, 0);
+            let taken = self.taken.pop().map_or_else(Vec::new, |(_, taken)| taken);
+            if !taken.is_empty() || self.log.len() == logged {
+                return taken.iter().map(|message| message.lease).collect();
+            }
+        }
+        panic!("leases are refused for ever");
+    }
+
     fn send_coalescing(&mut self, topic: TopicId, message: Message) -> (u64, bool) {
         placed(&self.append_keyed(topic, &[message]))[0]
     }
@@ -69,6 +136,7 @@ fn a_send_is_a_repeat_only_until_the_job_starts_in_some_subscription() {
     assert_eq!(rig.send_coalescing(topic, unique()), (1, false));
 
     // A job that waits for a retry has started, and a late ack may still finish it.
+    rig.ack(sub, 1, 0, 1);
     rig.grant(1, 1);
     assert_eq!(rig.offsets(), [1]);
     rig.nack(sub, 1, 1, 1);
@@ -139,7 +207,8 @@ fn a_message_neither_repeats_nor_replaces_one_that_goes_elsewhere() {
         rig.send_coalescing(topic, debounced().header("region", region));
     }
     let replaced = [eu, us].map(|sub| rig.queue.ledger(sub).unwrap().replaced);
-    assert_eq!(replaced, [0, 1]);
+    // In `eu`, message 2 has replaced message 0.
+    assert_eq!(replaced, [1, 1]);
 }
 
 #[test]

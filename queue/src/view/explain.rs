@@ -117,6 +117,11 @@ impl Queue {
             // An operator's new due time also makes an entry, for a message that may never have been delivered.
             reasons.push(
                 match retry.as_ref().is_some_and(|retry| retry.delivery > 0) {
+                    false if sub.is_unstarted_sibling(offset) => reason(
+                        "backoff",
+                        format!("it has replaced a job whose retry was due in {seconds} s{expiry}"),
+                        run_now,
+                    ),
                     true => reason(
                         "backoff",
                         format!("its retry is due in {seconds} s{expiry}{cause}"),
@@ -129,6 +134,14 @@ impl Queue {
                     ),
                 },
             );
+        }
+        let key = sub.coalesce_key(offset, topic);
+        if let Some(running) = key.and_then(|key| sub.running_sibling(key)) {
+            let text = format!("message {running} has the same coalesce key, and is running");
+            reasons.push(reason("coalesce_key", text, None));
+        } else if sub.retries.is_held(offset) || sub.is_coalesce_key_stopping(offset, topic, now) {
+            let text = "an earlier job with the same coalesce key has yet to end";
+            reasons.push(reason("coalesce_key", text, None));
         }
         if sub.has_expired(offset, topic, now) || is_evicted(sub, topic, offset) {
             let text = "it has expired or is beyond the topic's limit, and is about to be removed";

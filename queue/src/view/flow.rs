@@ -11,9 +11,11 @@ impl Queue {
     /// Returns whether this subscription's deliveries must wait until their leases are durable.
     #[must_use]
     pub fn delivers_after_commit(&self, id: SubscriptionId) -> bool {
-        self.subscriptions
-            .get(&id)
-            .is_some_and(|sub| sub.is_throttled() || sub.lanes.is_some())
+        self.subscription_and_topic(id).is_some_and(|(sub, topic)| {
+            let has_coalesce_keys =
+                !sub.siblings.is_empty() || !topic.coalesced.offsets().is_empty();
+            sub.is_throttled() || sub.lanes.is_some() || has_coalesce_keys
+        })
     }
 
     /// Returns whether a subscription's circuit breaker is open or half-open for all of its keys.

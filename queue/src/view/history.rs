@@ -97,7 +97,8 @@ impl Queue {
         let last = outcomes.pop_if(|_| is_finished);
         let may_be_replaced = |it: &EarlierOutcome| it.outcome == MessageOutcome::Replaced;
         if is_finished && !is_dead && last.as_ref().is_none_or(may_be_replaced) {
-            explanation.replaced_by = self.replacement_of(topic.id, Offset(offset));
+            explanation.replaced_by =
+                self.replacement_in(topic.id, Some(&sub.name), Offset(offset));
         }
         explanation.earlier = outcomes;
         if let Some(last) = last {

@@ -6,9 +6,8 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use super::explain::{reason, update_command};
 use crate::limits::KEY_SCAN_MAX;
-use crate::plan::sort::PRIORITY_DEFAULT;
 use crate::queue::Queue;
-use crate::record::{KeyHash, PRIORITIES};
+use crate::record::{KeyHash, PRIORITIES, PRIORITY_DEFAULT};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lanes::{Lanes, Turn};
 use crate::state::subscription::tasks::TaskId;

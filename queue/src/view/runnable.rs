@@ -42,7 +42,10 @@ impl Queue {
             .unzip();
         let limits = [
             of_tasks,
-            Some(view.ready.saturating_sub(unsorted)),
+            Some(
+                view.ready
+                    .saturating_sub(unsorted + sub.retries.held().len()),
+            ),
             // Proposed leases are not in flight yet, so they count here.
             Some(sub.free_leases_after(sub.dispatch.count)),
             sub.rate_allowance(now).map(|it| it.count),

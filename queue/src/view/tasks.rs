@@ -133,6 +133,7 @@ impl Queue {
             Stage::Isolated,
             &mut sub.retries.isolated().keys(..=(now, u64::MAX)),
         );
+        read(Stage::Isolated, &mut sub.retries.held().keys(..));
         read(Stage::Delayed, &mut topic.delays.ready(now));
         Some(TaskSurvey {
             sub,

@@ -10,7 +10,7 @@ const DEBOUNCE_MS_MAX = 30 * 86_400_000;
 const DEFAULT_MAX_FACTOR = 10;
 
 export interface CoalesceOptions {
-  /** While a message with this key waits and has not started, the send is a duplicate of it. 1 to 200 bytes. */
+  /** Jobs with this key merge while they wait, and run one at a time. A run follows each send. 1 to 200 bytes. */
   coalesceKey?: string | undefined;
   /** Instead, replaces the message with this `coalesceKey` that is not due yet, and is due after this quiet time. */
   debounce?: Duration | undefined;

@@ -27,7 +27,7 @@ export type JobState =
 export interface JobStatus {
   state: JobState;
   finished: boolean;
-  /** Undefined if no job has the ID or the key. After a debounce, that of the replacement. */
+  /** Undefined if no job has the ID or the key. If it was replaced, that of the replacement. */
   id: string | undefined;
   failures: number;
   /** The start of the last failure's text. */

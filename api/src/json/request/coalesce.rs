@@ -11,7 +11,7 @@ use super::request;
 
 request! {
     pub struct CoalesceOptions {
-        /// While a message with this key waits and has not started, a later one is a duplicate of it.
+        /// Messages with this key merge while they wait, and run one at a time. Each send is followed by a run.
         coalesce_key: Option<String> = Scalar(Text), where {"minLength": 1, "maxLength": limits::IDEMPOTENCY_KEY_BYTES_MAX};
         /// Instead, the message replaces the one with its `coalesce_key` that is not due yet, and is due after this time.
         debounce_ms: Option<u64> = Quotable(Duration(DEBOUNCE_MS_MAX));

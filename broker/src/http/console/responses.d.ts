@@ -556,7 +556,7 @@ export interface components {
             redrives: number;
             /**
              * Format: uint64
-             * @description If a debounce has replaced it, the offset of the newest message of its series.
+             * @description If a newer message with its coalesce key has replaced it, the offset of the one that runs in its place.
              */
             replaced_by: Int | null;
             /** @description The result that came with the ack which finished it last. Null if there is none. */
@@ -935,7 +935,7 @@ export interface components {
             purged: Int;
             /**
              * Format: uint64
-             * @description Replaced by a newer debounced message before they were due.
+             * @description Replaced by a newer message with the same coalesce key.
              */
             replaced: Int;
             /**
@@ -1116,7 +1116,7 @@ export interface components {
             finished: boolean;
             /** Format: date-time */
             finished_at: string | null;
-            /** @description Null, like `topic` and `offset`, if no message has the ID or the key. After a debounce, that of the replacement. */
+            /** @description Null, like `topic` and `offset`, if no message has the ID or the key. If it was replaced, that of the replacement. */
             id: string | null;
             /** Format: uint64 */
             offset: Int | null;

@@ -1,5 +1,5 @@
 //! Looks one message up by its ID or its idempotency key, and waits until it is finished. Neither needs a scan: an ID
-//! holds the offset, and a key leads to it through its claim. A message that a debounce has replaced stands for its
+//! holds the offset, and a key leads to it through its claim. A message that has been replaced stands for its
 //! replacement. Cancel-safe.
 //!
 //! Each look ends with an ordinary command, which in a cluster confirms that this broker still leads.
@@ -178,7 +178,8 @@ async fn look(
             };
             return Ok((None, watch));
         };
-        let offset = queue.replacement_of(topic, offset).unwrap_or(offset);
+        let replacement = queue.replacement_in(topic, lookup.subscription.as_deref(), offset);
+        let offset = replacement.unwrap_or(offset);
         let named = (MessageId::new(&store_id, topic, offset), (topic, offset));
         let found = locate(queue, &reader, lookup.subscription, named, now)?;
         Ok((Some(found), waiters.watch(Awaited::Finish(topic, offset))))
@@ -259,7 +260,7 @@ fn is_unfinished(explanation: &Explanation) -> bool {
     matches!(explanation.state, Some(Ready | Leased | Scheduled))
 }
 
-/// Returns whether a debounce may have replaced the message between the two steps of a look.
+/// Returns whether a newer job may have replaced the message between the two steps of a look.
 fn may_be_replaced(Found { explanation, .. }: &Found) -> bool {
     explanation.state == Some(MessageState::Acked)
         && matches!(explanation.outcome, None | Some(MessageOutcome::Replaced))

@@ -9,7 +9,7 @@ use crate::values::duration;
 
 #[derive(Clone, Debug, Default, Args)]
 pub struct CoalesceArgs {
-    /// Store a message only if no other with this key is waiting to start. At most 200 bytes.
+    /// Merge the waiting messages that have this key, and run them one at a time. At most 200 bytes.
     #[arg(long, value_name = "KEY", conflicts_with = "unique")]
     pub coalesce_key: Option<String>,
     /// Instead, replace the message with the same coalesce key that is not due yet, and deliver after this quiet time.

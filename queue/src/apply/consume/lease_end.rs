@@ -280,6 +280,7 @@ impl Queue {
             sub.schedule_retry(offset, retry, max_attempts, at.timestamp);
         }
         self.requeue_redriven(ended.sub, offset);
+        self.note_sibling_waiting(ended.sub, offset);
         self.wake(ended.sub);
     }
 

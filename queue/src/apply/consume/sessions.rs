@@ -410,13 +410,13 @@ impl Queue {
             .sessions
             .get(&id)
             .is_some_and(|session| session.subscription == sub_id);
-        let mut lost = Vec::new();
+        let (mut lost, mut yielded) = (Vec::new(), 0);
         for range in ranges {
             let (first, end) = (range.offset.0, range.offset.0 + u64::from(range.count));
             self.settle_proposal(sub_id, first, range.delivery.0);
             if known {
                 let run = run_of(first, end, id, range.delivery.0);
-                self.lease_range(at.timestamp, sub_id, run, &mut lost);
+                yielded += self.lease_range(at.timestamp, sub_id, run, &mut lost);
             } else {
                 lost.extend(names(&run_of(first, end, id, range.delivery.0)));
             }
@@ -428,7 +428,9 @@ impl Queue {
             if !known {
                 reason = LostReason::LeaseExpired;
             }
-            self.counters.lost(reason, lost.len() as u64);
+            if lost.len() > yielded {
+                self.counters.lost(reason, (lost.len() - yielded) as u64);
+            }
             out.push(Effect::LeasesLost {
                 session: id,
                 leases: lost,
@@ -464,8 +466,43 @@ impl Queue {
         }
     }
 
-    /// Grants the leases of `run`, and adds those that cannot be granted to `lost`.
+    /// Grants the leases of `run`, and adds those that cannot be granted to `lost`. Returns how many of those have yielded
+    /// to another job with their coalesce key.
     pub(super) fn lease_range(
+        &mut self,
+        timestamp: Timestamp,
+        sub_id: SubscriptionId,
+        run: LeaseRun,
+        lost: &mut Vec<LeaseName>,
+    ) -> usize {
+        // Delays may have ended just before this record.
+        self.settle_siblings();
+        let (mut first, mut yielded) = (run.first, 0);
+        let part = |first, end| LeaseRun { first, end, ..run };
+        while let Some(offset) = self.next_coalesced(sub_id, first..run.end) {
+            if first < offset {
+                self.grant_run(timestamp, sub_id, part(first, offset), lost);
+            }
+            first = offset + 1;
+            if self.yield_to_sibling(sub_id, offset) {
+                lost.extend(names(&part(offset, first)));
+                yielded += 1;
+                continue;
+            }
+            let lost_before = lost.len();
+            self.grant_run(timestamp, sub_id, part(offset, first), lost);
+            if lost.len() == lost_before {
+                self.note_sibling_lease(sub_id, offset);
+            }
+        }
+        if first < run.end || first == run.first {
+            self.grant_run(timestamp, sub_id, part(first, run.end), lost);
+        }
+        yielded
+    }
+
+    /// Like `lease_range`, without regard to coalesce keys.
+    fn grant_run(
         &mut self,
         timestamp: Timestamp,
         sub_id: SubscriptionId,

@@ -17,6 +17,7 @@ use crate::state::dirty;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
 use crate::state::subscription::redelivery::Retry;
+use crate::state::subscription::siblings::Sibling;
 use crate::state::topic::{Overrides, ReferenceSize, Topic};
 use crate::state::volatile::journal::JournalEvent;
 use crate::state::volatile::timers::Timer;
@@ -212,6 +213,7 @@ impl Queue {
             Some(newer) if newer != (dead, Offset(offset)) => sub.dead.insert_new(source, newer),
             Some(_) => {
                 sub.history.reports.drop_fatal_stack(source);
+                sub.siblings.dead.remove(source);
                 if let Some(lanes) = &mut sub.lanes {
                     lanes.forget_death(source);
                     self.scheduler.runnable.insert(sub.id);
@@ -455,6 +457,9 @@ impl Queue {
         sub.history.note_reopened();
         sub.closed.remove(offset);
         sub.foreign.remove(offset);
+        if let Some(key) = sub.siblings.dead.get(offset).map(|key| *key) {
+            sub.siblings.add(offset, Sibling::exempt(key, at.timestamp));
+        }
         let source = sub.topic;
         if is_accounting && let Some(topic) = self.topics.get_mut(&source) {
             sub.arrivals.insert(offset, at.timestamp);
@@ -512,7 +517,12 @@ impl Queue {
             sub.spared.insert(topic.next);
             self.dirty.mark(dirty::spared(sub.id, 0));
         }
+        let copy = self
+            .topics
+            .get(&letter.source)
+            .map_or(0, |topic| topic.next);
         self.append_alias(at, letter.source, letter.body, size, letter.overrides);
+        self.pass_on_coalesce_key(letter, copy);
     }
 
     /// Appends a new message to a topic that refers to an existing body.

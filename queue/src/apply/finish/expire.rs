@@ -318,7 +318,7 @@ impl Queue {
         {
             return;
         }
-        if !self.drop_if_expired(id, offset, reason) {
+        if !self.replace_expired(id, offset) && !self.drop_if_expired(id, offset, reason) {
             self.dead_letter_waiting(at, id, offset, reason);
         }
     }

@@ -189,7 +189,7 @@ impl Queue {
     }
 
     /// Finishes a message that is neither finished nor leased.
-    fn skip_message(&mut self, id: SubscriptionId, offset: u64, cause: Cause) {
+    pub(in crate::apply) fn skip_message(&mut self, id: SubscriptionId, offset: u64, cause: Cause) {
         self.forget_retries(id, offset, offset + 1);
         self.finish(id, offset..offset + 1, cause);
         self.wake(id);
@@ -224,9 +224,18 @@ impl Queue {
         self.return_message(at, id, offset, (body, size), retry);
     }
 
+    /// Applies an operator's due time for a waiting message.
+    fn set_due(&mut self, id: SubscriptionId, offset: u64, due: Timestamp) {
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.siblings.note_rescheduling(offset);
+        }
+        self.move_due(id, offset, due);
+        self.note_sibling_waiting(id, offset);
+    }
+
     /// Gives a waiting message a retry entry with this due time. The entry takes precedence over the topic's delay, and
     /// hides the message from the cursor.
-    fn set_due(&mut self, id: SubscriptionId, offset: u64, due: Timestamp) {
+    pub(in crate::apply) fn move_due(&mut self, id: SubscriptionId, offset: u64, due: Timestamp) {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -316,6 +325,9 @@ impl Queue {
         }
         if let Err(error) = destination {
             return Outcome::Error(error);
+        }
+        if let Some(letter) = self.dead_letter_at(dead, letter).map(|it| it.into_owned()) {
+            self.pass_on_coalesce_key(&letter, copy);
         }
         self.withdraw(dead, letter.0, Cause::Skipped, out);
         self.counters.redriven += 1;

@@ -78,6 +78,7 @@ impl Queue {
         messages: impl Iterator<Item = (u32, MessageView<'a>)>,
         check: &KeyCheck,
     ) -> Vec<Placed<'a>> {
+        let level = self.rule_level();
         let Some(topic) = self.topics.get_mut(&id) else {
             return Vec::new();
         };
@@ -89,8 +90,8 @@ impl Queue {
         };
         let mut known = check.repeats.iter().peekable();
         let (mut placed, mut batch, mut next) = (Vec::new(), Batch::default(), topic.next);
-        let (base, mut recent_claims, mut has_coalescing) =
-            (next, RecentClaims::new(recent), false);
+        let (base, mut has_coalescing) = (next, false);
+        let mut recent_claims = RecentClaims::new(recent, at.timestamp, level);
         for (index, message) in messages {
             while known.next_if(|(at, _)| *at < index).is_some() {}
             let found = known.next_if(|(at, _)| *at == index);
@@ -129,13 +130,11 @@ impl Queue {
             });
             if claimant.is_none() {
                 batch.add(&message);
-                if let Some(coalescing) = coalescing {
-                    recent_claims.insert(coalescing.key, next, message);
-                }
+                recent_claims.insert(topic, (next, message), coalescing);
                 next += 1;
             }
         }
-        let new = (next - base) as u32;
+        let (new, has_stretches) = ((next - base) as u32, topic.coalesced.has_stretches());
         self.counters.key_repeats += placed.len() as u64 - u64::from(new);
         if new > 0 {
             // Admission has checked the limit, so this only makes room among the finished messages.
@@ -146,7 +145,7 @@ impl Queue {
             });
             self.counters.published += u64::from(new);
         }
-        if has_coalescing {
+        if has_coalescing || has_stretches {
             self.claim_coalesce_keys(id, base, &placed);
         }
         if new > 0 || has_coalescing {

@@ -1,7 +1,7 @@
 //! Applies coalesce keys: stores their claims, and lets a debounced message replace the one before it.
 //!
-//! Only a message that is not due yet is replaced. It cannot have started, and one that is due keeps its place in line.
-//! If it lost that place to each newer message, a backlog would postpone the run for ever.
+//! A debounce replaces only a message that is not due yet, and does so for the whole topic. From `Level::Tasks` on, the
+//! new one must also cover its demands, and each subscription merges the jobs that are due (`consume/siblings.rs`).
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,17 @@ use millpond_protocol::message::MessageView;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use super::claims::Placed;
+use crate::admit::demands::{DUE_SLACK_MS_MAX, Demands, NO_STRETCH};
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
 use crate::state::topic::Topic;
+use crate::state::topic::coalesced::{Origin, Terms};
+use crate::state::volatile::sibling_events::SiblingEvent;
+
+/// The number of series that a lookup follows. A job passes from one to another when a debounce or a wait ends.
+const SERIES_FOLLOWED_MAX: usize = 16;
 
 /// Finds the repeats that admission could not see, because their claimants were not stored yet. Those are delivered
 /// only after they are applied, which is after the admission of the repeat.
@@ -22,16 +29,38 @@ pub(super) struct RecentClaims<'a> {
     from: u64,
     /// The last message of this batch that is stored with each key.
     in_batch: BTreeMap<&'a [u8], (u64, MessageView<'a>)>,
+    /// The same for each ordering key, once there is a message that another could repeat.
+    last_in_order: BTreeMap<&'a [u8], u64>,
+    now: Timestamp,
+    level: Level,
 }
 
 impl<'a> RecentClaims<'a> {
-    pub fn new(from: u64) -> Self {
-        let in_batch = BTreeMap::new();
-        Self { from, in_batch }
+    pub fn new(from: u64, now: Timestamp, level: Level) -> Self {
+        Self {
+            from,
+            in_batch: BTreeMap::new(),
+            last_in_order: BTreeMap::new(),
+            now,
+            level,
+        }
     }
 
-    pub fn insert(&mut self, key: &'a [u8], offset: u64, message: MessageView<'a>) {
-        self.in_batch.insert(key, (offset, message));
+    /// Notes a message of this batch that is stored.
+    pub fn insert(
+        &mut self,
+        topic: &Topic,
+        (offset, message): (u64, MessageView<'a>),
+        coalescing: Option<Coalescing<'a>>,
+    ) {
+        if let Some(coalescing) = coalescing {
+            self.in_batch.insert(coalescing.key, (offset, message));
+        }
+        if (!self.in_batch.is_empty() || topic.coalesced.has_stretches())
+            && !message.key().is_empty()
+        {
+            self.last_in_order.insert(message.key(), offset);
+        }
     }
 
     /// Returns the offset of the message of which this one is a repeat.
@@ -52,9 +81,49 @@ impl<'a> RecentClaims<'a> {
             sub.is_queue() && earlier.map_or(sub.rules.filter.is_none(), |it| sub.wants(it))
         };
         let subs = topic.subscriptions.values();
-        let mut subs = subs.filter_map(|id| subscriptions.get(id));
-        (offset >= self.from && subs.all(|sub| gets_earlier(sub) || !sub.wants(message)))
-            .then_some(offset)
+        let subs = subs.filter_map(|id| subscriptions.get(id));
+        let mut recipients = subs.filter(|sub| sub.wants(message));
+        if offset < self.from || !recipients.clone().all(gets_earlier) {
+            return None;
+        }
+        if self.level < Level::Tasks {
+            return Some(offset);
+        }
+        let (job, send) = self.demands(topic, (offset, earlier), message)?;
+        let is_covered = match topic.subscriptions.is_empty() {
+            true => job.cover(&send, None, offset),
+            false => recipients.all(|sub| job.cover(&send, Some(sub), offset)),
+        };
+        is_covered.then_some(offset)
+    }
+
+    /// Returns the demands of a claimant and of a later message, if both are due at the same time. `earlier` is the
+    /// claimant if it is in this batch.
+    fn demands(
+        &self,
+        topic: &Topic,
+        (offset, earlier): (u64, Option<&MessageView<'_>>),
+        message: &MessageView<'_>,
+    ) -> Option<(Demands, Demands)> {
+        let mut job = match earlier {
+            Some(earlier) => Demands::of_send(topic, earlier, self.now)?,
+            None => Demands::of_stored(topic, offset)?,
+        };
+        let mut send = Demands::of_send(topic, message, self.now)?;
+        // The topic does not know this batch's messages yet.
+        if earlier.is_some_and(|it| !it.key().is_empty()) {
+            job.terms.stretch = offset;
+        }
+        if let Some(last) = self.last_in_order.get(message.key()) {
+            send.terms.stretch = if *last == offset {
+                job.terms.stretch
+            } else {
+                NO_STRETCH
+            };
+        }
+        // A later message of the group may postpone a debounced one, even if that has no delay.
+        let is_fixed = job.terms.origin == Origin::Plain;
+        (is_fixed && job.are_due_with(&send, self.now)).then_some((job, send))
     }
 }
 
@@ -63,15 +132,93 @@ impl Queue {
     #[must_use]
     pub fn replacement_of(&self, id: TopicId, offset: Offset) -> Option<Offset> {
         let claims = &self.topics.get(&id)?.claims;
-        claims.replacement_of(offset.0).map(Offset)
+        claims.replacement_of(None, offset.0).map(Offset)
+    }
+
+    /// Returns the message that runs in place of a replaced one in the named subscription. Without a name, that is the
+    /// topic's only queue subscription, if it has one.
+    #[must_use]
+    pub fn replacement_in(
+        &self,
+        id: TopicId,
+        subscription: Option<&str>,
+        offset: Offset,
+    ) -> Option<Offset> {
+        let topic = self.topics.get(&id)?;
+        let mut queues = self.subscriptions_of(topic).filter(|sub| sub.is_queue());
+        let sub = match subscription {
+            Some(name) => topic.subscriptions.get(name).copied(),
+            None => queues
+                .next()
+                .filter(|_| queues.next().is_none())
+                .map(|sub| sub.id),
+        };
+        // A replaced message is unfinished again if an operator has asked for that.
+        let sub = sub.and_then(|id| self.subscriptions.get(&id));
+        let next = |at: &u64| {
+            let in_sub = sub.filter(|sub| sub.is_finished(*at));
+            let in_sub = in_sub.and_then(|sub| topic.claims.replacement_of(Some(sub.id), *at));
+            in_sub.or_else(|| topic.claims.replacement_of(None, *at))
+        };
+        let newer = std::iter::successors(next(&offset.0), next);
+        newer.take(SERIES_FOLLOWED_MAX).last().map(Offset)
+    }
+
+    /// Remembers a replacement in a topic or in one of its subscriptions, for the lookups that come long after `due`.
+    pub(in crate::apply) fn note_replacement(
+        &mut self,
+        (id, sub): (TopicId, Option<SubscriptionId>),
+        old: u64,
+        new: u64,
+        due: Timestamp,
+    ) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            let window_ms = topic.rules.idempotency_window_or_default_ms();
+            let until = due.plus_ms(window_ms.max(topic.history_ms()));
+            topic.claims.note_replacement(sub, old, new, until);
+            self.arm_sweep(id, self.last);
+        }
+    }
+
+    /// Lets a message that has become due replace the one before it, in a topic without subscriptions.
+    pub(in crate::apply) fn replace_unclaimed(&mut self, id: TopicId, new: u64) {
+        let covered = self.topics.get(&id).and_then(|topic| {
+            let newer = Demands::of_stored(topic, new)?;
+            let old = newer.terms.previous?;
+            let is_due = |at| topic.is_unhandled(at) && !topic.delays.contains(at);
+            let is_covered = newer.cover(&Demands::of_stored(topic, old)?, None, old);
+            (is_covered && is_due(old) && is_due(new)).then_some(old)
+        });
+        if let Some(old) = covered {
+            self.replace_in_topic(id, old, new, self.last);
+        }
     }
 
     /// Claims the coalesce keys of the messages that a batch has just appended from `base` on.
     pub(super) fn claim_coalesce_keys(&mut self, id: TopicId, base: u64, placed: &[Placed<'_>]) {
-        for one in placed.iter().filter(|one| !one.is_repeat) {
+        let keeps_terms = self.has_level(Level::Tasks);
+        for one in placed {
+            if one.is_repeat {
+                self.postpone_for(id, one);
+                continue;
+            }
+            let Some(topic) = self.topics.get_mut(&id) else {
+                return;
+            };
+            if keeps_terms {
+                topic.note_terms(one.offset, &one.message, self.last);
+            }
             let Some(coalescing) = one.message.coalescing() else {
                 continue;
             };
+            if keeps_terms {
+                let previous = topic.claims.coalescing(coalescing.key).map(|it| it.offset);
+                topic.coalesced.set_previous(one.offset, previous);
+                if one.message.delay_ms() == 0 {
+                    self.sibling_events
+                        .push_back(SiblingEvent::Due(id, one.offset));
+                }
+            }
             let deadline = match coalescing.debounce_max_ms {
                 Some(max_ms) => self.debounce(id, base, one, coalescing.key, max_ms),
                 None => self.last.plus_ms(one.message.full_delay_ms()),
@@ -81,6 +228,24 @@ impl Queue {
                 let claims = &mut topic.claims;
                 claims.claim_coalescing(coalescing.key, one.offset, deadline, overtime_ms);
             }
+        }
+    }
+
+    /// Moves the due time of a delayed job to that of its repeat, if that is slightly later.
+    fn postpone_for(&mut self, id: TopicId, repeat: &Placed<'_>) {
+        let wanted = self.last.plus_ms(repeat.message.full_delay_ms());
+        // A resend with an idempotency key is a repeat too, however late it comes.
+        let is_close = |terms: Terms| {
+            terms.origin == Origin::Plain && wanted <= terms.due.plus_ms(2 * DUE_SLACK_MS_MAX)
+        };
+        if let Some(topic) = self.topics.get(&id)
+            && topic.coalesced.get(repeat.offset).is_some_and(is_close)
+            && topic
+                .delays
+                .get(repeat.offset)
+                .is_some_and(|due| (self.last..wanted).contains(&due))
+        {
+            self.move_delay(id, repeat.offset, wanted);
         }
     }
 
@@ -100,21 +265,14 @@ impl Queue {
             // A message of the same batch cannot have started either, even if it has no delay.
             let is_delayed = topic.delays.get(claim.offset).is_some_and(|due| due > now);
             let is_pending = is_delayed || (base..new.offset).contains(&claim.offset);
-            (is_pending && self.may_replace(topic, claim.offset, &new.message)).then_some(claim)
+            (is_pending && self.may_replace(topic, claim.offset, new)).then_some(claim)
         });
         if let Some(earlier) = earlier {
             // An operator may have postponed it beyond its deadline. The longest wait then starts again.
             if earlier.deadline() > now {
                 deadline = deadline.min(earlier.deadline());
             }
-            self.end_delayed(id, earlier.offset, Cause::Replaced);
-            if let Some(topic) = self.topics.get_mut(&id) {
-                let window_ms = topic.rules.idempotency_window_or_default_ms();
-                let until = deadline.plus_ms(window_ms.max(topic.history_ms()));
-                topic
-                    .claims
-                    .note_replacement(earlier.offset, new.offset, until);
-            }
+            self.replace_in_topic(id, earlier.offset, new.offset, deadline);
         }
         if deadline < now.plus_ms(new.message.full_delay_ms()) {
             self.move_delay(id, new.offset, deadline);
@@ -122,10 +280,28 @@ impl Queue {
         deadline
     }
 
-    /// Returns whether no subscription has started a message, and each that awaits it gets `new` instead.
-    fn may_replace(&self, topic: &Topic, offset: u64, new: &MessageView<'_>) -> bool {
+    /// Replaces a message that has not started, for all present and future subscriptions.
+    fn replace_in_topic(&mut self, id: TopicId, old: u64, new: u64, due: Timestamp) {
+        if let Some(topic) = self.topics.get_mut(&id)
+            && let Some(terms) = topic.coalesced.get(old)
+        {
+            topic.coalesced.set_previous(new, terms.previous);
+        }
+        self.end_delayed(id, old, Cause::Replaced);
+        self.note_replacement((id, None), old, new, due);
+    }
+
+    /// Returns whether no subscription has started a message, and each that awaits it gets as much from `new` instead.
+    fn may_replace(&self, topic: &Topic, offset: u64, new: &Placed<'_>) -> bool {
+        // Nothing is known of a message that was stored below `Level::Tasks`.
+        let both = Demands::of_stored(topic, offset).zip(Demands::of_stored(topic, new.offset));
+        let covers = |sub: Option<&Subscription>| {
+            both.is_none_or(|(old, new)| {
+                old.terms.origin == Origin::Debounced && new.cover(&old, sub, offset)
+            })
+        };
         if topic.subscriptions.is_empty() {
-            return topic.is_unhandled(offset);
+            return topic.is_unhandled(offset) && covers(None);
         }
         let mut queues = self.subscriptions_of(topic).filter(|sub| sub.is_queue());
         // The ledger shows whether an operator has run or ended it, unless a stream subscription may have handled it.
@@ -136,7 +312,7 @@ impl Queue {
             true => is_untouched && sub.rules.filter.is_some() || !sub.is_addressed(offset),
             false => {
                 is_awaited = true;
-                sub.awaits_first_delivery(offset) && sub.wants(new)
+                sub.awaits_first_delivery(offset) && sub.wants(&new.message) && covers(Some(sub))
             }
         };
         queues.all(agrees) && is_awaited

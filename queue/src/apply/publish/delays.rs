@@ -14,6 +14,7 @@ use crate::queue::Queue;
 use crate::record::{LeaseRange, Record};
 use crate::state::subscription::lanes::Stage;
 use crate::state::topic::delays::Delays;
+use crate::state::volatile::sibling_events::SiblingEvent;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
@@ -108,6 +109,9 @@ impl Queue {
         for &(due, offset) in &ready {
             if keeps_due_times && topic.retains(offset) {
                 topic.delays.ended.insert(offset, due);
+            }
+            if topic.coalesced.offsets().contains(offset) {
+                self.sibling_events.push_back(SiblingEvent::Due(id, offset));
             }
         }
         if let Some(head) = topic.delays.head() {

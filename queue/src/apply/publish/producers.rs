@@ -398,7 +398,12 @@ impl Queue {
         messages: &[u8],
     ) -> u64 {
         let fresh = || views(messages).skip(batch.duplicates as usize);
-        self.append_views(at, id, new, batch, fresh)
+        let base = self.append_views(at, id, new, batch, fresh);
+        let topic = self.topics.get_mut(&id);
+        if let Some(topic) = topic.filter(|topic| topic.coalesced.has_stretches()) {
+            fresh().for_each(|message| topic.end_stretch(&message));
+        }
+        base
     }
 
     /// Appends the `new` messages that `fresh` returns and `batch` has counted, and returns the first offset.

@@ -39,6 +39,7 @@ impl Dispatcher<'_> {
             };
             let proposed = self.sub.dispatch.proposed_until(offset);
             at = proposed.unwrap_or_else(|| self.expired_until(offset));
+            at = at.max(offset + u64::from(self.is_withheld(offset)));
             if at == offset {
                 push(ranges, self.first_delivery_range(offset, offset + 1, false));
                 left -= 1;
@@ -83,8 +84,10 @@ impl Dispatcher<'_> {
             };
             let is_unfinished =
                 (start..self.sorted_end).contains(&offset) && !self.sub.is_finished(offset);
-            let is_available =
-                is_unfinished && !self.sub.retries.contains(offset) && !self.is_expired(offset);
+            let is_available = is_unfinished
+                && !self.sub.retries.contains(offset)
+                && !self.is_expired(offset)
+                && !self.is_withheld(offset);
             if is_available && self.sub.dispatch.proposed_until(offset).is_none() {
                 push(ranges, self.first_delivery_range(offset, offset + 1, false));
                 left -= 1;
@@ -123,9 +126,13 @@ impl Dispatcher<'_> {
 
     /// Returns the end of the range from `at`, at most `end`, that the cursor can deliver.
     fn available_end(&self, at: u64, end: u64) -> u64 {
-        if self.is_expired(at) {
+        if self.is_expired(at) || self.is_withheld(at) {
             return at;
         }
+        let end = match self.sub.dispatch.stopping.has_coalesce_keys() {
+            true => self.topic.coalesced.next_in(at + 1..end).unwrap_or(end),
+            false => end,
+        };
         // A message with its own TTL must be checked individually, so the range stops before it.
         let mut with_overrides = self.topic.overrides.range(at..end);
         let own_ttl = with_overrides.find(|(_, overrides)| overrides.expires_at.is_some());

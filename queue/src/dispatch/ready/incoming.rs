@@ -62,6 +62,7 @@ impl Dispatcher<'_> {
             && expirations.all(|at| at > self.now)
             && sub.outages().next().is_none()
             && !sub.dispatch.awaits_fewer_retries
+            && !sub.dispatch.stopping.has_coalesce_keys()
             && !self.are_tables_full
     }
 

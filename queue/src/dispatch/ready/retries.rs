@@ -135,6 +135,7 @@ impl Dispatcher<'_> {
             && self.sub.dispatch.proposed_until(offset).is_none()
             && !self.is_retry_expired(offset)
             && !self.sub.is_key_stopping(offset)
+            && !self.is_withheld(offset)
     }
 
     /// Returns whether a retry has expired or the topic's limit is about to evict it. A redriven message has an age of

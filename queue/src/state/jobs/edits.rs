@@ -1,4 +1,4 @@
-//! The delayed messages that an operator has cancelled for a whole topic, or that a debounce has replaced.
+//! The delayed messages that an operator has cancelled for a whole topic, or that newer ones have replaced there.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -25,7 +25,7 @@ pub enum Cause {
     Skipped,
     /// The offset holds no message for this subscription, so it does not count as having entered.
     NotAddressed,
-    /// By a newer debounced message. Only from `Level::Causes` on.
+    /// By a newer message with its coalesce key. Only from `Level::Causes` on.
     Replaced,
 }
 

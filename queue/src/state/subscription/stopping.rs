@@ -1,7 +1,7 @@
 //! The handlers whose message was cancelled, and that have yet to stop. Volatile.
 //!
-//! A worker learns of a cancel only at its next renewal. Such a handler keeps its ordered key, and its place under its
-//! task's `max_in_flight`, until the worker settles the cancelled lease or stops renewing it, and at most
+//! A worker learns of a cancel only at its next renewal. Such a handler keeps its ordered key, its coalesce key, and its
+//! place under its task's `max_in_flight`, until the worker settles the cancelled lease or stops renewing it, and at most
 //! [`HANDLER_STOP_MS_MAX`] beyond the lease's deadline.
 
 use std::collections::BTreeMap;
@@ -13,6 +13,8 @@ use super::Subscription;
 use super::takes::TakeScope;
 use super::tasks::TaskId;
 use crate::record::{KeyHash, Settlement};
+use crate::state::topic::Topic;
+use crate::state::topic::coalesced::KeyDigest;
 
 /// How long a cancelled handler may keep its key. The libraries give up on a handler after half of this.
 const HANDLER_STOP_MS_MAX: u64 = 60_000;
@@ -22,6 +24,7 @@ const STOPPING_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub struct StoppingHandlers {
     keys: BTreeMap<KeyHash, Handler>,
+    coalesce_keys: BTreeMap<KeyDigest, Handler>,
     /// By task and offset.
     places: BTreeMap<(TaskId, u64), Handler>,
 }
@@ -38,6 +41,7 @@ impl StoppingHandlers {
     /// Notes a settlement. A renewal shows that the handler still runs, and any other that it has stopped.
     pub fn note(&mut self, lease: LeaseName, settlement: &Settlement, now: Timestamp) {
         let all = self.keys.values_mut().chain(self.places.values_mut());
+        let all = all.chain(self.coalesce_keys.values_mut());
         for handler in all.filter(|handler| handler.lease == lease) {
             handler.until = match settlement {
                 Settlement::Extend { lease_ms } => now
@@ -52,8 +56,15 @@ impl StoppingHandlers {
     pub fn expire(&mut self, now: Timestamp) -> Option<Timestamp> {
         self.keys.retain(|_, handler| handler.until > now);
         self.places.retain(|_, handler| handler.until > now);
+        self.coalesce_keys.retain(|_, handler| handler.until > now);
         let all = self.keys.values().chain(self.places.values());
+        let all = all.chain(self.coalesce_keys.values());
         all.map(|handler| handler.until).min()
+    }
+
+    /// Returns whether a coalesce key was withheld at the last call of `expire`, or has been since.
+    pub fn has_coalesce_keys(&self) -> bool {
+        !self.coalesce_keys.is_empty()
     }
 
     /// Returns the number of a task's places that are withheld at `now`.
@@ -79,7 +90,7 @@ impl StoppingHandlers {
 }
 
 impl Subscription {
-    /// Withholds the ordered key and the place of a message that is about to be cancelled, if a worker runs it.
+    /// Withholds the keys and the place of a message that is about to be cancelled, if a worker runs it.
     pub fn await_handler(&mut self, offset: u64) {
         if let Some(run) = self.leases.get(offset)
             && let Some((take, term)) = self.leases.take_of(run).zip(run.term)
@@ -95,7 +106,18 @@ impl Subscription {
                 .task(offset)
                 .is_some_and(|it| it.max_in_flight().is_some());
             let (key, task) = (self.ordered_key(offset), self.task_id(offset));
-            let StoppingHandlers { keys, places } = &mut self.dispatch.stopping;
+            let StoppingHandlers {
+                keys,
+                coalesce_keys,
+                places,
+            } = &mut self.dispatch.stopping;
+            if let Some(job) = self
+                .siblings
+                .get(offset)
+                .filter(|_| coalesce_keys.len() < STOPPING_MAX)
+            {
+                coalesce_keys.insert(job.key, handler);
+            }
             if let Some(key) = key.filter(|_| keys.len() < STOPPING_MAX) {
                 keys.insert(key, handler);
             }
@@ -118,6 +140,13 @@ impl Subscription {
             && self
                 .ordered_key(offset)
                 .is_some_and(|key| stopping.contains_key(&key))
+    }
+
+    /// Returns whether a cancelled handler has this message's coalesce key at `now`.
+    pub fn is_coalesce_key_stopping(&self, offset: u64, topic: &Topic, now: Timestamp) -> bool {
+        let stopping = &self.dispatch.stopping.coalesce_keys;
+        let handler = || stopping.get(&self.coalesce_key(offset, topic)?);
+        !stopping.is_empty() && handler().is_some_and(|handler| handler.until > now)
     }
 
     fn ordered_key(&self, offset: u64) -> Option<KeyHash> {

@@ -65,7 +65,7 @@ class TaskOptions(TypedDict, total=False):
     idempotency_key: str | None
     unique: bool | None
     coalesce_key: str | None
-    """While a message with this key waits and has not started, the send is a duplicate of it."""
+    """Jobs with this key merge while they wait, and run one at a time. A run follows each send."""
     debounce: Duration | None
     """Instead, replaces the message with this `coalesce_key` that is not due yet, and is due after this quiet time."""
     debounce_max: Duration | None

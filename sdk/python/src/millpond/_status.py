@@ -20,7 +20,7 @@ class JobStatus:
     """`removed` means expired, purged, filtered or skipped. A `forgotten` job is finished, but its history is gone."""
     finished: bool
     id: str | None
-    """None if no job has the ID or the key. After a debounce, that of the replacement."""
+    """None if no job has the ID or the key. If it was replaced, that of the replacement."""
     failures: int
     error: str | None
     """The start of the last failure's text."""

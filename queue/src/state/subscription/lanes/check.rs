@@ -74,7 +74,7 @@ impl Subscription {
         let due = self.retries.get(offset).and_then(|retry| retry.due());
         let is_right = match due {
             _ if self.leases.get(offset).is_some() => member.stage() == Stage::Leased,
-            Some(due) if self.retries.isolated().contains((due, offset)) => {
+            Some(due) if self.retries.is_set_apart((due, offset)) => {
                 member.stage() == Stage::Isolated
             }
             Some(due) if member.stage() == Stage::Backoff => {

@@ -222,7 +222,7 @@ impl Subscription {
     fn retry_stage(&mut self, offset: u64, now: Timestamp) -> Option<Stage> {
         let lanes = self.lanes.as_mut()?;
         let due = self.retries.get(offset)?.due()?;
-        Some(if self.retries.isolated().contains((due, offset)) {
+        Some(if self.retries.is_set_apart((due, offset)) {
             Stage::Isolated
         } else if due <= now {
             lanes.due_stage()

@@ -76,7 +76,8 @@ pub enum Stage {
     Delayed,
     /// A retry that has not been found due.
     Backoff,
-    /// A retry that must be delivered in isolation, which dispatch finds by another index.
+    /// A retry that must be delivered in isolation, which dispatch finds by another index, or a job that is held
+    /// for another with its coalesce key.
     Isolated,
     Leased,
     /// It is ready, but its task was held when dispatch reached it. See `dispatch/ready/lanes/aside.rs`.

@@ -1,6 +1,6 @@
 //! A subscription's retry entries, with their indexes.
 //!
-//! Invariants: a waiting entry is in exactly one of `due` and `isolated`, and a leased one in neither. `lost` lists the
+//! Invariants: a waiting entry is in exactly one of `due`, `isolated` and `held`, and a leased one in none. `lost` lists the
 //! entries whose last failure was a lost session. Every offset of the sweep is in `due`, with a time up to the cut-off.
 
 use std::borrow::Cow;
@@ -24,6 +24,7 @@ pub struct Retries {
     keys: OffsetSet,
     due: DueOrder,
     isolated: DueOrder,
+    held: DueOrder,
     lost: Table<u64, ()>,
     pub sweep: Sweep,
 }
@@ -44,16 +45,17 @@ impl Sweep {
     }
 }
 
-owns_tables!(Retries: entries, due, isolated, lost);
+owns_tables!(Retries: entries, due, isolated, held, lost);
 
 impl Retries {
-    /// Creates the owner's tables 0 to 3.
+    /// Creates the owner's tables 0 to 3, and 55.
     pub fn new(owner: Owner, store: &Store) -> Self {
         Self {
             entries: Table::new(TableId(owner, 0), store),
             keys: OffsetSet::default(),
             due: Table::new(TableId(owner, 1), store),
             isolated: Table::new(TableId(owner, 2), store),
+            held: Table::new(TableId(owner, 55), store),
             lost: Table::new(TableId(owner, 3), store),
             sweep: Sweep::default(),
         }
@@ -126,6 +128,19 @@ impl Retries {
         self.entries.insert_new(offset, retry);
     }
 
+    /// Hides an entry that is due from dispatch, until it is leased or taken.
+    pub fn hold(&mut self, offset: u64) {
+        if let Some(due) = self.get(offset).and_then(|retry| retry.due()) {
+            self.unschedule((due, offset), true);
+            self.held.insert_new((due, offset), ());
+        }
+    }
+
+    pub fn is_held(&self, offset: u64) -> bool {
+        let due = || self.get(offset)?.due();
+        !self.held.is_empty() && due().is_some_and(|due| self.held.contains((due, offset)))
+    }
+
     /// Removes and returns an entry.
     pub fn take(&mut self, offset: u64) -> Option<Box<Retry>> {
         let retry = self.entries.remove(offset)?;
@@ -168,7 +183,9 @@ impl Retries {
     /// Removes a waiting entry from its index. Usually that is known to be `due`, so no page is read.
     fn unschedule(&mut self, key: (Timestamp, u64), may_be_isolated: bool) {
         self.sweep.offsets.remove(key.1);
-        if !may_be_isolated || self.isolated.remove(key).is_none() {
+        if self.held.remove(key).is_none()
+            && (!may_be_isolated || self.isolated.remove(key).is_none())
+        {
             self.due.delete(key);
         }
     }
@@ -190,6 +207,7 @@ impl Retries {
         self.keys.clear();
         self.due.clear();
         self.isolated.clear();
+        self.held.clear();
         self.lost.clear();
         self.sweep = Sweep::default();
     }
@@ -218,12 +236,22 @@ impl Retries {
         &self.isolated
     }
 
-    /// Returns the number of waiting entries.
+    /// Returns the entries that are due, but wait for the run of another job with their coalesce key.
+    pub fn held(&self) -> &DueOrder {
+        &self.held
+    }
+
+    /// Returns the number of waiting entries that are not held.
     pub fn waiting(&self) -> u64 {
         self.due.len() + self.isolated.len()
     }
 
-    /// Returns the number of entries that are due.
+    /// Returns whether a waiting entry is in another index than `due`.
+    pub fn is_set_apart(&self, key: (Timestamp, u64)) -> bool {
+        self.isolated.contains(key) || self.held.contains(key)
+    }
+
+    /// Returns the number of entries that are due and not held.
     pub fn ready(&self, now: Timestamp) -> u64 {
         let until = ..=(now, u64::MAX);
         self.due.count(until) + self.isolated.count(until)
@@ -258,9 +286,9 @@ impl Retries {
             );
             lost += u64::from(retry.lost);
             if let Some(due) = retry.due() {
-                let [usual, isolated] =
-                    [&self.due, &self.isolated].map(|order| order.contains((due, offset)));
-                assert_ne!(usual, isolated, "a waiting entry is in one index");
+                let orders = [&self.due, &self.isolated, &self.held].into_iter();
+                let found = orders.filter(|order| order.contains((due, offset)));
+                assert_eq!(found.count(), 1, "a waiting entry is in one index");
                 waiting += 1;
             }
         }
@@ -273,7 +301,7 @@ impl Retries {
         }
         assert_eq!(
             (waiting, lost),
-            (self.waiting(), self.lost.len()),
+            (self.waiting() + self.held.len(), self.lost.len()),
             "the indexes have no other rows"
         );
     }

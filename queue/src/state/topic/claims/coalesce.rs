@@ -1,9 +1,10 @@
 //! The rows of a topic's claims that belong to coalesce keys. Their digests have other salts than those of other keys.
 //!
-//! Debounced messages that replace each other form a *series*, and each has a row under its offset. That of the first
-//! names the newest, and those of the others name the first. Two lookups thus lead from any of them to the newest.
+//! Messages that replace each other form a *series*, and each has a row under its offset. That of the first names the
+//! newest, and those of the others name the first. Two lookups thus lead from any of them to the newest. A series
+//! belongs to one subscription, or with `None` to the whole topic.
 
-use millpond_protocol::Timestamp;
+use millpond_protocol::{SubscriptionId, Timestamp};
 
 use super::{Claim, Claims, salted_digest};
 
@@ -32,8 +33,14 @@ impl Claims {
     }
 
     /// Remembers, at least until `expires_at`, that the message at `new` has replaced the one at `old`.
-    pub fn note_replacement(&mut self, old: u64, new: u64, expires_at: Timestamp) {
-        let first = self.link(old).unwrap_or(old).min(old);
+    pub fn note_replacement(
+        &mut self,
+        sub: Option<SubscriptionId>,
+        old: u64,
+        new: u64,
+        expires_at: Timestamp,
+    ) {
+        let first = self.link(sub, old).unwrap_or(old).min(old);
         for (from, offset) in [(old, first), (new, first), (first, new)] {
             let link = Claim {
                 offset,
@@ -41,29 +48,30 @@ impl Claims {
                 is_unique: false,
                 overtime_ms: 0,
             };
-            self.claim(self.link_digest(from), link, u64::MAX);
+            self.claim(self.link_digest(sub, from), link, u64::MAX);
         }
     }
 
     /// Returns the newest message of the series, if the one at `offset` was replaced and that is still known.
-    pub fn replacement_of(&self, offset: u64) -> Option<u64> {
-        let newest = match self.link(offset)? {
-            first if first < offset => self.link(first)?,
+    pub fn replacement_of(&self, sub: Option<SubscriptionId>, offset: u64) -> Option<u64> {
+        let newest = match self.link(sub, offset)? {
+            first if first < offset => self.link(sub, first)?,
             newest => newest,
         };
         (newest > offset).then_some(newest)
     }
 
-    fn link(&self, offset: u64) -> Option<u64> {
-        Some(self.get(self.link_digest(offset))?.offset)
+    fn link(&self, sub: Option<SubscriptionId>, offset: u64) -> Option<u64> {
+        Some(self.get(self.link_digest(sub, offset))?.offset)
     }
 
     fn key_digest(&self, key: &[u8]) -> u128 {
         salted_digest((self.salt.0, !self.salt.1), key)
     }
 
-    fn link_digest(&self, offset: u64) -> u128 {
-        salted_digest((!self.salt.0, self.salt.1), &offset.to_le_bytes())
+    fn link_digest(&self, sub: Option<SubscriptionId>, offset: u64) -> u128 {
+        let owner = sub.map_or(0, |id| (u64::from(id.0) + 1) << 32);
+        salted_digest((!self.salt.0, self.salt.1 ^ owner), &offset.to_le_bytes())
     }
 }
 

@@ -18,7 +18,7 @@ export const OUTCOMES = {
   dropped: { label: "Dropped", tone: "warn", phrase: "was dropped at the topic's limit" },
   purged: { label: "Purged", tone: "warn", phrase: "was purged" },
   skipped: { label: "Skipped", tone: "warn", phrase: "was skipped" },
-  replaced: { label: "Replaced", tone: "info", phrase: "was replaced by a newer debounced message" },
+  replaced: { label: "Replaced", tone: "info", phrase: "was replaced by a newer message with its coalesce key" },
 };
 
 /** @type {Record<string, string>} */

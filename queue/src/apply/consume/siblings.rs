@@ -1,0 +1,379 @@
+//! The rules for the jobs of one coalesce key in one subscription, which are *siblings*.
+//!
+//! 1. At most one is leased. The lease of another is refused, and that job is *held* until the run has ended.
+//! 2. A job that is due replaces the older waiting ones whose demands it covers. It takes over their backoff.
+//! 3. The oldest of those stays until its turn comes, and only then hands that turn over. If each newer job went to the
+//!    back of the line instead, a backlog would postpone the run for ever.
+//! 4. A success replaces the older jobs that have failed, and those that were due when it started.
+//!
+//! Dispatch knows none of this. It may propose a lease that these rules refuse, so deliveries wait for their records.
+//! Each step reads a bounded number of siblings. Beyond that bound jobs merge later or not at all, but rule 1 holds.
+
+use std::ops::Range;
+
+use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
+
+use crate::admit::demands::Demands;
+use crate::queue::Queue;
+use crate::state::dead_letter::DeadLetter;
+use crate::state::subscription::Subscription;
+use crate::state::subscription::lanes::Stage;
+use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::siblings::Sibling;
+use crate::state::topic::Topic;
+use crate::state::topic::coalesced::KeyDigest;
+use crate::state::volatile::sibling_events::SiblingEvent;
+
+// Replaying a log depends on these values.
+/// The number of siblings among which a job looks for those that it replaces, or for the one that replaces it.
+const COMPARED_MAX: usize = 32;
+/// The number of older siblings that a success examines.
+const SUPERSEDED_MAX: usize = 256;
+/// The number of held jobs that the end of a run releases. It is more than one, so that their priorities decide.
+const RELEASED_MAX: usize = 16;
+
+impl Queue {
+    /// Lets the siblings react to the changes so far.
+    pub(in crate::apply) fn settle_siblings(&mut self) {
+        while let Some(event) = self.sibling_events.pop_front() {
+            match event {
+                SiblingEvent::Due(topic, offset) => self.on_job_due(topic, offset),
+                SiblingEvent::Waiting(id, offset) => self.on_job_waiting(id, offset),
+                SiblingEvent::Acked(id, offset, job) => {
+                    self.supersede(id, offset, job);
+                    self.release_siblings(id, job.key);
+                }
+                SiblingEvent::Left(id, job) => self.release_siblings(id, job.key),
+            }
+        }
+    }
+
+    /// Returns the first of these messages that has a coalesce key.
+    pub(super) fn next_coalesced(&self, id: SubscriptionId, offsets: Range<u64>) -> Option<u64> {
+        let (sub, topic) = self.subscription_and_topic(id)?;
+        let listed = sub.siblings.next_in(offsets.clone());
+        listed
+            .into_iter()
+            .chain(topic.coalesced.next_in(offsets))
+            .min()
+    }
+
+    /// Holds or replaces a job whose lease is about to be granted, if its siblings require that. Returns whether it did.
+    pub(super) fn yield_to_sibling(&mut self, id: SubscriptionId, offset: u64) -> bool {
+        let now = self.last;
+        let Some((sub, topic)) = self.with_siblings(id) else {
+            return false;
+        };
+        let key = sub.coalesce_key(offset, topic);
+        let Some(key) = key.filter(|_| sub.is_due(offset, topic, now)) else {
+            return false;
+        };
+        let ready_at = sub.ready_since(offset, topic).map_or(now, |at| at.min(now));
+        let is_busy = sub.running_sibling(key).is_some();
+        let successor = sub.successor_of(offset, topic, now);
+        if !is_busy && successor.is_none() {
+            return false;
+        }
+        // As a retry, the job or its successor is delivered independently of its offset.
+        self.move_due(id, offset, ready_at);
+        if let Some(sub) = self.subscriptions.get_mut(&id).filter(|_| is_busy) {
+            sub.siblings.add(offset, Sibling::exempt(key, now));
+            sub.hold_sibling(offset, key);
+        }
+        if let Some(new) = successor {
+            self.hand_over(id, offset, new);
+        }
+        true
+    }
+
+    /// Notes a lease that has been granted.
+    pub(super) fn note_sibling_lease(&mut self, id: SubscriptionId, offset: u64) {
+        if let Some(sub) = self.subscriptions.get_mut(&id)
+            && let Some(topic) = self.topics.get(&sub.topic)
+            && let Some(key) = sub.coalesce_key(offset, topic)
+        {
+            sub.siblings.note_lease(offset, key, self.last);
+        }
+    }
+
+    /// Notes that a message waits with a new due time.
+    pub(in crate::apply) fn note_sibling_waiting(&mut self, id: SubscriptionId, offset: u64) {
+        let sub = self.subscriptions.get(&id);
+        if sub.is_some_and(|sub| sub.siblings.contains(offset)) {
+            let event = SiblingEvent::Waiting(id, offset);
+            self.sibling_events.push_back(event);
+        }
+    }
+
+    /// Notes that the unfinished ones among `offsets` are about to be finished.
+    pub(in crate::apply) fn note_siblings_finished(
+        &mut self,
+        id: SubscriptionId,
+        offsets: Range<u64>,
+        cause: Cause,
+    ) {
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        if cause == Cause::DeadLettered
+            && let Some(topic) = self.topics.get(&sub.topic)
+            && let Some(key) = sub.coalesce_key(offsets.start, topic)
+            && sub.dead.contains(offsets.start)
+        {
+            sub.siblings.dead.insert(offsets.start, key);
+        }
+        while let Some((offset, job)) = sub.siblings.pop_in(offsets.clone()) {
+            if sub.siblings.of_key(job.key, 0).next().is_some() {
+                self.sibling_events.push_back(match cause {
+                    Cause::Acked => SiblingEvent::Acked(id, offset, job),
+                    _ => SiblingEvent::Left(id, job),
+                });
+            }
+        }
+    }
+
+    /// Replaces a waiting job that has expired, if it only kept the place of a newer one. Returns whether it did.
+    pub(in crate::apply) fn replace_expired(&mut self, id: SubscriptionId, offset: u64) -> bool {
+        let both = self.with_siblings(id);
+        let successor = both.and_then(|(sub, topic)| sub.successor_of(offset, topic, self.last));
+        successor
+            .inspect(|new| self.replace_sibling(id, offset, *new))
+            .is_some()
+    }
+
+    /// Gives the copy of a dead letter the coalesce key of its message. Call it before the dead letter is removed.
+    pub(in crate::apply) fn pass_on_coalesce_key(&mut self, letter: &DeadLetter, copy: u64) {
+        if let Some(sub) = self.subscriptions.get(&letter.subscription_id)
+            && let Some(key) = sub.siblings.dead.get(letter.source_offset.0)
+            && let Some(topic) = self.topics.get_mut(&sub.topic)
+            && (topic.first..topic.next).contains(&copy)
+        {
+            topic.coalesced.insert_copy(copy, *key);
+        }
+    }
+
+    fn on_job_due(&mut self, id: TopicId, offset: u64) {
+        let Some(topic) = self.topics.get(&id) else {
+            return;
+        };
+        let Some(terms) = topic.coalesced.get(offset) else {
+            return;
+        };
+        let subs = Vec::from_iter(topic.subscriptions.values().copied());
+        if subs.is_empty() {
+            return self.replace_unclaimed(id, offset);
+        }
+        let job = Sibling::new(terms.key, self.last);
+        for id in subs {
+            let Some((sub, topic)) = self.with_siblings(id) else {
+                continue;
+            };
+            let is_new = |at: u64| {
+                sub.coalesce_key(at, topic) == Some(terms.key)
+                    && !sub.is_finished(at)
+                    && sub.leases.get(at).is_none()
+                    && !sub.retries.contains(at)
+                    && !topic.delays.contains(at)
+            };
+            if !is_new(offset) {
+                continue;
+            }
+            // The job before it may be older than the subscription. After a seek, it may also be a replayed one.
+            let previous = terms
+                .previous
+                .filter(|at| sub.delivery_base == 0 && is_new(*at));
+            if let Some(sub) = self.subscriptions.get_mut(&id) {
+                for offset in previous.into_iter().chain([offset]) {
+                    sub.siblings.add(offset, job);
+                }
+            }
+            self.replace_older(id, offset);
+        }
+    }
+
+    /// Applies rules 2 and 3 to a job that has become due.
+    fn replace_older(&mut self, id: SubscriptionId, new: u64) {
+        let Some((sub, topic)) = self.with_siblings(id) else {
+            return;
+        };
+        let Some(terms) = topic.coalesced.get(new) else {
+            return;
+        };
+        let older = sub.siblings.of_key(terms.key, 0).take_while(|at| *at < new);
+        let mut older = Vec::from_iter(older.take(COMPARED_MAX));
+        // An ordered key can have any number of siblings, of which only the last is next to the new one.
+        let last = older.last().copied();
+        older.extend(terms.previous.filter(|at| Some(*at) > last));
+        older.retain(|old| sub.may_replace(*old, new, topic, self.last));
+        let Some((&oldest, others)) = older.split_first() else {
+            return;
+        };
+        for old in others {
+            self.hand_over(id, *old, new);
+        }
+        let both = self.with_siblings(id);
+        if both.is_some_and(|(sub, topic)| !sub.keeps_place_for(oldest, new, topic)) {
+            self.hand_over(id, oldest, new);
+        }
+    }
+
+    fn on_job_waiting(&mut self, id: SubscriptionId, offset: u64) {
+        let Some((sub, topic)) = self.with_siblings(id) else {
+            return;
+        };
+        let Some(job) = sub.siblings.get(offset) else {
+            return;
+        };
+        if let Some(new) = sub.successor_of(offset, topic, self.last) {
+            self.hand_over(id, offset, new);
+        }
+        self.release_siblings(id, job.key);
+    }
+
+    /// Applies rule 4 after the success of `job`, which had the offset `new`.
+    fn supersede(&mut self, id: SubscriptionId, new: u64, job: Sibling) {
+        let Some((sub, topic)) = self.with_siblings(id) else {
+            return;
+        };
+        let has_same_place = |old| {
+            let both = Demands::of_stored(topic, new).zip(Demands::of_stored(topic, old));
+            both.is_some_and(|(new, old)| new.have_place_of(&old, Some(sub)))
+        };
+        let is_superseded = |old: &u64| {
+            let is_served =
+                |it: Sibling| it.may_merge && it.since < job.since && has_same_place(*old);
+            let other = sub.siblings.get(*old);
+            sub.leases.get(*old).is_none()
+                && other.is_some_and(|it| it.has_started || is_served(it))
+        };
+        let older = sub.siblings.of_key(job.key, 0).take_while(|at| *at < new);
+        for old in Vec::from_iter(older.take(SUPERSEDED_MAX).filter(is_superseded)) {
+            self.replace_sibling(id, old, new);
+        }
+    }
+
+    /// Replaces a waiting job. If it has a retry entry, the new one takes over its due time and its place among the retries.
+    fn hand_over(&mut self, id: SubscriptionId, old: u64, new: u64) {
+        let Some((sub, topic)) = self.subscription_and_topic(id) else {
+            return;
+        };
+        let due = sub.retries.get(old).and_then(|retry| retry.due());
+        let Some(due) = due.filter(|due| !sub.has_expired(new, topic, *due)) else {
+            return self.replace_sibling(id, old, new);
+        };
+        let held_for = sub.siblings.get(old).filter(|_| sub.retries.is_held(old));
+        let member = sub.lanes.as_ref().and_then(|lanes| lanes.members.get(old));
+        let ticket = member
+            .map(|it| it.stage())
+            .filter(|it| matches!(it, Stage::Due(_)));
+        self.replace_sibling(id, old, new);
+        self.move_due(id, new, due);
+        let Some(sub) = self.subscriptions.get_mut(&id) else {
+            return;
+        };
+        if let Some(job) = held_for {
+            sub.hold_sibling(new, job.key);
+        } else if let Some((stage, lanes)) = ticket.zip(sub.lanes.as_mut()) {
+            lanes.set_stage(new, stage);
+        }
+    }
+
+    fn replace_sibling(&mut self, id: SubscriptionId, old: u64, new: u64) {
+        self.skip_message(id, old, Cause::Replaced);
+        if let Some(topic) = self.subscriptions.get(&id).map(|sub| sub.topic) {
+            self.note_replacement((topic, Some(id)), old, new, self.last);
+        }
+    }
+
+    /// Makes the oldest held jobs of a key ready again, unless one of its jobs is running.
+    fn release_siblings(&mut self, id: SubscriptionId, key: KeyDigest) {
+        let sub = self.subscriptions.get_mut(&id);
+        let sub = sub.filter(|sub| !sub.is_being_emptied() && sub.running_sibling(key).is_none());
+        let held = sub.map(|sub| sub.siblings.pop_held(key, RELEASED_MAX));
+        for offset in held.into_iter().flatten() {
+            self.release_sibling(id, offset);
+        }
+    }
+
+    fn release_sibling(&mut self, id: SubscriptionId, offset: u64) {
+        let Some((sub, topic)) = self.subscription_and_topic(id) else {
+            return;
+        };
+        let retry = sub.retries.get(offset);
+        let Some(retry) = retry.filter(|_| sub.retries.is_held(offset)) else {
+            return;
+        };
+        if retry.delivery > 0 || retry.redrives() > 0 || topic.delays.contains(offset) {
+            let due = retry.due().unwrap_or(self.last);
+            return self.move_due(id, offset, due);
+        }
+        // Its entry only served to hold it. Without one, it is an untried job at its own offset again.
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.retries.take(offset);
+            sub.mark_ready(offset, offset + 1, &mut self.dirty);
+            if let Some(lanes) = &mut sub.lanes {
+                lanes.set_stage(offset, Stage::New);
+            }
+        }
+        self.wake(id);
+    }
+
+    /// Returns a subscription and its topic, if the rules for siblings apply to it.
+    fn with_siblings(&self, id: SubscriptionId) -> Option<(&Subscription, &Topic)> {
+        let both = self.subscription_and_topic(id);
+        both.filter(|(sub, _)| sub.is_queue() && !sub.is_being_emptied())
+    }
+}
+
+impl Subscription {
+    /// Returns the newest of the next siblings that may replace a job.
+    fn successor_of(&self, old: u64, topic: &Topic, now: Timestamp) -> Option<u64> {
+        let newer = self.siblings.of_key(self.siblings.get(old)?.key, old + 1);
+        let newer = Vec::from_iter(newer.take(COMPARED_MAX));
+        newer
+            .into_iter()
+            .rfind(|new| self.may_replace(old, *new, topic, now))
+    }
+
+    /// Returns whether a run of the listed job `new` would stand for the older one at `old`.
+    fn may_replace(&self, old: u64, new: u64, topic: &Topic, now: Timestamp) -> bool {
+        let has_returned = |at| self.arrivals.offsets().contains(at);
+        let covers = || {
+            let both = Demands::of_stored(topic, new).zip(Demands::of_stored(topic, old));
+            both.is_some_and(|(newer, older)| newer.cover(&older, Some(self), old))
+        };
+        self.siblings.get(old).is_some_and(|job| job.may_merge)
+            && self.siblings.get(new).is_some_and(|job| !job.has_started)
+            && self.leases.get(old).is_none()
+            && !(has_returned(old) || has_returned(new))
+            && self.is_due(new, topic, now)
+            && !self.has_expired(new, topic, now)
+            && covers()
+    }
+
+    /// Returns whether a newer job would lose a place in line if it replaced this one now.
+    fn keeps_place_for(&self, old: u64, new: u64, topic: &Topic) -> bool {
+        let both = Demands::of_stored(topic, old).zip(Demands::of_stored(topic, new));
+        let Some((older, newer)) = both else {
+            return false;
+        };
+        // In an ordered key the place is the key's. During a run, the place that counts is the one at its end.
+        let has_own_place = !(self.is_ordered() && older.terms.ordering_key.is_some())
+            && self.running_sibling(older.terms.key).is_none();
+        has_own_place
+            && !self.retries.contains(old)
+            && older.priority_in(Some(self)) == newer.priority_in(Some(self))
+            && self.next_unfinished(old + 1) < new
+    }
+
+    /// Returns whether a message is sorted, waits for a lease, and has reached its due time.
+    fn is_due(&self, offset: u64, topic: &Topic, now: Timestamp) -> bool {
+        let is_waiting = !self.is_finished(offset) && self.leases.get(offset).is_none();
+        is_waiting
+            && !self.is_unsorted(offset)
+            && match self.retries.get(offset) {
+                Some(retry) => retry.due().is_some_and(|due| due <= now),
+                None => !topic.delays.contains(offset),
+            }
+    }
+}

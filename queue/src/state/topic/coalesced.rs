@@ -1,0 +1,289 @@
+//! The facts that a topic keeps about each stored message with a coalesce key, so that `apply` needs no body.
+//!
+//! Empty below `Level::Tasks`. Invariant: each entry of `tails` has a row.
+
+use std::ops::{Range, RangeInclusive};
+
+use millpond_protocol::call::task_in;
+use millpond_protocol::{MessageView, Timestamp};
+use serde::{Deserialize, Serialize};
+
+use super::Topic;
+use crate::record::priority_of;
+use crate::state::offsets::set::OffsetSet;
+use crate::state::offsets::table::OffsetTable;
+use crate::table::codec::{Decoder, Encoder};
+use crate::table::{Owner, Row, Store, Table, TableId};
+
+const OFFSET_BITS: u32 = 53;
+const OFFSET_MAX: u64 = (1 << OFFSET_BITS) - 1;
+
+#[derive(Debug)]
+pub struct Coalesced {
+    pub(super) rows: OffsetTable<Terms>,
+    /// The last message of each ordering key, if it has a coalesce key.
+    pub(super) tails: OffsetsByKey,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The coalesce key, together with the task.
+    pub key: KeyDigest,
+    pub ordering_key: Option<KeyDigest>,
+    /// Two messages of an ordering key have the same number only if all between them have their coalesce key.
+    pub stretch: u64,
+    pub priority: u8,
+    /// The due time that its send has asked for.
+    pub due: Timestamp,
+    pub origin: Origin,
+    /// The message that had the claim on the key before, apart from those that a debounce has replaced.
+    pub previous: Option<u64>,
+}
+
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    Plain,
+    Debounced,
+    /// An operator has published it from a dead letter. Only its coalesce key is known.
+    Copy,
+}
+
+/// 75 bits of a salted digest, which leaves room for an offset in the key of a table.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct KeyDigest(u128);
+
+/// A set of offsets for each key.
+#[derive(Debug)]
+pub struct OffsetsByKey {
+    pub(in crate::state) table: Table<u128, ()>,
+}
+
+impl Coalesced {
+    /// Creates the topic's tables 20 and 21.
+    pub fn new(owner: Owner, store: &Store) -> Self {
+        Self {
+            rows: OffsetTable::new(TableId(owner, 20), store),
+            tails: OffsetsByKey::new(TableId(owner, 21), store),
+        }
+    }
+
+    /// Adds a copy of a dead message that had this key.
+    pub fn insert_copy(&mut self, offset: u64, key: KeyDigest) {
+        let terms = Terms {
+            key,
+            ordering_key: None,
+            stretch: offset,
+            priority: 0,
+            due: Timestamp(0),
+            origin: Origin::Copy,
+            previous: None,
+        };
+        self.rows.insert(offset, terms);
+    }
+
+    pub fn set_previous(&mut self, offset: u64, previous: Option<u64>) {
+        if let Some(terms) = self.get(offset).filter(|it| it.previous != previous) {
+            self.rows.insert(offset, Terms { previous, ..terms });
+        }
+    }
+
+    /// Notes that a message with an unknown ordering key has been appended.
+    pub fn end_all_stretches(&mut self) {
+        self.tails.table.clear();
+    }
+
+    pub fn remove(&mut self, offsets: Range<u64>) {
+        if self.next_in(offsets.clone()).is_none() {
+            return;
+        }
+        let bounds = self.offsets().bounds();
+        if offsets.start <= bounds.start && bounds.end <= offsets.end {
+            self.end_all_stretches();
+        } else if self.has_stretches() {
+            for (offset, terms) in self.rows.range(offsets.clone()) {
+                if let Some(key) = terms.ordering_key {
+                    self.tails.remove(key, offset);
+                }
+            }
+        }
+        self.rows.remove_range(offsets);
+    }
+
+    /// Rebuilds the derived state after a restore.
+    pub fn derive(&mut self) {
+        self.rows.derive();
+    }
+
+    pub fn get(&self, offset: u64) -> Option<Terms> {
+        let row = self
+            .offsets()
+            .contains(offset)
+            .then(|| self.rows.get(offset));
+        row.flatten().map(|terms| *terms)
+    }
+
+    pub fn offsets(&self) -> &OffsetSet {
+        self.rows.offsets()
+    }
+
+    /// Returns the first of these messages that has a coalesce key.
+    pub fn next_in(&self, offsets: Range<u64>) -> Option<u64> {
+        let next = self.offsets().next_present(offsets.start);
+        next.filter(|offset| *offset < offsets.end)
+    }
+
+    /// Returns the offsets of the rows in a range.
+    pub fn keys(&self, offsets: Range<u64>) -> impl Iterator<Item = u64> {
+        self.rows.keys(offsets)
+    }
+
+    /// Returns whether a message without a coalesce key can change anything here.
+    pub fn has_stretches(&self) -> bool {
+        !self.tails.table.is_empty()
+    }
+
+    pub fn check_invariants(&self) {
+        self.rows.check_invariants();
+        for (key, offset) in self.tails.entries() {
+            let terms = self.get(offset);
+            assert!(
+                terms.is_some_and(|it| it.ordering_key == Some(key)),
+                "the last message of an ordering key has a row"
+            );
+        }
+    }
+}
+
+impl Topic {
+    /// Notes an appended message. Call it for each, in order, while there are stretches.
+    pub fn note_terms(&mut self, offset: u64, message: &MessageView<'_>, now: Timestamp) {
+        let terms = self.terms_of(offset, message, now);
+        self.end_stretch(message);
+        if let Some(terms) = terms {
+            self.coalesced.rows.insert(offset, terms);
+            if let Some(key) = terms.ordering_key {
+                self.coalesced.tails.insert(key, offset);
+            }
+        }
+    }
+
+    /// Notes an appended message that claims no coalesce key.
+    pub fn end_stretch(&mut self, message: &MessageView<'_>) {
+        if let Some(key) = self.ordering_key_of(message) {
+            self.coalesced.tails.clear(key);
+        }
+    }
+
+    /// Returns the terms that a message gets if it is appended next, at `offset`. `None` if it has no coalesce key.
+    pub fn terms_of(
+        &self,
+        offset: u64,
+        message: &MessageView<'_>,
+        now: Timestamp,
+    ) -> Option<Terms> {
+        let coalescing = message.coalescing()?;
+        let task = task_in(message).unwrap_or_default().as_bytes();
+        let key = self.key_digest(&[&task.len().to_le_bytes()[..2], task, coalescing.key].concat());
+        let ordering_key = self.ordering_key_of(message);
+        let stretch = ordering_key.map_or(0, |ordering_key| {
+            let tail = self.coalesced.tails.offsets(ordering_key, 0).next();
+            let tail = tail.and_then(|offset| self.coalesced.get(offset));
+            tail.filter(|it| it.key == key)
+                .map_or(offset, |it| it.stretch)
+        });
+        Some(Terms {
+            key,
+            ordering_key,
+            stretch,
+            priority: priority_of(message),
+            due: now.plus_ms(message.full_delay_ms()),
+            origin: match coalescing.debounce_max_ms {
+                Some(_) => Origin::Debounced,
+                None => Origin::Plain,
+            },
+            previous: None,
+        })
+    }
+
+    fn ordering_key_of(&self, message: &MessageView<'_>) -> Option<KeyDigest> {
+        (!message.key().is_empty()).then(|| self.key_digest(message.key()))
+    }
+
+    fn key_digest(&self, bytes: &[u8]) -> KeyDigest {
+        KeyDigest(self.claims.digest(bytes) >> OFFSET_BITS)
+    }
+}
+
+impl OffsetsByKey {
+    pub fn new(id: TableId, store: &Store) -> Self {
+        let table = Table::new(id, store);
+        Self { table }
+    }
+
+    pub fn insert(&mut self, key: KeyDigest, offset: u64) {
+        self.table.insert(key.with(offset), ());
+    }
+
+    pub fn remove(&mut self, key: KeyDigest, offset: u64) {
+        self.table.remove(key.with(offset));
+    }
+
+    /// Removes the offsets of a key that has few.
+    pub fn clear(&mut self, key: KeyDigest) {
+        self.pop(key, usize::MAX);
+    }
+
+    /// Removes and returns the lowest `max` offsets of a key.
+    pub fn pop(&mut self, key: KeyDigest, max: usize) -> Vec<u64> {
+        let popped = self.table.pop_many(key.starting_at(0), max);
+        Vec::from_iter(popped.into_iter().map(|(entry, ())| offset_of(entry)))
+    }
+
+    /// Returns the offsets of a key from `from` on, in order.
+    pub fn offsets(&self, key: KeyDigest, from: u64) -> impl Iterator<Item = u64> {
+        self.table.keys(key.starting_at(from)).map(offset_of)
+    }
+
+    pub fn entries(&self) -> impl Iterator<Item = (KeyDigest, u64)> {
+        let split = |entry: u128| (KeyDigest(entry >> OFFSET_BITS), offset_of(entry));
+        self.table.keys(..).map(split)
+    }
+}
+
+impl KeyDigest {
+    fn with(self, offset: u64) -> u128 {
+        self.0 << OFFSET_BITS | u128::from(offset)
+    }
+
+    fn starting_at(self, offset: u64) -> RangeInclusive<u128> {
+        self.with(offset)..=self.with(OFFSET_MAX)
+    }
+}
+
+fn offset_of(entry: u128) -> u64 {
+    entry as u64 & OFFSET_MAX
+}
+
+impl Row for Terms {
+    const PARTITION_ROWS: usize = 512;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.value(self);
+    }
+
+    fn decode(input: &mut Decoder<'_>) -> Option<Self> {
+        input.value()
+    }
+}
+
+impl Row for KeyDigest {
+    const PARTITION_ROWS: usize = 1_024;
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.value(self);
+    }
+
+    fn decode(input: &mut Decoder<'_>) -> Option<Self> {
+        input.value()
+    }
+}

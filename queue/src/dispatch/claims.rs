@@ -20,6 +20,7 @@ impl Queue {
     }
 
     pub(super) fn on_claims_timer(&mut self, id: TopicId, now: Timestamp, out: &mut Vec<Proposal>) {
+        let keeping = (self.rule_level(), &self.pins);
         let Some(topic) = self.topics.get_mut(&id) else {
             return;
         };
@@ -44,7 +45,7 @@ impl Queue {
         let (mut rows, mut through, mut has_expired) = (0, from, false);
         for (digest, claim) in topic.claims.rows.range(from..).take(SWEEP_STEP_MAX) {
             (rows, through) = (rows + 1, digest);
-            match topic.keeps_claim_until(&claim, now) {
+            match topic.keeps_claim_until(&claim, now, keeping) {
                 Some(until) => sweep.keep(until),
                 None => has_expired = true,
             }

@@ -190,6 +190,8 @@ fn expired_claims_are_removed_in_steps_also_after_a_restart() {
     let fill = |rig: &mut Rig, keys: std::ops::Range<u32>| {
         let messages = keys.map(|key| Message::new("x").with_idempotency_key(key.to_be_bytes()));
         rig.append_keyed(topic, &Vec::from_iter(messages));
+        // A claim would stay for as long as its message.
+        rig.apply(&Record::TopicPurge { topic });
     };
     fill(&mut rig, 0..200);
     rig.run_for(HOUR_MS / 2);
@@ -286,6 +288,34 @@ fn a_key_finds_its_message_after_the_window_until_the_history_ends() {
     assert_eq!(found(&rig), [None, Some(Offset(1))]);
     assert_eq!(acks(&rig.append_keyed(topic, &keyed("b"))), [(2, Appended)]);
     assert_eq!(found(&rig), [None, Some(Offset(2))]);
+}
+
+#[test]
+fn a_key_finds_a_waiting_or_dead_message_in_any_topic_and_is_free_after_the_window() {
+    for (level, expected) in [
+        (Level::Causes, [None; 3]),
+        (Level::Tasks, [None, Some(Offset(1)), Some(Offset(2))]),
+    ] {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        rig.append_keyed(topic, &keyed("abc"));
+        rig.consumer(sub, 1, 2);
+        assert_eq!(rig.offsets(), [0, 1]);
+        rig.ack(sub, 1, 0, 1);
+        rig.settle(sub, 1, 1, 1, reject());
+        rig.end(1);
+        let found = |rig: &Rig| [b"a", b"b", b"c"].map(|key| rig.queue.last_with_key(topic, key));
+        rig.run_for(30 * HOUR_MS);
+        assert_eq!(found(&rig), expected);
+        assert_eq!(acks(&rig.append_keyed(topic, &keyed("c"))), [(3, Appended)]);
+
+        let dead = rig.queue.dead_topic("t", "s").unwrap();
+        rig.apply(&Record::TopicPurge { topic });
+        rig.apply(&Record::TopicPurge { topic: dead });
+        rig.run_for(3 * HOUR_MS);
+        assert_eq!(rig.queue.claim_count(), 0);
+    }
 }
 
 /// Returns a key as the libraries generate it at this time, or else a random one of the same form.

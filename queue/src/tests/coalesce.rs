@@ -321,7 +321,8 @@ fn replaced_messages_take_no_room_and_are_reclaimed_behind_a_waiting_one() {
         assert_eq!((ledger.unfinished, ledger.replaced), (2, 2_999));
         assert_eq!(rig.queue.live_between(topic, Offset(1), Offset(3_000)), 0);
 
-        // The claim and the links to the replacement end too.
+        // The claim and the links to the replacement end with their messages.
+        rig.apply(&Record::TopicPurge { topic });
         rig.wait(2 * 86_400_000);
         rig.run_for(60_000);
         assert_eq!(rig.queue.claim_count(), 0);

@@ -527,9 +527,10 @@ proptest! {
         let mut world = World::new(subscriptions);
         ops.iter().for_each(|op| world.run(op));
         world.queue.check_invariants();
-        // Once every claim has expired, the sweep removes them all.
+        // Once every claim has expired and its message is gone, the sweep removes them all.
+        world.run(&Op::Purge);
         for _ in 0..3 {
-            world.run(&Op::Advance(10_000));
+            world.run(&Op::Advance(3_600_000));
         }
         prop_assert_eq!(world.queue.claim_count(), 0);
     }

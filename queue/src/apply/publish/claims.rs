@@ -183,6 +183,7 @@ impl Queue {
                 from,
                 through,
             } => {
+                let keeping = (self.rule_level(), &self.pins);
                 let Some(topic) = self.topics.get_mut(&topic) else {
                     return unknown_topic();
                 };
@@ -192,8 +193,11 @@ impl Queue {
                     .rows
                     .range(from..=through)
                     .take(2 * SWEEP_STEP_MAX);
-                let expired = rows
-                    .filter(|(_, claim)| topic.keeps_claim_until(claim, at.timestamp).is_none());
+                let expired = rows.filter(|(_, claim)| {
+                    topic
+                        .keeps_claim_until(claim, at.timestamp, keeping)
+                        .is_none()
+                });
                 for digest in Vec::from_iter(expired.map(|(digest, _)| digest)) {
                     topic.claims.rows.delete(digest);
                 }

@@ -3,7 +3,7 @@
 //! A key is stored as a salted 128-bit digest. A row stays in the table until a sweep finds it expired, or the next
 //! message with its key replaces it. There is no index by expiry, which would double the cost of every publish.
 //!
-//! A topic with a `history` keeps an expired row while it has the row's message, so that the key still finds that.
+//! An expired row makes no message a repeat. It stays while its message is kept, so that the key still finds that.
 //!
 //! Random digests spread new rows over all pages, so that every publish reads one once the table outgrows its memory.
 //! The libraries therefore generate UUIDs of version 7, which begin with a time. From `Level::Causes` on, the digest of
@@ -13,16 +13,19 @@ mod coalesce;
 
 use std::hash::Hasher;
 
-use millpond_protocol::Timestamp;
+use millpond_protocol::{Offset, Timestamp};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
 use super::Topic;
+use crate::level::Level;
+use crate::state::pins::Pins;
 use crate::table::codec::{Decoder, Encoder};
 use crate::table::{Owner, Row, Store, Table, TableId};
 
 /// A table is not swept for its growth until it has this many rows.
 const SWEPT_ROWS_MIN: u64 = 4_096;
-/// A row that is kept only for its message is examined again after at most this time.
+/// A row that is kept only for its message is examined again after its topic's history, within these limits.
+const RECHECK_MS_MIN: u64 = 3_600_000;
 const RECHECK_MS_MAX: u64 = 24 * 3_600_000;
 /// The bits of a digest that remain for the hash after a time of 48 bits.
 const HASH_BITS: u32 = 80;
@@ -140,13 +143,26 @@ impl Topic {
     }
 
     /// Returns when a sweep should examine a row again, or `None` if it should remove the row now.
-    pub fn keeps_claim_until(&self, claim: &Claim, now: Timestamp) -> Option<Timestamp> {
+    pub fn keeps_claim_until(
+        &self,
+        claim: &Claim,
+        now: Timestamp,
+        (level, pins): (Level, &Pins),
+    ) -> Option<Timestamp> {
         if claim.expires_at > now {
             return Some(claim.expires_at);
         }
-        let history_ms = self.rules.history_ms.filter(|ms| *ms > 0)?;
-        let is_stored = self.ledger.is_some() && self.remembers(claim.offset);
-        is_stored.then(|| now.plus_ms(history_ms.min(RECHECK_MS_MAX)))
+        let is_kept = match level {
+            // The body of a dead letter, and of a message that was redriven, is pinned.
+            Level::Tasks => {
+                self.remembers(claim.offset) || pins.has_body((self.id, Offset(claim.offset)))
+            }
+            Level::Causes => {
+                self.rules.history_ms.is_some_and(|ms| ms > 0) && self.remembers(claim.offset)
+            }
+            Level::First | Level::Accounting => false,
+        };
+        is_kept.then(|| now.plus_ms(self.history_ms().clamp(RECHECK_MS_MIN, RECHECK_MS_MAX)))
     }
 
     #[inline]

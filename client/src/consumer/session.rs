@@ -31,7 +31,7 @@ use std::task::{Context, Poll, Waker};
 
 use millpond_protocol::control::{ConsumerOpened, LeaseName, LostReason, Outcome, SessionResume};
 use millpond_protocol::hot::{Credit, Delivered};
-use millpond_protocol::{Offset, SessionId, SubscriptionMode};
+use millpond_protocol::{Offset, SessionId, SubscriptionMode, Timestamp};
 use parking_lot::Mutex;
 use slab::Slab;
 use tokio::sync::Notify;
@@ -147,10 +147,14 @@ struct SessionState {
     notified: Notified,
 }
 
+/// Stands for a session that the client has abandoned. No broker gives out this ID.
+const NO_SESSION: SessionId = SessionId(u64::MAX);
+
 /// A delivery that the application holds.
 struct ActiveDelivery {
     session: SessionId,
     lease: LeaseName,
+    published_at: Timestamp,
     /// The time at which processing started or was last extended. Set lazily, by `must_stop` or `extend`.
     since: Option<Instant>,
 }
@@ -159,8 +163,9 @@ struct ActiveDelivery {
 /// message may be redelivered with the same lease name, even in a later generation.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 enum OrphanedLease {
-    /// The application still holds it, so a redelivery must not be passed on a second time.
-    Active,
+    /// The application still holds it, so a redelivery must not be passed on a second time. The time of its
+    /// publish tells a redelivery from another message.
+    Active(Timestamp),
     /// The application has settled it since. The broker may have applied that settlement to the redelivery.
     Settled,
 }
@@ -396,6 +401,7 @@ impl SessionState {
         buffered.slot = self.taken.insert(ActiveDelivery {
             session: buffered.session,
             lease,
+            published_at: buffered.delivered.meta.published_at,
             since: None,
         });
         if is_from_old_stream {

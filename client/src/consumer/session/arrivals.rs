@@ -7,7 +7,7 @@ use millpond_protocol::SubscriptionMode;
 use millpond_protocol::control::{ConsumerNotice, LeaseName, LostReason, Outcome, Settled};
 use millpond_protocol::hot::Delivered;
 
-use super::{BufferedDelivery, Item, OrphanedLease, Phase, Session, SessionState};
+use super::{BufferedDelivery, Item, NO_SESSION, OrphanedLease, Phase, Session, SessionState};
 use crate::completion::Wakeups;
 use crate::limits::LOST_LEASES_MAX;
 
@@ -28,6 +28,9 @@ impl Session {
         if !is_all_buffered {
             // The application will never take a discarded delivery, so nothing else would return its credit.
             self.credit_work.notify_one();
+        }
+        if orphan_returned {
+            self.progress.notify_waiters();
         }
         if orphan_returned || starts_watch {
             self.settle_work.notify_one();
@@ -138,7 +141,7 @@ impl SessionState {
             return;
         }
         if let Some(orphan) = self.orphans.remove(&buffered.lease()) {
-            return self.orphan_redelivered(buffered.lease(), orphan);
+            return self.orphan_redelivered(&buffered, orphan);
         }
         if self.lost.remove(&buffered.lease()).is_some() {
             // The notice of its loss arrived first. Discard it, and count it as started once all earlier ones are.
@@ -150,11 +153,17 @@ impl SessionState {
     }
 
     /// Handles the redelivery, under the same name, of a lease that the broker lost in a crash.
-    fn orphan_redelivered(&mut self, lease: LeaseName, orphan: OrphanedLease) {
+    fn orphan_redelivered(&mut self, buffered: &BufferedDelivery, orphan: OrphanedLease) {
+        let lease = buffered.lease();
         match orphan {
+            // The broker runs on an older copy of its data, and has given the offset to another message. Any settlement
+            // of this session might finish the wrong one, so the consumer continues in a new session.
+            OrphanedLease::Active(at) if at != buffered.delivered.meta.published_at => {
+                (self.resume.session, self.paused) = (NO_SESSION, true);
+            }
             // The application is already processing it, so it is not buffered again. It counts as started once all
             // earlier deliveries do.
-            OrphanedLease::Active => {
+            OrphanedLease::Active(_) => {
                 // The lease is valid again, unless a notice with another reason overtook this delivery.
                 if self.lost.get(&lease) == Some(&LostReason::LeaseExpired) {
                     self.lost.remove(&lease);

@@ -10,12 +10,12 @@ use millpond_protocol::SubscriptionMode;
 use millpond_protocol::control::{ConsumerOpened, LeaseName, LostReason, Outcome, SessionResume};
 use millpond_protocol::hot::Credit;
 
-use super::{ActiveDelivery, OrphanedLease, Phase, SESSION_LOST, Session, SessionState};
+use super::{NO_SESSION, OrphanedLease, Phase, SESSION_LOST, Session, SessionState};
 use crate::completion::Wakeups;
 use crate::limits::LOST_LEASES_MAX;
 
 impl Session {
-    /// Waits until the current streams must be replaced. That happens after a seek, or when a detached session is kept
+    /// Waits until the current streams must be replaced. That happens after a seek, for an abandoned session, or when a detached session is kept
     /// alive by a delivery that the application still holds. Credit cannot be revoked, but new streams start with none,
     /// and reopening releases the deliveries that the application never took.
     pub async fn must_reopen(&self) {
@@ -91,6 +91,7 @@ impl Session {
 impl SessionState {
     fn must_replace_streams(&self) -> bool {
         match self.phase {
+            Phase::Open | Phase::Detached if self.resume.session == NO_SESSION => true,
             Phase::Open => self.stream.seek_pending == Some(self.generation),
             // Wait for the settlements in flight, and leave a broker shutdown to the driver. Also wait until every
             // start is reported: new streams cannot report it, and the broker blames a crash only on started
@@ -122,8 +123,9 @@ impl SessionState {
         self.retain(|buffered| unseen.remove(&buffered.lease()));
         // Step 2: check the deliveries that the application holds. A lease that the broker does not list is lost, and
         // if a crash caused that, it is also an orphan.
-        for (_, ActiveDelivery { session, lease, .. }) in &self.taken {
-            if *session != self.resume.session {
+        for (_, held) in &self.taken {
+            let lease = &held.lease;
+            if held.session != self.resume.session {
                 continue;
             }
             let outlived_a_crash = is_restarted || orphans.contains_key(lease);
@@ -135,7 +137,8 @@ impl SessionState {
                 continue;
             }
             if outlived_a_crash {
-                self.orphans.insert(*lease, OrphanedLease::Active);
+                self.orphans
+                    .insert(*lease, OrphanedLease::Active(held.published_at));
             }
             if self.lost.len() < LOST_LEASES_MAX {
                 // Keep the reported reason: work on a message that a full topic evicted may still finish.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use millpond_protocol::Timestamp;
 use millpond_protocol::call::Members;
+use millpond_queue::internal::Identity;
 use serde::{Deserialize, Serialize};
 
 use self::agreement::{Digests, Fingerprints};
@@ -39,6 +40,8 @@ pub struct Routing {
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct Serving {
     pub store_id: [u8; 16],
+    /// The identity with which it began. `None` below feature level 4.
+    pub identity: Option<Identity>,
     pub recovery_epoch: u32,
     /// A moment before the first client of this period was served.
     pub began: Instant,

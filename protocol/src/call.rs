@@ -21,6 +21,7 @@ mod health;
 mod history;
 mod lanes;
 mod ledger;
+mod message_id;
 mod problems;
 mod push;
 mod schedule;
@@ -73,6 +74,7 @@ pub use self::history::{
 };
 pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
 pub use self::ledger::Ledger;
+pub use self::message_id::{MessageIdShown, ShowMessageId};
 pub use self::problems::{ListProblems, ProblemList, QueueProblem};
 pub use self::push::{
     PushSecret, PushSecrets, RetirePushSecret, RotatePushSecret, ShowPushSecrets,
@@ -248,7 +250,7 @@ methods! {
     90 => ShowPushSecrets -> PushSecrets, idempotent: true;
     91 => RotatePushSecret -> PushSecrets, idempotent: false;
     92 => RetirePushSecret -> PushSecrets, idempotent: false;
-    // 100 to 103 are in `task_status`, and 104 is `FindDeadLettersWithIds`.
+    // 100 to 103 are in `task_status`, 104 is `FindDeadLettersWithIds`, and 105 is `ShowMessageId`.
 }
 
 released_calls! {

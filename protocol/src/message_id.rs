@@ -1,7 +1,8 @@
 //! Message ids in the form of a UUID, for APIs whose clients expect one.
 //!
-//! An id is made of the store's id and of the topic and offset at which the message was first published. A message
-//! therefore keeps its id as a dead letter and after a redrive, and nothing has to be stored for it.
+//! An id is made of the topic and offset at which the message was first published, and of the identity that the broker
+//! had then. A message therefore keeps its id as a dead letter and after a redrive. Below feature level 4, the identity
+//! is the start of the store's id.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,26 +11,42 @@ use crate::{ErrorCode, Offset, TopicId, WireError};
 
 const OFFSET_MASK: u128 = (1 << 62) - 1;
 
-/// A version 8 UUID (RFC 9562): 28 bits of the store's id, 28 bits of topic id and 62 bits of offset.
+/// A version 8 UUID (RFC 9562): 28 bits of identity, 28 bits of topic id and 62 bits of offset.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub struct MessageId(u128);
 
 impl MessageId {
+    /// Returns the id that has the store's id in place of an identity. The broker resolves it, but gives out another.
     #[must_use]
     pub fn new(store_id: &[u8; 16], topic: TopicId, offset: Offset) -> Self {
         let store = u128::from_be_bytes(*store_id) >> 100;
+        Self::from_parts(store as u32, topic, offset)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn from_parts(identity: u32, topic: TopicId, offset: Offset) -> Self {
+        let identity = u128::from(identity & 0x0fff_ffff);
         let (topic, offset) = (u128::from(topic.0), u128::from(offset.0));
-        let high = store << 36 | (topic >> 12 & 0xffff) << 16 | 0x8000 | topic & 0xfff;
+        let high = identity << 36 | (topic >> 12 & 0xffff) << 16 | 0x8000 | topic & 0xfff;
         Self(high << 64 | 1 << 63 | offset & OFFSET_MASK)
     }
 
-    /// Returns where the message was first published, or `None` if the id is not one of this store's.
+    /// Returns where the message was first published, or `None` if the id is not made of this store's id.
     #[must_use]
     pub fn place(self, store_id: &[u8; 16]) -> Option<(TopicId, Offset)> {
+        let (_, topic, offset) = self.parts();
+        (Self::new(store_id, topic, offset) == self).then_some((topic, offset))
+    }
+
+    /// Returns the identity, the topic and the offset. Any other UUID has such parts too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn parts(self) -> (u32, TopicId, Offset) {
         let high = (self.0 >> 64) as u32;
         let topic = TopicId((high >> 16) << 12 | high & 0xfff);
         let offset = Offset((self.0 & OFFSET_MASK) as u64);
-        (Self::new(store_id, topic, offset) == self).then_some((topic, offset))
+        ((self.0 >> 100) as u32, topic, offset)
     }
 }
 

@@ -123,6 +123,7 @@ impl Queue {
             Record::TopicCreate { name, config } => self.topic_create(at, name, config),
             Record::TopicUpdate { topic, patch } => self.topic_update(at, *topic, patch),
             Record::Restored => self.restored(at, out),
+            Record::Identity(record) => self.begin_identity(at.timestamp, *record),
             Record::Operator { name } => self.name_operator(name),
             Record::Level(level) => self.raise_level(*level),
             Record::WithRules(with) => self.apply_with_rules(at, with, out),
@@ -195,7 +196,7 @@ impl Queue {
                 self.token_add(at, name, hash, limits)
             }
             Record::TokenRevoke { name } => self.token_revoke(name),
-            Record::Mark(_) | Record::Digest(_) => Outcome::Done,
+            Record::Mark(_) | Record::IdentifiedMark(..) | Record::Digest(_) => Outcome::Done,
             Record::Skip {
                 from,
                 to,

@@ -44,6 +44,7 @@ pub use crate::record::{
     Overdue, PUBLISH_FIXED_BYTES, ProducerHint, PublishRecord, Record, RecordError, RecoveryHint,
     SettleEntry, StartPosition, TopicHint, kind, kind_name, publish_header,
 };
+pub use crate::record::{Identity, IdentityRecord};
 pub use crate::record::{LaneRecord, NamedRecord, SortedMessage};
 pub use crate::record::{Report, ReportsRecord};
 pub use crate::record::{Schedule, ScheduleProgress, SlotCounts, Timing};
@@ -67,7 +68,7 @@ pub use crate::state::volatile::journal::{EndedAttempt, JournalEntry, JournalEve
 pub use crate::table::SnapshotDelta;
 pub use crate::table::{PageSource, is_page};
 pub use crate::view::{Activity, ConsumerInfo, DeadPage, FinishedWindow, QueueInfo};
-pub use crate::view::{AttemptFlags, Survey, TakerInfo};
+pub use crate::view::{AttemptFlags, IdMaker, Survey, TakerInfo};
 pub use crate::view::{KeyPage, KeyView, LaneStatus};
 pub use crate::view::{STORED_SLICE_MAX, StoredMessage, StoredSlice, Unsearched};
 pub use crate::view::{StateCounts, TaskView};

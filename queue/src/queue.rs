@@ -15,6 +15,7 @@ use crate::record::{Declared, DeclaredObject, SlotCounts};
 use crate::state::dedup::Producers;
 use crate::state::dirty::Dirty;
 use crate::state::history::SharedHistory;
+use crate::state::identities::Identities;
 use crate::state::jobs::edits::Edits;
 use crate::state::jobs::reset::Resets;
 use crate::state::jobs::table::Jobs;
@@ -63,6 +64,7 @@ pub struct Queue {
     pub(crate) edits: Edits,
     pub(crate) resets: Resets,
     pub(crate) history: SharedHistory,
+    pub(crate) identities: Identities,
     /// The offset from which a topic's messages have yet to be queued for expiry again. See `apply/finish/own_ttls.rs`.
     pub(crate) expiry_rescans: BTreeMap<TopicId, u64>,
     pub(crate) tokens: Tokens,
@@ -171,6 +173,7 @@ impl Queue {
             edits: Edits::default(),
             resets: Resets::new(),
             history: SharedHistory::new(&store),
+            identities: Identities::new(&store),
             expiry_rescans: BTreeMap::new(),
             tokens: Tokens::default(),
             schedule_names: ScheduleNames::new(),

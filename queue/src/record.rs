@@ -13,6 +13,7 @@ mod expired;
 mod failure;
 mod hint;
 mod hot;
+mod identity;
 mod lanes;
 mod named;
 mod publish;
@@ -37,6 +38,7 @@ pub use expired::{Expired, Overdue};
 pub use failure::{FailureHistory, FailureKind, HistoryItem, SettleEntry};
 pub use hint::{ProducerHint, RecoveryHint, TopicHint};
 pub use hot::{LEASE_FIXED_BYTES, PUBLISH_FIXED_BYTES, publish_header};
+pub use identity::{Identity, IdentityRecord};
 pub use lanes::{KeyHash, LaneId, LaneRecord, PRIORITIES, SortedMessage, Verdict};
 pub(crate) use lanes::{PRIORITY_DEFAULT, priority_of};
 pub use named::NamedRecord;
@@ -226,6 +228,8 @@ pub enum Record<'a> {
     /// A recovery hint: the state, at the start of this commit group, of the topics and producers that the group
     /// touches. It has no effect unless earlier entries are lost. Recovery then uses it to work out what they changed.
     Mark(RecoveryHint<'a>),
+    /// A recovery hint with the current identity, which takes the place of `Mark` once there is one.
+    IdentifiedMark(RecoveryHint<'a>, Identity),
     /// Reports messages whose bodies are unreadable. Queue subscriptions dead-letter them.
     Damaged {
         topic: TopicId,
@@ -251,6 +255,8 @@ pub enum Record<'a> {
     Level(u32),
     /// The first record of its own in a log that was restored from a backup.
     Restored,
+    /// Follows each `Start` record, and the one that raises the level. It needs `Level::Tasks`.
+    Identity(IdentityRecord),
     /// An admitted publish without a producer, and so without deduplication. Its sequences start at 1.
     Append(PublishRecord<'a>),
     /// An admitted publish, with or without a producer, that has idempotency keys. See `Queue::admit_keyed`.

@@ -65,7 +65,7 @@ const FORMAT_WITH_SIZES: u32 = 3;
 const FORMAT_MIN: u32 = 1;
 
 /// The chunks that belong to no topic, subscription or producer.
-const QUEUE_CHUNKS: [u64; 9] = [
+const QUEUE_CHUNKS: [u64; 10] = [
     dirty::META,
     dirty::TOKENS,
     dirty::JOBS,
@@ -75,6 +75,7 @@ const QUEUE_CHUNKS: [u64; 9] = [
     dirty::EXPIRY_RESCANS,
     dirty::DECLARED,
     dirty::FAIR_FROM,
+    dirty::IDENTITIES,
 ];
 
 /// The reason a snapshot cannot be restored. The operator must fall back to the previous snapshot or run a newer
@@ -314,6 +315,7 @@ impl Queue {
             }
             (0, dirty::DECLARED) => encode_list(self.declared.iter()),
             (0, dirty::FAIR_FROM) => encode_unless_empty(self.fair_from.0 == 0, &self.fair_from),
+            (0, dirty::IDENTITIES) => encode(self.identities.head.as_ref()?),
             (0, _) => encode_unless_empty(self.jobs.legacy.is_empty(), &self.jobs.legacy),
             (1, _) if part == 1 => {
                 let floor = self.topics.get(&topic)?.sqs_floor;

@@ -5,6 +5,7 @@ pub mod dead_letter;
 pub mod dedup;
 pub mod dirty;
 pub mod history;
+pub mod identities;
 pub mod jobs;
 pub mod offsets;
 pub mod pins;

@@ -12,6 +12,7 @@ mod dispatch;
 mod edits;
 mod expiry;
 mod flow;
+mod ids;
 mod impact;
 mod lanes;
 mod ledger;

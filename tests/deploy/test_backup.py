@@ -156,8 +156,7 @@ def test_a_restored_broker_has_the_state_and_another_identity(brokers, tmp_path)
     def state(broker):
         retrying = rows(broker, "message", "list", "orders", "billing", "--state", "retrying")
         dead = rows(broker, "dead-letters", "list", "orders", "billing")
-        # A restore gives every message a new ID.
-        return stored(broker), *([row | {"id": None} for row in listing] for listing in (retrying, dead))
+        return stored(broker), retrying, dead
 
     expected = state(original)
     publish(original, "after the backup")

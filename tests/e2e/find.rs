@@ -79,6 +79,17 @@ async fn the_id_of_a_sent_message_finds_it() {
         let found = client.find_message(&query).await.unwrap();
         assert_eq!(found.map(|it| it.offset), expected, "{query:?}");
     }
+    // The client of 0.3.0 computes an ID, which finds the message under its own.
+    let (store_id, topic) = (
+        client.welcome().unwrap().store_id,
+        client.topic("mails").await.unwrap().id,
+    );
+    let computed = millpond_protocol::message_id::MessageId::new(&store_id, topic, Offset(1));
+    let found = client
+        .find_message(&all().id(computed.to_string()))
+        .await
+        .unwrap();
+    assert_eq!(found.unwrap().id, id(1).await.unwrap());
 }
 
 #[tokio::test]

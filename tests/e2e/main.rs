@@ -52,6 +52,7 @@ mod reconnect;
 mod replay;
 mod resource_hogs;
 mod restart;
+mod rollback;
 mod rules;
 mod schedule;
 mod scopes;

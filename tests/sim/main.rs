@@ -20,7 +20,7 @@
 //!    In some, `lanes` gives it a filter, order by key, fair sharing or priorities, and stands in for the sorter.
 //!    In some, `operator` edits messages and starts jobs, through `edits`.
 //!    In some, `schedules` keeps two schedules, and checks their slots at the end.
-//!    In all, `explain` asks now and then why messages wait.
+//!    In all, `explain` asks now and then why messages wait, and `ids` looks up the IDs and results that clients know.
 //! 4. Requests, responses and the state found after each recovery are appended to the `history`.
 //! 5. `oracle` checks the history and reports each violation with the name of its invariant.
 //!
@@ -72,6 +72,7 @@ mod disk;
 mod edits;
 mod explain;
 mod flow;
+mod ids;
 #[cfg(feature = "planted")]
 mod injected_bugs;
 mod lanes;
@@ -131,6 +132,7 @@ fn run(seed: u64, options: Options) -> Result<Stats, Failure> {
     let mut violations = check_history(&outcome.history);
     violations.extend(outcome.slots);
     violations.extend(outcome.ledgers);
+    violations.extend(outcome.ids);
     if violations.is_empty() {
         let mut stats = outcome.stats;
         stats.counts.histories = 1;

@@ -16,6 +16,7 @@ use crate::history::{
 };
 use crate::network::{ConnId, ToClient};
 use crate::observe::{Bodies, SimShard};
+use crate::requests::ShardInput;
 use crate::sessions::InputNote;
 use crate::world::World;
 
@@ -106,6 +107,13 @@ impl World {
             }
             Call::Cancel => (Input::CancelTake { stream }, CallNote::Cancel),
             Call::Settle(id, receipts) => {
+                if let [ack] = receipts[..]
+                    && ack.how == ReceiptUse::Ack
+                {
+                    let input = ShardInput::AckWithResult(stream, target, id, lease_of(&ack));
+                    let note = InputNote::Call(stream, CallNote::Settle(receipts));
+                    return self.enqueue_any(input, note);
+                }
                 let items = receipts
                     .iter()
                     .map(|r| (id, lease_of(r), settlement(r.how)));
@@ -221,6 +229,7 @@ impl World {
         });
         match (self.machine.calls.remove(&stream), &**result) {
             (Some(call), Ok(done)) => {
+                self.note_jobs(shard, &call.note, done);
                 // If power was lost while reading the bodies, nothing is sent.
                 let Some(event) = self.event_of(shard, stream, call, done) else {
                     return;

@@ -1,14 +1,16 @@
 //! Administrative commands on their way to the shard, and the responses that they get.
 
 use millpond_broker::internal::command::{AnyReply, Command, Redrive, Target, Typed};
-use millpond_broker::internal::submit;
+use millpond_broker::internal::{settle_with_report, submit};
 use millpond_broker::shard::Outbox;
 use millpond_broker::shard::io::{Input, Output, ShardResponse, StreamId};
-use millpond_protocol::WireError;
 use millpond_protocol::call::{BulkEdit, EditAction, Selection, Value};
-use millpond_protocol::control::{RedriveTarget, Response};
+use millpond_protocol::control::{LeaseName, RedriveTarget, Response};
+use millpond_protocol::{SubscriptionId, WireError};
+use millpond_queue::internal::{Report, Settlement};
 
 use crate::disk::Disk;
+use crate::ids::result_of;
 use crate::observe::SimShard;
 
 /// A command, and the form of its response.
@@ -25,6 +27,8 @@ pub enum ShardInput {
     Input(Box<Input<()>>),
     /// A request with its ID.
     Request(StreamId, u64, Box<Request>),
+    /// The ack of a timed lease, whose result names that lease.
+    AckWithResult(StreamId, Target, SubscriptionId, LeaseName),
 }
 
 impl Request {
@@ -59,6 +63,13 @@ impl ShardInput {
     pub fn pass_to(self, shard: &mut SimShard, out: &mut Outbox<Disk>) {
         match self {
             Self::Input(input) => shard.input(*input, out),
+            Self::AckWithResult(stream, target, id, lease) => {
+                let (ack, result) = (
+                    (id, lease, Settlement::Ack),
+                    Report::Result(result_of(lease)),
+                );
+                settle_with_report(shard, stream, target, ack, result, out);
+            }
             Self::Request(stream, id, request) => {
                 let Request {
                     command,

@@ -75,6 +75,9 @@ counts! {
         /// Explanations of waiting messages, and those given while dispatch had nothing to do.
         explained,
         explained_while_idle,
+        /// Lookups of IDs from before a restart or a failover, and of results.
+        old_ids_found,
+        results_found,
         /// Slots of schedules for which a message was published.
         slots_fired,
         /// The operator's requests, including the steps of jobs.

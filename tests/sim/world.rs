@@ -27,6 +27,7 @@ use crate::client::{Action, ClientContext};
 use crate::consumer::Consumer;
 use crate::disk::Disk;
 use crate::history::{self, Event, History};
+use crate::ids::KnownJobs;
 use crate::lanes::LanesState;
 use crate::ledger::Ledgers;
 use crate::network::{ClientNo, Conn, ConnId, Conns, MachineNo, StreamNo, ToBroker, ToClient};
@@ -77,6 +78,8 @@ pub struct Outcome {
     pub slots: Option<Violation>,
     /// The first fault in the ledgers.
     pub ledgers: Option<Violation>,
+    /// The first fault in the IDs and results.
+    pub ids: Option<Violation>,
 }
 
 /// One simulated run: the brokers with their disks and clocks, the network and the clients.
@@ -111,6 +114,7 @@ pub struct World {
     /// For each subscription, whether its initial ack floor has been recorded.
     has_initial_floor: Vec<bool>,
     ledgers: Ledgers,
+    pub(crate) jobs: KnownJobs,
     trace: Option<Trace>,
 }
 
@@ -209,6 +213,7 @@ impl World {
             seen_until: vec![0; plan.topics.len()],
             has_initial_floor: vec![false; plan.subs.len()],
             ledgers: Ledgers::default(),
+            jobs: KnownJobs::default(),
             trace: options.trace,
             rng,
             plan,
@@ -223,6 +228,7 @@ impl World {
         Outcome {
             slots,
             ledgers: self.ledgers.violation,
+            ids: self.jobs.violation,
             history: self.history,
             stats: self.stats,
         }
@@ -640,6 +646,7 @@ impl World {
 
     fn record_floors(&mut self, shard: &SimShard) {
         self.ledgers.check(shard, &self.plan);
+        self.look_up_jobs(shard);
         // A seek that began before a crash moves its ack floor back in steps, with no further event.
         if shard.engine().has_bulk_operations() {
             return;

@@ -131,6 +131,7 @@ impl Broker {
         );
         let serving = Serving {
             store_id: shard.log().store_id(),
+            identity: shard.engine().identity(),
             recovery_epoch: shard.log().recovery_epoch(),
             began: Instant::now(),
         };

@@ -119,6 +119,7 @@ mod tests {
         let serve_since = |began: Option<Instant>| {
             let serving = began.map(|began| Serving {
                 store_id: [0; 16],
+                identity: None,
                 recovery_epoch: 0,
                 began,
             });

@@ -339,6 +339,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
         {
             let _ = events.send(LeaderEvent::Serving(Serving {
                 store_id: self.shard.log().store_id(),
+                identity: self.shard.engine().identity(),
                 recovery_epoch,
                 began: Instant::now(),
             }));

@@ -10,7 +10,8 @@ use super::Context;
 use super::ask::{Ask, unexpected};
 use super::auth::{Action, Caller};
 use super::publish::validate_batch;
-use super::take::{receipt, reports};
+use super::take::receipt::Receipts;
+use super::take::reports;
 use crate::shard::operation::{AckAndPublish, Done, Holder, Target};
 
 /// The way in which a client names the lease of a request.
@@ -46,7 +47,9 @@ pub async fn ack_and_publish(
                     "this is not a receipt of this subscription",
                 )
             };
-            let (id, lease) = receipt::decode(&ask.serving.store_id, &text).ok_or_else(invalid)?;
+            let receipts = Receipts::of(ask.serving, [text.as_str()]);
+            let receipts = receipts.check(context).await?;
+            let (id, lease) = receipts.lease(&text).ok_or_else(invalid)?;
             (Holder::Take(id), lease, report.map(reports::limited))
         }
     };

@@ -4,7 +4,7 @@
 use bytes::BytesMut;
 use millpond_protocol::limits::{BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX};
 use millpond_protocol::message::{MessageError, MessageView};
-use millpond_protocol::{ErrorCode, Message, Sequence, Timestamp, TopicId, WireError};
+use millpond_protocol::{ErrorCode, Message, Sequence, Timestamp, WireError};
 
 use super::Context;
 use super::ask::{Ask, unexpected};
@@ -20,14 +20,13 @@ pub struct Published {
     /// The result of each message, in order.
     pub messages: Vec<Stored>,
     pub at: Timestamp,
-    store_id: [u8; 16],
-    topic: TopicId,
+    ids: Vec<MessageId>,
 }
 
 impl Published {
     /// Returns the id of the message at `index` of the batch. A repeat has the id of the message that it repeats.
     pub fn id(&self, index: usize) -> MessageId {
-        MessageId::new(&self.store_id, self.topic, self.messages[index].offset)
+        self.ids[index]
     }
 }
 
@@ -54,15 +53,8 @@ pub async fn publish(
     };
     match ask.send(input).await? {
         Done::Appended {
-            topic,
-            messages,
-            at,
-        } => Ok(Published {
-            messages,
-            at,
-            store_id: ask.serving.store_id,
-            topic,
-        }),
+            messages, ids, at, ..
+        } => Ok(Published { messages, at, ids }),
         other => Err(unexpected(&other)),
     }
 }

@@ -21,6 +21,7 @@ use millpond_queue::internal::{AttemptFlags, Requester};
 pub use millpond_queue::internal::{LeaseKind, Settlement};
 use tokio::sync::oneshot;
 
+use self::receipt::Receipts;
 use self::reports::ReceiptReports;
 pub use self::settlements::{ItemResult, SettleItem, settle};
 use self::workers::{Sequence, Turn};
@@ -29,6 +30,7 @@ use super::ask::{Ask, outcome_unknown};
 use super::auth::{Action, Caller};
 use super::handover::Pass;
 use super::message_id::MessageId;
+use crate::cluster_state::Serving;
 use crate::memory::Permit;
 pub(crate) use crate::shard::exchange::{Budget, Want};
 use crate::shard::exchange::{Exchange, Exchanged};
@@ -250,14 +252,14 @@ async fn run(context: Arc<Context>, caller: Caller, mut request: Request, mut re
     give_back_all(&context, lost).await;
     // Held until every lease is in the response or has been given back.
     let _pass = pass_gate(&context, &mut request, &turn).await;
-    let (store_id, mut response, leased) =
+    let (serving, mut response, leased) =
         match lease(&context, &caller, request, &turn, &mut reply).await {
             Ok(done) => done,
             Err(error) => return drop(reply.send(Err(error))),
         };
     // Boxed, so that thousands of waiting takes do not each reserve space for reading.
     let mut taken = tokio::select! {
-        taken = Box::pin(read_all(&context, &caller, &store_id, &leased)) => taken,
+        taken = Box::pin(read_all(&context, &caller, &serving, &leased)) => taken,
         () = reply.closed() => Vec::new(),
     };
     let (sent, mut unseen) = split_leases(&leased, &taken);
@@ -288,24 +290,26 @@ async fn pass_gate(context: &Context, request: &mut Request, turn: &Turn<'_>) ->
 
 type PerSubscription<T> = Vec<(Target, Result<T, WireError>)>;
 
-/// Passes a request to the shard. Returns the store's id, the response without any messages, and the leases.
+/// Passes a request to the shard. Returns the period of serving, the response without any messages, and the leases.
 async fn lease(
     context: &Context,
     caller: &Caller,
     mut request: Request,
     turn: &Turn<'_>,
     reply: &mut Reply,
-) -> Result<([u8; 16], Response, PerSubscription<Leased>), WireError> {
+) -> Result<(Serving, Response, PerSubscription<Leased>), WireError> {
     if turn.is_repeat {
         // After an empty response, the worker would report the first one's messages as received.
         let text = "a take with this sequence has already arrived; send the next one";
         return Err(WireError::new(ErrorCode::Busy, text));
     }
     let ask = Ask::new(context).await?;
-    let store_id = ask.serving.store_id;
-    let (settlements, places) = settlements::group(caller, &store_id, request.settlements);
+    let items = request.settlements.iter().flatten();
+    let receipts = Receipts::of(ask.serving, items.map(|item| item.1.as_str()));
+    let receipts = receipts.check(context).await?;
+    let (settlements, places) = settlements::group(caller, &receipts, request.settlements);
     let unrunnable = settlements::unrunnable(&settlements, &places, &request.reports);
-    let reports = reports::prepare(context, &store_id, request.handler_reports).await;
+    let reports = reports::prepare(context, &receipts, request.handler_reports).await;
     if turn.cancel.is_cancelled() {
         request.wants.clear();
     }
@@ -338,7 +342,7 @@ async fn lease(
         taken: Vec::new(),
         is_unregistered,
     };
-    Ok((store_id, response, taken))
+    Ok((ask.serving, response, taken))
 }
 
 /// Returns the shard's result. The wait is cut short when `cancelled` completes or a drain begins.
@@ -376,14 +380,14 @@ pub(super) async fn wait_for_leases(
 async fn read_all(
     context: &Context,
     caller: &Caller,
-    store_id: &[u8; 16],
+    serving: &Serving,
     leased: &PerSubscription<Leased>,
 ) -> PerSubscription<Taken> {
     let (mut all, mut bytes) = (Vec::with_capacity(leased.len()), 0);
     for (target, leased) in leased {
         let taken = match leased {
             Ok(_) if bytes >= TAKE_BYTES_MAX => Ok(Taken::default()),
-            Ok(leased) => bodies::read(context, caller, store_id, leased, bytes).await,
+            Ok(leased) => bodies::read(context, caller, serving, leased, bytes).await,
             Err(error) => Err(error.clone()),
         };
         bytes += match &taken {

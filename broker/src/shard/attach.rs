@@ -18,7 +18,6 @@ use crate::clock::Clock;
 pub(super) struct Attachment {
     pub deliveries: StreamId,
     pub settlements: Option<StreamId>,
-    pub token: u64,
     pub subscription: SubscriptionId,
     opening: Option<Opening>,
 }
@@ -63,7 +62,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         let response = Box::new(ConsumerOpened {
             session,
-            token,
+            token: self.queue.session_token(session).unwrap_or(token),
             topic: attached.topic,
             subscription: attached.subscription,
             mode: attached.mode,
@@ -79,7 +78,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Attachment {
                 deliveries: stream,
                 settlements: None,
-                token,
                 subscription: attached.subscription,
                 opening: Some(Opening { response, notices }),
             },

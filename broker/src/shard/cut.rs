@@ -142,7 +142,7 @@ impl TailReader<'_> {
             time,
             subject: subject.clone(),
         });
-        if matches!(record, Record::Mark(_)) {
+        if matches!(record, Record::Mark(_) | Record::IdentifiedMark(..)) {
             return Ok(());
         }
         let mut publishes = Vec::from_iter(record.as_publish());

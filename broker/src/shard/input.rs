@@ -442,7 +442,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) {
         match self.attached.get_mut(&session) {
-            Some(attachment) if attachment.token == token => {
+            Some(attachment) if self.queue.is_token_of(session, token) == Some(true) => {
                 attachment.settlements = Some(stream);
                 out.replies.push((stream, Output::SettlementsOpened));
             }
@@ -611,7 +611,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             true => self.log.recovery_epoch(),
             false => self.queue.recovery_epoch(),
         };
-        SessionId(u64::from(epoch) << 32 | u64::from(self.next_session))
+        // A copy of the log that is put back repeats an epoch. A client must not take a new session for its old one.
+        let first = self.queue.identity().map_or(0, |identity| identity.0);
+        SessionId(u64::from(epoch) << 32 | u64::from(first.wrapping_add(self.next_session)))
     }
 }
 

@@ -40,6 +40,7 @@ mod drops;
 pub(crate) mod exchange;
 mod group;
 mod history;
+mod identity;
 mod input;
 pub mod io;
 pub(crate) mod lanes;
@@ -199,6 +200,8 @@ pub struct Shard<S: Storage, C: Clock> {
     /// seek.
     pending_seeks: BTreeMap<SessionId, PendingSeek>,
     next_session: u32,
+    /// Random in each process, unless a test has chosen it.
+    random_seed: [u8; 16],
     takes: takes::Takes,
     group_acks: ack_and_publish::GroupAcks,
     /// Ack-and-publish requests that wait for the open group to be applied. Each holds a memory permit, which bounds

@@ -94,6 +94,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         table_bytes: u64,
         level: u32,
     ) -> Result<(Self, Recovered), OpenShardError> {
+        let random_seed = options.log.fresh_store_id;
         // 1. Open the log, and restore the queue from the newest readable snapshot.
         let restore = |snapshot, source| tables::restore(snapshot, source, table_bytes);
         let (mut opened, queue) = Log::open_lazily(storage, options.log, tables::is_page, restore)?;
@@ -128,6 +129,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             (options.snapshot_every_bytes, table_bytes),
             &recovered,
             level.min(LEVEL_MAX),
+            random_seed,
         )?;
         Ok((shard, recovered))
     }
@@ -139,6 +141,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         (snapshot_every_bytes, table_bytes): (u64, u64),
         recovered: &Recovered,
         level: u32,
+        random_seed: [u8; 16],
     ) -> Result<Self, OpenShardError> {
         let state = log
             .replica()
@@ -182,6 +185,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             resumes: Default::default(),
             pending_seeks: std::collections::BTreeMap::new(),
             next_session: 0,
+            random_seed,
             takes: Default::default(),
             group_acks: Default::default(),
             deferred_acks: Vec::new(),
@@ -209,6 +213,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             if shard.queue.level() < level {
                 shard.push(&Record::Level(level), Origin::Own);
             }
+            shard.push_identity(level.max(shard.queue.level()));
             shard.commit(&mut super::Outbox::default())?;
         }
         Ok(shard)
@@ -271,7 +276,8 @@ impl Replayer {
         // After a gap, read the entry's recovery hint first. It describes the state before the entry, although it
         // is the entry's last record.
         if self.queue.is_recovering_gap() {
-            for record in records().filter(|record| record.kind == kind::Mark) {
+            let hints = [kind::Mark, kind::IdentifiedMark];
+            for record in records().filter(|record| hints.contains(&record.kind)) {
                 let lost = self.recover_gap(&record).map_err(unreadable)?;
                 lost.into_iter().for_each(|row| rows.add(row));
             }
@@ -306,8 +312,14 @@ impl Replayer {
     ///
     /// Returns index rows that point these offsets at a lost entry, so that reading one reports corruption.
     fn recover_gap(&mut self, record: &ReplayRecord<'_>) -> Result<Vec<Row>, RecordError> {
-        let Record::Mark(mark) = Record::decode(record.kind, record.body)? else {
-            return Ok(Vec::new());
+        let mark = match Record::decode(record.kind, record.body)? {
+            Record::Mark(mark) => mark,
+            Record::IdentifiedMark(mark, identity) => {
+                self.queue
+                    .recover_identity(Timestamp(record.stamp), identity);
+                mark
+            }
+            _ => return Ok(Vec::new()),
         };
         let place = millpond_wal::RecordId {
             index: self.gap,

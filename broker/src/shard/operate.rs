@@ -1,6 +1,6 @@
 //! Carries out appends and [operations](super::operation): turns them into records, and their outcomes into results.
 
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, WireError};
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId, WireError};
 use millpond_queue::internal::{Outcome, PublishRecord, Refusal, Requester, Settlement};
 use millpond_wal::storage::Storage;
 
@@ -174,25 +174,32 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     appended: Some(run),
                     ..
                 },
-            ) => Ok(Done::Appended {
-                topic: run.topic,
-                messages: Vec::from_iter((run.base.0..).take(run.count as usize).map(|offset| {
-                    Stored {
-                        offset: Offset(offset),
-                        is_repeat: false,
-                    }
-                })),
-                at: self.queue.last_timestamp(),
-            }),
-            (_, Outcome::Keyed { topic, rows, .. }) => Ok(Done::Appended {
-                topic,
-                messages: Stored::all(&rows).collect(),
-                at: self.queue.last_timestamp(),
-            }),
+            ) => {
+                let offsets = (run.base.0..).take(run.count as usize);
+                let messages = offsets.map(|offset| Stored {
+                    offset: Offset(offset),
+                    is_repeat: false,
+                });
+                Ok(self.appended(run.topic, messages.collect()))
+            }
+            (_, Outcome::Keyed { topic, rows, .. }) => {
+                Ok(self.appended(topic, Stored::all(&rows).collect()))
+            }
             (_, Outcome::Step { result, .. }) => Ok(Done::Step(result)),
             _ => Ok(Done::Nothing),
         };
         out.replies.push((stream, done(result)));
+    }
+
+    fn appended(&self, topic: TopicId, messages: Vec<Stored>) -> Done {
+        let mut maker = self.queue.id_maker();
+        let ids = messages.iter().map(|it| maker.id((topic, it.offset)));
+        Done::Appended {
+            topic,
+            ids: ids.collect(),
+            messages,
+            at: self.queue.last_timestamp(),
+        }
     }
 }
 

@@ -138,6 +138,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         });
         self.repeat_digests();
         self.push(&Record::Start { recovery_epoch }, Origin::Own);
+        self.push_identity(self.queue.level());
         self.propose_group(&mut Outbox::default());
     }
 
@@ -233,6 +234,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let level = std::mem::take(&mut self.replica_mut().wanted_level);
             if level > self.queue.level() {
                 self.push(&Record::Level(level), Origin::Own);
+                self.push_identity(level);
             }
             for (topic, ranges) in std::mem::take(&mut self.replica_mut().reclaim_requests) {
                 match self.group_work.is_full_of_inputs() {

@@ -42,11 +42,15 @@ pub(super) fn restore<S: Storage>(
         retry_bytes_max: table_bytes,
         ..millpond_queue::internal::Options::default()
     };
-    let Some((chunks, source)) = snapshot.chunks.zip(source) else {
-        return Ok(Queue::new(options));
+    let mut queue = match snapshot.chunks.zip(source) {
+        Some((chunks, source)) => {
+            let chunks = chunks.into_iter().map(|(id, bytes)| (id.0, bytes));
+            Queue::restore_lazily(options, chunks, Box::new(Pages(source)))?
+        }
+        None => Queue::new(options),
     };
-    let chunks = chunks.into_iter().map(|(id, bytes)| (id.0, bytes));
-    Queue::restore_lazily(options, chunks, Box::new(Pages(source)))
+    queue.set_store_id(&snapshot.store_id);
+    Ok(queue)
 }
 
 /// Fails if the queue could not read a page. Its results since the last check must then not leave the shard.

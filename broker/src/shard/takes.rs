@@ -15,7 +15,7 @@ use super::admin::messages::body_ref;
 use super::admin::{subscriptions, topics};
 use super::exchange::{Budget, Exchange, Exchanged, Respond, Settled, Want};
 use super::input::read_only;
-use super::io::{Output, StreamId};
+use super::io::{BodyRef, Output, StreamId};
 use super::operate::{Then, disk_full};
 use super::operation::{Leased, Target};
 use super::respond::Origin;
@@ -359,13 +359,27 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 )
             };
             let config = queue.subscription_config(id);
-            let leased = taken.map(|taken| Leased {
-                flags: taken.iter().map(flags).collect(),
-                lease_ms: source.part.taker.lease_ms,
-                processing_timeout_ms: config.map_or(0, |config| config.processing_timeout_ms),
-                topic: source.topic,
-                subscription: id,
-                messages: taken.into_iter().map(located).collect(),
+            let (mut of_bodies, mut of_offsets) = (queue.id_maker(), queue.id_maker());
+            let ids = |(message, body): &(TakenMessage, Option<Box<BodyRef>>)| {
+                let own = (source.topic, message.lease.offset);
+                let identity = of_offsets.identity(own);
+                match body {
+                    Some(body) => (of_bodies.id((body.topic, body.offset)), identity),
+                    None => (of_offsets.id(own), identity),
+                }
+            };
+            let leased = taken.map(|taken| {
+                let flags = taken.iter().map(flags).collect();
+                let messages = Vec::from_iter(taken.into_iter().map(located));
+                Leased {
+                    flags,
+                    ids: messages.iter().map(ids).collect(),
+                    lease_ms: source.part.taker.lease_ms,
+                    processing_timeout_ms: config.map_or(0, |config| config.processing_timeout_ms),
+                    topic: source.topic,
+                    subscription: id,
+                    messages,
+                }
             });
             add_taken(&mut open.result, &source.target, leased);
         }
@@ -394,6 +408,7 @@ fn add_taken(result: &mut Exchanged, target: &Target, leased: Result<Leased, Wir
         (Some((_, Ok(earlier))), Ok(leased)) => {
             earlier.messages.extend(leased.messages);
             earlier.flags.extend(leased.flags);
+            earlier.ids.extend(leased.ids);
         }
         (Some((_, earlier)), leased) => *earlier = leased,
         (None, leased) => result.taken.push((target.clone(), leased)),

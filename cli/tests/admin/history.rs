@@ -1,6 +1,6 @@
 //! The history of finished messages, in `message explain` and `message finished`.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::admin::{assert_has, with_backlog};
 use crate::common::{Broker, millpond, run, text};
@@ -53,18 +53,8 @@ fn the_history_is_shown_and_survives_a_kill_and_a_restore() {
     let restored = run(restore);
     assert_eq!(restored.code, 0, "{restored:?}");
     let copy = Broker::of(dir);
-    // A restore gives every message a new ID.
-    let without_ids = |mut explained: Value, mut listed: Value| {
-        let messages = listed.as_array_mut().unwrap().iter_mut();
-        for message in messages.chain([&mut explained]) {
-            assert!(message["id"].take().is_string());
-        }
-        (explained, listed)
-    };
-    assert_eq!(
-        without_ids(copy.json(&explain), copy.json(&list)),
-        without_ids(explained, finished)
-    );
+    assert_eq!(copy.json(&explain), explained);
+    assert_eq!(copy.json(&list), finished);
 }
 
 #[test]

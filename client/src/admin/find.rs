@@ -1,7 +1,7 @@
 //! Searches the stored messages. Against a broker that is too old, this fails with `Error::Version`.
 
 use millpond_protocol::Offset;
-use millpond_protocol::call::{FindMessages, FoundMessage, FoundPage, MessageQuery};
+use millpond_protocol::call::{FindMessages, FoundMessage, FoundPage, MessageQuery, ShowMessageId};
 use millpond_protocol::message_id::MessageId;
 
 use crate::client::Client;
@@ -60,11 +60,21 @@ impl Client {
     }
 
     /// Returns the ID of the message that was published at an offset, as HTTP clients, the libraries and the console know
-    /// it. It costs one request, and does not check that the message exists.
+    /// it. It costs one request, and does not check that the message exists. Ask only after the message is
+    /// acknowledged: an offset that is still free gets another ID if the broker restarts.
     ///
     /// # Errors
     /// `Rejected` if the topic does not exist; `Connect` if the connection breaks meanwhile.
     pub async fn message_id(&self, topic: &str, offset: Offset) -> Result<String, Error> {
+        let call = ShowMessageId {
+            topic: topic.to_owned(),
+            offset,
+        };
+        match self.call(&call).await {
+            // The IDs of an older broker come from its store ID.
+            Err(Error::Version(_)) => {}
+            shown => return shown.map(|shown| shown.id),
+        }
         let topic = self.topic(topic).await?.id;
         let broken = || Error::Connect("the connection has just broken; try again".to_owned());
         let store_id = self.welcome().ok_or_else(broken)?.store_id;

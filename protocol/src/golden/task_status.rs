@@ -54,6 +54,9 @@ fn the_calls_about_tasks_have_these_bytes() {
     let found = DeadLettersFound { letters: Vec::new(), next: Some(Offset(501)) };
     exchange(&mut listing, "Call::FindDeadLettersWithIds", &find, &DeadLettersWithIds { found, ids: vec!["i".into()] });
 
+    let show = ShowMessageId { topic: t(), offset: Offset(500) };
+    exchange(&mut listing, "Call::ShowMessageId", &show, &MessageIdShown { id: "i".into() });
+
     listing.bytes("ListedMessage(id)", &ListedMessage { id: "i".into(), ..Default::default() }.encode());
     listing.bytes("FinishedMessage(id)", &FinishedMessage { id: "i".into(), ..Default::default() }.encode());
     listing.bytes("FoundMessage(id)", &FoundMessage { id: "i".into(), ..Default::default() }.encode());

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use millpond_protocol::{
-    ErrorCode, MessageView, Offset, SessionId, SubscriptionId, Timestamp, TopicId, WireError,
+    ErrorCode, MessageView, Offset, SubscriptionId, Timestamp, TopicId, WireError,
 };
 
 use super::Batching;
@@ -14,12 +14,6 @@ use crate::state::topic::Topic;
 use crate::state::topic::usage::Usage;
 
 impl Queue {
-    /// Returns whether `token` is the secret of this session, or `None` if the session has ended.
-    #[must_use]
-    pub fn is_token_of(&self, session: SessionId, token: u64) -> Option<bool> {
-        Some(self.sessions.get(&session)?.token == token)
-    }
-
     /// Checks the outputs of a request against the settings of their topics, which must differ. If all pass, returns
     /// its record and reserves their share of the topics' limits. `finishing` are the messages that admitted requests
     /// will have finished before this one is applied.

@@ -1,6 +1,7 @@
 //! The rules of administration: topics, subscriptions, tokens, seeks and the feature level.
 
 mod declared;
+mod identity;
 pub(crate) mod lanes;
 mod level;
 pub(crate) mod push;

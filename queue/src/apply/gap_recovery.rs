@@ -95,7 +95,7 @@ impl Queue {
         let topics = topics.into_iter().filter_map(|id| self.topics.get(&id));
         let producers = producers.into_iter();
         let producers = producers.filter_map(|key| Some((key, self.producers.get(key)?)));
-        Record::Mark(RecoveryHint {
+        let hint = RecoveryHint {
             next_topic: self.next_topic,
             next_subscription: self.next_subscription,
             next_producer: self.next_producer,
@@ -117,7 +117,11 @@ impl Queue {
                     last: producer.last,
                 })
                 .collect(),
-        })
+        };
+        match self.identities.current() {
+            Some(identity) => Record::IdentifiedMark(hint, identity),
+            None => Record::Mark(hint),
+        }
     }
 
     /// Reconstructs the effects of lost entries from the next group's hint, and returns the lost offsets. Call it

@@ -42,9 +42,10 @@ impl Queue {
     /// timeout passes.
     pub fn begin_attach(&mut self, id: SessionId, token: u64, now: Timestamp) -> Option<Attached> {
         let (suspect, level) = (self.suspect_lease(id), self.rule_level());
+        let is_token = self.is_token_of(id, token)?;
         let session = self.sessions.get_mut(&id)?;
         let sub = self.subscriptions.get(&session.subscription)?;
-        if session.token != token || session.live.ending.is_some() {
+        if !is_token || session.live.ending.is_some() {
             return None;
         }
         let listing = session.attach(now, sub.config.lease_ms, sub.ack_floor);

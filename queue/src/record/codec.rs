@@ -56,7 +56,7 @@ kinds! {
     TokenAdd = 50, TokenRevoke = 51, TokenAddLimited = 52,
     Skip = 60, Damaged = 61, LetGo = 62, Mark = 63,
     WithRules = 70, Level = 71, Labelled = 72, RuleLevel = 73,
-    Restored = 95,
+    Restored = 95, Identity = 96, IdentifiedMark = 97,
     Operator = 54,
     Reports = 27,
     Lanes = 81, Tasks = 82,
@@ -92,6 +92,7 @@ impl<'a> Record<'a> {
             // A single broker that knows only `kind::Level` would ignore the level, and replay by the wrong rules.
             Self::Level(_) => kind::RuleLevel,
             Self::Restored => kind::Restored,
+            Self::Identity(_) => kind::Identity,
             Self::Operator { .. } => kind::Operator,
             Self::Append(_) => kind::Append,
             Self::Keyed(_) => kind::Keyed,
@@ -131,6 +132,7 @@ impl<'a> Record<'a> {
             Self::LetGo { .. } => kind::LetGo,
             Self::ForgetFinished { .. } => kind::ForgetFinished,
             Self::Mark(_) => kind::Mark,
+            Self::IdentifiedMark(..) => kind::IdentifiedMark,
         }
     }
 
@@ -183,6 +185,7 @@ impl<'a> Record<'a> {
             Self::WithRules(with) => with.encode(out),
             Self::Level(level) => put(level, out),
             Self::Restored => {}
+            Self::Identity(record) => put(record, out),
             Self::Operator { name } => put(name, out),
             Self::Keyed(keyed) => keyed.encode(out),
             Self::Step(record) => record.encode(out),
@@ -238,6 +241,7 @@ impl<'a> Record<'a> {
                 messages_max,
             } => put(&(from, to, messages_max), out),
             Self::Mark(mark) => put(mark, out),
+            Self::IdentifiedMark(mark, identity) => put(&(mark, identity), out),
             Self::Damaged { topic, ranges } | Self::LetGo { topic, ranges } => {
                 put(&(topic, ranges), out)
             }
@@ -416,6 +420,11 @@ impl<'a> Record<'a> {
                 }
             }
             kind::Mark => Self::Mark(get(kind, bytes)?),
+            kind::IdentifiedMark => {
+                let (mark, identity) = get(kind, bytes)?;
+                Self::IdentifiedMark(mark, identity)
+            }
+            kind::Identity => Self::Identity(get(kind, bytes)?),
             kind::Damaged => {
                 let (topic, ranges) = get(kind, bytes)?;
                 Self::Damaged { topic, ranges }

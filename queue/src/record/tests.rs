@@ -418,7 +418,18 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         consumer: "w".into(),
         record: take.clone(),
     }));
-    let golden: [(Record<'_>, u8, &[u8]); 9] = [
+    let (identity, store) = (Identity(5), Identity(6));
+    let golden: [(Record<'_>, u8, &[u8]); 11] = [
+        (
+            Record::Identity(IdentityRecord { identity, store }),
+            96,
+            &[5, 6],
+        ),
+        (
+            Record::IdentifiedMark(RecoveryHint::default(), identity),
+            97,
+            &[0, 0, 0, 0, 0, 5],
+        ),
         (
             Record::ForgetFinished {
                 topic: TopicId(3),

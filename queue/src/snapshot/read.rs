@@ -139,6 +139,7 @@ impl Queue {
                 }
             }
             (0, dirty::FAIR_FROM) => self.fair_from = decode(id, bytes)?,
+            (0, dirty::IDENTITIES) => self.identities.head = Some(decode(id, bytes)?),
             (0, _) => self.jobs.legacy = decode(id, bytes)?,
             (1, _) if id == dirty::sqs_floor(topic, 0) => {
                 self.topics.get_mut(&topic).ok_or(ORPHAN)?.sqs_floor = decode(id, bytes)?;

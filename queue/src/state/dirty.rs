@@ -76,6 +76,7 @@ pub const RESETS: u64 = 5;
 pub const EXPIRY_RESCANS: u64 = 6;
 pub const DECLARED: u64 = 7;
 pub const FAIR_FROM: u64 = 8;
+pub const IDENTITIES: u64 = 9;
 
 /// Offsets per chunk of a subscription's sets: 4,096.
 pub const SETS_SHIFT: u32 = 12;

@@ -14,6 +14,8 @@ use crate::table::{Key, Owner, Store, Table, TableId, owns_tables};
 pub struct Pins {
     bodies: Table<(TopicId, Offset), u32>,
     records: Table<RecordId, u32>,
+    /// For a pinned body that was redriven to its topic, the newest such copy. Empty below `Level::Tasks`.
+    pub copies: Table<(TopicId, Offset), (TopicId, Offset)>,
     /// Changes to the counts of `records` that `write_back` has yet to make. Messages that fail together share a record,
     /// so a thousand of them change its row once. Empty between log records.
     pending: Vec<(RecordId, i64)>,
@@ -22,13 +24,14 @@ pub struct Pins {
 /// The number of failure records whose changes are summed at a time.
 const PENDING_MAX: usize = 8;
 
-owns_tables!(Pins: bodies, records);
+owns_tables!(Pins: bodies, records, copies);
 
 impl Pins {
     pub fn new(store: &Store) -> Self {
         Self {
             bodies: Table::new(TableId(Owner::Queue, 0), store),
             records: Table::new(TableId(Owner::Queue, 1), store),
+            copies: Table::new(TableId(Owner::Queue, 5), store),
             pending: Vec::new(),
         }
     }
@@ -41,6 +44,9 @@ impl Pins {
 
     pub fn unpin_body(&mut self, body: (TopicId, Offset)) {
         add(&mut self.bodies, body, -1);
+        if !self.copies.is_empty() && !self.has_body(body) {
+            self.copies.remove(body);
+        }
     }
 
     pub fn pin_record(&mut self, record_id: Option<RecordId>) {

@@ -30,6 +30,22 @@ impl Queue {
         Some(Offset(claim.offset))
     }
 
+    /// Returns the offset that has a message's present state in a subscription. That is its own, unless it is finished
+    /// there, has no dead letter, and was redriven to its topic.
+    #[must_use]
+    pub fn present_offset(&self, place: (TopicId, Offset), subscription: Option<&str>) -> Offset {
+        let (topic, offset) = place;
+        let Some(copy) = self.pins.copies.get(place) else {
+            return offset;
+        };
+        let id = subscription.and_then(|name| self.subscription_id(topic, name));
+        let sub = id.and_then(|id| self.subscriptions.get(&id));
+        match sub.is_some_and(|sub| !sub.is_finished(offset.0) || sub.dead.contains(offset.0)) {
+            true => offset,
+            false => copy.1,
+        }
+    }
+
     /// Returns the names of a topic's queue subscriptions.
     pub fn queue_subscription_names(&self, topic: TopicId) -> impl Iterator<Item = &str> {
         let topic = self.topics.get(&topic).into_iter();

@@ -177,7 +177,12 @@ impl Model {
             Record::WithRules(with) => self.apply_with_rules(with, applied),
             // The model has only the newest rules, and every world begins by raising the level.
             Record::Level(_) => {}
-            Record::Restored | Record::Reports(_) | Record::Operator { .. } | Record::Named(_) => {
+            Record::Restored
+            | Record::Identity(_)
+            | Record::IdentifiedMark(..)
+            | Record::Reports(_)
+            | Record::Operator { .. }
+            | Record::Named(_) => {
                 unreachable!("the model generates none")
             }
             Record::Expire(Expired::Producers { producers }) => {

@@ -12,7 +12,7 @@ use millpond_protocol::{ErrorCode, Message, MessageView, Offset, Sequence, WireE
 use millpond_queue::internal::{CandidateRow, Collection, DeadPage, Search};
 
 use super::command::{ListDeadLetters, Page, StoreCopy, Typed};
-use super::identity::Ids;
+use super::identity::ids_of;
 use super::scan::{Scan, search_from};
 use super::tasks::{Handler, Prepare};
 use super::{PAGE_BYTES, Prepared, query};
@@ -81,9 +81,12 @@ impl Handler for FindDeadLetters {
     }
 }
 
+/// The length of an ID as text.
+const ID_BYTES: usize = 36;
+
 impl Handler for FindDeadLettersWithIds {
     async fn run(self, context: &Context, _: &Caller) -> Result<DeadLettersWithIds, WireError> {
-        let (call, ids) = (self.of, Ids::new(context).await?);
+        let call = self.of;
         let search = search_dead(
             context,
             (call.topic, call.subscription),
@@ -93,7 +96,8 @@ impl Handler for FindDeadLettersWithIds {
         let limit = call.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut scan = Scan::new(context, search.await?, limit);
         let (mut page, mut bytes) = (DeadLettersWithIds::default(), 0);
-        while page.ids.len() < limit
+        let mut bodies = Vec::new();
+        while bodies.len() < limit
             && let Some(candidate) = scan.next_match().await?
         {
             let CandidateRow::Dead(letter) = &candidate.row else {
@@ -103,18 +107,18 @@ impl Handler for FindDeadLettersWithIds {
             let errors = dead_letter::attempt_errors(letter, &failure);
             let body = scan.body(&candidate).await?;
             let letter = dead_letter::view(candidate.offset, letter, failure, body.as_ref());
-            let id = ids.of(candidate.body);
-            let texts = errors.iter().chain([&id]);
-            bytes += dead_letter::view_bytes(&letter) + texts.map(String::len).sum::<usize>();
-            if bytes > PAGE_BYTES && !page.ids.is_empty() {
+            bytes += dead_letter::view_bytes(&letter) + ID_BYTES;
+            bytes += errors.iter().map(String::len).sum::<usize>();
+            if bytes > PAGE_BYTES && !bodies.is_empty() {
                 page.found.next = Some(candidate.offset);
-                return Ok(page);
+                break;
             }
             let details = DeadLetterDetails { letter, errors };
             page.found.letters.push(details);
-            page.ids.push(id);
+            bodies.push(candidate.body);
         }
-        page.found.next = scan.remainder();
+        page.found.next = page.found.next.or_else(|| scan.remainder());
+        page.ids = ids_of(context, bodies).await?.collect();
         Ok(page)
     }
 }

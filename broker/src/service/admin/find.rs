@@ -25,7 +25,7 @@ use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, MessageView, Offset, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{STORED_SLICE_MAX, StoredSlice, Unsearched};
 
-use super::identity::{Ids, Job};
+use super::identity::{Job, ids_of};
 use super::scan::SCAN_TIME;
 use super::tasks::Handler;
 use super::{PAGE_BYTES, messages, query};
@@ -34,7 +34,6 @@ use crate::bodies::keys::{Fingerprints, MessageKeys};
 use crate::service::Context;
 use crate::service::auth::Caller;
 use crate::service::body_reader::BodyReader;
-use crate::service::cluster::Cluster;
 use crate::service::message_id::MessageId;
 use crate::shard::admin::properties::properties;
 use crate::shard::admin::topics;
@@ -135,9 +134,8 @@ impl<'a> Search<'a> {
 
     /// Adds the message with this ID as a match, if it is stored, the caller may read it, and the other conditions hold.
     async fn look_up(&mut self, caller: &Caller, id: MessageId) -> Result<(), WireError> {
-        let serving = self.context.cluster.admit().await;
-        let serving = serving.ok_or_else(|| Cluster::not_leader(None))?;
-        let Some(place @ (topic, offset)) = id.place(&serving.store_id) else {
+        let place = query(self.context, move |queue, _| Ok(queue.place_of(id)));
+        let Some(place @ (topic, offset)) = place.await? else {
             return Ok(());
         };
         let limits = caller.limits().cloned().unwrap_or_default();
@@ -370,7 +368,7 @@ impl<'a> Search<'a> {
             .filter_map(Result::transpose)
             .collect::<Result<_, _>>()?;
         (found.topic, found.offset, found.more_subscriptions) = (topic, at.offset, more);
-        found.id = Ids::new(self.context).await?.of(body);
+        found.id = ids_of(self.context, vec![body]).await?.collect();
         // Copied, so that the page does not keep whole records in memory.
         (found.published_at, found.message) = (run.stamp, Bytes::copy_from_slice(&run.messages));
         // A message of the maximum size leaves little room in a reply.

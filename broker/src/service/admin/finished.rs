@@ -8,7 +8,6 @@ use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{Offset, WireError};
 use millpond_queue::internal::{Collection, FinishedWindow};
 
-use super::identity::Ids;
 use super::tasks::Handler;
 use super::{PAGE_BYTES, query};
 use crate::service::Context;
@@ -40,10 +39,11 @@ impl Handler for ListFinished {
             let (page, topic) = (page.unwrap_or_default(), topics::id(queue, &self.topic)?);
             let rising = page.messages.iter().rev();
             let bodies: Vec<_> = rising.map(|one| queue.body_of(topic, one.offset)).collect();
-            Ok((page, bodies))
+            let mut maker = queue.id_maker();
+            let ids = Vec::from_iter(bodies.iter().map(|body| maker.id(*body)));
+            Ok((page, bodies, ids))
         });
-        let (mut page, bodies) = selected.await?;
-        let ids = Ids::new(context).await?;
+        let (mut page, bodies, ids) = selected.await?;
 
         // The log is read forward. If the page turns out too large, its lowest offsets are left to the next one.
         let mut reader = BodyReader::new(&context.bodies);
@@ -56,7 +56,7 @@ impl Handler for ListFinished {
                 (message.published_at, message.message) =
                     (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
             }
-            message.id = ids.of(bodies[nth]);
+            message.id = ids[nth].to_string();
             bytes += bytes_of(&message);
             kept.push_front(message);
             while bytes > PAGE_BYTES

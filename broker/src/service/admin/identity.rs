@@ -3,7 +3,6 @@
 use millpond_protocol::call::{Explain, Explanation, task_in};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::limits::FRAME_BYTES_MAX;
-use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{MessageView, Offset, TopicId, WireError};
 
 use super::query;
@@ -12,25 +11,18 @@ use crate::memory::Class;
 use crate::service::Context;
 use crate::service::auth::Caller;
 use crate::service::body_reader::BodyReader;
-use crate::service::cluster::Cluster;
 use crate::shard::admin::subscriptions;
 
-/// Makes the IDs of this store's messages.
-#[derive(Copy, Clone)]
-pub(super) struct Ids([u8; 16]);
-
-impl Ids {
-    /// Fails if this broker does not serve clients.
-    pub async fn new(context: &Context) -> Result<Self, WireError> {
-        let serving = context.cluster.admit().await;
-        let serving = serving.ok_or_else(|| Cluster::not_leader(None))?;
-        Ok(Self(serving.store_id))
-    }
-
-    /// Returns the ID of the message whose body was published at this place.
-    pub fn of(self, (topic, offset): (TopicId, Offset)) -> String {
-        MessageId::new(&self.0, topic, offset).to_string()
-    }
+/// Returns the IDs of the messages whose bodies were published at these places.
+pub(super) async fn ids_of(
+    context: &Context,
+    bodies: Vec<(TopicId, Offset)>,
+) -> Result<impl Iterator<Item = String> + use<>, WireError> {
+    let ids = query(context, move |queue, _| {
+        let mut maker = queue.id_maker();
+        Ok(Vec::from_iter(bodies.iter().map(|body| maker.id(*body))))
+    });
+    Ok(ids.await?.into_iter().map(|id| id.to_string()))
 }
 
 /// The facts about a job that only its message has, once it is finished.

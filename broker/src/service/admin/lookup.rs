@@ -1,6 +1,6 @@
 //! Looks one message up by its ID or its idempotency key, and waits until it is finished. Neither needs a scan: an ID
 //! holds the offset, and a key leads to it through its claim. A message that has been replaced stands for its
-//! replacement. Cancel-safe.
+//! replacement, and one that was redriven to its topic for the copy. Cancel-safe.
 //!
 //! Each look ends with an ordinary command, which in a cluster confirms that this broker still leads.
 
@@ -74,7 +74,7 @@ pub(crate) async fn look_up(
     let serving = context.cluster.admit().await;
     let serving = serving.ok_or_else(|| Cluster::not_leader(None))?;
     let target = lookup.topic.clone().unwrap_or_default();
-    let following = follow(context, caller, lookup, serving.store_id, wait, room);
+    let following = follow(context, caller, lookup, wait, room);
     let result = tokio::select! {
         biased;
         error = context.cluster.ended(serving) => Err(error),
@@ -115,7 +115,6 @@ async fn follow(
     context: &Context,
     caller: &Caller,
     mut lookup: Lookup,
-    store_id: [u8; 16],
     wait: Duration,
     room: Room,
 ) -> Result<Option<Found>, WireError> {
@@ -126,7 +125,7 @@ async fn follow(
     let deadline = Instant::now() + wait;
     let mut draining = context.draining.clone();
     loop {
-        let (found, watch) = match Box::pin(look(context, caller, &lookup, store_id)).await {
+        let (found, watch) = match Box::pin(look(context, caller, &lookup)).await {
             // The next look sees that the topic or the subscription has just been deleted.
             Err(error) if DELETED.contains(&error.code) => continue,
             looked => looked?,
@@ -165,13 +164,12 @@ async fn look(
     context: &Context,
     caller: &Caller,
     lookup: &Lookup,
-    store_id: [u8; 16],
 ) -> Result<(Option<Found>, Option<Watch>), WireError> {
     let turn = context.looks.0.acquire().await;
     let (lookup, waiters) = (lookup.clone(), context.shard.waiters().clone());
     let reader = caller.clone();
     let located = query(context, move |queue, now| {
-        let Some((topic, offset)) = place_of(queue, &lookup, &store_id) else {
+        let Some((topic, offset)) = place_of(queue, &lookup) else {
             let watch = match &lookup.name {
                 MessageName::Key(key) => waiters.watch(Awaited::arrival(key.as_bytes())),
                 MessageName::Id(_) => None,
@@ -180,9 +178,10 @@ async fn look(
         };
         let replacement = queue.replacement_in(topic, lookup.subscription.as_deref(), offset);
         let offset = replacement.unwrap_or(offset);
-        let named = (MessageId::new(&store_id, topic, offset), (topic, offset));
+        let named = (queue.message_id((topic, offset)), (topic, offset));
         let found = locate(queue, &reader, lookup.subscription, named, now)?;
-        Ok((Some(found), waiters.watch(Awaited::Finish(topic, offset))))
+        let watch = waiters.watch(Awaited::Finish(topic, found.offset));
+        Ok((Some(found), watch))
     });
     let (mut found, watch) = located.await?;
     if let Some(found) = &mut found
@@ -202,9 +201,9 @@ async fn look(
     Ok((found, watch))
 }
 
-fn place_of(queue: &Queue, lookup: &Lookup, store_id: &[u8; 16]) -> Option<(TopicId, Offset)> {
+fn place_of(queue: &Queue, lookup: &Lookup) -> Option<(TopicId, Offset)> {
     match &lookup.name {
-        MessageName::Id(id) => id.place(store_id).filter(|(topic, _)| {
+        MessageName::Id(id) => queue.place_of(*id).filter(|(topic, _)| {
             let name = queue.name_of_topic(*topic);
             name.is_some_and(|name| lookup.topic.as_deref().is_none_or(|wanted| wanted == name))
         }),
@@ -242,6 +241,7 @@ fn locate(
             only.map(str::to_owned)
         }
     };
+    let offset = queue.present_offset((topic, offset), subscription.as_deref());
     let explanation = match subscription {
         Some(_) => Explanation::default(),
         None => queue.explain_unsubscribed(topic, offset, now),

@@ -12,7 +12,7 @@ use millpond_queue::internal::{CandidateRow, Collection};
 use millpond_wal::storage::DirStorage;
 
 use super::command::{ExplainState, Page, Peek};
-use super::identity::{Ids, read_job};
+use super::identity::{ids_of, read_job};
 use super::scan::{Scan, search_from};
 use super::tasks::Handler;
 use super::{PAGE_BYTES, push, query, task_counts};
@@ -66,7 +66,7 @@ impl Handler for ListMessages {
         let limit = self.limit.clamp(1, PAGE_ROWS_MAX) as usize;
         let mut scan = Scan::new(context, search.await?, limit);
         let (mut page, mut bytes) = (MessagePage::default(), 0);
-        let ids = Ids::new(context).await?;
+        let mut bodies = Vec::new();
         while page.messages.len() < limit
             && let Some(candidate) = scan.next_match().await?
         {
@@ -78,17 +78,21 @@ impl Handler for ListMessages {
                 ROW_BYTES + message.error.len() + body.as_ref().map_or(0, |run| run.messages.len());
             if bytes > PAGE_BYTES && !page.messages.is_empty() {
                 page.next = Some(candidate.offset);
-                return Ok(page);
+                break;
             }
             if let Some(run) = body {
                 // Copied, so that the page does not keep whole records in memory.
                 (message.published_at, message.message) =
                     (Some(run.stamp), Bytes::copy_from_slice(&run.messages));
             }
-            message.id = ids.of(candidate.body);
+            bodies.push(candidate.body);
             page.messages.push(message);
         }
-        page.next = scan.remainder();
+        page.next = page.next.or_else(|| scan.remainder());
+        let ids = ids_of(context, bodies).await?;
+        for (message, id) in page.messages.iter_mut().zip(ids) {
+            message.id = id;
+        }
         Ok(page)
     }
 }
@@ -104,7 +108,7 @@ impl Handler for Explain {
     async fn run(self, context: &Context, caller: &Caller) -> Result<Explanation, WireError> {
         let (mut explanation, body) = explain_to(context, caller, self.clone()).await?;
         if let Some(body) = body.filter(|_| explanation.state != Some(MessageState::Gone)) {
-            explanation.id = Some(Ids::new(context).await?.of(body));
+            explanation.id = ids_of(context, vec![body]).await?.next();
             if let Some(job) = read_job(context, caller, body).await {
                 job.correct_attempts(context, self, &mut explanation)
                     .await?;

@@ -15,7 +15,6 @@ use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 use millpond_queue::internal::{Queue, TaskView};
 
-use super::identity::Ids;
 use super::query;
 use super::tasks::Handler;
 use crate::service::Context;
@@ -68,7 +67,6 @@ struct Workers {
 struct Running {
     call: ListRunning,
     page: RunningPage,
-    ids: Ids,
 }
 
 impl Handler for ListTasks {
@@ -95,8 +93,8 @@ impl Handler for ListWorkers {
 impl Handler for ListRunning {
     async fn run(self, context: &Context, caller: &Caller) -> Result<RunningPage, WireError> {
         let scope = Scope::new(&self.topic, &self.subscription, &self.task)?;
-        let (call, page, ids) = (self, RunningPage::default(), Ids::new(context).await?);
-        let running = Running { call, page, ids };
+        let (call, page) = (self, RunningPage::default());
+        let running = Running { call, page };
         let (mut running, now) = scope.collect(context, caller, running).await?;
         running.page.now = now;
         Ok(running.page)
@@ -156,7 +154,8 @@ impl Listing for Running {
         let (count, jobs) = queue.leased_jobs(id, self.call.task.as_deref(), limit);
         for mut job in jobs {
             if let Some(topic) = queue.topic_id(&job.topic) {
-                job.id = self.ids.of(queue.body_of(topic, job.offset));
+                let body = queue.body_of(topic, job.offset);
+                job.id = queue.message_id(body).to_string();
             }
             self.page.jobs.push(job);
         }

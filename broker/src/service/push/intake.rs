@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{LEASE_MS, Source, requester};
+use crate::cluster_state::Serving;
 use crate::memory::Permit;
 use crate::service::ask::Ask;
 use crate::service::take::bodies::{self, Place};
@@ -58,8 +59,8 @@ pub(super) struct Intake {
     warnings: Warnings,
 }
 
-/// The store's id and the leases of a take, if it got any.
-type Grant = Option<([u8; 16], Leased)>;
+/// The period of serving and the leases of a take, if it got any.
+type Grant = Option<(Serving, Leased)>;
 
 enum Stage {
     Idle,
@@ -99,7 +100,7 @@ impl Intake {
                 let (result, is_wanted) = (result.await, wanted.is_some());
                 self.stage = Stage::Idle;
                 match result {
-                    Ok(Some((store_id, leased))) => self.start_reading(store_id, leased),
+                    Ok(Some((serving, leased))) => self.start_reading(serving, leased),
                     Ok(None) => {}
                     Err(error) => self.failed(&error),
                 }
@@ -156,13 +157,13 @@ impl Intake {
         self.is_idle() && now >= self.retry_at
     }
 
-    fn start_reading(&mut self, store_id: [u8; 16], leased: Leased) {
+    fn start_reading(&mut self, serving: Serving, leased: Leased) {
         let leases = leased.messages.iter().map(|(message, _)| message.lease);
         let placed = leases.zip(bodies::places(&leased));
         self.leased = placed.map(|held| (held.0.offset, held)).collect();
         let shared = Arc::clone(&self.source.shared);
         self.stage = Stage::Reading(Box::pin(async move {
-            bodies::read(&shared.context, &shared.caller, &store_id, &leased, 0).await
+            bodies::read(&shared.context, &shared.caller, &serving, &leased, 0).await
         }));
     }
 
@@ -236,9 +237,7 @@ async fn lease(
         .await?
         .into_leased()?
     {
-        Some(leased) if leased.subscription == source.id => {
-            Ok(Some((ask.serving.store_id, leased)))
-        }
+        Some(leased) if leased.subscription == source.id => Ok(Some((ask.serving, leased))),
         // The name now belongs to a new subscription.
         Some(leased) => {
             let leases = leased.messages.iter().map(|(message, _)| message.lease);

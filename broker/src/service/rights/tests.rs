@@ -6,7 +6,7 @@ use millpond_protocol::call::{
     FindDeadLettersWithIds, FindMessages, GroupDeadLetterShapes, GroupDeadLetters, ListFinished,
     ListKeys, ListMessages, ListReady, ListRunning, ListSchedules, ListTasks, ListWorkers,
     MessageQuery, Method, NewToken, Preview, ReadMessages, ResendDeadLetter, RetirePushSecret,
-    RotatePushSecret, RunSchedule, ScheduleName, ShowJob, ShowLogSpace, ShowMessage,
+    RotatePushSecret, RunSchedule, ScheduleName, ShowJob, ShowLogSpace, ShowMessage, ShowMessageId,
     ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule, has_impact,
 };
 use millpond_protocol::control::Request;
@@ -189,7 +189,8 @@ fn numbered_calls() -> Vec<(WireRequest, Allowed)> {
     let mut control = ControlTask::default();
     (control.topic, control.subscription, control.task, control.paused) = (t(), s(), s(), Some(true));
     let dead = FindDeadLettersWithIds::from(FindDeadLetters { topic: t(), subscription: s(), ..any() });
-    calls.extend([(of(&control), ADMIN), (of(&dead), READ)]);
+    let id = ShowMessageId { topic: t(), offset: Offset(0) };
+    calls.extend([(of(&control), ADMIN), (of(&dead), READ), (of(&id), SEE)]);
     calls
 }
 

@@ -11,11 +11,11 @@ use millpond_protocol::{Offset, TopicId, WireError};
 use super::{TAKE_BYTES_MAX, Taken, TakenMessage};
 use crate::bodies::scattered::Span;
 use crate::bodies::{BodyError, Run};
+use crate::cluster_state::Serving;
 use crate::memory::{Class, Permit};
 use crate::service::Context;
 use crate::service::auth::Caller;
 use crate::service::dead_letter::FailureReader;
-use crate::service::message_id::MessageId;
 use crate::service::take::receipt;
 use crate::shard::io::Input;
 use crate::shard::operation::Leased;
@@ -39,7 +39,7 @@ pub(in crate::service) type Place = (TopicId, Offset);
 pub(in crate::service) async fn read(
     context: &Context,
     caller: &Caller,
-    store_id: &[u8; 16],
+    serving: &Serving,
     leased: &Leased,
     earlier_bytes: usize,
 ) -> Result<Taken, WireError> {
@@ -55,7 +55,7 @@ pub(in crate::service) async fn read(
     let (mut taken, mut total) = (Taken::default(), earlier_bytes);
     for (index, (message, reference)) in leased.messages.iter().enumerate() {
         let offset = message.lease.offset;
-        let (topic, at) = places[index];
+        let ((topic, _), (id, identity)) = (places[index], leased.ids[index]);
         let letter = reference.as_ref().and_then(|body| body.letter.as_ref());
         let extra_bytes = letter.map_or(0, |_| EXTRA_BYTES_MAX);
         let is_first = total == 0;
@@ -105,8 +105,8 @@ pub(in crate::service) async fn read(
             flags: leased.flags[index],
             first_received_at: message.first_received_at,
             published_at: body.stamp,
-            id: MessageId::new(store_id, topic, at),
-            receipt: receipt::encode(store_id, leased.subscription, message.lease),
+            id,
+            receipt: receipt::encode(serving, leased.subscription, message.lease, identity),
             // A copy keeps only this message in memory, and not the record that it came in.
             message: Bytes::copy_from_slice(&body.messages),
             extra,

@@ -9,7 +9,7 @@ use millpond_protocol::error_text::prefix;
 use millpond_protocol::limits::{PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, STACK_BYTES_MAX};
 use millpond_queue::internal::Report;
 
-use super::receipt;
+use super::receipt::Receipts;
 use crate::service::Context;
 use crate::shard::reports::Reports;
 
@@ -26,11 +26,11 @@ pub type ReceiptReports = Vec<(String, Report)>;
 /// Returns the reports with their leases and within their limits, once the broker has memory for them.
 pub(super) async fn prepare(
     context: &Context,
-    store_id: &[u8; 16],
+    receipts: &Receipts,
     reports: ReceiptReports,
 ) -> Reports {
     let decode = |(text, report): (String, Report)| {
-        let (id, lease) = receipt::decode(store_id, &text)?;
+        let (id, lease) = receipts.lease(&text)?;
         Some((id, lease, limited(report)))
     };
     let reports: Reports = reports.into_iter().filter_map(decode).collect();

@@ -7,8 +7,9 @@ use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::{Delivery, ErrorCode, Offset, SubscriptionId, WireError};
 use millpond_queue::internal::{Settlement, TAKE_MESSAGES_MAX};
 
+use super::receipt::Receipts;
 use super::reports::{self, ReceiptReports};
-use super::{receipt, requester};
+use super::requester;
 use crate::service::Context;
 use crate::service::ask::{Ask, outcome_unknown, unexpected};
 use crate::service::auth::{Action, Caller};
@@ -46,9 +47,11 @@ pub async fn settle(
         return Err(WireError::new(ErrorCode::TooLarge, text));
     }
     let ask = Ask::new(context).await?;
+    let receipts = Receipts::of(ask.serving, settlements.iter().map(|item| item.0.as_str()));
+    let receipts = receipts.check(context).await?;
     let items = settlements
         .into_iter()
-        .map(|(text, settlement)| decode(&ask.serving.store_id, &text, settlement));
+        .map(|(text, settlement)| decode(&receipts, &text, settlement));
     let items = items.collect::<Result<_, WireError>>()?;
     let target = Target {
         topic: topic.to_owned(),
@@ -59,7 +62,7 @@ pub async fn settle(
         let exchange = Exchange {
             by,
             settlements: vec![(target, items)],
-            reports: reports::prepare(context, &ask.serving.store_id, reports).await,
+            reports: reports::prepare(context, &receipts, reports).await,
             unrunnable: Default::default(),
             wants: Vec::new(),
             budget: None,
@@ -80,14 +83,14 @@ pub async fn settle(
 /// Groups the settlements that the caller may make by their subscriptions, and returns the place of each.
 pub(super) fn group(
     caller: &Caller,
-    store_id: &[u8; 16],
+    receipts: &Receipts,
     items: Vec<SettleItem>,
 ) -> (Vec<(Target, Items)>, Vec<Place>) {
     let (mut groups, mut indexes) = (Vec::<(Target, Items)>::new(), HashMap::new());
     let places = items.into_iter().map(|item| {
         let (target, text, settlement) = item?;
         caller.authorize(Action::Consume, Some(&target.topic))?;
-        let item = decode(store_id, &text, settlement)?;
+        let item = decode(receipts, &text, settlement)?;
         let index = *indexes.entry(target).or_insert_with_key(|target: &Target| {
             groups.push((target.clone(), Vec::new()));
             groups.len() - 1
@@ -132,13 +135,14 @@ pub(super) fn in_order(
 }
 
 fn decode(
-    store_id: &[u8; 16],
+    receipts: &Receipts,
     text: &str,
     settlement: Settlement,
 ) -> Result<(SubscriptionId, LeaseName, Settlement), WireError> {
     // No subscription has the default id, so the shard reports such a receipt as invalid.
-    let (id, lease) =
-        receipt::decode(store_id, text).unwrap_or((SubscriptionId::default(), NO_LEASE));
+    let (id, lease) = receipts
+        .lease(text)
+        .unwrap_or((SubscriptionId::default(), NO_LEASE));
     Ok((id, lease, checked(settlement)?))
 }
 

@@ -192,6 +192,7 @@ commands! { $
         ShowPushSecrets -> PushSecrets, in AnyCall;
         ListReady -> ReadyList, in AnyCall;
         ShowMessage -> MessageStatus, in AnyCall;
+        ShowMessageId -> MessageIdShown, by NUMBER;
         ListJobs -> JobList;
         ShowJob -> JobStatus;
         ListRedrives -> RedriveList, in AnyCall;

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use millpond_api::timestamp::rfc3339;
 use millpond_protocol::call::{
-    Edit, EditMessages, Edited, ListReady, MessageStatus, ReadMessages, ReadyList, ShowMessage,
+    Edit, EditMessages, Edited, ListReady, MessageIdShown, MessageStatus, ReadMessages, ReadyList,
+    ShowMessage, ShowMessageId,
 };
 use millpond_protocol::filter::Filter;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
@@ -22,6 +23,7 @@ properties! {
     };
     ListReady(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic));
     ShowMessage(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic));
+    ShowMessageId(c) => query("topic.show", &[&c.topic], See(&c.topic));
 }
 
 /// Maximum number of empty offsets that one page of a peek skips. Checking an empty offset costs as much as reading a
@@ -37,6 +39,12 @@ pub(super) fn list_ready(
     queue
         .ready_messages(id, list.from, now)
         .ok_or_else(not_a_queue)
+}
+
+pub(super) fn show_id(queue: &Queue, show: &ShowMessageId) -> Result<MessageIdShown, WireError> {
+    let topic = topics::id(queue, &show.topic)?;
+    let id = queue.message_id(queue.body_of(topic, show.offset));
+    Ok(MessageIdShown { id: id.to_string() })
 }
 
 pub(super) fn show(

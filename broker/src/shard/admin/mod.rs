@@ -175,6 +175,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Query::ShowPushSecrets(c) => reply(c, push::secrets(queue, &c.topic, &c.subscription)?),
             Query::ListReady(c) => reply(c, messages::list_ready(queue, c, now)?),
             Query::ShowMessage(c) => reply(c, messages::show(queue, c, now)?),
+            Query::ShowMessageId(c) => reply(c, messages::show_id(queue, c)?),
             Query::ListJobs(c) => reply(c, jobs::list(queue, c, limits)),
             Query::ShowJob(c) => reply(c, queue.job_status(c.job)?),
             Query::ListRedrives(c) => reply(c, jobs::list_redrives(queue, c, limits)),

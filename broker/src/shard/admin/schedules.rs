@@ -4,7 +4,6 @@ use millpond_protocol::call::{
     CreateSchedule, ListSchedules, ScheduleDeleted, ScheduleDetails, ScheduleName, SchedulePage,
     ScheduleSettings, TokenLimits, UpdateSchedule,
 };
-use millpond_protocol::message_id::MessageId;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{Timestamp, WireError};
 use millpond_queue::internal::{Queue, Record, SchedulePlan};
@@ -125,11 +124,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// Returns a plan whose reply is the schedule. Without the message, that is small enough to need no reserved memory.
     fn then_show<'a>(&mut self, plan: &SchedulePlan, name: &str) -> Plan<'a, ScheduleDetails> {
         let (record, name) = (self.push_message(plan).clone(), name.to_owned());
-        let store_id = self.log.store_id();
         Plan::new(record, move |queue, now, _| {
             let target = ScheduleName { name, topic: None };
             let mut details = queue.schedule::<CronCalendar>(&target, now)?;
-            complete(&mut details, queue, &store_id);
+            complete(&mut details, queue);
             Ok(details)
         })
     }
@@ -140,7 +138,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         now: Timestamp,
     ) -> Result<ScheduleDetails, WireError> {
         let mut details = show(&self.queue, schedule, now)?;
-        complete(&mut details, &self.queue, &self.log.store_id());
+        complete(&mut details, &self.queue);
         Ok(details)
     }
 
@@ -157,7 +155,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         let mut page = queue.schedules::<CronCalendar>(list.after.as_deref(), is_listed, now);
         for details in &mut page.schedules {
-            complete(details, queue, &self.log.store_id());
+            complete(details, queue);
         }
         Ok(page)
     }
@@ -181,14 +179,14 @@ pub(super) fn show(
     Ok(details)
 }
 
-/// Adds the task that the schedule's message names, and the last job's ID, for which the queue lacks the store's.
-fn complete(details: &mut ScheduleDetails, queue: &Queue, store_id: &[u8; 16]) {
+/// Adds the task that the schedule's message names, and the last job's ID.
+fn complete(details: &mut ScheduleDetails, queue: &Queue) {
     if let Some((job, topic)) = details
         .last_job
         .as_mut()
         .zip(queue.topic_id(&details.topic))
     {
-        job.id = MessageId::new(store_id, topic, job.offset).to_string();
+        job.id = queue.message_id((topic, job.offset)).to_string();
     }
     let message = queue.schedule_message(&details.name);
     details.task = message.ok().and_then(|it| it.task().map(str::to_owned));

@@ -1,6 +1,6 @@
 //! Turns a shard into a cluster member, while no broker is running on it.
 
-use millpond_queue::internal::Record;
+use millpond_queue::internal::{Level, Record};
 use millpond_wal::storage::Storage;
 use millpond_wal::{Log, LogError, LogIndex, Options, Payload, ReplayError};
 
@@ -44,6 +44,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(crate) fn mark_recovered(&mut self) -> Result<(), Fatal> {
         let term = self.leave_cluster()?;
         self.snapshot_now(self.log.durable())?;
+        if self.queue.identity().is_none() {
+            // The IDs of its messages come from the store ID, which is about to change.
+            self.log_alone(term, &Record::Level(Level::Tasks.number()))?;
+            let identity = self.new_identity();
+            self.log_alone(term, &identity)?;
+        }
         self.log_alone(term, &Record::Restored)?;
         self.snapshot_now(self.log.durable())?;
         self.step_down();

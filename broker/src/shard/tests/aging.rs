@@ -1,9 +1,11 @@
 //! Tests that disk space follows the live bytes, and that nothing grows with the age of a broker.
 
-use millpond_queue::internal::Level;
+use millpond_protocol::message_id::MessageId;
+use millpond_queue::internal::{LeaseKind, Level, Report, Settlement};
 
 use super::*;
 use crate::bodies::read_log;
+use crate::shard::operation::{Done, Operation, TakeOptions};
 
 const DAY_US: u64 = 86_400 * SECOND_US;
 const DAY_MS: u64 = DAY_US / 1_000;
@@ -70,6 +72,62 @@ impl Rig {
         });
         self.ask(settle(stream, session, offset.unwrap()));
         offset.unwrap()
+    }
+
+    /// Publishes a job, takes it, and acks it with a result. Returns its ID.
+    fn run_with_result(&mut self, topic: &str, result: String) -> MessageId {
+        self.publish_bodies(topic, 1, vec![b'x'; JOB_BYTES]);
+        let (topic, subscription) = (topic.to_owned(), "billing".to_owned());
+        let (target, stream) = (
+            Target {
+                topic,
+                subscription,
+            },
+            StreamId(0),
+        );
+        let options = TakeOptions {
+            count: 1,
+            bytes: u64::MAX,
+            wait_ms: 1_000,
+            lease_ms: None,
+            kind: LeaseKind::Native,
+        };
+        let operation = Box::new(Operation::Take(target.clone(), options));
+        let mut out = Outbox::default();
+        self.shard
+            .input(Input::Operation { stream, operation }, &mut out);
+        self.shard.dispatch(&mut out);
+        let taken = |(_, output)| match output {
+            Output::Done(result) => match *result {
+                Ok(Done::Taken(leased)) => leased,
+                _ => None,
+            },
+            _ => None,
+        };
+        let leased = self.commit_twice(out).into_iter().find_map(taken).unwrap();
+        let ack = (
+            leased.subscription,
+            leased.messages[0].0.lease,
+            Settlement::Ack,
+        );
+        let (report, mut out) = (Report::Result(result), Outbox::default());
+        direct::settle_with_report(&mut self.shard, stream, target, ack, report, &mut out);
+        self.commit_twice(out);
+        leased.ids[0].0
+    }
+
+    fn result_of(&self, id: MessageId) -> Option<String> {
+        let queue = self.shard.engine();
+        let ((topic, offset), now) = (queue.place_of(id)?, queue.last_timestamp());
+        let sub = queue.subscription_id(topic, "billing")?;
+        let mut explanation = queue.explain(sub, offset, now)?;
+        queue.explain_reports(sub, offset, now, &mut explanation);
+        explanation.result
+    }
+
+    fn id_of(&self, topic: &str, offset: u64) -> MessageId {
+        let queue = self.shard.engine();
+        queue.message_id((queue.topic_id(topic).unwrap(), Offset(offset)))
     }
 
     /// Runs rounds and their jobs until three seconds pass without a job.
@@ -196,6 +254,9 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
     let mut rig = Rig::new();
     rig.create_retained("invoices", 30 * DAY_MS);
     rig.create_retained("mail", DAY_MS);
+    rig.create_retained("reports", 7 * DAY_MS);
+    rig.worker("reports");
+    let (mut reports, report_of) = (Vec::new(), |day: usize| format!("\"{day:0500}\""));
     let (mut quarters, mut dead) = ([Peaks::default(); 4], Vec::new());
     let (mut appended, mut compacted) = (0, 0);
     for day in 0..364 {
@@ -208,10 +269,14 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
             let mut worker = rig.worker(topic);
             rig.run_job(&mut worker, bytes, ACK);
             if topic == "mail" && day % 9 == 0 {
-                dead.push(rig.run_job(&mut worker, bytes, reject));
+                let offset = rig.run_job(&mut worker, bytes, reject);
+                dead.push((offset, rig.id_of(topic, offset)));
             }
             rig.run_job(&mut worker, bytes, ACK);
         }
+        reports.push(rig.run_with_result("reports", report_of(day)));
+        let earlier = day.saturating_sub(6);
+        assert_eq!(rig.result_of(reports[earlier]), Some(report_of(earlier)));
         rig.clock.advance_us(DAY_US);
         rig.catch_up();
         quarters[day / 91].add(&rig, &recovered);
@@ -234,8 +299,11 @@ fn disk_files_memory_and_restart_work_level_off_within_a_year() {
     rig.clock.advance_us(31 * DAY_US);
     rig.catch_up();
     rig.cover();
-    dead.iter()
-        .for_each(|at| rig.expect_body("mail", *at, JOB_BYTES));
+    for (offset, id) in dead {
+        rig.expect_body("mail", offset, JOB_BYTES);
+        assert_eq!(rig.id_of("mail", offset), id);
+    }
+    assert!(reports.iter().all(|id| rig.result_of(*id).is_none()));
     let space = rig.shard.log_space();
     assert!(rig.covered_bytes() < 256 << 10, "{space:?}");
     assert!(

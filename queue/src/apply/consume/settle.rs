@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use millpond_protocol::control::{LeaseName, MessageState, Outcome as Settlement};
 use millpond_protocol::hot::AckRun;
-use millpond_protocol::{ErrorCode, Offset, SessionId, SubscriptionId, Timestamp};
+use millpond_protocol::{ErrorCode, Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 
 use super::lease_end::LeaseEnd;
 use crate::apply::unknown_subscription;
@@ -267,10 +267,17 @@ impl Queue {
             && !sub.is_unsorted(offset)
             && state == MessageState::Ready
             && delivery == last + 1
-            && sub.sessions.contains(&session);
+            && sub.sessions.contains(&session)
+            && self.predates_identity(sub.topic, lease.offset);
         (was_leased || lease_lost_in_crash)
             .then_some(())
             .ok_or(state)
+    }
+
+    /// Returns false for a message that was stored since the last start. If a consumer knows its offset from before,
+    /// the log is a copy that was put back, and the consumer had another message.
+    fn predates_identity(&self, topic: TopicId, offset: Offset) -> bool {
+        self.identities.head.is_none() || self.identities.run_of((topic, offset)).is_some()
     }
 
     /// Applies a nack, reject or release. If it is refused, returns the message's state.

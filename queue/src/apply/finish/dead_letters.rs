@@ -543,6 +543,9 @@ impl Queue {
             topic.overrides.insert(offset, overrides);
         }
         self.pins.pin_body(body);
+        if body.0 == id && self.has_level(Level::Tasks) {
+            self.pins.copies.insert(body, (id, Offset(offset)));
+        }
         self.arm_age_timers(id, at.timestamp);
         self.wake_topic(id);
     }

@@ -1,0 +1,82 @@
+//! Begins a new identity, and drops those that no kept message has. See `state/identities.rs`.
+
+use std::ops::Range;
+
+use millpond_protocol::{Offset, Timestamp, TopicId};
+
+use crate::effect::Outcome;
+use crate::queue::Queue;
+use crate::record::{Identity, IdentityRecord};
+use crate::state::dirty;
+use crate::state::identities::{RECENT_MAX, Run};
+
+/// The number of runs that a start examines, besides two for each that it has ended. Replaying a log depends on this value.
+const EXAMINED_MIN: usize = 4_096;
+
+impl Queue {
+    /// Applies an `Identity` record.
+    pub(crate) fn begin_identity(&mut self, now: Timestamp, record: IdentityRecord) -> Outcome {
+        let run = self.identities.begin(record, now);
+        let topics = self.topics.values();
+        let live = topics.filter_map(|topic| Some((topic.id, Offset(topic.next.checked_sub(1)?))));
+        // The messages of a deleted topic live on as dead letters, or in the topics to which they were moved.
+        let deleted = self.pins.topics();
+        let deleted = deleted.filter(|id| !self.topics.contains_key(id));
+        let ends = live.chain(deleted.map(|id| (id, Offset(u64::MAX))));
+        let ends = Vec::from_iter(ends.filter(|last| self.identities.run_of(*last).is_none()));
+        for last in &ends {
+            self.identities.runs.insert_new(*last, run);
+        }
+        self.drop_unused_runs(now, EXAMINED_MIN + 2 * ends.len());
+        self.dirty.mark(dirty::IDENTITIES);
+        Outcome::Done
+    }
+
+    /// Begins the identity that a recovery hint names, if its record was among the lost entries.
+    pub fn recover_identity(&mut self, now: Timestamp, identity: Identity) {
+        if self.identities.current() != Some(identity) {
+            let head = self.identities.head.as_ref();
+            let store = head.map_or(self.identities.store, |head| head.store);
+            self.begin_identity(now, IdentityRecord { identity, store });
+        }
+    }
+
+    /// Examines the next `count` runs. The offsets of one that is dropped become part of the run after it.
+    fn drop_unused_runs(&mut self, now: Timestamp, count: usize) {
+        let Some(head) = &self.identities.head else {
+            return;
+        };
+        let (mut cursor, mut examined, mut unused) = (head.cursor, 0, Vec::new());
+        for ((topic, last), run) in self.identities.runs.range(head.cursor..).take(count) {
+            let first = if topic == cursor.0 { cursor.1.0 } else { 0 };
+            let end = last.0.saturating_add(1);
+            // A recent run stays, so that the ID of a forgotten message is told from an unknown one.
+            let is_recent = head.count.saturating_sub(run.ended_by) < RECENT_MAX as u64;
+            if !is_recent && !self.uses_run(topic, first..end, &run, now) {
+                unused.push((topic, last));
+            }
+            (cursor, examined) = ((topic, Offset(end)), examined + 1);
+        }
+        for key in unused {
+            self.identities.runs.delete(key);
+        }
+        if let Some(head) = &mut self.identities.head {
+            head.cursor = match examined < count {
+                true => Default::default(),
+                false => cursor,
+            };
+        }
+    }
+
+    /// Returns whether a message of a run is kept, or a repeated publish may still have to return its ID.
+    fn uses_run(&self, id: TopicId, offsets: Range<u64>, run: &Run, now: Timestamp) -> bool {
+        let (first, end) = (Offset(offsets.start), Offset(offsets.end));
+        let is_in_topic = self.topics.get(&id).is_some_and(|topic| {
+            let window_ms = topic.rules.idempotency_window_or_default_ms();
+            topic.next_remembered(first.0) < end.0
+                || topic.aliases.first_in(offsets).is_some()
+                || (!topic.claims.rows.is_empty() && now < run.ended_at.plus_ms(window_ms))
+        });
+        is_in_topic || self.pins.next_body(id, first, end).is_some()
+    }
+}

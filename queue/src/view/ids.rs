@@ -1,0 +1,102 @@
+//! Gives messages their IDs, and finds the message that an ID names. See `state/identities.rs`.
+
+use std::ops::RangeInclusive;
+
+use millpond_protocol::message_id::MessageId;
+use millpond_protocol::{Offset, SessionId, SubscriptionId, TopicId};
+
+use crate::queue::Queue;
+use crate::record::{Identity, IdentityRecord, Record};
+use crate::state::identities::Identities;
+
+/// Makes the IDs of many messages. It reads one row for all those of a run that come in rising order.
+pub struct IdMaker<'a> {
+    identities: &'a Identities,
+    known: Option<(RangeInclusive<(TopicId, Offset)>, Identity)>,
+}
+
+impl IdMaker<'_> {
+    /// Returns the ID of the message whose body was published at `body`.
+    pub fn id(&mut self, body: (TopicId, Offset)) -> MessageId {
+        self.identity(body).id(body)
+    }
+
+    /// Returns the identity under which an offset was given out.
+    pub fn identity(&mut self, place: (TopicId, Offset)) -> Identity {
+        if let Some((places, identity)) = &self.known
+            && places.contains(&place)
+        {
+            return *identity;
+        }
+        let (identity, last) = self.identities.of(place);
+        self.known = Some((place..=(place.0, last), identity));
+        identity
+    }
+}
+
+impl Queue {
+    /// Tells the queue the ID of its log. Call it before the first record is applied.
+    pub fn set_store_id(&mut self, store_id: &[u8; 16]) {
+        self.identities.store = Identity::of(store_id);
+    }
+
+    /// Returns the record that begins an identity, which must be random. It needs `Level::Tasks`.
+    #[must_use]
+    pub fn identity_record(&self, identity: Identity) -> Record<'static> {
+        let store = self.identities.store;
+        Record::Identity(IdentityRecord { identity, store })
+    }
+
+    /// Returns the identity of new messages, unless none has been logged yet.
+    #[must_use]
+    pub fn identity(&self) -> Option<Identity> {
+        self.identities.current()
+    }
+
+    #[must_use]
+    pub fn id_maker(&self) -> IdMaker<'_> {
+        IdMaker {
+            identities: &self.identities,
+            known: None,
+        }
+    }
+
+    /// Returns the ID of the message whose body was published at `body`.
+    #[must_use]
+    pub fn message_id(&self, body: (TopicId, Offset)) -> MessageId {
+        self.id_maker().id(body)
+    }
+
+    /// Returns where the message with this ID was published, or `None` if the ID is from another log, or from a part of
+    /// this one that is lost.
+    #[must_use]
+    pub fn place_of(&self, id: MessageId) -> Option<(TopicId, Offset)> {
+        let (identity, topic, offset) = id.parts();
+        let (identity, place) = (Identity(identity), (topic, offset));
+        (identity.id(place) == id && self.identities.names(identity, place)).then_some(place)
+    }
+
+    #[must_use]
+    pub fn topic_of_subscription(&self, id: SubscriptionId) -> Option<TopicId> {
+        Some(self.subscriptions.get(&id)?.topic)
+    }
+
+    /// Returns the token that the consumer of a session is to use from now on.
+    ///
+    /// The token of a resumed session includes the current identity. A copy of the log from before this start does not
+    /// know that, and refuses the session. Its consumer may hold leases whose names now belong to other messages.
+    #[must_use]
+    pub fn session_token(&self, id: SessionId) -> Option<u64> {
+        let predates_start = id.0 >> 32 < u64::from(self.recovery_epoch);
+        let identity = self.identity().filter(|_| predates_start);
+        Some(self.sessions.get(&id)?.token ^ identity.map_or(0, |it| u64::from(it.0)))
+    }
+
+    /// Returns whether `token` is a secret of this session, or `None` if the session has ended.
+    #[must_use]
+    pub fn is_token_of(&self, session: SessionId, token: u64) -> Option<bool> {
+        let added = self.sessions.get(&session)?.token ^ token;
+        let is_recent = |bits| self.identities.is_recent(Identity(bits));
+        Some(added == 0 || u32::try_from(added).is_ok_and(is_recent))
+    }
+}

@@ -279,6 +279,9 @@ impl Queue {
     }
 
     fn replace_sibling(&mut self, id: SubscriptionId, old: u64, new: u64) {
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.siblings.note_replacement(old, new);
+        }
         self.skip_message(id, old, Cause::Replaced);
         if let Some(topic) = self.subscriptions.get(&id).map(|sub| sub.topic) {
             self.note_replacement((topic, Some(id)), old, new, self.last);

@@ -38,7 +38,7 @@ owns_tables!(Siblings: jobs.table, by_key.table, last_leased.table, held.table, 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sibling {
     pub key: KeyDigest,
-    /// The time of its last lease, or else at which it was listed.
+    /// The time of its last lease. Before the first, a time by which all the sends that it stands for were due.
     pub since: Timestamp,
     pub has_started: bool,
     /// False if an operator has replayed, returned or rescheduled it, and it has not been leased since.
@@ -95,6 +95,16 @@ impl Siblings {
         self.held.remove(key, offset);
         self.last_leased.clear(key);
         self.last_leased.insert(key, offset);
+    }
+
+    /// Notes that `new` is about to replace `old`, whose sends may have become due later than its own.
+    pub fn note_replacement(&mut self, old: u64, new: u64) {
+        if let Some((old, job)) = self.get(old).zip(self.get(new))
+            && old.since > job.since
+        {
+            let since = old.since;
+            self.jobs.insert(new, Sibling { since, ..job });
+        }
     }
 
     /// Notes that an operator has given a job a due time.

@@ -235,6 +235,19 @@ fn sends_for_nearly_the_same_time_share_a_job_that_is_early_for_none() {
 }
 
 #[test]
+fn a_success_does_not_stand_for_a_send_that_became_due_during_its_run() {
+    let (mut rig, topic, sub) = with_rules(SubscriptionRules::new().priorities(true));
+    let urgent = unique().with_priority(9).max_attempts(1);
+    rig.append_keyed(topic, &[unique().delay(5 * SECOND), unique(), urgent]);
+    let running = rig.take_granted(sub, 1);
+    assert_eq!(offsets(&running), [2]);
+    rig.run_for(6_000);
+    assert_eq!(rig.take_granted(sub, 1), []);
+    rig.act(sub, running[0], Action::Ack).unwrap();
+    assert_eq!(rig.work_off(sub), [1]);
+}
+
+#[test]
 fn tasks_do_not_share_a_coalesce_key() {
     let (mut rig, topic, sub) = with_subscription();
     let of = |task: &str| unique().header("millpond-task", task);

@@ -1,5 +1,4 @@
-//! Proposes to forget recently finished messages: when they are old enough, when their topic's limit has no room for
-//! them, and when the broker needs their space.
+//! Proposes to forget recently finished messages: when they are old enough, and when the broker needs their space.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +11,6 @@ use crate::state::topic::Topic;
 use crate::state::topic::usage::Usage;
 use crate::state::volatile::timers::Timer;
 
-/// A topic at its limit frees this fraction of its room beyond what it must, so that not every ack needs a record.
-const SLACK_DIVISOR: u64 = 8;
 /// An estimate of the disk space that a message takes beyond its own size: its index entry and its history.
 const OVERHEAD_BYTES: u64 = 64;
 /// The maximum number of topics that one call of `forget_oldest` changes.
@@ -67,44 +64,24 @@ impl Queue {
         (count > 0).then_some(Record::ForgetFinished { topic, keep })
     }
 
-    /// Proposes to forget the messages that are old enough, or that do not fit into the topic's limit.
+    /// Proposes to forget the messages that are old enough.
     pub(super) fn propose_forgetting(
         &mut self,
         id: TopicId,
         now: Timestamp,
         out: &mut Vec<Proposal>,
     ) {
-        let topic = self.topics.get(&id);
+        let topic = self.topics.get_mut(&id);
         let topic = topic.filter(|topic| !topic.finished.is_forgetting_proposed);
-        let Some((topic, due)) = topic.and_then(|it| Some((it, it.forgets_at()?))) else {
+        let Some((due, topic)) = topic.and_then(|it| Some((it.forgets_at()?, it))) else {
             return;
         };
-        let keep = self.kept_within_limit(topic);
-        if keep.is_none() && now < due {
+        if now < due {
             return self.scheduler.timers.arm(Timer::Topic(id), due);
         }
-        if let Some(topic) = self.topics.get_mut(&id) {
-            topic.finished.is_forgetting_proposed = true;
-        }
-        let keep = keep.unwrap_or(u64::MAX);
+        topic.finished.is_forgetting_proposed = true;
+        let keep = u64::MAX;
         out.push(Proposal::Log(Record::ForgetFinished { topic: id, keep }));
-    }
-
-    /// Returns how many recently finished messages to keep, if they exceed the room that the others leave.
-    fn kept_within_limit(&self, topic: &Topic) -> Option<u64> {
-        if !topic.may_remember_too_much() {
-            return None;
-        }
-        let (config, finished) = (&topic.config, topic.finished.offsets());
-        let counted = topic.remembered_beyond_retention();
-        let others = match config.retention_ms {
-            0 => self.held(topic),
-            _ => topic.stored(),
-        };
-        let left = |max: Option<u64>, used| max.map_or(u64::MAX, |max| max.saturating_sub(used));
-        let by_bytes = left(config.max_bytes, others.bytes) / topic.finished_message_bytes();
-        let room = left(config.max_messages, others.messages).min(by_bytes);
-        (counted > room).then(|| finished.len() - counted + room - room / SLACK_DIVISOR)
     }
 }
 
@@ -114,15 +91,6 @@ impl Topic {
         match self.config.retention_ms {
             0 => self.finished.offsets().len(),
             _ => self.finished.offsets().count_between(0, self.first),
-        }
-    }
-
-    /// Returns false if its limit surely has room for the recently finished messages.
-    pub(crate) fn may_remember_too_much(&self) -> bool {
-        let (config, messages) = (&self.config, self.finished.offsets().len());
-        messages > 0 && config.max_messages.or(config.max_bytes).is_some() && {
-            let bytes = messages.saturating_mul(self.finished_message_bytes());
-            (self.stored() + Usage { messages, bytes }).exceeds(config)
         }
     }
 }

@@ -51,10 +51,7 @@ impl Queue {
         let Some(topic) = self.topics.get(&id) else {
             return;
         };
-        if topic.exceeds_limit(0, 0)
-            || topic.stored().exceeds(&topic.config)
-            || topic.may_remember_too_much()
-        {
+        if topic.exceeds_limit(0, 0) || topic.stored().exceeds(&topic.config) {
             self.scheduler.timers.arm(Timer::Topic(id), now);
         }
         let retention = Some(topic.config.retention_ms).filter(|ms| *ms > 0);

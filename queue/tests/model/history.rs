@@ -47,7 +47,9 @@ impl Model {
             }
             let (config, memory) = (&topic.config, &mut topic.memory);
             let is_reset = matches!(record, Record::TopicUpdate { topic, .. } | Record::TopicPurge { topic } if topic == id);
-            if is_reset || config.max_messages.or(config.max_bytes).is_some() {
+            // A limit shortens a retention, and with it a history that rests on nothing else.
+            let has_limit = config.max_messages.or(config.max_bytes).is_some();
+            if is_reset || (has_limit && memory.rule_ms == 0) {
                 memory.owed.clear();
             }
             memory

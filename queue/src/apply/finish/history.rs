@@ -59,12 +59,8 @@ impl Queue {
             }
         }
         if topic.finished.offsets().len() > remembered {
-            let wait_ms = match topic.may_remember_too_much() {
-                true => 0,
-                false => topic.history_ms(),
-            };
-            let timer = Timer::Topic(topic.id);
-            self.scheduler.timers.arm(timer, at.plus_ms(wait_ms));
+            let due = at.plus_ms(topic.history_ms());
+            self.scheduler.timers.arm(Timer::Topic(topic.id), due);
         }
     }
 

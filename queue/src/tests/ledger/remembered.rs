@@ -167,19 +167,20 @@ fn a_remembered_message_runs_again_and_keeps_its_body_meanwhile() {
 }
 
 #[test]
-fn a_history_gives_way_to_the_limit_of_its_topic() {
-    let mut case = Case::with_history();
-    case.limit(16, OnLimit::RefusePublish);
-    for _ in 0..50 {
-        case.publish("a");
-        case.consume(1, None);
+fn the_limit_of_a_topic_ends_no_history() {
+    for on_limit in [OnLimit::RefusePublish, OnLimit::DeadLetter, OnLimit::Drop] {
+        let mut case = Case::with_history();
+        case.limit(16, on_limit);
+        for _ in 0..50 {
+            case.publish("a");
+            case.consume(1, None);
+            case.settle_down();
+        }
+        case.publish(&"a".repeat(16));
         case.settle_down();
-        assert!(case.searched().len() <= 16);
+        assert_eq!(case.rig.queue.remembered().messages, 50);
+        assert!(case.story(0) == ACKED && case.keeps_body(0));
     }
-    assert_eq!(case.finished(None)[..14], Vec::from_iter((36..50).rev()));
-    case.publish(&"a".repeat(16));
-    case.settle_down();
-    assert!(case.finished(None).is_empty());
 }
 
 #[test]

@@ -51,6 +51,7 @@ pub mod internal {
     pub use crate::reclaim::pack::{
         Kept, PACKED_FILE_BYTES, PACKED_RECORD_BYTES, PackDone, PackJob, PackOutcome,
     };
+    pub use crate::snapshot::size::SnapshotSize;
 }
 
 pub use error::{IndexRange, JobError, LogError, OpenError, ReadError};

@@ -85,6 +85,12 @@ impl<S: Storage> Log<S> {
         later.map(|segment| bytes_of(segment)).sum()
     }
 
+    /// Returns the size of the active segment and the spares, once all of them exist.
+    #[doc(hidden)]
+    pub fn preallocated_bytes(&self) -> u64 {
+        (1 + self.options.spare_segments as u64) * self.options.segment_bytes
+    }
+
     pub fn stats(&self) -> LogStats {
         let catalog = self.catalog.read();
         LogStats {

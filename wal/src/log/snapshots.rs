@@ -14,6 +14,7 @@ use crate::error::LogError;
 use crate::format::entry::LogIndex;
 use crate::manifest::{Change, SnapshotEntry};
 use crate::planted::{self, Bug};
+use crate::snapshot::size::SnapshotSize;
 use crate::snapshot::{Base, ChunkId, ChunkSource, Snapshot, SnapshotDone, SnapshotJob};
 use crate::storage::Storage;
 
@@ -109,6 +110,13 @@ impl<S: Storage> Log<S> {
             .snapshots
             .last()
             .map(|snapshot| snapshot.index)
+    }
+
+    /// Measures the newest snapshot and the one before it. This opens their files, and visits each of their chunks.
+    #[doc(hidden)]
+    pub fn snapshot_sizes(&self, is_page: fn(ChunkId) -> bool) -> [SnapshotSize; 2] {
+        let snapshots = [&self.newest_snapshot, &self.older_snapshot];
+        snapshots.map(|it| it.as_ref().map(|it| it.size(is_page)).unwrap_or_default())
     }
 
     fn snapshot_files(&self) -> BTreeSet<String> {

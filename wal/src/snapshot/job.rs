@@ -35,6 +35,8 @@ pub struct SnapshotJob<S: Storage> {
     index: LogIndex,
     dirty: BTreeMap<ChunkId, Bytes>,
     removed: BTreeSet<ChunkId>,
+    /// Set if the job is to free space: the space that its file may take meanwhile.
+    room_bytes: Option<u64>,
 }
 
 /// The earlier snapshots on which a new one builds.
@@ -101,7 +103,15 @@ impl<S: Storage> SnapshotJob<S> {
             index,
             dirty,
             removed: removed.into_iter().collect(),
+            room_bytes: None,
         }
+    }
+
+    /// Makes the job free as much space as it can. It then gives up older files of which an eighth is dead, but copies
+    /// only as much of them as fits well into `room_bytes`.
+    #[doc(hidden)]
+    pub fn free_space_within(&mut self, room_bytes: u64) {
+        self.room_bytes = Some(room_bytes);
     }
 
     /// Writes the snapshot, and returns when its file and the file's name are durable.
@@ -169,18 +179,18 @@ impl<S: Storage> SnapshotJob<S> {
         if let Some(reused) = &self.files {
             files = reused.files.clone();
         }
-        // 3. Choose the files to give up: those that are less than half live, and then those with the least live data
+        // 3. Choose the files to give up: the sparse ones, and then those with the least live data
         // until the snapshot needs at most `FILES_MAX`.
         let mut live_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for location in kept.values() {
             *live_bytes.entry(location.file).or_default() += u64::from(location.bytes);
         }
         files.retain(|number, _| live_bytes.contains_key(number));
-        let mut emptied: BTreeSet<u64> = files
-            .iter()
-            .filter(|(number, file)| live_bytes[number] * 2 < file.chunk_bytes)
-            .map(|(&number, _)| number)
-            .collect();
+        let dirty_bytes: u64 = self.dirty.values().map(|chunk| chunk.len() as u64).sum();
+        let carried_bytes: u64 = carried.values().map(|at| u64::from(at.bytes)).sum();
+        let sizes = files.iter();
+        let sizes = sizes.map(|(&number, file)| (number, live_bytes[&number], file.chunk_bytes));
+        let mut emptied = self.sparse_files(sizes.collect(), dirty_bytes + carried_bytes);
         let mut full: Vec<_> = files
             .keys()
             .filter(|n| !emptied.contains(n))
@@ -194,12 +204,30 @@ impl<S: Storage> SnapshotJob<S> {
         carried.extend(merged.map(|(&id, &location)| (id, location)));
         kept.retain(|_, location| !emptied.contains(&location.file));
         Plan {
-            dirty_bytes: self.dirty.values().map(|chunk| chunk.len() as u64).sum(),
+            dirty_bytes,
             dirty_chunks: self.dirty.len(),
             carried,
             kept,
             files,
         }
+    }
+
+    /// Returns the files whose live chunks are worth copying, given the number, live bytes and size of each, and the bytes
+    /// that the job has to write anyway.
+    fn sparse_files(&self, mut files: Vec<(u64, u64, u64)>, needed_bytes: u64) -> BTreeSet<u64> {
+        if let Some(room_bytes) = self.room_bytes {
+            // The other half is left to commits and compaction.
+            let mut left = room_bytes.saturating_sub(needed_bytes) / 2;
+            files.sort_by_key(|&(_, live, size)| live * 1_024 / size.max(1));
+            files.retain(|&(_, live, size)| {
+                let is_chosen = live * 8 < size * 7 && live <= left;
+                left -= if is_chosen { live } else { 0 };
+                is_chosen
+            });
+        } else {
+            files.retain(|&(_, live, size)| live * 2 < size);
+        }
+        files.into_iter().map(|(number, ..)| number).collect()
     }
 
     /// Returns the location in a reusable file that has the same content as the base's chunk at `location`.

@@ -22,13 +22,14 @@
 //! - Snapshot numbers ascend, and a finished file is never written again.
 //! - Every chunk in the table is in one of the table's files.
 //! - A snapshot needs at most [`FILES_MAX`] files. Each older file was at least half live when the snapshot was taken,
-//!   so the files hold at most about twice the state.
+//!   unless the disk had no room to copy it, so the files hold at most about twice the state.
 //!
 //! The manifest decides which snapshots are current, and the log deletes the files that none of them needs.
 
 mod capture;
 mod job;
 mod layout;
+pub(crate) mod size;
 mod source;
 
 use std::collections::BTreeMap;

@@ -118,6 +118,20 @@ fn mostly_dead_files_are_merged_into_the_new_one() {
 }
 
 #[test]
+fn a_job_that_frees_space_copies_more_files_but_only_if_they_fit() {
+    for (dead, room_bytes, copied_bytes) in [(2, 20_000, 8_000), (1, 20_000, 0), (6, 7_000, 0)] {
+        let storage = SimStorage::new(1);
+        let chunks = Vec::from_iter((0..10).map(|id| chunk(id, 0, 1_000)));
+        let done = job(&storage, None, 1, chunks, &[]).run().unwrap();
+        let first = Snapshot::of(storage.clone(), &done);
+        let removed = Vec::from_iter(0..dead);
+        let mut second = job(&storage, Some(&first), 2, Vec::new(), &removed);
+        second.free_space_within(room_bytes);
+        assert_eq!(second.run().unwrap().chunk_bytes, copied_bytes);
+    }
+}
+
+#[test]
 fn files_stay_few_and_hold_at_most_twice_the_state() {
     let storage = SimStorage::new(1);
     let mut state: State = (0..200).map(|id| chunk(id, 0, 500)).collect();

@@ -1,0 +1,31 @@
+//! Measures the disk space of a snapshot.
+
+use super::{ChunkId, Snapshot, file_name};
+use crate::storage::{Storage, StorageFile};
+
+/// The disk space of one snapshot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SnapshotSize {
+    /// The size of its files.
+    pub file_bytes: u64,
+    /// The part of that which is its own chunks.
+    pub live_bytes: u64,
+    /// The part of those that the caller counts as pages.
+    pub page_bytes: u64,
+}
+
+impl<S: Storage> Snapshot<S> {
+    /// Measures the snapshot. A file that cannot be opened counts with its chunks.
+    pub(crate) fn size(&self, is_page: fn(ChunkId) -> bool) -> SnapshotSize {
+        let mut size = SnapshotSize::default();
+        for (&number, file) in &self.table.files {
+            let opened = self.storage.open_read(&file_name(number));
+            size.file_bytes += opened.and_then(|it| it.len()).unwrap_or(file.chunk_bytes);
+        }
+        for (&id, location) in &self.table.chunks {
+            size.live_bytes += u64::from(location.bytes);
+            size.page_bytes += u64::from(location.bytes) * u64::from(is_page(id));
+        }
+        size
+    }
+}

@@ -220,6 +220,18 @@ pub struct Report {
     /// Whether it waits for a repair because a majority had another state.
     pub has_diverged: bool,
     pub fingerprints: Fingerprints,
+    pub history_limits: HistoryLimits,
+}
+
+/// The size to which a broker's disk limits the history of finished messages, in bytes. A limit is `None` if the disk has
+/// room, or if no history is short enough to help.
+#[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HistoryLimits {
+    /// The limit at which the broker accepts publishes again, or its copy fits on the member that has refused it.
+    pub urgent: Option<u64>,
+    /// The limit at which it has room to spare in the long run.
+    pub lasting: Option<u64>,
 }
 
 /// The measurements from which other members estimate how fast this one would commit.

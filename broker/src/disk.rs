@@ -21,8 +21,9 @@
 //!
 //! A file system that reports a size of 0 is treated like a quota: the level rises only when the log runs out of space.
 //!
-//! This module only reports the level. Its callers decide what to refuse, and it deletes nothing but the reserve.
+//! This module only reports the level and the sizes of the files. Its callers decide what to refuse, and it deletes nothing but the reserve.
 
+mod directory;
 mod file_system;
 mod reserve_file;
 
@@ -39,6 +40,7 @@ use rustix::fs::statvfs;
 use self::reserve_file::{ReserveMaker, remove};
 use crate::config::DiskConfig;
 use crate::shard::GROUP_BYTES_TARGET;
+use crate::shard::account::{DirectorySizes, DiskReading};
 
 /// How full the disk is. Each level includes the restrictions of the previous ones.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -132,11 +134,33 @@ fn level(space: Space, reserve: Reserve, limits: &Limits) -> DiskLevel {
     }
 }
 
-/// Returns whether the history of finished messages should give way. On a small disk the hard limit is above the soft one.
-fn is_short(space: Space, reserve: Reserve, limits: &Limits) -> bool {
+/// Returns the spare space below which the history of finished messages gives way. On a small disk the hard limit is above
+/// the soft one.
+fn wanted_bytes(space: Space, limits: &Limits) -> u64 {
     let soft = soft_bytes(space, &limits.config);
-    let wanted = (soft + soft / 4).max(2 * hard_bytes(space, limits));
-    space.is_known() && spare_bytes(space, reserve, &limits.config) < wanted
+    (soft + soft / 4).max(2 * hard_bytes(space, limits))
+}
+
+fn reading(files: DirectorySizes, space: Space, reserve: Reserve, limits: &Limits) -> DiskReading {
+    let hard = hard_bytes(space, limits);
+    let is_quota =
+        reserve == Reserve::Refused && spare_bytes(space, reserve, &limits.config) >= hard;
+    if is_quota || !space.is_known() {
+        return DiskReading {
+            files,
+            hard_bytes: log_minimum_bytes(limits),
+            ..DiskReading::default()
+        };
+    }
+    DiskReading {
+        files,
+        total_bytes: space.total_bytes,
+        free_bytes: Some(space.free_bytes),
+        reserve_bytes: limits.config.reserve_bytes,
+        hard_bytes: hard,
+        soft_bytes: soft_bytes(space, &limits.config),
+        wanted_bytes: wanted_bytes(space, limits),
+    }
 }
 
 fn reserve_action(space: Space, reserve: Reserve, limits: &Limits) -> ReserveAction {
@@ -283,10 +307,11 @@ impl DiskMonitor {
         self.latest.lock().level
     }
 
-    /// Returns whether the last refresh found the disk close to a level that holds publishers back.
-    pub(crate) fn is_short(&self) -> bool {
-        let latest = *self.latest.lock();
-        is_short(latest.space, latest.reserve, &self.limits)
+    /// Measures the files of the data directory, and the space beside them. This blocks on disk I/O.
+    pub(crate) fn read(&self) -> DiskReading {
+        let (latest, files) = (*self.latest.lock(), directory::measure(&self.directory));
+        let space = space_of(&self.directory).unwrap_or(latest.space);
+        reading(files, space, latest.reserve, &self.limits)
     }
 
     /// Returns the space at the last refresh.
@@ -425,7 +450,7 @@ mod tests {
             let mut falling = (0..=1_000)
                 .rev()
                 .map(|nth| space(total, total / 1_000 * nth));
-            let first = falling.find(|space| is_short(*space, Reserve::Held, &limits));
+            let first = falling.find(|space| space.free_bytes < wanted_bytes(*space, &limits));
             let first = first.unwrap();
             assert!(first.free_bytes < total / 2);
             assert_eq!(level(first, Reserve::Held, &limits), DiskLevel::Normal);
@@ -654,6 +679,17 @@ mod tests {
         assert!(monitor.level().warning().is_some());
         monitor.release(Reserve::Released).unwrap();
         assert!(!reserve_path(data.path()).exists());
+    }
+
+    #[test]
+    fn the_free_space_under_a_quota_is_unknown() {
+        let free = |bytes, reserve| {
+            let files = DirectorySizes::default();
+            reading(files, space(1_000 * GIB, bytes), reserve, &limits()).free_bytes
+        };
+        assert_eq!(free(500 * GIB, Reserve::Refused), None);
+        assert_eq!(free(500 * GIB, Reserve::Held), Some(500 * GIB));
+        assert_eq!(free(MIB, Reserve::Refused), Some(MIB));
     }
 
     #[test]

@@ -43,6 +43,8 @@ kinds! {
     CopyNoSpace = "copy_no_space", Critical;
     PublishesRefused = "publishes_refused", Warning;
     DiskLow = "disk_low", Warning;
+    HistoryShortened = "history_shortened", Warning;
+    CopyRoomLow = "copy_room_low", Warning;
     DiskSlow = "disk_slow", Warning;
     MemoryLow = "memory_low", Warning;
     ConnectionsLow = "connections_low", Warning;

@@ -43,6 +43,9 @@ use crate::start_error::StartError;
 
 /// How often disk space and memory are checked.
 const MONITOR_INTERVAL: Duration = Duration::from_millis(500);
+/// A measurement of the data directory is followed by a pause of this many times its duration, up to the maximum.
+const READING_PAUSE_FACTOR: u32 = 100;
+const READING_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long a producer under pressure is asked to wait.
 const PRESSURE_RETRY: Duration = Duration::from_millis(200);
 /// How long a scrape or a disk check waits for the shard before it continues without it.
@@ -188,13 +191,9 @@ impl Health {
         shard: ShardHandle<DirStorage>,
         pressure_tx: watch::Sender<Pressure>,
     ) {
-        let mut level = DiskLevel::Normal;
+        let (mut level, mut read_at) = (DiskLevel::Normal, Instant::now());
         loop {
-            let is_short = self.inner.disk.is_short();
-            let is_blocked = shard.inspect(move |shard| {
-                shard.set_disk_short(is_short);
-                shard.is_blocked_on_disk()
-            });
+            let is_blocked = shard.inspect(|shard| shard.is_blocked_on_disk());
             let commits = match tokio::time::timeout(SHARD_TIMEOUT, is_blocked).await {
                 Ok(Ok(true)) => Commits::Held,
                 _ => Commits::GoOn,
@@ -206,7 +205,7 @@ impl Health {
                 .unwrap_or(level);
             if found != level {
                 tracing::warn!(from = ?level, to = ?found, "disk space");
-                level = found;
+                (level, read_at) = (found, Instant::now());
                 let flags = ControlMessage::SetAdmission {
                     disk_low: level >= DiskLevel::Hard,
                     no_leases: level >= DiskLevel::ReserveGone,
@@ -218,8 +217,26 @@ impl Health {
             let pressure = self.pressure();
             pressure_tx
                 .send_if_modified(|current| std::mem::replace(current, pressure) != pressure);
+            if Instant::now() >= read_at {
+                read_at = self.read_disk(&shard).await;
+            }
             tokio::time::sleep(MONITOR_INTERVAL).await;
         }
+    }
+
+    /// Measures the data directory for the shard's account of the disk. Returns when to do so again.
+    async fn read_disk(&self, shard: &ShardHandle<DirStorage>) -> Instant {
+        let health = self.clone();
+        let read = tokio::task::spawn_blocking(move || {
+            let began = Instant::now();
+            (health.inner.disk.read(), began.elapsed())
+        });
+        let Ok((reading, took)) = read.await else {
+            return Instant::now();
+        };
+        let sent = shard.inspect(move |shard| shard.set_disk_reading(reading));
+        let _ = tokio::time::timeout(SHARD_TIMEOUT, sent).await;
+        Instant::now() + (took * READING_PAUSE_FACTOR).min(READING_PAUSE_MAX)
     }
 
     /// Collects the shard's metrics and tasks. Returns `None` during recovery, or if the shard does not respond in time.

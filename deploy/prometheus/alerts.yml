@@ -143,6 +143,22 @@ groups:
           summary: "{{ $labels.instance }} commits nothing: {{ $labels.code }}."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#commits-are-stalled'
 
+      - alert: MillpondHistoryShortened
+        expr: max by (job) (millpond_findings{code="history_shortened"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.job }} has dropped finished jobs and their results early, for lack of space."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#the-history-ends-early'
+
+      - alert: MillpondNoRoomForCopy
+        expr: max by (job, instance) (millpond_findings{code="copy_room_low"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} could not repair itself, because a copy of the log would not fit on its disk."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/cluster.md#copies-of-the-log'
+
       - alert: MillpondDiskSlow
         expr: max by (job, instance) (millpond_findings{code="disk_slow"}) > 0
         for: 5m

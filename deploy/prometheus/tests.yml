@@ -366,6 +366,24 @@ tests:
           - { labels: '{alertname="MillpondMembersDiffer"}', value: 1 }
           - { labels: '{alertname="MillpondNoLeader"}', value: 1 }
 
+  - name: a shortened history alerts at once, and a lack of room for a copy once it has lasted
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - { series: 'millpond_findings{job="millpond", instance="a", code="history_shortened"}', values: 0x9 1x70 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="copy_room_low"}', values: 0x9 1x70 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples:
+          - { labels: '{alertname="MillpondHistoryShortened"}', value: 1 }
+      - expr: *firing
+        eval_time: 30m
+        exp_samples:
+          - { labels: '{alertname="MillpondHistoryShortened"}', value: 1 }
+          - { labels: '{alertname="MillpondNoRoomForCopy"}', value: 1 }
+
   - name: an expiring token is reported once for all members until it is replaced, and so is a lossy link
     interval: 1m
     input_series:

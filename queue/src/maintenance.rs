@@ -13,6 +13,7 @@ use crate::queue::Queue;
 use crate::record::OffsetRun;
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
+use crate::state::topic::usage::Usage;
 use crate::state::volatile::timers::Timer;
 
 /// The bodies in a range of a topic that may still be read.
@@ -22,6 +23,8 @@ pub struct LiveBodies {
     pub unfinished_bytes: u64,
     /// Finished messages that are kept for replay.
     pub retained_bytes: u64,
+    /// The part of `count` and of `retained_bytes` that only the history keeps.
+    pub history: Usage,
     /// The bodies of dead letters and of redriven messages.
     pub pinned_bytes: u64,
 }
@@ -64,6 +67,7 @@ impl Queue {
         if let trimmed @ 1.. = finished.count_between(first.0, end.0.min(state.first)) {
             live.count += trimmed;
             live.retained_bytes = trimmed * state.finished_message_bytes();
+            (live.history.messages, live.history.bytes) = (trimmed, live.retained_bytes);
         }
         let (from, to) = (first.0.max(state.first), end.0.min(state.next));
         if from >= to {
@@ -76,6 +80,10 @@ impl Queue {
         live.count += unfinished + retained;
         live.unfinished_bytes = unfinished * average;
         live.retained_bytes += retained * average;
+        if state.config.retention_ms == 0 {
+            live.history.messages += retained;
+            live.history.bytes += retained * average;
+        }
         live
     }
 

@@ -484,6 +484,9 @@ impl<K: Key, V: Row, H: Holder<V>> Drop for Table<K, V, H> {
 pub trait AnyTable {
     fn id(&self) -> TableId;
 
+    /// See [`Table::bytes`].
+    fn bytes(&self) -> u64;
+
     /// Turns the changes of the partition that begins at `start` into a page. Returns the number of rows written.
     fn flush(&mut self, start: u128) -> usize;
 
@@ -509,6 +512,10 @@ pub trait AnyTable {
 impl<K: Key, V: Row, H: Holder<V>> AnyTable for Table<K, V, H> {
     fn id(&self) -> TableId {
         self.id
+    }
+
+    fn bytes(&self) -> u64 {
+        Self::bytes(self)
     }
 
     fn flush(&mut self, start: u128) -> usize {

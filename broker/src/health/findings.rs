@@ -16,7 +16,7 @@ use super::log::FindingLog;
 use super::own::{self, Certificate};
 use super::tokens::{self, Expiries};
 use super::{Health, MONITOR_INTERVAL, SHARD_TIMEOUT, cluster};
-use crate::cluster_state::{PeerHealth, Report, ReportedFinding, Settings};
+use crate::cluster_state::{HistoryLimits, PeerHealth, Report, ReportedFinding, Settings};
 use crate::config::Config;
 use crate::finding::{Finding, Kind, Severity, is_critical};
 use crate::runner::thread::Stopped;
@@ -30,6 +30,7 @@ pub(crate) const PROBE_WAIT: Duration = Duration::from_secs(4);
 pub(super) struct Observed {
     /// The findings that need the shard's state.
     shard: Vec<Finding>,
+    history_limits: HistoryLimits,
     /// How long the shard's thread has left a query unanswered.
     pub shard_silence: Duration,
     pub certificate: Certificate,
@@ -176,7 +177,9 @@ impl Health {
             let compared = &self.inner.observed.lock().compared;
             (compared.digests.clone(), compared.fingerprints.clone())
         };
+        let history_limits = self.inner.observed.lock().history_limits;
         Report {
+            history_limits,
             backup,
             digests,
             fingerprints,
@@ -248,12 +251,12 @@ impl Health {
         let query = shard.inspect(|shard| {
             let mut findings = shard.findings();
             findings.extend(own::of_clock(shard.now()));
-            (findings, shard.now())
+            (findings, shard.history_limits(), shard.now())
         });
-        let (findings, now) = query.await?;
+        let (findings, history_limits, now) = query.await?;
         let tokens = tokens::check(&shard.tokens().all(), now);
         let mut observed = self.inner.observed.lock();
-        observed.tokens = tokens;
+        (observed.tokens, observed.history_limits) = (tokens, history_limits);
         (observed.shard, observed.shard_silence) = (findings, Duration::ZERO);
         Ok(())
     }

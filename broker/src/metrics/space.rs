@@ -1,4 +1,4 @@
-//! The metrics of what holds the log's disk space, and of the writes that free it.
+//! The metrics of what holds the disk space, and of the writes that free it.
 
 use millpond_protocol::call::LogSpace;
 
@@ -13,7 +13,19 @@ pub(crate) fn of_log_space(space: &LogSpace) -> Vec<Sample> {
         let help = "Bytes written to the log's segments";
         Sample::counter("log_written_bytes", help, bytes).with("by", by)
     };
+    let used = |by: &'static str, bytes: u64| {
+        let help = "Size of the data directory, by what takes the space";
+        Sample::gauge("disk_used_bytes", help, bytes as f64).with("by", by)
+    };
+    let copy = "Free space that a cluster member needs to receive a copy of the log";
     vec![
+        used("log", space.log_bytes()),
+        used("results", space.result_bytes),
+        used("snapshots", space.snapshot_bytes),
+        used("spare", space.spare_bytes),
+        used("reserve", space.reserve_bytes),
+        used("other", space.other_bytes),
+        Sample::gauge("disk_copy_bytes", copy, space.copy_bytes as f64),
         held("recent", space.recent_bytes),
         held("unfinished", space.unfinished_bytes),
         held("retained", space.retained_bytes),

@@ -43,6 +43,10 @@ pub enum ReplicaRequest<S: Storage> {
     Space(u64, oneshot::Sender<SpaceReport>),
     Reclaim(Vec<ReclaimRequest>),
     SetMajorityDiskLow(bool),
+    /// Sets the size to which the other members' disks limit the history.
+    LimitHistory(Option<u64>),
+    /// Reports that a member has room for a copy of only this many bytes.
+    CopyRefused(u64),
     RaiseLevel(u32),
     Digests(oneshot::Sender<Digests>),
     /// Makes a leader log another pass of digests.
@@ -226,15 +230,22 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             ReplicaRequest::Export(reply) => drop(reply.send(self.export())),
             ReplicaRequest::Space(catch_up_bytes, reply) => {
                 let log = self.shard.log();
+                // The entries that are kept for lagging members cannot be compacted, so they enlarge a copy.
+                let too_old = match self.shard.is_copy_refused() {
+                    true => log.purgeable(),
+                    false => log.index_before_last_bytes(catch_up_bytes),
+                };
                 let _ = reply.send(SpaceReport {
                     purgeable: log.purgeable(),
                     purged: log.replica().map_or(LogIndex::NONE, |saved| saved.purged),
-                    too_old: log.index_before_last_bytes(catch_up_bytes),
+                    too_old,
                     reclaim_requests: self.shard.take_reclaim_requests(),
                 });
             }
             ReplicaRequest::Reclaim(requests) => self.shard.reclaim_for_followers(requests),
             ReplicaRequest::SetMajorityDiskLow(is_low) => self.shard.set_majority_disk_low(is_low),
+            ReplicaRequest::LimitHistory(bytes) => self.shard.limit_history_for_members(bytes),
+            ReplicaRequest::CopyRefused(room_bytes) => self.shard.note_refused_copy(room_bytes),
             ReplicaRequest::Lead(term, time, events) => {
                 self.exchange_status();
                 if let Some(time) = time {

@@ -8,7 +8,9 @@ use millpond_wal::LogIndex;
 use millpond_wal::storage::Storage;
 
 use crate::clock::Clock;
+use crate::cluster_state::HistoryLimits;
 use crate::finding::Finding;
+use crate::shard::account::DiskReading;
 use crate::shard::manual_time::{Handlers, TimeStep};
 use crate::shard::registration::{Standing, WorkerQueue};
 use crate::shard::{Shard, lanes};
@@ -20,7 +22,8 @@ pub trait ShardView {
     fn log_space(&self) -> LogSpace;
     fn findings(&self) -> Vec<Finding>;
     fn is_blocked_on_disk(&self) -> bool;
-    fn set_disk_short(&mut self, is_short: bool);
+    fn set_disk_reading(&mut self, reading: DiskReading);
+    fn history_limits(&self) -> HistoryLimits;
     /// Returns the last applied entry, and the last one in the newest snapshot.
     fn log_position(&self) -> (LogIndex, Option<LogIndex>);
     fn now(&mut self) -> Timestamp;
@@ -52,8 +55,12 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
         Shard::findings(self)
     }
 
-    fn set_disk_short(&mut self, is_short: bool) {
-        Shard::set_disk_short(self, is_short);
+    fn set_disk_reading(&mut self, reading: DiskReading) {
+        Shard::set_disk_reading(self, reading);
+    }
+
+    fn history_limits(&self) -> HistoryLimits {
+        Shard::history_limits(self)
     }
 
     fn is_blocked_on_disk(&self) -> bool {

@@ -1,80 +1,113 @@
-//! Shortens the history of finished messages when the broker needs its space, before a publish is refused for it.
+//! Shortens the history of finished messages to the limits that disks and memory set, and reports that it has.
 //!
-//! Space comes back only once the log has been compacted, so each check gives up a fraction and the next looks again.
+//! `maintain/room.rs` derives this broker's limits from the account of its disk. They are sizes, not steps, so a limit that
+//! is applied twice, or that arrives late from another member, drops nothing more.
 
 use millpond_queue::internal::ReportShortage;
 use millpond_wal::storage::Storage;
 
 use super::Shard;
 use crate::clock::Clock;
+use crate::finding::{Finding, Kind};
 
 const CHECK_INTERVAL_US: u64 = 1_000_000;
-/// The time that compaction gets to free the space of one step, unless publishes are refused.
-const STEP_INTERVAL_US: u64 = 10_000_000;
-/// The fraction that one check gives up, and the same once publishes are refused.
-const SHORT_DIVISOR: u64 = 16;
-const FULL_DIVISOR: u64 = 2;
-/// This much history is kept until publishes are refused. It is not what fills a disk.
-const HARMLESS_BYTES: u64 = 4 << 20;
+/// How long the finding lasts after the last loss.
+const FINDING_US: u64 = 3_600_000_000;
 /// The history may have one message for this many bytes of the tables' memory. The index of its pages stays in memory.
 const TABLE_BYTES_PER_MESSAGE: u64 = 2;
+/// The fraction that one check gives up beyond that.
+const MEMORY_DIVISOR: u64 = 16;
 
 /// The state of the checks. Times are readings of the boot clock.
 #[derive(Debug, Default)]
 pub(super) struct HistoryPressure {
-    is_disk_short: bool,
     next_check_us: u64,
-    next_step_us: u64,
-    /// The last check gave up some history.
-    is_shortening: bool,
+    /// On a leader, the size to which the other members' disks limit the history.
+    members_limit: Option<u64>,
+    /// The rows of the messages that were forgotten last still count towards the history's size.
+    is_forgetting: bool,
+    /// When history was last dropped, and why.
+    last_loss: Option<(u64, Shortage)>,
     /// The result of the last check of results and stack traces.
     pub reports: ReportShortage,
 }
 
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+enum Shortage {
+    Disk,
+    Memory,
+}
+
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Sets whether the disk is close to the level at which publishers are slowed or refused.
-    pub(crate) fn set_disk_short(&mut self, is_short: bool) {
-        self.history_pressure.is_disk_short = is_short;
+    /// Sets the size to which the other members' disks limit the history.
+    pub(crate) fn limit_history_for_members(&mut self, bytes: Option<u64>) {
+        self.history_pressure.members_limit = bytes;
     }
 
     /// Logs records that forget the oldest finished messages, if their space is needed.
     pub(super) fn shorten_history(&mut self) {
+        if self.pending.is_empty() {
+            match self.queue.continue_forgetting() {
+                Some(record) if self.measures_disk() => self.push_proposed(&record),
+                _ => self.history_pressure.is_forgetting = false,
+            }
+        }
         let clock_us = self.timestamper.clock().boottime_us();
         let pressure = &mut self.history_pressure;
         if clock_us < pressure.next_check_us {
             return;
         }
         pressure.next_check_us = clock_us + CHECK_INTERVAL_US;
-        let has_too_many_results = self.limit_reports();
-        let pressure = &mut self.history_pressure;
-        let history = self.queue.remembered();
-        let replica = self.replica.as_ref();
-        let is_full = self.admission.disk_low || replica.is_some_and(|it| it.is_majority_disk_low);
-        let is_short = pressure.is_disk_short && clock_us >= pressure.next_step_us;
-        let (bytes, short_of) = if is_full {
-            (history.bytes.div_ceil(FULL_DIVISOR), "disk space")
-        } else if is_short && history.bytes > HARMLESS_BYTES {
-            pressure.next_step_us = clock_us + STEP_INTERVAL_US;
-            (history.bytes / SHORT_DIVISOR, "disk space")
-        } else if history.messages > self.table_bytes / TABLE_BYTES_PER_MESSAGE {
-            (history.bytes / SHORT_DIVISOR, "memory")
-        } else {
-            (0, "room for results")
-        };
-        let is_shortening = bytes > 0 || has_too_many_results;
-        let was_shortening = std::mem::replace(&mut pressure.is_shortening, is_shortening);
-        if !is_shortening {
+        if pressure.is_forgetting && self.queue.continue_forgetting().is_some() {
             return;
         }
-        if !was_shortening {
-            tracing::info!(
-                messages = history.messages,
-                bytes = history.bytes,
-                "the broker is short of {short_of}, and drops the oldest history of finished messages"
-            );
+        let shortage = match self.limit_reports() {
+            true => Some(Shortage::Memory),
+            false => self.forget_excess(),
+        };
+        if let Some(shortage) = shortage {
+            let pressure = &mut self.history_pressure;
+            (pressure.last_loss, pressure.is_forgetting) = (Some((clock_us, shortage)), true);
         }
+    }
+
+    /// Returns the finding that history has recently ended before its time, if it has.
+    pub(super) fn history_finding(&self) -> Option<Finding> {
+        let (at_us, shortage) = self.history_pressure.last_loss?;
+        let (lacked, remedy) = match shortage {
+            Shortage::Disk if self.replica.is_some() => (
+                "a member was short of disk space, or of room for a copy of the log",
+                "free or add disk space on the members",
+            ),
+            Shortage::Disk => ("the disk was short of space", "free or add disk space"),
+            Shortage::Memory => (
+                "they were too many for the memory budget",
+                "raise memory.budget_bytes",
+            ),
+        };
+        (self.timestamper.clock().boottime_us() < at_us + FINDING_US).then(|| {
+            Kind::HistoryShortened.finding(
+                &format!("the oldest finished messages and their results were dropped early, because {lacked}"),
+                &format!("{remedy}, or shorten the largest histories that `millpond status` names"),
+            )
+        })
+    }
+
+    /// Forgets the part of the history that exceeds a limit, and returns the cause.
+    fn forget_excess(&mut self) -> Option<Shortage> {
+        let (history, own) = (self.queue.remembered(), self.history_limits());
+        let limits = [own.urgent, own.lasting, self.history_pressure.members_limit];
+        let limit = limits.into_iter().flatten().min().unwrap_or(u64::MAX);
+        let (bytes, shortage) = if history.bytes > limit {
+            (history.bytes - limit, Shortage::Disk)
+        } else if history.messages > self.table_bytes / TABLE_BYTES_PER_MESSAGE {
+            (history.bytes / MEMORY_DIVISOR, Shortage::Memory)
+        } else {
+            return None;
+        };
         for record in self.queue.forget_oldest(bytes) {
             self.push_proposed(&record);
         }
+        Some(shortage)
     }
 }

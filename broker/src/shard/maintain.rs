@@ -10,9 +10,10 @@
 //! 3. A later scan removes the segment if nothing in it is live, or compacts it if half of its bytes are not.
 //! 4. The files of removed segments are deleted in paced steps.
 //!
-//! `reclaim` runs steps 2 and 3, and `space` decides what is worth compacting.
+//! `reclaim` runs steps 2 and 3, and `space` decides what is worth compacting. `room` hastens step 1 when space is short.
 
 mod reclaim;
+mod room;
 mod space;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,7 @@ use millpond_wal::{
 };
 
 use self::reclaim::Packing;
+use self::room::Room;
 use self::space::Space;
 use super::replica::ReclaimRequest;
 use super::{Fatal, Outbox, Shard, tables};
@@ -135,6 +137,7 @@ pub(super) struct Maintenance {
     /// When the pause after the last packing ends.
     next_packing_us: u64,
     space: Space,
+    room: Room,
     /// When the running deletion step was planned.
     unlink_since_us: Option<u64>,
     /// When the pause after the last deletion step ends.
@@ -263,6 +266,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if clock_us < self.maintenance.next_us {
             return Ok(());
         }
+        if self.maintenance.scan_from.is_none() {
+            self.begin_pass(clock_us);
+        }
         let segments = self.log.segments();
         let to_scan = self.maintenance.next_scan(&segments, SCAN_TOPICS_MAX);
         let next_us = match self.maintenance.scan_from {
@@ -277,7 +283,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.maintenance.spare_running = true;
             out.jobs.push(Job::Spare(job));
         }
-        self.reclaim(&segments, to_scan, out)
+        self.reclaim(&segments, to_scan, out)?;
+        self.count_recent(to_scan);
+        if self.maintenance.scan_from.is_none() {
+            self.end_pass(clock_us);
+        }
+        Ok(())
     }
 
     /// Installs the result of a job.
@@ -289,6 +300,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         match done {
             JobResult::Snapshot(result) => {
                 self.maintenance.snapshot_running = false;
+                self.maintenance.room.note_snapshot(result.is_ok());
                 match result {
                     Ok(done) => {
                         self.log.install_snapshot(done)?;
@@ -408,7 +420,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             || self.log.unlinkable_bytes() > UNLINKABLE_BYTES_MAX
     }
 
-    /// Begins or schedules a snapshot if startup would have too much to replay.
+    /// Begins or schedules a snapshot if startup would have too much to replay, or if `room` wants one.
     ///
     /// The log is measured by its size on disk, not by its contents. No space is reclaimed before a snapshot, however
     /// sparsely the blocks are filled.
@@ -431,7 +443,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             && maintenance
                 .next_snapshot_us
                 .is_some_and(|at| clock_us >= at);
-        if is_time || log_bytes >= maintenance.snapshot_every_bytes {
+        let is_for_space = maintenance.room.wants_snapshot();
+        if is_time || is_for_space || log_bytes >= maintenance.snapshot_every_bytes {
             self.begin_snapshot()?;
         }
         Ok(())
@@ -514,7 +527,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             .map(|(id, bytes)| (ChunkId(id), bytes))
             .collect();
         let removed = removed.into_iter().map(ChunkId).collect();
-        let job = self.log.snapshot_job(index, dirty, removed)?;
+        let mut job = self.log.snapshot_job(index, dirty, removed)?;
+        if let Some(bytes) = self.maintenance.room.for_snapshot() {
+            job.free_space_within(bytes);
+        }
         out.jobs.push(Job::Snapshot(job));
         Ok(())
     }

@@ -21,12 +21,13 @@
 //! - `propose` dispatches deliveries and runs timers.
 //! - `open` recovers the shard at startup, and `maintain` plans snapshots and space reclamation.
 //! - `applying` and `subject` name the record that is being applied, and `cut` serves the way out of a bad one.
-//! - `history` gives up the history of finished messages when space is short.
+//! - `account` counts the disk space, and `history` gives up the history of finished messages when space is short.
 //! - `digest` hashes the state, which the members of a cluster compare.
 //! - `work` bounds a group by the work of applying it.
 //! - `tables` lets the queue read the pages of its tables from the snapshots.
 //! - `direct` gives tests the inputs that otherwise come from the service layer.
 
+pub(crate) mod account;
 mod ack_and_publish;
 pub(crate) mod admin;
 pub(crate) mod applying;

@@ -164,6 +164,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.counting.clear();
         self.closing.clear();
         self.idle_sorter = None;
+        self.limit_history_for_members(None);
     }
 
     /// Returns the proposal that the last call produced, once.

@@ -6,6 +6,7 @@
 )]
 
 mod aging;
+mod disk;
 mod full_disk;
 mod group;
 mod history;

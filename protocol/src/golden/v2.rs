@@ -363,9 +363,15 @@ fn the_call_for_the_logs_space_has_these_bytes() {
         recent_bytes: 11, unfinished_bytes: 12, retained_bytes: 13, failed_bytes: 14, unused_bytes: 15,
         appended_bytes: 16, compacted_bytes: 17, history_bytes: 18,
         largest_histories: vec![HistorySize { topic: "t".into(), bytes: 19 }],
+        ..LogSpace::default()
+    };
+    let directory = LogSpace {
+        result_bytes: 20, snapshot_bytes: 21, spare_bytes: 22, reserve_bytes: 23, other_bytes: 24, copy_bytes: 25,
+        ..LogSpace::default()
     };
     let mut listing = Listing::default();
     exchange(&mut listing, "Call::ShowLogSpace", &ShowLogSpace {}, &reply);
+    exchange(&mut listing, "Call::ShowLogSpace.directory", &ShowLogSpace {}, &directory);
     listing.assert_matches(include_str!("space.txt"));
 }
 

@@ -5,63 +5,133 @@ use std::collections::BTreeMap;
 use millpond_protocol::{Timestamp, TopicId};
 
 use crate::effect::Proposal;
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::record::Record;
 use crate::state::topic::Topic;
+use crate::state::topic::finished::PeriodHead;
 use crate::state::topic::usage::Usage;
 use crate::state::volatile::timers::Timer;
 
-/// An estimate of the disk space that a message takes beyond its own size: its index entry and its history.
+/// An estimate of the disk space that a message's index entry takes.
 const OVERHEAD_BYTES: u64 = 64;
 /// The maximum number of topics that one call of `forget_oldest` changes.
 const TOPICS_MAX: usize = 256;
 
+/// The messages of one period that only the history keeps. They count as spread evenly over its time.
+struct Stretch {
+    topic: TopicId,
+    head: PeriodHead,
+    messages: u64,
+    message_bytes: u64,
+}
+
 impl Queue {
-    /// Returns the number of recently finished messages in all topics, and an estimate of their disk space.
+    /// Returns the number of messages that only a history keeps, and an estimate of their size with their results.
     #[must_use]
     pub fn remembered(&self) -> Usage {
-        let (topics, (results, _)) = (self.topics.values(), self.report_bytes());
-        let each = topics.map(|topic| match topic.finished.offsets().len() {
-            0 => Usage::default(),
-            messages => Usage {
-                messages,
-                bytes: messages.saturating_mul(disk_bytes(topic, &results)),
-            },
+        let each = self.histories().map(|(topic, messages)| Usage {
+            messages,
+            bytes: messages.saturating_mul(self.history_message_bytes(topic)),
         });
+        each.sum()
+    }
+
+    /// Estimates the part of [`Self::remembered`] that is in tables: results, stack traces, endings and attempts.
+    #[must_use]
+    pub fn remembered_table_bytes(&self) -> u64 {
+        let each = self
+            .histories()
+            .map(|(topic, messages)| messages * self.history_row_bytes(topic));
         each.sum()
     }
 
     /// Returns records that forget about `bytes` of the messages that were finished first, over all topics.
     #[must_use]
-    pub fn forget_oldest(&self, mut bytes: u64) -> Vec<Record<'static>> {
-        let (results, _) = self.report_bytes();
-        let mut periods = Vec::new();
-        for topic in self.topics.values() {
-            let used = topic.finished.used();
-            periods.extend(used.map(|(_, it)| (it.head.last_at, it.offsets.len(), topic)));
-        }
-        periods.sort_by_key(|(last_at, ..)| *last_at);
-        let mut kept = BTreeMap::new();
-        for (_, count, topic) in periods {
-            if bytes == 0 || kept.len() == TOPICS_MAX {
-                break;
+    pub fn forget_oldest(&self, bytes: u64) -> Vec<Record<'static>> {
+        let stretches = self.stretches();
+        let bytes_before = |at| {
+            let each = |it: &Stretch| it.messages_before(at) * it.message_bytes;
+            stretches.iter().map(each).sum::<u64>()
+        };
+        // Bisect for the latest time before which at most `bytes` were finished.
+        let starts = stretches.iter().map(|it| it.head.began_at.0);
+        let (mut cut, mut late) = (starts.min().unwrap_or(0), self.last.0 + 1);
+        while cut < late {
+            let middle = late - (late - cut) / 2;
+            match bytes_before(middle) <= bytes {
+                true => cut = middle,
+                false => late = middle - 1,
             }
-            let each = disk_bytes(topic, &results);
-            let count = count.min(bytes.div_ceil(each));
-            bytes = bytes.saturating_sub(count.saturating_mul(each));
-            let all = topic.finished.offsets().len();
-            *kept.entry(topic.id).or_insert(all) -= count;
         }
-        let record = |(topic, keep)| Record::ForgetFinished { topic, keep };
-        kept.into_iter().map(record).collect()
+        // The rest comes from the messages that were finished at that very time.
+        let mut left = bytes.saturating_sub(bytes_before(cut));
+        let mut counts = BTreeMap::<TopicId, u64>::new();
+        for it in &stretches {
+            let before = it.messages_before(cut);
+            let more = (it.messages_before(cut + 1) - before).min(left.div_ceil(it.message_bytes));
+            left = left.saturating_sub(more * it.message_bytes);
+            *counts.entry(it.topic).or_default() += before + more;
+        }
+        let records = counts.into_iter();
+        let records = records.filter_map(|(topic, count)| self.forget_first(topic, count));
+        records.take(TOPICS_MAX).collect()
     }
 
-    /// Returns a record that forgets the oldest `1 / divisor` of a topic's recently finished messages, if it has any.
+    /// Returns a record that forgets the oldest `1 / divisor` of the messages that only a topic's history keeps.
     #[must_use]
     pub fn forget_share(&self, topic: TopicId, divisor: u64) -> Option<Record<'static>> {
-        let count = self.topics.get(&topic)?.finished.offsets().len();
-        let keep = count - count.div_ceil(divisor);
+        let count = self.topics.get(&topic)?.remembered_beyond_retention();
+        self.forget_first(topic, count.div_ceil(divisor))
+    }
+
+    /// Returns a record that drops more rows of forgotten messages, if any are left. Any log entry does that too, so only
+    /// an idle broker needs it.
+    #[must_use]
+    pub fn continue_forgetting(&self) -> Option<Record<'static>> {
+        if !self.history.has_stale() || !self.has_level(Level::Causes) {
+            return None;
+        }
+        let (topic, keep) = (*self.topics.keys().next()?, u64::MAX);
+        Some(Record::ForgetFinished { topic, keep })
+    }
+
+    fn forget_first(&self, topic: TopicId, count: u64) -> Option<Record<'static>> {
+        let keep = self.topics.get(&topic)?.finished.offsets().len() - count;
         (count > 0).then_some(Record::ForgetFinished { topic, keep })
+    }
+
+    /// Returns the topics that have messages which only their history keeps, each with the number of those.
+    fn histories(&self) -> impl Iterator<Item = (&Topic, u64)> {
+        let topics = self.topics.values();
+        let counted = topics.map(|topic| (topic, topic.remembered_beyond_retention()));
+        counted.filter(|(_, messages)| *messages > 0)
+    }
+
+    fn stretches(&self) -> Vec<Stretch> {
+        let mut stretches = Vec::new();
+        for (topic, _) in self.histories() {
+            let message_bytes = self.history_message_bytes(topic);
+            stretches.extend(topic.finished.used().map(|(_, period)| Stretch {
+                topic: topic.id,
+                head: period.head,
+                messages: topic.count_beyond_retention(&period.offsets),
+                message_bytes,
+            }));
+        }
+        stretches
+    }
+
+    /// Estimates the size of one message in a topic's history.
+    fn history_message_bytes(&self, topic: &Topic) -> u64 {
+        topic.finished_message_bytes() + OVERHEAD_BYTES + self.history_row_bytes(topic)
+    }
+
+    /// Estimates the part of that size which is in tables.
+    fn history_row_bytes(&self, topic: &Topic) -> u64 {
+        let subs = self.subscriptions_of(topic);
+        let bytes = subs.map(|sub| sub.history.finished_bytes(sub.retries.len()));
+        bytes.sum::<u64>() / topic.history_holders().max(1)
     }
 
     /// Proposes to forget the messages that are old enough.
@@ -85,24 +155,11 @@ impl Queue {
     }
 }
 
-impl Topic {
-    /// Counts the finished messages that only the history keeps. A retention keeps all from the first offset on.
-    pub(crate) fn remembered_beyond_retention(&self) -> u64 {
-        match self.config.retention_ms {
-            0 => self.finished.offsets().len(),
-            _ => self.finished.offsets().count_between(0, self.first),
-        }
+impl Stretch {
+    fn messages_before(&self, at_us: u64) -> u64 {
+        let (began_us, last_us) = (self.head.began_at.0, self.head.last_at.0);
+        let length = u128::from(last_us.saturating_sub(began_us)) + 1;
+        let passed = u128::from(at_us.saturating_sub(began_us)).min(length);
+        (u128::from(self.messages) * passed / length) as u64
     }
-}
-
-/// Estimates the disk space of one recently finished message, given the size of each topic's results.
-fn disk_bytes(topic: &Topic, results: &BTreeMap<TopicId, u64>) -> u64 {
-    // With a retention, most results belong to messages that forgetting does not reach.
-    let retained = match topic.config.retention_ms {
-        0 => 0,
-        _ => topic.next - topic.first,
-    };
-    let holders = (topic.remembered_beyond_retention() + retained).max(1);
-    let result_bytes = results.get(&topic.id).map_or(0, |bytes| bytes / holders);
-    topic.finished_message_bytes() + OVERHEAD_BYTES + result_bytes
 }

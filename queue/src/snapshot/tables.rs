@@ -58,6 +58,12 @@ impl Queue {
         }
     }
 
+    /// Estimates the size of the pages that a snapshot would have now. It visits every partition.
+    #[must_use]
+    pub fn page_bytes(&self) -> u64 {
+        self.tables().map(AnyTable::bytes).sum()
+    }
+
     /// Returns the number of table operations so far, with other work per message counted as operations that take as
     /// long. It depends on the memory budget and on timing, so it is no part of the state.
     #[must_use]

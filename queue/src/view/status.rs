@@ -52,16 +52,15 @@ impl StatusRows {
 }
 
 impl Queue {
-    /// Returns the topics that keep finished messages beyond their retention, each with the estimated bytes of those.
+    /// Returns the topics that keep finished messages beyond their retention, each with the estimated bytes of those and
+    /// of their results.
     pub fn history_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.topics.values().filter_map(|topic| {
-            let count = topic.remembered_beyond_retention();
-            (count > 0).then(|| {
-                (
-                    &*topic.name,
-                    count.saturating_mul(topic.finished_message_bytes()),
-                )
-            })
+        let (results, _) = self.report_bytes();
+        self.topics.values().filter_map(move |topic| {
+            let count = Some(topic.remembered_beyond_retention()).filter(|count| *count > 0)?;
+            let result_bytes = results.get(&topic.id).unwrap_or(&0) / topic.history_holders();
+            let each = topic.finished_message_bytes() + result_bytes;
+            Some((&*topic.name, count.saturating_mul(each)))
         })
     }
 

@@ -10,11 +10,12 @@ use quinn::{Connection, RecvStream};
 use tokio::time::{Instant, sleep};
 
 use super::{Context, LogCopy, Types, convert};
-use crate::cluster::peer::copy::{Activity, Rate, Source};
+use crate::cluster::peer::copy::{Activity, Rate, Source, room_after};
 use crate::cluster::peer::messages::{CopyHeader, CopyStep, Reply, Request};
 use crate::cluster::peer::transport::{self, Lane, MESSAGE_BYTES_MAX};
 use crate::cluster::peer::version;
 use crate::copy_state::CopyState;
+use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{MemberId, Vote};
 
 /// The delay before a copy is offered again.
@@ -87,6 +88,9 @@ impl Push<'_> {
             self.report(Some(state));
         };
         if let Some(reply) = source.send_wanted((&mut send, &mut recv), report).await? {
+            if let Some(room) = room_after(&reply, lengths.iter().sum()) {
+                self.context.send(ReplicaRequest::CopyRefused(room)).await;
+            }
             return Ok(reply);
         }
         // The receiver verifies and installs the copy even if the connection breaks. Offering a newer copy then would

@@ -209,8 +209,12 @@ pub(super) async fn send_copy(
     match (activity.report(reports, Box::pin(checked_copy)).await, recv) {
         (Ok((offer, source)), Some(mut recv)) => {
             copy::write_step(&mut send, CopyStep::Offer(offer)).await?;
-            let sending = source.send_wanted((&mut send, &mut recv), |_| ());
-            sending.await.map(drop)
+            let bytes = source.bytes();
+            let reply = source.send_wanted((&mut send, &mut recv), |_| ()).await?;
+            if let Some(room) = reply.and_then(|reply| copy::room_after(&reply, bytes)) {
+                node.context.send(ReplicaRequest::CopyRefused(room)).await;
+            }
+            Ok(())
         }
         (Ok((offer, source)), None) => {
             transport::write_message(&mut send, &Reply::Copy(offer.header), &[]).await?;
@@ -354,7 +358,21 @@ async fn fetch(
     let streams = (&mut send, &mut recv);
     match copies.receive(plan, streams, "another member's log").await {
         Ok(received) => Ok(Fetched::Copy(Box::new((offer.header, received)))),
-        Err(ReceiveError::NoSpace { .. }) => Ok(Fetched::NoSpace),
+        Err(ReceiveError::NoSpace {
+            needed_bytes,
+            free_bytes,
+        }) => {
+            // The sender may be able to make its log smaller.
+            let step = CopyStep::NoSpace {
+                needed_bytes,
+                free_bytes,
+            };
+            if offer.is_resumable() && copy::write_step(&mut send, step).await.is_ok() {
+                let _ = send.finish();
+                let _ = timeout(FETCH_PAUSE, send.stopped()).await;
+            }
+            Ok(Fetched::NoSpace)
+        }
         Err(error @ ReceiveError::Corrupt(_)) => {
             let _ = transport
                 .call(id, address, Lane::Control, &Request::Scrub, &[])

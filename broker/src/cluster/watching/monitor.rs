@@ -16,6 +16,7 @@ use crate::cluster::node::{Node, confirmed};
 use crate::cluster::peer::messages::Request;
 use crate::cluster::peer::transport::Lane;
 use crate::cluster::raft::Metrics;
+use crate::cluster_state::HistoryLimits;
 use crate::copy_state::CopyState;
 use crate::runner::replica::ReplicaRequest;
 use crate::shard::member::{MemberError, MemberId};
@@ -132,7 +133,8 @@ fn keep_entries_after_copies(node: &Node, metrics: &Metrics, too_old: u64) -> u6
     kept.fold(too_old, u64::min)
 }
 
-/// Does the leader's part: finds the slowest member, and refuses publishes if too few voters have space.
+/// Does the leader's part: finds the slowest member, refuses publishes if too few voters have space, and fits the history
+/// to the members' disks.
 async fn lead_reclaiming(node: &Node, metrics: &Metrics) {
     let members = metrics.membership_config.nodes();
     let others = members.filter(|(id, _)| **id != node.context.id);
@@ -145,6 +147,19 @@ async fn lead_reclaiming(node: &Node, metrics: &Metrics) {
     node.context
         .send(ReplicaRequest::SetMajorityDiskLow(is_majority_low))
         .await;
+    let reported =
+        |(&id, _): (&MemberId, _)| Some(node.reports.contact(id).current()?.history_limits);
+    let limits = Vec::from_iter(metrics.membership_config.nodes().filter_map(reported));
+    let limit = history_limit(&limits, is_majority_low);
+    node.context.send(ReplicaRequest::LimitHistory(limit)).await;
+}
+
+/// Returns the size to which the other members limit the history. The smallest disk decides in the long run. A disk that
+/// has only just filled up counts only while publishes are refused, and then it is enough to relieve one.
+fn history_limit(members: &[HistoryLimits], is_majority_low: bool) -> Option<u64> {
+    let urgent = members.iter().filter_map(|it| it.urgent).max();
+    let lasting = members.iter().filter_map(|it| it.lasting);
+    lasting.chain(urgent.filter(|_| is_majority_low)).min()
 }
 
 /// Sends a follower's requests to the leader. A lost request is repeated by the follower's next scan.
@@ -174,4 +189,19 @@ fn living_leader(node: &Node, metrics: &Metrics) -> Option<MemberId> {
     metrics
         .current_leader
         .filter(|&id| id == node.context.id || hears_leader(node) && !is_useless(id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_that_has_just_filled_up_ends_history_only_if_publishes_are_refused() {
+        let member = |urgent, lasting| HistoryLimits { urgent, lasting };
+        let full = [member(Some(10), None), member(Some(20), None)];
+        assert_eq!(history_limit(&full, false), None);
+        assert_eq!(history_limit(&full, true), Some(20));
+        let small = [member(None, Some(50)), member(Some(20), Some(30))];
+        assert_eq!(history_limit(&small, false), Some(30));
+    }
 }

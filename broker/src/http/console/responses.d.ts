@@ -998,7 +998,7 @@ export interface components {
             /** @description The value of the header `millpond-task`. Null if there is none. */
             task: string | null;
         };
-        /** @description What holds the log's disk space, in bytes. The first five figures are estimates that add up to its size. */
+        /** @description What holds the disk space, in bytes. The estimates `recent`, `unfinished`, `retained`, `failed` and `unused` add up to `log.bytes`. With `results`, `snapshots`, `spare`, `reserve` and `other`, they add up to `directory_bytes`. */
         LogSpace: {
             /**
              * Format: uint64
@@ -1017,11 +1017,16 @@ export interface components {
             failed: Int;
             /**
              * Format: uint64
-             * @description The finished messages that the token's topics keep for their history, whether recent or older. An estimate.
+             * @description The finished messages that the token's topics keep for their history, and their results. An estimate.
              */
             history: Int;
             /** @description The topics with the largest parts of that, largest first. */
             largest_histories: components["schemas"]["HistorySize"][];
+            /**
+             * Format: uint64
+             * @description All other files in the data directory, such as the audit log.
+             */
+            other?: Int;
             /**
              * Format: uint64
              * @description The newest part of the log, which cannot be compacted yet.
@@ -1029,9 +1034,29 @@ export interface components {
             recent: Int;
             /**
              * Format: uint64
+             * @description The disk reserve.
+             */
+            reserve?: Int;
+            /**
+             * Format: uint64
+             * @description Results and stack traces, which both retained snapshots have.
+             */
+            results?: Int;
+            /**
+             * Format: uint64
              * @description Older messages that are kept for their topic's retention or history.
              */
             retained: Int;
+            /**
+             * Format: uint64
+             * @description The rest of the snapshots.
+             */
+            snapshots?: Int;
+            /**
+             * Format: uint64
+             * @description Space that is preallocated for the log.
+             */
+            spare?: Int;
             /**
              * Format: uint64
              * @description Older messages that a subscription has not finished.
@@ -1642,6 +1667,16 @@ export interface components {
              * @description QUIC connections.
              */
             connections: number;
+            /**
+             * Format: uint64
+             * @description In a cluster, the free space that a member needs to receive a copy of the log, in bytes.
+             */
+            copy_bytes?: Int;
+            /**
+             * Format: uint64
+             * @description The size of the data directory, in bytes.
+             */
+            directory_bytes?: Int;
             disk: components["schemas"]["DiskUsage"];
             log: components["schemas"]["LogUsage"];
             log_space?: components["schemas"]["LogSpace"];

@@ -204,6 +204,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             let problem = "the disk is full and its reserve is used up: deliveries are paused";
             found.push(Kind::DiskFull.finding(problem, "free some space"));
         }
+        found.extend(self.history_finding());
+        found.extend(self.copy_room_finding());
         if admission.draining {
             let remedy = "start it again once it has exited";
             found.push(Kind::Stopping.finding("the broker is shutting down", remedy));

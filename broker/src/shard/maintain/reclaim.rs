@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use millpond_protocol::call::LogSpace;
 use millpond_protocol::{LogIndex, Offset, TopicId};
 use millpond_queue::internal::{Level, PUBLISH_FIXED_BYTES, Queue, Record};
 use millpond_wal::internal::{Kept, PACKED_RECORD_BYTES, PackOutcome};
@@ -35,11 +34,6 @@ pub(super) struct Packing {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Returns what holds the log's disk space, as of the last scan.
-    pub fn log_space(&self) -> LogSpace {
-        self.maintenance.space.report(&self.log.stats())
-    }
-
     /// Removes the `scanned` segments that have no live data. Then plans to compact one of them, or else to merge small
     /// ones among `all` segments.
     pub(super) fn reclaim(
@@ -295,7 +289,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 }
 
 /// Estimates what is live in a segment, and the space that it would take if it were packed.
-fn measure(queue: &Queue, segment: &SegmentInfo) -> Live {
+pub(super) fn measure(queue: &Queue, segment: &SegmentInfo) -> Live {
     let records = count_pins(queue, segment);
     let mut live = Live {
         records,
@@ -311,6 +305,8 @@ fn measure(queue: &Queue, segment: &SegmentInfo) -> Live {
         live.unfinished_bytes += bodies.unfinished_bytes;
         live.retained_bytes += bodies.retained_bytes;
         live.failed_bytes += bodies.pinned_bytes;
+        live.history_bodies += bodies.history.messages;
+        live.history_bytes += bodies.history.bytes;
         if bodies.pinned_bytes == 0 && bodies.count >= end.0 - first.0 {
             live.certain_bytes += bodies.unfinished_bytes + bodies.retained_bytes;
         }

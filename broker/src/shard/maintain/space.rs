@@ -14,6 +14,8 @@ use millpond_wal::internal::{PACKED_FILE_BYTES, PackOutcome};
 use millpond_wal::storage::BLOCK_BYTES;
 use millpond_wal::{LogStats, SegmentId, SegmentInfo};
 
+use crate::shard::account::Savings;
+
 /// A segment that has lost anything is measured exactly after this time, whatever the estimate says, in microseconds.
 /// The estimate uses averages, so it misses a few large messages that die among many small ones. The time doubles with
 /// each measurement that finds too little to free.
@@ -35,6 +37,9 @@ pub(super) struct Live {
     pub unfinished_bytes: u64,
     pub retained_bytes: u64,
     pub failed_bytes: u64,
+    /// The part of `bodies` and of `retained_bytes` that only the history keeps.
+    pub history_bodies: u64,
+    pub history_bytes: u64,
     /// The headers and the index of the bodies.
     pub overhead_bytes: u64,
     /// The part of the estimate that no average can have inflated: the overhead, and the topics that have lost nothing.
@@ -56,6 +61,7 @@ struct Tracked {
     live: Live,
     /// The segment is neither about to be removed or shrunk, nor corrupt.
     is_mergeable: bool,
+    is_corrupt: bool,
     /// The number of live items at the last measurement, or else all that the segment may have had.
     count_before: u64,
     /// The time of that measurement, or else of the first scan.
@@ -81,8 +87,33 @@ impl Live {
         self.unfinished_bytes + self.retained_bytes + self.failed_bytes + self.overhead_bytes
     }
 
+    /// Returns what removing or shrinking a segment of this size would free, now and without the history.
+    pub fn savings(&self, segment_bytes: u64) -> Savings {
+        let size = |live: &Self| live.shrunk_bytes(segment_bytes);
+        Savings::between(segment_bytes, size(self), size(&self.without_history()))
+    }
+
     fn file_bytes(&self) -> u64 {
         PACKED_FILE_BYTES + self.bytes().next_multiple_of(BLOCK_BYTES as u64)
+    }
+
+    /// Returns the size that the rules leave of a segment.
+    fn shrunk_bytes(&self, segment_bytes: u64) -> u64 {
+        match self.file_bytes() {
+            _ if self.count() == 0 => 0,
+            bytes if bytes <= shrunk_bytes_max(segment_bytes) => bytes.min(segment_bytes),
+            _ => segment_bytes,
+        }
+    }
+
+    fn without_history(&self) -> Self {
+        let bodies = self.bodies - self.history_bodies;
+        Self {
+            bodies,
+            retained_bytes: self.retained_bytes - self.history_bytes,
+            overhead_bytes: self.overhead_bytes / self.bodies.max(1) * bodies,
+            ..*self
+        }
     }
 }
 
@@ -94,6 +125,7 @@ impl Space {
             rows: 0,
             live,
             is_mergeable: false,
+            is_corrupt: false,
             count_before: offsets_in(segment) + live.records,
             since_us: clock_us,
             remeasure_us: REMEASURE_US,
@@ -103,6 +135,7 @@ impl Space {
         tracked.rows = segment.topics.iter().map(|span| u64::from(span.rows)).sum();
         let may_halve = tracked.may_halve(clock_us);
         tracked.is_mergeable = !may_halve && live.count() > 0 && !segment.damaged;
+        tracked.is_corrupt = segment.damaged;
         may_halve
     }
 
@@ -158,6 +191,14 @@ impl Space {
         })
     }
 
+    /// Returns what removing and shrinking the covered segments can free.
+    pub fn savings(&self) -> Savings {
+        self.segments
+            .values()
+            .map(Tracked::savings)
+            .fold(Savings::default(), Savings::plus)
+    }
+
     /// Divides the size of the log among what holds it.
     pub fn report(&self, stats: &LogStats) -> LogSpace {
         let mut space = LogSpace::default();
@@ -195,6 +236,24 @@ impl Tracked {
             && self.rows.min(self.live.bodies) <= MERGED_ROWS_MAX
             && clock_us >= self.since_us.saturating_add(self.remeasure_us);
         is_likely || is_possible
+    }
+
+    fn savings(&self) -> Savings {
+        let size = |live: &Live| match self.is_corrupt && live.count() > 0 {
+            true => self.bytes,
+            false => live.shrunk_bytes(self.bytes),
+        };
+        // A measurement may have shown that the estimate is too low.
+        let settled = if self.is_mergeable {
+            self.bytes
+        } else {
+            size(&self.live)
+        };
+        let bare = match self.live.history_bodies {
+            0 => settled,
+            _ => size(&self.live.without_history()),
+        };
+        Savings::between(self.bytes, settled, bare)
     }
 
     fn needed_bytes(&self) -> u64 {

@@ -1,4 +1,4 @@
-//! Tests that the history of finished messages gives way when space is short.
+//! Tests that the history of finished messages gives way when memory is short. `disk.rs` does so for the disk.
 
 use millpond_protocol::policy::TopicPatch;
 use millpond_protocol::rules::TopicRules;
@@ -37,19 +37,13 @@ fn remembered_after(rig: &mut Rig, seconds: u64) -> u64 {
 }
 
 #[test]
-fn a_short_disk_trims_the_history_gradually_and_a_full_one_ends_it() {
-    let mut rig = remembering();
-    assert_eq!(remembered_after(&mut rig, 2), 100);
-    rig.shard.set_disk_short(true);
-    assert!((80..100).contains(&remembered_after(&mut rig, 2)));
-    assert!((55..64).contains(&remembered_after(&mut rig, 120)));
-    rig.shard.set_admission(true, false);
-    assert_eq!(remembered_after(&mut rig, 10), 0);
-}
-
-#[test]
 fn the_history_stays_within_what_the_memory_can_index() {
     let mut rig = remembering();
     rig.shard.table_bytes = 100;
     assert!((45..=50).contains(&remembered_after(&mut rig, 20)));
+    assert!(
+        rig.shard.findings()[0]
+            .to_string()
+            .contains("raise memory.budget_bytes")
+    );
 }

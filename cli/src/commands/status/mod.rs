@@ -165,7 +165,7 @@ fn fields(view: &StatusView) -> [(&'static str, String); 7] {
     ]
 }
 
-/// Says what holds the log's space and what compaction has cost.
+/// Says what holds the disk space and what compaction has cost.
 fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
     let holders = [
         (space.recent_bytes, "recent (not compacted yet)"),
@@ -174,10 +174,27 @@ fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
         (space.failed_bytes, "dead letters and errors"),
         (space.unused_bytes, "unused"),
     ];
-    let parts = holders.into_iter().filter(|(bytes, _)| *bytes > 0);
-    let parts =
-        Vec::from_iter(parts.map(|(bytes, name)| format!("{} {name}", size::format(bytes))));
-    let mut fields = Vec::from_iter((!parts.is_empty()).then(|| ("held by", parts.join(", "))));
+    let mut fields = Vec::from_iter(sizes_text(&holders).map(|text| ("held by", text)));
+    // An older broker counts only its log.
+    if space.directory_bytes() > space.log_bytes() {
+        let parts = sizes_text(&[
+            (space.log_bytes(), "log"),
+            (space.result_bytes, "results"),
+            (space.snapshot_bytes, "snapshots"),
+            (space.spare_bytes, "preallocated"),
+            (space.reserve_bytes, "reserve"),
+            (space.other_bytes, "other"),
+        ]);
+        let total = size::format(space.directory_bytes());
+        fields.extend(parts.map(|parts| ("directory", format!("{total}: {parts}"))));
+    }
+    if space.copy_bytes > 0 {
+        let needed = size::format(space.copy_bytes);
+        fields.push((
+            "copy",
+            format!("a member needs {needed} free to receive one"),
+        ));
+    }
     if space.history_bytes > 0 {
         let largest = space.largest_histories.iter();
         let largest = largest.map(|it| format!("{} {}", it.topic, size::format(it.bytes)));
@@ -185,7 +202,8 @@ fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
             size::format(space.history_bytes),
             Vec::from_iter(largest).join(", "),
         );
-        let text = format!("about {total} of the log is finished messages; largest: {largest}");
+        let text =
+            format!("about {total} is finished messages and their results; largest: {largest}");
         fields.push(("history", text));
     }
     if space.compacted_bytes > 0 {
@@ -195,6 +213,13 @@ fn space_fields(space: &LogSpace) -> Vec<(&'static str, String)> {
         fields.push(("compaction", text));
     }
     fields
+}
+
+/// Lists the parts that take any space, if there are some.
+fn sizes_text(parts: &[(u64, &str)]) -> Option<String> {
+    let parts = parts.iter().filter(|(bytes, _)| *bytes > 0);
+    let texts = parts.map(|(bytes, name)| format!("{} {name}", size::format(*bytes)));
+    Some(Vec::from_iter(texts).join(", ")).filter(|text| !text.is_empty())
 }
 
 fn share(used: u64, budget: u64) -> String {
@@ -217,5 +242,9 @@ mod tests {
             ("compaction", cost.to_owned()),
         ];
         assert_eq!(space_fields(&space), expected);
+
+        (space.result_bytes, space.reserve_bytes) = (3 << 20, 8 << 20);
+        let parts = "13.0 MiB: 2.0 MiB log, 3.0 MiB results, 8.0 MiB reserve";
+        assert_eq!(space_fields(&space)[1], ("directory", parts.to_owned()));
     }
 }

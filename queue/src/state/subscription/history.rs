@@ -114,6 +114,17 @@ impl History {
         !self.retained.rows.is_empty() || !self.attempts.is_empty() || self.reports.has_history()
     }
 
+    /// Estimates the size of the rows of finished messages. The stacks of `retrying` messages are not among them. It must
+    /// not decide a result of `apply`.
+    pub fn finished_bytes(&self, retrying: u64) -> u64 {
+        let Reports {
+            results, stacks, ..
+        } = &self.reports;
+        let stack_bytes =
+            stacks.bytes() / stacks.len().max(1) * stacks.len().saturating_sub(retrying);
+        self.retained.rows.bytes() + self.attempts.bytes() + results.bytes() + stack_bytes
+    }
+
     /// Returns a message's latest endings, oldest first.
     pub fn endings(&self, offset: u64, topic: &Topic) -> Vec<Ending> {
         let mut endings = self.removed.endings(offset);

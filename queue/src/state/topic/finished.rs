@@ -178,6 +178,28 @@ impl Topic {
         finished.map_or(self.first, |offset| offset.min(self.first))
     }
 
+    /// Counts the finished messages that only the history keeps.
+    pub fn remembered_beyond_retention(&self) -> u64 {
+        self.count_beyond_retention(&self.finished.all)
+    }
+
+    /// Counts those among some finished messages. A retention keeps all from the first offset on.
+    pub fn count_beyond_retention(&self, finished: &OffsetSet) -> u64 {
+        match self.config.retention_ms {
+            0 => finished.len(),
+            _ => finished.count_between(0, self.first),
+        }
+    }
+
+    /// Returns about how many messages may have a history, within the retention or beyond it.
+    pub fn history_holders(&self) -> u64 {
+        let retained = match self.config.retention_ms {
+            0 => 0,
+            _ => self.next - self.first,
+        };
+        self.remembered_beyond_retention() + retained
+    }
+
     /// Returns when the oldest period is due to be forgotten.
     pub fn forgets_at(&self) -> Option<Timestamp> {
         let oldest = self.finished.oldest()?;

@@ -250,6 +250,45 @@ fn the_oldest_messages_of_all_topics_give_way_first() {
 }
 
 #[test]
+fn topics_that_are_busy_together_lose_their_oldest_messages_together() {
+    let mut case = Case::with_history();
+    let other = case.rig.topic("other");
+    let sub = case.rig.sub(other, "s");
+    case.rig.consumer(sub, 2, 0);
+    let first = std::mem::replace(&mut case.topic, other);
+    case.set_history(HOUR_MS);
+    for _ in 0..10 {
+        for (topic, sub, session) in [(first, case.sub, 1), (other, sub, 2)] {
+            case.rig.publish(topic, 1);
+            case.consume_in(sub, session, 1, None);
+            case.pass(100);
+        }
+    }
+    let half = case.rig.queue.remembered().bytes / 2;
+    for record in case.rig.queue.forget_oldest(half) {
+        case.rig.apply(&record);
+    }
+    for topic in [first, other] {
+        case.topic = topic;
+        assert!((4..=6).contains(&case.searched().len()));
+    }
+}
+
+#[test]
+fn a_shortage_spares_messages_that_their_retention_keeps_anyway() {
+    let mut case = Case::with_history();
+    case.retain(case.topic);
+    case.publish("ab");
+    case.pass(HOUR_MS / 2);
+    case.consume(2, None);
+    let queue = &case.rig.queue;
+    assert!(queue.forget_oldest(u64::MAX).is_empty());
+    assert!(queue.forget_share(case.topic, 1).is_none());
+    case.pass(HOUR_MS * 3 / 4);
+    assert_eq!(case.rig.queue.forget_oldest(u64::MAX).len(), 1);
+}
+
+#[test]
 fn the_references_of_remembered_messages_are_released_in_steps() {
     let count = STEP_ROWS_MAX as u64 + 10;
     let mut case = Case::with_history();

@@ -83,6 +83,20 @@ pub async fn next_reply(recv: &mut RecvStream) -> io::Result<Reply> {
     }
 }
 
+/// Returns the size of the largest copy that would fit, if `reply` refuses one of `copy_bytes`. Under a quota, the free
+/// space says nothing about that.
+pub fn room_after(reply: &Reply, copy_bytes: u64) -> Option<u64> {
+    match *reply {
+        Reply::Copying(CopyStep::NoSpace {
+            needed_bytes,
+            free_bytes,
+        }) if free_bytes < needed_bytes => {
+            Some(copy_bytes.saturating_sub(needed_bytes - free_bytes))
+        }
+        _ => None,
+    }
+}
+
 /// Sends one step of the exchange.
 pub async fn write_step(send: &mut SendStream, step: CopyStep) -> io::Result<()> {
     transport::write_message(send, &Reply::Copying(step), &[]).await

@@ -16,13 +16,12 @@ use super::{Activity, CHUNK_BYTES, unless_stalled, write_step};
 use crate::cluster::peer::messages::{CopyOffer, CopyStep};
 use crate::copy_state::CopyState;
 use crate::disk::space_of;
+use crate::shard::account::COPY_MARGIN_BYTES;
 
 /// The receiver syncs after this many bytes, so that no single sync holds up the disk for long.
 const SYNC_BYTES: u64 = 16 * CHUNK_BYTES;
 /// It also syncs after this time, which bounds what a crash costs on a slow link.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// The space that a copy needs beyond its files, for the new manifest and the file system's metadata.
-const MARGIN_BYTES: u64 = 4 << 20;
 /// How often a member that waits for space checks for it.
 const ROOM_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -312,7 +311,7 @@ impl Plan {
     }
 
     fn needed_bytes(&self) -> u64 {
-        self.total_bytes() - self.held_bytes() + MARGIN_BYTES
+        self.total_bytes() - self.held_bytes() + COPY_MARGIN_BYTES
     }
 }
 

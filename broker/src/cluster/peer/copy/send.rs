@@ -49,6 +49,11 @@ impl<'a> Source<'a> {
         })
     }
 
+    /// Returns the size of the files.
+    pub fn bytes(&self) -> u64 {
+        self.export.files.iter().map(|(_, bytes)| bytes).sum()
+    }
+
     /// Sends the files whole, to a member that speaks version 1 of the protocol.
     pub async fn send_whole(self, send: &mut SendStream) -> io::Result<()> {
         let starts = vec![0; self.export.files.len()];

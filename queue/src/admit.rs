@@ -9,6 +9,7 @@ mod coalesce;
 pub(crate) mod demands;
 pub(crate) mod eviction;
 mod keys;
+mod overshoot;
 pub(crate) mod reports;
 mod room;
 mod usage;
@@ -79,6 +80,10 @@ impl Queue {
             Batching::Atomic { freed } => {
                 check_batch_size(topic, new)?;
                 self.check_capacity(topic, new - freed)
+            }
+            Batching::Overshooting { freed } => {
+                check_batch_size(topic, new)?;
+                self.check_overshoot(topic, new - freed)
             }
             Batching::Divisible => {
                 // This code makes every client halve its frames. At a permanent error they would send each message alone.
@@ -158,6 +163,8 @@ enum Batching {
     Divisible,
     /// All are stored or none. `freed` is the room that their own record makes.
     Atomic { freed: Usage },
+    /// Like `Atomic`, but they may take the topic beyond its limit. See `overshoot.rs`.
+    Overshooting { freed: Usage },
 }
 
 impl Batching {

@@ -486,6 +486,16 @@ def test_send_on_ack_publishes_once_and_only_with_the_ack(library, broker, proxy
     assert set(errors) == {2, 3} and "holds at most" in errors[3]
 
 
+def test_a_full_topic_drains_although_its_jobs_send_more_with_their_acks(library, broker):
+    api = Api(broker).with_billing(max_attempts=1, max_in_flight=1)
+    api.ok("PATCH", ORDERS, {"max_messages": 4})
+    publish(api, *({"id": number, "do": "forward", "topic": "orders", "copies": 3} for number in range(4)))
+    library.work(broker, concurrency=1)
+    # Two jobs take the topic to twice its limit, and the death of the third makes too little room for the fourth.
+    assert wait_until_finished(api) == {"acked": 8, "dead": 2, "delivered": 10, "failed": 2}
+    assert all("twice its limit" in letter["error"] for letter in api.ok("GET", f"{BILLING}/dead"))
+
+
 def test_messages_that_a_job_sends_carry_its_trace_context(library, broker):
     api = Api(broker).with_billing()
     headers = {"traceparent": TRACEPARENT, "tracestate": "shop=1"}

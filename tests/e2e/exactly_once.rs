@@ -305,3 +305,30 @@ async fn a_worker_publishes_only_for_the_attempt_that_succeeds() {
     );
     broker.shutdown().await.unwrap();
 }
+
+#[tokio::test]
+async fn a_worker_drains_a_full_topic_whose_jobs_send_more_with_their_acks() {
+    let (broker, client) = broker().await;
+    let mut config = quick_retries(1, 1);
+    config.max_in_flight = 1;
+    drop(subscribe(&client, "billing", config).await);
+    let limit = TopicPatch {
+        max_messages: Some(Some(4)),
+        ..TopicPatch::default()
+    };
+    client.update_topic("orders", limit).await.unwrap();
+    publish(&client, &["parent"; 4]).await;
+    let handler = |job: Job| {
+        if job.payload().starts_with(b"parent") {
+            (0..3).for_each(|_| job.send_on_ack("orders", Message::new("child")));
+        }
+        async { Ok::<_, std::io::Error>(()) }
+    };
+    let drained = async { drop(wait_until(&client, |view| view.backlog == 0).await) };
+    let worker = client.subscribe("orders", "billing").worker();
+    let stats = worker.run(handler, drained).await.unwrap();
+    // Two jobs take the topic to twice its limit, and the death of the third makes too little room for the fourth.
+    assert_eq!((stats.acked, stats.nacked), (8, 2));
+    assert_eq!(dead_letters(&client).await.len(), 2);
+    broker.shutdown().await.unwrap();
+}

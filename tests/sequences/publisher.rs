@@ -88,12 +88,8 @@ impl User {
             } else {
                 1
             };
-            let lacks_room = self
-                .book
-                .limit()
-                .is_some_and(|limit| self.book.size() + count > limit);
             ensure!(
-                lacks_room,
+                self.lacks_room(&write, count),
                 "a publish is refused within the limit: {}",
                 response.body
             );
@@ -196,6 +192,16 @@ impl User {
         found.is_some()
     }
 
+    /// Returns whether a write of `count` messages may find the topic full. An ack may take it to twice its limit.
+    fn lacks_room(&self, write: &Write, count: usize) -> bool {
+        let factor = match write {
+            Write::AckAndPublish { .. } => 2,
+            _ => 1,
+        };
+        let limit = self.book.limit();
+        limit.is_some_and(|limit| self.book.size() + count > factor * limit)
+    }
+
     /// Returns whether the manual gives a reason to refuse this write for good.
     fn may_refuse(&self, write: &Write) -> bool {
         let book = &self.book;
@@ -227,7 +233,8 @@ impl User {
                     || recipients
                         .all(|it| !matches(&it.settings["filter"], book.message(source), ""))
             }
-            Write::SqsSend(_) | Write::AckAndPublish { .. } => false,
+            Write::AckAndPublish { .. } => !book.evicts() && self.lacks_room(write, 1),
+            Write::SqsSend(_) => false,
         }
     }
 }

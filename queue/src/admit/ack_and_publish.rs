@@ -6,7 +6,6 @@ use millpond_protocol::{
     ErrorCode, MessageView, Offset, SubscriptionId, Timestamp, TopicId, WireError,
 };
 
-use super::Batching;
 use crate::queue::Queue;
 use crate::record::{AckAndPublishRecord, AckOutput, PublishingAck, Record, views};
 use crate::state::subscription::Subscription;
@@ -52,13 +51,17 @@ impl Queue {
                     && !(claim.is_unique
                         && self.may_be_predecessor(topic, claim.offset, ack, message))
             })?;
-            let freed = self.freed_by(ack, topic);
-            self.check_unclaimed(topic, own.clone(), &check, Batching::Atomic { freed })
-                .map_err(|mut error| {
-                    error.message =
-                        format!("cannot publish to {:?}: {}", topic.name, error.message);
-                    error
-                })?;
+            let room = (topic, self.freed_by(ack, topic));
+            let checked = self.check_outputs(ack.subscription, room, now, |batching| {
+                self.check_unclaimed(topic, own.clone(), &check, batching)
+            });
+            if let Err((mut error, awaited)) = checked {
+                error.message = format!("cannot publish to {:?}: {}", topic.name, error.message);
+                if let Some(sub) = self.subscriptions.get_mut(&ack.subscription) {
+                    sub.dispatch.awaited_room = awaited.or(sub.dispatch.awaited_room);
+                }
+                return Err(error);
+            }
             let bytes: usize = own.map(|(_, message)| message.bytes().len()).sum();
             rest = &rest[bytes..];
             outputs.push(AckOutput {
@@ -67,6 +70,10 @@ impl Queue {
                 bytes: bytes as u32,
                 check,
             });
+        }
+        if let Some(sub) = self.subscriptions.get_mut(&ack.subscription) {
+            let awaited = &mut sub.dispatch.awaited_room;
+            awaited.take_if(|it| topics.iter().any(|(id, _)| *id == it.topic));
         }
         let messages = &messages[..messages.len() - rest.len()];
         let request = AckAndPublishRecord {
@@ -131,8 +138,7 @@ impl Queue {
                 || handlers.any(|handler| handler.ack_results.has_any_from(0)))
     }
 
-    /// Returns the room that a request's ack makes in a topic. Without it, jobs that queue their successors would wait
-    /// for each other for ever once they had filled their topic.
+    /// Returns the room that a request's ack makes in a topic.
     fn freed_by(&self, ack: PublishingAck, topic: &Topic) -> Usage {
         let offset = ack.lease.offset.0;
         let needs_it =

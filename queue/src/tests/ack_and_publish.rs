@@ -403,7 +403,7 @@ fn a_unique_job_that_was_redriven_to_its_topic_hands_its_key_on_too() {
 }
 
 #[test]
-fn a_successor_takes_the_room_of_its_job_once_no_other_subscription_needs_that() {
+fn a_chain_waits_at_the_bound_for_a_subscription_that_lags() {
     let mut rig = Rig::new();
     let config = TopicConfig {
         max_messages: Some(1),
@@ -413,13 +413,41 @@ fn a_successor_takes_the_room_of_its_job_once_no_other_subscription_needs_that()
     let (sub, other) = (rig.sub(topic, "a"), rig.sub(topic, "b"));
     rig.publish(topic, 1);
     rig.consumer(sub, 1, 0);
-    rig.consumer(other, 2, 1);
+    rig.consumer(other, 2, 2);
     let job = Message::new("x");
+    assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
     assert_eq!(
         rig.run_job((sub, 1), topic, &job),
         Err(ErrorCode::BacklogLimit)
     );
-    rig.ack(other, 2, 0, 1);
+    rig.acks(other, 2, &[(0, 1, 2)]);
     assert_eq!(rig.run_job((sub, 1), topic, &job), Ok(true));
     assert_eq!(rig.queue.topic_usage(topic).messages, 1);
+}
+
+#[test]
+fn only_acks_take_their_topic_to_twice_its_limit_at_every_level() {
+    for level in [Level::First, Level::NEWEST] {
+        let mut rig = Rig::at(level);
+        let config = TopicConfig {
+            max_messages: Some(4),
+            ..TopicConfig::default()
+        };
+        let topic = rig.topic_with("t", config);
+        let sub = rig.sub(topic, "s");
+        rig.publish(topic, 4);
+        rig.consumer(sub, 1, 100);
+        for offset in 0..4 {
+            rig.run();
+            let result = rig.ack_and_publish(sub, offset, &[topic]);
+            assert_eq!(result, done(4 + 2 * offset, false));
+        }
+        rig.run();
+        let refused = rig.ack_and_publish(sub, 4, &[topic]);
+        assert_eq!(refused, Err(ErrorCode::LimitReached));
+        rig.ack(sub, 1, 5, 1);
+        let plain = rig.try_publish(topic, &[Message::new("x")]);
+        assert_eq!(code(&plain), Some(ErrorCode::BacklogLimit));
+        assert_eq!(rig.ack_and_publish(sub, 4, &[topic]), done(12, false));
+    }
 }

@@ -76,7 +76,9 @@ const actions = {
   },
   crash: () => process.kill(process.pid, "SIGKILL"),
   forward(job, app) {
-    job.sendOnAck(app.topic(job.data.topic ?? "invoices"), { id: job.data.id });
+    for (let sent = 0; sent < (job.data.copies ?? 1); sent++) {
+      job.sendOnAck(app.topic(job.data.topic ?? "invoices"), { id: job.data.id });
+    }
     if (job.data.fail_times >= job.attempt) throw new Error("card declined");
   },
   send: ({ data }, app) => app.topic("invoices").send({ id: data.id }),

@@ -101,7 +101,8 @@ def steps(job: millpond.Job[Order], action: str | None) -> Iterator[float]:
     elif action == "crash":
         os.kill(os.getpid(), signal.SIGKILL)
     elif action == "forward":
-        job.send_on_ack(app.topic(order.get("topic", "invoices")), {"id": order["id"]})
+        for _ in range(order.get("copies", 1)):
+            job.send_on_ack(app.topic(order.get("topic", "invoices")), {"id": order["id"]})
         if job.attempt <= order.get("fail_times", 0):
             raise ValueError("card declined")
 

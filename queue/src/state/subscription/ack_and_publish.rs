@@ -5,7 +5,7 @@
 //! Invariants: `by_offset` and `by_time` hold the same requests, and at most `ACK_RESULTS_KEPT_MAX` of them.
 
 use millpond_protocol::ack_and_publish::OutputRun;
-use millpond_protocol::{Delivery, SessionId, Timestamp};
+use millpond_protocol::{Delivery, SessionId, Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::ACK_RESULTS_KEPT_MAX;
@@ -27,6 +27,15 @@ pub struct AckResult {
     pub delivery: Delivery,
     pub at: Timestamp,
     pub runs: Vec<OutputRun>,
+}
+
+/// The full topic that has last refused a request of a subscription. Volatile. See `admit/overshoot.rs`.
+#[derive(Copy, Clone, Debug)]
+pub struct AwaitedRoom {
+    pub topic: TopicId,
+    pub at: Timestamp,
+    /// The outputs could not even overshoot.
+    pub is_at_bound: bool,
 }
 
 impl AckResults {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use millpond_protocol::{SessionId, Timestamp};
 
+use super::ack_and_publish::AwaitedRoom;
 use super::lease::Leases;
 use super::stopping::StoppingHandlers;
 use super::takers::{TakerNames, Takers};
@@ -64,6 +65,7 @@ pub struct DispatchState {
     /// The last pass withheld first deliveries because of `max_retrying`, so a retry that stops waiting must wake the
     /// subscription.
     pub awaits_fewer_retries: bool,
+    pub awaited_room: Option<AwaitedRoom>,
     /// The leases that a seek, a purge or a deletion has revoked, and whose sessions have not been told yet. After a
     /// restart, a session learns of them when it resumes.
     pub revoked: Leases,

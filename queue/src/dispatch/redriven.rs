@@ -15,6 +15,7 @@ impl Queue {
         now: Timestamp,
         out: &mut Vec<Proposal>,
     ) {
+        let level = self.rule_level();
         let sub = self.subscriptions.get_mut(&id);
         let Some(sub) = sub.filter(|sub| !sub.dispatch.is_redriven_expiry_proposed) else {
             return;
@@ -22,13 +23,14 @@ impl Queue {
         let topic = self.topics.get(&sub.topic);
         let lifetime_ms = topic.and_then(|topic| sub.redriven_lifetime_ms(topic));
         let oldest = lifetime_ms.and_then(|ms| Some((sub.arrivals.oldest()?, ms)));
-        let Some(((arrived, offset), ms)) = oldest else {
+        let Some((oldest, ms)) = oldest else {
             return;
         };
-        let (timer, due) = (Timer::Subscription(id), arrived.plus_ms(ms));
+        let (timer, due) = (Timer::Subscription(id), oldest.0.plus_ms(ms));
+        let is_due = |(arrived, _): (Timestamp, u64)| arrived.plus_ms(ms) <= now;
         if due > now {
             self.scheduler.timers.arm(timer, due);
-        } else if self.store.is_full() || sub.awaits_sorter(offset) {
+        } else if self.store.is_full() || !sub.next_to_expire(oldest, level).is_some_and(is_due) {
             // Sorting sets the timer too, but a cancel or a limit may finish the message first.
             self.scheduler.timers.arm(timer, after_snapshot(now));
         } else {

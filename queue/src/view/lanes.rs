@@ -1,5 +1,7 @@
 //! Queries about a subscription's lanes and keys.
 
+use std::collections::BTreeMap;
+
 use millpond_protocol::call::WaitReason;
 use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
@@ -41,8 +43,8 @@ pub struct KeyPage {
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyView {
-    /// The body of a message with this key, or `None` for the messages without a key. It may be gone if the key has no
-    /// holder and no ready message.
+    /// The body of a message with this key, or `None` for the messages without a key. In a very large backlog, it may
+    /// be gone if all of the key's messages wait for a due time.
     pub body: Option<(TopicId, Offset)>,
     /// The number of unfinished messages.
     pub backlog: u64,
@@ -113,7 +115,7 @@ impl Queue {
                 .chain(blocked)
                 .min()
         };
-        let mut page = KeyPage::default();
+        let (mut page, mut unnamed) = (KeyPage::default(), BTreeMap::new());
         let keys = std::iter::successors(next_key(from), |key| next_key(key.0.checked_add(1)?));
         for (scanned, key) in keys.enumerate() {
             if scanned == KEY_SCAN_MAX || page.keys.len() >= max.max(1) {
@@ -121,8 +123,23 @@ impl Queue {
                 break;
             }
             let view = self.key_view(sub, lanes, key, now);
-            page.keys
-                .extend((view.is_blocked || !only_blocked).then_some(view));
+            if view.is_blocked || !only_blocked {
+                unnamed.extend(is_unnamed(lanes, key).then_some((key, page.keys.len())));
+                page.keys.push(view);
+            }
+        }
+
+        // No row leads from a key to its members that are leased or not due, so search for one.
+        let leased = sub.leases.iter().flat_map(|run| run.first..run.end);
+        let leased = leased.filter_map(|offset| Some((offset, lanes.members.get(offset)?)));
+        let members = leased.take(KEY_SCAN_MAX);
+        let mut members = members.chain(lanes.members.starting_at(0).take(KEY_SCAN_MAX));
+        while !unnamed.is_empty()
+            && let Some((offset, member)) = members.next()
+        {
+            if let Some(nth) = unnamed.remove(&member.lane().key) {
+                page.keys[nth].body = Some(self.body_of(sub.topic, Offset(offset)));
+            }
         }
         Some(page)
     }
@@ -159,6 +176,12 @@ impl Queue {
             is_waiting || view.holder_failures > 0 || view.dead_letters > 0 || is_at_limit;
         view
     }
+}
+
+/// Returns whether a key has members, but its row names only one that has been finished.
+fn is_unnamed(lanes: &Lanes, key: KeyHash) -> bool {
+    let row = lanes.keys.get(key).filter(|_| key != KeyHash::NONE);
+    row.is_some_and(|row| row.next_in_order().is_none() && lanes.members.get(row.newest).is_none())
 }
 
 /// Adds the reasons for which sorting or the lanes hold a waiting message back.

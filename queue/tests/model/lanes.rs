@@ -240,7 +240,7 @@ fn a_key_passes_on_when_its_holder_is_evicted_after_a_seek() {
 }
 
 #[test]
-fn a_redriven_message_expires_after_an_older_one_is_sorted() {
+fn a_redriven_message_expires_although_an_older_one_is_unsorted() {
     let steps = [
         Step(Act::Publish, 5, 17, 112),
         Step(Act::Credit, 0, 0, 0),

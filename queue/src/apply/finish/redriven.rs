@@ -3,6 +3,7 @@
 use millpond_protocol::control::DeadReason;
 use millpond_protocol::{SubscriptionId, Timestamp};
 
+use crate::level::Level;
 use crate::limits::EXPIRE_MAX;
 use crate::queue::{Queue, RecordMeta};
 use crate::state::subscription::Subscription;
@@ -11,23 +12,25 @@ use crate::state::volatile::timers::Timer;
 
 impl Queue {
     /// Expires up to `EXPIRE_MAX` redriven messages that are too old. A leased one is only taken out of the queue for
-    /// expiry, until `requeue_redriven`. An unsorted one stays, and the later ones wait with it for the sorter.
+    /// expiry, until `requeue_redriven`. An unsorted one waits for the sorter.
     pub(super) fn expire_redriven(&mut self, at: RecordMeta, id: SubscriptionId) {
+        let (level, mut from) = (self.rule_level(), (Timestamp(0), 0));
         for _ in 0..EXPIRE_MAX {
             let Some(sub) = self.subscriptions.get_mut(&id) else {
                 return;
             };
             sub.dispatch.is_redriven_expiry_proposed = false;
-            let Some(((arrived, offset), topic)) =
-                sub.arrivals.oldest().zip(self.topics.get(&sub.topic))
+            let Some(((arrived, offset), topic)) = sub
+                .next_to_expire(from, level)
+                .zip(self.topics.get(&sub.topic))
             else {
                 return;
             };
-            let reason = sub.redriven_expiry(offset, topic, at.timestamp);
-            let Some(reason) = reason.filter(|_| !sub.awaits_sorter(offset)) else {
+            let Some(reason) = sub.redriven_expiry(offset, topic, at.timestamp) else {
                 return;
             };
-            sub.arrivals.dequeue((arrived, offset));
+            from = (arrived, offset);
+            sub.arrivals.dequeue(from);
             let is_waiting = sub.leases.get(offset).is_none();
             if is_waiting && !self.drop_if_expired(id, offset, reason) {
                 self.dead_letter_waiting(at, id, offset, reason);
@@ -47,9 +50,20 @@ impl Queue {
 }
 
 impl Subscription {
-    /// Returns whether a message must be sorted before it can expire. A leased one need not, as its lease ends it.
-    pub(crate) fn awaits_sorter(&self, offset: u64) -> bool {
-        self.is_unsorted(offset) && self.leases.get(offset).is_none()
+    /// Returns the time and offset of the next redriven message that can expire, from `from` on in the order of return.
+    ///
+    /// A message must be sorted first, unless it is leased. Below `Level::Tasks`, the later ones wait with it.
+    pub(crate) fn next_to_expire(
+        &self,
+        from: (Timestamp, u64),
+        level: Level,
+    ) -> Option<(Timestamp, u64)> {
+        let passed_max = match level >= Level::Tasks {
+            true => EXPIRE_MAX as usize,
+            false => 0,
+        };
+        let mut next = self.arrivals.starting_at(from).take(1 + passed_max);
+        next.find(|(_, offset)| !self.is_unsorted(*offset) || self.leases.get(*offset).is_some())
     }
 
     /// Returns how long a redriven message may wait. `topic` must be this subscription's, here and below.

@@ -74,6 +74,11 @@ impl Arrivals {
         self.by_time.first_in(..)
     }
 
+    /// Returns the queue for expiry from this time and offset on.
+    pub fn starting_at(&self, from: (Timestamp, u64)) -> impl Iterator<Item = (Timestamp, u64)> {
+        self.by_time.keys(from..)
+    }
+
     pub fn first_from(&self, offset: u64) -> Option<u64> {
         self.by_offset.first_in(offset..)
     }

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use millpond_protocol::{Offset, Timestamp};
+use millpond_protocol::Timestamp;
 use millpond_queue::internal::Queue;
 
 use super::Case;
@@ -116,17 +116,6 @@ impl Sub {
         }
     }
 
-    /// Returns whether a redriven message may be behind an expired one that is unsorted. They expire in order of return.
-    fn expiry_awaits_sorter(&self, core: &Queue, offset: u64, now: Timestamp) -> bool {
-        let is_redriven = |at| core.explain(self.id, Offset(at), now).unwrap().redrives > 0;
-        let is_in_the_way =
-            |at| is_redriven(at) && reasons(core, self.id, at, now).contains("expired");
-        let mut messages = (0..).zip(&self.messages);
-        self.sorts()
-            && is_redriven(offset)
-            && messages.any(|(at, it)| !it.is_sorted && is_in_the_way(at))
-    }
-
     /// Checks that something holds back every waiting message, when dispatch has nothing more to propose.
     pub fn check_idle(&self, core: &Queue, now: Timestamp, reached: &mut BTreeSet<Case>) {
         let waiting = (0..)
@@ -136,7 +125,7 @@ impl Sub {
         for (offset, message) in waiting.filter(|(_, message)| message.is_sorted || !self.sorts()) {
             let reasons = reasons(core, self.id, offset, now);
             assert!(
-                !reasons.contains("expired") || self.expiry_awaits_sorter(core, offset, now),
+                !reasons.contains("expired"),
                 "I23: {offset} has expired, but stays in its lane: {self:?}"
             );
             if reasons

@@ -92,11 +92,11 @@ impl Sub {
         let (mut listed, mut from) = (BTreeMap::new(), Some(0));
         while let Some(page) = from.and_then(|from| core.keys(self.id, from, false, 2, now)) {
             for view in page.keys {
-                // A reference that has been removed is named by its own offset, and no longer by its body's.
-                let key = view.body.and_then(|(topic, at)| match topic == self.topic {
-                    true => self.messages[at.0 as usize].label.key,
-                    false => bodies.get(&at)?.0.key,
-                });
+                assert!(
+                    view.body.is_none_or(|(topic, at)| core.is_live(topic, at)),
+                    "a key is named by a message that is gone: {view:?} {self:?}"
+                );
+                let key = view.body.and_then(|(_, body)| bodies.get(&body)?.0.key);
                 let holder = self.holders.get(&key).map(|offset| Offset(*offset));
                 assert!(
                     holder.is_none() || view.holder == holder,

@@ -215,10 +215,11 @@ impl Queue {
             topic.finished.offsets().len(),
             "a finished message is in one period"
         );
-        let mut trimmed = topic.aliases.keys(..topic.first);
+        let aliases = topic.aliases.keys(..topic.first);
+        let mut trimmed = aliases.chain(topic.overrides.keys(..topic.first));
         assert!(
             trimmed.all(|at| topic.remembers(at) || self.is_reopened(topic.id, at)),
-            "no alias outlives its message"
+            "no alias and no override outlives its message"
         );
         let counts = topic.dead_letters.sources().map(|(_, source)| source.count);
         assert_eq!(

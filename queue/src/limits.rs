@@ -164,8 +164,11 @@ pub(crate) const WITHDRAW_AFTER_MS: u64 = 3 * WORKER_ALIVE_MS;
 pub(crate) const UNRUNNABLE_REPORTED_MS: u64 = 60_000;
 /// The least time between the `Wake` records that only keep the counts of a queue's tasks current.
 pub(crate) const IDLE_WAKE_MS: u64 = 1_000;
-/// Maximum number of keys that one page of a listing examines.
+/// Maximum number of keys that one page of a listing examines, and of messages that it searches for their names.
 pub(crate) const KEY_SCAN_MAX: usize = 10_000;
+/// The number of copies for other subscriptions that a subscription remembers after their topic has forgotten them.
+/// Replaying a log depends on this value.
+pub(crate) const FOREIGN_KEPT_MAX: u64 = 1_024;
 /// How much longer a take waits while its subscription's lanes are not up to date, in milliseconds.
 pub(crate) const TAKE_SORT_WAIT_MS: u64 = 1_000;
 /// The maximum numbers of a topic's messages in one commit group, and of its subscriptions, for which filters and lanes

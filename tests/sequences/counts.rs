@@ -96,9 +96,8 @@ async fn check_explanation(user: &mut User) -> Result<()> {
         .map_or(&[][..], Vec::as_slice);
     let is_named =
         |(name, cause): &(&str, Cause)| causes.contains(cause) && named.iter().any(|it| it == name);
-    // The list is empty if the subscription has passed messages that never entered it, which its ledger does not count.
-    let may_be_unknown =
-        named.is_empty() && (account.name != user.first_subscription || account.has_passed_over);
+    // The list is empty if the subscription was created among finished messages, which its ledger does not count.
+    let may_be_unknown = named.is_empty() && account.name != user.first_subscription;
     ensure!(
         explanation["state"] != "acked" || COLUMNS.iter().any(is_named) || may_be_unknown,
         "`explain` calls a message acked that no consumer finished: {offset} left as {causes:?}, but {explanation}"

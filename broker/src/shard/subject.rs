@@ -169,6 +169,7 @@ fn edit_target(record: &EditRecord) -> Option<Target<'_>> {
             collection
         }
         EditRecord::Resent { topic, .. } => return Some(Target::Topic(*topic)),
+        EditRecord::AddressNext(id) => return Some(Target::Subscription(*id)),
         _ => return None,
     };
     Some(match collection {

@@ -18,6 +18,7 @@ use millpond_protocol::{SubscriptionId, TopicId};
 
 use self::causes::note_cause;
 use super::legacy::unseen::note_seen;
+use crate::level::Level;
 use crate::queue::Queue;
 use crate::state::subscription::ledger::{Cause, Ledger};
 use crate::state::volatile::timers::Timer;
@@ -46,6 +47,7 @@ impl Queue {
         }
         self.prune_foreign(id);
         self.note_siblings_finished(id, offsets.clone(), cause);
+        let keeps_foreign = self.has_level(Level::Tasks);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -67,7 +69,12 @@ impl Queue {
         }
         let count = sub.mark_finished(offsets.clone(), &mut self.dirty);
         if let Some(ledger) = &mut sub.ledger {
-            ledger.count(cause, count);
+            match cause {
+                Cause::NotAddressed if keeps_foreign && sub.foreign.contains(offsets.start) => {
+                    ledger.pass_over(count)
+                }
+                _ => ledger.count(cause, count),
+            }
         }
         match cause {
             Cause::Acked => sub.counters.acked += count,

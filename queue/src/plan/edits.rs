@@ -251,6 +251,18 @@ impl Queue {
         }
     }
 
+    /// Returns the record that must precede the edited copy of a dead letter, if it needs one.
+    #[must_use]
+    pub fn address_record(
+        &self,
+        (dead, offset): (TopicId, Offset),
+        target: RedriveTarget,
+    ) -> Option<Record<'static>> {
+        let id = self.dead_letter_at(dead, offset)?.subscription_id;
+        (target == RedriveTarget::Subscription && self.has_level(Level::Tasks))
+            .then(|| EditRecord::AddressNext(id).into())
+    }
+
     /// Returns the range of offsets in which a collection has its messages now.
     #[must_use]
     pub fn offsets_of(&self, collection: &Collection) -> Range<u64> {

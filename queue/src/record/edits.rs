@@ -43,6 +43,9 @@ pub enum EditRecord {
     },
     /// A `StartJob` for a redrive whose dead letters were counted beforehand. It needs `Level::Causes`.
     StartCounted(JobPlan, LetterCounts),
+    /// Declares that the next message of its topic is for this subscription alone, so that no other sorts it. It must
+    /// directly precede the `Append` and the `Resent` of that copy in the same log entry. It needs `Level::Tasks`.
+    AddressNext(SubscriptionId),
 }
 
 /// The messages that an edit or a search concerns.

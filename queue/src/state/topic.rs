@@ -4,7 +4,7 @@
 //!
 //! - `first <= next`.
 //! - Index rows ascend, and the first row covers `first`.
-//! - `overrides` contains a message only if it differs from the defaults.
+//! - `overrides` contains a message only if it differs from the defaults, and a trimmed one only while it can run again.
 //! - `delays` contains every delayed message whose delay no record has ended.
 //! - An offset in `reclaimed` is finished for every subscription, including those created later.
 
@@ -152,6 +152,16 @@ pub struct Overrides {
     /// Stored separately, because dead letters and retries never have it.
     #[serde(skip)]
     pub expires_at: Option<Timestamp>,
+}
+
+impl Overrides {
+    /// Returns the overrides with which a message starts again: all but its expiry.
+    pub fn lasting(self) -> Self {
+        Self {
+            expires_at: None,
+            ..self
+        }
+    }
 }
 
 impl Row for Overrides {
@@ -434,6 +444,25 @@ impl Topic {
             }
         }
         self.overrides.remove_range(first..end);
+    }
+
+    /// Like [`Self::remove_overrides`], for trimmed messages. Those that can run again keep their attempts and backoff.
+    pub fn trim_overrides(&mut self, offsets: Range<u64>) {
+        let sets = [self.finished.offsets(), self.returned.offsets()];
+        let mut kept = Vec::new();
+        if !self.overrides.is_empty() && sets.iter().any(|set| !set.is_empty()) {
+            let rows = self.overrides.range(offsets.clone());
+            kept.extend(
+                rows.map(|(offset, it)| (offset, it.lasting()))
+                    .filter(|(offset, it)| {
+                        *it != Overrides::default() && sets.iter().any(|set| set.contains(*offset))
+                    }),
+            );
+        }
+        self.remove_overrides(offsets.start, offsets.end);
+        for (offset, overrides) in kept {
+            self.overrides.insert_new(offset, overrides);
+        }
     }
 
     /// Has the messages from `from` on checked again for the topic's TTL, and dead letters for whether they were handled.

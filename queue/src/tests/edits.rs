@@ -682,7 +682,7 @@ fn edit_records_have_these_bytes() {
         change,
         items: items(),
     };
-    let golden: [(EditRecord, &[u8]); 7] = [
+    let golden: [(EditRecord, &[u8]); 8] = [
         (
             edit(
                 Collection::Delayed(TopicId(2)),
@@ -707,6 +707,7 @@ fn edit_records_have_these_bytes() {
             &[2, 4, 1, 7, 0, 8],
         ),
         (EditRecord::CancelJob { job: 4 }, &[3, 4]),
+        (EditRecord::AddressNext(SubscriptionId(4)), &[7, 4]),
         (
             EditRecord::JobStepSkipping {
                 job: 4,

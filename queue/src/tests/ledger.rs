@@ -3,8 +3,10 @@
 mod causes;
 mod filters;
 mod history;
+mod parked;
 mod redrives;
 mod remembered;
+mod resends;
 mod seeks;
 
 use millpond_protocol::control::{DeadFilter, RedriveTarget, RedriveView};

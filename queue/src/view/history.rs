@@ -198,7 +198,7 @@ fn why_unknown(sub: &Subscription, topic: &Topic, offset: u64) -> WaitReason {
     let is_retained = offset >= topic.first && topic.remembers(offset);
     why_not_kept(sub, topic).unwrap_or_else(|| match is_retained {
         true => {
-            let text = "it was finished before its history was kept, or was a copy for another subscription";
+            let text = "it was finished before its history was kept";
             reason("not_recorded", text, None)
         }
         false => {

@@ -276,45 +276,58 @@ impl Model {
         applied: &Applied<'_>,
     ) {
         let sub = &self.subs[&id];
+        let (topic_id, parks) = (sub.topic, sub.dead_topic.is_empty());
         let item = sub.items[offset as usize].clone();
-        let has_returned = item.has_returned();
-        let death = ExpectedLetter {
+        self.item(id, offset).state = State::Dead;
+        self.counts.dead += 1;
+        if !parks {
+            return self.expect_letter(id, offset, item, reasons, applied);
+        }
+        let topic = self.topics.get_mut(&topic_id).unwrap();
+        let mut place = offset;
+        if offset < topic.first || topic.gone.contains(&offset) {
+            // The topic has removed its offset, so a copy is parked.
+            place = topic.next();
+            self.add_unclaimed_copy(topic_id, offset, applied);
+        } else if item.has_returned() {
+            topic.handled.remove(&offset);
+        }
+        let parked = self.item(id, place);
+        (parked.state, parked.is_parked) = (State::Dead, true);
+        self.subs.get_mut(&id).unwrap().has_parked = true;
+    }
+
+    /// Notes that the current record must create a dead letter with the counters of `item`.
+    pub fn expect_letter(
+        &mut self,
+        id: SubscriptionId,
+        offset: u64,
+        item: Item,
+        reasons: Vec<DeadReason>,
+        applied: &Applied<'_>,
+    ) {
+        let sub = &self.subs[&id];
+        let topic = self.topics.get_mut(&sub.topic).unwrap();
+        let message = &mut topic.messages[offset as usize];
+        // A dead letter that fails again is replaced by its new one.
+        if message.letter.take().is_some() {
+            message.copy = true;
+            self.reached.insert(Rule::DeadLetterChained);
+        }
+        self.new_dead_letters.push(ExpectedLetter {
             topic: sub.topic,
-            topic_name: self.topics[&sub.topic].name.clone(),
+            topic_name: topic.name.clone(),
             sub: id,
             sub_name: sub.name.clone(),
             dead_topic: sub.dead_topic.clone(),
             offset,
-            body: self.message(sub, offset).body,
+            body: message.body,
+            own: (message.max_attempts, message.initial_ms),
             reasons,
             place: item.failed_at.unwrap_or(applied.place),
             item,
             at: applied.stamp,
-        };
-        self.item(id, offset).state = State::Dead;
-        self.item(id, offset).is_parked = death.dead_topic.is_empty();
-        self.counts.dead += 1;
-        self.subs.get_mut(&id).unwrap().has_parked |= death.dead_topic.is_empty();
-        if !death.dead_topic.is_empty() {
-            // A dead letter that fails again is replaced by its new one.
-            let message = &mut self.topics.get_mut(&death.topic).unwrap().messages[offset as usize];
-            if message.letter.take().is_some() {
-                message.copy = true;
-                self.reached.insert(Rule::DeadLetterChained);
-            }
-
-            self.new_dead_letters.push(death);
-        } else if let topic = &self.topics[&death.topic]
-            && (offset < topic.first || topic.gone.contains(&offset))
-        {
-            self.add_unclaimed_copy(death.topic, offset, applied);
-        } else if has_returned {
-            self.topics
-                .get_mut(&death.topic)
-                .unwrap()
-                .handled
-                .remove(&offset);
-        }
+        });
     }
 
     /// Checks I6: the core created exactly one dead letter for each message that the current record dead-lettered.

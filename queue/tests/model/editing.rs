@@ -313,7 +313,7 @@ fn a_message_runs_again_after_its_size_is_forgotten() {
 }
 
 #[test]
-fn a_message_runs_again_after_its_own_attempts_are_forgotten() {
+fn a_message_runs_again_from_the_history_with_its_own_attempts() {
     let ops = [
         Op(Kind::Append, 74, 0, 140),
         Op(Kind::TopicUpdate, 8, 112, 24),

@@ -456,8 +456,6 @@ impl Model {
             }
             Change::RunAgain => {
                 (item.redrives, item.is_parked, item.has_run_again) = (0, false, true);
-                let topic = &self.topics[&self.subs[&id].topic];
-                self.item(id, at).has_lost_overrides = at < topic.first || topic.gone.contains(&at);
                 self.make_ready_again(id, at, applied);
                 Rule::RanAgain
             }

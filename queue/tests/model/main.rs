@@ -53,6 +53,7 @@ mod liveness;
 mod moves;
 mod notifications;
 mod ops;
+mod parking;
 mod producers;
 mod proposals;
 mod reset;

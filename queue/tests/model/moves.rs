@@ -129,16 +129,19 @@ impl Model {
         if !self.topics.contains_key(&topic) || !self.has_room(topic, Some(bytes)) {
             return false;
         }
+        let moved = self.message(&self.subs[&id], at);
+        let own = moved.letter.as_ref().map(|letter| letter.own);
+        let (max_attempts, initial_ms) = own.unwrap_or((moved.max_attempts, moved.initial_ms));
         let message = Message {
             published: applied.stamp,
             delay_ms: 0,
             moved_to: None,
             ttl_ms: 0,
-            max_attempts: 0,
-            initial_ms: 0,
+            max_attempts,
+            initial_ms,
             letter: None,
             copy: true,
-            ..*self.message(&self.subs[&id], at)
+            ..*moved
         };
         self.add_message(topic, message);
         self.item(id, at).state = State::Gone;

@@ -93,8 +93,12 @@ impl Model {
                     continue;
                 };
                 known.floor = known.floor.max(at + 1);
-                item.is_parked &= on_limit == OnLimit::DeadLetter && has_dead_topic;
-                if !item.is_finished() && !item.has_returned() {
+                let was_parked = std::mem::take(&mut item.is_parked);
+                if was_parked && on_limit == OnLimit::DeadLetter && has_dead_topic {
+                    // It was counted when it was parked, and its counters have been forgotten.
+                    let reasons = vec![DeadReason::Expired];
+                    self.expect_letter(*sub, at, Item::default(), reasons, applied);
+                } else if !item.is_finished() && !item.has_returned() {
                     // Without a dead-letter topic the message is dropped, but it still counts as dead.
                     self.counts.dead +=
                         u64::from(on_limit == OnLimit::DeadLetter && !has_dead_topic);

@@ -661,10 +661,7 @@ impl Model {
     fn wait_us(&self, id: SubscriptionId, offset: u64) -> (u64, u64) {
         let sub = &self.subs[&id];
         let failures = sub.items[offset as usize].failures;
-        let own = match sub.items[offset as usize].has_lost_overrides {
-            true => 0,
-            false => self.message(sub, offset).initial_ms,
-        };
+        let own = self.message(sub, offset).initial_ms;
         let ms = match &sub.config.backoff {
             Backoff::Fixed { wait_ms } if own == 0 => *wait_ms as f64,
             Backoff::Fixed { .. } => own as f64,

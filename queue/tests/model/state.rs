@@ -139,6 +139,8 @@ pub struct ExpectedLetter {
     pub dead_topic: String,
     pub offset: u64,
     pub body: (TopicId, u64),
+    /// The message's own `max_attempts` and `initial_ms`.
+    pub own: (u32, u64),
     /// The acceptable reasons. There are several when one failure reaches two limits.
     pub reasons: Vec<DeadReason>,
     pub item: Item,
@@ -238,8 +240,6 @@ pub struct Item {
     pub is_rescheduled: bool,
     /// An operator has run it again, which lets its delivery numbers skip some.
     pub has_run_again: bool,
-    /// It was run again when only the history had kept it, so its own attempts and backoff no longer apply.
-    pub has_lost_overrides: bool,
 }
 
 /// The beginning and the end of a timed lease.
@@ -559,8 +559,8 @@ impl Model {
     /// Returns the number of failures after which the message is dead-lettered.
     pub fn max_attempts(&self, sub: &Sub, offset: u64) -> u32 {
         match self.message(sub, offset).max_attempts {
-            own @ 1.. if !sub.items[offset as usize].has_lost_overrides => own,
-            _ => sub.config.max_attempts,
+            0 => sub.config.max_attempts,
+            own => own,
         }
     }
 

@@ -26,7 +26,6 @@ pub struct Account {
     pub held: Vec<Lease>,
     /// The copies that were meant for other subscriptions.
     pub not_addressed: BTreeSet<u64>,
-    pub has_passed_over: bool,
     /// The messages that the topic may have been done with when the subscription was created, and that it never got.
     pub(super) spent: BTreeSet<u64>,
     /// The listing at the last audit.
@@ -152,15 +151,6 @@ impl Account {
             failures: Some(0),
             ..Debt::default()
         })
-    }
-
-    /// Notes a copy for another subscription. The filter may count it before the broker takes it away.
-    pub(super) fn pass_over(&mut self, offset: u64, message: &Value) {
-        self.not_addressed.insert(offset);
-        self.has_passed_over = true;
-        if !matches(&self.settings["filter"], message, "") {
-            self.note_exit(offset, vec![Cause::Filtered], false);
-        }
     }
 
     /// Records a redrive or a `run-again`, when the topic's next offset is `position`.

@@ -90,7 +90,7 @@ impl Book {
                 let debt = account.owe(offset, &message, due_s);
                 is_discarded &= debt.is_excluded;
             } else {
-                account.pass_over(offset, &message);
+                account.not_addressed.insert(offset);
             }
         }
         let custody = if is_discarded {
@@ -371,14 +371,6 @@ impl Book {
         for field in ["delay_ms", "ttl_ms", "coalesce_key"] {
             copy[field] = Value::Null;
         }
-        copy
-    }
-
-    /// Returns a copy that the broker has published by itself. The manual leaves open whether it keeps its send's attempts
-    /// and backoff.
-    pub fn republished(&self, offset: u64) -> Value {
-        let mut copy = self.copy_of(offset);
-        copy["is_policy_unknown"] = true.into();
         copy
     }
 }

@@ -194,7 +194,6 @@ impl Book {
         let account = &self.accounts[index];
         let cap = account.settings["max_attempts"].as_u64()?;
         match own {
-            Some(_) if self.message(offset)["is_policy_unknown"] == true => None,
             // The cap applies once a worker has registered.
             Some(own) if account.worker.is_some() => Some(own.min(cap)),
             Some(own) => Some(own),
@@ -341,8 +340,7 @@ impl Book {
         let account = &self.accounts[index];
         if let Some(own_ms) = self.message(offset)["backoff_initial_ms"].as_u64() {
             let is_first = account.debts[&offset].failures == Some(0);
-            return (is_first && self.message(offset)["is_policy_unknown"] != true)
-                .then_some(own_ms / 1_000);
+            return is_first.then_some(own_ms / 1_000);
         }
         let task = account.tasks.rows.get(self.task_of(offset));
         let stated_ms = task.and_then(|task| task.policy["backoff_initial_ms"].as_u64());

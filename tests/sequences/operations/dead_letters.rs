@@ -147,7 +147,7 @@ pub async fn record_redrive(user: &mut User, target: Target, position: u64) -> R
             continue;
         }
         user.account_mut().debts.remove(&source);
-        let copy = user.book.accept(user.book.republished(source), now_s);
+        let copy = user.book.accept(user.book.copy_of(source), now_s);
         // The subscription in which it failed does not filter it.
         user.account_mut().debt(copy).is_excluded = false;
         user.book.messages[copy as usize].custody = Custody::Unhandled;

@@ -138,10 +138,6 @@ pub async fn run_again(user: &mut User) -> Result<bool> {
             "`run-again` reports `{result}` without that reason: {offset}"
         );
         if result == "changed" {
-            // If only the history has kept it, its send's attempts and backoff no longer apply.
-            if !user.book.is_surely_stored(offset) {
-                user.book.messages[offset as usize].message["is_policy_unknown"] = true.into();
-            }
             user.account_mut().take_back(offset, end, now_s);
             has_changed = true;
         }

@@ -149,7 +149,7 @@ pub async fn record_deletion(user: &mut User) -> Result<()> {
             .iter()
             .position(|at| book.message(*at)["payload"] == copy["payload"]);
         let source = returned.remove(nth.context("a deletion publishes a message")?);
-        let offset = book.accept_for(book.republished(source), user.api.now_s, |_| false);
+        let offset = book.accept_for(book.copy_of(source), user.api.now_s, |_| false);
         book.messages[offset as usize].custody = Custody::Unhandled;
     }
     for offset in returned {

@@ -106,6 +106,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let topic = self.check_copy(copy)?;
         let publish = PublishRecord::without_producer(topic, 1, &copy.message);
         let append = self.queue.admit_append(publish)?;
+        if let Some(address) = self.queue.address_record(copy.letter, copy.target) {
+            self.push(&address, Origin::Own);
+        }
         self.push(&append, Origin::Own);
         let record = EditRecord::Resent {
             topic,

@@ -317,6 +317,7 @@ impl Queue {
 
     /// Advances the topic's first offset. Everything below `first` must be handled, and finished in every subscription.
     pub(crate) fn trim(&mut self, id: TopicId, first: u64) {
+        let keeps_overrides = self.has_level(Level::Tasks);
         let Some(topic) = self.topics.get_mut(&id) else {
             return;
         };
@@ -350,7 +351,10 @@ impl Queue {
         topic.index.drop_below(first);
         topic.forget_sizes(before..first, &mut self.dirty);
         topic.returned.trim(before..first);
-        topic.remove_overrides(0, first);
+        match keeps_overrides {
+            true => topic.trim_overrides(before..first),
+            false => topic.remove_overrides(0, first),
+        }
         let head = topic.delays.head();
         topic.delays.remove_below(first);
         if head != topic.delays.head() {
@@ -375,7 +379,7 @@ impl Queue {
             && let Some(alias) = topic.aliases.first_in(from..first)
         {
             from = alias + 1;
-            self.release_alias(id, alias);
+            self.release_rows(id, alias);
         }
     }
 

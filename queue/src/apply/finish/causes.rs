@@ -10,10 +10,13 @@ use millpond_protocol::{Offset, SubscriptionId, TopicId};
 
 use crate::effect::Effect;
 use crate::level::Level;
+use crate::limits::FOREIGN_KEPT_MAX;
 use crate::queue::{Queue, RecordMeta};
+use crate::state::jobs::reset::Action;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
+use crate::state::subscription::redelivery::Retry;
 use crate::state::topic::ledger::TopicLedger;
 use crate::state::topic::{Overrides, Topic};
 
@@ -187,7 +190,7 @@ impl Queue {
             let topic = topic.id;
             if !can_stay {
                 let retry = sub.retries.get(offset).unwrap_or_default();
-                let overrides = self.lasting_overrides(sub, offset, &retry);
+                let overrides = self.overrides(sub, offset, &retry).lasting();
                 self.append_unclaimed_copy(at, topic, offset, overrides);
             }
             self.revoke(id, offset, offset + 1, LostReason::Deleted, out);
@@ -203,30 +206,39 @@ impl Queue {
         }
     }
 
-    /// Has the topic keep a returned message that is being parked. Its earlier end made it handled, and the topic may
-    /// have removed its offset since.
-    pub(super) fn keep_parked(
-        &mut self,
-        at: RecordMeta,
-        id: SubscriptionId,
-        offset: u64,
-        overrides: Overrides,
-    ) {
-        let sub = &self.subscriptions[&id];
-        let Some(topic) = self
-            .topics
-            .get_mut(&sub.topic)
-            .filter(|it| it.ledger.is_some())
-        else {
-            return;
-        };
-        if !topic.retains(offset) {
-            self.append_unclaimed_copy(at, sub.topic, offset, overrides);
-        } else if sub.arrivals.offsets().contains(offset)
-            && let Some(ledger) = &mut topic.ledger
-        {
-            ledger.reopen(offset);
+    /// Parks a message that dies without a dead-letter topic, and has the topic keep it.
+    ///
+    /// The earlier end of a returned message made it handled, and the topic may have removed its offset since. A copy
+    /// then takes its place. Below `Level::Tasks`, that copy is unclaimed, and the removed offset is parked.
+    pub(super) fn park(&mut self, at: RecordMeta, id: SubscriptionId, offset: u64, retry: &Retry) {
+        let (sub, parks_copy) = (&self.subscriptions[&id], self.has_level(Level::Tasks));
+        let (topic, mut place) = (&self.topics[&sub.topic], offset);
+        let (topic_id, has_returned) = (topic.id, sub.arrivals.offsets().contains(offset));
+        if topic.retains(offset) {
+            let topic = self.topics.get_mut(&topic_id).filter(|_| has_returned);
+            if let Some(ledger) = topic.and_then(|topic| topic.ledger.as_mut()) {
+                ledger.reopen(offset);
+            }
+        } else if topic.ledger.is_some() && !(parks_copy && self.awaits_purge(topic_id, offset)) {
+            place = if parks_copy { topic.next } else { offset };
+            let overrides = self.overrides(sub, offset, retry).lasting();
+            self.append_unclaimed_copy(at, topic_id, offset, overrides);
         }
+        if let Some(sub) = self.subscriptions.get_mut(&id) {
+            sub.parked.insert(place);
+            if place != offset {
+                sub.foreign.remove(place);
+                self.dirty.mark_sets(id, place, place + 1);
+                self.invalidate_usage(topic_id, place..place + 1);
+            }
+        }
+    }
+
+    /// Returns whether a later step of a purge will remove this message. It would not remove a copy.
+    fn awaits_purge(&self, id: TopicId, offset: u64) -> bool {
+        let reset = self.first_reset(id).and_then(|at| self.resets.get(&at));
+        let progress = reset.and_then(|reset| reset.progress.as_ref());
+        progress.is_some_and(|it| matches!(it.action, Action::Purge { .. }) && offset < it.turn)
     }
 
     /// Appends a message to its topic again, for later subscriptions only.
@@ -254,9 +266,15 @@ impl Queue {
 
     /// Forgets that messages did not enter a subscription, up to the first that a search can still find. A dead letter
     /// or a redrive keeps its message findable after the topic has forgotten it.
+    ///
+    /// From `Level::Tasks` on, a few are never forgotten, because the ledger then no longer covers every finished offset.
     pub(crate) fn prune_foreign(&mut self, id: SubscriptionId) -> Option<()> {
         let sub = self.subscriptions.get(&id)?;
         let first = sub.foreign.next_present(0)?;
+        let keeps_few = self.has_level(Level::Tasks);
+        if keeps_few && sub.foreign.len() <= FOREIGN_KEPT_MAX {
+            return None;
+        }
         let topic = self.topics.get(&sub.topic)?;
         let mut end = topic.first_remembered().max(first);
         let pinned = self.pins.next_body(topic.id, Offset(first), Offset(end));
@@ -272,6 +290,9 @@ impl Queue {
         }
         let sub = self.subscriptions.get_mut(&id)?;
         sub.foreign.remove_below(end);
+        if let Some(ledger) = &mut sub.ledger {
+            ledger.is_partial |= keeps_few && end > first;
+        }
         Some(())
     }
 }

@@ -33,19 +33,6 @@ impl Queue {
         retry.overrides().or_else(of_topic).unwrap_or_default()
     }
 
-    /// Returns the overrides with which a message starts again: all but its expiry.
-    pub(in crate::apply) fn lasting_overrides(
-        &self,
-        sub: &Subscription,
-        offset: u64,
-        retry: &Retry,
-    ) -> Overrides {
-        Overrides {
-            expires_at: None,
-            ..self.overrides(sub, offset, retry)
-        }
-    }
-
     /// Returns whether one more failure would use up the message's attempts.
     pub(crate) fn is_last_attempt(&self, sub: &Subscription, offset: u64) -> bool {
         let (retry, first) = (sub.retries.get(offset), Retry::default());
@@ -85,13 +72,11 @@ impl Queue {
         }
         *self.counters.dead.entry(reason).or_default() += 1;
         if location.is_none() {
-            let overrides = self.lasting_overrides(&self.subscriptions[&sub_id], offset, &retry);
-            self.keep_parked(at, sub_id, offset, overrides);
+            self.park(at, sub_id, offset, &retry);
         }
         if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
-            match location {
-                Some(location) => sub.link_dead_letter(offset, location),
-                None => _ = sub.parked.insert(offset),
+            if let Some(location) = location {
+                sub.link_dead_letter(offset, location);
             }
             sub.note_task_death(offset, at.timestamp);
             if sub.first_unsorted_dead().is_some() {
@@ -142,7 +127,7 @@ impl Queue {
             delivery: retry.delivery,
             session: retry.session,
             settled: retry.settled,
-            overrides: self.lasting_overrides(sub, offset, retry),
+            overrides: self.overrides(sub, offset, retry).lasting(),
             code: retry.history().last().map(|failure| failure.code),
             errors: retry
                 .history()
@@ -234,7 +219,7 @@ impl Queue {
         };
         topic.returned.remove(offset, topic.first);
         topic.invalidate_usage(offset..offset + 1);
-        self.release_alias(id, offset);
+        self.release_rows(id, offset);
     }
 
     /// Returns whether this message was redriven into any subscription below that subscription's ack floor.
@@ -448,6 +433,8 @@ impl Queue {
         mut retry: Retry,
     ) {
         let is_accounting = self.has_level(Level::Accounting);
+        let own = retry.overrides().filter(|it| *it != Overrides::default());
+        let own = own.filter(|_| self.has_level(Level::Tasks));
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -472,6 +459,10 @@ impl Queue {
             }
             if offset < sub.ack_floor {
                 topic.returned.insert(offset, size, topic.first);
+            }
+            // The history will remember it again, and the topic may have forgotten its overrides.
+            if let Some(own) = own.filter(|_| offset < topic.first) {
+                topic.overrides.insert(offset, own);
             }
         }
         self.dirty.mark_sets(id, offset, offset + 1);

@@ -1,5 +1,7 @@
 //! Ends a topic's memory of recently finished messages, which frees their bodies and their history.
 
+use std::collections::BTreeSet;
+
 use millpond_protocol::TopicId;
 
 use crate::apply::unknown_topic;
@@ -30,10 +32,12 @@ impl Queue {
             }
             let start = oldest.offsets.bounds().start;
             let end = end_of_first(&oldest.offsets, count);
-            let mut aliases = topic.aliases.keys(start..end);
-            let passed = Vec::from_iter(aliases.by_ref().take(rows_left));
-            let end = aliases.next().unwrap_or(end);
-            drop(aliases);
+            let trimmed = start..end.min(topic.first).max(start);
+            let aliases = topic.aliases.keys(start..end).take(rows_left + 1);
+            let overrides = topic.overrides.keys(trimmed).take(rows_left + 1);
+            let mut passed = BTreeSet::from_iter(aliases.chain(overrides));
+            let end = passed.iter().nth(rows_left).copied().unwrap_or(end);
+            passed.retain(|offset| *offset < end);
             rows_left -= passed.len();
             let mut forgotten = OffsetSet::default();
             forgotten.insert_within(&oldest.offsets, start..end);
@@ -46,7 +50,7 @@ impl Queue {
                 }
             }
             for offset in passed.into_iter().filter(|at| forgotten.contains(*at)) {
-                self.release_alias(id, offset);
+                self.release_rows(id, offset);
             }
             self.mark_history_stale(id, start..end);
         }
@@ -63,15 +67,17 @@ impl Queue {
         }
     }
 
-    /// Removes the alias of a trimmed message, unless it is unfinished somewhere or was finished recently.
-    pub(in crate::apply) fn release_alias(&mut self, id: TopicId, offset: u64) {
+    /// Removes the alias and the overrides of a trimmed message, unless it is unfinished somewhere or was finished recently.
+    pub(in crate::apply) fn release_rows(&mut self, id: TopicId, offset: u64) {
         if !self.is_reopened(id, offset)
             && let Some(topic) = self.topics.get_mut(&id)
             && offset < topic.first
             && !topic.remembers(offset)
-            && let Some(body) = topic.aliases.remove(offset)
         {
-            self.pins.unpin_body(body);
+            topic.overrides.remove(offset);
+            if let Some(body) = topic.aliases.remove(offset) {
+                self.pins.unpin_body(body);
+            }
         }
     }
 }

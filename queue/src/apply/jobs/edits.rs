@@ -9,7 +9,7 @@ use millpond_protocol::call::{EditResult, EditedMessage};
 use millpond_protocol::control::{DeadReason, LostReason, RedriveTarget};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
-use crate::apply::unknown_topic;
+use crate::apply::{unknown_subscription, unknown_topic};
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::plan::edits::{filtered_copy, operator_failure};
@@ -70,6 +70,7 @@ impl Queue {
                 letter,
                 target,
             } => self.resent(*topic, *letter, *target, out),
+            EditRecord::AddressNext(id) => self.address_next(*id),
         }
     }
 
@@ -214,7 +215,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get(&id) else {
             return;
         };
-        let overrides = self.lasting_overrides(sub, offset, &Retry::default());
+        let overrides = self.overrides(sub, offset, &Retry::default()).lasting();
         let mut retry = Retry::redriven(1, Some(overrides));
         // The number of its last delivery is forgotten. A new lease must not get the name of an old one.
         retry.delivery = sub.delivery_top;
@@ -275,6 +276,20 @@ impl Queue {
         self.wake(id);
     }
 
+    /// Makes the next message of a topic foreign to all its subscriptions but one.
+    fn address_next(&mut self, id: SubscriptionId) -> Outcome {
+        let sub = self.subscriptions.get(&id);
+        let Some(topic) = sub.and_then(|sub| self.topics.get(&sub.topic)) else {
+            return unknown_subscription();
+        };
+        for other in topic.subscriptions.values().filter(|other| **other != id) {
+            if let Some(other) = self.subscriptions.get_mut(other) {
+                other.foreign.insert_range(topic.next..topic.next + 1);
+            }
+        }
+        Outcome::Done
+    }
+
     /// Removes a dead letter whose edited copy has just been appended, and hides the copy from the subscriptions that
     /// are not to get it. If the dead letter or its subscription is gone by now, no one gets the copy.
     fn resent(
@@ -312,7 +327,7 @@ impl Queue {
             && self.has_level(Level::Causes)
             && let Some(topic) = self.topics.get(&id)
         {
-            // Those whose filters have excluded the copy must not get it from a seek either.
+            // Without an `AddressNext`, filters may have excluded the copy. A seek must not replay it there either.
             for id in topic.subscriptions.values() {
                 if let Some(sub) = self
                     .subscriptions

@@ -184,7 +184,15 @@ impl Queue {
         if self.has_level(Level::Accounting) && !self.has_room(target, Usage::of(1, size.exact)) {
             return Err(NO_ROOM);
         }
-        self.append_alias(at, destination, body, size, Overrides::default());
+        let overrides = match self.dead_letter_at(topic, Offset(offset)) {
+            _ if !self.has_level(Level::Tasks) => Overrides::default(),
+            Some(letter) => letter.overrides,
+            None => {
+                let retry = sub.retries.get(offset).unwrap_or_default();
+                self.overrides(sub, offset, &retry).lasting()
+            }
+        };
+        self.append_alias(at, destination, body, size, overrides);
         self.forget_retries(id, offset, offset + 1);
         self.finish(id, offset..offset + 1, Cause::Skipped);
         self.close(id, offset);

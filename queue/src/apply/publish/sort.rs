@@ -49,7 +49,7 @@ impl Queue {
         let sorting = topic.flat_map(|topic| &topic.active_subscriptions.with_sorting);
         let is_up_to_date = |id: &SubscriptionId| {
             let sub = self.subscriptions.get(id);
-            sub.is_some_and(|sub| sub.frontier() == Some(base))
+            sub.is_some_and(|sub| sub.frontier() == Some(base) && !sub.foreign.contains(base))
         };
         let ids = sorting.copied().take(subscriptions_max);
         let ids = Vec::from_iter(ids.filter(is_up_to_date));

@@ -100,10 +100,15 @@ impl Ledger {
             Some(finished) => *finished = finished.wrapping_add(count),
             None if cause == Cause::Replaced => self.replaced = self.replaced.wrapping_add(count),
             None => {
-                self.entered_less_next = self.entered_less_next.wrapping_sub(count);
+                self.pass_over(count);
                 self.is_partial |= count > 0;
             }
         }
+    }
+
+    /// Counts offsets that do not enter, and which the subscription remembers as foreign.
+    pub fn pass_over(&mut self, count: u64) {
+        self.entered_less_next = self.entered_less_next.wrapping_sub(count);
     }
 
     /// Returns the number of messages that have entered, if the topic ends at `next`.

@@ -1,14 +1,13 @@
 //! Recently finished messages: how long they stay, what can be done with them, and when they give way.
 
 use millpond_protocol::call::EditResult;
-use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::TopicRules;
 
 use super::*;
 use crate::limits::STEP_ROWS_MAX;
 use crate::tests::snapshot::tables::Disk;
 
-const HOUR_MS: u64 = 3_600_000;
+pub(super) const HOUR_MS: u64 = 3_600_000;
 const ACKED: &str = "acked by consumer-1";
 
 impl Case {
@@ -18,7 +17,7 @@ impl Case {
         case
     }
 
-    fn set_history(&mut self, ms: u64) {
+    pub(super) fn set_history(&mut self, ms: u64) {
         let (topic, patch) = (self.topic, TopicPatch::default());
         let rules = Rules::Topic(TopicRules::new().history_ms(ms));
         let update = Record::TopicUpdate { topic, patch }.with_rules(rules);
@@ -26,7 +25,7 @@ impl Case {
     }
 
     /// Lets time pass. The consumer must hold no lease.
-    fn pass(&mut self, ms: u64) {
+    pub(super) fn pass(&mut self, ms: u64) {
         self.rig.wait(ms);
         self.settle_down();
     }
@@ -43,7 +42,7 @@ impl Case {
         offsets
     }
 
-    fn keeps_body(&self, offset: u64) -> bool {
+    pub(super) fn keeps_body(&self, offset: u64) -> bool {
         let (queue, first, end) = (&self.rig.queue, Offset(offset), Offset(offset + 1));
         let is_live = queue.live_between(self.topic, first, end) > 0;
         assert!(!is_live || !queue.is_reclaimed(self.topic, first, end));
@@ -341,82 +340,36 @@ fn the_rule_is_kept_out_of_the_log_until_the_level_is_raised() {
     assert_eq!(new.queue.loggable_topic_rules(rules(1)), Ok(rules(1)));
 }
 
-/// Returns a case whose subscription has no dead-letter topic, because its topic takes the dead letters of another.
-fn parking() -> Case {
-    let mut case = Case::with_history();
-    let topic = case.rig.topic("source");
-    let config = SubscriptionConfig {
-        dead_letter: Some("t".into()),
-        ..plain()
-    };
-    case.rig.sub_with(topic, "s", config);
-    assert_eq!(case.rig.view(case.sub).dead_letter, "");
-    case
-}
-
 #[test]
-fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
-    for is_retained in [false, true] {
-        let mut case = parking();
-        if is_retained {
-            case.retain(case.topic);
-        }
-        case.publish("a");
+fn a_message_keeps_its_own_attempts_for_as_long_as_it_can_run_again() {
+    for (level, expected) in [(Level::Causes, 16), (Level::Tasks, 3)] {
+        let mut case = Case::with(level, SubscriptionRules::new());
+        case.set_history(HOUR_MS);
+        case.send(Message {
+            max_attempts: 3,
+            ttl_ms: 1_000,
+            ..Message::new("x")
+        });
         case.consume(1, None);
-        let (subscription, all) = (case.sub, Collection::Subscription(case.sub));
-        case.rig.edit(&all, Change::RunAgain, &[0]);
+        case.pass(2_000);
+        let run_again = |case: &mut Case| {
+            let all = Collection::Subscription(case.sub);
+            let results = case.rig.edit(&all, Change::RunAgain, &[0]);
+            assert_eq!(results, [EditResult::Changed]);
+            let explanation = case.rig.queue.explain(case.sub, Offset(0), case.rig.now);
+            assert_eq!(explanation.unwrap().max_attempts, expected);
+        };
+        run_again(&mut case);
+
+        // Its dead letter outlasts the history, which remembers it anew after the redrive.
         case.consume(1, Some(reject()));
-        assert_eq!(
-            case.rig.edit(&all, Change::RunAgain, &[0]),
-            [EditResult::Dead]
-        );
-        case.rig.apply(&Record::SubscriptionDelete { subscription });
         case.pass(3 * HOUR_MS);
-        assert_eq!(case.rig.queue.unclaimed_count(case.topic), 1);
+        assert!(case.rig.queue.topics[&case.topic].overrides.is_empty());
+        case.redrive(RedriveTarget::Subscription);
+        case.consume(1, None);
+        run_again(&mut case);
+        case.consume(1, None);
+        case.pass(3 * HOUR_MS);
+        assert!(case.rig.queue.topics[&case.topic].overrides.is_empty());
     }
-}
-
-/// Gives the subscription a dead-letter topic, and exceeds a limit of one message.
-fn overflow_to_dead_letters(case: &mut Case) {
-    let patch = SubscriptionPatch {
-        dead_letter: Some("spill".into()),
-        ..Default::default()
-    };
-    let subscription = case.sub;
-    assert_eq!(
-        case.rig.apply(&Record::SubscriptionUpdate {
-            subscription,
-            patch
-        }),
-        Outcome::Done
-    );
-    case.limit(1, OnLimit::DeadLetter);
-    case.publish("b");
-    case.settle_down();
-}
-
-#[test]
-fn a_parked_message_is_no_longer_counted_once_its_copy_is_evicted() {
-    let mut case = parking();
-    case.publish("a");
-    case.consume(1, None);
-    case.rig
-        .edit(&Collection::Subscription(case.sub), Change::RunAgain, &[0]);
-    case.consume(1, Some(reject()));
-    assert_eq!(case.backlog_and_dead(), (0, 1));
-    overflow_to_dead_letters(&mut case);
-    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(2));
-    assert_eq!(case.backlog_and_dead(), (1, 0));
-}
-
-#[test]
-fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
-    let mut case = parking();
-    case.publish_dead("a");
-    overflow_to_dead_letters(&mut case);
-    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
-    assert_eq!(case.rig.dead_letters("t", "s").len(), 1);
-    assert_eq!(case.backlog_and_dead(), (1, 1));
-    assert_eq!(case.rig.queue.counters.dead.values().sum::<u64>(), 1);
-    assert!(case.keeps_body(0));
 }

@@ -1,0 +1,159 @@
+//! Parked messages, which have died in a subscription without a dead-letter topic.
+
+use millpond_protocol::call::EditResult;
+use millpond_protocol::policy::SubscriptionPatch;
+
+use super::remembered::HOUR_MS;
+use super::*;
+use crate::internal::{BulkOperation, BulkRecord};
+
+impl Case {
+    /// Takes away the subscription's dead-letter topic, by making its topic take the dead letters of another.
+    fn start_parking(&mut self) {
+        let topic = self.rig.topic("source");
+        let config = SubscriptionConfig {
+            dead_letter: Some("t".into()),
+            ..plain()
+        };
+        self.rig.sub_with(topic, "s", config);
+        assert_eq!(self.rig.view(self.sub).dead_letter, "");
+    }
+
+    /// Gives the subscription a dead-letter topic, and exceeds a limit of one message.
+    fn overflow_to_dead_letters(&mut self) {
+        let patch = SubscriptionPatch {
+            dead_letter: Some("spill".into()),
+            ..Default::default()
+        };
+        let subscription = self.sub;
+        let update = Record::SubscriptionUpdate {
+            subscription,
+            patch,
+        };
+        assert_eq!(self.rig.apply(&update), Outcome::Done);
+        self.limit(1, OnLimit::DeadLetter);
+        self.publish("b");
+    }
+}
+
+/// Returns a subscription that parks, with a redriven message whose offset the topic has removed.
+fn with_returned(level: Level) -> Case {
+    let mut case = Case::with(level, SubscriptionRules::new());
+    case.publish_dead("a");
+    case.redrive(RedriveTarget::Subscription);
+    case.start_parking();
+    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
+    case
+}
+
+#[test]
+fn a_message_that_runs_again_and_is_parked_stays_for_the_next_subscription() {
+    for (level, is_retained, place) in [
+        (Level::Causes, false, 0),
+        (Level::Tasks, false, 1),
+        (Level::Tasks, true, 0),
+    ] {
+        let mut case = Case::with(level, SubscriptionRules::new());
+        case.set_history(HOUR_MS);
+        case.start_parking();
+        if is_retained {
+            case.retain(case.topic);
+        }
+        case.publish("a");
+        case.consume(1, None);
+        let (subscription, all) = (case.sub, Collection::Subscription(case.sub));
+        case.rig.edit(&all, Change::RunAgain, &[0]);
+        case.consume(1, Some(reject()));
+        assert_eq!(
+            case.rig.edit(&all, Change::RunAgain, &[place]),
+            [EditResult::Dead]
+        );
+        case.rig.apply(&Record::SubscriptionDelete { subscription });
+        case.pass(3 * HOUR_MS);
+        assert_eq!(case.rig.queue.unclaimed_count(case.topic), 1);
+    }
+}
+
+#[test]
+fn a_limit_evicts_the_copy_of_a_parked_message_to_a_later_dead_letter_topic() {
+    for (level, letters) in [(Level::Causes, 0), (Level::Tasks, 1)] {
+        let mut case = with_returned(level);
+        case.consume(1, Some(reject()));
+        assert_eq!(case.backlog_and_dead(), (0, 1));
+        case.overflow_to_dead_letters();
+        case.settle_down();
+        assert_eq!(case.rig.queue.first_kept(case.topic), Offset(2));
+        assert_eq!(case.backlog_and_dead(), (1, letters));
+        assert_eq!(case.rig.queue.dropped_by_limit(case.topic), 1 - letters);
+        assert_eq!(case.keeps_body(0), letters == 1);
+        assert_eq!(case.ledger(), "3 = 1 unfinished + 2 dead_lettered");
+    }
+}
+
+#[test]
+fn a_seek_replays_the_copy_of_a_parked_message_and_ends_its_death() {
+    let mut case = with_returned(Level::NEWEST);
+    case.consume(1, Some(reject()));
+    case.seek(0);
+    assert_eq!(case.backlog_and_dead(), (1, 0));
+    assert_eq!(case.consume(1, None), [1]);
+}
+
+#[test]
+fn a_limit_evicts_a_parked_message_to_a_later_dead_letter_topic() {
+    let mut case = Case::new();
+    case.start_parking();
+    case.publish_dead("a");
+    case.overflow_to_dead_letters();
+    case.settle_down();
+    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
+    assert_eq!(case.rig.dead_letters("t", "s").len(), 1);
+    assert_eq!(case.backlog_and_dead(), (1, 1));
+    assert_eq!(case.rig.queue.counters.dead.values().sum::<u64>(), 1);
+    assert!(case.keeps_body(0));
+}
+
+#[test]
+fn a_message_that_is_parked_during_a_purge_in_steps_is_purged() {
+    for (level, left) in [(Level::Causes, 1), (Level::Tasks, 0)] {
+        let mut case = with_returned(level);
+        let begin = Record::Bulk(BulkRecord::Begin(BulkOperation::Purge(case.topic)));
+        assert!(matches!(case.rig.apply(&begin), Outcome::Continues(_)));
+        let kill = Change::DeadLetter {
+            operator: "ann".into(),
+        };
+        let results = case
+            .rig
+            .edit(&Collection::Subscription(case.sub), kill, &[0]);
+        assert_eq!(results, [EditResult::Changed]);
+        case.settle_down();
+        assert!(!case.rig.queue.has_bulk_operations());
+        assert_eq!(case.rig.queue.topic_usage(case.topic).messages, left);
+        assert_eq!(case.backlog_and_dead(), (0, 0));
+    }
+}
+
+#[test]
+fn at_level_2_a_message_that_is_parked_at_a_removed_offset_stops_the_trimming() {
+    let mut case = with_returned(Level::Accounting);
+    // This rule breaks the invariant that the topic has every offset that a subscription needs.
+    case.rig.is_large = true;
+    case.consume(1, Some(reject()));
+    case.publish("b");
+    assert_eq!(case.consume(1, None), [1], "no copy was appended");
+    case.settle_down();
+    assert_eq!(case.rig.queue.first_kept(case.topic), Offset(1));
+    assert_eq!(case.backlog_and_dead(), (0, 1));
+}
+
+#[test]
+fn at_level_2_a_limit_makes_no_dead_letter_of_a_parked_message() {
+    let mut case = Case::with(Level::Accounting, SubscriptionRules::new());
+    case.start_parking();
+    case.publish_dead("a");
+    case.overflow_to_dead_letters();
+    let (topic, first) = (case.topic, Offset(1));
+    case.rig.apply(&Record::Trim { topic, first });
+    assert_eq!(case.rig.queue.first_kept(topic), Offset(0));
+    assert!(case.rig.dead_letters("t", "s").is_empty());
+}

@@ -7,7 +7,7 @@ pub use crate::json::attention::{
 pub use crate::json::declared::{
     DeclarationResult, Notice, NoticeKind, SubscriptionReport, attempts_warning,
 };
-pub use crate::json::jobs::{Edited, Job, JobStart, Redrive};
+pub use crate::json::jobs::{Edited, Job, JobStart, ListedRedrive, Redrive};
 pub use crate::json::keys::{KeyWithRate, KeysWithRates};
 pub use crate::json::ledger::FullLedger;
 pub use crate::json::listings::{
@@ -18,7 +18,7 @@ pub use crate::json::reports::FullExplanation;
 pub use crate::json::request::coalesce::{CoalesceOptions, NewMessage, Output};
 pub use crate::json::request::declare::Declare;
 pub use crate::json::request::find::FindById;
-pub use crate::json::request::jobs::{DeadLetterFilter, NewDeadLetterJob, NewRedrive};
+pub use crate::json::request::jobs::{DeadLetterFilter, NewDeadLetterJob, NewRedrive, WithRate};
 pub use crate::json::request::lookup::StateQuery;
 pub use crate::json::request::registration::{RegisterWorker, RegisteredQueue, StatedTask};
 pub use crate::json::request::reports::{
@@ -42,5 +42,5 @@ pub use crate::json::tasks::{TaskCount, TaskCounts, WaitingTask};
 pub use crate::json::worker::{
     QueueRegistration, SubscriptionTaken, WorkerRegistration, WorkerTaken,
 };
-pub use crate::settings::change::doubts;
+pub use crate::settings::change::{doubts, round_rates};
 pub use crate::written::{exact_text, field_number, past_due_warning};

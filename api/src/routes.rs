@@ -243,7 +243,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             .body::<request::Resend>().ok::<Resent>();
         GET "/redrives" [topic, subscription] => dead_letters::list_jobs,
             "listRedrives": "List the running redrive jobs and the latest 64 finished ones"
-            .query::<query::Jobs>().ok::<Vec<RedriveJob>>();
+            .query::<query::Jobs>().ok::<Vec<internal::ListedRedrive>>();
         GET "/redrives/{job}" [] => dead_letters::show_job,
             "showRedrive": "Show a redrive job's progress" .ok::<internal::Redrive>();
         POST "/redrives/{job}/cancel" [] => dead_letters::cancel_job,

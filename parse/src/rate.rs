@@ -90,7 +90,7 @@ pub fn parse_per_hour(text: &str) -> Result<u64, RateError> {
     }
 }
 
-/// Parses a task's rate and returns it per day, rounded down. The error is a sentence for the user.
+/// Parses a rate and returns it per day, rounded down. The error is a sentence for the user.
 #[doc(hidden)]
 pub fn parse_per_day(text: &str) -> Result<u64, String> {
     match parse(text).and_then(|rate| rate.per(24 * HOUR_MS)) {
@@ -169,6 +169,17 @@ mod tests {
             assert_eq!(parse_per_hour(text).map(format).as_deref(), Ok(printed));
             assert!(parse(text).unwrap().is_whole_per(HOUR_MS), "{text}");
         }
+    }
+
+    #[test]
+    fn a_rate_per_day_is_exact() {
+        for (text, printed) in [("3/day", "3/d"), ("47/d", "47/d"), ("48 per day", "2/h")] {
+            assert_eq!(
+                parse_per_day(text).map(format_per_day).as_deref(),
+                Ok(printed)
+            );
+        }
+        assert!(parse_per_day("1/2d").is_err());
     }
 
     #[test]

@@ -358,6 +358,8 @@ tagged! {
         9 => cancelled: bool,
         /// The rate if it is not a whole number per second.
         10 => rate_per_hour: Option<u64>,
+        /// The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
+        11 => rate_per_day: Option<u64>,
     }
 }
 

@@ -28,10 +28,11 @@ pub const UNIQUE_MAX_MS_DEFAULT: u64 = 24 * 3_600_000;
 const HISTORY_MS_MAX: u64 = 365 * 24 * 3_600_000;
 
 /// Defines a set of rules with its builder methods and its update logic. Each rule is written
-/// `TAG => name(argument of its builder method): Type`. An attribute after `where` is only for the field.
+/// `TAG => name(argument of its builder method): Type`. An attribute after `where` is only for the field. A rate per hour
+/// names its rate per day after `|`.
 macro_rules! rules {
     ($(#[$meta:meta])* pub struct $name:ident {
-        $($(#[$field_meta:meta])* $tag:literal => $field:ident($argument:ty): $type:ty $(where #[$only:meta])?,)*
+        $($(#[$field_meta:meta])* $tag:literal => $field:ident($argument:ty): $type:ty $(| $daily:ident)? $(where #[$only:meta])?,)*
     }) => {
         tagged! {
             $(#[$meta])*
@@ -54,6 +55,7 @@ macro_rules! rules {
                 #[must_use]
                 pub fn $field(mut self, value: $argument) -> Self {
                     self.$field = Some(value.into());
+                    $(self.$daily = None;)?
                     self
                 }
             )*
@@ -67,9 +69,15 @@ macro_rules! rules {
             /// Returns these rules with each rule that `changes` sets replaced or removed.
             #[must_use]
             pub fn updated(&self, changes: &Self) -> Self {
-                Self {
+                #[allow(unused_mut, reason = "a set may have no rates")]
+                let mut rules = Self {
                     $($field: updated(&self.$field, &changes.$field),)*
-                }
+                };
+                $($(
+                    let rate = updated(&per_day(self.$field, self.$daily), &per_day(changes.$field, changes.$daily));
+                    (rules.$field, rules.$daily) = rate.map_or((None, None), rate_fields);
+                )?)*
+                rules
             }
         }
     };
@@ -107,8 +115,8 @@ rules! {
         /// Drops a message that exceeds its time to live or the subscription's max age, instead of dead-lettering it.
         2 => drop_expired(bool): bool,
         /// Limits deliveries per hour, over all consumers and including retries. They are spread evenly, apart from
-        /// bursts. At most one million per second; 0 removes the limit.
-        3 => rate_per_hour(u64): u64,
+        /// bursts. At most one million per second; 0 removes the limit. Beside `rate_per_day`, it is only approximate.
+        3 => rate_per_hour(u64): u64 | rate_per_day,
         /// The number of deliveries that may go out at once after an idle time. At most 1,000,000. Default: one
         /// second's worth, and at least 1.
         4 => rate_burst(u32): u32,
@@ -161,14 +169,19 @@ rules! {
         20 => push_secret_versions(impl Into<Vec<u32>>): Vec<u32> where #[serde(skip)],
         /// Limits the deliveries of each key per hour, over all consumers and including retries. Messages without a key
         /// are not limited. Implies `fair`, unless there is order by key. At most one million per second; 0 removes the
-        /// limit.
-        21 => rate_per_key_per_hour(u64): u64,
+        /// limit. Beside `rate_per_key_per_day`, it is only approximate.
+        21 => rate_per_key_per_hour(u64): u64 | rate_per_key_per_day,
         /// The number of deliveries that a key may get at once after an idle time. At most 1,000,000. Default: one
         /// second's worth, and at least 1.
         22 => burst_per_key(u32): u32,
         /// Decides which task's job is delivered next, and makes the subscription a queue of tasks. It has no effect
         /// on the order if there are rules about keys.
         23 => task_order(TaskOrder): TaskOrder,
+        /// Replaces `rate_per_hour` by a rate per day. The broker reports it only if it is not a whole number per hour.
+        /// It needs version 0.4.0.
+        24 => rate_per_day(u64): u64,
+        /// Replaces `rate_per_key_per_hour` in the same way.
+        25 => rate_per_key_per_day(u64): u64,
     }
 }
 
@@ -226,6 +239,18 @@ impl SubscriptionRules {
         self.rate_per_hour(u64::from(rate) * 3_600)
     }
 
+    /// Returns the rate limit per day, in whichever unit it is set.
+    #[must_use]
+    pub fn daily_rate(&self) -> Option<u64> {
+        per_day(self.rate_per_hour, self.rate_per_day)
+    }
+
+    /// Returns the rate limit of each key per day, in whichever unit it is set.
+    #[must_use]
+    pub fn daily_rate_per_key(&self) -> Option<u64> {
+        per_day(self.rate_per_key_per_hour, self.rate_per_key_per_day)
+    }
+
     /// Returns whether the messages of a key are delivered in order.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
@@ -244,7 +269,7 @@ impl SubscriptionRules {
     /// Returns whether the deliveries of each key have a rate limit.
     #[must_use]
     pub fn has_rate_per_key(&self) -> bool {
-        self.rate_per_key_per_hour.is_some_and(|rate| rate > 0)
+        self.daily_rate_per_key().is_some_and(|rate| rate > 0)
     }
 
     /// Returns whether a rule can open the circuit breaker.
@@ -317,6 +342,9 @@ impl SubscriptionRules {
         optional("max in flight per key", per_key, 1, 100_000)?;
         let key_rate = self.rate_per_key_per_hour;
         optional("rate per key (per hour)", key_rate, 1, 3_600_000_000)?;
+        optional("rate (per day)", self.rate_per_day, 1, 86_400_000_000)?;
+        let key_rate = self.rate_per_key_per_day;
+        optional("rate per key (per day)", key_rate, 1, 86_400_000_000)?;
         let key_burst = self.burst_per_key.map(u64::from);
         optional("burst per key", key_burst, 1, 1_000_000)?;
         let codes = self.breaker_codes.as_deref().unwrap_or_default();
@@ -344,6 +372,22 @@ impl SubscriptionRules {
     }
 }
 
+/// Returns the fields per hour and per day that hold a rate. The second is set only if the first cannot be exact. The
+/// first is then rounded down, though not to 0, so that programs which know only that field still see a limit.
+#[doc(hidden)]
+#[must_use]
+pub fn rate_fields(per_day: u64) -> (Option<u64>, Option<u64>) {
+    match per_day % 24 {
+        0 => (Some(per_day / 24), None),
+        _ => (Some((per_day / 24).max(1)), Some(per_day)),
+    }
+}
+
+/// Reverses [`rate_fields`]. A rate that is too high stays too high, and a whole number per hour.
+fn per_day(per_hour: Option<u64>, per_day: Option<u64>) -> Option<u64> {
+    per_day.or(per_hour.map(|rate| rate.min(u64::MAX / 24) * 24))
+}
+
 fn check_description(text: Option<&str>) -> Result<(), PolicyError> {
     let bytes = text.map_or(0, str::len) as u64;
     within(
@@ -369,6 +413,25 @@ mod tests {
         assert_eq!(with("a").updated(&SubscriptionRules::new()), with("a"));
         assert_eq!(with("a").updated(&with("b")), with("b"));
         assert!(with("a").updated(&with("")).is_empty());
+    }
+
+    #[test]
+    fn a_rate_in_one_unit_replaces_the_rate_in_the_other() {
+        let none = SubscriptionRules::new;
+        let fields = |rules: &SubscriptionRules| (rules.rate_per_hour, rules.rate_per_day);
+        let daily = none().updated(&none().rate_per_day(47));
+        assert_eq!(fields(&daily), (Some(1), Some(47)));
+        for (change, expected) in [
+            (none().fair(true), (Some(1), Some(47))),
+            (none().rate_per_hour(1), (Some(1), None)),
+            (daily.clone().rate_per_hour(5), (Some(5), None)),
+            (daily.clone().rate_per_day(3), (Some(1), Some(3))),
+            (none().rate_per_day(48), (Some(2), None)),
+            (none().rate_per_hour(0), (None, None)),
+            (none().rate_per_day(0), (None, None)),
+        ] {
+            assert_eq!(fields(&daily.updated(&change)), expected, "{change:?}");
+        }
     }
 
     #[test]

@@ -12,7 +12,9 @@ pub(crate) mod renamed;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use edits::{BulkOperation, BulkRecord, Change, EditRecord, JobPlan, NextStep, Search};
+pub use edits::{
+    BulkOperation, BulkRecord, Change, EditRecord, JobPlan, JobRate, NextStep, Search,
+};
 pub use outputs::{Effect, Outcome, Proposal, SchedulePlan, Survey, Taker};
 pub use queue::Queue;
 pub use record::{Expired, LaneRecord, NamedRecord, Record, WithRules};

@@ -47,7 +47,7 @@ mod view;
 #[doc(hidden)]
 pub use compat::renamed::*;
 pub use compat::{
-    BulkOperation, BulkRecord, Change, EditRecord, Effect, Expired, JobPlan, LaneRecord,
+    BulkOperation, BulkRecord, Change, EditRecord, Effect, Expired, JobPlan, JobRate, LaneRecord,
     NamedRecord, NextStep, Outcome, Proposal, Queue, Record, SchedulePlan, Search, Survey, Taker,
     WithRules,
 };
@@ -57,7 +57,7 @@ pub use internal::{
     Candidate, CandidateRow, ClaimRecord, Collection, ConsumerInfo, CountedRedrive, Counters,
     CronSchedule, DeadLetter, DeadLetterLink, DeadPage, DeliveryRange, EditItem, EndedAttempt,
     EndedLeases, FAILURE_CODES_MAX, FailureHistory, FailureKind, FinishedWindow, HistoryItem,
-    JobRate, JournalEntry, JournalEvent, KeyCheck, KeyPage, KeyView, KeyedPublish, LABEL_BYTES_MAX,
+    JournalEntry, JournalEvent, KeyCheck, KeyPage, KeyView, KeyedPublish, LABEL_BYTES_MAX,
     LABELS_MAX, LAG_MS, LATE_BUCKETS_MS, LEASE_FIXED_BYTES, LONG_BROKER_STALL_MS, Labels,
     LaneStatus, LeaseKind, LeaseRange, LetterCounts, Level, Loss, LostRun, MoveState, MoveView,
     OffsetRun, Options, Overdue, PRODUCER_IDLE_MS, PROPOSED_BYTES_MAX, PUBLISH_FIXED_BYTES,

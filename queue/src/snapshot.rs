@@ -305,7 +305,10 @@ impl Queue {
             },
             (0, dirty::TOKENS) => tokens::encode_tokens(&self.tokens),
             (0, dirty::EDIT_JOBS) if self.has_level(Level::Causes) => {
-                encode_list(self.jobs.stored())
+                match self.jobs.resumption_times() {
+                    times if times.is_empty() => encode_list(self.jobs.stored()),
+                    times => encode(&(Vec::from_iter(self.jobs.stored()), times)),
+                }
             }
             (0, dirty::EDIT_JOBS) => encode_unless_empty(self.jobs.all.is_empty(), &self.jobs.all),
             (0, dirty::CANCELLED) => encode_list(self.edits.cancelled_chunks()),

@@ -27,7 +27,7 @@ pub enum Kind {
     Durations,
     /// Stored in bytes.
     Size,
-    /// Stored per hour.
+    /// Stored per hour. The value of a rate that is not a whole number per hour is its text per day, such as `47/d`.
     Rate,
     /// Stored in thousandths.
     Multiplier,
@@ -67,7 +67,7 @@ impl Kind {
             Self::Duration => milliseconds(json).map(Value::Number),
             Self::Durations => numbers(&waits(json), milliseconds),
             Self::Size => with_text(json, size::parse).map(Value::Number),
-            Self::Rate => with_text(json, rate::parse_per_hour).map(Value::Number),
+            Self::Rate => with_text(json, rate::parse_per_day).map(Value::of_rate),
             Self::Multiplier => with_text(json, multiplier).map(Value::Number),
             Self::Codes => numbers(&codes(json), code),
             Self::Choice(words) => {
@@ -161,6 +161,23 @@ impl Kind {
 }
 
 impl Value {
+    /// Returns the value of a rate per day.
+    pub(crate) fn of_rate(per_day: u64) -> Self {
+        match per_day % 24 {
+            0 => Self::Number(per_day / 24),
+            _ => Self::Text(rate::format_per_day(per_day)),
+        }
+    }
+
+    /// Reverses [`Self::of_rate`]. A rate that is too high stays too high.
+    pub(crate) fn rate_per_day(&self) -> Option<u64> {
+        match self {
+            Self::Number(per_hour) => Some((*per_hour).min(u64::MAX / 24) * 24),
+            Self::Text(text) => rate::parse_per_day(text).ok(),
+            _ => None,
+        }
+    }
+
     /// Drops the condition `none` from a filter, so that it removes the filter as it does other rules.
     pub(crate) fn without_none(self) -> Self {
         match self {

@@ -1,6 +1,6 @@
 //! The results of jobs and edits. They extend the released types of the same names, so that every redrive has the same fields.
 
-use millpond_protocol::call::JobStatus;
+use millpond_protocol::call::{JobStatus, RedriveJob};
 use serde::Serialize;
 
 use super::JobPreview;
@@ -11,6 +11,8 @@ use super::JobPreview;
 pub struct Job<'a> {
     #[serde(flatten)]
     common: super::Job<'a>,
+    /// The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
+    rate_per_day: Option<u64>,
     /// The offsets that it selects. Empty if it takes any offset.
     offsets: Vec<u64>,
     /// For a redrive: the matches known so far.
@@ -38,6 +40,17 @@ pub struct Job<'a> {
 pub struct Redrive<'a> {
     #[serde(flatten)]
     job: Job<'a>,
+}
+
+/// A redrive job in a list.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "openapi", schemars(rename = "RedriveJob"))]
+pub struct ListedRedrive<'a> {
+    #[serde(flatten)]
+    common: super::RedriveJob<'a>,
+    /// The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
+    rate_per_day: Option<u64>,
 }
 
 /// The job that has started, or a preview.
@@ -74,11 +87,21 @@ impl<'a> From<&'a JobStatus> for Job<'a> {
         let redrive = status.edit.action.redrive_target().map(|_| &view);
         Self {
             common: status.into(),
+            rate_per_day: status.rate_per_day,
             offsets: status.selection.offsets.iter().map(|at| at.0).collect(),
             total: redrive.map(|view| view.total),
             done: redrive.map(|view| view.done),
             finished: redrive.map(|view| view.finished),
             cancelled: redrive.map(|view| view.cancelled),
+        }
+    }
+}
+
+impl<'a> From<&'a RedriveJob> for ListedRedrive<'a> {
+    fn from(job: &'a RedriveJob) -> Self {
+        Self {
+            common: job.into(),
+            rate_per_day: job.rate_per_day,
         }
     }
 }

@@ -6,7 +6,7 @@
 use millpond_protocol::limits::DELAY_MS_MAX;
 use millpond_protocol::name::check_topic;
 use millpond_protocol::policy::SubscriptionPatch;
-use millpond_protocol::rules::SubscriptionRules;
+use millpond_protocol::rules::{SubscriptionRules, rate_fields};
 use serde_json::{Map, Value as Json};
 
 use super::kind::{Kind, Value, waits};
@@ -27,6 +27,12 @@ impl<S: Settings> Change<S> {
         let mut change = Self::default();
         for setting in S::TABLE {
             change.take(setting, body)?;
+            if let Some(field) = setting.daily_field
+                && let Some(json) = body.remove(field)
+            {
+                let given = change.give_daily(setting, &json);
+                given.map_err(|problem| FieldError { field, problem })?;
+            }
         }
         if S::TABLE.iter().any(|setting| setting.field == BACKOFF)
             && let Some(backoff) = body.remove(BACKOFF).filter(|json| !json.is_null())
@@ -71,6 +77,21 @@ impl<S: Settings> Change<S> {
             .and_then(Edit::value)
             .and_then(|value| malformed(setting, value));
         problem.map_or(Ok(()), |problem| Err(error(name, problem)))
+    }
+
+    /// Reads a rate per day. The rate per hour may be beside it only as the broker reports it.
+    fn give_daily(&mut self, setting: &Setting<S>, json: &Json) -> Result<(), String> {
+        let other = self.edit(setting.name).and_then(Edit::value).cloned();
+        if json.is_null() {
+            self.put(setting, other);
+            return Ok(());
+        }
+        let per_day = read::number(json, 0..=u64::MAX)?;
+        if other.is_some() && other != rate_fields(per_day).0.map(Value::Number) {
+            return Err(together_with(setting.field));
+        }
+        self.put(setting, Some(Value::of_rate(per_day)));
+        Ok(())
     }
 
     fn give_written(&mut self, setting: &Setting<S>, json: &Json) -> Result<(), String> {

@@ -57,12 +57,13 @@ impl<S: Settings> Change<S> {
         let value = setting.kind.parse(written)?;
         let doubt = setting.kind.doubt(written);
         self.doubts.extend(doubt.map(|text| (setting.name, text)));
-        if let (Kind::Rate, Value::Number(per_hour)) = (setting.kind, &value)
-            && !with_text(written, rate::parse)?.is_whole_per(rate::HOUR_MS)
+        if setting.kind == Kind::Rate
+            && let Some(per_day) = value.rate_per_day()
+            && !with_text(written, rate::parse)?.is_whole_per(24 * rate::HOUR_MS)
         {
             self.roundings.push(format!(
-                "the rate is rounded down to {}, because it is stored as a whole number per hour",
-                rate::format(*per_hour)
+                "the rate is rounded down to {}, because it is stored as a whole number per day",
+                rate::format_per_day(per_day)
             ));
         }
         let meant = value.clone().without_none();
@@ -173,6 +174,16 @@ impl<S: Settings> Change<S> {
 #[must_use]
 pub fn doubts<S>(change: &Change<S>) -> &[(&'static str, String)] {
     &change.doubts
+}
+
+/// Rounds the rates of a change down to whole numbers per hour, apart from those that would become 0.
+pub fn round_rates<S: Settings>(change: &mut Change<S>) {
+    for setting in S::TABLE.iter().filter(|it| it.kind == Kind::Rate) {
+        let value = change.edit(setting.name).and_then(Edit::value);
+        if let Some(per_day @ 24..) = value.and_then(Value::rate_per_day) {
+            change.put(setting, Some(Value::Number(per_day / 24)));
+        }
+    }
 }
 
 impl Edit {

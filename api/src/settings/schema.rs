@@ -23,6 +23,13 @@ pub fn request<S: Settings>() -> Json {
         let mut add = |name: &str, schema: Json, help: &str| {
             properties.insert(name.to_owned(), with(schema, json!({"description": help})));
         };
+        if let Some((name, schema)) = daily(setting) {
+            add(
+                name,
+                schema,
+                &format!("Like `{}`, but per day.", setting.field),
+            );
+        }
         if setting.storage == Storage::Backoff {
             let waits = list(Kind::Duration.written_schema());
             let whole = json!({"anyOf": [stored, {"type": "string"}, waits, {"type": "null"}]});
@@ -93,7 +100,23 @@ fn response<S: Settings>(includes: fn(&Setting<S>) -> bool) -> Json {
         }
         (setting.field, schema)
     };
-    object(S::TABLE.iter().filter(|one| includes(one)).map(property))
+    let exact = |setting: &'static Setting<S>| {
+        let (name, mut schema) = daily(setting)?;
+        let about = format!(
+            "The rate per day, if it is not a whole number per hour. `{}` is then approximate.",
+            setting.field
+        );
+        schema["description"] = about.into();
+        Some((name, schema))
+    };
+    let rows = S::TABLE.iter().filter(|one| includes(one));
+    object(rows.clone().map(property).chain(rows.filter_map(exact)))
+}
+
+/// Returns the name and the schema of a rate's field per day.
+fn daily<S: Settings>(setting: &Setting<S>) -> Option<(&'static str, Json)> {
+    let (name, (min, max)) = (setting.daily_field?, range(setting)?);
+    Some((name, nullable(number(min, max.saturating_mul(24)))))
 }
 
 /// Returns the schema of an object that has all of these properties.

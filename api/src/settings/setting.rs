@@ -27,6 +27,8 @@ pub struct Setting<S> {
     pub is_for_queues: bool,
     /// Whether it is a limit, which a null removes over HTTP.
     pub is_limit: bool,
+    /// For a rate, the field that holds it per day if it is not a whole number per hour.
+    pub(super) daily_field: Option<&'static str>,
     pub(super) get: fn(&S) -> Option<Value>,
     /// Sets a value, or restores the default. A rule is then left at the value that removes it in an update.
     pub(super) set: fn(&mut S, Option<Value>),
@@ -63,6 +65,7 @@ impl<S> Setting<S> {
             is_fixed: false,
             is_for_queues: false,
             is_limit: matches!(storage, Storage::Limit),
+            daily_field: None,
             get,
             set,
         }

@@ -333,11 +333,39 @@ fn an_update_of_an_sqs_queue_warns_of_its_redrive_policy() {
 }
 
 #[test]
+fn a_rate_per_day_is_exact_in_all_its_forms() {
+    let row = SubscriptionSettings::setting("rate").unwrap();
+    let hourly = created(json!({"rate": "1/h"})).settings;
+    for (text, per_hour, per_day) in [("3/day", 1, 3), ("47/day", 1, 47), ("1000/d", 41, 1_000)] {
+        let resolved = updated(&hourly, json!({"rate": text}));
+        let (settings, (patch, rules)) = (&resolved.settings, resolved.update("t", "s"));
+        assert_eq!(row.written(settings), Some(json!(format!("{per_day}/d"))));
+        assert_eq!(resolved.change.warnings(Spelling::Flags), [""; 0]);
+        assert_eq!(hourly.rules.updated(&rules), settings.rules);
+        assert_eq!(
+            SubscriptionChange::of_update(&patch, rules),
+            resolved.change
+        );
+        let reported = json!({"rate_per_hour": per_hour, "rate_per_day": per_day});
+        assert_eq!(created(reported).settings, *settings);
+        assert_eq!(
+            created(json!({"rate_per_day": per_day})).settings,
+            *settings
+        );
+        // An older broker must find no unknown rule in a change to a rate per hour.
+        let back = updated(settings, json!({"rate_per_hour": 1, "rate_per_day": null}));
+        assert_eq!(back.update("t", "s").1, hourly.rules);
+        assert_eq!(back.settings, hourly);
+    }
+    assert!(change::<SubscriptionSettings>(json!({"rate": "5/h", "rate_per_day": 3})).is_err());
+}
+
+#[test]
 fn a_rounded_rate_gets_a_warning() {
-    let daily = created(json!({"rate": "1000/day"}));
-    assert_eq!(daily.settings.rules.rate_per_hour, Some(41));
-    let warnings = daily.warnings(&TopicConfig::default(), Spelling::Flags);
-    assert!(warnings[0].contains("rounded down to 41/h"), "{warnings:?}");
+    let odd = created(json!({"rate": "1/50min"}));
+    assert_eq!(odd.settings.rules.daily_rate(), Some(28));
+    let warnings = odd.warnings(&TopicConfig::default(), Spelling::Flags);
+    assert!(warnings[0].contains("rounded down to 28/d"), "{warnings:?}");
 }
 
 #[test]

@@ -19,8 +19,8 @@ pub trait Kinds {
     fn offsets(self) -> Self;
     /// Makes this a whole number of messages per second.
     fn per_second(self) -> Self;
-    /// Makes this the rate of a job, whose value is per hour.
-    fn per_hour(self) -> Self;
+    /// Makes this the rate of a job, whose value is per day.
+    fn per_day(self) -> Self;
     /// Makes this a setting that is on or off. [`spelling`] adds the forms `--no-NAME` and `--NAME false`.
     fn switch(self) -> Self;
     /// Makes this the earlier name of another option. It is not an alias, because scripts look for its entry in `--help`.
@@ -40,8 +40,8 @@ impl Kinds for Arg {
         self.value_name("RATE").value_parser(rate::parse_per_second)
     }
 
-    fn per_hour(self) -> Self {
-        self.value_name("RATE").value_parser(rate::parse_per_hour)
+    fn per_day(self) -> Self {
+        self.value_name("RATE").value_parser(rate::parse_per_day)
     }
 
     fn switch(self) -> Self {

@@ -95,7 +95,8 @@ fn show(job: &JobStatus, format: Format) -> Result<(), Failure> {
     let mut fields: Vec<_> = names.into_iter().zip(row(job)).collect();
     fields.push(("selection", conditions(job, 8 << 10)));
     fields.extend(job.edit.at.map(|at| ("due", timestamp::rfc3339(at))));
-    fields.extend(rate::of_job(job.rate_per_s, job.rate_per_hour).map(|rate| ("rate", rate)));
+    let rate = rate::of_job(job.rate_per_s, job.rate_per_hour, job.rate_per_day);
+    fields.extend(rate.map(|rate| ("rate", rate)));
     output::fields(&fields)
 }
 

@@ -161,9 +161,9 @@ async fn every_front_end_gives_the_same_warnings_and_refusals() {
             "only 100 of the 200",
         ),
         (
-            [("rate", json!("1000/day")), ("burst", json!(1))],
+            [("rate", json!("1/50min")), ("burst", json!(1))],
             true,
-            "rounded down to 41/h",
+            "rounded down to 28/d",
         ),
         (
             [("max_age", json!("2h")), ("burst", json!(1))],

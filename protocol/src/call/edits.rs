@@ -173,6 +173,8 @@ tagged! {
         6 => rate_per_s: Option<u32>,
         /// The rate if it is not a whole number per second. It needs feature level 2.
         7 => rate_per_hour: Option<u64>,
+        /// Replaces `rate_per_hour` if the rate is not a whole number per hour. It needs version 0.4.0.
+        8 => rate_per_day: Option<u64>,
     }
 }
 
@@ -253,6 +255,8 @@ tagged! {
         /// The matches known so far, up to the job's limit. A redrive counts them at its start, except those that only
         /// reading the log can find. Brokers before 0.3 report 0.
         12 => total: u64,
+        /// The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
+        13 => rate_per_day: Option<u64>,
     }
 }
 
@@ -364,6 +368,7 @@ impl BulkEdit {
     #[must_use]
     pub fn rate_per_s(mut self, rate: u32) -> Self {
         (self.rate_per_s, self.rate_per_hour) = (Some(rate), None);
+        self.rate_per_day = None;
         self
     }
 
@@ -374,8 +379,20 @@ impl BulkEdit {
             Ok(per_s) if rate.is_multiple_of(3_600) => self.rate_per_s(per_s),
             _ => {
                 (self.rate_per_s, self.rate_per_hour) = (None, Some(rate));
+                self.rate_per_day = None;
                 self
             }
         }
+    }
+
+    /// Limits the changes per day. They are spread evenly. Brokers before 0.4.0 accept only whole numbers per hour.
+    #[must_use]
+    pub fn rate_per_day(mut self, rate: u64) -> Self {
+        if rate.is_multiple_of(24) {
+            return self.rate_per_hour(rate / 24);
+        }
+        (self.rate_per_hour, self.rate_per_day) = ((rate / 24).max(1).into(), Some(rate));
+        self.rate_per_s = None;
+        self
     }
 }

@@ -18,7 +18,7 @@ fn protocol_2_has_these_bytes() {
     };
     let job = || RedriveJob {
         job: 11, topic: "t".into(), subscription: "s".into(), target: RedriveTarget::Topic, rate_per_s: Some(12),
-        total: 13, done: 14, finished: true, cancelled: true, rate_per_hour: None,
+        total: 13, done: 14, finished: true, cancelled: true, rate_per_hour: None, rate_per_day: None,
     };
     let topic_rules = || TopicRules::new().description("d");
     let subscription_rules = || SubscriptionRules::new().description("e");
@@ -31,7 +31,7 @@ fn protocol_2_has_these_bytes() {
     let bulk = || BulkEdit::new("t", Some("s"), edit(), selection()).limit(13).rate_per_s(14);
     let status = || JobStatus {
         total: 0, job: 11, topic: "t".into(), subscription: Some("s".into()), edit: edit(), selection: selection(), rate_per_s: Some(12),
-        state: JobState::Running, changed: 13, skipped: 14, percent: 15, rate_per_hour: None,
+        state: JobState::Running, changed: 13, skipped: 14, percent: 15, rate_per_hour: None, rate_per_day: None,
     };
     let replacement = Replacement::new().key("k").headers(vec![("h".into(), "v".into())]).payload("p");
     let schedule = || ScheduleName { name: "n".into(), topic: Some("t".into()) };

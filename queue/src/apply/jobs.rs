@@ -90,6 +90,11 @@ impl Queue {
         }
         job.pace.proposed = false;
         job.pace.charge(offsets.len(), job.plan.rate);
+        if let rate @ (JobRate::PerHour(_) | JobRate::PerDay(_)) = job.plan.rate
+            && self.has_level(Level::Tasks)
+        {
+            job.resumes_at = Some(JobPace::after(at.timestamp, offsets.len(), rate));
+        }
         // Offsets before the cursor belong to a step that was proposed twice.
         let remaining = job.next..job.end;
         // A move task stops at the first message that it cannot move, which keeps the order of the rest.
@@ -160,14 +165,21 @@ impl Queue {
         let running = self.jobs.all.iter_mut().filter(|(_, job)| job.is_running());
         // A move task has always resumed at once.
         let running = running.map(|(key, job)| match job.task {
-            Some(_) => (key, &mut job.pace, JobRate::Unlimited),
-            None => (key, &mut job.pace, job.plan.rate),
+            Some(_) => (key, &mut job.pace, JobRate::Unlimited, None),
+            None => (key, &mut job.pace, job.plan.rate, job.resumes_at),
         });
         let legacy = self.jobs.legacy.iter_mut();
-        let legacy =
-            legacy.map(|(key, job)| (key, &mut job.pace, JobRate::per_second(job.rate_per_s)));
-        for (key, pace, rate) in running.chain(legacy) {
+        let legacy = legacy.map(|(key, job)| {
+            (
+                key,
+                &mut job.pace,
+                JobRate::per_second(job.rate_per_s),
+                None,
+            )
+        });
+        for (key, pace, rate, resumes_at) in running.chain(legacy) {
             *pace = JobPace::resumed(rate, now);
+            pace.not_before = pace.not_before.max(resumes_at.unwrap_or(now));
             self.scheduler.timers.arm(Timer::Job(*key), pace.not_before);
         }
     }

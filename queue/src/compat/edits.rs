@@ -9,9 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::convert::{Convert, convert, released};
 use crate::record::tagged_fields;
-use crate::{
-    Collection, CountedRedrive, EditItem, EndedLeases, JobRate, Record, StartPosition, internal,
-};
+use crate::{Collection, CountedRedrive, EditItem, EndedLeases, Record, StartPosition, internal};
 
 released! {
     /// An operator's change to messages or dead letters.
@@ -67,6 +65,28 @@ released! {
         pub selection: Selection,
         pub limit: Option<u64>,
         pub rate: JobRate,
+    }
+}
+
+released! {
+    /// The limit on a job's changes.
+    #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub enum JobRate {
+        Unlimited,
+        PerSecond(value: u32),
+        PerHour(value: u64),
+    }
+}
+
+impl JobRate {
+    /// Returns the limit per hour.
+    #[must_use]
+    pub fn per_hour(self) -> Option<u64> {
+        match self {
+            Self::Unlimited => None,
+            Self::PerSecond(rate) => Some(u64::from(rate) * 3_600),
+            Self::PerHour(rate) => Some(rate),
+        }
     }
 }
 

@@ -89,7 +89,7 @@ impl Queue {
                 offsets: job.next..self.sorted_end(job),
             },
             offsets_max,
-            rate_per_hour: plan.rate.per_hour(),
+            rate_per_hour: plan.rate.per_day().map(|rate| (rate / 24).max(1)),
         })
     }
 

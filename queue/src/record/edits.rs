@@ -4,6 +4,7 @@
 
 use millpond_protocol::call::{Edit, EditAction, Selection};
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
+use millpond_protocol::rules::rate_fields;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
@@ -109,6 +110,8 @@ pub enum JobRate {
     PerSecond(u32),
     /// It needs `Level::Accounting`.
     PerHour(u64),
+    /// It needs `Level::Tasks`.
+    PerDay(u64),
 }
 
 impl JobPlan {
@@ -159,22 +162,24 @@ impl JobRate {
             .map_or(Self::Unlimited, Self::PerSecond)
     }
 
-    /// Returns the limit per hour.
+    /// Returns the limit per day.
     #[must_use]
-    pub fn per_hour(self) -> Option<u64> {
+    pub fn per_day(self) -> Option<u64> {
         match self {
             Self::Unlimited => None,
-            Self::PerSecond(rate) => Some(u64::from(rate) * 3_600),
-            Self::PerHour(rate) => Some(rate),
+            Self::PerSecond(rate) => Some(u64::from(rate) * 86_400),
+            Self::PerHour(rate) => Some(rate.saturating_mul(24)),
+            Self::PerDay(rate) => Some(rate),
         }
     }
 
-    /// Returns the fields `rate_per_s` and `rate_per_hour` of a job's views.
-    pub(crate) const fn fields(self) -> (Option<u32>, Option<u64>) {
+    /// Returns the fields `rate_per_s`, `rate_per_hour` and `rate_per_day` of a job's views.
+    pub(crate) fn fields(self) -> (Option<u32>, Option<u64>, Option<u64>) {
         match self {
-            Self::Unlimited => (None, None),
-            Self::PerSecond(rate) => (Some(rate), None),
-            Self::PerHour(rate) => (None, Some(rate)),
+            Self::Unlimited => (None, None, None),
+            Self::PerSecond(rate) => (Some(rate), None, None),
+            Self::PerHour(rate) => (None, Some(rate), None),
+            Self::PerDay(rate) => (None, rate_fields(rate).0, Some(rate)),
         }
     }
 }

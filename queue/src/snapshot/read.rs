@@ -124,7 +124,8 @@ impl Queue {
         match (id >> 60, id) {
             (0, dirty::TOKENS) => self.tokens = super::tokens::decode_tokens(id, bytes)?,
             (0, dirty::EDIT_JOBS) if self.has_level(Level::Causes) => {
-                self.jobs.restore(decode(id, bytes)?)
+                let alone = decode(id, bytes).map(|jobs| (jobs, Default::default()));
+                self.jobs.restore(alone.or_else(|_| decode(id, bytes))?)
             }
             (0, dirty::EDIT_JOBS) => self.jobs.all = decode(id, bytes)?,
             (0, dirty::CANCELLED) => {

@@ -2,6 +2,7 @@
 
 mod controls;
 mod outages;
+mod rates;
 mod rows;
 
 use std::collections::BTreeMap;

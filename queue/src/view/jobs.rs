@@ -107,6 +107,7 @@ fn as_redrive(status: JobStatus) -> Option<RedriveJob> {
     (job.job, job.target) = (status.job, status.edit.action.redrive_target()?);
     (job.topic, job.subscription) = (status.topic, status.subscription?);
     (job.rate_per_s, job.rate_per_hour) = (status.rate_per_s, status.rate_per_hour);
+    job.rate_per_day = status.rate_per_day;
     (job.total, job.done) = (view.total, view.done);
     (job.finished, job.cancelled) = (view.finished, view.cancelled);
     Some(job)

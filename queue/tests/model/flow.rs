@@ -40,8 +40,29 @@ pub struct Outage {
 pub struct Spending {
     /// The time of each lease since the rules last changed.
     grants: Vec<Timestamp>,
-    /// The time of that change, if leases before it may have used up any part of the burst.
-    may_be_empty_at: Option<Timestamp>,
+    /// The time of that change and the tokens that were left then, if there was a rate before it.
+    carried: Option<(Timestamp, f64)>,
+}
+
+impl Spending {
+    /// Returns the tokens that the leases so far leave at `now`. No change of the rules may add to them.
+    fn tokens(&self, (token_us, burst): (u64, u64), now: Timestamp) -> f64 {
+        let earned = |since: Timestamp| (now.0 - since.0) as f64 / token_us as f64;
+        let spans = (1..).zip(self.grants.iter().rev());
+        let spans =
+            spans.map(|(count, first): (u32, _)| burst as f64 + earned(*first) - f64::from(count));
+        let carried = self
+            .carried
+            .map(|(at, left)| left + earned(at) - self.grants.len() as f64);
+        spans.chain(carried).fold(burst as f64, f64::min).max(0.0)
+    }
+}
+
+/// Returns the time between two tokens, and the burst.
+fn rate_of(rules: &SubscriptionRules) -> Option<(u64, u64)> {
+    let per_hour = rules.rate_per_hour?;
+    let burst = rules.rate_burst.map_or(per_hour / 3_600, u64::from);
+    Some((3_600_000_000 / per_hour, burst.max(1)))
 }
 
 impl Model {
@@ -64,12 +85,12 @@ impl Model {
             return;
         }
         let sub = self.subs.get_mut(subscription).unwrap();
+        let left = rate_of(&sub.rules).map(|rate| sub.spending.tokens(rate, applied.stamp));
         sub.rules = sub.rules.updated(changes);
-        let has_spent = !sub.spending.grants.is_empty() || sub.spending.may_be_empty_at.is_some();
-        let is_limited = sub.rules.rate_per_hour.is_some();
+        let both = left.zip(rate_of(&sub.rules));
         sub.spending = Spending {
             grants: Vec::new(),
-            may_be_empty_at: (has_spent && is_limited).then_some(applied.stamp),
+            carried: both.map(|(left, (_, burst))| (applied.stamp, left.min(burst as f64))),
         };
         if sub.rules.breaker_after.is_none() {
             sub.breaker.failing.clear();
@@ -301,11 +322,9 @@ impl Model {
     /// Returns the earliest and the latest time from which the rate allows another lease. Proposed leases count as
     /// granted at `now`.
     pub fn next_token(&self, sub: &Sub, now: Timestamp) -> (Timestamp, Timestamp) {
-        let Some(per_hour) = sub.rules.rate_per_hour else {
+        let Some((token_us, burst)) = rate_of(&sub.rules) else {
             return (Timestamp(0), Timestamp(0));
         };
-        let token_us = 3_600_000_000 / per_hour;
-        let burst = sub.rules.rate_burst.map_or(per_hour / 3_600, u64::from);
         let proposed = std::iter::repeat_n(now, self.in_flight(sub).1 as usize);
         let grants: Vec<_> = sub
             .spending
@@ -318,18 +337,25 @@ impl Model {
         let spans = (2..)
             .zip(grants.iter().rev())
             .filter_map(|(count, first): (u64, _)| {
-                let beyond = count
-                    .checked_sub(burst.max(1))
-                    .filter(|beyond| *beyond > 0)?;
+                let beyond = count.checked_sub(burst).filter(|beyond| *beyond > 0)?;
                 Some(first.0 + beyond * token_us)
             });
         let earliest = spans.max().unwrap_or(0);
-        let refill_us = (grants.len() as u64 + 1) * token_us;
-        let refilled = sub
+        // Nor may the leases since a change exceed the tokens that were left, and those that have been earned since.
+        let missing = sub
             .spending
-            .may_be_empty_at
-            .map_or(0, |at| at.0 + refill_us);
-        (Timestamp(earliest), Timestamp(earliest.max(refilled)))
+            .carried
+            .map(|(at, left)| (at, grants.len() as f64 + 1.0 - left));
+        let Some((at, missing)) = missing.filter(|(_, missing)| *missing > -1e-4) else {
+            return (Timestamp(earliest), Timestamp(earliest));
+        };
+        let refilled = at.0 + (missing * token_us as f64) as u64;
+        // The core rounds the tokens down at each change.
+        let rounding_us = 1 + token_us / 10_000;
+        (
+            Timestamp(earliest.max(refilled - 1)),
+            Timestamp(earliest.max(refilled + rounding_us)),
+        )
     }
 
     /// Checks that the three rules allow this delivery.

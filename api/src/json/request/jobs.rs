@@ -1,12 +1,24 @@
-//! The requests that start a job for dead letters. They extend the released types of the same names.
+//! The requests that start a job. They extend the released types of the same names.
 
-use millpond_protocol::Offset;
+use millpond_parse::rate;
 use millpond_protocol::call::EditAction;
 use millpond_protocol::control::RedriveTarget;
+use millpond_protocol::{Offset, WireError};
 
 use super::edits::DEAD_LETTER_ACTIONS;
 use super::kinds::*;
-use super::{JobOptions, Selection, request};
+use super::{Fields, JobOptions, Request, Selection, request};
+
+/// A request with [`JobOptions`], and its rate per day. The options would read it per hour, and are left without one.
+pub struct WithRate<T>(pub T, pub Option<u64>);
+
+impl<T: Request> Request for WithRate<T> {
+    fn read(fields: &mut Fields) -> Result<Self, WireError> {
+        let from_per_s = |per_s| u64::from(per_s) * 86_400;
+        let per_day = read_rate(fields, "rate_per_s", rate::parse_per_day, from_per_s)?;
+        Ok(Self(T::read(fields)?, per_day))
+    }
+}
 
 request! {
     pub struct NewDeadLetterJob where {"examples": [{"action": "redrive", "code": 503}]} {

@@ -4,7 +4,7 @@
 use std::marker::PhantomData;
 
 use bytes::Bytes;
-use millpond_parse::rate::{self, RateError};
+use millpond_parse::rate;
 use millpond_protocol::filter::Filter;
 use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
 use millpond_protocol::scope::Scope;
@@ -299,10 +299,10 @@ pub fn without_per_s(name: &str) -> &str {
     name.strip_suffix("_per_s").unwrap_or(name)
 }
 
-fn read_rate<T: Copy>(
+pub(super) fn read_rate<T: Copy, E: std::fmt::Display>(
     fields: &mut Fields,
     name: &str,
-    parse: fn(&str) -> Result<T, RateError>,
+    parse: fn(&str) -> Result<T, E>,
     from_per_s: fn(u32) -> T,
 ) -> Result<Option<T>, WireError> {
     let number = fields.count(name, 1, u32::MAX)?.map(from_per_s);

@@ -40,6 +40,26 @@ macro_rules! rule {
     };
 }
 
+/// A rate, with its fields per hour and per day, and the method that reads both.
+macro_rules! rate {
+    ($name:literal, $hourly:ident, $daily:ident, $read:ident) => {
+        Row {
+            daily_field: Some(stringify!($daily)),
+            ..Row::new(
+                ($name, stringify!($hourly)),
+                (Kind::Rate, Storage::Rule),
+                |s| s.rules.$read().map(Value::of_rate),
+                |s, value| {
+                    let per_day = value.and_then(|value| value.rate_per_day());
+                    (s.rules.$hourly, s.rules.$daily) = rate_fields(per_day.unwrap_or(0));
+                },
+            )
+        }
+        .limit()
+        .for_queues()
+    };
+}
+
 /// A part of the backoff, with the functions that read and replace it.
 macro_rules! backoff {
     ($name:literal, $kind:expr, $get:expr, $set:expr) => {

@@ -3,6 +3,7 @@
 use millpond_protocol::SubscriptionConfig as Config;
 use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::push::PUSH_BREAKER_CODES;
+use millpond_protocol::rules::rate_fields;
 
 use super::backoff;
 use crate::settings::SubscriptionSettings;
@@ -53,7 +54,7 @@ pub const OF_SUBSCRIPTION: &[Row] = &[
         "Maximum number of messages leased at once, across all consumers."),
     rule!("max_retrying", max_retrying, Kind::LargeCount).fallback("1000000").for_queues().text("Max waiting retries",
         "Deliver no new message while this many retries are waiting; 0 restores the default."),
-    rule!("rate", rate_per_hour, Kind::Rate).limit().for_queues().text("Rate limit",
+    rate!("rate", rate_per_hour, rate_per_day, daily_rate).text("Rate limit",
         "Limit deliveries over all consumers, retries included."),
     rule!("burst", rate_burst, Kind::Count).fallback("one second's worth").for_queues().text("Burst",
         "How many deliveries may go out at once under the rate limit."),
@@ -86,7 +87,7 @@ pub const OF_SUBSCRIPTION: &[Row] = &[
     rule!("max_in_flight_per_key", max_in_flight_per_key, Kind::Count).limit().for_queues()
         .text("Max in flight per key",
         "Maximum number of messages of one key that are leased at once; implies fair sharing. 0 removes the limit."),
-    rule!("rate_per_key", rate_per_key_per_hour, Kind::Rate).limit().for_queues().text("Rate limit per key",
+    rate!("rate_per_key", rate_per_key_per_hour, rate_per_key_per_day, daily_rate_per_key).text("Rate limit per key",
         "Limit the deliveries of each key, retries included; implies fair sharing unless there is order by key. Messages \
          without a key are not limited."),
     rule!("burst_per_key", burst_per_key, Kind::Count).fallback("one second's worth").for_queues().text("Burst per key",

@@ -1,9 +1,11 @@
 //! Lists, groups, exports, redrives, resends and purges dead letters, and follows redrive jobs.
 
-use millpond_api::internal::{DeadLetter, DeadLetterFilter, Job, NewRedrive, Redrive};
+use millpond_api::internal::{
+    DeadLetter, DeadLetterFilter, Job, ListedRedrive, NewRedrive, Redrive, WithRate,
+};
 use millpond_api::json::request::{self as given, Resend, query};
 use millpond_api::json::{
-    self, Change, Conditions, DeadLetterGroups, DeadLetterPurgeCounts, RedriveJob, Resent,
+    self, Change, Conditions, DeadLetterGroups, DeadLetterPurgeCounts, Resent,
 };
 use millpond_protocol::call::{
     BulkEdit, CountMatches, DeadLettersWithIds, EditAction, FindDeadLetters,
@@ -149,13 +151,9 @@ fn message_bytes(page: &DeadLettersWithIds) -> usize {
 }
 
 pub(super) async fn redrive(mut request: ApiRequest) -> Handled {
-    let NewRedrive {
-        offsets,
-        options,
-        target,
-    } = request.read()?;
-    let action = EditAction::redrive_to(target.unwrap_or_default());
-    let job = job_of(&request, action, offsets, options)?;
+    let WithRate(given, rate) = request.read::<WithRate<NewRedrive>>()?;
+    let action = EditAction::redrive_to(given.target.unwrap_or_default());
+    let job = job_of(&request, action, given.offsets, given.options, rate)?;
     let warnings = job.selection.filter.warnings();
     let started = request.run(command::Redrive { job }).await?;
     ok(&Redrive::from(Job::from(&*started).with_warnings(warnings)))
@@ -218,7 +216,7 @@ pub(super) async fn list_jobs(mut request: ApiRequest) -> Handled {
             subscription,
         })
         .await?;
-    page(list.jobs.iter().map(RedriveJob::from), None)
+    page(list.jobs.iter().map(ListedRedrive::from), None)
 }
 
 pub(super) async fn show_job(mut request: ApiRequest) -> Handled {

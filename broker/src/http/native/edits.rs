@@ -2,7 +2,7 @@
 //! topic's delayed messages.
 
 use millpond_api::internal::{
-    Edited, Job, JobStart, ListedMessage, MessagePage, NewDeadLetterJob, past_due_warning,
+    Edited, Job, JobStart, ListedMessage, MessagePage, NewDeadLetterJob, WithRate, past_due_warning,
 };
 use millpond_api::json::request::{JobOptions, MessageEdit, NewMessageJob, Selection, query};
 use millpond_api::json::{self, JobPreview};
@@ -58,18 +58,14 @@ pub(super) async fn edit(mut request: ApiRequest) -> Handled {
 }
 
 pub(super) async fn start_message_job(mut request: ApiRequest) -> Handled {
-    let NewMessageJob { action, options } = request.read()?;
-    let job = job_of(&request, action, None, options)?;
+    let WithRate(NewMessageJob { action, options }, rate) = request.read()?;
+    let job = job_of(&request, action, None, options, rate)?;
     start_job(request, job).await
 }
 
 pub(super) async fn start_dead_letter_job(mut request: ApiRequest) -> Handled {
-    let NewDeadLetterJob {
-        action,
-        offsets,
-        options,
-    } = request.read()?;
-    let job = job_of(&request, action, offsets, options)?;
+    let WithRate(given, rate) = request.read::<WithRate<NewDeadLetterJob>>()?;
+    let job = job_of(&request, given.action, given.offsets, given.options, rate)?;
     start_job(request, job).await
 }
 
@@ -103,6 +99,7 @@ pub(super) fn job_of(
     action: EditAction,
     offsets: Option<Vec<Offset>>,
     options: JobOptions,
+    rate_per_day: Option<u64>,
 ) -> Result<BulkEdit, Refusal> {
     let (edit, selection) = (
         options.arguments.edit(action),
@@ -110,8 +107,8 @@ pub(super) fn job_of(
     );
     let mut job = BulkEdit::new(&request.topic, subscription(request), edit, selection);
     (job.limit, job.selection.offsets) = (options.limit, named_offsets(offsets)?);
-    if let Some(per_hour) = options.rate {
-        job = job.rate_per_hour(per_hour);
+    if let Some(rate) = rate_per_day {
+        job = job.rate_per_day(rate);
     }
     Ok(job)
 }

@@ -144,8 +144,8 @@ pub(super) fn start_planned<'a>(
 
 /// Returns the record by which older members know a plain redrive. Below `Level::Causes`, only it has offsets and a total.
 fn legacy_redrive<'a>(job: &'a BulkEdit, plan: &JobPlan) -> Option<Record<'a>> {
-    let (Collection::DeadLetters { topic, .. }, None) = (&plan.collection, job.rate_per_hour)
-    else {
+    let slow_rate = job.rate_per_hour.or(job.rate_per_day);
+    let (Collection::DeadLetters { topic, .. }, None) = (&plan.collection, slow_rate) else {
         return None;
     };
     Some(Record::Redrive {
@@ -197,7 +197,9 @@ pub fn plan_job(
     operator: &str,
     now: Timestamp,
 ) -> Result<JobPlan, WireError> {
-    if job.limit == Some(0) || job.rate_per_s == Some(0) || job.rate_per_hour == Some(0) {
+    if [job.limit, job.rate_per_hour, job.rate_per_day].contains(&Some(0))
+        || job.rate_per_s == Some(0)
+    {
         let text = "a job's limit and rate must be at least 1; leave them out for no limit";
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
@@ -238,7 +240,15 @@ pub fn plan_job(
 }
 
 fn job_rate(queue: &Queue, job: &BulkEdit) -> Result<JobRate, WireError> {
-    match (job.rate_per_s, job.rate_per_hour) {
+    let per_day = job.rate_per_day.map(|rate| queue.storable_rate(rate));
+    let per_hour = match per_day.transpose()? {
+        Some(rate) if !rate.is_multiple_of(24) && job.rate_per_s.is_none() => {
+            return Ok(JobRate::PerDay(rate));
+        }
+        Some(rate) => Some(rate / 24),
+        None => job.rate_per_hour,
+    };
+    match (job.rate_per_s, per_hour) {
         (None, None) => Ok(JobRate::Unlimited),
         (Some(rate), None) => Ok(JobRate::PerSecond(rate)),
         (None, Some(rate)) if queue.has_level(Level::Accounting) => Ok(JobRate::PerHour(rate)),

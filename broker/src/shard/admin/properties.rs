@@ -213,6 +213,9 @@ pub fn bulk_edit(job: &BulkEdit) -> Properties<'_> {
         "rate_per_s": job.rate_per_s,
         "rate_per_hour": job.rate_per_hour,
     });
+    if let Some(rate) = job.rate_per_day {
+        detail["rate_per_day"] = rate.into();
+    }
     if !job.selection.offsets.is_empty() {
         detail["selection"]["offsets"] = json!(job.selection.offsets);
     }
@@ -238,6 +241,11 @@ pub fn settings<S: Settings>(change: &Change<S>, is_creation: bool) -> Value {
             // A path or a query may hold a credential.
             (_, Some(SettingValue::Text(url))) if setting.kind == SettingKind::Url => {
                 (setting.field, push::hidden(url).into())
+            }
+            (Storage::Rule, Some(SettingValue::Text(rate)))
+                if setting.kind == SettingKind::Rate =>
+            {
+                (setting.name, rate.as_str().into())
             }
             (Storage::Rule, _) => (setting.field, stored["rules"][setting.field].clone()),
             // An update may give some of the three parts of an exponential backoff. The others are not known here.

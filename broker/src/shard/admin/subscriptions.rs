@@ -6,6 +6,7 @@ use millpond_api::settings::{
     Edit as SettingEdit, Spelling, SubscriptionChange, SubscriptionSettings, Value as SettingValue,
     resolve,
 };
+use millpond_parse::rate::format_per_day;
 use millpond_protocol::call::{BreakerStatus, TokenLimits};
 use millpond_protocol::control::SubscriptionView;
 use millpond_protocol::rules::SubscriptionRules;
@@ -142,6 +143,7 @@ pub(super) fn create<'a>(
         resolve(None, &create.change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     push::check_url(&create.change, origins)?;
     let mut warnings = resolved.warnings(&topic.config, Spelling::Keys);
+    warnings.extend(rounding_warning(queue, &resolved.settings.rules));
     warnings.extend(unclaimed_warning(queue.unclaimed_before(topic.id, start)));
     let SubscriptionSettings { config, rules } = resolved.settings;
     if create.start == StartAt::Earliest && config.mode == SubscriptionMode::Queue {
@@ -219,6 +221,7 @@ pub(super) fn update<'a>(
         resolve(Some(&current), change).map_err(|refusal| refusal.error(Spelling::Keys))?;
     push::check_url(change, origins)?;
     let (patch, rules) = resolved.update(&at.topic, &at.subscription);
+    let rounding = rounding_warning(queue, &rules);
     let record = with_rules(
         queue,
         Record::SubscriptionUpdate {
@@ -232,7 +235,19 @@ pub(super) fn update<'a>(
     let name = declared::Name::Subscription { topic, name };
     let declared = declared::report(queue, &name, queue.last_timestamp());
     warnings.extend(attempts_warning(&declared, change));
+    warnings.extend(rounding);
     Ok(then_show(record, at).warn(warnings))
+}
+
+/// Returns the warning for a rate that the cluster's feature level cannot store exactly.
+fn rounding_warning(queue: &Queue, rules: &SubscriptionRules) -> Option<String> {
+    let rounded = |rate| queue.storable_rate(rate).ok().filter(|it| *it != rate);
+    let rates = [rules.rate_per_day, rules.rate_per_key_per_day];
+    let rate = format_per_day(rates.into_iter().flatten().find_map(rounded)?);
+    Some(format!(
+        "the rate is rounded down to {rate}, because a rate per day needs feature level 4; run `millpond cluster upgrade`, \
+         and set it again"
+    ))
 }
 
 pub(super) fn pause<'a>(queue: &Queue, at: &Target) -> Planned<'a, SubscriptionDetails> {

@@ -1,5 +1,6 @@
 //! `millpond dead-letters jobs`: lists redrive jobs.
 
+use millpond_api::internal::ListedRedrive;
 use millpond_api::json;
 use millpond_client::{Client, RedriveJob, RedriveTarget};
 
@@ -25,7 +26,7 @@ pub async fn list(
     }
     let jobs = limit.newest(&jobs);
     if format == Format::Json {
-        return output::json_list(jobs.iter().map(json::RedriveJob::from));
+        return output::json_list(jobs.iter().map(ListedRedrive::from));
     }
     let columns = [
         Column::Right("JOB"),
@@ -56,7 +57,8 @@ fn row(job: &RedriveJob) -> Vec<String> {
         state.to_owned(),
         job.done.to_string(),
         job.total.to_string(),
-        rate::of_job(job.rate_per_s, job.rate_per_hour).unwrap_or_else(|| "unlimited".to_owned()),
+        rate::of_job(job.rate_per_s, job.rate_per_hour, job.rate_per_day)
+            .unwrap_or_else(|| "unlimited".to_owned()),
     ]
 }
 

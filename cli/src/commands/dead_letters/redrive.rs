@@ -19,7 +19,7 @@ pub struct RedriveArgs {
     #[command(flatten)]
     selection: FilterArgs,
     /// Limit the redrive, as in `100/s` or `10/min`.
-    #[arg(short, long, per_hour())]
+    #[arg(short, long, per_day())]
     rate: Option<u64>,
     /// Republish to the topic instead, so that every subscription receives them as new messages.
     #[arg(long)]
@@ -39,7 +39,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
         .selection
         .job(&args.topic, &args.subscription, action, format)?;
     if let Some(rate) = args.rate {
-        job = job.rate_per_hour(rate);
+        job = job.rate_per_day(rate);
     }
     // Check that every named offset exists before redriving any.
     for offset in &job.selection.offsets {

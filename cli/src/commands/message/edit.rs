@@ -30,7 +30,7 @@ pub struct EditArgs {
     #[arg(long, limit(), value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Limit the changes, as in `100/s` or `10/min`.
-    #[arg(short, long, per_hour())]
+    #[arg(short, long, per_day())]
     rate: Option<u64>,
     #[command(flatten)]
     wait: WaitArgs,
@@ -64,7 +64,7 @@ pub async fn run(
         let mut job = BulkEdit::new(topic, subscription, edit, args.matching.selection(format)?);
         job.limit = args.limit;
         if let Some(rate) = args.rate {
-            job = job.rate_per_hour(rate);
+            job = job.rate_per_day(rate);
         }
         if subscription.is_none() {
             postponed::warn_of_any(client, topic, format).await;

@@ -31,7 +31,7 @@ pub struct RetryArgs {
     #[arg(long, limit(), value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Limit the changes of each kind, as in `100/s` or `10/min`.
-    #[arg(short, long, per_hour())]
+    #[arg(short, long, per_day())]
     rate: Option<u64>,
     #[command(flatten)]
     wait: WaitArgs,
@@ -101,7 +101,7 @@ impl RetryArgs {
             let mut edit = BulkEdit::new(&task.topic, Some(&task.subscription), action, selection);
             edit.limit = self.limit;
             match self.rate {
-                Some(rate) => edit.rate_per_hour(rate),
+                Some(rate) => edit.rate_per_day(rate),
                 None => edit,
             }
         };

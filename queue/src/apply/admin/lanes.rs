@@ -1,6 +1,6 @@
 //! Applies the rules that create, change and remove a subscription's filter and lanes.
 
-use millpond_protocol::rules::{SubscriptionRules, TaskOrder};
+use millpond_protocol::rules::{SubscriptionRules, TaskOrder, rate_fields};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
 
 use crate::apply::unknown_subscription;
@@ -50,8 +50,8 @@ impl Queue {
         Outcome::Done
     }
 
-    /// Returns the changes as they may be logged. A member that has not been upgraded cannot decode a rate per key
-    /// or an order of tasks.
+    /// Returns the changes as they may be logged. A member that has not been upgraded cannot decode a rate per key,
+    /// a rate per day or an order of tasks.
     pub fn loggable_subscription_rules(
         &self,
         mut changes: SubscriptionRules,
@@ -65,6 +65,14 @@ impl Queue {
         {
             return Err(error);
         }
+        if let Some(per_day) = changes.rate_per_day {
+            (changes.rate_per_hour, changes.rate_per_day) =
+                rate_fields(self.storable_rate(per_day)?);
+        }
+        if let Some(per_day) = changes.rate_per_key_per_day {
+            (changes.rate_per_key_per_hour, changes.rate_per_key_per_day) =
+                rate_fields(self.storable_rate(per_day)?);
+        }
         if self.has_level(Level::Causes) {
             return Ok(changes);
         }
@@ -74,6 +82,18 @@ impl Queue {
             return Err(WireError::new(ErrorCode::InvalidPolicy, text));
         }
         Ok(changes)
+    }
+
+    /// Returns a rate per day as it can be stored. Below `Level::Tasks`, it is rounded down to a whole number per hour.
+    pub fn storable_rate(&self, per_day: u64) -> Result<u64, WireError> {
+        match per_day {
+            _ if self.has_level(Level::Tasks) => Ok(per_day),
+            1..24 => {
+                let text = "a rate below 1/h needs feature level 4; upgrade every member, and run `millpond cluster upgrade`";
+                Err(WireError::new(ErrorCode::InvalidPolicy, text))
+            }
+            _ => Ok(per_day - per_day % 24),
+        }
     }
 
     /// Changes a subscription's rules, which the caller has checked, and brings its state into line with them.
@@ -104,8 +124,15 @@ impl Queue {
             sub.filters.replace(replaced, sorted_to, next);
             self.dirty.mark(dirty::ledger(id, 0));
         }
+        if let Some((old, new)) = Bucket::of(&before).zip(Bucket::of(&sub.rules))
+            && level >= Level::Tasks
+        {
+            sub.flow.full_at_ns = new.continued(old, sub.flow.full_at_ns, now);
+        }
         if let Some(lanes) = &mut sub.lanes {
-            lanes.rates.set_rule(Bucket::per_key(&sub.rules));
+            lanes
+                .rates
+                .set_rule(Bucket::per_key(&sub.rules), now, level);
         }
         let (has_tasks, wants_tasks) = (sub.tasks().is_some(), sub.rules.task_order.is_some());
         let shape = |rules| {

@@ -295,6 +295,9 @@ impl Queue {
         {
             task.full_at_ns = bucket.refund(task.full_at_ns);
         }
+        if let Some(lanes) = &mut sub.lanes {
+            lanes.refund_key(lease.offset.0, now);
+        }
         let task = sub.task_id(lease.offset.0).unwrap_or_default();
         let earlier = sub
             .dispatch

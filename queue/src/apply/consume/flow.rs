@@ -341,7 +341,7 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
-        // The debt of a slow rate must not hold up a faster one.
+        // A removed rate leaves no debt. Below `Level::Tasks`, this also keeps that of a slow rate from holding up a faster one.
         let empty_at = Bucket::of(&sub.rules).map_or(0, |bucket| bucket.empty_at(now));
         sub.flow.full_at_ns = sub.flow.full_at_ns.min(empty_at);
         if !sub.has_breaker() {

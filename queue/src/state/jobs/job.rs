@@ -27,6 +27,9 @@ pub struct Job {
     pub counted: u64,
     #[serde(skip)]
     pub task: Option<MoveDetails>,
+    /// From `Level::Tasks` on, the earliest time for the next step after a startup, if the rate is not per second.
+    #[serde(skip)]
+    pub resumes_at: Option<Timestamp>,
     #[serde(skip)]
     pub pace: JobPace,
 }
@@ -69,6 +72,7 @@ impl Job {
             is_cancelled: false,
             counted: 0,
             task: None,
+            resumes_at: None,
             pace: JobPace::default(),
         }
     }
@@ -116,7 +120,7 @@ impl Job {
         status.subscription.clone_from(&self.plan.subscription);
         status.edit = self.plan.change.edit();
         status.selection.clone_from(&self.plan.selection);
-        (status.rate_per_s, status.rate_per_hour) = self.plan.rate.fields();
+        (status.rate_per_s, status.rate_per_hour, status.rate_per_day) = self.plan.rate.fields();
         (status.changed, status.skipped) = (self.changed, self.skipped);
         let found = self.changed.saturating_add(self.skipped);
         status.total = self
@@ -142,11 +146,11 @@ impl Job {
 }
 
 impl JobPace {
-    /// Returns the pace after a startup. The time of the last step is not stored, so a job with a rate pauses briefly.
+    /// Returns the pace after a startup. The time of the last step may be unknown, so a job with a rate pauses briefly.
     pub fn resumed(rate: JobRate, now: Timestamp) -> Self {
         let gap_ms = rate
-            .per_hour()
-            .map_or(0, |rate| (3_600_000 / rate.max(1)).clamp(100, 1_000));
+            .per_day()
+            .map_or(0, |rate| (86_400_000 / rate.max(1)).clamp(100, 1_000));
         Self {
             not_before: now.plus_ms(gap_ms),
             proposed: false,
@@ -155,7 +159,7 @@ impl JobPace {
 
     /// Returns the number of messages that one step may change. With a rate, that is a tenth of a second's quota.
     pub fn step_max(rate: JobRate) -> usize {
-        let quota = rate.per_hour().map_or(u64::MAX, |rate| rate / 36_000);
+        let quota = rate.per_day().map_or(u64::MAX, |rate| rate / 864_000);
         quota.clamp(1, JOB_STEP_MAX as u64) as usize
     }
 
@@ -166,9 +170,14 @@ impl JobPace {
 
     /// Delays the next step by the time that `count` changes take at this rate.
     pub fn charge(&mut self, count: usize, rate: JobRate) {
+        self.not_before = Self::after(self.not_before, count, rate);
+    }
+
+    /// Returns when the time is over that `count` changes take at this rate.
+    pub fn after(from: Timestamp, count: usize, rate: JobRate) -> Timestamp {
         let us = rate
-            .per_hour()
-            .map_or(0, |rate| count as u64 * 3_600_000_000 / rate.max(1));
-        self.not_before = Timestamp(self.not_before.0.saturating_add(us));
+            .per_day()
+            .map_or(0, |rate| count as u64 * 86_400_000_000 / rate.max(1));
+        Timestamp(from.0.saturating_add(us))
     }
 }

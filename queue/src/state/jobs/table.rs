@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use millpond_protocol::SubscriptionId;
+use millpond_protocol::{SubscriptionId, Timestamp};
 
 use super::job::{Job, MoveDetails, Pool};
 use super::legacy::Redrive;
@@ -25,13 +25,14 @@ pub struct Jobs {
 pub type StoredJob = (u64, Job, u64, Option<MoveDetails>);
 
 impl Jobs {
-    pub fn restore(&mut self, stored: Vec<StoredJob>) {
+    pub fn restore(&mut self, (stored, times): (Vec<StoredJob>, BTreeMap<u64, Timestamp>)) {
         let whole = |(key, job, counted, task)| {
             (
                 key,
                 Job {
                     counted,
                     task,
+                    resumes_at: times.get(&key).copied(),
                     ..job
                 },
             )
@@ -43,6 +44,13 @@ impl Jobs {
         self.all
             .iter()
             .map(|(key, job)| (*key, job.clone(), job.counted, job.task.clone()))
+    }
+
+    /// Returns the `resumes_at` of the jobs that have one. If there are any, snapshots store them after the jobs.
+    pub fn resumption_times(&self) -> BTreeMap<u64, Timestamp> {
+        let all = self.all.iter();
+        all.filter_map(|(key, job)| Some((*key, job.resumes_at?)))
+            .collect()
     }
 
     pub fn running(&self) -> impl Iterator<Item = (u64, &Job)> {

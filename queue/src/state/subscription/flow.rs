@@ -36,6 +36,9 @@ pub const RAMP_START: u32 = 4;
 pub const OPENERS_MAX: usize = 1_000;
 /// The status that pauses a push subscription. The pusher never nacks with it otherwise.
 pub const GONE_CODE: u32 = 410;
+const DAY_NS: u64 = 86_400_000_000_000;
+/// A burst is cut to what its rate issues in 400 years, so that the time at which its bucket is full fits 64 bits.
+const FILL_NS_MAX: u64 = 400 * 365 * DAY_NS;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Flow {
@@ -153,7 +156,7 @@ impl Outage {
 }
 
 /// A token bucket, kept as the one time at which it is full (the generic cell rate algorithm).
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Bucket {
     token_ns: u64,
     burst: u64,
@@ -161,19 +164,16 @@ pub struct Bucket {
 
 impl Bucket {
     pub fn of(rules: &SubscriptionRules) -> Option<Self> {
-        Self::new(rules.rate_per_hour, rules.rate_burst)
+        Self::new(rules.daily_rate()?, rules.rate_burst)
     }
 
     /// Returns the bucket that each key has.
     pub fn per_key(rules: &SubscriptionRules) -> Option<Self> {
-        Self::new(rules.rate_per_key_per_hour, rules.burst_per_key)
+        Self::new(rules.daily_rate_per_key()?, rules.burst_per_key)
     }
 
     pub fn of_task(TaskRate { per_day, burst }: TaskRate) -> Option<Self> {
-        (per_day > 0).then(|| Self {
-            token_ns: 86_400_000_000_000_u64.div_ceil(per_day),
-            burst: burst.map_or(per_day / 86_400, u64::from).max(1),
-        })
+        Self::new(per_day, burst)
     }
 
     /// Returns a bucket that gains a token every `ms`, which must not be 0.
@@ -182,11 +182,12 @@ impl Bucket {
         Self { token_ns, burst }
     }
 
-    fn new(per_hour: Option<u64>, burst: Option<u32>) -> Option<Self> {
-        let per_hour = per_hour.filter(|rate| *rate > 0)?;
+    fn new(per_day: u64, burst: Option<u32>) -> Option<Self> {
+        let token_ns = DAY_NS.div_ceil(Some(per_day).filter(|rate| *rate > 0)?);
+        let burst = burst.map_or(per_day / 86_400, u64::from);
         Some(Self {
-            token_ns: 3_600_000_000_000_u64.div_ceil(per_hour),
-            burst: burst.map_or(per_hour / 3_600, u64::from).max(1),
+            token_ns,
+            burst: burst.clamp(1, FILL_NS_MAX / token_ns),
         })
     }
 
@@ -220,6 +221,10 @@ impl Bucket {
         self.take(0, self.burst, now)
     }
 
+    pub fn token_ns(self) -> u64 {
+        self.token_ns
+    }
+
     pub fn burst(self) -> u64 {
         self.burst
     }
@@ -237,7 +242,7 @@ impl Bucket {
     }
 }
 
-fn nanos(at: Timestamp) -> u64 {
+pub fn nanos(at: Timestamp) -> u64 {
     at.0.saturating_mul(1_000)
 }
 

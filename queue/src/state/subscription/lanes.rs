@@ -104,12 +104,12 @@ pub struct Lanes {
 owns_tables!(
     Lanes: members.legacy, keys, tails.legacy.table, turns.legacy, stragglers, dead, blockers,
     members.blocks, tails.blocks, turns.blocks,
-    rates.buckets, rates.expiries, rates.rests, rates.rests_by_time, rates.outdated_from;
+    rates.buckets, rates.expiries, rates.rests, rates.rests_by_time, rates.outdated_from, rates.changes;
     and those of tasks
 );
 
 impl Lanes {
-    /// Creates the subscription's tables 5 to 11 and 30 to 37.
+    /// Creates the subscription's tables 5 to 11 and 30 to 38.
     pub fn new(
         id: SubscriptionId,
         layout: Layout,
@@ -274,6 +274,15 @@ impl Lanes {
     pub fn review_turn(&mut self, offset: u64) {
         if let Some(member) = self.members.get(offset) {
             self.update_key(offset, member.lane(), None, None);
+        }
+    }
+
+    /// Returns the token that a member's lease has taken from its key.
+    pub fn refund_key(&mut self, offset: u64, now: Timestamp) {
+        let key = self.members.get(offset).map(|member| member.lane().key);
+        if let Some(key) = key.filter(|key| self.rates.limits(*key)) {
+            self.rates.refund(key, now);
+            self.review_turn(offset);
         }
     }
 

@@ -32,6 +32,21 @@ fn a_redrive_takes_offsets_a_failure_and_a_slow_rate_together() {
 }
 
 #[test]
+fn a_restart_does_not_speed_up_a_slow_job() {
+    let mut rig = Rig::new();
+    let (_, sub, dead) = rig.with_dead_letters(9);
+    rig.job_record(EditRecord::StartJob(JobPlan {
+        rate: JobRate::PerDay(3),
+        ..plan(&dead, REDRIVE, Selection::all())
+    }));
+    for hours in 1..=23 {
+        rig.run_for(3_599_000);
+        assert_eq!(rig.view(sub).ready, 1 + (hours - 1) / 8, "{hours}");
+        rig.reload();
+    }
+}
+
+#[test]
 fn a_step_is_proposed_after_the_leases_of_its_round() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");

@@ -185,6 +185,41 @@ fn a_smaller_burst_leaves_no_key_stuck() {
 }
 
 #[test]
+fn a_lower_rate_grants_a_new_burst_only_below_level_4() {
+    let of_key = |rate| {
+        SubscriptionRules::new()
+            .rate_per_key_per_hour(rate)
+            .burst_per_key(10)
+    };
+    let of_all = |rate| SubscriptionRules::new().rate_per_hour(rate).rate_burst(10);
+    for rules in [of_key, of_all] {
+        for (level, extra) in [(Level::Causes, 9), (Level::Tasks, 0)] {
+            let mut lanes = Lanes::at(level, TopicConfig::default(), &[], rules(600));
+            lanes.publish(&["a"; 20]);
+            assert_eq!(lanes.get(100).len(), 10);
+            lanes.update(rules(60));
+            assert_eq!(lanes.timeline(1_000).len(), extra, "{level:?}");
+        }
+    }
+}
+
+#[test]
+fn a_rate_per_day_is_rounded_or_refused_below_level_4() {
+    let (rig, none) = (Rig::at(Level::Causes), SubscriptionRules::new);
+    let logged = |rules| rig.queue.loggable_subscription_rules(rules).ok();
+    let daily = none().rate_per_day(47).rate_per_key_per_day(1_000);
+    assert_eq!(
+        logged(daily),
+        Some(none().rate_per_hour(1).rate_per_key_per_hour(41))
+    );
+    assert_eq!(
+        logged(none().rate_per_day(0)),
+        Some(none().rate_per_hour(0))
+    );
+    assert_eq!(logged(none().rate_per_key_per_day(23)), None);
+}
+
+#[test]
 fn idle_keys_are_forgotten_without_consumers_but_not_before_their_buckets_are_full() {
     let mut lanes = Lanes::new(
         SubscriptionRules::new()

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::activity::Activity;
 use super::breaker::Breaker;
 use crate::record::{FailureKind, TaskPolicy, TaskRate};
-use crate::state::subscription::flow::{Allowance, Bucket};
+use crate::state::subscription::flow::{Allowance, Bucket, nanos};
 use crate::state::subscription::lanes::Stage;
 
 /// A stated task keeps its row for this long after its last job. Replaying a log depends on this value.
@@ -166,12 +166,14 @@ impl Task {
             || self.max_in_flight_override.is_some()
     }
 
-    /// Returns whether its row may go to another name. A row that the current record has named may not.
+    /// Returns whether its row may go to another name. A row that the current record has named may not, nor one
+    /// whose successor would get a new burst.
     pub fn is_unused(&self, now: Timestamp) -> bool {
         let kept_ms = self.policy.as_ref().map_or(0, |_| STATED_KEPT_MS);
         self.jobs.is_empty()
             && self.dead == 0
             && !self.has_controls()
+            && self.full_at_ns <= nanos(now)
             && self.active_at.plus_ms(kept_ms) < now
     }
 }

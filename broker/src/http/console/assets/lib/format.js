@@ -73,8 +73,10 @@ export function exactSize(bytes) {
 /**
  * Formats a rate in the shortest unit in which it is whole.
  * @param {number} perHour
+ * @param {unknown} perDay The exact rate, if it is not a whole number per hour.
  */
-export function rateText(perHour) {
+export function rateText(perHour, perDay) {
+  if (perDay) return `${Number(perDay)}/d`;
   const [unit, times] = Object.entries(PER_HOUR).find(([, factor]) => perHour % factor === 0) ?? ["h", 1];
   return `${perHour / times}/${unit}`;
 }

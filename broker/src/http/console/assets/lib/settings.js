@@ -87,7 +87,7 @@ function textOf(setting, stored) {
     case "size":
       return exactSize(value);
     case "rate":
-      return rateText(value);
+      return rateText(value, stored[group][field.replace(/hour$/, "day")]);
     case "choice":
       return typeof value === "boolean" ? words[Number(value)][0] : value.replaceAll("_", "-");
     default:

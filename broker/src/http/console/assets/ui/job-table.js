@@ -75,5 +75,5 @@ function stop(job) {
 }
 
 /** @param {Job} job */
-const rateOf = ({ rate_per_s: perSecond, rate_per_hour: perHour }) =>
-  perSecond ? `${count(perSecond)} a second` : perHour && rateText(Number(perHour));
+const rateOf = ({ rate_per_s: perSecond, rate_per_hour: perHour, rate_per_day: perDay }) =>
+  perSecond ? `${count(perSecond)} a second` : perHour && rateText(Number(perHour), perDay);

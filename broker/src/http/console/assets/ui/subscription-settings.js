@@ -21,13 +21,14 @@ export function settingFacts(sub, rules, { isByTask }) {
     rules.breaker_codes?.length && `at code ${rules.breaker_codes.join(", ")}`,
   ];
   const cap = config.max_attempts < ATTEMPTS_UNLIMITED ? `, and at most ${count(config.max_attempts)}` : "";
-  const isFair = rules.fair || rules.max_in_flight_per_key || (rules.rate_per_key_per_hour && !rules.order_by_key);
+  const keyRate = rules.rate_per_key_per_hour;
+  const isFair = rules.fair || rules.max_in_flight_per_key || (keyRate && !rules.order_by_key);
   return facts([
     ...pushFacts(sub, rules),
     ["Order", rules.order_by_key && `by key; a dead letter ${rules.block_key_on_dead ? "blocks" : "frees"} its key`],
     ["Fair sharing", isFair ? "by key" : null],
     ["Max in flight per key", rules.max_in_flight_per_key ? count(rules.max_in_flight_per_key) : null],
-    ["Rate limit per key", rules.rate_per_key_per_hour ? rateText(rules.rate_per_key_per_hour) : null],
+    ["Rate limit per key", keyRate ? rateText(keyRate, rules.rate_per_key_per_day) : null],
     ["Priorities", rules.priorities && "highest first"],
     ["Filter", rules.filter?.map((condition) => h("div", {}, h("code", {}, condition)))],
     ["Filtered since start", rules.filter && count(lanes?.filtered ?? 0)],
@@ -35,7 +36,7 @@ export function settingFacts(sub, rules, { isByTask }) {
     ["Max attempts", isByTask ? `set by each task${cap}` : count(config.max_attempts)],
     ["Max deliveries", count(config.max_deliveries)],
     ["Max age", config.max_age_ms === null ? none() : exactDuration(config.max_age_ms)],
-    ["Rate limit", rules.rate_per_hour ? rateText(rules.rate_per_hour) : none()],
+    ["Rate limit", rules.rate_per_hour ? rateText(rules.rate_per_hour, rules.rate_per_day) : none()],
     [
       "Circuit breaker",
       breaker ? `opens ${triggers.filter(Boolean).join(" or ")}` : isByTask ? "set by each task" : none(),

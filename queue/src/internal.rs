@@ -58,7 +58,9 @@ pub use crate::state::dead_letter::DeadLetter;
 pub use crate::state::subscription::flow::{BREAKER_MS_DEFAULT, PROBE_MS_DEFAULT};
 pub use crate::state::subscription::sqs_queue::{Labels, MoveState, MoveView, UNENFORCED_PREFIX};
 pub use crate::state::subscription::takers::{Requester, TakePart, Taker, WorkerTake};
-pub use crate::state::subscription::tasks::{Registration, Statement, TaskChoice};
+pub use crate::state::subscription::tasks::{
+    DeclarationState, Registration, Statement, TaskChoice,
+};
 pub use crate::state::token::Token;
 pub use crate::state::topic::usage::Usage;
 pub use crate::state::volatile::counters::{

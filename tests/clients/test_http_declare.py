@@ -217,18 +217,20 @@ def test_a_change_that_would_drop_messages_or_is_impossible_only_warns(api):
     api.publish("a", "b", "c")
     api.ok("POST", "/v1/clock/advance", {"by": "1h"})
     program = Program(api, max_age="1m", order="key", max_attempts=3, topic={"ttl": "1m", "description": "x"})
-    refused = dict.fromkeys(["max_age", "order", "ttl"], "refused")
-    assert program.start() == refused | {"max_attempts": "changed", "description": "changed"}
+    assert program.start() == dict.fromkeys(["max_age", "order", "ttl", "max_attempts", "description"], "refused")
+    assert {one["setting"] for one in program.notices if one["command"]} == {"max_age", "order", "ttl"}
     assert program.declare() == {}
     assert {row["name"] for row in api.ok("GET", BILLING)["declared"] if row["state"] == "refused"} == {
         "max_age",
+        "max_attempts",
         "order",
     }
     messages = api.take(count=10)
     assert len(messages) == 3
     for message in messages:
         api.settle(message, "ack")
-    assert program.start() == {"max_age": "changed", "ttl": "changed", "order": "refused"}
+    del program.body["subscriptions"][0]["order"]
+    assert program.start() == dict.fromkeys(["max_age", "ttl", "max_attempts", "description"], "changed")
 
 
 def test_a_token_without_the_right_changes_nothing_and_is_told(secured):

@@ -9,7 +9,7 @@ use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_broker::internal::command::{
     CreateTopic, Declare, Mutation, ShowSubscription, UpdateSubscription,
 };
-use millpond_broker::internal::{DeclaredName, observe_declared, settle_with_report};
+use millpond_broker::internal::{DeclaredName, DeclaredPart, observe_declared, settle_with_report};
 use millpond_broker::shard::io::{Input, Output};
 use millpond_broker::shard::operation::{Done, Operation, TakeOptions};
 use millpond_protocol::call::{CreateSchedule, Explanation, MessageOutcome, ScheduleSettings};
@@ -153,19 +153,19 @@ fn fill_with_declarations(driver: &mut Driver, topic: &str) {
             let rules = SubscriptionRules::new();
             let change = SubscriptionChange::of_update(&patch, rules);
             let at = target(topic);
-            Box::new(Mutation::UpdateSubscription(UpdateSubscription {
-                at,
-                change,
-            }))
+            Mutation::UpdateSubscription(UpdateSubscription { at, change })
         });
         let now = driver.shard.now();
         let seen = observe_declared(driver.shard.engine(), &name, now).expect("it exists");
-        driver.run(Declare {
+        let part = DeclaredPart {
             name,
             seen,
             declared,
             update,
-        });
+            worker: None,
+        };
+        let (topic, parts) = (topic.to_owned(), vec![part]);
+        driver.run(Declare { topic, parts });
     }
 }
 
@@ -277,8 +277,15 @@ fn fill_with_rates(driver: &mut Driver, topic: &str) {
     subscribe(driver, topic, per_hour(3_600));
     append(driver, topic, &["a"; 4].map(keyed));
     assert_eq!(drain(driver, topic), [0]);
+    // From level 4 on, a key must have earned its token before the rate is lowered.
+    let earns_first = driver.shard.engine().has_level(Level::Tasks);
+    if earns_first {
+        driver.advance(1_000_000);
+    }
     driver.run(set_rules(topic, per_hour(1)));
-    driver.advance(1_000_000);
+    if !earns_first {
+        driver.advance(1_000_000);
+    }
     append(driver, topic, &[keyed("b")]);
     assert_eq!(drain(driver, topic), [1, 4]);
 }

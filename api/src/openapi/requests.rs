@@ -7,9 +7,9 @@ use serde_json::{Map, Value, json};
 use crate::grammar::kind::Kind as Basic;
 pub(super) use crate::grammar::schema::nullable;
 use crate::grammar::schema::{choice, number, with};
-use crate::json::request::declare::Declarations;
+use crate::json::request::declare::{Declarations, DeclaringWorker};
 use crate::json::request::kinds::*;
-use crate::json::request::registration::{BreakerCodes, StatedTask, StatedTasks};
+use crate::json::request::registration::{BreakerCodes, RegisterWorker, StatedTask, StatedTasks};
 use crate::json::request::reports::{JsonText, ProgressField, ResultFields, StackField};
 use crate::json::request::tasks::MissingHandler;
 use crate::json::request::worker::{Settlements, SubscriptionName};
@@ -105,6 +105,13 @@ impl Property for StatedTasks {
         let items = reference::<StatedTask>(object.generator);
         let list = json!({"type": "array", "items": items, "maxItems": BATCH_MAX});
         object.add(name, about, list);
+    }
+}
+
+impl Property for DeclaringWorker {
+    fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
+        let schema = reference::<RegisterWorker>(object.generator);
+        object.add(name, about, schema);
     }
 }
 

@@ -3,7 +3,9 @@
 use millpond_protocol::call::{LaneCounts, LogSpace, TokenLimits};
 use millpond_protocol::control::StatusView;
 use millpond_protocol::{SubscriptionId, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{Queue, Registration, SortStep, StatsSlice};
+use millpond_queue::internal::{
+    DeclarationState, DeclaredObject, Queue, Registration, SortStep, StatsSlice,
+};
 use millpond_wal::LogIndex;
 use millpond_wal::storage::Storage;
 
@@ -36,6 +38,12 @@ pub trait ShardView {
         worker: &Registration,
         queue: WorkerQueue,
     ) -> Result<Option<Standing>, WireError>;
+    fn note_declaration(
+        &mut self,
+        object: &DeclaredObject,
+        worker: &str,
+        state: DeclarationState,
+    ) -> bool;
 }
 
 impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
@@ -97,5 +105,14 @@ impl<S: Storage, C: Clock> ShardView for Shard<S, C> {
         queue: WorkerQueue,
     ) -> Result<Option<Standing>, WireError> {
         Shard::note_worker(self, worker, queue)
+    }
+
+    fn note_declaration(
+        &mut self,
+        object: &DeclaredObject,
+        worker: &str,
+        state: DeclarationState,
+    ) -> bool {
+        Shard::note_declaration(self, object, worker, state)
     }
 }

@@ -1,44 +1,48 @@
 //! Makes settings and schedules follow the code of the applications that declare them.
 //!
-//! Each object takes the same steps:
+//! A topic, its subscriptions and the policies of their tasks take the same steps together, as a `unit`:
 //!
-//! 1. The shard reads its settings and what was declared before.
+//! 1. The shard reads their settings and what was declared before.
 //! 2. `merge` decides which settings change. Usually none does, and nothing is logged.
-//! 3. The changes are previewed as the caller's own update, which leaves out those that are forbidden, invalid or
-//!    would drop messages.
-//! 4. The shard logs the update together with the new declaration, unless the object has changed since step 1. Then
+//! 3. The changes are previewed as the caller's own updates. One that is forbidden, invalid or would drop messages keeps
+//!    the others from being made.
+//! 4. The shard logs the updates and the new declarations in one entry, unless an object has changed since step 1. Then
 //!    the steps begin again.
 //!
-//! A problem with one object is a notice and never an error, because it must not stop a worker.
+//! A problem with one unit is a notice and never an error, because it must not stop a worker.
 
 mod contests;
 mod merge;
+mod notices;
+mod unit;
 mod wish;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use millpond_api::internal::{DeclarationResult, Notice, NoticeKind};
-use millpond_protocol::call::{CreateSchedule, Impact};
-use millpond_protocol::{ErrorClass, ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::DeclaredRecord;
+use millpond_protocol::call::CreateSchedule;
+use millpond_protocol::{ErrorClass, ErrorCode, WireError};
+use millpond_queue::internal::{Level, Registration};
 
 pub(super) use self::contests::Contests;
-use self::contests::{QUIET_MS, REPEAT_MS};
-use self::merge::{Declarer, Merge, merge};
+use self::contests::REPEAT_MS;
+use self::merge::Declarer;
+use self::notices::notice;
 pub(crate) use self::wish::{Stated, Wish};
-use super::admin::command::{Command, Declare, Kind, Mutation, Ping};
+use super::admin::command::Ping;
 use super::ask::stopped;
 use super::auth::{Action, Caller};
+use super::registration::WorkerQueue;
 use super::{Context, admin};
 pub(crate) use crate::shard::admin::declared::Name;
-use crate::shard::admin::declared::values::{self, MESSAGE, PAUSED, RUNNING, TIMING, Values};
-use crate::shard::admin::declared::{Observed, observe};
+use crate::shard::admin::declared::observe;
+use crate::shard::admin::declared::values::TIMING;
 
-/// The number of objects of one request that are in progress at once. Their records share a commit.
+/// The number of units of one request that are in progress at once. Their records share a commit.
 const CONCURRENT_MAX: usize = 64;
-/// The number of tries for an object that other requests keep changing, and the wait between them.
+/// The number of tries for a unit that other requests keep changing, and the wait between them.
 const TRIES_MAX: usize = 5;
 const RETRY_WAIT: Duration = Duration::from_millis(20);
 /// The number of schedules that one response reports as left over.
@@ -46,22 +50,46 @@ const LEFTOVERS_MAX: usize = 100;
 /// The contest about whether any program still has a schedule. It leads only to a notice, so it needs no `admin`.
 const EXISTENCE: &str = "existence";
 
+/// The objects of a declaration, each with its settings or the reason why they are invalid.
+type Wishes = Vec<(Name, Result<Wish, WireError>)>;
+
+/// A worker that registers with its declaration, and its queues of tasks.
+pub(crate) struct DeclaringWorker {
+    pub registration: Registration,
+    pub queues: Vec<(Name, Result<WorkerQueue, WireError>)>,
+}
+
 /// One application's declaration in progress.
 struct Run<'a> {
     context: &'a Context,
     caller: &'a Caller,
     declarer: Declarer,
+    /// For each of the worker's queues of tasks, its ID there, or why its tasks are refused.
+    registrations: HashMap<Name, Result<String, WireError>>,
 }
 
-/// Merges an application's declaration. `wishes` has the error of each object whose settings are invalid. Cancel-safe.
+/// Merges an application's declaration. Cancel-safe.
 pub(crate) async fn run(
     context: &Context,
     caller: &Caller,
-    wishes: Vec<(Name, Result<Wish, WireError>)>,
+    mut wishes: Wishes,
+    worker: Option<DeclaringWorker>,
     is_repeat: bool,
 ) -> Result<DeclarationResult, WireError> {
     // A member that has lost its leadership must not judge by its own state.
     admin::run(context, caller, Ping {}).await?;
+    let has_level = context
+        .shard
+        .inspect(|shard| shard.engine().has_level(Level::Tasks));
+    let has_level = has_level.await.map_err(|_| stopped())?;
+    if !has_level {
+        // A rate that the broker has rounded would look like an operator's.
+        let round = |(name, wish): (Name, Result<Wish, _>)| {
+            let wish = wish.and_then(|wish| wish.with_hourly_rates(&name));
+            (name, wish)
+        };
+        wishes = wishes.into_iter().map(round).collect();
+    }
     let subscriptions = wishes.iter().filter_map(|(name, _)| match name {
         Name::Subscription { topic, name } if caller.sees(Some(topic)) => {
             Some(format!("{topic}/{name}"))
@@ -72,104 +100,163 @@ pub(crate) async fn run(
         subscriptions: subscriptions.collect(),
         is_repeat,
     };
+    let registrations = match worker.filter(|_| has_level) {
+        Some(worker) => register(context, caller, worker).await?,
+        None => HashMap::new(),
+    };
     let run = Run {
         context,
         caller,
         declarer,
+        registrations,
     };
-    let mut result = DeclarationResult {
-        notices: Vec::new(),
-        complete: true,
+    let (mut notices, complete) = run.declare_all(&wishes).await;
+    notices.extend(
+        run.leftovers(wishes.into_iter().map(|(name, _)| name))
+            .await?,
+    );
+    Ok(DeclarationResult {
+        notices,
+        complete,
         repeat_ms: REPEAT_MS,
-    };
-    for some in wishes.chunks(CONCURRENT_MAX) {
-        let mut running = Vec::new();
-        for (name, wish) in some {
-            running.push(run.declare(name, wish));
-        }
-        for ((name, wish), outcome) in some.iter().zip(join_all(running).await) {
-            match outcome {
-                Ok(notices) => result.notices.extend(notices),
-                Err(error) => {
-                    result.complete &= !may_pass(&error);
-                    let text = format!("the declared settings are not applied: {}", error.message);
-                    let kind = match wish {
-                        Ok(_) => NoticeKind::Refused,
-                        Err(_) => NoticeKind::Invalid,
-                    };
-                    result.notices.push(notice(kind, name, None, &text));
-                }
+    })
+}
+
+/// Registers a worker, whose policies do not count yet. It leaves out the queues that it cannot consume.
+async fn register(
+    context: &Context,
+    caller: &Caller,
+    DeclaringWorker {
+        registration,
+        mut queues,
+    }: DeclaringWorker,
+) -> Result<HashMap<Name, Result<String, WireError>>, WireError> {
+    queues.retain(|(name, _)| {
+        caller
+            .authorize(Action::Consume, Some(name.topic()))
+            .is_ok()
+    });
+    let noted = context.shard.inspect(move |shard| {
+        let mut all = HashMap::new();
+        for (name, queue) in queues {
+            match queue.and_then(|queue| shard.note_worker(&registration, queue)) {
+                Ok(None) => {}
+                Err(error)
+                    if matches!(
+                        error.code,
+                        ErrorCode::UnknownTopic | ErrorCode::UnknownSubscription
+                    ) => {}
+                result => _ = all.insert(name, result.map(|_| registration.id.clone())),
             }
         }
-    }
-    let names = wishes.into_iter().map(|(name, _)| name);
-    result.notices.extend(run.leftovers(names).await?);
-    Ok(result)
+        all
+    });
+    noted.await.map_err(|_| stopped())
 }
 
 impl Run<'_> {
-    async fn declare(
+    /// Returns the notices in the order of their objects, and false if a unit has failed for a reason that may pass.
+    async fn declare_all(&self, wishes: &Wishes) -> (Vec<Notice>, bool) {
+        let mut notices = HashMap::<&Name, Vec<Notice>>::new();
+        let mut units = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
+        let failure = |kind, name: &Name, error: &WireError| {
+            let text = format!("the declared settings are not applied: {}", error.message);
+            notice(kind, name, None, &text)
+        };
+        for (name, wish) in wishes {
+            let own = notices.entry(name).or_default();
+            let schedule = matches!(name, Name::Schedule { .. }).then(|| name.to_string());
+            let (objects, obstacles) = units.entry((name.topic(), schedule)).or_default();
+            match wish.as_ref().map(|wish| (wish, self.check_rights(name))) {
+                Ok((wish, Ok(()))) => {
+                    own.extend(doubts(name, wish));
+                    objects.push((name, wish));
+                }
+                Ok((wish, Err(_))) if wish.stated.is_empty() => {}
+                Ok((_, Err(error))) => own.push(failure(NoticeKind::Refused, name, &error)),
+                Err(error) => {
+                    own.push(failure(NoticeKind::Invalid, name, error));
+                    obstacles.push((name, format!("the settings of the {name}")));
+                }
+            }
+            if let Some(Err(error)) = self.registrations.get(name) {
+                obstacles.push((name, format!("the tasks of the {name} ({})", error.message)));
+            }
+        }
+        let (units, mut is_complete) = (Vec::from_iter(units.into_values()), true);
+        for some in units.chunks(CONCURRENT_MAX) {
+            let mut running = Vec::new();
+            for (objects, obstacles) in some {
+                running.push(self.declare(objects, obstacles));
+            }
+            for ((objects, _), outcome) in some.iter().zip(join_all(running).await) {
+                let found = outcome.unwrap_or_else(|error| {
+                    is_complete &= !may_pass(&error);
+                    let names = objects.iter().map(|(name, _)| *name);
+                    names
+                        .map(|name| (name, failure(NoticeKind::Refused, name, &error)))
+                        .collect()
+                });
+                for (name, notice) in found {
+                    notices.entry(name).or_default().push(notice);
+                }
+            }
+        }
+        let ordered = wishes.iter().filter_map(|(name, _)| notices.remove(name));
+        (ordered.flatten().collect(), is_complete)
+    }
+
+    fn check_rights(&self, name: &Name) -> Result<(), WireError> {
+        self.caller.authorize_seeing(name.topic())?;
+        match name {
+            Name::Schedule { .. } => self.caller.authorize(Action::Read, Some(name.topic())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the ID under which the declaring worker is registered with this queue of tasks.
+    fn worker_of(&self, name: &Name) -> Option<String> {
+        self.registrations.get(name)?.as_ref().ok().cloned()
+    }
+
+    /// Declares one unit. A missing topic or subscription is skipped, because it gets these settings at its creation.
+    async fn declare<'a>(
         &self,
-        name: &Name,
-        wish: &Result<Wish, WireError>,
-    ) -> Result<Vec<Notice>, WireError> {
-        let wish = wish.as_ref().map_err(Clone::clone)?;
-        let seeing = self.caller.authorize_seeing(name.topic());
-        if seeing.is_err() {
-            return if wish.stated.is_empty() {
-                Ok(Vec::new())
-            } else {
-                seeing.map(|()| Vec::new())
-            };
-        }
-        if matches!(name, Name::Schedule { .. }) {
-            self.caller.authorize(Action::Read, Some(name.topic()))?;
-        }
-        let mut notices = Vec::from_iter(wish.doubts().iter().map(|(setting, text)| {
-            let text = format!("{setting}: {text}");
-            notice(
-                NoticeKind::Ambiguous,
-                name,
-                Some(&setting.to_string()),
-                &text,
-            )
-        }));
+        objects: &[(&'a Name, &'a Wish)],
+        obstacles: &[unit::Obstacle<'a>],
+    ) -> Result<Vec<(&'a Name, Notice)>, WireError> {
+        let mut notices = Vec::new();
         for _ in 0..TRIES_MAX {
-            let owned = name.clone();
+            let names = Vec::from_iter(objects.iter().map(|(name, _)| (*name).clone()));
             let found = self.context.shard.inspect(move |shard| {
                 let now = shard.now();
-                (observe(shard.engine(), &owned, now), now)
+                let seen = names.iter().map(|name| observe(shard.engine(), name, now));
+                (Vec::from_iter(seen), now)
             });
-            let result = match (found.await.map_err(|_| stopped())?, name, &wish.given) {
-                ((Some(seen), now), ..) => self.follow(name, wish, seen, now).await,
-                (
-                    _,
-                    Name::Schedule {
-                        topic,
-                        name: schedule,
-                    },
-                    Stated::Schedule(settings),
-                ) if settings.paused != Some(true) => {
-                    let (topic, settings) = (topic.clone(), (**settings).clone());
-                    let create = CreateSchedule {
-                        name: schedule.clone(),
-                        topic,
-                        settings,
-                    };
-                    match self.create_schedule(create).await {
-                        Ok(true) => {
-                            notices.push(notice(NoticeKind::Changed, name, None, "created"));
-                            continue;
-                        }
-                        Ok(false) => {
-                            let text = "it is missing, and returns when a worker starts; to stop it, pause it or switch it off in the code";
-                            Ok(vec![notice(NoticeKind::Overridden, name, None, text)])
-                        }
-                        Err(error) => Err(error),
+            let (seen, now) = found.await.map_err(|_| stopped())?;
+            let mut existing = Vec::new();
+            for (&(name, wish), seen) in objects.iter().zip(seen) {
+                existing.extend(seen.map(|seen| (name, wish, seen)));
+            }
+            let missing = objects.first().filter(|_| existing.is_empty());
+            let result = match missing
+                .and_then(|&(name, wish)| Some((name, wish.new_schedule(name)?)))
+            {
+                None => self.follow(existing, obstacles, now).await,
+                Some((name, create)) => match self.create_schedule(create).await {
+                    Ok(true) => {
+                        notices.push((name, notice(NoticeKind::Changed, name, None, "created")));
+                        continue;
                     }
-                }
-                // It is created with these settings when it is needed, which a schedule that is off is not.
-                _ => Ok(Vec::new()),
+                    Ok(false) => {
+                        let text = "it is missing, and returns when a worker starts; to stop it, pause it or switch it off in the code";
+                        Ok(vec![(
+                            name,
+                            notice(NoticeKind::Overridden, name, None, text),
+                        )])
+                    }
+                    Err(error) => Err(error),
+                },
             };
             match result {
                 Err(error) if error.code == ErrorCode::Busy => tokio::time::sleep(RETRY_WAIT).await,
@@ -207,170 +294,6 @@ impl Run<'_> {
                 Err(WireError::new(ErrorCode::Busy, error.message))
             }
             result => result.map(|_| true),
-        }
-    }
-
-    /// Merges the declaration of an object that exists, and logs the result.
-    async fn follow(
-        &self,
-        name: &Name,
-        wish: &Wish,
-        seen: Observed,
-        now: Timestamp,
-    ) -> Result<Vec<Notice>, WireError> {
-        let current = seen.current.values(|setting| {
-            wish.stated.contains_key(setting) || seen.declared.settings.contains_key(setting)
-        });
-        // Without this check, each repeat by such a token would be a denial in the audit log.
-        let mut allowed = self.caller.authorize(Action::Admin, Some(name.topic()));
-        let Merge {
-            mut declared,
-            changes,
-            waiting,
-            overridden,
-        } = merge(
-            name,
-            wish,
-            &self.declarer,
-            (&seen, &current),
-            allowed.is_ok().then_some(&self.context.contests),
-            now,
-        );
-        if allowed.is_ok() && (declared != seen.declared || !changes.is_empty()) {
-            let record = DeclaredRecord {
-                object: seen.object.clone(),
-                declared: declared.clone(),
-            };
-            let checked = self
-                .context
-                .shard
-                .inspect(move |shard| shard.engine().check_declared(&record));
-            allowed = checked.await.map_err(|_| stopped())?;
-        }
-        let mut refused = Values::new();
-        let mut accepted = Values::new();
-        match &allowed {
-            Err(error) => refused.extend(
-                changes
-                    .keys()
-                    .map(|name| (name.clone(), error.message.clone())),
-            ),
-            Ok(()) if self.objection(name, wish, &seen, &changes).await?.is_none() => {
-                accepted.clone_from(&changes)
-            }
-            // Find the changes that are at fault, so that they do not hold up the others.
-            Ok(()) => {
-                for (setting, value) in &changes {
-                    accepted.insert(setting.clone(), value.clone());
-                    if let Some(reason) = self.objection(name, wish, &seen, &accepted).await? {
-                        accepted.remove(setting);
-                        refused.insert(setting.clone(), reason);
-                    }
-                }
-            }
-        }
-        for (setting, value) in &accepted {
-            declared
-                .settings
-                .entry(setting.clone())
-                .and_modify(|it| it.expected.clone_from(value));
-        }
-        if allowed.is_ok() && (declared != seen.declared || !accepted.is_empty()) {
-            let update = wish.update(name, &seen.current, &accepted)?.map(Box::new);
-            let name = name.clone();
-            let declare = Declare {
-                name,
-                seen,
-                declared,
-                update,
-            };
-            admin::run(self.context, self.caller, declare).await?;
-        }
-
-        let about = |kind, setting: &String, text: &str| {
-            let state = match (setting.as_str(), kind) {
-                (MESSAGE, NoticeKind::Changed) => "the message now follows the code".to_owned(),
-                (MESSAGE, _) => "the message differs from the code's".to_owned(),
-                _ => {
-                    let (has, wants) = (
-                        values::shown(&current[setting]),
-                        values::shown(&wish.value(setting)),
-                    );
-                    match kind {
-                        NoticeKind::Changed => {
-                            format!("{setting} follows the code from {has} to {wants}")
-                        }
-                        _ => format!("{setting} is {has}, not {wants} as in the code"),
-                    }
-                }
-            };
-            notice(kind, name, Some(setting), &format!("{state}{text}"))
-        };
-        let mut notices = Vec::from_iter(accepted.iter().map(|(setting, value)| {
-            let text = match setting == "filter" && values::shown(value) != "none" {
-                true => "; new messages that do not match it are discarded",
-                false => "",
-            };
-            about(NoticeKind::Changed, setting, text)
-        }));
-        for setting in &waiting {
-            let text = format!(
-                "; this code may be outdated, so its value applies after {} s in which no program declares the other",
-                QUIET_MS / 1_000
-            );
-            notices.push(about(NoticeKind::Waiting, setting, &text));
-        }
-        for (setting, reason) in &refused {
-            let mut one = about(NoticeKind::Refused, setting, &format!(": {reason}"));
-            one.command = Some(command(name, setting, &wish.value(setting)));
-            notices.push(one);
-        }
-        for setting in &overridden {
-            let command = command(name, setting, &wish.value(setting));
-            let restart = if setting == MESSAGE {
-                " and restart a worker"
-            } else {
-                ""
-            };
-            let text = format!(
-                ", because it was set outside the code; to follow the code, run `{command}`{restart}"
-            );
-            let mut one = about(NoticeKind::Overridden, setting, &text);
-            one.command = Some(command);
-            notices.push(one);
-        }
-        Ok(notices)
-    }
-
-    /// Returns the reason why these changes must not be made, if there is one.
-    async fn objection(
-        &self,
-        name: &Name,
-        wish: &Wish,
-        seen: &Observed,
-        changes: &Values,
-    ) -> Result<Option<String>, WireError> {
-        let update = match wish.update(name, &seen.current, changes) {
-            // A schedule has no preview, and its changes drop nothing.
-            Ok(None | Some(Mutation::UpdateSchedule(_))) => return Ok(None),
-            Ok(Some(update)) => update,
-            Err(error) => return Ok(Some(error.message)),
-        };
-        let preview = Command {
-            kind: Kind::Mutation(update),
-            is_preview: true,
-        };
-        match Box::pin(admin::run_any(self.context, self.caller, preview)).await {
-            Ok(reply) => Ok(harm(&reply.effects.impact, changes).map(|harm| {
-                let arguments =
-                    Vec::from_iter(changes.values().map(|value| values::arguments(value)));
-                format!(
-                    "the change would {harm}; to make it, run `{}`",
-                    update_command(name, &arguments.join(" "))
-                )
-            })),
-            Err(error) if may_pass(&error) => Err(error),
-            Err(error) => Ok(Some(error.message)),
         }
     }
 
@@ -428,54 +351,17 @@ impl Run<'_> {
     }
 }
 
-/// Describes what an update would do to messages that exist. It has no count, so that a repeated warning is the same.
-fn harm(impact: &Impact, changes: &Values) -> Option<&'static str> {
-    // The preview of any update of a topic counts the finished messages that are about to be removed anyway.
-    let limits = ["retention", "ttl", "max_bytes", "max_messages", "on_limit"];
-    let may_remove = limits.iter().any(|name| changes.contains_key(*name));
-    if impact.dropped > 0 {
-        Some("drop unfinished messages")
-    } else if impact.dead_lettered > 0 {
-        Some("dead-letter unfinished messages")
-    } else if impact.expire_before_due > 0 {
-        Some("let waiting messages expire before they are due")
-    } else {
-        (may_remove && impact.removed > 0).then_some("remove messages that are kept for replay")
-    }
-}
-
-/// Returns the command that gives a setting this value.
-fn command(name: &Name, setting: &str, value: &str) -> String {
-    match name {
-        Name::Schedule { name, .. } if setting == MESSAGE => {
-            format!("millpond schedule delete {name}")
-        }
-        Name::Schedule { name, .. } if setting == PAUSED => {
-            let verb = if value == RUNNING { "resume" } else { "pause" };
-            format!("millpond schedule {verb} {name}")
-        }
-        _ => update_command(name, &values::arguments(value)),
-    }
-}
-
-fn update_command(name: &Name, arguments: &str) -> String {
-    match name {
-        Name::Topic(name) => format!("millpond topic update {name} {arguments}"),
-        Name::Subscription { topic, name } => {
-            format!("millpond subscription update {topic} {name} {arguments}")
-        }
-        Name::Schedule { name, .. } => format!("millpond schedule update {name} {arguments}"),
-    }
-}
-
-fn notice(kind: NoticeKind, name: &Name, setting: Option<&String>, text: &str) -> Notice {
-    Notice {
-        kind,
-        object: name.to_string(),
-        setting: setting.cloned(),
-        message: format!("{name}: {text}"),
-        command: None,
-    }
+fn doubts(name: &Name, wish: &Wish) -> Vec<Notice> {
+    let doubt = |(setting, text): &(&str, String)| {
+        let text = format!("{setting}: {text}");
+        notice(
+            NoticeKind::Ambiguous,
+            name,
+            Some(&setting.to_string()),
+            &text,
+        )
+    };
+    wish.doubts().iter().map(doubt).collect()
 }
 
 fn may_pass(error: &WireError) -> bool {

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use millpond_protocol::control::LeaseName;
 use millpond_protocol::{SubscriptionId, Timestamp, WireError};
-use millpond_queue::internal::{Registration, Statement, TaskChoice, TaskRecord};
+use millpond_queue::internal::{DeclarationState, Registration, Statement, TaskChoice, TaskRecord};
 use millpond_wal::storage::Storage;
 
 use super::Shard;
-use super::admin::subscriptions;
+use super::admin::{declared, subscriptions};
 use super::operation::Target;
 use super::respond::Origin;
 use crate::clock::Clock;
@@ -20,6 +20,8 @@ const MISSING_TASKS_MAX: usize = 100;
 pub struct WorkerQueue {
     pub target: Target,
     pub presence: Presence,
+    /// Whether the worker names itself in its declarations, which then decide whether its policies count.
+    pub declares: bool,
 }
 
 pub enum Presence {
@@ -55,12 +57,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     pub(crate) fn note_worker(
         &mut self,
         worker: &Registration,
-        WorkerQueue { target, presence }: WorkerQueue,
+        WorkerQueue {
+            target,
+            presence,
+            declares,
+        }: WorkerQueue,
     ) -> Result<Option<Standing>, WireError> {
         let (id, now) = (
             subscriptions::id(&self.queue, &target)?,
             self.timestamper.now(),
         );
+        let earlier = self.queue.declaration_state(id, &worker.id);
         match presence {
             Presence::Stated { slots, statement } => {
                 let worker = Registration {
@@ -77,6 +84,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 return Ok(None);
             }
         }
+        let state = match declares {
+            true => earlier.unwrap_or(DeclarationState::Refused),
+            false if declared::has_refused_settings(&self.queue, id, &target) => {
+                DeclarationState::Refused
+            }
+            false => DeclarationState::InForce,
+        };
+        self.queue.set_declaration_state(id, &worker.id, state);
         Ok(Some(Standing {
             target,
             policies: self.queue.stated_policies(id, now),

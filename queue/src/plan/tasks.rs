@@ -1,7 +1,8 @@
 //! Keeps the list of registered workers, and plans the records that store their policies and an operator's controls.
 //!
 //! During a deployment, workers state different policies for one task. That of the most recently started live worker
-//! counts, so both a deployment and a rollback take effect with their first worker.
+//! counts, so both a deployment and a rollback take effect with their first worker. But policies change only together with
+//! the settings of their queue, so a worker whose settings are not in force gives a policy only to a task that has none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::limits::{
 use crate::queue::Queue;
 use crate::record::{Record, TaskChange, TaskPolicy, TaskRate, TaskRecord};
 use crate::state::subscription::Subscription;
-use crate::state::subscription::tasks::{Registration, Statement, Worker};
+use crate::state::subscription::tasks::{DeclarationState, Registration, Statement, Worker};
 
 impl Queue {
     /// Adds a worker to a subscription, or replaces its tasks. The caller then logs [`Self::stated_policies`].
@@ -45,12 +46,14 @@ impl Queue {
                 .saturating_sub(registration.uptime_ms.saturating_mul(1_000)),
         );
         let started_at = earlier.map_or(start, |worker| worker.started_at);
+        let state = earlier.map_or(DeclarationState::InForce, |worker| worker.state);
         let new_tasks = shared.as_ref().map_or(statement.policies.len(), |_| 0);
         self.make_room_for_worker(earlier.is_none().into(), new_tasks, now)?;
         if let Some(sub) = self.subscriptions.get_mut(&id) {
             let workers = &mut sub.dispatch.workers;
             (workers.seen_at, workers.compared_at) = (now, Timestamp(0));
             let worker = Worker {
+                state,
                 statement: shared.unwrap_or_else(|| Arc::new(statement)),
                 registration,
                 started_at,
@@ -77,6 +80,70 @@ impl Queue {
             dispatch.taker_names.remove(&worker.registration.name);
             dispatch.workers.compared_at = Timestamp(0);
         }
+    }
+
+    /// Returns `None` if the subscription does not know the worker.
+    #[must_use]
+    pub fn declaration_state(&self, id: SubscriptionId, worker: &str) -> Option<DeclarationState> {
+        Some(
+            self.subscriptions
+                .get(&id)?
+                .dispatch
+                .workers
+                .all
+                .get(worker)?
+                .state,
+        )
+    }
+
+    /// Notes whether the settings that a worker has for its queue are in force, and so whether its policies count.
+    pub fn set_declaration_state(
+        &mut self,
+        id: SubscriptionId,
+        worker: &str,
+        state: DeclarationState,
+    ) {
+        if let Some(workers) = self
+            .subscriptions
+            .get_mut(&id)
+            .map(|it| &mut it.dispatch.workers)
+            && let Some(worker) = workers.all.get_mut(worker)
+            && std::mem::replace(&mut worker.state, state) != state
+        {
+            workers.compared_at = Timestamp(0);
+        }
+    }
+
+    /// Notes that a worker's settings replace those of the other workers, and returns the record of its policies. The
+    /// caller logs both in one entry.
+    pub fn deploy_policies(
+        &mut self,
+        id: SubscriptionId,
+        worker: &str,
+        now: Timestamp,
+    ) -> Option<TaskRecord> {
+        let workers = &mut self.subscriptions.get_mut(&id)?.dispatch.workers;
+        for (name, one) in &mut workers.all {
+            one.state = match name == worker {
+                true => DeclarationState::InForce,
+                false => one.state.max(DeclarationState::Waiting),
+            };
+        }
+        workers.compared_at = Timestamp(0);
+        self.stated_policies(id, now)
+    }
+
+    /// Returns whether one of a worker's tasks has another policy than the worker has stated.
+    #[must_use]
+    pub fn has_other_policies(&self, id: SubscriptionId, worker: &str) -> bool {
+        let sub = self.subscriptions.get(&id);
+        let found =
+            sub.and_then(|sub| Some((sub, &sub.dispatch.workers.all.get(worker)?.statement)));
+        found.is_some_and(|(sub, statement)| {
+            statement.policies.iter().any(|(name, policy)| {
+                stored_policy(sub, name).is_some_and(|it| *it != with_default(policy, statement))
+            })
+        })
     }
 
     /// Returns the record that brings the stored policies into line with those of the live workers, if they differ. Unless
@@ -193,22 +260,28 @@ impl Queue {
 }
 
 fn changed_policies(sub: &Subscription, now: Timestamp) -> Option<TaskChange> {
-    let (statements, tasks) = (sub.dispatch.workers.statements(now), sub.tasks());
-    let default_attempts = statements.first()?.0.default_attempts;
+    let (statements, tasks) = (sub.dispatch.workers.ranked(now), sub.tasks());
+    let (first, best_state) = *statements.first()?;
+    let is_any_in_force = best_state == DeclarationState::InForce;
+    let kept = tasks
+        .map(|it| it.stored())
+        .filter(|it| it.is_stated && !is_any_in_force);
+    let default_attempts = kept.map_or(first.default_attempts, |it| it.default_attempts);
     let mut wanted = BTreeMap::new();
-    for (statement, _) in &statements {
-        // A task keeps the default of a worker that has it, whatever newer workers state.
+    for (statement, state) in &statements {
+        // A program may wait for ever beside another that shares its queue. That must not freeze its own tasks.
+        let counts = is_any_in_force && *state != DeclarationState::Refused;
         for (name, policy) in &statement.policies {
-            wanted.entry(name).or_insert_with(|| TaskPolicy {
-                max_attempts: policy.max_attempts.or(statement.default_attempts),
-                ..policy.clone()
-            });
+            if counts || stored_policy(sub, name).is_none() {
+                wanted
+                    .entry(name)
+                    .or_insert_with(|| with_default(policy, statement));
+            }
         }
     }
-    let stored = |name| tasks?.row(tasks?.id(name)?).policy.as_ref();
     let changed = wanted
         .into_iter()
-        .filter(|(name, policy)| stored(name) != Some(policy));
+        .filter(|(name, policy)| stored_policy(sub, name) != Some(policy));
     let changed = changed.map(|(name, policy)| (name.clone(), policy));
     let policies = Vec::from_iter(changed.take(STATEMENT_TASKS_MAX));
     let head = tasks.map(|it| (it.stored().is_stated, it.stored().default_attempts));
@@ -216,6 +289,19 @@ fn changed_policies(sub: &Subscription, now: Timestamp) -> Option<TaskChange> {
         default_attempts,
         policies,
     })
+}
+
+fn stored_policy<'a>(sub: &'a Subscription, name: &str) -> Option<&'a TaskPolicy> {
+    let tasks = sub.tasks()?;
+    tasks.row(tasks.id(name)?).policy.as_ref()
+}
+
+/// Returns a policy as it is stored. A task keeps the default of a worker that has it, whatever newer workers state.
+fn with_default(policy: &TaskPolicy, statement: &Statement) -> TaskPolicy {
+    TaskPolicy {
+        max_attempts: policy.max_attempts.or(statement.default_attempts),
+        ..policy.clone()
+    }
 }
 
 fn check_statement(statement: &Statement) -> Result<(), WireError> {

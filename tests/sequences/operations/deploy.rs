@@ -1,4 +1,4 @@
-//! Deploys code that declares settings. They follow it, unless that would lose messages or override the user.
+//! Deploys code that declares settings. They follow it all together, unless that would lose messages or override the user.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -8,9 +8,24 @@ use crate::features::merge;
 use crate::user::User;
 
 pub async fn deploy(user: &mut User) -> Result<bool> {
+    let [ttl, max_age] = [(); 2].map(|()| user.dice.pick([json!(SHORT_LIFE_MS), Value::Null]));
+    if !declare(user, ttl, max_age).await? {
+        // The user takes the change back, because it would hold up the policies of later workers.
+        let ttl = user.book.topic["ttl_ms"].clone();
+        let max_age = user.account().settings["max_age_ms"].clone();
+        let is_applied = declare(user, ttl, max_age).await?;
+        ensure!(
+            is_applied,
+            "a declaration of the settings in force is refused"
+        );
+    }
+    Ok(true)
+}
+
+/// Returns whether the declaration has been applied.
+async fn declare(user: &mut User, ttl: Value, max_age: Value) -> Result<bool> {
     // With a new description, the broker has never seen the declaration.
     let description = user.new_name("version");
-    let [ttl, max_age] = [(); 2].map(|()| user.dice.pick([json!(SHORT_LIFE_MS), Value::Null]));
     let (topic, name) = (user.topic.rsplit('/').next(), &user.account().name);
     let body = json!({
         "topics": [{"topic": topic, "description": description, "ttl_ms": ttl}],
@@ -23,6 +38,11 @@ pub async fn deploy(user: &mut User) -> Result<bool> {
         let mut all = notices.iter();
         all.any(|it| it["setting"] == setting && it["kind"] == "changed")
     };
+    let is_applied = notices.iter().all(|it| it["kind"] != "refused");
+    ensure!(
+        is_applied || notices.iter().all(|it| it["kind"] != "changed"),
+        "a deployment is half applied: {told}"
+    );
     if has_changed("max_age") {
         merge(
             &mut user.account_mut().settings,
@@ -40,8 +60,8 @@ pub async fn deploy(user: &mut User) -> Result<bool> {
     ] {
         let shown: Value = user.api.get(&path).await?;
         ensure!(
-            shown["rules"]["description"] == description,
-            "a setting that only code has set does not follow it: {told}"
+            (shown["rules"]["description"] == description) == is_applied,
+            "a setting that only code has set does not follow the deployment: {told}"
         );
         let is_in_force = shown["config"][format!("{setting}_ms")] == wanted;
         let is_explained = notices
@@ -57,5 +77,5 @@ pub async fn deploy(user: &mut User) -> Result<bool> {
         effect.lost.is_empty() && effect.died.is_empty(),
         "a declaration loses messages: {told} for {effect:?}"
     );
-    Ok(true)
+    Ok(is_applied)
 }

@@ -13,8 +13,24 @@ request! {
         /// They also identify the application: programs that share a subscription are the same one.
         subscriptions: Vec<Value> = Declarations::Subscriptions;
         schedules: Vec<Value> = Declarations::Schedules;
+        /// The worker's registration. The policies of its tasks then change together with the settings of their queues.
+        worker: Option<Value> = DeclaringWorker;
         /// Set this after a `complete` response. A repeat neither creates a schedule nor retries a refused change.
         repeat: Option<bool> = Switch;
+    }
+}
+
+/// An optional registration, which stays unread.
+pub(crate) struct DeclaringWorker;
+
+impl Kind for DeclaringWorker {
+    type Value = Option<Value>;
+
+    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError> {
+        fields.read(name, |value| match value.is_object() {
+            true => Ok(value),
+            false => Err("must be an object".to_owned()),
+        })
     }
 }
 

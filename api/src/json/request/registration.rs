@@ -29,6 +29,8 @@ request! {
         uptime_ms: u64 = Or(AtLeast(0), 0);
         /// Removes its registration with these subscriptions.
         stopping: bool = Flag;
+        /// Its declarations have this registration as their `worker`, and decide when its policies replace stored ones.
+        declares: bool = Flag;
         subscriptions: Vec<Value> = Items(BATCH_MAX, PhantomData::<RegisteredQueue>);
     }
 

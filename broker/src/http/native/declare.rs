@@ -2,15 +2,18 @@
 
 use std::collections::HashSet;
 
-use millpond_api::internal::Declare;
+use millpond_api::internal::{Declare, RegisterWorker};
 use millpond_api::json::request::{Fields, Request, ScheduleSettings, Source};
 use millpond_protocol::WireError;
 use millpond_protocol::name::{self, NameError};
+use serde_json::Value;
 
+use super::registration::read_worker;
 use super::request::{ApiRequest, checked_name};
 use super::response::{Handled, ok};
 use crate::http::refusal::Refusal;
-use crate::service::declare::{self, Name, Stated, Wish};
+use crate::service::auth::Caller;
+use crate::service::declare::{self, DeclaringWorker, Name, Stated, Wish};
 
 /// Reads the name of one kind of object.
 type Namer = fn(&mut Fields) -> Result<Name, WireError>;
@@ -44,7 +47,24 @@ pub(super) async fn run(mut request: ApiRequest) -> Handled {
         }
     }
     let is_repeat = body.repeat == Some(true);
-    ok(&declare::run(&request.context, &request.caller, wishes, is_repeat).await?)
+    let (context, caller) = (&request.context, &request.caller);
+    let worker = body.worker.map(|it| worker(it, caller)).transpose()?;
+    ok(&Box::pin(declare::run(context, caller, wishes, worker, is_repeat)).await?)
+}
+
+fn worker(body: Value, caller: &Caller) -> Result<DeclaringWorker, WireError> {
+    let mut given = RegisterWorker::read_all(Fields::of(body, Source::Body)?)?;
+    (given.declares, given.stopping) = (true, false);
+    let names = Vec::from_iter(given.subscriptions.iter().map(|item| {
+        let [topic, name] =
+            ["topic", "subscription"].map(|it| item[it].as_str().unwrap_or_default().to_owned());
+        Name::Subscription { topic, name }
+    }));
+    let (registration, queues) = read_worker(given, caller);
+    Ok(DeclaringWorker {
+        registration,
+        queues: names.into_iter().zip(queues).collect(),
+    })
 }
 
 fn wish(name: &Name, mut fields: Fields) -> Result<Wish, WireError> {

@@ -12,6 +12,7 @@ use super::request::ApiRequest;
 use super::response::{Handled, ok};
 use super::{offload, worker};
 use crate::http::refusal::Refusal;
+use crate::service::auth::Caller;
 use crate::service::registration::{self, Advice, HEARTBEAT_MS, Presence, WorkerQueue};
 
 /// The defaults of a backoff of which a task states only one end.
@@ -21,25 +22,10 @@ const BACKOFF_MAX_MS: u64 = 600_000;
 pub(super) async fn register(mut request: ApiRequest) -> Handled {
     let bytes = request.body.len();
     let read = || {
-        let mut given: json::RegisterWorker = request.read()?;
-        let items = std::mem::take(&mut given.subscriptions).into_iter();
-        let queues = Vec::from_iter(
-            items
-                .enumerate()
-                .map(|item| read_queue(item, given.stopping)),
-        );
-        Ok::<_, Refusal>((given, queues))
+        let given: json::RegisterWorker = request.read()?;
+        Ok::<_, Refusal>(read_worker(given, &request.caller))
     };
-    let (given, queues) = offload::convert(bytes, read).await?;
-    let token = request.caller.token.clone();
-    let worker = Registration {
-        id: registration::scoped_id(&request.caller, &given.worker),
-        name: given.consumer.or(token).unwrap_or(given.worker),
-        version: given.version,
-        library: given.library,
-        uptime_ms: given.uptime_ms,
-        slots: None,
-    };
+    let (worker, queues) = offload::convert(bytes, read).await?;
     let results = registration::run(&request.context, &request.caller, worker, queues).await?;
     let result = |result: Result<Option<Advice>, WireError>| {
         let refusal = result.as_ref().err().cloned().map(Refusal::from);
@@ -59,7 +45,33 @@ pub(super) async fn register(mut request: ApiRequest) -> Handled {
     })
 }
 
-fn read_queue((index, item): (usize, Value), is_stopping: bool) -> Result<WorkerQueue, WireError> {
+/// Returns a worker, and its queues in the order of the request.
+pub(super) fn read_worker(
+    given: json::RegisterWorker,
+    caller: &Caller,
+) -> (Registration, Vec<Result<WorkerQueue, WireError>>) {
+    let items = given.subscriptions.into_iter().enumerate();
+    let queues = items.map(|item| read_queue(item, given.stopping, given.declares));
+    let queues = Vec::from_iter(queues);
+    let worker = Registration {
+        id: registration::scoped_id(caller, &given.worker),
+        name: given
+            .consumer
+            .or(caller.token.clone())
+            .unwrap_or(given.worker),
+        version: given.version,
+        library: given.library,
+        uptime_ms: given.uptime_ms,
+        slots: None,
+    };
+    (worker, queues)
+}
+
+fn read_queue(
+    (index, item): (usize, Value),
+    is_stopping: bool,
+    declares: bool,
+) -> Result<WorkerQueue, WireError> {
     let given = json::RegisteredQueue::read_all(Fields::of(item, Source::Item(index))?)?;
     let presence = match given.tasks {
         _ if is_stopping => Presence::Stopped,
@@ -73,7 +85,11 @@ fn read_queue((index, item): (usize, Value), is_stopping: bool) -> Result<Worker
         },
     };
     let target = worker::target(&given.name)?;
-    Ok(WorkerQueue { target, presence })
+    Ok(WorkerQueue {
+        target,
+        presence,
+        declares,
+    })
 }
 
 fn read_tasks(items: Vec<Value>) -> Result<BTreeMap<String, TaskPolicy>, WireError> {

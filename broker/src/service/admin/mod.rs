@@ -263,6 +263,15 @@ impl Started {
                 new.start = subscriptions::resolve_time(context, &new.at.topic, new.start).await?;
             }
         }
+        if let Kind::Mutation(Mutation::Declare(declare)) = &command.kind {
+            for part in &declare.parts {
+                if let Some(update) = &part.update {
+                    let mut properties = match_mutation!(update, it => it.properties());
+                    properties.detail.get_or_insert_default()["declared"] = true.into();
+                    self.authorize(context, caller, properties, false).await?;
+                }
+            }
+        }
         if command.is_preview && !has_preview {
             let text = "only a request that updates, removes or cancels something can be previewed; send this one directly";
             return Err(WireError::new(ErrorCode::Malformed, text).into());

@@ -10,6 +10,7 @@ use millpond_queue::internal::{Declared, DeclaredSetting};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Contests, Wish};
+use crate::shard::admin::declared::related::QUALIFIERS;
 use crate::shard::admin::declared::values::{PAUSED, RUNNING, Values};
 use crate::shard::admin::declared::{Name, Observed};
 
@@ -34,6 +35,8 @@ pub struct Merge {
     /// The settings for which another program's declaration counts.
     pub waiting: Vec<String>,
     pub overridden: Vec<String>,
+    /// The settings that do not change because they belong with an overridden one, each with the name of that.
+    pub dependent: Values,
 }
 
 impl Declarer {
@@ -60,11 +63,12 @@ impl Declarer {
 
 /// Merges a declaration with an object's settings. `current` needs only those that are declared, now or before.
 ///
+/// `is_deployment` says that the declaration of another object has shown the code to be new.
 /// `contests` is `None` if the caller's token may change nothing. Such a caller must not delay or speed up a rollback.
 pub fn merge(
     name: &Name,
     wish: &Wish,
-    declarer: &Declarer,
+    (declarer, is_deployment): (&Declarer, bool),
     (seen, current): (&Observed, &Values),
     contests: Option<&Contests>,
     now: Timestamp,
@@ -74,8 +78,13 @@ pub fn merge(
         changes: Values::new(),
         waiting: Vec::new(),
         overridden: Vec::new(),
+        dependent: Values::new(),
     };
-    let is_new_code = remember(&mut merge.declared.fingerprints, &wish.stated, declarer);
+    let is_new_code = remember(
+        &mut merge.declared.fingerprints,
+        fingerprint(wish, declarer),
+    ) || is_deployment;
+    let mut awaits_owner = false;
     let owners = declarer.owners_of(name);
     for (setting, current) in current {
         let (stated, wanted) = (wish.stated.get(setting), &wish.value(setting));
@@ -152,22 +161,64 @@ pub fn merge(
             wanted.clone_into(&mut after.expected);
         } else {
             after.expected.clone_from(current);
-            // Skip a repeat of a change that was refused before, because its preview may read a whole backlog.
-            if is_different || is_pause || !declarer.is_repeat {
-                merge.changes.insert(setting.clone(), wanted.to_owned());
-            }
+            merge.changes.insert(setting.clone(), wanted.to_owned());
+            // Its application has declared this value, and has been refused. Only that knows what else belongs with it.
+            awaits_owner |= matches!(name, Name::Topic(_))
+                && !is_different
+                && !is_owner
+                && !seen.ownerless.contains(setting);
         }
         merge.declared.settings.insert(setting.clone(), after);
     }
+    if awaits_owner {
+        merge.changes.clear();
+    }
+    merge.hold_dependent_changes();
     merge
 }
 
-/// Adds the fingerprint of a declaration, and returns whether it is new.
-fn remember(fingerprints: &mut Vec<u64>, stated: &Values, declarer: &Declarer) -> bool {
-    let mut text = String::from_iter(stated.values().map(String::as_str));
+impl Merge {
+    /// Takes back the changes that would be wrong without a setting that waits or is overridden.
+    fn hold_dependent_changes(&mut self) {
+        if !self.waiting.is_empty() {
+            self.waiting
+                .extend(std::mem::take(&mut self.changes).into_keys());
+        }
+        for (qualifier, qualified) in QUALIFIERS {
+            let overridden = self
+                .overridden
+                .iter()
+                .find(|it| qualified.contains(&it.as_str()));
+            let Some(overridden) = overridden.filter(|_| self.changes.contains_key(*qualifier))
+            else {
+                continue;
+            };
+            for setting in qualified.iter().chain([qualifier]) {
+                if let Some((setting, _)) = self.changes.remove_entry(*setting) {
+                    self.dependent.insert(setting, overridden.clone());
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether an object has not had this declaration lately.
+pub fn is_new_code(seen: &Observed, wish: &Wish, declarer: &Declarer) -> bool {
+    !seen
+        .declared
+        .fingerprints
+        .contains(&fingerprint(wish, declarer))
+}
+
+fn fingerprint(wish: &Wish, declarer: &Declarer) -> u64 {
+    let mut text = String::from_iter(wish.stated.values().map(String::as_str));
     // Senders have their own fingerprints. Otherwise deploying a web process first would make its workers' code look old.
     text.extend((!declarer.is_worker()).then_some("sender"));
-    let fingerprint = xxh3_64(text.as_bytes());
+    xxh3_64(text.as_bytes())
+}
+
+/// Adds the fingerprint of a declaration, and returns whether it is new.
+fn remember(fingerprints: &mut Vec<u64>, fingerprint: u64) -> bool {
     let is_new = !fingerprints.contains(&fingerprint);
     if is_new {
         fingerprints.drain(..fingerprints.len().saturating_sub(FINGERPRINTS_MAX - 1));

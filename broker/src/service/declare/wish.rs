@@ -1,10 +1,10 @@
 //! The settings that code wants for one object, and the updates that set some of them.
 
-use millpond_api::internal::doubts;
+use millpond_api::internal::{doubts, round_rates};
 use millpond_api::settings::{
     Change, Settings, Spelling, SubscriptionChange, TopicChange, TopicSettings, resolve,
 };
-use millpond_protocol::call::{ScheduleName, ScheduleSettings, UpdateSchedule};
+use millpond_protocol::call::{CreateSchedule, ScheduleName, ScheduleSettings, UpdateSchedule};
 use millpond_protocol::{ErrorCode, WireError};
 use millpond_queue::internal::check_schedule;
 
@@ -24,7 +24,7 @@ pub enum Stated {
 }
 
 pub struct Wish {
-    pub(super) given: Stated,
+    given: Stated,
     /// The settings that the code states, and those that they move.
     pub(super) stated: Values,
     /// The settings of an object that a library creates.
@@ -78,6 +78,27 @@ impl Wish {
             stated,
             whole,
             defaults,
+        })
+    }
+
+    /// Returns the wish that a cluster below `Level::Tasks` can fulfil.
+    pub(super) fn with_hourly_rates(mut self, name: &Name) -> Result<Self, WireError> {
+        if let Stated::Subscription(change) = &mut self.given {
+            round_rates(change);
+        }
+        Self::new(name, self.given)
+    }
+
+    /// Returns the command that creates a missing schedule. One that is switched off is not needed.
+    pub(super) fn new_schedule(&self, name: &Name) -> Option<CreateSchedule> {
+        let (Name::Schedule { topic, name }, Stated::Schedule(settings)) = (name, &self.given)
+        else {
+            return None;
+        };
+        (settings.paused != Some(true)).then(|| CreateSchedule {
+            name: name.clone(),
+            topic: topic.clone(),
+            settings: (**settings).clone(),
         })
     }
 

@@ -15,11 +15,9 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Offset, StartAt, SubscriptionConfig, TopicId};
-use millpond_queue::internal::{
-    Declared, MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord,
-};
+use millpond_queue::internal::{MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord};
 
-use super::declared::{Name, Observed};
+use super::declared::DeclaredPart;
 pub use crate::shard::operation::Target;
 
 /// Any command.
@@ -155,8 +153,8 @@ commands! { $
         RunSchedule -> ScheduleDetails, in AnyCall;
         DeleteSchedule -> ScheduleDeleted, in AnyCall;
 
-        /// Logs what code has declared for an object that is still as it was `seen`, together with the update that follows.
-        Declare { name: Name, seen: Observed, declared: Declared, update: Option<Box<Mutation>> } -> ();
+        /// Logs what code has declared for some objects of a topic, in one entry with the updates that follow.
+        Declare { topic: String, parts: Vec<DeclaredPart> } -> ();
 
         /// Logs the policies that a worker's registration has changed.
         StateTasks { at: Target, record: TaskRecord } -> ();

@@ -1,17 +1,20 @@
 //! The shard's side of declarations: reads an object for a merge, and logs the merge's result if the object is unchanged.
 
+pub(crate) mod related;
 pub(crate) mod values;
 
 use std::collections::BTreeSet;
 
 use millpond_api::settings::{SubscriptionSettings, TopicSettings};
 use millpond_protocol::call::{self, ScheduleName};
-use millpond_protocol::{ErrorCode, Timestamp, WireError};
-use millpond_queue::internal::{Declared, DeclaredObject, DeclaredRecord, Queue, Record};
+use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp, WireError};
+use millpond_queue::internal::{
+    DeclarationState, Declared, DeclaredObject, DeclaredRecord, Queue, Record,
+};
 use millpond_wal::storage::Storage;
 
 use self::values::Current;
-use super::command::Declare;
+use super::command::{Declare, Mutation, Target};
 use super::properties::properties;
 use super::{Operator, Plan, Planned, schedules, subscriptions};
 use crate::clock::Clock;
@@ -22,14 +25,8 @@ use crate::shard::respond::Origin;
 const REPORTED_SCHEDULES_MAX: usize = 1_000;
 
 properties! {
-    Declare(c) => match &c.update {
-        Some(update) => {
-            let mut row = match_mutation!(&**update, update => update.properties());
-            row.detail.get_or_insert_default()["declared"] = true.into();
-            Properties { has_preview: false, ..row }
-        }
-        None => query("declare", &[c.name.topic()], On(Admin, c.name.topic())),
-    };
+    // Each of its updates is checked and audited as a command of its own.
+    Declare(c) => query("declare", &[&c.topic], On(Admin, &c.topic));
     StateTasks(c) => action("task.state", &path(&c.at), On(Consume, &c.at.topic));
 }
 
@@ -49,6 +46,17 @@ pub struct Observed {
     pub declared: Declared,
     /// The declared settings whose owners have all been deleted.
     pub ownerless: BTreeSet<String>,
+}
+
+/// The result of a merge for an object that must still be as it was `seen`.
+#[derive(Clone, Debug)]
+pub struct DeclaredPart {
+    pub name: Name,
+    pub seen: Observed,
+    pub declared: Declared,
+    pub update: Option<Mutation>,
+    /// The worker whose policies take effect with the update of its queue.
+    pub worker: Option<String>,
 }
 
 impl Name {
@@ -155,6 +163,30 @@ pub(super) fn report(queue: &Queue, name: &Name, now: Timestamp) -> Vec<call::De
     rows.collect()
 }
 
+/// Returns whether a subscription's application has declared a value for it or its topic that has not been applied.
+pub(in crate::shard) fn has_refused_settings(
+    queue: &Queue,
+    id: SubscriptionId,
+    at: &Target,
+) -> bool {
+    let topic = queue.topic_id(&at.topic).map(DeclaredObject::Topic);
+    let objects = topic.into_iter().chain([DeclaredObject::Subscription(id)]);
+    let mut settings = objects
+        .filter_map(|it| queue.declared(&it))
+        .flat_map(|it| &it.settings);
+    settings.any(|(name, setting)| {
+        // A qualifier may only be waiting for an operator's value, which holds up nothing else.
+        setting
+            .stated
+            .as_ref()
+            .is_some_and(|it| *it != setting.expected)
+            && !related::is_qualifier(name)
+            && setting
+                .owners
+                .contains(&format!("{}/{}", at.topic, at.subscription))
+    })
+}
+
 /// Returns the object whose settings or declarations a record changes.
 pub(super) fn configured_by(record: &Record<'_>) -> Option<DeclaredObject> {
     Some(match record.without_rules() {
@@ -169,7 +201,7 @@ pub(super) fn configured_by(record: &Record<'_>) -> Option<DeclaredObject> {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Plans the result of a merge. It fails with `Busy` if the merge has not seen an earlier command, whether that is
+    /// Plans the results of a unit's merges. It fails with `Busy` if one has not seen an earlier command, whether that is
     /// applied or still in the open group.
     pub(super) fn declare<'a>(
         &mut self,
@@ -177,26 +209,61 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         operator: &Operator,
         now: Timestamp,
     ) -> Planned<'a, ()> {
-        let object = &declare.seen.object;
-        let is_pending = self.pending.iter().any(|pending| {
-            matches!(&pending.origin, Origin::Command(command) if command.configures.as_ref() == Some(object))
-        });
-        if is_pending || observe(&self.queue, &declare.name, now).as_ref() != Some(&declare.seen) {
-            let text = "another request has changed it meanwhile";
-            return Err(WireError::new(ErrorCode::Busy, text));
+        let mut before = Vec::new();
+        for part in &declare.parts {
+            let object = &part.seen.object;
+            let is_pending = self.pending.iter().any(|pending| {
+                matches!(&pending.origin, Origin::Command(command) if command.configures.contains(object))
+            });
+            if is_pending || observe(&self.queue, &part.name, now).as_ref() != Some(&part.seen) {
+                let text = "another request has changed it meanwhile";
+                return Err(WireError::new(ErrorCode::Busy, text));
+            }
+            let record = DeclaredRecord {
+                object: object.clone(),
+                declared: part.declared.clone(),
+            };
+            self.queue.check_declared(&record)?;
+            before.push(Record::Declared(Box::new(record)));
         }
-        let record = DeclaredRecord {
-            object: object.clone(),
-            declared: declare.declared.clone(),
-        };
-        self.queue.check_declared(&record)?;
-        let record = Record::Declared(Box::new(record));
-        let Some(update) = &declare.update else {
-            return Ok(Plan::done(record));
-        };
+        // The topic comes last, so that its new limits meet the new settings of its subscriptions.
+        for update in declare
+            .parts
+            .iter()
+            .rev()
+            .filter_map(|it| it.update.as_ref())
+        {
+            before.push(self.plan(update, operator)?.record);
+        }
+        // This changes the workers' states, so it follows all that may fail.
+        for part in &declare.parts {
+            if let (DeclaredObject::Subscription(id), Some(worker)) =
+                (&part.seen.object, &part.worker)
+            {
+                let policies = self.queue.deploy_policies(*id, worker, now);
+                before.extend(policies.map(|record| Record::Tasks(Box::new(record))));
+            }
+        }
+        let last = before.pop();
+        let last =
+            last.ok_or_else(|| WireError::new(ErrorCode::Malformed, "nothing is declared"))?;
         Ok(Plan {
-            before: vec![record],
-            ..Plan::done(self.plan(update, operator)?.record)
+            before,
+            ..Plan::done(last)
         })
+    }
+
+    /// Notes what has become of a worker's declaration for a queue. Returns whether a task has another policy than its.
+    pub(crate) fn note_declaration(
+        &mut self,
+        object: &DeclaredObject,
+        worker: &str,
+        state: DeclarationState,
+    ) -> bool {
+        let DeclaredObject::Subscription(id) = *object else {
+            return false;
+        };
+        self.queue.set_declaration_state(id, worker, state);
+        state != DeclarationState::InForce && self.queue.has_other_policies(id, worker)
     }
 }

@@ -93,8 +93,8 @@ pub(super) struct PendingCommand {
     starts_job: bool,
     /// The token that the record revokes.
     revoked: Option<String>,
-    /// The object whose settings the record changes.
-    configures: Option<DeclaredObject>,
+    /// The objects whose settings its records change.
+    configures: Vec<DeclaredObject>,
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
@@ -290,7 +290,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             },
             survey,
             starts_job: job.is_some(),
-            configures: declared::configured_by(&plan.record),
+            configures: plan
+                .before
+                .iter()
+                .chain([&plan.record])
+                .filter_map(declared::configured_by)
+                .collect(),
             revoked: match plan.record {
                 Record::TokenRevoke { name } => Some(name.to_owned()),
                 _ => None,

@@ -24,7 +24,7 @@ pub use self::activity::Event;
 pub use self::aside::AsideKey;
 pub use self::breaker::{BreakerRules, Charge, FailureClass, JobKind, Mark};
 pub use self::task::{JobCounts, LastFailure, Task};
-pub use self::workers::{Registration, Statement, TaskChoice, Worker, Workers};
+pub use self::workers::{DeclarationState, Registration, Statement, TaskChoice, Worker, Workers};
 use super::lanes::{Member, Stage};
 use crate::record::KeyHash;
 use crate::table::{Owner, Store, Table, TableId, owns_tables};

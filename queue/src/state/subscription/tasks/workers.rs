@@ -38,8 +38,19 @@ pub struct TaskChoice {
     pub except: BTreeSet<String>,
 }
 
+/// What has become of the settings that a worker's code has for its queue. Its policies were chosen for those.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DeclarationState {
+    InForce,
+    /// Other code has replaced them, so the worker is outdated or a rollback has begun.
+    Waiting,
+    /// They are refused, or have not been judged yet.
+    Refused,
+}
+
 #[derive(Debug)]
 pub struct Worker {
+    pub state: DeclarationState,
     pub registration: Registration,
     /// Workers that run the same code share one.
     pub statement: Arc<Statement>,
@@ -76,6 +87,18 @@ impl Workers {
 
     pub fn alive(&self, now: Timestamp) -> impl Iterator<Item = &Worker> {
         self.all.values().filter(move |worker| worker.is_alive(now))
+    }
+
+    /// Returns the different statements of the live workers by their states, and then the most recently started first.
+    pub fn ranked(&self, now: Timestamp) -> Vec<(&Statement, DeclarationState)> {
+        let mut workers = Vec::from_iter(self.alive(now));
+        workers.sort_by_key(|worker| (worker.state, std::cmp::Reverse(worker.started_at)));
+        let mut seen = BTreeSet::new();
+        workers.retain(|worker| seen.insert(Arc::as_ptr(&worker.statement)));
+        workers
+            .into_iter()
+            .map(|it| (&*it.statement, it.state))
+            .collect()
     }
 
     /// Returns the different statements of the live workers, each with the number of its workers. That of the most

@@ -1,7 +1,8 @@
 // Tells the broker the settings and schedules that the code has, so that they follow it.
 //
 // The broker decides what changes. A declaration is repeated while its program runs, because that is how the broker
-// tells a rollback from an old worker during a deployment.
+// tells a rollback from an old worker during a deployment. A worker's declaration includes its registration, so that a
+// queue and its tasks change together.
 
 import { now } from "./clock.js";
 import type { Connection } from "./connection.js";
@@ -23,6 +24,13 @@ export interface DeclarationJson {
   topics: (SettingsJson & { topic: string })[];
   subscriptions: (SettingsJson & { topic: string; subscription: string })[];
   schedules: (SettingsJson & { topic: string; name: string })[];
+}
+
+/** The registration of a worker. */
+export interface Registrant {
+  /** The broker gets it with the declarations. */
+  declares: boolean;
+  body(): object | undefined;
 }
 
 interface NoticeJson {
@@ -114,6 +122,7 @@ export class Declarer {
   dueAt = 0;
   readonly #connection: Connection;
   readonly #warn: Warn;
+  readonly #worker: Registrant | undefined;
   #body: DeclarationJson = { topics: [], subscriptions: [], schedules: [] };
   #isComplete = false;
   #hasFallenBack = false;
@@ -125,9 +134,11 @@ export class Declarer {
   #queues: string[] = [];
   #unchecked: DeclarationJson["topics"] = [];
 
-  constructor(connection: Connection, warn: Warn) {
+  constructor(connection: Connection, warn: Warn, worker?: Registrant) {
     this.#connection = connection;
     this.#warn = warn;
+    this.#worker = worker;
+    if (worker) worker.declares = true;
   }
 
   replace(body: DeclarationJson): void {
@@ -147,10 +158,8 @@ export class Declarer {
     this.dueAt = now() + RETRY_MS;
     try {
       await this.#addHistories(timeoutMs);
-      const options = { retryMs: 0, timeoutMs, expects: "notices" };
       const [subscriptions, omissions] = await this.#fitting(body.subscriptions, timeoutMs);
-      const request = { ...body, subscriptions, repeat: this.#isComplete };
-      const result = await this.#connection.json<ResultJson>("POST", "/v1/declare", request, options);
+      const result = await this.#post({ ...body, subscriptions, repeat: this.#isComplete }, timeoutMs);
       this.#isComplete ||= result.complete && body === this.#body;
       this.dueAt = now() + result.repeat_ms;
       this.#invalid = result.notices
@@ -174,6 +183,24 @@ export class Declarer {
   checkSchedules(): void {
     if (this.#invalid.length === 0) return;
     throw new MillpondError(this.#invalid.join("; "), { class: "request_fatal", status: 400, code: INVALID_POLICY });
+  }
+
+  /** Leaves the registration out if it is refused, as by an older broker or for the size of the request. */
+  async #post(request: object, timeoutMs: number): Promise<ResultJson> {
+    const options = { retryMs: 0, timeoutMs, expects: "notices" };
+    const post = async (worker?: object) => {
+      const result = await this.#connection.json<ResultJson>("POST", "/v1/declare", { ...request, worker }, options);
+      if (this.#worker) this.#worker.declares = worker !== undefined;
+      return result;
+    };
+    const registration = this.#worker?.body();
+    try {
+      return await post(registration);
+    } catch (error) {
+      const { status } = toMillpondError(error);
+      if (registration && (status === 400 || status === 413)) return post();
+      throw error;
+    }
   }
 
   /**
@@ -225,6 +252,7 @@ export class Declarer {
 
   async #fallBack(need: string, compare: () => string[] | Promise<string[]>): Promise<void> {
     this.dueAt = now() + PROBE_MS;
+    if (this.#worker) this.#worker.declares = false;
     if (this.#hasFallenBack) return;
     this.#hasFallenBack = true;
     const problems = this.#body.schedules.map(({ name }) => `the schedule ${name} is not declared`);

@@ -1,7 +1,8 @@
 """Tells the broker the settings and schedules that the code has, so that they follow it.
 
 The broker decides what changes. A declaration is repeated while its program runs, because that is how the broker tells
-a rollback from an old worker during a deployment.
+a rollback from an old worker during a deployment. A worker's declaration includes its registration, so that a queue and
+its tasks change together.
 """
 
 import logging
@@ -9,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from ._clock import now
 from ._codec import to_json
@@ -54,12 +56,28 @@ class Declared:
             raise ValueError(f"the application already has a schedule {name!r}; give one of them another name")
 
 
+class Registrant(Protocol):
+    """The registration of a worker."""
+
+    declares: bool
+    """Whether the broker gets it with the declarations."""
+
+    def body(self) -> Fields | None: ...
+
+
 class Declarer:
     """Sends one declaration again and again, and logs each notice once. Only one thread at a time may use it."""
 
-    def __init__(self, transport: Transport, declared: Declared, subscriptions: Sequence[SubscriptionSpec]) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        declared: Declared,
+        subscriptions: Sequence[SubscriptionSpec],
+        worker: Registrant | None = None,
+    ) -> None:
         topics = {spec.topic.name: spec.topic for spec in subscriptions} | declared.topics
         self._transport = transport
+        self._worker = worker
         self._body = {
             "topics": [topic.settings | {"topic": name} for name, topic in topics.items()],
             "subscriptions": [_subscription(spec) for spec in subscriptions],
@@ -85,10 +103,7 @@ class Declarer:
         try:
             self._add_histories(timeout_s)
             self._fit_task_orders(timeout_s)
-            body = to_json(self._body | {"repeat": self._is_complete})
-            response = self._transport.request(
-                "POST", "/v1/declare", body, timeout_s=timeout_s, retry=False, retry_proxy=False
-            ).parsed
+            response = self._post(self._body | {"repeat": self._is_complete}, timeout_s)
         except Error as error:
             # An older broker checks the size of a body before its route.
             if isinstance(error, Refused) and (error.code is None or error.status in (404, 413)):
@@ -114,6 +129,27 @@ class Declarer:
     def repeat_until(self, stop: threading.Event, timeout_s: float) -> None:
         while not stop.wait(max(self.due_at - now(), 0)):
             self.send(timeout_s)
+
+    def _post(self, body: Fields, timeout_s: float) -> object:
+        """Leaves the registration out if it is refused, as by an older broker or for the size of the request."""
+
+        def post(fields: Fields) -> object:
+            return self._transport.request(
+                "POST", "/v1/declare", to_json(fields), timeout_s=timeout_s, retry=False, retry_proxy=False
+            ).parsed
+
+        if self._worker and (registration := self._worker.body()):
+            try:
+                response = post(body | {"worker": registration})
+                self._worker.declares = True
+                return response
+            except Refused as error:
+                if error.status not in (400, 413):
+                    raise
+        response = post(body)
+        if self._worker:
+            self._worker.declares = False
+        return response
 
     def _add_histories(self, timeout_s: float) -> None:
         """Declares the default history, which results need, for each queue that has that or none."""
@@ -152,6 +188,8 @@ class Declarer:
         if self._is_complete and error.code is None:
             return
         self.due_at = now() + _PROBE_S
+        if self._worker:
+            self._worker.declares = False
         if self._has_fallen_back:
             return
         self._has_fallen_back = True

@@ -199,6 +199,7 @@ export class Consumer implements Claimant, Holder, Served {
   /** Declares the subscription, however long the broker is unreachable. */
   async start(siblings: Declaration[]): Promise<void> {
     const warn = (text: string) => this.log("warn", text);
+    this.#link.registration.starting.add(this);
     for (let failures = 0; this.state === "starting"; failures++) {
       const error = await this.#link.declarations.prepare(this.#config, siblings, warn).catch(toMillpondError);
       if (!error) {
@@ -213,6 +214,7 @@ export class Consumer implements Claimant, Holder, Served {
         await sleep(backoffMs(failures));
       }
     }
+    this.#link.registration.starting.delete(this);
     this.#host.advance();
   }
 

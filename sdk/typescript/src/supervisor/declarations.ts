@@ -4,7 +4,7 @@
 
 import { now } from "../clock.js";
 import { ATTEMPT_TIMEOUT_MS, type Connection } from "../connection.js";
-import { type DeclarationJson, Declarer } from "../declaration.js";
+import { type DeclarationJson, Declarer, type Registrant } from "../declaration.js";
 import {
   checkVersion,
   type Declaration,
@@ -30,9 +30,9 @@ export class Declarations {
   #last: Promise<unknown> = Promise.resolve();
   #timer: NodeJS.Timeout | undefined;
 
-  constructor(connection: Connection, warn: Warn) {
+  constructor(connection: Connection, warn: Warn, worker: Registrant) {
     this.#connection = connection;
-    this.#declarer = new Declarer(connection, warn);
+    this.#declarer = new Declarer(connection, warn, worker);
   }
 
   /** Replaces the declaration. If it has been sent before, the new one follows at once. */

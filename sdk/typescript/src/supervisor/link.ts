@@ -34,7 +34,7 @@ export class Link {
     this.connection = connect(connection);
     this.registration = new Registration(this.connection, { consumer, version });
     this.heartbeat = new Heartbeat(this.registration, onRound);
-    this.declarations = new Declarations(this.connection, warn);
+    this.declarations = new Declarations(this.connection, warn, this.registration);
     this.urlCount = connection.urls.length;
     this.#consumer = consumer;
     this.#older = new OlderBroker(this.connection, consumer);

@@ -57,6 +57,10 @@ export class Registration {
   /** Rises whenever the broker has accepted tasks. A take that was sent before may not get all their jobs. */
   generation = 0;
   repeatMs = REPEAT_MS;
+  /** The declarations have `body`, and so decide when the policies change. */
+  declares = false;
+  /** The queues whose workers are starting. A declaration may come before their first round. */
+  readonly starting = new Set<Served>();
   readonly #id = randomUUID();
   readonly #startedAt = now();
   readonly #connection: Connection;
@@ -64,6 +68,7 @@ export class Registration {
   readonly #entries = new Map<string, Entry>();
   /** The queues of which the broker must forget this worker. */
   readonly #leaving: Served[] = [];
+  #isRouteRefused = false;
 
   constructor(connection: Connection, identity: Identity) {
     this.#connection = connection;
@@ -95,6 +100,16 @@ export class Registration {
     const isComplete = (await this.#sendAll(entries)) && (await this.#sendAll(entries.filter(({ stated }) => !stated)));
     await this.#leave();
     return isComplete;
+  }
+
+  /** Returns the registration for a declaration, unless the worker has none. */
+  body(): object | undefined {
+    const items = new Map<string, object>();
+    for (const queue of this.starting) if (queue.roster.tasks.length > 0) items.set(keyOf(queue), itemOf(queue));
+    for (const [key, { queue, stated, isRegistered }] of this.#entries) {
+      items.set(key, itemOf(queue, isRegistered ? stated : undefined));
+    }
+    return items.size === 0 || this.#isRouteRefused ? undefined : this.#bodyOf([...items.values()]);
   }
 
   /** Returns the value of `registered_as` for a take. An older broker would refuse that field. */
@@ -134,14 +149,10 @@ export class Registration {
   async #send(entries: Entry[]): Promise<boolean> {
     const rosters = entries.map(({ queue }) => queue.roster);
     const isHeartbeat = entries.every(({ queue, stated }) => stated === queue.roster);
-    const items = entries.map(({ queue: { topic, subscription, slots, roster }, stated }) => ({
-      topic,
-      subscription,
-      ...(stated !== roster && { slots, ...roster }),
-    }));
+    const items = entries.map(({ queue, stated }) => itemOf(queue, stated));
     const timeoutMs = isHeartbeat ? HEARTBEAT_TIMEOUT_MS : ATTEMPT_TIMEOUT_MS;
-    const response = await this.#post(items, {}, timeoutMs).catch(toMillpondError);
-    if (!(response instanceof Error)) this.repeatMs = response.repeat_ms;
+    const response = await this.#post(items, this.declares ? { declares: true } : {}, timeoutMs).catch(toMillpondError);
+    if (!(response instanceof Error)) [this.repeatMs, this.#isRouteRefused] = [response.repeat_ms, false];
     let isComplete = true;
     for (const [index, entry] of entries.entries()) {
       const result = response instanceof Error ? undefined : response.subscriptions[index];
@@ -157,6 +168,7 @@ export class Registration {
       } else if (isVerdict(error) || (mayConcernBody(error) && !isSettled)) {
         // An older broker checks the size of a body before its route.
         const isOlder = error === response && isVerdict(error) && (error.status === 404 || error.status === 413);
+        this.#isRouteRefused ||= error === response;
         this.#refuse(entry, roster, isOlder ? undefined : error);
       } else {
         if (entry.stated !== roster)
@@ -205,12 +217,20 @@ export class Registration {
     fields: object,
     timeoutMs: number,
   ): Promise<{ repeat_ms: number; subscriptions: ResultJson[] }> {
+    const options = { retryMs: 0, timeoutMs, expects: "repeat_ms" };
+    return this.#connection.json("POST", "/v1/workers", { ...this.#bodyOf(subscriptions), ...fields }, options);
+  }
+
+  #bodyOf(subscriptions: object[]): object {
     const { consumer, version } = this.#identity;
     const [library, uptime_ms] = [`typescript ${VERSION}`, Math.round(now() - this.#startedAt)];
-    const body = { worker: this.#id, consumer, version, library, uptime_ms, ...fields, subscriptions };
-    const options = { retryMs: 0, timeoutMs, expects: "repeat_ms" };
-    return this.#connection.json("POST", "/v1/workers", body, options);
+    return { worker: this.#id, consumer, version, library, uptime_ms, subscriptions };
   }
+}
+
+/** Returns a queue's part of a request. It has the tasks unless they are the `stated` ones. */
+function itemOf({ topic, subscription, slots, roster }: Served, stated?: Roster): object {
+  return { topic, subscription, ...(stated !== roster && { slots, ...roster }) };
 }
 
 function warnOnce(entry: Entry, message: string): void {

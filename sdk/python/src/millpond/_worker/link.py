@@ -30,7 +30,7 @@ class Link:
     ) -> None:
         self.cluster = routes.transport.config.cluster
         queues = [one.registration for share in shares for one in share.subscriptions if one.registration]
-        self._registrar = Registrar(routes.transport, routes.consumer, queues)
+        self._registrar = Registrar(routes.transport, routes.consumer, queues, declares=True)
         self._takers = [Taker(share, dispatcher, routes, self._registrar, stop) for share in shares]
         self._dispatcher = dispatcher
         self._transport = routes.transport
@@ -100,7 +100,7 @@ class Link:
         """Returns false if the worker has stopped first."""
         while True:
             try:
-                declarer = prepare(self._transport, specs, declared, math.inf, self._stop)
+                declarer = prepare(self._transport, specs, declared, math.inf, self._stop, self._registrar)
                 self._threads.start("declarer", partial(declarer.repeat_until, self._stop, RESPONSE_TIMEOUT_S))
                 return True
             except Unavailable:

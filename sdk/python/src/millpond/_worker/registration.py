@@ -68,7 +68,9 @@ class Registration:
 class Registrar:
     """Registers the queues of one cluster. Only one thread at a time may call `start`, `send` or `repeat`."""
 
-    def __init__(self, transport: Transport, consumer: str, queues: list[Registration]) -> None:
+    def __init__(self, transport: Transport, consumer: str, queues: list[Registration], declares: bool = False) -> None:
+        self.declares = declares
+        """Whether the declarations have `body`, and so decide when the policies change."""
         self.id: str | None = None
         """What takes send as `registered_as`. It is None while no queue is registered, as with an older broker."""
         self.due_at = 0.0
@@ -81,6 +83,7 @@ class Registrar:
         self._logged: dict[Registration, str] = {}
         self._failure: str | None = None
         """Why the last attempt has brought no verdict."""
+        self._is_route_refused = False
         self._leaving: list[Registration] = []
         """The queues that must forget this worker."""
         self._warn_at: dict[tuple[Registration, str], float] = {}
@@ -129,6 +132,12 @@ class Registrar:
             self.send()
             afterwards()
 
+    def body(self) -> Fields | None:
+        """Returns the registration for a declaration, unless the worker has none. Any thread may call it."""
+        if not self._queues or self._is_route_refused or self._closed.is_set():
+            return None
+        return self._body([_item(queue, queue.spec, queue.slots) for queue in self._queues])
+
     def hurry(self) -> None:
         """Brings the next heartbeat forward. It does not block."""
         self.due_at = 0.0
@@ -160,11 +169,8 @@ class Registrar:
     def _post(self) -> bool:
         """Returns whether the broker has forgotten some tasks."""
         sent = [(queue, queue.spec, queue.slots) for queue in self._queues]
-        items = [
-            spec.address | ({} if (queue.stated, queue.stated_slots) == (spec.tasks, slots) else _policies(spec, slots))
-            for queue, spec, slots in sent
-        ]
-        response = self._request(items, _TIMEOUT_S, {})
+        response = self._request([_item(*one) for one in sent], _TIMEOUT_S, {"declares": True} if self.declares else {})
+        self._is_route_refused = False
         self.due_at = now() + response["repeat_ms"] / 1000
         self._warn_at = {key: time for key, time in self._warn_at.items() if time > now()}
         has_forgotten = False
@@ -187,9 +193,11 @@ class Registrar:
                 self._fall_back(queue, error["message"], logging.WARNING)
         return has_forgotten
 
+    def _body(self, items: list[Fields]) -> Fields:
+        return self._identity | {"uptime_ms": int((now() - self._started_at) * 1000), "subscriptions": items}
+
     def _request(self, items: list[Fields], timeout_s: float, fields: Fields) -> Fields:
-        uptime_ms = int((now() - self._started_at) * 1000)
-        body = to_json(self._identity | fields | {"uptime_ms": uptime_ms, "subscriptions": items})
+        body = to_json(self._body(items) | fields)
         response = self._transport.request(
             "POST", "/v1/workers", body, timeout_s=timeout_s, retry=False, retry_proxy=False
         )
@@ -209,7 +217,7 @@ class Registrar:
         has_passed = self.id and not any(queue.stated and queue.stated != queue.spec.tasks for queue in self._queues)
         if error.status == 401 or error.status >= 500 or (error.code is None and has_passed):
             return
-        self.due_at = now() + _PROBE_S
+        self.due_at, self._is_route_refused = now() + _PROBE_S, True
         if error.code is None:
             cause, level = f"a proxy must let POST /v1/workers through: {error}", logging.WARNING
         elif error.status == 404:
@@ -230,6 +238,11 @@ class Registrar:
         if self._logged.get(queue) != text:
             self._logged[queue] = text
             log.log(level, "%s: %s; %s", queue.spec, text, cause)
+
+
+def _item(queue: Registration, spec: SubscriptionSpec, slots: int) -> Fields:
+    """Returns a queue's part of a request. It has the tasks unless the broker knows them."""
+    return spec.address | ({} if (queue.stated, queue.stated_slots) == (spec.tasks, slots) else _policies(spec, slots))
 
 
 def _policies(spec: SubscriptionSpec, slots: int) -> Fields:

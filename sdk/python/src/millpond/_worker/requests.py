@@ -5,7 +5,7 @@ from collections.abc import Callable
 from functools import cache
 
 from .._codec import to_json
-from .._declaration import Declared, Declarer
+from .._declaration import Declared, Declarer, Registrant
 from .._declare import SubscriptionSpec
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Error, Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, Transport, log
@@ -26,6 +26,7 @@ def prepare(
     declared: Declared,
     deadline: float | None,
     stop: threading.Event | None = None,
+    worker: Registrant | None = None,
 ) -> Declarer:
     """Checks the broker's version, creates the missing subscriptions, and declares their settings and the schedules.
 
@@ -46,7 +47,7 @@ def prepare(
     unconsumed = {one["topic"] for one in declared.schedules.values()} - {spec.topic.name for spec in specs}
     for name in sorted(unconsumed & declared.topics.keys()):
         problems += declared.topics[name].declare(transport, deadline, stop)
-    declarer = Declarer(transport, declared, specs)
+    declarer = Declarer(transport, declared, specs, worker)
     declarer.send(RESPONSE_TIMEOUT_S, lambda: problems)
     declarer.check_schedules()
     return declarer

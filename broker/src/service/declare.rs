@@ -17,7 +17,7 @@ mod notices;
 mod unit;
 mod wish;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -34,7 +34,7 @@ pub(crate) use self::wish::{Stated, Wish};
 use super::admin::command::Ping;
 use super::ask::stopped;
 use super::auth::{Action, Caller};
-use super::registration::WorkerQueue;
+use super::registration::{Presence, WorkerQueue};
 use super::{Context, admin};
 pub(crate) use crate::shard::admin::declared::Name;
 use crate::shard::admin::declared::observe;
@@ -66,6 +66,8 @@ struct Run<'a> {
     declarer: Declarer,
     /// For each of the worker's queues of tasks, its ID there, or why its tasks are refused.
     registrations: HashMap<Name, Result<String, WireError>>,
+    /// `None` from `Level::Tasks` on. Below it, the queues whose tasks have limits, which nothing applies.
+    unlimited_queues: Option<HashSet<Name>>,
 }
 
 /// Merges an application's declaration. Cancel-safe.
@@ -100,6 +102,11 @@ pub(crate) async fn run(
         subscriptions: subscriptions.collect(),
         is_repeat,
     };
+    let unlimited_queues = (!has_level).then(|| {
+        let queues = worker.iter().flat_map(|worker| &worker.queues);
+        let limited = queues.filter(|(_, queue)| queue.as_ref().is_ok_and(has_task_limits));
+        limited.map(|(name, _)| name.clone()).collect()
+    });
     let registrations = match worker.filter(|_| has_level) {
         Some(worker) => register(context, caller, worker).await?,
         None => HashMap::new(),
@@ -109,6 +116,7 @@ pub(crate) async fn run(
         caller,
         declarer,
         registrations,
+        unlimited_queues,
     };
     let (mut notices, complete) = run.declare_all(&wishes).await;
     notices.extend(
@@ -349,6 +357,14 @@ impl Run<'_> {
         }
         Ok(notices)
     }
+}
+
+fn has_task_limits(queue: &WorkerQueue) -> bool {
+    let Presence::Stated { statement, .. } = &queue.presence else {
+        return false;
+    };
+    let mut policies = statement.policies.values();
+    policies.any(|policy| policy.rate.per_day > 0 || policy.max_in_flight > 0)
 }
 
 fn doubts(name: &Name, wish: &Wish) -> Vec<Notice> {

@@ -216,10 +216,11 @@ impl Queue {
             "a finished message is in one period"
         );
         let aliases = topic.aliases.keys(..topic.first);
-        let mut trimmed = aliases.chain(topic.overrides.keys(..topic.first));
+        let rows = aliases.chain(topic.overrides.keys(..topic.first));
+        let mut trimmed = rows.chain(topic.coalesced.keys(0..topic.first));
         assert!(
             trimmed.all(|at| topic.remembers(at) || self.is_reopened(topic.id, at)),
-            "no alias and no override outlives its message"
+            "no alias, override or coalesce key outlives its message"
         );
         let counts = topic.dead_letters.sources().map(|(_, source)| source.count);
         assert_eq!(

@@ -446,7 +446,8 @@ impl Topic {
         self.overrides.remove_range(first..end);
     }
 
-    /// Like [`Self::remove_overrides`], for trimmed messages. Those that can run again keep their attempts and backoff.
+    /// Like [`Self::remove_overrides`], for trimmed messages. Those that can run again keep their attempts, their
+    /// backoff and their coalesce keys.
     pub fn trim_overrides(&mut self, offsets: Range<u64>) {
         let sets = [self.finished.offsets(), self.returned.offsets()];
         let mut kept = Vec::new();
@@ -459,7 +460,14 @@ impl Topic {
                     }),
             );
         }
+        let coalesced = self.coalesced.keys(offsets.clone());
+        let coalesced = coalesced.filter(|offset| sets.iter().any(|set| set.contains(*offset)));
+        let keys =
+            Vec::from_iter(coalesced.filter_map(|at| Some((at, self.coalesced.get(at)?.key))));
         self.remove_overrides(offsets.start, offsets.end);
+        for (offset, key) in keys {
+            self.coalesced.insert_key(offset, key);
+        }
         for (offset, overrides) in kept {
             self.overrides.insert_new(offset, overrides);
         }

@@ -148,7 +148,7 @@ impl Queue {
             && let Some(topic) = self.topics.get_mut(&sub.topic)
             && (topic.first..topic.next).contains(&copy)
         {
-            topic.coalesced.insert_copy(copy, *key);
+            topic.coalesced.insert_key(copy, *key);
         }
     }
 

@@ -444,7 +444,8 @@ impl Queue {
         sub.history.note_reopened();
         sub.closed.remove(offset);
         sub.foreign.remove(offset);
-        if let Some(key) = sub.siblings.dead.get(offset).map(|key| *key) {
+        let key = sub.siblings.dead.get(offset).map(|key| *key);
+        if let Some(key) = key {
             sub.siblings.add(offset, Sibling::exempt(key, at.timestamp));
         }
         let source = sub.topic;
@@ -460,9 +461,12 @@ impl Queue {
             if offset < sub.ack_floor {
                 topic.returned.insert(offset, size, topic.first);
             }
-            // The history will remember it again, and the topic may have forgotten its overrides.
+            // The history will remember it again, and the topic may have forgotten its overrides and its coalesce key.
             if let Some(own) = own.filter(|_| offset < topic.first) {
                 topic.overrides.insert(offset, own);
+            }
+            if let Some(key) = key.filter(|_| offset < topic.first) {
+                topic.coalesced.insert_key(offset, key);
             }
         }
         self.dirty.mark_sets(id, offset, offset + 1);

@@ -34,8 +34,9 @@ impl Queue {
             let end = end_of_first(&oldest.offsets, count);
             let trimmed = start..end.min(topic.first).max(start);
             let aliases = topic.aliases.keys(start..end).take(rows_left + 1);
-            let overrides = topic.overrides.keys(trimmed).take(rows_left + 1);
-            let mut passed = BTreeSet::from_iter(aliases.chain(overrides));
+            let overrides = topic.overrides.keys(trimmed.clone()).take(rows_left + 1);
+            let coalesced = topic.coalesced.keys(trimmed).take(rows_left + 1);
+            let mut passed = BTreeSet::from_iter(aliases.chain(overrides).chain(coalesced));
             let end = passed.iter().nth(rows_left).copied().unwrap_or(end);
             passed.retain(|offset| *offset < end);
             rows_left -= passed.len();
@@ -67,7 +68,7 @@ impl Queue {
         }
     }
 
-    /// Removes the alias and the overrides of a trimmed message, unless it is unfinished somewhere or was finished recently.
+    /// Removes the rows of a trimmed message, unless it is unfinished somewhere or was finished recently.
     pub(in crate::apply) fn release_rows(&mut self, id: TopicId, offset: u64) {
         if !self.is_reopened(id, offset)
             && let Some(topic) = self.topics.get_mut(&id)
@@ -75,6 +76,7 @@ impl Queue {
             && !topic.remembers(offset)
         {
             topic.overrides.remove(offset);
+            topic.coalesced.remove(offset..offset + 1);
             if let Some(body) = topic.aliases.remove(offset) {
                 self.pins.unpin_body(body);
             }

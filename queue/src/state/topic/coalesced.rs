@@ -44,8 +44,8 @@ pub struct Terms {
 pub enum Origin {
     Plain,
     Debounced,
-    /// An operator has published it from a dead letter. Only its coalesce key is known.
-    Copy,
+    /// Only an operator runs it: it is the copy of a dead letter, or has been trimmed. Only its coalesce key is known.
+    Operator,
 }
 
 /// 75 bits of a salted digest, which leaves room for an offset in the key of a table.
@@ -67,15 +67,15 @@ impl Coalesced {
         }
     }
 
-    /// Adds a copy of a dead message that had this key.
-    pub fn insert_copy(&mut self, offset: u64, key: KeyDigest) {
+    /// Adds a message of which only the coalesce key matters.
+    pub fn insert_key(&mut self, offset: u64, key: KeyDigest) {
         let terms = Terms {
             key,
             ordering_key: None,
             stretch: offset,
             priority: 0,
             due: Timestamp(0),
-            origin: Origin::Copy,
+            origin: Origin::Operator,
             previous: None,
         };
         self.rows.insert(offset, terms);

@@ -1,6 +1,7 @@
 //! The jobs of one coalesce key behind limits, in outages and under an operator's commands.
 
 use millpond_protocol::control::{DeadFilter, MessageState, RedriveTarget};
+use millpond_protocol::rules::TopicRules;
 
 use super::*;
 use crate::internal::{Change, Collection, TakePart, WorkerTake};
@@ -302,6 +303,28 @@ fn a_redriven_job_does_not_run_beside_a_newer_one() {
         rig.act(sub, running[0], Action::Ack).unwrap();
         assert_eq!(rig.work_off(sub).len(), 1);
     }
+}
+
+#[test]
+fn a_job_that_runs_again_from_the_history_does_not_run_beside_a_newer_one() {
+    let (mut rig, topic, sub) = with_subscription();
+    let patch = Default::default();
+    let history = Rules::Topic(TopicRules::new().history_ms(3_600_000));
+    rig.apply(
+        &Record::TopicUpdate { topic, patch }
+            .with_rules(history)
+            .unwrap(),
+    );
+    rig.send_coalescing(topic, unique());
+    assert_eq!(rig.work_off(sub), [0]);
+    rig.send_coalescing(topic, unique());
+    let running = rig.take_granted(sub, 1);
+    rig.edit(&Collection::Subscription(sub), Change::RunAgain, &[0]);
+    assert_eq!(rig.work_off(sub), NONE);
+    rig.act(sub, running[0], Action::Ack).unwrap();
+    assert_eq!(rig.work_off(sub), [0]);
+    rig.run_for(2 * 3_600_000);
+    assert!(rig.queue.topics[&topic].coalesced.offsets().is_empty());
 }
 
 #[test]

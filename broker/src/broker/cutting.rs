@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::data_directory::{cut_marker, lock_storage, recovery_marker, restore_marker};
 use super::{BrokerBuilder, LOG_FOLDER, Store, shard_options};
 use crate::clock::{SystemClock, load_anchor};
+use crate::cluster_state::LEVEL_MAX;
 use crate::config::Config;
 use crate::shard::applying::Position;
 use crate::shard::cut::{MessageSink, Tail, read_tail};
@@ -217,7 +218,7 @@ impl Directory {
         let left = shard
             .skip_tail(&cut.tail)
             .and_then(|()| match cut.is_member {
-                true => shard.mark_recovered(),
+                true => shard.mark_recovered(LEVEL_MAX),
                 false => shard.mark_restored(),
             });
         let closed = left.and_then(|()| shard.close(&mut Outbox::default()));

@@ -66,7 +66,7 @@ impl BrokerBuilder {
 
     /// Founds a new cluster on the data directory of a member whose cluster has lost its majority for good. The other
     /// members cannot rejoin with their data. The log gets a new store ID, so old receipts are refused, consumers get
-    /// new sessions, and backups need a new prefix.
+    /// new sessions, and backups need a new prefix. Messages keep their IDs, for which the feature level is raised to 4.
     ///
     /// Acknowledged writes that this member had not received are lost, and writes that were never acknowledged may
     /// take effect.
@@ -179,7 +179,7 @@ pub(super) fn found(
     check_intact(&data, origin, &storage)?;
 
     if let Some(old) = &old {
-        recovering::leave_history(config, &storage, old)?;
+        recovering::leave_history(config, &storage, old, cluster.level_max)?;
     }
 
     // 2. Create the authority for clients now, so that they can be given it before the first start.

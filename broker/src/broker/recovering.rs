@@ -1,7 +1,8 @@
 //! Cuts a survivor's log off from its old cluster, before a new cluster is founded on it.
 //!
 //! The old cluster may have gone on without this member, and the new one gives the same offsets to other messages. So
-//! the log gets what a restored one gets: a new store ID, no consumer sessions, and unused producer keys.
+//! the log gets what a restored one gets: a new store ID, no consumer sessions, and unused producer keys. Its
+//! messages keep their IDs.
 //!
 //! The directory may be the last copy of the data. Wherever this is interrupted, no broker starts on it, and
 //! `cluster recover` can be repeated.
@@ -24,6 +25,7 @@ pub(super) fn leave_history(
     config: &Config,
     storage: &Store,
     old: &MemberState,
+    level_max: u32,
 ) -> Result<(), StartError> {
     let data = &config.data;
     let anchor = load_anchor(data).map_err(|e| StartError::io("read", data, e))?;
@@ -32,7 +34,7 @@ pub(super) fn leave_history(
         .map_err(|e| StartError::shard(data, e))?;
     let leave = move || {
         former::remember(data, old)?;
-        shard.mark_recovered().map_err(io::Error::other)?;
+        shard.mark_recovered(level_max).map_err(io::Error::other)?;
         let closed = shard.close(&mut Outbox::default());
         closed.map_err(io::Error::other)?;
         replace(&recovery_marker(data), &[], Readers::Everyone)?;

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use millpond_client::{
-    BulkEdit, Client, EditAction, ErrorCode, Filter, Selection, SubscriptionConfig,
-    SubscriptionRules,
+    BulkEdit, Client, EditAction, ErrorCode, Filter, MessageQuery, Offset, Selection,
+    SubscriptionConfig, SubscriptionRules,
 };
 use millpond_protocol::call::{RemoveMember, UpgradeCluster};
 
@@ -93,10 +93,10 @@ async fn a_canary_can_go_back_until_every_member_is_upgraded_and_the_level_is_ra
     cluster.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn quoted_filters_and_push_rules_are_refused_until_the_level_is_raised() {
+/// Starts a cluster of one member at level 1. A new cluster has the newest level, so this one continues from the log of an
+/// older member.
+async fn at_first_level() -> Cluster {
     let mut cluster = Cluster::empty().await;
-    // A new cluster has the newest level, so this one continues from the log of an older member.
     let old = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/damage/format-5-member");
     let log = cluster.data(0).join("log");
     std::fs::create_dir_all(&log).unwrap();
@@ -105,8 +105,34 @@ async fn quoted_filters_and_push_rules_are_refused_until_the_level_is_raised() {
     }
     let mut builder = cluster.builder(0);
     builder.cluster_mut().advertise = Some(cluster.address(0));
+    builder.cluster_mut().level_max = 1;
     builder.recover_cluster().unwrap();
     cluster.start(0).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_keeps_the_ids_of_a_cluster_that_was_never_upgraded() {
+    let mut cluster = at_first_level().await;
+    let client = cluster.client().await;
+    create_orders(&client, SubscriptionConfig::default()).await;
+    publish(&client, 0..1, 10).await;
+    let id = client.message_id("orders", Offset(0)).await.unwrap();
+    cluster.stop(0).await;
+    eventually("the stopped member is recovered", async || {
+        cluster.builder(0).recover_cluster().map_err(text)
+    })
+    .await;
+    cluster.start(0).await;
+    let client = cluster.client().await;
+    let found = client.find_message(&MessageQuery::all().id(&id)).await;
+    assert_eq!(found.unwrap().map(|found| found.id), Some(id));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quoted_filters_and_push_rules_are_refused_until_the_level_is_raised() {
+    let cluster = at_first_level().await;
     let client = cluster.client().await;
     create_orders(&client, SubscriptionConfig::default()).await;
     let name = client.subscriptions("orders").await.unwrap().remove(0).name;

@@ -40,11 +40,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     }
 
     /// Logs on a survivor what [`Self::mark_restored`] logs on a restored copy. Both snapshots then cover every entry
-    /// of the old cluster, to which the shard can no longer return.
-    pub(crate) fn mark_recovered(&mut self) -> Result<(), Fatal> {
+    /// of the old cluster, to which the shard can no longer return. `level_max` is the highest level that it may be given.
+    pub(crate) fn mark_recovered(&mut self, level_max: u32) -> Result<(), Fatal> {
         let term = self.leave_cluster()?;
         self.snapshot_now(self.log.durable())?;
-        if self.queue.identity().is_none() {
+        if self.queue.identity().is_none() && level_max >= Level::Tasks.number() {
             // The IDs of its messages come from the store ID, which is about to change.
             self.log_alone(term, &Record::Level(Level::Tasks.number()))?;
             let identity = self.new_identity();

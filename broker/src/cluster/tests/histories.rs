@@ -1,5 +1,6 @@
 //! Old copies and clones are kept out, and only a majority's word stops a member that serves.
 
+use millpond_wal::LogIndex;
 use tokio::time::sleep;
 
 use super::network::Place;
@@ -7,11 +8,11 @@ use super::world::{World, throughout, until};
 use super::{SECOND, T};
 use crate::cluster::peer::copy;
 use crate::cluster::peer::credentials::Authority;
-use crate::cluster::peer::messages::{Reply, Request};
+use crate::cluster::peer::messages::{Append, Reply, Request};
 use crate::cluster::peer::transport::{self, Lane, Transport};
 use crate::cluster::watching::{guard, survey};
 use crate::service::cluster::ClusterAdmin;
-use crate::shard::member::EntryId;
+use crate::shard::member::{EntryId, Vote};
 
 const MEMBERS: [usize; 3] = [0, 1, 2];
 
@@ -96,6 +97,57 @@ async fn a_clone_that_takes_its_members_address_does_not_stop_the_other_two() {
         );
         assert_all_restart(&mut world, &rest).await;
     }
+}
+
+/// A running clone also asks for a comparison, which exposes it if it comes first. So the test sends only its heartbeat.
+#[tokio::test(start_paused = true)]
+async fn a_clone_that_leads_a_later_term_is_not_followed_on_its_originals_comparison() {
+    let mut world = World::of(3).await;
+    let shared = world.applied(0).unwrap();
+    let last = world.commit_on_all(&MEMBERS).await;
+    sleep(2 * SECOND).await;
+    let [leader, follower, third] = MEMBERS.map(|host| world.node(host).context.id);
+    // No election may replace the comparison, and the connection to the original must have closed.
+    world.network.partition(&[1], &[2]);
+    world.crash(0).await;
+    sleep(5 * SECOND).await;
+    let node = world.node(1);
+    assert_eq!(node.guard.compared.borrow()[&leader], Ok(last.term));
+
+    // With a clone of the third member, its term began after `shared`. No entry ID in the heartbeat shows that.
+    let committed = EntryId {
+        term: last.term + 1,
+        index: LogIndex(last.index.0 + 5),
+    };
+    let (ahead, behind) = (committed.index.0, shared.index.0);
+    let heartbeat = Request::Append(Append {
+        vote: Vote {
+            term: committed.term,
+            candidate: leader,
+            is_elected: true,
+        },
+        previous: Some(shared),
+        committed: Some(committed),
+        last: Some(committed),
+        entries: Vec::new(),
+        now: None,
+        confirmed: behind,
+        progress: [(leader, ahead), (follower, behind), (third, ahead)].into(),
+        slowest_confirmed: behind,
+    });
+    let authority = Authority::load(&world.snapshot(0)).unwrap();
+    let clone = Transport::new(world.network.plug(9, Place::at(0)), &authority, leader).unwrap();
+    let at = &node.context.addresses.peer;
+    let reply = clone.call(follower, at, Lane::Control, &heartbeat, &[]);
+    let error = reply.await.unwrap().into_error().to_string();
+    // With the clone's progress, it would take the third member for an old copy.
+    assert_eq!(node.context.progress.lock()[&third], last.index.0);
+    assert!(error.contains("has not yet found"), "{error}");
+
+    world.network.unplug(9);
+    world.network.heal();
+    world.commit_on_all(&[1, 2]).await;
+    world.assert_running(&[1, 2]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -205,6 +205,8 @@ pub struct Report {
     /// The last entry that it has applied.
     pub applied: u64,
     pub arrival: Arrival,
+    /// Whether an entry waits for its disk. `None` before release 0.4.0.
+    pub is_storing: Option<bool>,
     /// The error for each member that it keeps failing to reach, by client address.
     pub unreachable: BTreeMap<String, String>,
     /// The percentage of its packets that are lost on the way to each member with a bad link, by client address.

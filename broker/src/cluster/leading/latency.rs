@@ -5,15 +5,55 @@
 //! figures travel in the health reports, and `choice` compares them. A member of release 0.2.0 reports none, so it is
 //! never taken to be faster.
 //!
+//! A commit that never ends is never timed, so a *stall* counts as a commit that has taken as long as the stall has. It is
+//! counted only while the other voters could commit without the leader, because an election would otherwise not help.
+//!
 //! Only the choice of the leader depends on this module, and no guarantee does.
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+
+use super::silence::Silence;
 use crate::cluster::node::Node;
 use crate::cluster::state::latency::choice::{self, Voter};
 use crate::cluster::state::latency::{Faster, micros, voter};
-use crate::cluster_state::Latency;
+use crate::cluster_state::{Arrival, Latency, Report, STALL_MIN};
 use crate::shard::member::MemberId;
+
+/// A link counts as working for this long after a report has crossed it. Reports are exchanged every second.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
+
+/// The time for which a leader's commits have made no progress.
+#[derive(Default)]
+pub struct Stall(Silence<Progress>);
+
+/// The last committed entry, and how far the later ones have reached each other voter.
+type Progress = (Option<u64>, Vec<Option<Arrival>>);
+
+impl Stall {
+    /// Returns the voter that should lead instead, if this leader has committed nothing for too long.
+    pub fn successor(&mut self, node: &Node) -> Option<Faster> {
+        let metrics = node.metrics();
+        let committed = metrics.local_committed.map(|id| id.index);
+        if committed >= metrics.last_log_index {
+            *self = Self::default();
+            return None;
+        }
+        let others = idle_followers(node);
+        if !choice::could_commit_alone(&others) {
+            return None;
+        }
+        let arrival = |voter: &Voter| Some(node.reports.contact(voter.id).report?.arrival);
+        let progress = (committed, others.iter().map(arrival).collect());
+        let length = self.0.observe(progress, Instant::now());
+        if length < node.extend(STALL_MIN) {
+            return None;
+        }
+        let leader = (node.latencies).stalled_leader(node.context.id, length);
+        node.latencies.choose(leader, &others)
+    }
+}
 
 /// Returns this member's figures, for its report.
 pub fn own(node: &Node) -> Latency {
@@ -21,7 +61,9 @@ pub fn own(node: &Node) -> Latency {
         let slowest = node.reports.contact(id).round_trips.into_iter().max()?;
         Some((id.0, micros(slowest)))
     };
+    let age_max = node.extend(REPORT_AGE_MAX);
     let others = other_voters(node).into_iter();
+    let others = others.filter(|&id| node.reports.has_heard_within(id, age_max));
     let round_trips_us = others.filter_map(slowest_round_trip).collect();
     let handover = node.latencies.recent_handover();
     Latency {
@@ -80,6 +122,24 @@ fn followers(node: &Node) -> Vec<Voter> {
     others
 }
 
+/// Describes the other voters of a leader that commits nothing. Only those count that have nothing to do but wait for it:
+/// they answer its heartbeats, and have recently reported that no entry waits for their disks.
+fn idle_followers(node: &Node) -> Vec<Voter> {
+    let (mut others, age_max) = (followers(node), node.extend(REPORT_AGE_MAX));
+    let is_fit =
+        |report: &Report| report.is_storing == Some(false) && !has_critical_finding(report);
+    for voter in &mut others {
+        let contact = node.reports.contact(voter.id);
+        let is_idle = node.is_alive(voter.id)
+            && node.reports.has_heard_within(voter.id, age_max)
+            && contact.current().is_some_and(is_fit);
+        // The leader's entries may never have reached it. It then has no time for storing them, and has confirmed none.
+        voter.store = is_idle.then(|| voter.store.unwrap_or_default());
+        voter.lag = 0;
+    }
+    others
+}
+
 /// Describes the other voters by their reports.
 fn reported_voters(node: &Node) -> Vec<Voter> {
     let describe = |id: MemberId| {
@@ -89,12 +149,16 @@ fn reported_voters(node: &Node) -> Vec<Voter> {
         };
         let mut voter = voter(id, &report.latency);
         // The last measurements of a member whose disk hangs or is full still look good.
-        if report.findings.iter().any(|finding| finding.is_critical) {
+        if has_critical_finding(report) {
             voter.store = None;
         }
         voter
     };
     other_voters(node).into_iter().map(describe).collect()
+}
+
+fn has_critical_finding(report: &Report) -> bool {
+    report.findings.iter().any(|finding| finding.is_critical)
 }
 
 fn other_voters(node: &Node) -> Vec<MemberId> {

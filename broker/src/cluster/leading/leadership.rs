@@ -8,8 +8,8 @@
 //! it knows nothing about. A term can therefore have several epochs. One task does all of this in sequence, so no
 //! proposal of an ended epoch can reach Raft after the next epoch's blank entry.
 //!
-//! Slow commits end an epoch only if `latency` finds a far faster voter. No response leaves without a commit or a
-//! confirmation, so the limit on a majority's silence only decides how soon the clients are sent elsewhere.
+//! Slow or stalled commits end an epoch only if `latency` finds a far faster voter. No response leaves without a commit
+//! or a confirmation, so the limit on a majority's silence only decides how soon the clients are sent elsewhere.
 
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
@@ -45,8 +45,12 @@ const DIVERGED_INTERVAL: Duration = Duration::from_millis(500);
 const SHARD_STALL: Duration = Duration::from_secs(3);
 /// The longest wait of a handover for the takes in progress, besides the time of several commits.
 const TAKES_TIMEOUT: Duration = Duration::from_secs(2);
-/// The reason given when the disk hangs. Only this handover does not wait for the takes, because they cannot finish.
+/// The reasons given when nothing can commit. These handovers do not wait for the takes, because they cannot finish.
 const DISK_HUNG: &str = "the disk does not respond";
+const STALLED: &str = "its entries do not reach the other members";
+/// After a stall, the heartbeats pause this many times as long as usual. The successor lacks the last entry, so it cannot
+/// take over at once. The others must first notice the silence, and may need a second election.
+const STALLED_PAUSE_FACTOR: u32 = 4;
 
 /// Why a leader epoch ended.
 #[derive(Copy, Clone, Debug)]
@@ -105,7 +109,11 @@ pub async fn run(node: Arc<Node>) {
         }
         node.context.send(ReplicaRequest::StepDown).await;
         if matches!(end, End::HandOver(..) | End::MajoritySilent) {
-            make_way(&node, term).await;
+            let factor = match end {
+                End::HandOver(_, STALLED) => STALLED_PAUSE_FACTOR,
+                _ => 1,
+            };
+            make_way(&node, term, factor * node.silence_max()).await;
         }
         sleep(RETRY).await;
     }
@@ -119,7 +127,7 @@ async fn lead(node: &Node, term: u64) -> End {
         end = watch_leadership(node, term) => end,
         () = time::wait_for_correction(node) => End::TimeCorrected,
     };
-    if matches!(end, End::HandOver(_, reason) if reason != DISK_HUNG) {
+    if matches!(end, End::HandOver(_, reason) if ![DISK_HUNG, STALLED].contains(&reason)) {
         tokio::select! {
             biased;
             finished = timeout(takes_limit(node), node.take_gate.close()) => if finished.is_err() {
@@ -140,9 +148,9 @@ pub fn takes_limit(node: &Node) -> Duration {
 ///
 /// The pause has a time limit, for two reasons. This member may be the only one that can lead. And if its disk hangs,
 /// Raft cannot save the next vote, and still considers it the leader.
-async fn make_way(node: &Node, term: u64) {
+async fn make_way(node: &Node, term: u64, limit: Duration) {
     node.raft.runtime_config().heartbeat(false);
-    let wait = node.raft.wait(Some(node.silence_max()));
+    let wait = node.raft.wait(Some(limit));
     let _ = wait
         .metrics(|now| now.current_term != term, "a new term")
         .await;
@@ -307,7 +315,7 @@ pub async fn wait_for_confirmation(node: &Node) {
 async fn watch_leadership(node: &Node, term: u64) -> End {
     let mut changes = node.raft.server_metrics();
     let mut successor = node.successor.subscribe();
-    let mut silences = Silences::default();
+    let (mut silences, mut stall) = (Silences::default(), latency::Stall::default());
     loop {
         if node.leading_term() != Some(term) {
             return End::Replaced;
@@ -318,7 +326,8 @@ async fn watch_leadership(node: &Node, term: u64) -> End {
         if !silences.hears_majority(node) {
             return End::MajoritySilent;
         }
-        if let Some(end) = silences.check_disk(node).or_else(|| check_commits(node)) {
+        let end = silences.check_disk(node).or_else(|| check_commits(node));
+        if let Some(end) = end.or_else(|| check_stall(node, &mut stall)) {
             return end;
         }
         tokio::select! {
@@ -340,6 +349,17 @@ fn check_commits(node: &Node) -> Option<End> {
         "this leader commits far more slowly than another member could; check its disk, its CPU and its network"
     );
     Some(End::HandOver(faster.successor, "its commits are slow"))
+}
+
+/// Checks whether the other voters could commit, while this leader cannot.
+fn check_stall(node: &Node, stall: &mut latency::Stall) -> Option<End> {
+    let faster = stall.successor(node)?;
+    node.latencies.record_handover(&faster);
+    tracing::warn!(
+        stall_ms = faster.commit.as_millis(),
+        "this leader's heartbeats reach the other members, but its entries do not; check its network for lost large packets"
+    );
+    Some(End::HandOver(faster.successor, STALLED))
 }
 
 impl Silences {

@@ -211,6 +211,11 @@ impl Context {
         self.tail.lock().last
     }
 
+    /// Returns whether an entry waits for this member's disk.
+    pub fn is_storing(&self) -> bool {
+        self.tail.lock().has_unwritten()
+    }
+
     pub fn applied_at_startup(&self) -> Option<EntryId> {
         self.recovered.0
     }

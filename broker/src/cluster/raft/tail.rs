@@ -19,6 +19,8 @@ pub const TAIL_BYTES_MAX: usize = 16 << 20;
 pub struct Tail {
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// The last of them that is on disk.
+    written: LogIndex,
     /// The last entry of the log, or the last purged one if there is none.
     pub last: Option<EntryId>,
     pub purged: Option<EntryId>,
@@ -29,6 +31,7 @@ impl Tail {
         Self {
             entries: VecDeque::new(),
             bytes: 0,
+            written: LogIndex::NONE,
             last,
             purged,
         }
@@ -39,7 +42,15 @@ impl Tail {
         self.entries.get(usize::try_from(offset).ok()?)
     }
 
+    pub fn has_unwritten(&self) -> bool {
+        let last = self.entries.back();
+        last.is_some_and(|entry| entry.id.index > self.written)
+    }
+
     pub fn push(&mut self, entry: Entry) {
+        // After a truncation, this replaces an entry that was on disk.
+        let before = LogIndex(entry.id.index.0.saturating_sub(1));
+        self.written = self.written.min(before);
         self.last = Some(entry.id);
         self.bytes += entry.payload.memory_bytes();
         self.entries.push_back(entry);
@@ -47,6 +58,7 @@ impl Tail {
 
     /// Drops old entries that are over the limit, now that the log on disk ends at `index`.
     pub fn written_up_to(&mut self, index: LogIndex) {
+        self.written = index;
         while self.bytes > TAIL_BYTES_MAX
             && self
                 .entries

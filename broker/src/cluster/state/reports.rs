@@ -24,6 +24,8 @@ pub struct Reports {
     pub own: Health,
     /// The contact with each member, and when its streak last changed.
     contacts: Mutex<HashMap<MemberId, (Contact, Option<Instant>)>>,
+    /// When each member's last report arrived.
+    heard_at: Mutex<HashMap<MemberId, tokio::time::Instant>>,
     elections: Mutex<Elections>,
 }
 
@@ -44,6 +46,7 @@ impl Reports {
         Self {
             own,
             contacts: Mutex::default(),
+            heard_at: Mutex::default(),
             elections: Mutex::default(),
         }
     }
@@ -68,9 +71,16 @@ impl Reports {
         known.unwrap_or_default()
     }
 
+    /// Returns whether a report of the member has arrived within `limit`. An exchange that hangs fails only much later.
+    pub fn has_heard_within(&self, id: MemberId, limit: Duration) -> bool {
+        let heard_at = self.heard_at.lock().get(&id).copied();
+        heard_at.is_some_and(|at| at.elapsed() < limit)
+    }
+
     /// Forgets the members that have left.
     pub fn retain(&self, is_member: impl Fn(&MemberId) -> bool) {
         self.contacts.lock().retain(|id, _| is_member(id));
+        self.heard_at.lock().retain(|id, _| is_member(id));
     }
 
     /// Records the counts of the connection to a member, if one is open.
@@ -113,6 +123,7 @@ impl Reports {
                 }
                 (contact.error, contact.is_old) = (None, false);
                 contact.report = Some(Arc::new(report));
+                self.heard_at.lock().insert(id, tokio::time::Instant::now());
             }
         }
     }

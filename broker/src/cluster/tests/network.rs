@@ -18,6 +18,9 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::MS;
 use crate::cluster::peer::transport::Socket;
 
+/// The largest datagram that a narrow link carries. QUIC's handshake needs 1,200 bytes.
+const NARROW_BYTES: usize = 1_100;
+
 /// The links between numbered hosts.
 #[derive(Clone, Debug)]
 pub struct Network(Arc<Mutex<Links>>);
@@ -52,6 +55,8 @@ struct Links {
     hosts: BTreeMap<usize, (Place, mpsc::UnboundedSender<Datagram>)>,
     /// The directions, from one host to another, in which everything is lost.
     cuts: BTreeSet<(usize, usize)>,
+    /// The directions in which only large datagrams are lost.
+    narrow: BTreeSet<(usize, usize)>,
     delay: Duration,
     loss_percent: usize,
     random: Random,
@@ -79,6 +84,7 @@ impl Network {
         Self(Arc::new(Mutex::new(Links {
             hosts: BTreeMap::new(),
             cuts: BTreeSet::new(),
+            narrow: BTreeSet::new(),
             delay: MS,
             loss_percent: 0,
             random: Random::new(seed),
@@ -112,6 +118,12 @@ impl Network {
         self.0.lock().cuts.extend(pairs);
     }
 
+    /// Loses the large datagrams that the hosts `from` send to the hosts `to`.
+    pub fn narrow(&self, from: &[usize], to: &[usize]) {
+        let pairs = from.iter().flat_map(|&a| to.iter().map(move |&b| (a, b)));
+        self.0.lock().narrow.extend(pairs);
+    }
+
     pub fn partition(&self, one: &[usize], other: &[usize]) {
         self.cut(one, other);
         self.cut(other, one);
@@ -129,6 +141,7 @@ impl Network {
     pub fn heal(&self) {
         let mut links = self.0.lock();
         (links.cuts, links.delay, links.loss_percent) = (BTreeSet::new(), MS, 0);
+        links.narrow.clear();
     }
 }
 
@@ -161,6 +174,8 @@ impl Links {
             ..*from
         };
         let (&host, (_, queue)) = self.hosts.iter().find(|(_, (place, _))| *place == to)?;
+        let is_large = transmit.contents.len() > NARROW_BYTES;
+        let is_lost = is_lost || is_large && self.narrow.contains(&(plug.host, host));
         if is_lost || !current.same_channel(&plug.own) || self.cuts.contains(&(plug.host, host)) {
             return None;
         }

@@ -21,7 +21,7 @@ use crate::cluster::node::Node;
 use crate::cluster::raft::convert;
 use crate::cluster::{CopyReceiver, Member, MemberParts, Recovered};
 use crate::config::{ClusterConfig, Config};
-use crate::health::Health;
+use crate::health::{Health, Stage};
 use crate::runner::thread::ShardThread;
 use crate::shard::member::{Addresses, EntryId};
 use crate::shard::{Shard, ShardOptions};
@@ -130,6 +130,7 @@ impl World {
         };
         config.disk.reserve_bytes = log_options().segment_bytes;
         let health = Health::open(&config, std::time::Instant::now()).unwrap();
+        health.set_stage(Stage::Serving);
         let cache = Bodies::new(shard.log().reader(), 0, 1).cache();
         let thread = ShardThread::start(shard, cache, health.metrics.clone())?;
         let (shard, status) = (thread.handle.clone(), thread.replica_status.clone());

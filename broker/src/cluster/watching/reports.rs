@@ -7,6 +7,9 @@ use crate::cluster::leading::latency;
 use crate::cluster::node::{Node, is_majority};
 use crate::cluster::peer::messages::Reply;
 
+/// A report is padded to this size. It then fills a packet, so its arrival shows that the link could carry entries.
+const REPORT_BYTES_MIN: usize = 1_500;
+
 /// Handles `Request::ProbeDisk`.
 pub async fn probe_disk(node: &Node) -> Reply {
     node.reports.own.probe_disk().await;
@@ -19,6 +22,7 @@ pub fn own(node: &Node) -> io::Result<String> {
     report.applied = node.metrics().last_applied.map_or(0, |id| id.index);
     report.isolated_term = isolated_term(node);
     report.arrival = node.context.arrival();
+    report.is_storing = Some(node.context.is_storing());
     report.has_diverged = node.context.has_diverged();
     report.latency = latency::own(node);
     report.elections = node.reports.election_ages();
@@ -31,7 +35,8 @@ pub fn own(node: &Node) -> io::Result<String> {
             .lossy
             .extend(loss.map(|percent| (peer.address.clone(), percent)));
     }
-    Ok(serde_json::to_string(&report)?)
+    let json = serde_json::to_string(&report)?;
+    Ok(format!("{json:REPORT_BYTES_MIN$}"))
 }
 
 /// Returns the term that this member has abandoned for lack of a majority. A handover abandons one too, but briefly.

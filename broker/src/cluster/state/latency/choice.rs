@@ -64,6 +64,16 @@ pub fn faster_successor(leader: &Leader, others: &[Voter]) -> Option<(MemberId, 
     best.filter(|&(_, time)| is_far_worse(leader.commit, time))
 }
 
+/// Returns whether `others`, which are all voters but the leader, could elect one of themselves and commit without it.
+pub fn could_commit_alone(others: &[Voter]) -> bool {
+    let working = || others.iter().filter(|voter| voter.store.is_some());
+    let reaches = |from: &Voter, to: &Voter| from.round_trips.contains_key(&to.id);
+    working().filter(|voter| voter.may_lead).any(|candidate| {
+        let linked = working().filter(|it| reaches(candidate, it) && reaches(it, candidate));
+        linked.count() >= others.len().div_ceil(2)
+    })
+}
+
 /// Returns whether `voter` is far slower than one of `others`, which should therefore lead in its place.
 pub fn is_outpaced(voter: &Voter, others: &[Voter]) -> bool {
     let rivals = others.iter().filter(|it| it.id != voter.id && it.may_lead);
@@ -158,6 +168,20 @@ mod tests {
         others[0].store = None;
         assert_eq!(successor(leader(1_500), &others), None);
         assert!(!others.iter().any(|voter| is_outpaced(voter, &others)));
+    }
+
+    #[test]
+    fn the_others_could_commit_alone_only_as_a_majority_whose_links_work_both_ways() {
+        let after = |count, change: fn(&mut [Voter])| {
+            let mut others = voters(&vec![2; count]);
+            change(&mut others);
+            could_commit_alone(&others)
+        };
+        let unchanged = [0, 1, 2, 3, 4].map(|count| after(count, |_| ()));
+        assert_eq!(unchanged, [false, false, true, true, true]);
+        let one_down = [2, 3, 4].map(|count| after(count, |all| all[0].store = None));
+        assert_eq!(one_down, [false, false, true]);
+        assert!(!after(2, |all| all[0].round_trips.clear()));
     }
 
     #[test]

@@ -117,6 +117,16 @@ impl Latencies {
         })
     }
 
+    /// Returns the measurements of this leader after a stall of this `length`, of which its own disk is not the cause.
+    pub fn stalled_leader(&self, id: MemberId, length: Duration) -> Leader {
+        Leader {
+            id,
+            commit: length,
+            write: Duration::ZERO,
+            inherited: self.0.lock().inherited,
+        }
+    }
+
     pub fn choose(&self, mut leader: Leader, others: &[Voter]) -> Option<Faster> {
         let mut state = self.0.lock();
         if !state.has_been_fast {

@@ -23,6 +23,8 @@ pub struct Cluster {
     pub catch_up_bytes: u64,
     /// The highest feature level that the members claim when they are next started.
     pub level_max: u32,
+    /// Whether they then log digests of their state.
+    pub compare_state: bool,
 }
 
 struct Member {
@@ -42,6 +44,7 @@ impl Cluster {
             relays: Relays::new(0),
             catch_up_bytes: 1 << 30,
             level_max: millpond_queue::internal::Level::NEWEST.number(),
+            compare_state: true,
         };
         cluster.add_addresses();
         cluster
@@ -104,6 +107,7 @@ impl Cluster {
         cluster.peer_advertise = Some(self.members[number].relay.to_string());
         cluster.catch_up_bytes = self.catch_up_bytes;
         cluster.level_max = self.level_max;
+        cluster.compare_state = self.compare_state;
         builder
     }
 

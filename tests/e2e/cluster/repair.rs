@@ -66,7 +66,10 @@ async fn a_member_that_cannot_replay_its_log_is_repaired_at_startup_and_can_then
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_log_is_corrupt_at_the_end_of_an_old_term_starts_at_the_first_attempt() {
-    let mut cluster = Cluster::of_three().await;
+    let mut cluster = Cluster::empty().await;
+    // A digest could follow the last message, and the term would then end with an intact entry.
+    cluster.compare_state = false;
+    cluster.found_and_grow(3).await;
     cluster.make_leader(0).await;
     // The others keep their old entries for this member.
     cluster.stop(2).await;
@@ -75,11 +78,11 @@ async fn a_member_whose_log_is_corrupt_at_the_end_of_an_old_term_starts_at_the_f
     cluster.make_leader(1).await;
     cover_with_snapshot(&cluster, 0..2).await;
     cluster.stop(0).await;
-    cluster.start(2).await;
     let member = corrupt_and_start(&cluster, 0, 0..50).await;
-    let _ = member.shutdown().await;
-    cluster.start(0).await;
-    supervised(cluster, Box::pin(consume(&client, 0..50, 100))).await;
+    consume(&client, 0..50, 100).await;
+    member.shutdown().await.unwrap();
+    assert_intact(&cluster, 0).await;
+    cluster.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@
 mod api;
 mod builder;
 mod certificate;
+mod clock_step;
 mod continuous_backup;
 pub(crate) mod cutting;
 mod data_directory;
@@ -14,6 +15,7 @@ mod member;
 mod opening;
 mod recovering;
 mod restoring;
+mod saved_messages;
 mod starting;
 mod stopping;
 mod verifying;

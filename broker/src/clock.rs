@@ -379,6 +379,13 @@ pub fn save_anchor(data: &Path, anchor: &[u8; ANCHOR_BYTES]) -> io::Result<()> {
     replace(&anchor_path(data), anchor, Readers::Everyone)
 }
 
+/// Returns the time that the `saved` anchor shows to have passed. Within the same boot, that is all of it.
+pub(crate) fn known_until(saved: Option<&[u8]>, clock: &impl Clock) -> Timestamp {
+    let kept = saved.and_then(|saved| KeptTime::resume(saved, clock));
+    let saved_us = saved.and_then(Anchor::decode).map_or(0, |it| it.stamp_us);
+    kept.map_or(Timestamp(saved_us), |kept| kept.now(clock))
+}
+
 /// Returns how far broker time is behind the machine's wall clock, in microseconds. Negative if it is ahead.
 #[must_use]
 pub fn behind_us(now: Timestamp) -> i64 {
@@ -397,7 +404,7 @@ pub fn warning(now: Timestamp) -> Option<String> {
         ),
         false => (
             "ahead of",
-            "if the machine's clock is right, it runs slower until they agree",
+            "if the machine's clock is right, see \"The clock was wrong\" in docs/operate/troubleshooting.md",
         ),
     };
     let minutes = behind_us.unsigned_abs() / MINUTE_US;

@@ -49,6 +49,7 @@ kinds! {
     MemoryLow = "memory_low", Warning;
     ConnectionsLow = "connections_low", Warning;
     ClockWrong = "clock_wrong", Warning;
+    ClockStepped = "clock_stepped", Warning;
     Certificate = "certificate", Warning;
     TokenExpiring = "token_expiring", Warning;
     BackupFailing = "backup_failing", Warning;

@@ -63,13 +63,14 @@ mod trace;
 /// Exports for the project's own programs. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
-    pub use crate::broker::cutting::{Cut, cut_log, plan_cut};
+    pub use crate::broker::cutting::{Cut, CutAt, cut_log, plan_cut};
     pub use crate::packet_loss::LOSS_PERCENT_MIN;
     pub use crate::runtime::configured_workers;
     pub use crate::shard::admin::declared::{
         DeclaredPart, Name as DeclaredName, observe as observe_declared,
     };
     pub use crate::shard::applying::{LoggedRecord, Position, RecordStep, current_record};
+    pub use crate::shard::clock_steps::ClockStep;
     pub use crate::shard::cut::{Tail, TailRecords};
     pub use crate::shard::direct::{settle_with_report, submit};
     pub use crate::shard::subject::Subject;

@@ -21,3 +21,5 @@ mod stalled_output;
 mod terminal;
 mod walk;
 mod worker;
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+mod wrong_clock;

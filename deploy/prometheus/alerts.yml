@@ -101,6 +101,14 @@ groups:
           summary: "Broker time on {{ $labels.instance }} differs from the machine's by {{ $value | humanizeDuration }}."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#the-clock-was-wrong'
 
+      # The way back closes as the log grows, so this does not wait.
+      - alert: MillpondClockStepped
+        expr: millpond_findings{code="clock_stepped"} > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Broker time on {{ $labels.instance }} jumped forward at a start. Undo that soon, unless the broker was off for so long."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#undo-a-step-of-the-clock'
+
       - alert: MillpondCorruption
         expr: increase(millpond_damaged_reads_total[1h]) > 0
         labels: { severity: critical }

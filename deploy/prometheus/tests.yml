@@ -308,13 +308,14 @@ tests:
         exp_samples:
           - { labels: '{alertname="MillpondStateDiffers"}', value: 1 }
 
-  - name: a slow leader, a clone and dropped lines are reported, and not long after they have ended
+  - name: a slow leader, a clone, a step of the clock and dropped lines are reported, and not long after they have ended
     interval: 1m
     input_series:
       - *up
       - *ready
       - { series: 'millpond_findings{job="millpond", instance="a", code="leader_slow"}', values: 0x9 1x29 0x50 }
       - { series: 'millpond_findings{job="millpond", instance="a", code="member_cloned"}', values: 0x9 1x29 0x50 }
+      - { series: 'millpond_findings{job="millpond", instance="a", code="clock_stepped"}', values: 0x9 1x29 0x50 }
       - { series: 'millpond_log_lines_dropped_total{job="millpond", instance="a"}', values: 0x9 40x80 }
       - { series: 'millpond_audit_entries_dropped_total{job="millpond", instance="a"}', values: 0x9 1x80 }
     promql_expr_test:
@@ -323,6 +324,7 @@ tests:
         eval_time: 15m
         exp_samples:
           - { labels: '{alertname="MillpondAuditEntriesDropped"}', value: 1 }
+          - { labels: '{alertname="MillpondClockStepped"}', value: 1 }
           - { labels: '{alertname="MillpondLeaderSlow"}', value: 1 }
           - { labels: '{alertname="MillpondLogLinesDropped"}', value: 1 }
           - { labels: '{alertname="MillpondMemberCloned"}', value: 1 }

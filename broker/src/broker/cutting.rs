@@ -1,4 +1,5 @@
-//! Cuts a record that crashes the broker off the log of a stopped broker or member, with all later records.
+//! Cuts a record off the log of a stopped broker or member, with all later records. It is one that crashes the broker, or
+//! the first after a wrong step of the clock.
 //!
 //! The steps are:
 //! 1. Replay the records before it, and save the others in a new directory `DATA/cut-POSITION`.
@@ -10,32 +11,36 @@
 //! From the second step on, a marker file names the current one. Wherever this is interrupted, no broker starts on the
 //! directory, and the command can be repeated.
 
-use std::fs::{DirBuilder, File};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io;
+use std::path::Path;
 
-use millpond_api::json;
-use millpond_protocol::MessageView;
 use millpond_wal::internal::{cut_at, files_from};
 use millpond_wal::{LogIndex, Options, RecordId};
 use serde::{Deserialize, Serialize};
 
 use super::data_directory::{cut_marker, lock_storage, recovery_marker, restore_marker};
-use super::{BrokerBuilder, LOG_FOLDER, Store, shard_options};
+use super::saved_messages::{SavedMessages, create_private_directory};
+use super::{BrokerBuilder, LOG_FOLDER, Store, clock_step, shard_options};
 use crate::clock::{SystemClock, load_anchor};
 use crate::cluster_state::LEVEL_MAX;
 use crate::config::Config;
 use crate::shard::applying::Position;
+use crate::shard::clock_steps::ClockStep;
 use crate::shard::cut::{MessageSink, Tail, read_tail};
+use crate::shard::undo::{Undo, no_step};
 use crate::shard::{Outbox, Shard};
 use crate::small_file::{Readers, read_if_exists, remove_if_exists, replace};
 use crate::start_error::StartError;
 
-/// The directory for the saved messages of each topic.
-const MESSAGES_DIRECTORY: &str = "messages";
-/// The file for the bad record's own messages, which must not be sent again with the others.
-const BAD_MESSAGES_FILE: &str = "bad-record.jsonl";
+/// The first record that a cut removes.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum CutAt {
+    /// A record that crashes the broker.
+    Record(Position),
+    /// The record at which the time stepped ahead of the machine's clock. The next start then follows that clock.
+    ClockStep,
+}
 
 /// A cut that was made, or could be.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,6 +51,9 @@ pub struct Cut {
     pub is_member: bool,
     /// The name of the directory that keeps the tail, within the data directory.
     pub saved_in: String,
+    /// The step of the clock that it undoes, if any.
+    #[serde(default)]
+    pub clock_step: Option<ClockStep>,
 }
 
 /// The contents of the marker file.
@@ -72,10 +80,14 @@ struct Directory {
 ///
 /// # Errors
 /// As [`cut_log`].
-pub fn plan_cut(builder: BrokerBuilder, at: Position) -> Result<Cut, StartError> {
+pub fn plan_cut(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
     Directory::with(builder, |directory| match directory.interrupted(at)? {
         Some(progress) => Ok(progress.cut),
-        None => directory.read(at, directory.unused_name(at), &mut |_, _, _| Ok(())),
+        None => {
+            let (at, undo) = directory.locate(at)?;
+            let name = directory.unused_name(at);
+            directory.read((at, undo.as_ref()), name, &mut |_, _, _| Ok(()))
+        }
     })
 }
 
@@ -83,7 +95,7 @@ pub fn plan_cut(builder: BrokerBuilder, at: Position) -> Result<Cut, StartError>
 ///
 /// # Errors
 /// Fails if a broker is running on the directory, if startup would not apply that record, or if the log is corrupt.
-pub fn cut_log(builder: BrokerBuilder, at: Position) -> Result<Cut, StartError> {
+pub fn cut_log(builder: BrokerBuilder, at: CutAt) -> Result<Cut, StartError> {
     Directory::with(builder, |directory| {
         let progress = match directory.interrupted(at)? {
             Some(progress) => progress,
@@ -106,16 +118,17 @@ impl Directory {
     }
 
     /// Returns the progress of an interrupted cut, if that must be finished instead of beginning one at `at`.
-    fn interrupted(&self, at: Position) -> io::Result<Option<Progress>> {
+    fn interrupted(&self, at: CutAt) -> io::Result<Option<Progress>> {
         let Some(progress) = self.progress()? else {
             return Ok(None);
         };
         let begun_at = progress.cut.tail.first.position;
-        match progress.next {
-            _ if begun_at == at => Ok(Some(progress)),
+        match (progress.next, at) {
+            (_, CutAt::Record(at)) if begun_at == at => Ok(Some(progress)),
+            (_, CutAt::ClockStep) if progress.cut.clock_step.is_some() => Ok(Some(progress)),
             // A record that this step logs may be a bad one too.
-            Step::LeaveHistory => Ok(None),
-            Step::CutLog | Step::ChangeStoreId => Err(io::Error::other(format!(
+            (Step::LeaveHistory, CutAt::Record(_)) => Ok(None),
+            _ => Err(io::Error::other(format!(
                 "a cut at record {begun_at} has not finished; repeat that one"
             ))),
         }
@@ -127,8 +140,8 @@ impl Directory {
         Ok(progress.transpose()?)
     }
 
-    /// Reads the tail, and passes its messages to `sink`.
-    fn read(&self, at: Position, saved_in: String, sink: MessageSink<'_>) -> io::Result<Cut> {
+    /// Checks that the log can be cut. Returns the first record to remove, and the plan if that undoes a step.
+    fn locate(&self, at: CutAt) -> io::Result<(Position, Option<Undo>)> {
         if millpond_wal::is_unused(&self.storage).map_err(io::Error::other)? {
             return Err(io::Error::other("it has no log"));
         }
@@ -137,6 +150,23 @@ impl Directory {
                 "its log was cut, or its recovery has not finished; run `millpond cluster recover`",
             ));
         }
+        if let CutAt::Record(position) = at {
+            return Ok((position, None));
+        }
+        let known_until = clock_step::load(&self.config.data)?.ok_or_else(no_step)?;
+        let log = (self.storage.clone(), shard_options(&self.config).log);
+        let table_bytes = self.config.memory.table_bytes();
+        let undo = Undo::plan(log, table_bytes, known_until, &SystemClock::new())?;
+        Ok((undo.step.position, Some(undo)))
+    }
+
+    /// Reads the tail, and passes its messages to `sink`.
+    fn read(
+        &self,
+        (at, undo): (Position, Option<&Undo>),
+        saved_in: String,
+        sink: MessageSink<'_>,
+    ) -> io::Result<Cut> {
         let log = (self.storage.clone(), shard_options(&self.config).log);
         let mut tail = read_tail(log, self.config.memory.table_bytes(), at, sink)?;
         tail.offsets_max += self.progress()?.map_or(0, |old| old.cut.tail.offsets_max);
@@ -144,6 +174,7 @@ impl Directory {
             tail,
             is_member: millpond_wal::is_replica(&self.storage).map_err(io::Error::other)?,
             saved_in,
+            clock_step: undo.map(|undo| undo.step),
         })
     }
 
@@ -159,17 +190,15 @@ impl Directory {
     }
 
     /// Saves the tail durably, and writes the marker. Nothing else has changed if this fails.
-    fn begin(&self, at: Position) -> io::Result<Progress> {
+    fn begin(&self, at: CutAt) -> io::Result<Progress> {
+        let (at, undo) = self.locate(at)?;
         let name = self.unused_name(at);
         let saved = self.config.data.join(&name);
-        let mut save = |position, topic: &str, messages: &[u8]| {
-            let file = match position == at {
-                true => PathBuf::from(BAD_MESSAGES_FILE),
-                false => Path::new(MESSAGES_DIRECTORY).join(format!("{topic}.jsonl")),
-            };
-            append_messages(&saved.join(file), messages)
-        };
-        let cut = self.read(at, name, &mut save).and_then(|cut| {
+        let mut files = SavedMessages::new(&saved, at, undo.as_ref());
+        let mut save =
+            |position, topic: &str, messages: &[u8]| files.save(position, topic, messages);
+        let cut = self.read((at, undo.as_ref()), name, &mut save);
+        let cut = cut.and_then(|cut| {
             create_private_directory(&saved.join(LOG_FOLDER))?;
             for name in files_from(&self.storage, LogIndex(at.entry))? {
                 let to = saved.join(LOG_FOLDER).join(&name);
@@ -187,6 +216,9 @@ impl Directory {
             let Position { entry, record } = progress.cut.tail.first.position;
             let index = LogIndex(entry);
             cut_at(&self.storage, RecordId { index, record })?;
+            if progress.cut.clock_step.is_some() {
+                clock_step::forget_time(data)?;
+            }
             progress = self.advance(Step::LeaveHistory, progress.cut)?;
         }
         if progress.next == Step::LeaveHistory {
@@ -232,28 +264,6 @@ impl Directory {
         replace(&cut_marker(&self.config.data), &bytes, Readers::Everyone)?;
         Ok(progress)
     }
-}
-
-/// Appends encoded messages to a file, in the format of `millpond send --input jsonl`.
-fn append_messages(path: &Path, mut messages: &[u8]) -> io::Result<()> {
-    let mut lines = Vec::new();
-    while let Ok((view, rest)) = MessageView::split(messages) {
-        serde_json::to_writer(
-            &mut lines,
-            &json::value(&json::Content::decode(view.bytes())),
-        )?;
-        lines.push(b'\n');
-        messages = rest;
-    }
-    path.parent().map(create_private_directory).transpose()?;
-    let mut options = File::options();
-    options.create(true).append(true).mode(0o600);
-    options.open(path)?.write_all(&lines)
-}
-
-/// Creates a directory and its missing parents. Like the log, saved messages are for the broker's user only.
-fn create_private_directory(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
 fn sync_tree(path: &Path) -> io::Result<()> {

@@ -47,7 +47,7 @@ pub(super) fn lock_storage(
 /// Fails if a cut, a restore or a recovery of the data directory has begun and not finished.
 pub(super) fn check_finished(data: &Path) -> Result<(), StartError> {
     let text = if cut_marker(data).exists() {
-        "a cut of its log has not finished; repeat `millpond log salvage --cut-at`"
+        "a cut of its log has not finished; repeat `millpond log salvage` with the same flags"
     } else if restore_marker(data).exists() {
         "a restore into it has not finished; run `millpond backup restore` again, or delete the directory"
     } else if recovery_marker(data).exists() {

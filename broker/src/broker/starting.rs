@@ -98,6 +98,10 @@ impl Broker {
         let opening =
             opening::open_shard(&config, &cluster, (&storage, &copies), &clock, table_bytes);
         let (mut shard, recovered) = Box::pin(opening).await?;
+        // A full disk must not prevent startup.
+        if let Err(error) = super::clock_step::watch(&config.data, &mut shard, recovered.last) {
+            tracing::warn!(%error, "a step of the clock at this start could not be undone");
+        }
         save_first_anchor(&config.data, &shard.anchor())?;
         metrics.recovered(started_at.elapsed());
         startup_log::recovery(&recovered, started_at.elapsed());

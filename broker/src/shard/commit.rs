@@ -198,6 +198,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         stamp: Timestamp,
         record: &Record<'_>,
     ) -> Outcome {
+        let previous = self.queue.last_timestamp();
+        self.clock_steps.note(previous, (place, stamp), record);
         let before = self.queue.work();
         let outcome = applying::apply(&mut self.queue, (place, stamp), record, &mut self.effects);
         self.maintenance.note_replay(self.queue.work() - before);

@@ -8,7 +8,7 @@ use millpond_protocol::message::PLAIN_BYTES as MESSAGE_BYTES_MIN;
 use millpond_protocol::{LogIndex, Offset, Timestamp, TopicId};
 use millpond_queue::internal::{Expired, Loss, Queue, Record};
 use millpond_wal::storage::Storage;
-use millpond_wal::{Log, Options, ReplayRecord, Replayed};
+use millpond_wal::{IndexRange, Log, Options, ReplayRecord, Replayed};
 use serde::{Deserialize, Serialize};
 
 use super::applying::{LoggedRecord, Position};
@@ -89,8 +89,16 @@ pub(crate) fn read_tail<S: Storage>(
         }
         Ok(())
     });
+    check_previewed(end)?;
+    reader.finish(last_entry)
+}
+
+/// Fails unless a preview has reached the end of the log.
+pub(super) fn check_previewed(
+    end: Result<Option<IndexRange>, millpond_wal::ReplayError<io::Error>>,
+) -> io::Result<()> {
     match end {
-        Ok(None) => reader.finish(last_entry),
+        Ok(None) => Ok(()),
         Ok(Some(range)) => Err(io::Error::other(format!(
             "entries {range} are corrupt; `millpond log verify` says what to do first"
         ))),
@@ -235,7 +243,7 @@ fn no_such_record(at: Position, last_entry: u64) -> io::Error {
     ))
 }
 
-fn position_of(record: &ReplayRecord<'_>) -> Position {
+pub(super) fn position_of(record: &ReplayRecord<'_>) -> Position {
     Position {
         entry: record.place.index.0,
         record: record.place.record,

@@ -186,6 +186,11 @@ impl Maintenance {
         *self = Self::new(self.snapshot_every_bytes, index, 0, &[]);
     }
 
+    /// Makes a snapshot due now.
+    pub(super) fn snapshot_soon(&mut self) {
+        self.next_snapshot_us = Some(0);
+    }
+
     /// Adds to the work that a restart would repeat.
     pub(super) fn note_replay(&mut self, work: u64) {
         self.replay_work += work;
@@ -425,8 +430,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     /// The log is measured by its size on disk, not by its contents. No space is reclaimed before a snapshot, however
     /// sparsely the blocks are filled.
     fn plan_snapshot(&mut self, clock_us: u64) -> Result<(), Fatal> {
+        self.maintenance.snapshot_checked_us = clock_us;
+        if self.keeps_log_for_clock_step() {
+            return Ok(());
+        }
         let maintenance = &mut self.maintenance;
-        maintenance.snapshot_checked_us = clock_us;
         let log_bytes = self.log.bytes_after(maintenance.snapshot_index);
         let work_bytes = maintenance.replay_work * REPLAY_BYTES_OF_OPERATION;
         if log_bytes + work_bytes >= maintenance.snapshot_every_bytes {

@@ -22,6 +22,7 @@
 //! - `open` recovers the shard at startup, and `maintain` plans snapshots and space reclamation.
 //! - `applying` and `subject` name the record that is being applied, and `cut` serves the way out of a bad one.
 //! - `account` counts the disk space, and `history` gives up the history of finished messages when space is short.
+//! - `clock_steps` keeps the log after a step of the time, and `undo` plans the way back.
 //! - `digest` hashes the state, which the members of a cluster compare.
 //! - `work` bounds a group by the work of applying it.
 //! - `tables` lets the queue read the pages of its tables from the snapshots.
@@ -33,6 +34,7 @@ pub(crate) mod admin;
 pub(crate) mod applying;
 mod attach;
 mod backup;
+pub(crate) mod clock_steps;
 mod commit;
 pub(crate) mod cut;
 mod digest;
@@ -64,6 +66,7 @@ mod tables;
 mod takes;
 #[cfg(test)]
 mod tests;
+pub(crate) mod undo;
 mod work;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -226,6 +229,7 @@ pub struct Shard<S: Storage, C: Clock> {
     table_bytes: u64,
     next_drop_report_us: u64,
     history_pressure: history::HistoryPressure,
+    clock_steps: clock_steps::ClockSteps,
     admission: AdmissionFlags,
     /// `None` on a single broker.
     replica: Option<Box<replica::Replica>>,

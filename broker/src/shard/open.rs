@@ -12,6 +12,7 @@ use millpond_wal::{
     ReplayError, ReplayRecord, Replayed, Row, RowSink,
 };
 
+use super::clock_steps::ClockSteps;
 use super::maintain::{Maintenance, place_of};
 use super::member::{self, MemberError};
 use super::replica::Replica;
@@ -57,6 +58,8 @@ pub struct Recovered {
     pub replayed_bytes: u64,
     /// Whether replay stopped at corruption. The shard is then read-only.
     pub damaged: bool,
+    /// The timestamp of the last record that was replayed, or that the snapshot covers.
+    pub(crate) last: Timestamp,
     /// The work of the replay, in table operations.
     replay_work: u64,
 }
@@ -117,6 +120,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             replayed_records: replayer.records,
             replayed_bytes: replayer.bytes,
             damaged,
+            last: replayer.last,
             replay_work: replayer.queue.work() - work_before,
         };
         // 3. Resume the clock after the last durable timestamp.
@@ -124,7 +128,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // 4. Commit the `Start` record. If replay stopped at corruption, the shard is read-only instead.
         let shard = Self::assemble(
             opened.log,
-            replayer.queue,
+            (replayer.queue, replayer.clock_steps),
             timestamper,
             (options.snapshot_every_bytes, table_bytes),
             &recovered,
@@ -136,7 +140,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     fn assemble(
         log: Log<S>,
-        queue: Queue,
+        (queue, clock_steps): (Queue, ClockSteps),
         timestamper: Timestamper<C>,
         (snapshot_every_bytes, table_bytes): (u64, u64),
         recovered: &Recovered,
@@ -199,6 +203,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             scratch: Vec::new(),
             next_drop_report_us: 0,
             history_pressure: Default::default(),
+            clock_steps,
             more_to_dispatch: true,
             replica: state.map(|state| Box::new(Replica::new(state))),
         };
@@ -223,6 +228,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 /// The state of replaying the log into the queue.
 pub(super) struct Replayer {
     pub queue: Queue,
+    pub clock_steps: ClockSteps,
     /// A member's level is checked later, by `Shard::set_level_max`.
     is_member: bool,
     /// The first entry of the most recent gap of lost entries.
@@ -238,6 +244,7 @@ impl Replayer {
         Self {
             last: queue.last_timestamp(),
             queue,
+            clock_steps: ClockSteps::default(),
             is_member: log.replica().is_some(),
             gap: millpond_wal::LogIndex::NONE,
             records: 0,
@@ -268,6 +275,17 @@ impl Replayer {
         is_wanted: impl Fn(&ReplayRecord<'_>) -> bool,
         rows: &mut RowSink<'_, impl StorageFile>,
     ) -> Result<(), OpenShardError> {
+        self.apply_observed(entry, is_wanted, rows, |_, _| ())
+    }
+
+    /// Like [`Self::apply_entry`], and passes each record to `observe` with its outcome.
+    pub fn apply_observed(
+        &mut self,
+        entry: &ReplayEntry<'_>,
+        is_wanted: impl Fn(&ReplayRecord<'_>) -> bool,
+        rows: &mut RowSink<'_, impl StorageFile>,
+        mut observe: impl FnMut(&ReplayRecord<'_>, &Outcome),
+    ) -> Result<(), OpenShardError> {
         let records = || entry.records().filter(&is_wanted);
         let unreadable = |error| OpenShardError::Record {
             entry: entry.index.0,
@@ -285,6 +303,7 @@ impl Replayer {
         for record in records() {
             let outcome = self.apply(&record).map_err(unreadable)?;
             tables::check(&self.queue).map_err(OpenShardError::Tables)?;
+            observe(&record, &outcome);
             rows_of(record.place, self.last, &outcome).for_each(|row| rows.add(row));
         }
         Ok(())
@@ -352,11 +371,12 @@ impl Replayer {
             return Err(RecordError::Kind(record.kind));
         }
         let place = place_of(record.place);
-        self.last = Timestamp(record.stamp);
+        let previous = std::mem::replace(&mut self.last, Timestamp(record.stamp));
         self.records += 1;
         self.bytes += record.body.len() as u64;
         self.effects.clear();
         let at = (place, self.last);
+        self.clock_steps.note(previous, at, &decoded);
         let outcome = applying::apply(&mut self.queue, at, &decoded, &mut self.effects);
         Ok(outcome)
     }

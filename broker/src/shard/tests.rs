@@ -6,6 +6,7 @@
 )]
 
 mod aging;
+mod clock_steps;
 mod disk;
 mod full_disk;
 mod group;

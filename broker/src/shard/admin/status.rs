@@ -222,6 +222,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 "see `millpond status` for the names and `millpond subscription show` for the error, and repair the receiver",
             ));
         }
+        found.extend(self.clock_step_finding());
         let level = self.queue.level();
         if self.replica.is_some() && level < LEVEL_MAX {
             found.push(Kind::UpgradePending.finding(

@@ -95,6 +95,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         // An unreadable page would make pinned records look unneeded.
         tables::check(&self.queue)?;
+        if self.keeps_log_for_clock_step() {
+            return Ok(());
+        }
         if !dead.is_empty() {
             let bytes = self.log.remove_segments(&dead)?;
             self.maintenance.space.forget(&dead);

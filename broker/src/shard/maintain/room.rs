@@ -154,6 +154,15 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.maintenance.room.reading.is_some()
     }
 
+    /// Returns whether writes are refused for lack of space, or the running pass of the scan has found space to be tight.
+    pub(in crate::shard) fn is_short_of_disk(&self) -> bool {
+        let is_full = self.replica.as_ref().is_some_and(|it| it.is_disk_full);
+        self.maintenance.room.pass.is_some()
+            || self.admission.disk_low
+            || self.is_blocked_on_disk()
+            || is_full
+    }
+
     pub(in crate::shard) fn copy_room_finding(&self) -> Option<Finding> {
         self.maintenance.room.lacks_copy_room.then(|| {
             Kind::CopyRoomLow.finding(

@@ -416,6 +416,8 @@ pub const ALL: &[(&str, &[&str])] = &[
         "millpond log salvage ./millpond-data --accept-loss",
         "# Show what is lost by cutting off a record that crashes the broker",
         "millpond log salvage ./millpond-data --cut-at 1041.0 --dry-run",
+        "# Show what is lost by undoing a start whose clock was far ahead",
+        "millpond log salvage ./millpond-data --undo-clock-step --dry-run",
     ]),
     ("completions", &[
         "millpond completions bash > /etc/bash_completion.d/millpond",

@@ -1,10 +1,10 @@
-//! `millpond log salvage --cut-at`: cuts a record that crashes the broker off its log, with all later records.
+//! `millpond log salvage --cut-at` and `--undo-clock-step`: cut a record off the log, with all later records.
 
 use std::path::Path;
 
 use millpond_broker::BrokerBuilder;
 use millpond_broker::broker::LOG_FOLDER;
-use millpond_broker::internal::{Cut, Position, TailRecords, cut_log, plan_cut};
+use millpond_broker::internal::{Cut, CutAt, TailRecords, cut_log, plan_cut};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
@@ -12,7 +12,7 @@ use crate::output::{self, Column, Format, bad_record};
 use crate::values::{text, timestamp};
 
 /// Prints what a cut would lose, and changes nothing.
-pub fn preview(dir: &Path, at: Position, format: Format) -> Result<(), Failure> {
+pub fn preview(dir: &Path, at: CutAt, format: Format) -> Result<(), Failure> {
     let cut = plan_cut(builder(dir)?, at)?;
     let mut object = to_json(&cut, dir);
     object["accepted"] = false.into();
@@ -21,9 +21,13 @@ pub fn preview(dir: &Path, at: Position, format: Format) -> Result<(), Failure> 
         return Ok(());
     }
     print_losses(&cut)?;
+    let flag = match at {
+        CutAt::Record(position) => format!("--cut-at {position}"),
+        CutAt::ClockStep => "--undo-clock-step".to_owned(),
+    };
     output::line(format!(
         "Every topic's offsets would skip {}, and the lost records would be saved in {}.\n\
-         To continue without them, run: millpond log salvage {} --cut-at {at} --accept-loss",
+         To continue without them, run: millpond log salvage {} {flag} --accept-loss",
         cut.tail.offsets_max,
         dir.join(&cut.saved_in).display(),
         text::shell_word(dir),
@@ -31,7 +35,7 @@ pub fn preview(dir: &Path, at: Position, format: Format) -> Result<(), Failure> 
 }
 
 /// Makes the cut, and prints what it has lost.
-pub fn accept(dir: &Path, at: Position, format: Format) -> Result<(), Failure> {
+pub fn accept(dir: &Path, at: CutAt, format: Format) -> Result<(), Failure> {
     let cut = cut_log(builder(dir)?, at)?;
     if format == Format::Json {
         let mut object = to_json(&cut, dir);
@@ -50,10 +54,20 @@ pub fn accept(dir: &Path, at: Position, format: Format) -> Result<(), Failure> {
                   Push subscriptions are paused until `millpond subscription resume`."
             .to_owned(),
     };
+    let saved = dir.join(&cut.saved_in);
     output::line(format!(
         "Every topic's offsets skip {}, and the lost records are saved in {}.\n{next}",
         cut.tail.offsets_max,
-        dir.join(&cut.saved_in).display(),
+        saved.display(),
+    ))?;
+    if cut.clock_step.is_none() {
+        return Ok(());
+    }
+    output::line(format!(
+        "Once the broker runs, send each topic's unfinished messages again:\n  \
+         millpond send TOPIC --input jsonl --file {} --producer-id {}-TOPIC --first-sequence 1",
+        text::shell_word(&saved.join("messages/TOPIC.jsonl")),
+        cut.saved_in,
     ))
 }
 
@@ -67,9 +81,17 @@ fn builder(dir: &Path) -> Result<BrokerBuilder, Failure> {
 }
 
 fn summary(cut: &Cut) -> String {
+    let first = match cut.clock_step {
+        Some(step) => format!(
+            "the step of its clock (record {}, from {} to {})",
+            step.position,
+            timestamp::rfc3339(step.from),
+            timestamp::rfc3339(step.to),
+        ),
+        None => bad_record::describe(&cut.tail.first),
+    };
     format!(
-        "the log from {} to entry {} of {}",
-        bad_record::describe(&cut.tail.first),
+        "the log from {first} to entry {} of {}",
         cut.tail.last_entry,
         timestamp::rfc3339(cut.tail.last_time),
     )
@@ -101,7 +123,11 @@ fn to_json(cut: &Cut, dir: &Path) -> Value {
         object["messages"] = lost.messages.into();
         object
     });
+    let step = cut.clock_step.map(
+        |step| json!({"from": timestamp::rfc3339(step.from), "to": timestamp::rfc3339(step.to)}),
+    );
     json!({
+        "clock_step": step,
         "record": bad_record::to_json(&tail.first),
         "cluster_member": cut.is_member,
         "losses": [{"first_index": tail.first.position.entry, "last_index": tail.last_entry}],

@@ -7,7 +7,7 @@ mod dump;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use millpond_broker::internal::Position;
+use millpond_broker::internal::{CutAt, Position};
 use millpond_wal::storage::{DirStorage, Mapping};
 use millpond_wal::{Finding, FindingKind, IndexRange, Options, Severity, VerifyReport};
 use serde_json::{Value, json};
@@ -35,6 +35,9 @@ pub enum LogCommand {
         /// Instead, give up this record, which crashes the broker, and all later ones. They are saved in the data directory.
         #[arg(long, value_name = "RECORD")]
         cut_at: Option<Position>,
+        /// Instead, go back to the state before a start whose clock was far ahead. Later messages are saved in the data directory.
+        #[arg(long, conflicts_with = "cut_at")]
+        undo_clock_step: bool,
         #[command(flatten)]
         preview: DryRunArgs,
     },
@@ -92,22 +95,20 @@ pub fn run(command: &LogCommand, global: &GlobalArgs) -> Result<(), Failure> {
         LogCommand::Salvage {
             dir,
             accept_loss,
-            cut_at: Some(at),
+            cut_at,
+            undo_clock_step,
             preview,
-        } => match *accept_loss && !preview.dry_run {
-            true => cut::accept(dir.path(global)?, *at, format),
-            false => cut::preview(dir.path(global)?, *at, format),
-        },
-        LogCommand::Salvage {
-            dir,
-            accept_loss,
-            cut_at: None,
-            preview,
-        } => match dir.path(global)? {
-            dir if preview.dry_run => dry_run(dir, format),
-            dir if *accept_loss => accept(dir, format),
-            dir => list_losses(dir, format),
-        },
+        } => {
+            let (dir, accepts) = (dir.path(global)?, *accept_loss && !preview.dry_run);
+            let undo = undo_clock_step.then_some(CutAt::ClockStep);
+            match cut_at.map(CutAt::Record).or(undo) {
+                Some(at) if accepts => cut::accept(dir, at, format),
+                Some(at) => cut::preview(dir, at, format),
+                None if preview.dry_run => dry_run(dir, format),
+                None if accepts => accept(dir, format),
+                None => list_losses(dir, format),
+            }
+        }
     }
 }
 

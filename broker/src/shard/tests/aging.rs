@@ -95,7 +95,7 @@ impl Rig {
         let operation = Box::new(Operation::Take(target.clone(), options));
         let mut out = Outbox::default();
         self.shard
-            .input(Input::Operation { stream, operation }, &mut out);
+            .input(Input::<()>::Operation { stream, operation }, &mut out);
         self.shard.dispatch(&mut out);
         let taken = |(_, output)| match output {
             Output::Done(result) => match *result {

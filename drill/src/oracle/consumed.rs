@@ -100,8 +100,19 @@ struct MessageState {
     nacked: u64,
     was_rejected: bool,
     ack: Ack,
+    /// A seek has come since its last delivery, so an ordered subscription may replay it after its ack.
+    may_be_overtaken: bool,
     /// The leases, as (session, delivery number), for which a nack, reject or release was sent.
     ended: BTreeSet<(u64, u32)>,
+}
+
+impl MessageState {
+    fn confirm_ack(&mut self) {
+        self.ack = match self.may_be_overtaken {
+            true => Ack::Maybe,
+            false => Ack::Done,
+        };
+    }
 }
 
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq)]
@@ -212,7 +223,7 @@ impl Consumed {
             sub.reading = None;
             // The seek may have become durable, and floors observed since it was received predate it.
             if std::mem::take(&mut sub.seek_pending) {
-                sub.floor = 0;
+                sub.note_seek();
             }
         }
     }
@@ -423,7 +434,7 @@ impl SubState {
             Admin::Seek { .. } => {
                 self.was_moved = true;
                 self.seek_pending = !self.seek_pending;
-                self.floor = 0;
+                self.note_seek();
                 self.reading = None;
             }
             Admin::Purge { .. } => {
@@ -441,6 +452,13 @@ impl SubState {
             if message.ack == Ack::Done && self.was_moved {
                 message.ack = Ack::Maybe;
             }
+        }
+    }
+
+    fn note_seek(&mut self) {
+        self.floor = 0;
+        for message in self.messages.values_mut() {
+            message.may_be_overtaken = true;
         }
     }
 
@@ -532,6 +550,7 @@ impl SubState {
             settlements: Vec::new(),
         });
         message.deliveries += 1;
+        message.may_be_overtaken = false;
         let Some(before) = before else {
             if last_admin.is_none() && !self.has_takes {
                 violations.check(new.attempt == 1, I6, || {
@@ -773,7 +792,7 @@ impl SubState {
             };
             let is_accepted = refused.binary_search(&ordinal).is_err();
             if is_accepted && item.how == SettleKind::Ack && is_clear {
-                message.ack = Ack::Done;
+                message.confirm_ack();
             }
             let last = message.last.as_mut().filter(|last| {
                 (last.delivery.session, last.delivery.delivery) == (settle.session, item.delivery)

@@ -225,6 +225,7 @@ impl Consumed {
             });
         }
         message.deliveries += 1;
+        message.may_be_overtaken = false;
         message.timed = Some(TimedLease {
             delivery: new,
             receives,
@@ -337,8 +338,8 @@ impl SubState {
         let was_current = self.was_current(id, item, at);
         let message = self.messages.entry(item.offset).or_default();
         match item.how {
-            ReceiptUse::Ack if is_clear => message.ack = Ack::Done,
-            ReceiptUse::Delete if was_current => message.ack = Ack::Done,
+            ReceiptUse::Ack if is_clear => message.confirm_ack(),
+            ReceiptUse::Delete if was_current => message.confirm_ack(),
             // A late delete also succeeds if the message is already a dead letter.
             ReceiptUse::Delete => message.deleted = Some(batch.event),
             _ => {}

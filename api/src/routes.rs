@@ -107,6 +107,9 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "pauseSubscription": "Stop deliveries" .ok::<Done>();
         POST "/topics/{topic}/subscriptions/{subscription}/resume" [] => subscriptions::resume,
             "resumeSubscription": "Resume deliveries" .ok::<Done>();
+        POST "/topics/{topic}/subscriptions/{subscription}/replay" [preview] body => subscriptions::replay,
+            "replaySubscription": "Deliver finished messages again, and skip none"
+            .query::<query::Preview>().body::<request::Replay>().ok::<Change<ReplayCounts>>();
         POST "/topics/{topic}/subscriptions/{subscription}/seek" [preview] body => subscriptions::seek,
             "seekSubscription": "Move a subscription to a position"
             .query::<query::Preview>().body::<request::Seek>().ok::<Change<SeekCounts>>();

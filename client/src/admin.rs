@@ -188,7 +188,8 @@ impl Client {
         )
     }
 
-    /// Moves a subscription: skips the messages before the target, and replays the acknowledged ones from there on.
+    /// Moves a subscription: skips the messages before the target, and replays the acknowledged ones from there on. A seek
+    /// to a time keeps the messages that became due since, or are not due yet. [`replay`](Self::replay) skips nothing.
     pub async fn seek(&self, topic: &str, name: &str, to: StartAt) -> Result<(), Error> {
         let (topic, name) = (topic.to_owned(), name.to_owned());
         expect_response!(

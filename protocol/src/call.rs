@@ -24,6 +24,7 @@ mod ledger;
 mod message_id;
 mod problems;
 mod push;
+mod replay;
 mod schedule;
 mod selection;
 mod space;
@@ -79,6 +80,7 @@ pub use self::problems::{ListProblems, ProblemList, QueueProblem};
 pub use self::push::{
     PushSecret, PushSecrets, RetirePushSecret, RotatePushSecret, ShowPushSecrets,
 };
+pub use self::replay::Replay;
 pub use self::schedule::{
     CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap, RUN_NOW_HEADER,
     RunSchedule, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleDeleted, ScheduleDetails,
@@ -250,7 +252,7 @@ methods! {
     90 => ShowPushSecrets -> PushSecrets, idempotent: true;
     91 => RotatePushSecret -> PushSecrets, idempotent: false;
     92 => RetirePushSecret -> PushSecrets, idempotent: false;
-    // 100 to 103 are in `task_status`, 104 is `FindDeadLettersWithIds`, and 105 is `ShowMessageId`.
+    // 100 to 103 are in `task_status`, 104 is `FindDeadLettersWithIds`, 105 is `ShowMessageId`, and 106 is `Replay`.
 }
 
 released_calls! {
@@ -318,6 +320,9 @@ tagged! {
         /// Messages before a seek's target that stay unfinished, because they were redriven or run again and the seek does
         /// not pass the place of their return.
         12 => returned_kept: u64,
+        /// The other messages before a seek's target that stay unfinished, because they became due after the seek's time,
+        /// or are not due yet.
+        13 => scheduled_kept: u64,
     }
 }
 

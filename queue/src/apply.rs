@@ -19,7 +19,7 @@ use self::publish::producers::LimitCheck;
 use crate::effect::{Effect, Outcome};
 use crate::ids::RecordId;
 use crate::queue::{Queue, RecordMeta};
-use crate::record::Record;
+use crate::record::{Keep, Record};
 
 impl Queue {
     /// Applies a record and returns its outcome. Effects on parties other than the requester are appended to `out`.
@@ -141,7 +141,14 @@ impl Queue {
             } => self.subscription_update(at, *subscription, patch, out),
             Record::SubscriptionPause { subscription } => self.pause(*subscription, true),
             Record::SubscriptionResume { subscription } => self.pause(*subscription, false),
-            Record::SubscriptionSeek { subscription, to } => self.seek(*subscription, *to, out),
+            Record::SubscriptionSeek { subscription, to } => {
+                self.seek(*subscription, *to, Keep::Nothing, out)
+            }
+            Record::SubscriptionRewind {
+                subscription,
+                to,
+                keep,
+            } => self.seek(*subscription, *to, *keep, out),
             Record::SubscriptionDelete { subscription } => {
                 self.subscription_delete(at, *subscription, out)
             }

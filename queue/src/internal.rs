@@ -40,9 +40,9 @@ pub use crate::record::{
 pub use crate::record::{Declared, DeclaredObject, DeclaredRecord, DeclaredSetting};
 pub use crate::record::{DigestPosition, DigestRecord};
 pub use crate::record::{
-    Expired, FailureHistory, FailureKind, HistoryItem, LEASE_FIXED_BYTES, LeaseRange, OffsetRun,
-    Overdue, PUBLISH_FIXED_BYTES, ProducerHint, PublishRecord, Record, RecordError, RecoveryHint,
-    SettleEntry, StartPosition, TopicHint, kind, kind_name, publish_header,
+    Expired, FailureHistory, FailureKind, HistoryItem, Keep, LEASE_FIXED_BYTES, LeaseRange,
+    OffsetRun, Overdue, PUBLISH_FIXED_BYTES, ProducerHint, PublishRecord, Record, RecordError,
+    RecoveryHint, SettleEntry, StartPosition, TopicHint, kind, kind_name, publish_header,
 };
 pub use crate::record::{Identity, IdentityRecord};
 pub use crate::record::{LaneRecord, NamedRecord, SortedMessage};

@@ -103,6 +103,10 @@ impl Queue {
                     "`ready_set` has only unfinished messages"
                 );
             }
+            assert!(
+                sub.overtaken.iter().all(|at| !sub.is_finished(at)),
+                "an overtaken message is unfinished"
+            );
             for offset in sub.dead.keys(..) {
                 assert!(sub.is_finished(offset), "a dead message is finished");
                 let letter = self.dead_letter_of(sub, offset);

@@ -62,7 +62,8 @@ use millpond_protocol::control::{DeadFilter, ProducerResume, RedriveTarget};
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::policy::{SubscriptionConfig, SubscriptionPatch, TopicConfig, TopicPatch};
 use millpond_protocol::{
-    Delivery, Epoch, LogIndex, Offset, ProducerKey, Sequence, SessionId, SubscriptionId, TopicId,
+    Delivery, Epoch, LogIndex, Offset, ProducerKey, Sequence, SessionId, SubscriptionId, Timestamp,
+    TopicId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -109,6 +110,12 @@ pub enum Record<'a> {
     SubscriptionSeek {
         subscription: SubscriptionId,
         to: StartPosition,
+    },
+    /// A seek that skips fewer messages, or none. It needs `Level::Tasks`.
+    SubscriptionRewind {
+        subscription: SubscriptionId,
+        to: StartPosition,
+        keep: Keep,
     },
     SubscriptionDelete {
         subscription: SubscriptionId,
@@ -298,6 +305,16 @@ pub enum StartPosition {
     Earliest,
     Latest,
     At(Offset),
+}
+
+/// The unfinished messages before its target that a seek does not skip. Variants are only ever appended.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Keep {
+    /// Only those that have returned too recently, which every seek keeps.
+    Nothing,
+    /// Also those that became due at or after this time, or are not due yet.
+    DueFrom(Timestamp),
+    All,
 }
 
 /// Consecutive offsets.

@@ -302,6 +302,12 @@ def test_a_subscription_is_created_paused_edited_and_moved(broker, tab):
     assert (edited["config"]["max_age_ms"], edited["rules"]["rate_per_hour"]) == (None, None)
     assert edited["config"]["backoff"]["exponential"]["initial_ms"] == 1_000
 
+    console.press("Replay")
+    console.fill("From", "latest")
+    expect(console.dialog).to_contain_text("Starts at offset 1. No message is lost.")
+    console.confirm("Replay")
+    await_counts(api, backlog=1)
+
     console.press("Seek")
     console.fill("Position", "latest")
     expect(console.dialog).to_contain_text("Moves from offset 0 to 1. Skips 1 unfinished message.")

@@ -220,6 +220,7 @@ def test_a_preview_counts_what_the_change_then_does(api):
     api.ok("POST", f"{BILLING}/resume")
     assert [message["offset"] for message in api.ok("GET", f"{BILLING}/ready")] == [0, 1, 2]
     for method, path, body, name, count in [
+        ("POST", f"{BILLING}/replay", {"from": 1}, "replayed", 0),
         ("POST", f"{BILLING}/seek", {"to": 1}, "skipped", 1),
         ("POST", f"{ORDERS}/purge", None, "dropped", 2),
         ("DELETE", BILLING, None, "dropped", 0),

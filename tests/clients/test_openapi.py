@@ -55,6 +55,7 @@ def test_every_operation_succeeds_with_exactly_the_documented_fields(cluster):
         "settle": [{"receipt": receipt, "outcome": "nack"}, {"receipt": receipt, "outcome": "release"}],
         "takeMany": {"subscriptions": [{"topic": "orders", "subscription": name} for name in ["billing", "missing"]]},
         "ackAndPublish": {"receipt": publish_receipt, "messages": [{"topic": "orders", "payload": "next"}]},
+        "replaySubscription": {"from": "latest"},
         "seekSubscription": {"to": "latest"},
         "transferLeader": {"to": follower.listen},
         "editMessages": {"action": "run_now", "offsets": [0, 1]},

@@ -236,8 +236,23 @@ pub struct SeekCounts {
     replayed: u64,
     /// Messages before the target that are not skipped, because they were redriven or run again.
     returned_kept: u64,
+    /// Other messages before the target that a seek to a time does not skip, because they became due since or are not due yet.
+    scheduled_kept: u64,
     /// Unfinished messages that become dead letters at once.
     dead_lettered: u64,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct ReplayCounts {
+    /// The offset at which the replay starts.
+    from: Option<u64>,
+    /// Finished messages that are delivered again.
+    replayed: u64,
+    /// Those of them that have expired, and so become dead letters at once.
+    dead_lettered: u64,
+    /// Those of them that have expired, and are dropped because of `drop_expired`.
+    dropped: u64,
 }
 
 #[derive(Serialize)]
@@ -293,7 +308,19 @@ impl From<&Impact> for SeekCounts {
             skipped: impact.dropped,
             replayed: impact.replayed,
             returned_kept: impact.returned_kept,
+            scheduled_kept: impact.scheduled_kept,
             dead_lettered: impact.dead_lettered,
+        }
+    }
+}
+
+impl From<&Impact> for ReplayCounts {
+    fn from(impact: &Impact) -> Self {
+        Self {
+            from: impact.to.map(|offset| offset.0),
+            replayed: impact.replayed,
+            dead_lettered: impact.dead_lettered,
+            dropped: impact.dropped,
         }
     }
 }

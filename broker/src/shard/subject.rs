@@ -94,6 +94,7 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
         | Record::SubscriptionPause { subscription }
         | Record::SubscriptionResume { subscription }
         | Record::SubscriptionSeek { subscription, .. }
+        | Record::SubscriptionRewind { subscription, .. }
         | Record::SubscriptionDelete { subscription }
         | Record::SessionOpen { subscription, .. }
         | Record::Lease { subscription, .. }
@@ -191,6 +192,7 @@ fn bulk_target(record: &BulkRecord) -> Option<Target<'_>> {
         | BulkRecord::RestoreExpirations { topic } => Target::Topic(*topic),
         BulkRecord::Begin(
             BulkOperation::Seek(subscription, _)
+            | BulkOperation::Rewind(subscription, ..)
             | BulkOperation::DeleteSubscription(subscription)
             | BulkOperation::DeleteSqsQueue(subscription),
         ) => Target::Subscription(*subscription),

@@ -132,3 +132,34 @@ fn redrive_jobs_are_listed_with_their_progress() {
     let late = broker.good("job cancel 1").err;
     assert!(late.contains("job 1 had already ended"), "{late}");
 }
+
+#[test]
+fn a_replay_skips_nothing_and_a_seek_to_a_time_keeps_what_is_not_due() {
+    let broker = with_backlog();
+    broker.good("subscription seek orders work 2");
+    broker.good("send orders renewal --delay 300d");
+    let replayed = broker.good("subscription replay orders work 1").out;
+    assert_eq!(
+        replayed,
+        "replayed 1 message of subscription orders/work from offset 1\n"
+    );
+    let later = broker.json("subscription replay orders work 4");
+    assert_has(&later, &json!({"done": true, "from": 4, "replayed": 0}));
+
+    let planned = broker
+        .good("subscription seek orders work now --dry-run")
+        .out;
+    assert!(
+        planned.contains("1 earlier message due after that time would be kept"),
+        "{planned}"
+    );
+    let sought = broker.json("subscription seek orders work now");
+    assert_has(
+        &sought,
+        &json!({"skipped": 4, "scheduled_kept": 1, "returned_kept": 0}),
+    );
+    assert_eq!(
+        broker.json("subscription seek orders work latest")["skipped"],
+        1
+    );
+}

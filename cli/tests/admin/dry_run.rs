@@ -78,6 +78,7 @@ fn a_dry_run_changes_nothing_and_predicts_the_real_run() {
             "topic update orders --ttl 2m --idempotency-window 0",
             &["expire_before_due", "removed"],
         ),
+        ("subscription replay orders/work 9", &["from", "replayed"]),
         (
             "subscription seek orders/work 9",
             &["from", "to", "skipped", "replayed"],

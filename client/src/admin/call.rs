@@ -1,7 +1,8 @@
 //! Typed calls of protocol version 2. Against an older broker they fail with `Error::Version` and send nothing.
 
+use millpond_protocol::StartAt;
 use millpond_protocol::call::{
-    DryRun, Execute, Impact, ListRedrives, Method, Preview, RedriveJob, UnknownTags, Value,
+    DryRun, Execute, Impact, ListRedrives, Method, Preview, RedriveJob, Replay, UnknownTags, Value,
 };
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::frame::FrameError;
@@ -31,6 +32,28 @@ impl Client {
         let executed = self.call(&Execute { request }).await?;
         let missing = || Error::Protocol("its reply lacks the response field".to_owned());
         Ok((executed.response.ok_or_else(missing)?, executed.impact))
+    }
+
+    /// Delivers a subscription's finished messages again, from a position on, and counts them. It skips no message.
+    ///
+    /// # Errors
+    /// `Version` if the broker is too old; `Rejected` below feature level 4, or if the topic's limit would evict waiting
+    /// messages to make room.
+    pub async fn replay(&self, topic: &str, name: &str, from: StartAt) -> Result<Impact, Error> {
+        self.call(&Replay::new(topic, name, from)).await
+    }
+
+    /// Counts the messages that [`replay`](Self::replay) would deliver again. Changes nothing.
+    ///
+    /// # Errors
+    /// As [`replay`](Self::replay).
+    pub async fn preview_replay(
+        &self,
+        topic: &str,
+        name: &str,
+        from: StartAt,
+    ) -> Result<Impact, Error> {
+        self.dry_run(&Replay::new(topic, name, from)).await
     }
 
     /// Has the broker check a call, including the caller's rights, without carrying it out. [`DryRun`] lists the calls that

@@ -22,8 +22,6 @@ pub struct Lanes {
     new_from: u64,
     /// For each ordered key, the unfinished message that a client has received, as it was then.
     holders: BTreeMap<Key, LaneMessage>,
-    /// A seek may have replayed messages before the holder of their key.
-    was_moved: bool,
 }
 
 #[derive(Debug, Default)]
@@ -96,10 +94,7 @@ impl Lanes {
             Event::Lanes(LaneEvent::Idle(messages)) => {
                 check_idle(now, rules, &Sample(messages.clone()), violations)
             }
-            Event::Admin(Admin::Seek { .. } | Admin::Purge { .. }) => {
-                self.holders.clear();
-                self.was_moved |= matches!(event, Event::Admin(Admin::Seek { .. }));
-            }
+            Event::Admin(Admin::Seek { .. } | Admin::Purge { .. }) => self.holders.clear(),
             Event::Delivered(delivery) if delivery.sub == rules.sub => {
                 self.check_deliveries(now, rules, &[delivery.offset], violations)
             }
@@ -218,7 +213,11 @@ impl Lanes {
         let key = new.label.key;
         let before = &Sample(self.before.of_key(key).filter(is_left).copied().collect());
         let holder = self.holders.insert(key, new);
-        let holder = holder.filter(|holder| before.get(holder.offset).is_some());
+        // A replayed message goes before the holder, whose delivery may have been recorded after the seek.
+        let is_replayed = |holder: &LaneMessage| {
+            new.offset < holder.offset && (new.deliveries, new.redrives) == (0, 0)
+        };
+        let holder = holder.filter(|it| before.get(it.offset).is_some() && !is_replayed(it));
         let mut earlier = before
             .unfinished(key)
             .filter(|other| other.offset < new.offset);
@@ -226,7 +225,7 @@ impl Lanes {
             Some(holder) => holder.offset == new.offset,
             // It may hold its key by a lease that no client has seen. Redrives and dead letters then wait for it.
             None if new.has_due_time && new.redrives == 0 || new.deliveries > 0 => {
-                earlier.all(|other| other.redrives > 0 || self.was_moved && other.deliveries == 0)
+                earlier.all(|other| other.redrives > 0)
             }
             None => {
                 earlier.next().is_none()

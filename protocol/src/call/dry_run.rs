@@ -10,7 +10,7 @@ tagged! {
     /// counts the messages that a purge, a deletion, a seek or an update would affect, and is otherwise empty.
     ///
     /// It takes the requests for which [`has_impact`](super::has_impact) holds, also inside `Configure`, and
-    /// `TokenRevoke`, `RedriveCancel`, `CancelJob`, `ResendDeadLetter`, `DeleteSchedule`, `RemoveMember` and
+    /// `TokenRevoke`, `RedriveCancel`, `CancelJob`, `ResendDeadLetter`, `DeleteSchedule`, `Replay`, `RemoveMember` and
     /// `UpgradeCluster`. Others are refused with `ErrorCode::Malformed`.
     ///
     /// [`Call`](super::Call) cannot gain a variant, so decode this with [`Value::decode`](super::Value::decode).

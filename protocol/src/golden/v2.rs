@@ -15,6 +15,7 @@ fn protocol_2_has_these_bytes() {
         removed: 11, dropped: 12, dead_lettered: 13, expire_before_due: 14, replayed: 15, dead_letters_left: 16,
         from: Some(Offset(0)), to: Some(Offset(500)), blocks_publishes: true, depends_on_filter: false, kept: 0,
         returned_kept: 0,
+        scheduled_kept: 0,
     };
     let job = || RedriveJob {
         job: 11, topic: "t".into(), subscription: "s".into(), target: RedriveTarget::Topic, rate_per_s: Some(12),

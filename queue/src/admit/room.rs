@@ -75,6 +75,27 @@ impl Queue {
     /// # Errors
     /// Fails if the topic's limit would then evict the oldest messages, which other subscriptions are waiting for.
     pub fn check_start(&self, id: TopicId, start: StartPosition) -> Result<(), WireError> {
+        self.check_revival(id, start, "a subscription")
+    }
+
+    /// Checks that a replay from `start` can do without losing a message.
+    ///
+    /// # Errors
+    /// Fails below `Level::Tasks`, and like [`Self::check_start`].
+    pub fn check_replay(&self, id: TopicId, start: StartPosition) -> Result<(), WireError> {
+        if !self.has_level(Level::Tasks) {
+            let text = "a replay needs feature level 4; upgrade every member, and run `millpond cluster upgrade`";
+            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+        }
+        self.check_revival(id, start, "a replay")
+    }
+
+    fn check_revival(
+        &self,
+        id: TopicId,
+        start: StartPosition,
+        subject: &str,
+    ) -> Result<(), WireError> {
         let topic = self.topics.get(&id).filter(|topic| {
             topic.config.on_limit != OnLimit::RefusePublish && topic.stored().exceeds(&topic.config)
         });
@@ -92,7 +113,7 @@ impl Queue {
             return Ok(());
         }
         let text = format!(
-            "a subscription that starts at offset {start} would make {} finished messages count again, and the limit \
+            "{subject} that starts at offset {start} would make {} finished messages count again, and the limit \
              of topic {} would evict waiting ones for them; start it later, such as at `latest`, or raise the limit",
             revived.messages, topic.name
         );

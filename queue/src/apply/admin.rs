@@ -4,6 +4,7 @@ mod declared;
 mod identity;
 pub(crate) mod lanes;
 mod level;
+mod overtaken;
 pub(crate) mod push;
 mod reset;
 mod restored;

@@ -17,6 +17,7 @@ mod first_deliveries;
 mod incoming;
 mod isolation;
 mod lanes;
+mod overtaken;
 mod retries;
 mod round_robin;
 mod suspects;
@@ -360,9 +361,15 @@ impl Dispatcher<'_> {
 
     /// Returns the share of the ready messages for one of `eligible` consumers, which may take `max`.
     fn choose_share(&mut self, max: u64, eligible: u64) -> Vec<ReadyRange> {
-        if self.sub.lanes.is_some() {
-            return self.choose_from_lanes(max, eligible);
-        }
+        let mut share = match self.sub.lanes {
+            Some(_) => self.choose_from_lanes(max, eligible),
+            None => self.choose_without_lanes(max, eligible),
+        };
+        self.merge_overtaken(&mut share);
+        share
+    }
+
+    fn choose_without_lanes(&mut self, max: u64, eligible: u64) -> Vec<ReadyRange> {
         // Step 1: divide the ready messages evenly among the consumers.
         // Counting more due retries than all consumers could take would not change the share.
         let counted = max.saturating_mul(eligible).min(DELIVERY_BATCH_MAX) as usize;

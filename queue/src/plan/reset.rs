@@ -135,6 +135,7 @@ impl Queue {
         match operation {
             BulkOperation::Purge(topic) | BulkOperation::DeleteTopic(topic) => Some(topic),
             BulkOperation::Seek(sub, _)
+            | BulkOperation::Rewind(sub, ..)
             | BulkOperation::DeleteSubscription(sub)
             | BulkOperation::DeleteSqsQueue(sub) => Some(self.subscriptions.get(&sub)?.topic),
         }
@@ -149,15 +150,17 @@ impl Queue {
         };
         let mut low = 0;
         let (action, turn) = match operation {
-            BulkOperation::Seek(sub, _) if !self.subscriptions.get(&sub)?.is_queue() => {
-                return None;
+            BulkOperation::Seek(..) | BulkOperation::Rewind(..) => {
+                let (id, to, keep) = operation.as_seek()?;
+                let sub = self.subscriptions.get(&id).filter(|sub| sub.is_queue())?;
+                let seek = Seek::new(topic, to, keep, self.last);
+                if self.has_level(Level::Causes) {
+                    low = seek.passed(sub).start;
+                    (Action::Seek(id), seek.target)
+                } else {
+                    (Action::Rebuild(id), seek.target)
+                }
             }
-            BulkOperation::Seek(sub, to) if self.has_level(Level::Causes) => {
-                let passed = Seek::new(topic, to, self.last).passed(self.subscriptions.get(&sub)?);
-                low = passed.start;
-                (Action::Seek(sub), passed.end)
-            }
-            BulkOperation::Seek(sub, to) => (Action::Rebuild(sub), topic.start_offset(to)),
             BulkOperation::DeleteTopic(_) if !topic.sources.is_empty() => return None,
             BulkOperation::Purge(_) | BulkOperation::DeleteTopic(_) => (purge(), topic.next),
             BulkOperation::DeleteSqsQueue(_) if self.ends_with_its_queue(topic) => {
@@ -244,7 +247,14 @@ impl Queue {
             rows += keys.take(rows_max + 1 - rows).count();
             rows += sub.ready_set.count_between(start, end) as usize;
             rows += sub.siblings.count_in(start..end) as usize;
-            rows += skipped_rows(sub, start..end.min(scope.skipped_end), rows_max);
+            let skipped = start..end.min(scope.skipped_end);
+            rows += skipped_rows(sub, skipped.clone(), rows_max);
+            // A seek to a time reads when the delays ended.
+            let ended = topic.delays.ended.offsets();
+            rows += ended.count_between(
+                skipped.start.max(sub.ack_floor).min(skipped.end),
+                skipped.end,
+            ) as usize;
             if sub.keeps_history(topic) {
                 let left = (rows_max + 1).saturating_sub(rows);
                 rows += sub.history_rows(start..end).take(left).count();

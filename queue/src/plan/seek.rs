@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use millpond_protocol::Timestamp;
 
-use crate::record::StartPosition;
+use crate::record::{Keep, StartPosition};
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
@@ -13,14 +13,16 @@ use crate::state::topic::Topic;
 pub(crate) struct Seek {
     pub target: u64,
     pub is_to_latest: bool,
+    pub keep: Keep,
     pub begun_at: Timestamp,
 }
 
 impl Seek {
-    pub fn new(topic: &Topic, to: StartPosition, begun_at: Timestamp) -> Self {
+    pub fn new(topic: &Topic, to: StartPosition, keep: Keep, begun_at: Timestamp) -> Self {
         Self {
             target: topic.start_offset(to),
-            is_to_latest: to == StartPosition::Latest,
+            is_to_latest: to == StartPosition::Latest && keep == Keep::Nothing,
+            keep,
             begun_at,
         }
     }
@@ -31,10 +33,34 @@ impl Seek {
         let (floor, target) = (sub.ack_floor, self.target);
         let others = sub.done.count_between(floor, target)
             + sub.arrivals.offsets().count_between(floor, target);
-        match self.is_to_latest || floor + others < target {
+        let is_forward = self.is_to_latest || floor + others < target;
+        match is_forward && self.keep != Keep::All {
             true => 0..target,
             false => target..target,
         }
+    }
+
+    /// Returns the unfinished messages among `offsets` that it keeps for their due time. A running retry has lost its due
+    /// time, and is kept too.
+    pub fn due_later(self, sub: &Subscription, topic: &Topic, offsets: Range<u64>) -> OffsetSet {
+        let mut kept = OffsetSet::default();
+        let time = match self.keep {
+            Keep::DueFrom(time) if sub.is_queue() => time.min(self.begun_at),
+            _ => return kept,
+        };
+        let Range { start, end } = offsets;
+        let retries = sub.retries.range(start, end);
+        let retries = retries.filter(|(_, retry)| retry.due().is_none_or(|due| due >= time));
+        kept.extend(retries.map(|(offset, _)| offset));
+        let first = sub.ack_floor.clamp(start, end);
+        let ended = topic.delays.ended.range(first..end);
+        let ended = ended.map(|(offset, due)| (offset, *due));
+        for (offset, due) in topic.delays.range(first, end).chain(ended) {
+            if due >= time && !sub.is_finished(offset) {
+                kept.insert(offset);
+            }
+        }
+        kept
     }
 
     /// Returns whether it skips a message among the passed offsets that returned at this time.

@@ -47,7 +47,7 @@ kinds! {
     Start = 1,
     TopicCreate = 2, TopicUpdate = 3, TopicPurge = 4, TopicDelete = 5,
     SubscriptionCreate = 10, SubscriptionUpdate = 11, SubscriptionPause = 12,
-    SubscriptionResume = 13, SubscriptionSeek = 14, SubscriptionDelete = 15,
+    SubscriptionResume = 13, SubscriptionSeek = 14, SubscriptionDelete = 15, SubscriptionRewind = 16,
     OpenProducer = 20, CloseProducer = 21, Publish = 22, Admitted = 23, Append = 24,
     Keyed = 85, Claims = 86, Step = 87,
     SessionOpen = 30, SessionEnd = 31, Lease = 32, Settle = 33, Commit = 34, Expire = 35,
@@ -83,6 +83,7 @@ impl<'a> Record<'a> {
             Self::SubscriptionPause { .. } => kind::SubscriptionPause,
             Self::SubscriptionResume { .. } => kind::SubscriptionResume,
             Self::SubscriptionSeek { .. } => kind::SubscriptionSeek,
+            Self::SubscriptionRewind { .. } => kind::SubscriptionRewind,
             Self::SubscriptionDelete { .. } => kind::SubscriptionDelete,
             Self::OpenProducer { .. } => kind::OpenProducer,
             Self::CloseProducer { .. } => kind::CloseProducer,
@@ -162,6 +163,11 @@ impl<'a> Record<'a> {
             | Self::SubscriptionResume { subscription }
             | Self::SubscriptionDelete { subscription } => put(subscription, out),
             Self::SubscriptionSeek { subscription, to } => put(&(subscription, to), out),
+            Self::SubscriptionRewind {
+                subscription,
+                to,
+                keep,
+            } => put(&(subscription, to, keep), out),
             Self::OpenProducer {
                 topic,
                 producer_id,
@@ -306,6 +312,14 @@ impl<'a> Record<'a> {
             kind::SubscriptionSeek => {
                 let (subscription, to) = get(kind, bytes)?;
                 Self::SubscriptionSeek { subscription, to }
+            }
+            kind::SubscriptionRewind => {
+                let (subscription, to, keep) = get(kind, bytes)?;
+                Self::SubscriptionRewind {
+                    subscription,
+                    to,
+                    keep,
+                }
             }
             kind::SubscriptionDelete => {
                 let subscription = get(kind, bytes)?;

@@ -5,7 +5,7 @@ use millpond_protocol::control::{DeadFilter, RedriveTarget};
 use millpond_protocol::{Offset, SessionId, SubscriptionId, Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
-use super::{LeaseRange, Record, SqsQueueRecord, StartPosition};
+use super::{Keep, LeaseRange, Record, SqsQueueRecord, StartPosition};
 
 /// Variants are only ever appended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +79,15 @@ pub enum BulkOperation {
     DeleteTopic(TopicId),
     DeleteSubscription(SubscriptionId),
     DeleteSqsQueue(SubscriptionId),
+    Rewind(SubscriptionId, StartPosition, Keep),
+}
+
+impl Record<'_> {
+    /// Returns the subscription, the target and the kept messages of a seek of any kind.
+    #[must_use]
+    pub fn as_seek(&self) -> Option<(SubscriptionId, StartPosition, Keep)> {
+        BulkOperation::of(self)?.as_seek()
+    }
 }
 
 impl BulkOperation {
@@ -87,6 +96,11 @@ impl BulkOperation {
     pub fn of(record: &Record<'_>) -> Option<Self> {
         Some(match record {
             Record::SubscriptionSeek { subscription, to } => Self::Seek(*subscription, *to),
+            Record::SubscriptionRewind {
+                subscription,
+                to,
+                keep,
+            } => Self::Rewind(*subscription, *to, *keep),
             Record::TopicPurge { topic } => Self::Purge(*topic),
             Record::TopicDelete { topic } => Self::DeleteTopic(*topic),
             Record::SubscriptionDelete { subscription } => Self::DeleteSubscription(*subscription),
@@ -98,10 +112,24 @@ impl BulkOperation {
         })
     }
 
+    /// See [`Record::as_seek`].
+    pub(crate) fn as_seek(self) -> Option<(SubscriptionId, StartPosition, Keep)> {
+        match self {
+            Self::Seek(subscription, to) => Some((subscription, to, Keep::Nothing)),
+            Self::Rewind(subscription, to, keep) => Some((subscription, to, keep)),
+            _ => None,
+        }
+    }
+
     /// Returns the record that carries out the operation at once.
     pub(crate) fn record(self) -> Record<'static> {
         match self {
             Self::Seek(subscription, to) => Record::SubscriptionSeek { subscription, to },
+            Self::Rewind(subscription, to, keep) => Record::SubscriptionRewind {
+                subscription,
+                to,
+                keep,
+            },
             Self::Purge(topic) => Record::TopicPurge { topic },
             Self::DeleteTopic(topic) => Record::TopicDelete { topic },
             Self::DeleteSubscription(subscription) => Record::SubscriptionDelete { subscription },

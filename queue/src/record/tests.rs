@@ -418,8 +418,14 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         consumer: "w".into(),
         record: take.clone(),
     }));
+    let rewind = Record::SubscriptionRewind {
+        subscription,
+        to: StartPosition::At(Offset(7)),
+        keep: Keep::DueFrom(Timestamp(9)),
+    };
     let (identity, store) = (Identity(5), Identity(6));
-    let golden: [(Record<'_>, u8, &[u8]); 11] = [
+    let golden: [(Record<'_>, u8, &[u8]); 12] = [
+        (rewind, 16, &[3, 2, 7, 1, 9]),
         (
             Record::Identity(IdentityRecord { identity, store }),
             96,

@@ -19,6 +19,7 @@ pub(super) enum CausesChunk {
     Period(TopicId, usize),
     Closed(SubscriptionId),
     Foreign(SubscriptionId),
+    Overtaken(SubscriptionId),
     Retest(SubscriptionId),
 }
 
@@ -37,6 +38,7 @@ impl CausesChunk {
             (dirty::handled(topic, id), Self::Handled(topic)),
             (dirty::closed(sub, id), Self::Closed(sub)),
             (dirty::foreign(sub, id), Self::Foreign(sub)),
+            (dirty::overtaken(sub, id), Self::Overtaken(sub)),
             (dirty::retest(sub, 0), Self::Retest(sub)),
         ];
         kinds
@@ -70,6 +72,8 @@ impl Queue {
                 .take_changed(|part| self.dirty.mark(dirty::closed(*id, part)));
             sub.foreign
                 .take_changed(|part| self.dirty.mark(dirty::foreign(*id, part)));
+            sub.overtaken
+                .take_changed(|part| self.dirty.mark(dirty::overtaken(*id, part)));
         }
     }
 
@@ -110,6 +114,7 @@ impl Queue {
                 .and_then(|topic| Some(&mut topic.ledger.as_mut()?.handled)),
             CausesChunk::Closed(id) => subs.get_mut(&id).map(|sub| &mut sub.closed),
             CausesChunk::Foreign(id) => subs.get_mut(&id).map(|sub| &mut sub.foreign),
+            CausesChunk::Overtaken(id) => subs.get_mut(&id).map(|sub| &mut sub.overtaken),
         };
         let is_valid = set
             .ok_or(ORPHAN)?
@@ -133,6 +138,7 @@ impl Queue {
             CausesChunk::Handled(id) => encode_list(ledger(id)?.handled.part(chunk)),
             CausesChunk::Closed(id) => encode_list(sub(id)?.closed.part(chunk)),
             CausesChunk::Foreign(id) => encode_list(sub(id)?.foreign.part(chunk)),
+            CausesChunk::Overtaken(id) => encode_list(sub(id)?.overtaken.part(chunk)),
             CausesChunk::Retest(id) => encode(sub(id)?.filters.retest.as_ref()?),
         }
     }

@@ -22,6 +22,7 @@ pub mod history;
 pub mod lanes;
 pub mod lease;
 pub mod ledger;
+pub mod overtaken;
 pub mod redelivery;
 pub mod redriven;
 pub mod siblings;
@@ -124,6 +125,8 @@ pub struct Subscription {
     /// Copies that were meant for another subscription, and messages that were spent when this one was created. A seek
     /// replays only those that are unclaimed.
     pub foreign: SavedSet,
+    /// The messages that must follow a replay. See `subscription/overtaken.rs`. Empty below `Level::Tasks`.
+    pub overtaken: SavedSet,
     pub leases: Leases,
     pub retries: Retries,
     /// Set if there are lanes or a filter.
@@ -189,6 +192,7 @@ impl Subscription {
             parked: OffsetSet::default(),
             closed: SavedSet::default(),
             foreign: SavedSet::default(),
+            overtaken: SavedSet::default(),
             leases: Leases::default(),
             retries: Retries::new(owner, store),
             sorting: None,
@@ -338,6 +342,7 @@ impl Subscription {
         let (first, end) = (offsets.start, offsets.end);
         // The ack floor can pass a long range without changing its chunks, so each change below marks its own.
         dirty.mark(dirty::sets(self.id, first));
+        self.unmark_overtaken(offsets.clone());
         self.arrivals.remove(offsets);
         if let Some(lanes) = &mut self.lanes {
             lanes.leave(first, end);
@@ -394,14 +399,17 @@ impl Subscription {
         }
     }
 
-    /// Returns the ids of the snapshot chunks that hold `closed` and `foreign`, or have held them.
+    /// Returns the ids of the snapshot chunks that hold `closed`, `foreign` and `overtaken`, or have held them.
     pub fn closed_chunks(&self) -> impl Iterator<Item = u64> {
-        let closed = self.closed.parts().map(|part| dirty::closed(self.id, part));
-        closed.chain(
-            self.foreign
-                .parts()
-                .map(|part| dirty::foreign(self.id, part)),
-        )
+        let id = self.id;
+        let closed = self.closed.parts().map(move |part| dirty::closed(id, part));
+        let foreign = self
+            .foreign
+            .parts()
+            .map(move |part| dirty::foreign(id, part));
+        let overtaken = self.overtaken.parts();
+        let overtaken = overtaken.map(move |part| dirty::overtaken(id, part));
+        closed.chain(foreign).chain(overtaken)
     }
 
     /// Returns the earliest offset that the topic must keep for this subscription.
@@ -484,6 +492,7 @@ impl Subscription {
             self.cursor = end;
             self.dispatch.cursor = self.dispatch.cursor.max(end);
             self.leases.insert(LeaseRun { end, ..run });
+            self.unmark_overtaken(first..end);
             self.delivery_top = self.delivery_top.max(run.delivery);
         }
         end
@@ -566,6 +575,7 @@ impl Subscription {
         };
         self.delivery_top = self.delivery_top.max(run.delivery);
         self.leases.insert(LeaseRun { end, ..run });
+        self.unmark_overtaken(first..end);
         end
     }
 

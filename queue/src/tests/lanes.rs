@@ -3,6 +3,7 @@
 mod blocks;
 mod filters;
 mod rates;
+mod replays;
 mod runnable;
 mod running;
 

@@ -167,7 +167,7 @@ impl Queue {
         if (retry.is_none() || sub.lanes.is_some()) && self.store.holds_deliveries() {
             reasons.push(reason("broker", super::subscriptions::TABLES_FULL, None));
         }
-        if retry.is_none() && sub.is_at_max_retrying() {
+        if retry.is_none() && sub.is_at_max_retrying_for(offset) {
             let text = format!(
                 "{} retries are waiting, and no new message is delivered until they are fewer than {}",
                 sub.retries.waiting(),

@@ -22,7 +22,7 @@ pub use self::survey::Survey;
 use crate::admit::eviction::Eviction;
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::{BulkRecord, Record, Rules};
+use crate::record::{BulkRecord, Keep, Record, Rules};
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
@@ -91,8 +91,13 @@ impl Queue {
                 patch,
             } => self.subscription_update_impact(*subscription, (patch, record), &facts, now),
             Record::SubscriptionSeek { subscription, to } => {
-                self.seek_impact(*subscription, *to, &facts, now)
+                self.seek_impact(*subscription, (*to, Keep::Nothing), &facts, now)
             }
+            Record::SubscriptionRewind {
+                subscription,
+                to,
+                keep,
+            } => self.seek_impact(*subscription, (*to, *keep), &facts, now),
             Record::SubscriptionDelete { subscription } => {
                 self.unsubscribe_impact(*subscription, now)
             }

@@ -11,7 +11,7 @@ use millpond_protocol::{
     ErrorCode, Offset, SessionId, SubscriptionId, Timestamp, TopicConfig, TopicId,
 };
 use millpond_queue::internal::{
-    Effect, Expired, OffsetRun, Outcome, PRODUCER_IDLE_MS, Queue, Record, RecordId, Rules,
+    Effect, Expired, Keep, OffsetRun, Outcome, PRODUCER_IDLE_MS, Queue, Record, RecordId, Rules,
 };
 
 use crate::producers::Batch;
@@ -107,7 +107,12 @@ impl Model {
             Record::SubscriptionSeek {
                 subscription,
                 to: target,
-            } => self.seek(*subscription, *target, applied),
+            } => self.seek(*subscription, *target, Keep::Nothing, applied),
+            Record::SubscriptionRewind {
+                subscription,
+                to,
+                keep,
+            } => self.seek(*subscription, *to, *keep, applied),
             Record::SubscriptionDelete { subscription } => {
                 if applied.accepted(&self.unknown_sub(*subscription)) {
                     self.leave_returned(*subscription, applied);

@@ -48,6 +48,8 @@ enum Case {
     /// A message was proposed while its key's holder was still leased.
     SuccessorProposed,
     HolderBeforeRedriven,
+    /// A message that a replay had overtaken was acknowledged, and so replayed too.
+    ReplayedAfterAck,
     BatchOfOneKey,
     IdleBehindKey,
     IdleBehindDeadLetter,

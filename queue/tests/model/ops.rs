@@ -13,7 +13,8 @@ use millpond_protocol::{
     TopicConfig, TopicId,
 };
 use millpond_queue::internal::{
-    LAG_MS, OffsetRun, Outcome, PublishRecord, Record, Rules, STALL_MS, SettleEntry, StartPosition,
+    Keep, LAG_MS, OffsetRun, Outcome, PublishRecord, Record, Rules, STALL_MS, SettleEntry,
+    StartPosition,
 };
 
 use crate::coverage::Rule;
@@ -623,7 +624,18 @@ impl World {
             Kind::SubDelete => self.commit(&Record::SubscriptionDelete { subscription }),
             Kind::Seek => {
                 let to = position(b);
-                self.commit(&Record::SubscriptionSeek { subscription, to })
+                let since =
+                    millpond_protocol::Timestamp(self.now.0 - u64::from(c / 4).pow(2) * 10_000);
+                let rewind = |keep| Record::SubscriptionRewind {
+                    subscription,
+                    to,
+                    keep,
+                };
+                self.commit(&match c % 4 {
+                    2 => rewind(Keep::All),
+                    3 => rewind(Keep::DueFrom(since)),
+                    _ => Record::SubscriptionSeek { subscription, to },
+                })
             }
             Kind::SubUpdate => {
                 self.apply_all_pending();

@@ -1,12 +1,13 @@
 //! The model's rules for creating, updating, pausing and seeking subscriptions, opening sessions, and committing stream
 //! offsets.
 
+use millpond_protocol::control::MessageState;
 use millpond_protocol::name::{check_subscription, default_dead_letter};
 use millpond_protocol::policy::{SubscriptionMode, SubscriptionPatch};
 use millpond_protocol::{
     ErrorCode, Offset, SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicId,
 };
-use millpond_queue::internal::{Effect, Outcome, StartPosition};
+use millpond_queue::internal::{Effect, Keep, Outcome, StartPosition};
 
 use crate::apply::{Applied, reasons};
 use crate::state::*;
@@ -219,7 +220,13 @@ impl Model {
         }
     }
 
-    pub fn seek(&mut self, id: SubscriptionId, target: StartPosition, applied: &Applied<'_>) {
+    pub fn seek(
+        &mut self,
+        id: SubscriptionId,
+        target: StartPosition,
+        keep: Keep,
+        applied: &Applied<'_>,
+    ) {
         let Some(sub) = self.subs.get(&id) else {
             applied.accepted(&[ErrorCode::UnknownSubscription]);
             return;
@@ -230,10 +237,15 @@ impl Model {
             return;
         }
         assert!(applied.accepted(&[]));
-        let is_to_latest = target == StartPosition::Latest;
+        let is_to_latest = target == StartPosition::Latest && keep == Keep::Nothing;
         let target = clamp(target, topic.first, topic.next());
         if !sub.is_queue() {
-            self.move_stream(id, target, applied);
+            let end = if keep == Keep::All {
+                sub.committed
+            } else {
+                target
+            };
+            self.move_stream(id, target.min(end), applied);
             return;
         }
         let proposed = self.proposed_of(id).into_iter();
@@ -252,10 +264,15 @@ impl Model {
             .iter()
             .any(|item| !item.is_finished() && !item.has_returned());
         for offset in 0..target {
+            let is_kept = match keep {
+                Keep::Nothing => false,
+                Keep::DueFrom(time) => self.is_due_from(id, offset, time, applied),
+                Keep::All => true,
+            };
             let item = self.item(id, offset);
             let is_passed =
                 is_to_latest || !item.has_returned() || is_forward && item.redriven_before < target;
-            if is_passed && !item.is_finished() {
+            if is_passed && !is_kept && !item.is_finished() {
                 item.was_moved = true;
                 self.revoke(id, offset, Ending::Revoked);
                 self.item(id, offset).state = State::Acked;
@@ -282,6 +299,34 @@ impl Model {
         sub.was_moved = true;
         sub.start = sub.start.min(target);
         sub.floor = sub.floor.min(sub.unfinished_after(target));
+    }
+
+    /// Returns whether a message became due at or after `time`, or is not due yet. Where the model does not know the due
+    /// time, it follows the core.
+    fn is_due_from(
+        &self,
+        id: SubscriptionId,
+        offset: u64,
+        time: Timestamp,
+        applied: &Applied<'_>,
+    ) -> bool {
+        let sub = &self.subs[&id];
+        let (item, message) = (&sub.items[offset as usize], self.message(sub, offset));
+        let is_delayed =
+            (message.delay_ms > 0 || message.moved_to.is_some()) && message.ready_at() >= time;
+        let is_untouched = item.leases.is_empty() && !item.is_rescheduled && !item.has_returned();
+        match item.state {
+            _ if item.is_finished() => false,
+            State::Ready if is_untouched => is_delayed,
+            State::Scheduled { from, .. } if from >= time => true,
+            State::Scheduled { to, .. } if to < time && !is_delayed => false,
+            _ => {
+                let status = applied
+                    .core
+                    .message_status(id, Offset(offset), applied.stamp);
+                status.unwrap().state != Some(MessageState::Acked)
+            }
+        }
     }
 
     fn move_stream(&mut self, id: SubscriptionId, target: u64, applied: &Applied<'_>) {

@@ -105,13 +105,11 @@ impl World {
                 Break(outcome) => break (place, outcome),
             }
         };
-        if let (Record::SubscriptionSeek { subscription, .. }, Some(before)) =
-            (record, backlog_before)
-        {
+        if let Some(((subscription, ..), before)) = record.as_seek().zip(backlog_before) {
             let least = (before + impact.replayed).saturating_sub(impact.dropped);
             // These also count as dropped, although a later record drops them: replayed messages that are too old, and
             // the messages of any subscription that the replay pushes out of a full topic.
-            let sub = &self.model.subs[subscription];
+            let sub = &self.model.subs[&subscription];
             let config = &self.model.topics[&sub.topic].config;
             let may_evict = config.on_limit != OnLimit::RefusePublish
                 && config.max_messages.or(config.max_bytes).is_some();
@@ -194,14 +192,8 @@ impl World {
 
     /// Returns the backlog of the subscription that a record moves, if it is a seek.
     fn backlog_of_seek(&self, record: &Record<'_>) -> Option<u64> {
-        let Record::SubscriptionSeek { subscription, .. } = record else {
-            return None;
-        };
-        Some(
-            self.core
-                .subscription_view(*subscription, self.now)?
-                .backlog,
-        )
+        let (subscription, ..) = record.as_seek()?;
+        Some(self.core.subscription_view(subscription, self.now)?.backlog)
     }
 
     fn compare_counters(&self, record: &Record<'_>, before: [u64; 9], modelled: Counts) {

@@ -50,8 +50,8 @@ pub struct Debt {
     pub is_excluded: bool,
     /// The topic may have reclaimed it before it was replayed. The next audit tells.
     pub(super) is_optional: bool,
-    /// It may have entered after later messages.
-    pub(super) is_late: bool,
+    /// A seek has replayed an earlier message of its ordered key since its last delivery.
+    pub(super) is_overtaken: bool,
     pub(super) was_delivered: bool,
     /// Since its delivery, a newer message with its coalesce key has succeeded.
     pub(super) is_outdated: bool,
@@ -156,7 +156,6 @@ impl Account {
     /// Records a redrive or a `run-again`, when the topic's next offset is `position`.
     pub fn take_back(&mut self, offset: u64, position: u64, at_s: u64) {
         let debt = Debt {
-            is_late: true,
             due_s: Some(at_s),
             failures: Some(0),
             returned: Some(Return { at_s, position }),

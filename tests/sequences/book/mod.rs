@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+use self::account::Debt;
 pub use self::account::{Account, Cause, Exit, Lease};
 pub use self::audit::Effect;
 pub use self::tasks::Task;
@@ -142,7 +143,13 @@ impl Book {
             if causes.iter().any(is_replayed) {
                 let is_certain = is_stored && causes.iter().all(is_replayed);
                 let debt = account.owe(offset, &sent.message, sent.due_s);
-                (debt.is_optional, debt.is_late) = (!is_certain, true);
+                debt.is_optional = !is_certain;
+                let key = &sent.message["key"];
+                let has_order =
+                    account.is_ordered() && key.as_str().is_some_and(|it| !it.is_empty());
+                for (at, later) in account.debts.range_mut(offset + 1..).filter(|_| has_order) {
+                    later.is_overtaken |= self.messages[*at as usize].message["key"] == *key;
+                }
             }
         }
         self.note_peak();
@@ -158,9 +165,29 @@ impl Book {
         if cause == Cause::Acked {
             self.note_success(index, offset, debt.run);
             self.outdate_siblings(index, offset);
+            if debt.is_overtaken {
+                self.replay_overtaken(index, offset);
+            }
         }
         self.messages[offset as usize].custody = Custody::Handled;
         Ok(())
+    }
+
+    /// Records that a message was acknowledged ahead of a replay of its key, and so has to run again after that.
+    fn replay_overtaken(&mut self, index: usize, offset: u64) {
+        let sent = &self.messages[offset as usize];
+        let is_replayed = |(at, debt): (&u64, &Debt)| {
+            let is_waiting = !debt.is_dead && !debt.is_optional && !debt.is_excluded;
+            is_waiting
+                && debt.returned.is_none()
+                && !debt.was_delivered
+                && self.message(*at)["key"] == sent.message["key"]
+        };
+        let is_certain = self.accounts[index].debts.range(..offset).any(is_replayed)
+            && !self.has_expiry(index)
+            && sent.message["ttl_ms"].is_null();
+        let debt = self.accounts[index].owe(offset, &sent.message, sent.due_s);
+        (debt.is_optional, debt.is_excluded) = (!is_certain, false);
     }
 
     /// Notes that messages have entered, so that a limit may evict some.
@@ -324,9 +351,10 @@ impl Book {
                 );
                 continue;
             }
-            // A message that comes back waits for the one that holds its key.
-            let may_pass =
-                at > offset || (other.is_late && debt.may_hold_key) || batch.contains(&at);
+            // A message that is redriven or run again waits for the one that holds its key. A replayed one does not.
+            let may_pass = at > offset
+                || (other.returned.is_some() && debt.may_hold_key)
+                || batch.contains(&at);
             let may_be_dead = other.failures.is_none() || self.may_expire_by(index, at, now_s);
             ensure!(
                 may_pass || may_be_dead || self.may_be_replaced(index, at),
@@ -344,6 +372,7 @@ impl Book {
         }
         let debt = self.accounts[index].debt(offset);
         (debt.was_delivered, debt.may_hold_key) = (true, true);
+        debt.is_overtaken = false;
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Seeks and purges.
+//! Replays, seeks and purges.
 
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
@@ -9,18 +9,41 @@ use crate::jobs::count;
 use crate::user::User;
 use crate::world::Request;
 
+#[derive(Copy, Clone)]
+enum Move {
+    Seek,
+    Replay,
+}
+
 pub async fn seek(user: &mut User) -> Result<bool> {
+    move_to(user, Move::Seek).await
+}
+
+pub async fn replay(user: &mut User) -> Result<bool> {
+    // It is refused if it would evict messages.
+    Ok(!user.book.evicts() && move_to(user, Move::Replay).await?)
+}
+
+async fn move_to(user: &mut User, kind: Move) -> Result<bool> {
     user.read_topic().await?;
     let to = pick_position(user);
-    let request = Request::post(user.route("/seek"), json!({"to": to}));
-    let fields = ["skipped", "replayed", "dead_lettered", "from", "to"];
+    let (route, position, lost) = match kind {
+        Move::Replay => ("/replay", "from", "dropped"),
+        Move::Seek => ("/seek", "to", "skipped"),
+    };
+    let request = Request::post(user.route(route), json!({position: to}));
+    let fields = [lost, "replayed", "dead_lettered", "from", position];
     let told = previewed(user, &request, &fields).await?;
     ensure!(
-        told["to"] == offset_of(user, &to),
+        told[position] == offset_of(user, &to),
         "a seek goes elsewhere: not to {to}, but {told}"
     );
     let entered_before = count(&user.listing().counts.ledger, "entered")?;
-    record_seek(user, &to)?;
+    let target = offset_of(user, &to);
+    match kind {
+        Move::Replay => user.book.replay(user.at, target),
+        Move::Seek => record_seek(user, &to)?,
+    }
     // The filter may take a replayed message after it was counted. The response must then say that it is not exact.
     let excluded = user
         .account()
@@ -38,7 +61,7 @@ pub async fn seek(user: &mut User) -> Result<bool> {
         false => excluded,
     };
     let effect = user.audit().await?;
-    check_report("a seek", &told, "skipped", &effect, doubt)?;
+    check_report("a seek", &told, lost, &effect, doubt)?;
     let entered = count(&user.listing().counts.ledger, "entered")? - entered_before;
     ensure!(
         told["replayed"] == entered,

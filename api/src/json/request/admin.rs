@@ -14,6 +14,10 @@ request! {
         to: StartAt = Required(Position);
     }
 
+    pub struct Replay {
+        from: StartAt = Required(Position);
+    }
+
     /// The payload, the key and the headers may have 64 KiB together.
     pub struct ScheduleSettings {
         /// Five fields. It excludes an interval.

@@ -3,9 +3,9 @@
 use axum::http::StatusCode;
 use millpond_api::internal::{FullExplanation, FullLedger, KeysWithRates, SubscriptionReport};
 use millpond_api::json::request::kinds::{Kind, Position};
-use millpond_api::json::request::{Seek, query};
+use millpond_api::json::request::{Replay, Seek, query};
 use millpond_api::json::{
-    Change, Deletion, Done, MessageStatus, ReadyMessage, SeekCounts, Subscription,
+    Change, Deletion, Done, MessageStatus, ReadyMessage, ReplayCounts, SeekCounts, Subscription,
     SubscriptionDeletionCounts, SubscriptionDetails, Update,
 };
 use millpond_api::settings::{Spelling, stored_warning};
@@ -18,7 +18,8 @@ use super::response::{Handled, created, existing, ok, ok_text, page};
 use crate::http::refusal::Refusal;
 use crate::service::admin::command::{
     self, CreateSubscription, DeleteSubscription, ListSubscriptions, PauseSubscription,
-    ResumeSubscription, SeekSubscription, ShowSubscription, ShowTopic, UpdateSubscription,
+    ResumeSubscription, RewindSubscription, SeekSubscription, ShowSubscription, ShowTopic,
+    UpdateSubscription,
 };
 
 pub(super) async fn list(request: ApiRequest) -> Handled {
@@ -86,6 +87,13 @@ pub(super) async fn resume(request: ApiRequest) -> Handled {
     let at = request.target();
     request.run(ResumeSubscription { at }).await?;
     ok(&Done::YES)
+}
+
+pub(super) async fn replay(mut request: ApiRequest) -> Handled {
+    let (at, Replay { from }) = (request.target(), request.read()?);
+    check_position(&request, from).await?;
+    let change: Change<ReplayCounts> = request.change(RewindSubscription::replay(at, from)).await?;
+    ok(&change)
 }
 
 pub(super) async fn seek(mut request: ApiRequest) -> Handled {

@@ -284,6 +284,7 @@ impl Started {
                 .acquire(bytes, Class::Outbound, &caller.share);
             self.permit = Some(permit.await.map_err(WireError::from)?);
         }
+        command.keep_seek_time();
         if let Some((topic, position)) = command.position_mut() {
             *position = subscriptions::resolve_time(context, topic, *position).await?;
         }

@@ -8,7 +8,7 @@ use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_protocol::call::{
     AnyCall as Call, BulkEdit, Configure, CreateTogether, DecodeError, Describe, Description,
     DryRun, EditAction, Execute, Executed, Impact, JobStatus, MessagesRead, Method, NewToken,
-    Preview, PreviewConfigure, Selection, UnknownTags, Value, has_impact,
+    Preview, PreviewConfigure, Replay, Selection, UnknownTags, Value, has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
 use millpond_protocol::filter::Filter;
@@ -180,10 +180,12 @@ fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError
             Ok(previewed(configured(preview.update)?))
         }
         CreateTogether::NUMBER => together(CreateTogether::decode(fields, UnknownTags::Refuse)?),
+        Replay::NUMBER => replayed(fields),
         DryRun::NUMBER => {
             let dry_run = DryRun::decode(fields, UnknownTags::Refuse)?;
             Ok(match dry_run.request {
                 Some(request) => previewed(plain(request)),
+                None if dry_run.method == Replay::NUMBER => previewed(replayed(&dry_run.fields)?),
                 None => previewed(convert_call(Call::decode(
                     dry_run.method,
                     &dry_run.fields,
@@ -191,6 +193,27 @@ fn decode_call(method: u32, fields: &[u8]) -> Result<Converted<Bytes>, WireError
             })
         }
         _ => convert_call(Call::decode(method, fields)?),
+    })
+}
+
+fn replayed(arguments: &[u8]) -> Result<Converted<Bytes>, WireError> {
+    let Replay {
+        topic,
+        subscription,
+        from,
+        ..
+    } = Replay::decode(arguments, UnknownTags::Refuse)?;
+    let from = from.ok_or_else(|| malformed("a replay needs the position to start from"))?;
+    Ok(Converted {
+        command: RewindSubscription::replay(
+            Target {
+                topic,
+                subscription,
+            },
+            from,
+        )
+        .into_command(),
+        encode: Box::new(|reply| fields(reply.effects.impact)),
     })
 }
 

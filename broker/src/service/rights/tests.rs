@@ -191,6 +191,8 @@ fn numbered_calls() -> Vec<(WireRequest, Allowed)> {
     let dead = FindDeadLettersWithIds::from(FindDeadLetters { topic: t(), subscription: s(), ..any() });
     let id = ShowMessageId { topic: t(), offset: Offset(0) };
     calls.extend([(of(&control), ADMIN), (of(&dead), READ), (of(&id), SEE)]);
+    let replay = millpond_protocol::call::Replay::new(&t(), &s(), millpond_protocol::StartAt::Earliest);
+    calls.push((of(&replay), ADMIN));
     calls
 }
 

@@ -15,7 +15,7 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Offset, StartAt, SubscriptionConfig, TopicId};
-use millpond_queue::internal::{MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord};
+use millpond_queue::internal::{Keep, MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord};
 
 use super::declared::DeclaredPart;
 pub use crate::shard::operation::Target;
@@ -127,6 +127,8 @@ commands! { $
         PauseSubscription { at: Target } -> SubscriptionDetails;
         ResumeSubscription { at: Target } -> SubscriptionDetails;
         SeekSubscription { at: Target, to: StartAt } -> SubscriptionDetails;
+        /// A replay, or a seek to a time.
+        RewindSubscription { at: Target, to: StartAt, keep: Keep } -> SubscriptionDetails;
         DeleteSubscription { at: Target } -> ();
         RotatePushSecret -> PushSecrets, in AnyCall;
         RetirePushSecret -> PushSecrets, in AnyCall;
@@ -245,11 +247,32 @@ commands! { $
     }
 }
 
+impl RewindSubscription {
+    /// Returns a replay, which skips nothing.
+    pub const fn replay(at: Target, from: StartAt) -> Self {
+        Self {
+            at,
+            to: from,
+            keep: Keep::All,
+        }
+    }
+}
+
 impl Command {
     /// Returns the preview of this command.
     pub fn previewed(mut self) -> Self {
         self.is_preview = true;
         self
+    }
+
+    /// Makes a seek to a time remember that time, which resolving its position would lose.
+    pub fn keep_seek_time(&mut self) {
+        if let Kind::Mutation(Mutation::SeekSubscription(seek)) = &self.kind
+            && let to @ StartAt::Time(time) = seek.to
+        {
+            let (at, keep) = (seek.at.clone(), Keep::DueFrom(time));
+            self.kind = RewindSubscription { at, to, keep }.into_command().kind;
+        }
     }
 
     /// Returns the topic and the position of a seek or of a new subscription.
@@ -260,6 +283,9 @@ impl Command {
             }
             Kind::Mutation(Mutation::SeekSubscription(seek)) => {
                 Some((&seek.at.topic, &mut seek.to))
+            }
+            Kind::Mutation(Mutation::RewindSubscription(rewind)) => {
+                Some((&rewind.at.topic, &mut rewind.to))
             }
             _ => None,
         }

@@ -204,7 +204,7 @@ pub fn plan_job(
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
     if job.edit.action == EditAction::RunAgain {
-        let text = "messages run again by offset; to replay many, seek the subscription";
+        let text = "messages run again by offset; for many, replay the subscription";
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
     let rate = job_rate(queue, &job)?;

@@ -209,6 +209,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::PauseSubscription(c) => subscriptions::pause(queue, &c.at)?.of(c),
             M::ResumeSubscription(c) => subscriptions::resume(queue, &c.at)?.of(c),
             M::SeekSubscription(c) => subscriptions::seek(queue, c, now)?.of(c),
+            M::RewindSubscription(c) => subscriptions::rewind(queue, c, now)?.of(c),
             M::DeleteSubscription(c) => subscriptions::delete(queue, &c.at)?.of(c),
             M::RotatePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), rotate_secret)?.of(c),
             M::RetirePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), retire_secret)?.of(c),
@@ -313,7 +314,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             self.push(&named, Origin::Own);
         }
         self.push(record, Origin::Command(Box::new(pending)));
-        if let Record::SubscriptionSeek { subscription, .. } = plan.record {
+        if let Some((subscription, ..)) = plan.record.as_seek() {
             self.seek_active_consumer(subscription);
         }
     }

@@ -14,11 +14,12 @@ use millpond_protocol::scope::Action;
 use millpond_protocol::{
     ErrorCode, StartAt, SubscriptionId, SubscriptionMode, Timestamp, TopicId, WireError,
 };
-use millpond_queue::internal::{Queue, Record, Rules, StartPosition};
+use millpond_queue::internal::{Keep, Level, Queue, Record, Rules, StartPosition};
 use millpond_wal::storage::Storage;
 
 use super::command::{
-    CreateSubscription, SeekSubscription, SubscriptionDetails, Target, UpdateSubscription,
+    CreateSubscription, RewindSubscription, SeekSubscription, SubscriptionDetails, Target,
+    UpdateSubscription,
 };
 use super::properties::{DefaultLink, Need, path, properties};
 use super::{Operator, Plan, Planned, declared, messages, push, topics};
@@ -45,6 +46,8 @@ properties! {
     PauseSubscription(c) => action("subscription.pause", &path(&c.at), On(Admin, &c.at.topic));
     ResumeSubscription(c) => action("subscription.resume", &path(&c.at), On(Admin, &c.at.topic));
     SeekSubscription(c) => action("subscription.seek", &path(&c.at), On(Admin, &c.at.topic)).with(json!({"to": c.to})).previews();
+    // A seek to a time has been checked and audited by the time that it becomes one of these.
+    RewindSubscription(c) => action("subscription.replay", &path(&c.at), On(Admin, &c.at.topic)).with(json!({"from": c.to})).previews();
     DeleteSubscription(c) => action("subscription.delete", &path(&c.at), On(Admin, &c.at.topic)).previews();
     ListSubscriptions(c) => query("subscription.list", &[&c.topic], See(&c.topic)).lists();
     ShowSubscription(c) => query("subscription.show", &path(&c.at), See(&c.at.topic));
@@ -278,6 +281,27 @@ pub(super) fn seek<'a>(
         Record::SubscriptionSeek { subscription, to },
         &seek.at,
     ))
+}
+
+pub(super) fn rewind<'a>(
+    queue: &Queue,
+    rewind: &RewindSubscription,
+    now: Timestamp,
+) -> Planned<'a, SubscriptionDetails> {
+    let RewindSubscription { at, to, keep } = rewind.clone();
+    if keep != Keep::All && !queue.has_level(Level::Tasks) {
+        return seek(queue, &SeekSubscription { at, to }, now);
+    }
+    let (subscription, to) = (id(queue, &at)?, position(to)?);
+    if keep == Keep::All {
+        queue.check_replay(topics::id(queue, &at.topic)?, to)?;
+    }
+    let record = Record::SubscriptionRewind {
+        subscription,
+        to,
+        keep,
+    };
+    Ok(then_show(record, &at))
 }
 
 pub(super) fn delete<'a>(queue: &Queue, at: &Target) -> Planned<'a, ()> {

@@ -347,6 +347,11 @@ fn effects(request: &Request, impact: &Impact, tense: Tense) -> Vec<String> {
                     "{returned} from before the target {be}kept, which a seek to `latest` would skip"
                 ),
             );
+            let scheduled = counted(impact.scheduled_kept, "earlier message");
+            add_if(
+                impact.scheduled_kept > 0,
+                format!("{scheduled} due after that time {be}kept"),
+            );
             let died = impact.dead_lettered;
             add_if(
                 died > 0,

@@ -211,9 +211,13 @@ pub const ALL: &[(&str, &[&str])] = &[
     ]),
     ("subscription pause", &["millpond subscription pause orders billing"]),
     ("subscription resume", &["millpond subscription resume orders billing"]),
-    ("subscription seek", &[
+    ("subscription replay", &[
         "# Replay the last ten minutes, as far as the topic retains them",
-        "millpond subscription seek orders billing '10m ago'",
+        "millpond subscription replay orders billing '10m ago'",
+    ]),
+    ("subscription seek", &[
+        "# Skip the messages that wait before offset 41",
+        "millpond subscription seek orders billing 41",
         "# Count the messages that a skip to the end would lose",
         "millpond subscription seek orders/billing latest --dry-run",
     ]),

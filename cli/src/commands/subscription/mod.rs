@@ -1,7 +1,8 @@
-//! `millpond subscription`: creates, lists, shows, updates, pauses, seeks and deletes subscriptions.
+//! `millpond subscription`: creates, lists, shows, updates, pauses, replays, seeks and deletes subscriptions.
 
 mod keys;
 mod push_secret;
+mod rewind;
 mod settings;
 
 use clap::{Args, Subcommand};
@@ -52,7 +53,11 @@ pub enum SubscriptionCommand {
     Pause(SwitchArgs),
     /// Resume delivering messages.
     Resume(SwitchArgs),
+    /// Deliver acknowledged messages again, from a position on. No message is skipped.
+    Replay(rewind::ReplayArgs),
     /// Move a subscription to a position. Earlier messages are skipped, and later acknowledged ones are delivered again.
+    ///
+    /// A seek to a time keeps the messages that became due since, or are not due yet. `subscription replay` skips none.
     Seek {
         topic: String,
         name: String,
@@ -127,6 +132,7 @@ pub async fn run(
         SubscriptionCommand::PushSecret(args) => push_secret::run(&args, client, format).await,
         SubscriptionCommand::Pause(args) => switch(client, args, Switch::Pause, format).await,
         SubscriptionCommand::Resume(args) => switch(client, args, Switch::Resume, format).await,
+        SubscriptionCommand::Replay(args) => rewind::run(args, client, format).await,
         SubscriptionCommand::Seek {
             topic,
             name,

@@ -19,7 +19,7 @@ use crate::effect::{Effect, Outcome};
 use crate::limits::REVOCATIONS_MAX;
 use crate::plan::seek::Seek;
 use crate::queue::{Queue, RecordMeta};
-use crate::record::{BulkOperation, BulkRecord, Record, StartPosition};
+use crate::record::{BulkOperation, BulkRecord, Keep, Record, StartPosition};
 use crate::state::dirty;
 use crate::state::jobs::reset::{Action, Progress, RESETS_MAX, Reset};
 use crate::state::subscription::ledger::Cause;
@@ -235,9 +235,11 @@ impl Queue {
             Action::Seek(sub) => {
                 let is_to_latest =
                     reset.operation == BulkOperation::Seek(sub, StartPosition::Latest);
+                let keep = reset.operation.as_seek().map(|(.., keep)| keep);
                 let seek = Seek {
                     target: progress.turn,
                     is_to_latest,
+                    keep: keep.unwrap_or(Keep::Nothing),
                     begun_at,
                 };
                 self.skip(sub, progress.low..low, seek, out);
@@ -288,7 +290,7 @@ impl Queue {
 
 fn lost_reason(operation: BulkOperation) -> LostReason {
     match operation {
-        BulkOperation::Seek(..) => LostReason::Seek,
+        BulkOperation::Seek(..) | BulkOperation::Rewind(..) => LostReason::Seek,
         BulkOperation::Purge(_) => LostReason::Purged,
         _ => LostReason::Deleted,
     }

@@ -1,6 +1,7 @@
 //! Moves a subscription: skips the unfinished messages before the target, and replays finished ones from there on.
 //!
 //! A seek only removes and adds. Every other message keeps its lease, its due time, its counters and its lane.
+//! `overtaken.rs` keeps those in order with the replay.
 
 use std::ops::Range;
 
@@ -13,7 +14,7 @@ use crate::level::Level;
 use crate::limits::STEP_ROWS_MAX;
 use crate::plan::seek::Seek;
 use crate::queue::Queue;
-use crate::record::StartPosition;
+use crate::record::{Keep, StartPosition};
 use crate::state::dirty::{self, Dirty};
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
@@ -27,6 +28,7 @@ impl Queue {
         &mut self,
         id: SubscriptionId,
         to: StartPosition,
+        keep: Keep,
         out: &mut Vec<Effect>,
     ) -> Outcome {
         if !self.has_level(Level::Causes) {
@@ -35,7 +37,7 @@ impl Queue {
         let Some((sub, topic)) = self.subscription_and_topic(id) else {
             return unknown_subscription();
         };
-        let seek = Seek::new(topic, to, self.last);
+        let seek = Seek::new(topic, to, keep, self.last);
         let (passed, next) = (seek.passed(sub), topic.next);
         self.begin_seek(id, seek.target);
         if seek.is_to_latest
@@ -64,6 +66,7 @@ impl Queue {
 
     /// Voids the deliveries and the sorting that were prepared before a seek.
     pub(super) fn begin_seek(&mut self, id: SubscriptionId, target: u64) {
+        self.mark_overtaken(id, target);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
@@ -84,7 +87,7 @@ impl Queue {
         self.reset_dispatch(id);
     }
 
-    /// Skips the unfinished messages among `offsets`, except those that have returned too recently.
+    /// Skips the unfinished messages among `offsets`, except those that have returned too recently or are due too late.
     pub(in crate::apply) fn skip(
         &mut self,
         id: SubscriptionId,
@@ -95,17 +98,19 @@ impl Queue {
         let Some((sub, topic)) = self.subscription_and_topic(id) else {
             return;
         };
-        let kept = sub
+        let mut kept = seek.due_later(sub, topic, offsets.clone());
+        let returned = sub
             .arrivals
             .range(offsets.clone())
             .filter(|(_, at)| !seek.skips_returned(topic, *at));
-        let kept = Vec::from_iter(kept.map(|(offset, _)| offset));
+        kept.extend(returned.map(|(offset, _)| offset));
         let mut first = offsets.start;
-        for end in kept.into_iter().chain([offsets.end]) {
+        for run in kept.runs().chain(std::iter::once(offsets.end..offsets.end)) {
+            let end = run.start;
             self.revoke(id, first, end, LostReason::Seek, out);
             self.forget_retries(id, first, end);
             self.finish_within(id, first..end, Cause::Skipped);
-            first = end + 1;
+            first = run.end;
         }
     }
 
@@ -177,7 +182,7 @@ impl Queue {
 
 impl Subscription {
     /// Lowers the ack floor without changing which messages are finished. Returns the unfinished ones that it has passed.
-    fn lower_ack_floor(&mut self, to: u64) -> OffsetSet {
+    pub(super) fn lower_ack_floor(&mut self, to: u64) -> OffsetSet {
         let returned = self.unfinished(to..self.ack_floor);
         self.done.insert_gaps(&returned, to..self.ack_floor);
         self.reopened.remove_from(to);

@@ -166,9 +166,13 @@ impl Queue {
     }
 
     fn finish_acked(&mut self, sub_id: SubscriptionId, session: SessionId, offsets: Range<u64>) {
+        let overtaken = self.overtaken_among(sub_id, offsets.clone());
         self.finish_by(sub_id, offsets, Cause::Acked, |queue| {
             queue.consumer_name(session)
         });
+        for (offset, member) in overtaken {
+            self.replay_overtaken(sub_id, offset, member);
+        }
     }
 
     /// Removes the retry entries in `first..end` and releases their pins. Their failures go into the history.

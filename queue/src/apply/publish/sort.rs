@@ -207,6 +207,9 @@ impl Queue {
                 {
                     sub.enter_lane(offset, lane, topic, at.timestamp);
                 }
+                if !sub.overtaken.is_empty() {
+                    sub.review_overtaken(offset);
+                }
             }
         }
 

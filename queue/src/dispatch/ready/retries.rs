@@ -129,8 +129,13 @@ impl Dispatcher<'_> {
         available.into_iter().map(|(_, offset)| offset)
     }
 
-    /// Returns whether a due retry is sorted, and has neither been proposed nor expired.
+    /// Returns whether a due retry is deliverable, and need not wait for a replay.
     pub(super) fn is_retry_available(&self, offset: u64) -> bool {
+        self.is_deliverable(offset) && !self.sub.awaits_replay(offset)
+    }
+
+    /// Returns whether a ready message is sorted, and has neither been proposed nor expired.
+    pub(super) fn is_deliverable(&self, offset: u64) -> bool {
         offset < self.sorted_end
             && self.sub.dispatch.proposed_until(offset).is_none()
             && !self.is_retry_expired(offset)

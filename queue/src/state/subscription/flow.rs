@@ -310,13 +310,21 @@ impl Subscription {
     /// There is no such limit if keys take turns, because failing keys would stop the others. Nor has a queue of tasks
     /// one by default.
     pub fn is_at_max_retrying(&self) -> bool {
+        let first = self.merged_overtaken().map(|_| self.next_unfinished(0));
+        self.is_at_max_retrying_for(first.map_or(u64::MAX, |first| first + 1))
+    }
+
+    /// Likewise, for one message. The retries that it has overtaken do not count, because they wait for it.
+    pub fn is_at_max_retrying_for(&self, offset: u64) -> bool {
+        let merged = self.merged_overtaken();
+        let overtaken = merged.map_or(0, |it| it.count_between(offset, it.end().max(offset)));
         let is_exempt =
             |Layout {
                  uses_keys,
                  has_tasks,
                  ..
              }| uses_keys || has_tasks && self.rules.max_retrying.is_none();
-        self.retries.waiting() >= self.max_retrying()
+        self.retries.waiting().saturating_sub(overtaken) >= self.max_retrying()
             && !self
                 .lanes
                 .as_ref()

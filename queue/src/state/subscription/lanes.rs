@@ -286,6 +286,14 @@ impl Lanes {
         }
     }
 
+    /// Takes a member's ordered key from its holder. Once the key has no lease, its lowest offset is next.
+    pub fn free_key(&mut self, offset: u64) {
+        if let Some(member) = self.members.get(offset) {
+            self.keys.edit(member.lane().key, |row| row.holder = None);
+            self.review_turn(offset);
+        }
+    }
+
     /// Gives turns to some of the keys whose rest is over, and forgets some of those that are idle.
     pub fn wake_keys(&mut self, now: Timestamp) {
         for key in self.rates.wake(now) {

@@ -149,7 +149,7 @@ impl Subscription {
         !stopping.is_empty() && handler().is_some_and(|handler| handler.until > now)
     }
 
-    fn ordered_key(&self, offset: u64) -> Option<KeyHash> {
+    pub(super) fn ordered_key(&self, offset: u64) -> Option<KeyHash> {
         let lanes = self.lanes.as_ref()?;
         Some(lanes.members.get(offset)?.lane().key).filter(|key| lanes.layout.orders(*key))
     }

@@ -6,7 +6,7 @@ use millpond_protocol::control::DeadReason;
 use millpond_protocol::policy::{SubscriptionPatch, TopicPatch};
 
 use super::*;
-use crate::internal::Survey;
+use crate::internal::{Keep, Survey};
 
 const HOUR: u64 = 3_600_000;
 
@@ -162,4 +162,50 @@ fn the_check_for_orphans_reads_few_of_many_dead_letters() {
     let are_orphans = |target| rig.queue.are_orphans(dead, "t", "s", &all, target);
     assert!(are_orphans(RedriveTarget::Subscription) && !are_orphans(RedriveTarget::Topic));
     assert!(rig.queue.work() - before < 100);
+}
+
+#[test]
+fn a_replay_and_a_seek_to_a_time_keep_many_delayed_messages_in_bounded_steps() {
+    for is_replay in [true, false] {
+        let mut rig = Rig::large();
+        let config = TopicConfig {
+            retention_ms: 100 * HOUR,
+            ..TopicConfig::default()
+        };
+        let topic = rig.topic_with("t", config);
+        let subscription = rig.sub(topic, "s");
+        // Before the time, after it, and in the future.
+        for (count, delay_ms) in [(3, HOUR), (MANY, 3 * HOUR), (MANY, 9 * HOUR)] {
+            rig.publish_like(topic, count, |message| message.delay_ms = delay_ms);
+        }
+        rig.run_for(2 * HOUR);
+        let keep = if is_replay {
+            Keep::All
+        } else {
+            Keep::DueFrom(rig.now)
+        };
+        let to = StartPosition::At(Offset(rig.publish(topic, 1)));
+        rig.run_for(2 * HOUR);
+
+        let record = Record::SubscriptionRewind {
+            subscription,
+            to,
+            keep,
+        };
+        let skipped = if is_replay { 0 } else { 3 };
+        if !is_replay {
+            let impact = rig.count_in_steps(&record);
+            assert_eq!((impact.scheduled_kept, impact.returned_kept), (2 * MANY, 0));
+        }
+        assert_eq!(rig.queue.impact(&record, rig.now).dropped, skipped);
+        let begin = rig.queue.plan_bulk(&record).unwrap();
+        rig.apply(&begin);
+        let (rounds, _) = rig.rounds();
+        assert!(
+            rounds.iter().all(|work| *work <= 16 * STEP_ROWS_MAX as u64),
+            "{rounds:?}"
+        );
+        assert_complete(&rig, &record, Some(MANY + 4 - skipped));
+        assert_eq!(rig.view(subscription).scheduled, MANY);
+    }
 }

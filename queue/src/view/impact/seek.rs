@@ -11,7 +11,7 @@ use super::{Affected, Facts, difference};
 use crate::level::Level;
 use crate::plan::seek::Seek;
 use crate::queue::Queue;
-use crate::record::StartPosition;
+use crate::record::{Keep, StartPosition};
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;
@@ -31,7 +31,7 @@ impl Queue {
     pub(super) fn seek_impact(
         &mut self,
         id: SubscriptionId,
-        to: StartPosition,
+        (to, keep): (StartPosition, Keep),
         facts: &Facts,
         now: Timestamp,
     ) -> Option<Impact> {
@@ -41,9 +41,10 @@ impl Queue {
         let (before, mut after) = (sub.unfinished(0..topic.next), OffsetSet::default());
         after.insert_gaps(&closed, target..topic.next);
         if self.has_level(Level::Causes) {
-            let seek = Seek::new(topic, to, now);
+            let seek = Seek::new(topic, to, keep, now);
             after.insert_within(&before, 0..seek.passed(sub).start);
             after.insert_all(&before, target);
+            after.insert_common(&before, &facts.due_later);
             if !seek.is_to_latest {
                 after.insert_difference(sub.arrivals.offsets(), &facts.returned_earlier, 0..target);
             }
@@ -54,6 +55,11 @@ impl Queue {
             ..Affected::default()
         };
         let replayed = difference(&after, &before);
+        let mut scheduled = OffsetSet::default();
+        scheduled.insert_common(
+            &after,
+            &difference(&facts.due_later, sub.arrivals.offsets()),
+        );
         let mut expired = expired_on_replay(sub, topic, &replayed, facts, now);
         let (from, drops_expired) = (sub.position(), sub.drops_expired());
         affected.depends_on_filter = sub.rules.filter.is_some() && !replayed.is_empty();
@@ -88,7 +94,10 @@ impl Queue {
         let mut impact = affected.impact();
         (impact.from, impact.to) = (Some(from), Some(Offset(target)));
         impact.replayed = replayed.len();
-        impact.returned_kept = after.count_between(0, target);
+        if keep != Keep::All {
+            impact.scheduled_kept = scheduled.count_between(0, target);
+            impact.returned_kept = after.count_between(0, target) - impact.scheduled_kept;
+        }
         Some(impact)
     }
 

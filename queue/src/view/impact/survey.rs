@@ -16,7 +16,9 @@ use super::{Affected, Lifetime, updated_rules};
 use crate::level::Level;
 use crate::plan::seek::Seek;
 use crate::queue::Queue;
-use crate::record::{BulkRecord, CountedRedrive, EditRecord, LetterCounts, Record, StartPosition};
+use crate::record::{
+    BulkRecord, CountedRedrive, EditRecord, Keep, LetterCounts, Record, StartPosition,
+};
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
@@ -38,7 +40,7 @@ struct Needs {
     topic: TopicId,
     returned: bool,
     own_ttls: bool,
-    seek: Option<(SubscriptionId, StartPosition)>,
+    seek: Option<(SubscriptionId, StartPosition, Keep)>,
     /// A TTL or a max age that becomes shorter.
     lifetime: Option<Lifetime>,
     /// The one subscription that `lifetime` applies to, and whether it is going to drop expired messages.
@@ -59,6 +61,8 @@ pub(super) struct Facts {
     pub dead: OffsetSet,
     /// Its returned messages whose place in line is before the seek's target.
     pub returned_earlier: OffsetSet,
+    /// Its messages before the target that the seek keeps for their due time.
+    pub due_later: OffsetSet,
     /// Each subscription's redriven messages, and what the shorter lifetime does to them.
     pub redriven: BTreeMap<SubscriptionId, OffsetSet>,
     pub of_redriven: Affected,
@@ -119,15 +123,14 @@ impl Queue {
     pub fn survey(&self, record: &Record<'_>) -> Option<Survey> {
         let needs = self.needs(record)?;
         let topic = self.topics.get(&needs.topic)?;
-        let first = match record {
-            Record::SubscriptionSeek { subscription, to } if !needs.returned => {
-                let returned = self
-                    .subscriptions
-                    .get(subscription)?
-                    .arrivals
-                    .offsets()
-                    .next_present(0);
-                topic.start_offset(*to).min(returned.unwrap_or(u64::MAX))
+        let first = match needs.seek {
+            Some((id, to, keep)) if !needs.returned => {
+                let sub = self.subscriptions.get(&id)?;
+                let kept = match keep {
+                    Keep::DueFrom(_) => Some(sub.next_unfinished(0)),
+                    Keep::Nothing | Keep::All => sub.arrivals.offsets().next_present(0),
+                };
+                topic.start_offset(to).min(kept.unwrap_or(u64::MAX))
             }
             _ => 0,
         };
@@ -174,9 +177,10 @@ impl Queue {
                 let config = sub.config.patched(patch);
                 needs.lifetime = Some(Lifetime::of_subscription(&sub.config, &config)?);
             }
-            Record::SubscriptionSeek { subscription, to } => {
+            Record::SubscriptionSeek { subscription, .. }
+            | Record::SubscriptionRewind { subscription, .. } => {
                 let (sub, topic) = self.subscription_and_topic(*subscription)?;
-                (needs.topic, needs.seek) = (topic.id, Some((sub.id, *to)));
+                (needs.topic, needs.seek) = (topic.id, record.as_seek());
                 (needs.own_ttls, needs.returned) = (sub.is_queue(), evicts(&topic.config));
             }
             Record::DeadPurge {
@@ -239,7 +243,15 @@ impl Queue {
         if needs.own_ttls {
             tables.push(Box::new(topic.overrides.keys(start..end)));
         }
-        if let Some(sub) = needs.seek.and_then(|(id, _)| self.subscriptions.get(&id)) {
+        if let Some((id, to, keep)) = needs.seek
+            && let Some(sub) = self.subscriptions.get(&id)
+        {
+            if let Keep::DueFrom(_) = keep {
+                let end = topic.start_offset(to).clamp(start, end);
+                tables.push(Box::new(sub.retries.offsets(start, end)));
+                tables.push(Box::new(topic.delays.offsets(start, end)));
+                tables.push(Box::new(topic.delays.ended.keys(start..end)));
+            }
             tables.push(Box::new(
                 sub.arrivals.range(start..end).map(|(offset, _)| offset),
             ));
@@ -278,10 +290,14 @@ impl Queue {
                 }
             }
         }
-        if let Some((id, to)) = needs.seek
+        if let Some((id, to, keep)) = needs.seek
             && let Some(sub) = self.subscriptions.get(&id)
         {
-            let seek = Seek::new(topic, to, self.last);
+            let seek = Seek::new(topic, to, keep, self.last.max(now));
+            let passed = offsets.start..seek.target.clamp(offsets.start, offsets.end);
+            facts
+                .due_later
+                .insert_all(&seek.due_later(sub, topic, passed), 0);
             let earlier = sub
                 .arrivals
                 .range(offsets.clone())

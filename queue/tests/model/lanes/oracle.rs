@@ -67,6 +67,8 @@ pub struct Message {
     matches_replaced_filter: bool,
     /// Replayed messages before it may be unsorted.
     pub is_behind_replay: bool,
+    /// It was unfinished when a seek replayed an earlier message, and has had no lease since.
+    is_overtaken: bool,
     /// It has been delivered or redriven since the last seek, so no filter applies to it.
     was_handed_out: bool,
     /// It died before it was sorted, so it blocks no key, and has no place in its key until it is sorted.
@@ -255,6 +257,7 @@ impl Sub {
                 second_filter: None,
                 matches_replaced_filter: false,
                 is_behind_replay: false,
+                is_overtaken: false,
                 was_handed_out: false,
                 died_unsorted: false,
                 free_since: None,
@@ -289,8 +292,15 @@ impl Sub {
         self.may_holder_pass = core.has_level(Level::Accounting);
         for offset in in_record_order(record, self.messages.len() as u64) {
             if self.messages[offset as usize].state != State::Finished || runs_again(record) {
+                let (before, filtered) = (self.messages[offset as usize], self.filtered);
                 self.observe_message(core, record, is_sort, offset, reached);
                 self.end_holding(offset);
+                self.follow_replay(
+                    offset,
+                    before,
+                    is_sort && self.filtered == filtered,
+                    reached,
+                );
             }
         }
         let filtered = core.subscription_counters(self.id).unwrap().filtered;
@@ -324,6 +334,59 @@ impl Sub {
         let heir = self.line(key).find(|at| is_inherited && may_inherit(at));
         self.holders.remove(&key);
         self.holders.extend(heir.map(|heir| (key, heir)));
+    }
+
+    /// Notes that an ack has replayed an overtaken message, or that a replayed one has been sorted, which frees its key
+    /// unless it follows the holder's whole take. `may_enter` is set if a sort has not filtered it.
+    fn follow_replay(
+        &mut self,
+        offset: u64,
+        before: Message,
+        may_enter: bool,
+        reached: &mut BTreeSet<Case>,
+    ) {
+        let after = self.messages[offset as usize];
+        let had_lease =
+            before.state == State::Leased || before.was_handed_out && before.due.is_some();
+        if had_lease && after.state == State::Waiting && after.due.is_none() {
+            assert!(
+                before.is_overtaken,
+                "I22: {offset} is replayed without a seek: {self:?}"
+            );
+            reached.insert(Case::ReplayedAfterAck);
+            self.messages[offset as usize].state = State::Finished;
+            self.end_holding(offset);
+            self.messages[offset as usize] = Message {
+                is_overtaken: false,
+                was_handed_out: false,
+                has_passed: true,
+                ..after
+            };
+        }
+        let is_passed = |it: Message| it.is_sorted && !it.is_behind_replay;
+        let has_entered = match after.is_unfinished() {
+            true => is_passed(after),
+            false => !before.label.is_corrupt,
+        };
+        if may_enter
+            && before.is_unfinished()
+            && !before.was_handed_out
+            && !is_passed(before)
+            && has_entered
+        {
+            let key = self.key(&after);
+            let is_leased_later = self
+                .of_key(key)
+                .any(|(at, it)| at > offset && it.state == State::Leased);
+            if is_leased_later
+                || self
+                    .holders
+                    .get(&key)
+                    .is_some_and(|holder| *holder > offset)
+            {
+                self.holders.remove(&key);
+            }
+        }
     }
 
     fn unsorted(&self) -> usize {
@@ -372,6 +435,7 @@ impl Sub {
         let untested = first_untested.map_or(u64::MAX, |at| at as u64)..self.filter_from;
         let waiting = self.messages.iter().filter(|message| is_untested(message));
         let replaced = BTreeSet::from_iter(waiting.map(|message| message.filter));
+        let mut has_replayed = false;
         for (offset, message) in (0..).zip(&mut self.messages).skip(target as usize) {
             let state = core
                 .message_status(self.id, Offset(offset), now)
@@ -381,7 +445,9 @@ impl Sub {
                 message.second_filter = filter;
                 // It keeps its lane, but waits until the sorter has reached it again.
                 message.is_behind_replay = sorts;
+                message.is_overtaken |= has_replayed;
             } else if matches!(state, Some(MessageState::Ready | MessageState::Scheduled)) {
+                (has_replayed, message.is_overtaken) = (true, false);
                 let mut filters = replaced.iter().copied().chain([message.filter]);
                 message.matches_replaced_filter = untested.contains(&offset)
                     && filters.any(|it| it.is_none_or(|at| FILTERS[at].1(message.label)));
@@ -447,6 +513,11 @@ impl Sub {
                     self.is_free(offset),
                     "I22: {offset} is leased out of order: {self:?}"
                 );
+                let is_in_turn = |at| at >= offset || self.messages[at as usize].was_handed_out;
+                assert!(
+                    self.line(key).all(is_in_turn),
+                    "I22: {offset} passes a replayed message: {self:?}"
+                );
                 if self.line(key).next() != Some(offset) {
                     reached.insert(Case::HolderBeforeRedriven);
                 }
@@ -470,6 +541,7 @@ impl Sub {
             .insert((key, self.priority(&message)), self.leases_granted);
         let message = &mut self.messages[offset as usize];
         (message.state, message.was_handed_out) = (State::Leased, true);
+        message.is_overtaken = false;
     }
 
     fn observe_message(

@@ -160,6 +160,16 @@ impl Dispatcher<'_> {
             })
     }
 
+    /// Returns whether a task allows one more retry in this pass.
+    pub(in crate::dispatch::ready) fn has_room_for_retry(
+        &self,
+        pass: &mut TaskPass,
+        id: TaskId,
+    ) -> bool {
+        let tasks = self.sub.tasks();
+        tasks.is_none_or(|tasks| self.room_of(pass, tasks, id, JobKind::Tried) > 0)
+    }
+
     /// Ends a pass: arms the timer for the tasks that it found held, and has their jobs set aside if need be.
     pub(in crate::dispatch::ready) fn conclude_tasks(&mut self) {
         if let Some(at) = self.walk.tasks.more_at {

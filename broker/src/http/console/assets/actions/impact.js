@@ -13,6 +13,7 @@ const EFFECTS = {
   skipped: (some) => `Skips ${some("unfinished message")}.`,
   replayed: (some) => `Delivers ${some("finished message")} again.`,
   returned_kept: (some) => `Keeps ${some("redriven or rerun message")} from before the target.`,
+  scheduled_kept: (some) => `Keeps ${some("earlier message")} due after that time.`,
   dead_lettered: (some) => `Dead-letters ${some("message")}.`,
   expire_before_due: (some) => `Lets ${some("scheduled message")} expire before delivery.`,
   dead_letters_left: (some) => `Leaves ${some("dead letter")} behind that cannot be redriven.`,

@@ -1,4 +1,4 @@
-// Creates, edits, pauses, resumes, seeks and deletes subscriptions.
+// Creates, edits, pauses, resumes, replays, seeks and deletes subscriptions.
 
 import { call, get, subscriptionPath } from "../lib/api.js";
 import { command } from "../lib/command.js";
@@ -81,6 +81,26 @@ export function resume(sub) {
     confirm: "Resume",
     command: () => command("subscription resume", [sub.topic, sub.name]),
     run: () => call("POST", subscriptionPath(sub, "resume")).then(() => `Resumed ${sub.topic}/${sub.name}.`),
+  });
+}
+
+/** @param {Row} sub */
+export function replay(sub) {
+  const path = subscriptionPath(sub, "replay");
+  const hint = "earliest, an offset, or a time such as 10m ago or 2026-01-31T09:30:00Z.";
+  openAction({
+    title: `Replay ${sub.topic}/${sub.name}`,
+    intro: "Acknowledged messages that the topic retains are delivered again. No message is skipped.",
+    confirm: "Replay",
+    fields: [{ name: "from", label: "From", isRequired: true, hint }],
+    command: ({ from }) => command("subscription replay", [sub.topic, sub.name, from]),
+    async preview({ from }, { signal }) {
+      const counts = await call("POST", path, { query: { preview: true }, body: { from }, signal });
+      const { text, isHarmful } = impact(counts);
+      return { text: `Starts at offset ${counts.from}. ${text}`, isHarmful };
+    },
+    run: ({ from }) =>
+      call("POST", path, { body: { from } }).then((done) => `Replayed ${plural(done.replayed, "message")}.`),
   });
 }
 

@@ -1,6 +1,6 @@
 // The title and the tabs that the pages of one subscription share.
 
-import { editSubscription, pause, resume, seek } from "../actions/subscription.js";
+import { editSubscription, pause, replay, resume, seek } from "../actions/subscription.js";
 import { get, optional, subscriptionPath } from "../lib/api.js";
 import { setClock } from "../lib/format.js";
 import { current, href, subscriptionHref } from "../lib/location.js";
@@ -48,6 +48,7 @@ export function subscriptionHeader(sub, tab) {
     .map((one) => ({ ...one, href: subscriptionHref(sub, one.name ? [one.name] : []), isCurrent: one.name === tab }));
   const buttons = offers("admin", sub.topic) && [
     sub.paused ? button("Resume", () => resume(sub), "primary") : button("Pause", () => pause(sub)),
+    button("Replay", () => replay(sub)),
     button("Seek", () => seek(sub)),
     button("Edit", () => editSubscription(sub)),
   ];

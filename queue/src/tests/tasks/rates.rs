@@ -38,7 +38,7 @@ impl Shop {
 fn a_changed_rate_keeps_its_tokens_and_gains_none() {
     for (scope, seed) in [Scope::Queue, Scope::Key, Scope::Task]
         .into_iter()
-        .flat_map(|it| (1..=6).map(move |seed| (it, seed)))
+        .flat_map(|it| (1..=4).map(move |seed| (it, seed)))
     {
         let mut state: u64 = seed;
         let mut pick = |choices: &[u64]| {

@@ -81,3 +81,21 @@ fn forward_publishes_the_output_of_each_command_that_succeeds() {
     );
     assert_eq!(backlog(&broker), 1);
 }
+
+#[test]
+fn forward_fails_a_message_whose_output_would_overfill_its_own_topic() {
+    let broker = Broker::fresh();
+    broker.good("topic create orders --max-bytes 1000");
+    broker.good("subscription create orders work --max-attempts 1");
+    broker.good("send orders a b c");
+    let mut command = broker.command("receive orders work -n 3 --forward orders");
+    command.args(["-x", "head -c 900 /dev/zero"]);
+    let forwarded = run(command);
+    assert_eq!(forwarded.code, 0, "{}", forwarded.err);
+    assert!(
+        forwarded.err.contains("twice its limit"),
+        "{}",
+        forwarded.err
+    );
+    assert_eq!(backlog(&broker), 2);
+}

@@ -1,38 +1,54 @@
 //! Parked messages, which have died in a subscription without a dead-letter topic.
 
 use millpond_protocol::call::EditResult;
-use millpond_protocol::policy::SubscriptionPatch;
+use millpond_protocol::name::default_dead_letter;
 
 use super::remembered::HOUR_MS;
 use super::*;
-use crate::internal::{BulkOperation, BulkRecord};
+use crate::internal::{BulkOperation, BulkRecord, DeadLetterLink, QueueChange, SqsQueueRecord};
+
+/// Returns the change that names an SQS queue's dead-letter topic, or returns to the default. Below `Level::Causes`, only
+/// SQS can chain dead-letter topics.
+fn link(topic: Option<&str>) -> QueueChange {
+    let link = topic.map(|topic| DeadLetterLink {
+        topic: topic.into(),
+        max_deliveries: 100,
+    });
+    QueueChange {
+        dead_letter: Some(link),
+        ..QueueChange::default()
+    }
+}
 
 impl Case {
-    /// Takes away the subscription's dead-letter topic, by making its topic take the dead letters of another.
+    /// Takes away the subscription's dead-letter topic, by making the default one lead back to its own.
     fn start_parking(&mut self) {
-        let topic = self.rig.topic("source");
-        let config = SubscriptionConfig {
-            dead_letter: Some("t".into()),
-            ..plain()
+        self.rig.topic("spill");
+        self.relink(Some("spill"));
+        let create = SqsQueueRecord::Create {
+            topic: default_dead_letter("t", "s"),
+            subscription: "s".into(),
+            change: link(Some("t")),
         };
-        self.rig.sub_with(topic, "s", config);
-        assert_eq!(self.rig.view(self.sub).dead_letter, "");
+        self.rig.apply(&Record::Labelled(Box::new(create)));
+        self.relink(None);
     }
 
     /// Gives the subscription a dead-letter topic, and exceeds a limit of one message.
     fn overflow_to_dead_letters(&mut self) {
-        let patch = SubscriptionPatch {
-            dead_letter: Some("spill".into()),
-            ..Default::default()
-        };
-        let subscription = self.sub;
-        let update = Record::SubscriptionUpdate {
-            subscription,
-            patch,
-        };
-        assert_eq!(self.rig.apply(&update), Outcome::Done);
+        self.relink(Some("spill"));
         self.limit(1, OnLimit::DeadLetter);
         self.publish("b");
+    }
+
+    fn relink(&mut self, topic: Option<&str>) {
+        let update = SqsQueueRecord::Update {
+            subscription: self.sub,
+            change: link(topic),
+        };
+        self.rig.apply(&Record::Labelled(Box::new(update)));
+        let linked = self.rig.view(self.sub).dead_letter;
+        assert_eq!(linked, topic.unwrap_or_default());
     }
 }
 

@@ -529,6 +529,11 @@ proptest! {
         world.queue.check_invariants();
         // Once every claim has expired and its message is gone, the sweep removes them all.
         world.run(&Op::Purge);
+        for name in ["a", "b"] {
+            if let Some(topic) = world.queue.dead_topic("t", name) {
+                world.apply(&Record::TopicPurge { topic });
+            }
+        }
         for _ in 0..3 {
             world.run(&Op::Advance(3_600_000));
         }

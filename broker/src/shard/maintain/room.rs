@@ -374,7 +374,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // A snapshot writes about the rows that were logged since the one before the last.
         let recent = self.log.bytes_after(self.log.purgeable());
         let written = account.state_bytes().min(recent);
-        room >= segment + added || (written < room && room + gain >= segment)
+        // Nor may it use up the last quarter of the reserve, which would pause deliveries.
+        let needed = segment + free.min(reading.reserve_bytes / 4);
+        room >= needed + added || (written < room && room + gain >= needed)
     }
 
     fn renew(&mut self, clock_us: u64) {

@@ -365,6 +365,19 @@ fn unused_space_is_freed_before_any_history() {
     assert_eq!(machine.kept_results(), 30);
 }
 
+/// A snapshot would close the active segment, and the next would take the rest of the reserve.
+#[test]
+fn a_backlog_on_a_full_disk_is_still_delivered() {
+    let mut machine = Machine::new();
+    machine.publish("jobs", 700_000);
+    machine.leave_unused(MIB);
+    machine.wait(5);
+    let (name, config) = ("other", TopicConfig::default());
+    machine.log(&Record::TopicCreate { name, config });
+    machine.wait(1);
+    assert!(!machine.rig.shard.admission().no_leases);
+}
+
 /// No segment would be halved.
 #[test]
 fn history_that_lies_among_a_larger_backlog_stays() {

@@ -9,6 +9,7 @@ use millpond_broker::bodies::{BodyError, read_log};
 use millpond_broker::internal::command::Typed;
 use millpond_broker::shard::Outbox;
 use millpond_protocol::{Message, Offset, TopicId};
+use millpond_queue::internal::{Options, Queue};
 
 use crate::commands::new_topic;
 use crate::disk::{Contents, Disk};
@@ -148,23 +149,28 @@ fn salvage_and_check(fixture: &Fixture, lost: &[u64]) {
         );
     }
     driver.write_commit_marker();
-    let state = without_meta(&driver.shard);
+    let state = driver.shard.engine().chunks().into_iter();
+    let mut expected = Queue::restore(Options::default(), state).expect("a queue wrote it");
     drop(driver);
 
     let again = extend_fixture(&disk, fixture, added);
     let (shard, recovered, _) = driver::open(&disk, 12).expect("it opened before");
     assert!(!recovered.damaged);
     again.check(lost, &shard);
+    // Each startup ends with the record of a new identity.
+    let queue = shard.engine();
+    let identity = queue.identity().expect("it has logged one");
+    expected.recover_identity(queue.last_timestamp(), identity);
     assert_eq!(
-        without_meta(&shard),
-        state,
+        without_meta(queue),
+        without_meta(&expected),
         "entries {lost:?} lost: the state differs after the second startup"
     );
 }
 
 /// Returns the state without chunk 0, whose metadata changes with each startup.
-fn without_meta(shard: &TestShard) -> State {
-    let mut chunks = shard.engine().chunks();
+fn without_meta(queue: &Queue) -> State {
+    let mut chunks = queue.chunks();
     chunks.retain(|(id, _)| *id != 0);
     chunks
 }

@@ -232,7 +232,13 @@ fn declarations(topic: &str) -> [(DeclaredName, Declared); 3] {
 fn fill_with_coalesce_keys(driver: &mut Driver, topic: &str) {
     driver.run(new_topic(topic));
     subscribe(driver, topic, SubscriptionRules::new());
-    append(driver, topic, &[coalesced(), coalesced()]);
+    // From level 4 on, delayed sends merge only if they are due at the same time.
+    if driver.shard.engine().has_level(Level::Tasks) {
+        append(driver, topic, &[coalesced(), coalesced()]);
+    } else {
+        append(driver, topic, &[coalesced()]);
+        append(driver, topic, &[coalesced()]);
+    }
     for message in [debounced(), debounced()] {
         append(driver, topic, &[message]);
     }

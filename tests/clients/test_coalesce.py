@@ -96,8 +96,7 @@ def test_a_send_keeps_its_time_to_live_due_time_priority_attempts_and_place(time
     assert [is_stored("delay", delay="1d"), is_stored("delay"), is_stored("delay", delay="2d")] == [True] * 3
     assert sorted(message["offset"] for message in api.take(count=100)) == [1, 3, 5, 7]
 
-    api.ok("DELETE", f"{BILLING}?force=true")
-    api.ok("PUT", BILLING, {"order_by_key": True})
+    api.ok("PUT", f"{ORDERS}/subscriptions/ordered", {"order_by_key": True})
     assert [is_stored(name, key="7") for name in ["put", "put", "remove", "put"]] == [True, False, True, True]
 
 

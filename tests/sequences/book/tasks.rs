@@ -41,6 +41,8 @@ pub struct Task {
     success_started: u64,
     /// The job of each outage failure since the last success.
     streak: Vec<u64>,
+    /// A job has succeeded after an outage failure, so it may take more failures to show that one is bad.
+    may_be_flaky: bool,
 }
 
 /// The events of one job, each as the number of its task's failures up to then.
@@ -258,6 +260,7 @@ impl Book {
         let task = self.accounts[index].tasks.row(&name);
         task.success_started = task.success_started.max(run.started);
         task.streak.clear();
+        task.may_be_flaky |= run.last_outage_failure.is_some();
     }
 
     /// Books a nack: its cost, the time of the retry, and the job's death at its limit.
@@ -272,9 +275,10 @@ impl Book {
             cost = Cost::Unknown;
         }
         let account = &self.accounts[index];
+        let is_flaky = account.tasks.is(self.task_of(offset), |it| it.may_be_flaky);
         let wait_s = match cost {
             Cost::Attempt => self.backoff_s(index, offset),
-            Cost::Nothing if is_first && !account.may_probe(self.task_of(offset)) => {
+            Cost::Nothing if is_first && !is_flaky && !account.may_probe(self.task_of(offset)) => {
                 Some(EXCUSED_WAIT_S)
             }
             _ => None,
@@ -305,6 +309,7 @@ impl Book {
         task.failures += 1;
         task.streak.extend(is_outage.then_some(offset));
         let (number, success_started) = (task.failures, task.success_started);
+        let may_be_flaky = task.may_be_flaky;
         let may_probe = account.may_probe(&name);
 
         let debt = account.debt(offset);
@@ -322,7 +327,7 @@ impl Book {
         // The responses to pushes are settled in no fixed order.
         if is_outage && !may_be_bad && !lease.receipt.is_empty() {
             Cost::Nothing
-        } else if may_probe || (is_outage && !debt.run.is_bad) {
+        } else if may_probe || (is_outage && (!debt.run.is_bad || may_be_flaky)) {
             Cost::Unknown
         } else if !is_outage || before.is_bad {
             Cost::Attempt

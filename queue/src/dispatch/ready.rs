@@ -18,6 +18,7 @@ mod incoming;
 mod isolation;
 mod lanes;
 mod overtaken;
+mod probes;
 mod retries;
 mod round_robin;
 mod suspects;
@@ -370,6 +371,9 @@ impl Dispatcher<'_> {
     }
 
     fn choose_without_lanes(&mut self, max: u64, eligible: u64) -> Vec<ReadyRange> {
+        if let Some(probe) = self.far_probe() {
+            return vec![probe];
+        }
         // Step 1: divide the ready messages evenly among the consumers.
         // Counting more due retries than all consumers could take would not change the share.
         let counted = max.saturating_mul(eligible).min(DELIVERY_BATCH_MAX) as usize;
@@ -416,6 +420,8 @@ impl Dispatcher<'_> {
         }
         let mut half = share / 2;
         if share % 2 == 1 && retries > half && new > half {
+            let is_swapped = self.sub.flow.outage.is_none() && self.swaps_turn(0);
+            self.sub.dispatch.new_first ^= is_swapped;
             half += u64::from(!self.sub.dispatch.new_first);
             self.sub.dispatch.new_first = !self.sub.dispatch.new_first;
         }

@@ -236,6 +236,51 @@ fn subscriptions_that_fail_together_do_not_probe_together() {
 }
 
 #[test]
+fn from_level_4_on_the_first_probe_is_the_newest_message_and_its_ack_closes_the_breaker() {
+    let layouts = [push(), push().priorities(true), push().fair(true)];
+    for (level, rules) in [Level::Causes, Level::Tasks]
+        .into_iter()
+        .flat_map(|level| layouts.clone().map(|rules| (level, rules)))
+    {
+        let mut rig = Rig::at(level);
+        let topic = rig.topic("t");
+        let sub = rig.sub(topic, "s");
+        rig.set_rules(sub, rules.clone().breaker_codes(PUSH_BREAKER_CODES));
+        rig.publish(topic, 1);
+        let outage = Excuse::Outage.nack(502, String::new(), None);
+        settle_as(&mut rig, sub, PUSH_CONSUMER, outage);
+        rig.publish(topic, 20);
+        rig.wait(5_001);
+        settle_as(&mut rig, sub, PUSH_CONSUMER, Action::Ack);
+        let is_newest = rig.queue.subscriptions[&sub].is_finished(20);
+        assert_eq!(is_newest, level == Level::Tasks, "{rules:?}");
+        let is_closed = rig.queue.breaker_status(sub).unwrap().state == "closed";
+        assert_eq!(is_closed, level == Level::Tasks || rules.is_fair());
+        let others = rig.take_leases(sub, LeaseKind::Native, 9_000);
+        assert!(!others.is_empty(), "the messages that it has passed follow");
+    }
+}
+
+#[test]
+fn from_level_4_on_the_wait_between_probes_grows_with_the_outage() {
+    for (level, expected) in [
+        (Level::Causes, 29_000..=60_000),
+        (Level::Tasks, 2_000..=5_000),
+    ] {
+        let (mut rig, sub) = pushed_at(level);
+        for _ in 0..10 {
+            let nack = Excuse::Outage.nack(502, String::new(), None);
+            settle_as(&mut rig, sub, PUSH_CONSUMER, nack);
+            let wait_ms = probe_wait_ms(&rig, sub);
+            rig.wait(wait_ms + 2);
+        }
+        let nack = Excuse::Outage.nack(502, String::new(), None);
+        settle_as(&mut rig, sub, PUSH_CONSUMER, nack);
+        assert!(expected.contains(&probe_wait_ms(&rig, sub)), "{level:?}");
+    }
+}
+
+#[test]
 fn a_410_explains_a_pause_until_the_next_resume() {
     let (mut rig, subscription) = pushed_at(Level::Causes);
     settle_as(

@@ -14,6 +14,7 @@
 //! In a queue of tasks these rules open a breaker for each task instead (`tasks.rs`), unless it has fair sharing.
 //!
 //! The pusher finds outages itself, and opens the breaker with an excuse (`excuse.rs`). A 429 for its probe closes it.
+//! From level 4 on, so does any ack.
 //!
 //! With fair sharing, keys stand for tenants, and one of them can fail alone. From level 2 on, each key whose failures open
 //! the breaker therefore gets an outage of its own (`state/subscription/flow/keys.rs`), which one acknowledged probe
@@ -38,7 +39,7 @@ use crate::state::dirty;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::flow::{
     Bucket, DeliveryOrder, Flow, KeyBreakers, OPENERS_MAX, OpeningFailure, Outage, PROBE_MS_MAX,
-    PROBES_TO_CLOSE, RAMP_START,
+    PROBES_TO_CLOSE, PUSH_RAMP_START, RAMP_START, WaitGrowth,
 };
 use crate::state::subscription::lease::LeaseRun;
 use crate::state::subscription::sorting::Sorting;
@@ -119,10 +120,20 @@ impl Subscription {
             let is_charged = (excuse.is_none() && self.outages().any(is_overlong_probe))
                 || planted::is(Bug::OutageCharges);
             if has_failed {
-                self.fail_probe(lease, key, now);
+                self.fail_probe(lease, key, now, level);
             }
             if excuse.is_some() {
                 self.spread_probe(Some(lease), now);
+            }
+            if has_failed
+                && self.has_pushers_breaker(level)
+                && run.delivery == self.delivery_base + 1
+            {
+                let Flow { outage, keys, .. } = &mut self.flow;
+                let outages = outage.iter_mut().chain(keys.outages.values_mut());
+                outages
+                    .filter(|it| it.probe == Some(lease))
+                    .for_each(|it| it.hasten(now));
             }
             return if is_charged { ending } else { uncharged };
         }
@@ -172,18 +183,22 @@ impl Subscription {
     }
 
     /// Updates the outages, if any, whose probe is this failed lease.
-    fn fail_probe(&mut self, lease: LeaseName, key: Option<KeyHash>, now: Timestamp) {
+    fn fail_probe(&mut self, lease: LeaseName, key: Option<KeyHash>, now: Timestamp, level: Level) {
+        let growth = match self.has_pushers_breaker(level) {
+            true => WaitGrowth::WithAge,
+            false => WaitGrowth::Doubling,
+        };
         let Flow { outage, keys, .. } = &mut self.flow;
         let is_probed = |outage: &&mut Outage| outage.probe == Some(lease);
         let of_key = key.and_then(|key| keys.outages.get_mut(&key));
         if let Some(outage) = of_key.filter(is_probed) {
-            outage.double_wait();
+            outage.lengthen_wait(growth, now);
             outage.fail_probe(now);
         }
         if let Some(outage) = outage.as_mut().filter(is_probed) {
             // If the key can take the blame, it does the waiting, and the next probe tries another key in good time.
             if !key.is_some_and(|key| keys.open(key, &self.rules, now)) {
-                outage.double_wait();
+                outage.lengthen_wait(growth, now);
             }
             outage.fail_probe(now);
         }
@@ -255,6 +270,9 @@ impl Queue {
         let grown = sub.flow.ramp.map(|limit| u64::from(limit) + (end - first));
         let grown = grown.filter(|limit| *limit < u64::from(sub.config.max_in_flight));
         sub.flow.ramp = grown.map(|limit| limit as u32);
+        if sub.has_pushers_breaker(level) {
+            return self.close_breaker(id);
+        }
         let Some(outage) = &mut sub.flow.outage else {
             return;
         };
@@ -326,10 +344,15 @@ impl Queue {
 
     /// Ends an outage, if there is one.
     fn close_breaker(&mut self, id: SubscriptionId) {
+        let level = self.rule_level();
         if let Some(sub) = self.subscriptions.get_mut(&id)
             && sub.flow.outage.take().is_some()
         {
-            sub.flow.ramp = Some(RAMP_START).filter(|limit| *limit < sub.config.max_in_flight);
+            let start = match sub.has_pushers_breaker(level) {
+                true => PUSH_RAMP_START,
+                false => RAMP_START,
+            };
+            sub.flow.ramp = Some(start).filter(|limit| *limit < sub.config.max_in_flight);
             self.dirty.mark(dirty::flow(id, 0));
             self.scheduler.breakers_changed.insert(id);
             self.wake(id);

@@ -37,6 +37,7 @@ impl Queue {
             FailureKind::Nack if sub.is_breaker_code(id, code) => Some(FailureClass::Suspicious {
                 started_at: ended.run.logged_start().unwrap_or(now),
                 is_last_attempt: self.is_last_attempt(sub, offset),
+                retrying: sub.tasks().map_or(0, |it| it.row(id).jobs.retrying),
             }),
             FailureKind::Nack | FailureKind::ProcessingTimeout => Some(sub.ordinary_class()),
             _ => None,

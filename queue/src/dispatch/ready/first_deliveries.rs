@@ -125,7 +125,7 @@ impl Dispatcher<'_> {
     }
 
     /// Returns the end of the range from `at`, at most `end`, that the cursor can deliver.
-    fn available_end(&self, at: u64, end: u64) -> u64 {
+    pub(super) fn available_end(&self, at: u64, end: u64) -> u64 {
         if self.is_expired(at) || self.is_withheld(at) {
             return at;
         }

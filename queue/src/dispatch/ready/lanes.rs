@@ -146,7 +146,8 @@ impl Dispatcher<'_> {
 
         let mut walk = std::mem::take(&mut self.walk);
         if self.sub.flow.outage.is_some() {
-            walk = walk.for_probe(self.sub, lanes, self.now);
+            let probe = self.push_probe(self.sub.flow.outage.as_ref());
+            walk = walk.for_probe(self.sub, lanes, probe, self.now);
         }
         let mut offsets = match lanes.layout.is_by_task() {
             true => self.choose_by_task(&mut walk, lanes, share),
@@ -262,7 +263,7 @@ impl Dispatcher<'_> {
                     continue;
                 }
             }
-            let Some(offset) = self.next_in_lane(cursor, lanes) else {
+            let Some(offset) = self.next_in_lane(cursor, lanes, walk.tickets) else {
                 continue;
             };
             if !self.is_retry_available(offset) {
@@ -287,10 +288,24 @@ impl Dispatcher<'_> {
     }
 
     /// Moves a cursor to the next message of a lane that is not ordered. New messages and retries alternate.
-    fn next_in_lane(&self, cursor: &mut Cursor, lanes: &Lanes) -> Option<u64> {
+    fn next_in_lane(&self, cursor: &mut Cursor, lanes: &Lanes, nth: u64) -> Option<u64> {
         // A probe is a message that has not been tried, if there is one.
-        let is_probe = self.sub.flow.outage.is_some() || self.sub.has_key_outage(cursor.id.key);
-        let kinds: &[Kind] = match cursor.is_retry_next && !is_probe {
+        let flow = &self.sub.flow;
+        let outage = flow
+            .outage
+            .as_ref()
+            .or(flow.keys.outages.get(&cursor.id.key));
+        // In a queue of tasks, the walk may pass over the message, and would then find it again and again.
+        if let Some(probe) = self.push_probe(outage).filter(|_| lanes.tasks.is_none())
+            && let has_untried = cursor.peek(Kind::New, lanes).is_some()
+            && let Some(kind) = probe.kind(has_untried && !self.sub.dispatch.awaits_fewer_retries)
+            && let Some(offset) = probe.position_of(kind).in_lane(lanes, cursor.id, kind)
+            && self.is_retry_available(offset)
+        {
+            return Some(offset);
+        }
+        let is_retry_next = cursor.is_retry_next != self.swaps_turn(nth);
+        let kinds: &[Kind] = match is_retry_next && outage.is_none() {
             _ if self.sub.dispatch.awaits_fewer_retries => &[Kind::Retry],
             true => &[Kind::Retry, Kind::New],
             false => &[Kind::New, Kind::Retry],

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use millpond_protocol::Timestamp;
 use millpond_protocol::control::LeaseName;
+use millpond_protocol::push::{PUSH_BREAKER_CODES, PUSH_CONCURRENCY_DEFAULT};
 use millpond_protocol::rules::{MAX_RETRYING_DEFAULT, SubscriptionRules};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +20,7 @@ pub use self::keys::KEY_OUTAGES_MAX;
 pub use self::keys::KeyBreakers;
 use super::Subscription;
 use super::lanes::Layout;
+use crate::level::Level;
 use crate::limits::PUSH_CONSUMER;
 use crate::record::{FailureKind, TaskRate};
 use crate::state::session::Session;
@@ -32,6 +34,11 @@ pub const BREAKER_MS_DEFAULT: u64 = 6 * 3_600_000;
 pub const PROBES_TO_CLOSE: u32 = 3;
 /// The limit on leases just after the breaker has closed.
 pub const RAMP_START: u32 = 4;
+/// The same for the pusher's breaker, which a batch of bad messages may have opened. Those never raise the limit.
+pub const PUSH_RAMP_START: u32 = PUSH_CONCURRENCY_DEFAULT;
+/// The pusher's breaker waits for one part in this many of the outage's age.
+const PUSH_WAIT_PARTS: u64 = 16;
+const HASTENED_PARTS: u64 = 8;
 /// The number of messages that are remembered as having opened the breaker.
 pub const OPENERS_MAX: usize = 1_000;
 /// The status that pauses a push subscription. The pusher never nacks with it otherwise.
@@ -119,6 +126,14 @@ pub struct Outage {
     pub successes: u32,
 }
 
+/// How the wait between probes grows.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum WaitGrowth {
+    Doubling,
+    /// A probe may have failed as a bad message, so a few of them must not stop the search for a good one.
+    WithAge,
+}
+
 impl Outage {
     pub fn begin(rules: &SubscriptionRules, now: Timestamp) -> Self {
         let wait_ms = rules.breaker_probe_ms.unwrap_or(PROBE_MS_DEFAULT);
@@ -137,8 +152,19 @@ impl Outage {
         self.probe_at = now.plus_ms(self.wait_ms);
     }
 
-    pub fn double_wait(&mut self) {
-        self.wait_ms = self.wait_ms.max((self.wait_ms * 2).min(PROBE_MS_MAX));
+    pub fn lengthen_wait(&mut self, growth: WaitGrowth, now: Timestamp) {
+        let longer_ms = match growth {
+            WaitGrowth::Doubling => self.wait_ms * 2,
+            WaitGrowth::WithAge => now.ms_since(self.since) / PUSH_WAIT_PARTS,
+        };
+        self.wait_ms = self.wait_ms.max(longer_ms.min(PROBE_MS_MAX));
+    }
+
+    /// Shortens the wait after an untried probe while the outage is young, because it may be a batch of bad messages.
+    pub fn hasten(&mut self, now: Timestamp) {
+        if now.ms_since(self.since) < 2 * self.wait_ms {
+            self.probe_at = now.plus_ms(self.wait_ms / HASTENED_PARTS);
+        }
     }
 
     /// Notes a probe that has failed.
@@ -265,6 +291,14 @@ impl Subscription {
     /// Returns whether it has a circuit breaker of its own, which may also open for single keys.
     pub fn has_breaker(&self) -> bool {
         self.rules.has_breaker() && !self.breaks_by_task()
+    }
+
+    /// Returns whether its breaker opens only when the pusher finds that nothing succeeds. Any success then closes it.
+    pub fn has_pushers_breaker(&self, level: Level) -> bool {
+        level >= Level::Tasks
+            && self.rules.is_push()
+            && self.rules.breaker_after.is_none()
+            && self.rules.breaker_codes.as_deref() == Some(&PUSH_BREAKER_CODES[..])
     }
 
     /// Returns how many more messages may be leased. Pending proposals count as leases do.

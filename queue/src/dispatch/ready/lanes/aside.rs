@@ -9,6 +9,7 @@ use millpond_protocol::Offset;
 
 use super::walk::Walk;
 use crate::dispatch::ready::Dispatcher;
+use crate::dispatch::ready::probes::Position;
 use crate::effect::Proposal;
 use crate::limits::LANE_SKIPS_MAX;
 use crate::record::{KeyHash, Record, TaskChange, TaskRecord};
@@ -127,7 +128,9 @@ impl Dispatcher<'_> {
             walk.aside
                 .turns
                 .insert(*all.start(), head.group().end().next());
-            let jobs = tasks.aside.keys(head.group()).map(AsideKey::offset);
+            let from = self.probe_aside(tasks, head).unwrap_or(head);
+            let jobs = tasks.aside.keys(from..=*head.group().end());
+            let jobs = jobs.map(AsideKey::offset);
             let jobs = jobs.take(self.room_of_key(head.key()).min(LANE_SKIPS_MAX));
             let jobs = jobs
                 .filter(|offset| !offsets.contains(offset) && self.may_lease_aside(head, *offset));
@@ -137,6 +140,15 @@ impl Dispatcher<'_> {
                 walk.aside.last = Some(*all.end());
             }
         }
+    }
+
+    /// Returns a later job of the group that starts at `head`, if its task's next probe should be one.
+    fn probe_aside(&self, tasks: &Tasks, head: AsideKey) -> Option<AsideKey> {
+        let position = Position::of_task(tasks.row(head.task()), head.kind())?;
+        let newest = self.sub.lanes.as_ref()?.keys.get(head.key())?.newest;
+        let find = |from| tasks.aside.first_in(head.at(from)..=*head.group().end());
+        let probe = position.search(head.offset()..=newest, find)?;
+        self.may_lease_aside(head, probe.offset()).then_some(probe)
     }
 
     /// Returns how many of a key's jobs a pass may try. It does not count against rates and probes, so these allow one.

@@ -9,8 +9,7 @@ use millpond_protocol::Timestamp;
 
 use super::walk::{Cursor, Kind, Walk};
 use crate::dispatch::ready::Dispatcher;
-use crate::policy::mix;
-use crate::record::LaneId;
+use crate::dispatch::ready::probes::Position;
 use crate::state::subscription::lanes::{Lanes, Turn};
 use crate::state::subscription::tasks::{JobKind, TaskChoice, TaskId, Tasks, Worker};
 use crate::state::volatile::timers::Timer;
@@ -282,17 +281,17 @@ impl Dispatcher<'_> {
         }
         let cursor = lane.cursor(lanes)?;
         let first = first.unwrap_or(Kind::first(cursor.is_retry_next));
-        let kind = [first, first.other()].into_iter().find(|kind| {
-            let job_kind = match kind {
-                Kind::New if self.sub.dispatch.awaits_fewer_retries => return false,
-                Kind::New => JobKind::Untried,
-                Kind::Retry => JobKind::Tried,
-            };
-            cursor.peek(*kind, lanes).is_some() && self.room_of(pass, tasks, id, job_kind) > 0
+        let mut kinds = [first, first.other()];
+        if self.swaps_turn(pass.tickets) {
+            kinds.reverse();
+        }
+        let kind = kinds.into_iter().find(|kind| {
+            (*kind == Kind::Retry || !self.sub.dispatch.awaits_fewer_retries)
+                && cursor.peek(*kind, lanes).is_some()
+                && self.room_of(pass, tasks, id, kind.of_job()) > 0
         })?;
-        let outage = tasks.row(id).breaker.outage();
-        let outage = outage.filter(|it| it.is_holding && kind == Kind::New);
-        let probe = outage.and_then(|it| far_probe(lanes, cursor.id, it.untried_probes));
+        let position = Position::of_task(tasks.row(id), kind.of_job());
+        let probe = position.and_then(|it| it.in_lane(lanes, cursor.id, kind.of_job()));
         let probe = probe.filter(|offset| self.is_retry_available(*offset));
         Some((probe.or_else(|| cursor.take(kind, lanes))?, kind))
     }
@@ -304,19 +303,4 @@ fn fairest(open: &[TaskLane]) -> Option<usize> {
     accepted
         .min_by_key(|(_, it)| it.turn)
         .map(|(index, _)| index)
-}
-
-/// Returns the `nth` untried probe of an outage, unless it is the lane's first job. Bad jobs are often sent together, so
-/// probes take turns between the start of the backlog, its end and a place between.
-fn far_probe(lanes: &Lanes, id: LaneId, nth: u64) -> Option<u64> {
-    let row = lanes.keys.get(id.key)?;
-    let line = &row.lane(id.priority)?.main;
-    let (first, last) = (line.first()?, row.newest);
-    let from = match nth % 3 {
-        0 => return None,
-        1 => last,
-        _ => first + mix(nth) % (last.saturating_sub(first) + 1),
-    };
-    let (_, offset) = line.starting_at(id.lines().0, from, &lanes.tails).next()?;
-    Some(offset)
 }

@@ -10,10 +10,12 @@ use millpond_protocol::Timestamp;
 
 use super::aside::AsidePass;
 use super::tasks::TaskPass;
+use crate::dispatch::ready::probes::PushProbe;
 use crate::limits::LANE_SKIPS_MAX;
 use crate::record::{KeyHash, LaneId};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lanes::{KeyRow, Lanes, Line, Turn};
+use crate::state::subscription::tasks::JobKind;
 
 /// The number of turns, or of entries of a line, in one read.
 const READ_AHEAD: usize = 32;
@@ -32,7 +34,7 @@ pub(in crate::dispatch::ready) struct Walk {
     pub(super) given: BTreeMap<KeyHash, u32>,
     /// The deliveries that each key may still get in this pass, under a rate per key.
     pub(super) tokens: BTreeMap<KeyHash, u64>,
-    tickets: u64,
+    pub(super) tickets: u64,
     /// The number of messages that were passed over because they have expired or are proposed.
     pub(super) skips: usize,
     /// Leases are pending, so the turns are out of date and only successors may be proposed.
@@ -70,15 +72,36 @@ struct Feed {
 impl Walk {
     /// Returns a walk that starts with the lane that a probe should come from: the first with an untried message, or else
     /// the one that has waited longest. A message that always fails must not be every probe, whatever its priority.
-    /// Keys that have an outage of their own come last.
-    pub(super) fn for_probe(self, sub: &Subscription, lanes: &Lanes, now: Timestamp) -> Self {
+    /// Keys that have an outage of their own come last. The pusher's probe may come from any part of the turns.
+    pub(super) fn for_probe(
+        self,
+        sub: &Subscription,
+        lanes: &Lanes,
+        probe: Option<PushProbe>,
+        now: Timestamp,
+    ) -> Self {
         let candidates = sub.probe_candidates();
         let may_start = !sub.dispatch.awaits_fewer_retries;
         let untried = candidates
             .iter()
             .find(|(_, is_untried)| *is_untried && may_start);
         let oldest = || candidates.iter().min_by_key(|(turn, _)| turn.ticket);
-        let chosen = untried.or_else(oldest).map(|(turn, _)| *turn);
+        let usual = untried.or_else(oldest).map(|(turn, _)| *turn);
+        let far = usual.zip(probe).and_then(|(first, probe)| {
+            let kind = probe.kind(untried.is_some())?;
+            let is_wanted = |(turn, key): &(Turn, KeyHash)| {
+                !sub.has_key_outage(*key)
+                    && (kind == JobKind::Tried || sub.has_untried(*turn, *key))
+            };
+            let tickets = first.ticket..=lanes.progress.next_ticket;
+            probe.position_of(kind).search(tickets, |ticket| {
+                let turns = lanes.turns_from(Turn { ticket, ..first }).take(READ_AHEAD);
+                turns
+                    .take_while(|(turn, _)| (turn.rank, turn.leases) == (first.rank, first.leases))
+                    .find(is_wanted)
+            })
+        });
+        let chosen = far.map(|(turn, _)| turn).or(usual);
         let chosen = chosen.or_else(|| sub.most_overdue_key_probe(now));
         // It moves before every other turn. Those follow in case it has nothing that may be delivered.
         let first = chosen.and_then(|turn| lanes.turns_from(turn).next());
@@ -227,6 +250,13 @@ impl Kind {
             Self::Retry
         } else {
             Self::New
+        }
+    }
+
+    pub fn of_job(self) -> JobKind {
+        match self {
+            Self::New => JobKind::Untried,
+            Self::Retry => JobKind::Tried,
         }
     }
 

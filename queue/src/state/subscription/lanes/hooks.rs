@@ -4,7 +4,7 @@ use std::ops::Bound::{Excluded, Included};
 
 use millpond_protocol::Timestamp;
 
-use super::{Stage, Turn};
+use super::{Lanes, Stage, Turn};
 use crate::planted::{self, Bug};
 use crate::record::LeaseKind;
 use crate::record::{KeyHash, LaneId, PRIORITIES};
@@ -60,13 +60,6 @@ impl Subscription {
         let Some(lanes) = &self.lanes else {
             return Vec::new();
         };
-        let has_untried = |turn: Turn, key| {
-            let row = lanes.keys.get(key)?;
-            Some(match lanes.layout.orders(key) {
-                true => !self.retries.contains(row.next_in_order()?),
-                false => !row.lane(turn.priority())?.main.is_empty(),
-            })
-        };
         let of_rank = |rank| {
             let turns = lanes.turns_from(Turn::first_of(rank));
             turns
@@ -78,8 +71,20 @@ impl Subscription {
             .flat_map(of_rank)
             .filter(|(turn, _)| turn.leases < self.key_leases_max());
         turns
-            .map(|(turn, key)| (turn, has_untried(turn, key) == Some(true)))
+            .map(|(turn, key)| (turn, self.has_untried(turn, key)))
             .collect()
+    }
+
+    /// Returns whether the lane that has this turn offers a message that was never delivered.
+    pub fn has_untried(&self, turn: Turn, key: KeyHash) -> bool {
+        let offers = |lanes: &Lanes| {
+            let row = lanes.keys.get(key)?;
+            Some(match lanes.layout.orders(key) {
+                true => !self.retries.contains(row.next_in_order()?),
+                false => !row.lane(turn.priority())?.main.is_empty(),
+            })
+        };
+        self.lanes.as_deref().and_then(offers) == Some(true)
     }
 
     /// Returns whether the lanes, if there are any, allow a lease of this message.

@@ -76,6 +76,11 @@ impl AsideKey {
         self.sharing(KEY_SHIFT)
     }
 
+    /// Returns the key of another offset in its group.
+    pub fn at(self, offset: u64) -> Self {
+        Self(self.group().start().0 | u128::from(offset))
+    }
+
     /// Returns the key that follows it. No task has the highest number, so there is one.
     pub fn next(self) -> Self {
         Self(self.0.saturating_add(1))

@@ -92,7 +92,7 @@ impl Task {
         }
         if self.jobs.ready + self.jobs.running + self.jobs.retrying == 0 {
             // Nothing is left to probe with, so the next failure is judged afresh.
-            self.breaker.reset();
+            self.breaker.close();
         }
     }
 

@@ -1,0 +1,176 @@
+//! Keeps bad messages from hiding the good ones from a task's breaker or the pusher's, which judge by what succeeds.
+//!
+//! Bad messages are often sent together, so probes come from all parts of the backlog.
+
+use std::ops::RangeInclusive;
+
+use super::{Dispatcher, ReadyRange};
+use crate::limits::SCAN_MAX;
+use crate::policy::{due_by, mix};
+use crate::record::LaneId;
+use crate::state::subscription::flow::Outage;
+use crate::state::subscription::lanes::Lanes;
+use crate::state::subscription::tasks::{JobKind, Task};
+
+/// Up to this many messages that have been tried are probed in turn, which misses none.
+const TRIED_IN_TURN_MAX: u64 = 16;
+/// A probe this close to the end of the backlog is not followed by the newest message.
+const NEAR_END: u64 = 64;
+/// With this many retries waiting, one choice in `SWAP_EVERY` between them and new messages is out of turn.
+const SWAP_FROM: u64 = 8;
+const SWAP_EVERY: u64 = 8;
+
+/// The part of the backlog from which a probe comes.
+#[derive(Copy, Clone)]
+pub(super) enum Position {
+    Newest,
+    /// This number chooses it.
+    Between(u64),
+}
+
+/// The next probe of the pusher's breaker.
+#[derive(Copy, Clone)]
+pub(super) struct PushProbe {
+    pub position: Position,
+    /// Whether it may be a message that has been tried, because there are many of those.
+    pub may_be_tried: bool,
+    /// Whether it is such a message even if others are untried. Those may be the bad ones.
+    pub prefers_tried: bool,
+}
+
+impl Position {
+    /// Returns the position of a task's next job of this kind if that is a probe, unless it is the first in line.
+    pub fn of_task(task: &Task, kind: JobKind) -> Option<Self> {
+        let outage = task.breaker.outage()?;
+        match (kind, outage.untried_probes) {
+            (JobKind::Untried, nth) if outage.is_holding => {
+                [None, Some(Self::Newest), Some(Self::Between(mix(nth)))][(nth % 3) as usize]
+            }
+            (JobKind::Untried, _) => None,
+            (JobKind::Tried, _) => {
+                (task.jobs.ready > TRIED_IN_TURN_MAX).then(|| Self::Between(mix(outage.probe_at.0)))
+            }
+        }
+    }
+
+    /// Tries this position in a range, and then earlier ones in doubling steps, until `find` has a result.
+    pub fn search<T>(
+        self,
+        range: RangeInclusive<u64>,
+        find: impl FnMut(u64) -> Option<T>,
+    ) -> Option<T> {
+        let (first, last) = range.into_inner();
+        let span = last.checked_sub(first)?;
+        let distance = match self {
+            Self::Newest => span,
+            Self::Between(draw) => draw % span.saturating_add(1),
+        };
+        let steps = (0..u64::BITS).map_while(|nth| distance.checked_sub((1 << nth) - 1));
+        steps.map(|distance| first + distance).find_map(find)
+    }
+
+    /// Returns a ready message of a lane that is not ordered.
+    pub fn in_lane(self, lanes: &Lanes, id: LaneId, kind: JobKind) -> Option<u64> {
+        let row = lanes.keys.get(id.key)?;
+        let (lane, (main, retries)) = (row.lane(id.priority)?, id.lines());
+        let (line, number, last) = match kind {
+            JobKind::Untried => (&lane.main, main, row.newest),
+            JobKind::Tried => (&lane.retries, retries, lanes.progress.next_ticket),
+        };
+        let find = |from| line.starting_at(number, from, &lanes.tails).next();
+        let (_, offset) = self.search(line.head()?.0..=last, find)?;
+        Some(offset)
+    }
+}
+
+impl PushProbe {
+    /// Returns the kind of message to look for, or `None` for the usual choice.
+    pub fn kind(self, has_untried: bool) -> Option<JobKind> {
+        match has_untried && !self.prefers_tried {
+            true => Some(JobKind::Untried),
+            false => self.may_be_tried.then_some(JobKind::Tried),
+        }
+    }
+
+    /// The newest of the messages that have been tried is the last probe.
+    pub fn position_of(self, kind: JobKind) -> Position {
+        match (self.position, kind) {
+            (Position::Newest, JobKind::Tried) => Position::Between(0),
+            (position, _) => position,
+        }
+    }
+}
+
+impl Dispatcher<'_> {
+    /// Returns `None` unless this is an outage of the pusher's breaker.
+    pub(super) fn push_probe(&self, outage: Option<&Outage>) -> Option<PushProbe> {
+        let outage = outage.filter(|_| self.sub.has_pushers_breaker(self.level))?;
+        let (draw, last) = (mix(outage.probe_at.0), outage.probe);
+        let may_be_tried = self.sub.retries.waiting() > TRIED_IN_TURN_MAX;
+        let was_untried = last.is_some_and(|it| it.delivery.0 == self.sub.delivery_base + 1);
+        let is_newest =
+            last.is_none_or(|it| draw % 4 == 0 && it.offset.0 + NEAR_END < self.sorted_end);
+        Some(PushProbe {
+            position: match is_newest {
+                true => Position::Newest,
+                false => Position::Between(mix(draw)),
+            },
+            may_be_tried,
+            prefers_tried: may_be_tried && was_untried && draw % 4 == 1,
+        })
+    }
+
+    /// Returns the pusher's probe in a subscription without lanes, or `None` for the usual choice.
+    pub(super) fn far_probe(&mut self) -> Option<ReadyRange> {
+        let probe = self.push_probe(self.sub.flow.outage.as_ref())?;
+        let has_untried = self.count_after_cursor() + self.sub.ready_set.len() > 0
+            && !self.sub.is_at_max_retrying()
+            && !self.are_tables_full;
+        match probe.kind(has_untried)? {
+            JobKind::Untried => self.untried_at(probe.position),
+            JobKind::Tried => {
+                let offset = self.tried_at(probe.position_of(JobKind::Tried))?;
+                self.retry_range(offset)
+            }
+        }
+    }
+
+    /// Returns whether the `nth` choice of a pass between a retry and a new message goes out of turn.
+    ///
+    /// A load balancer takes turns too. In step with it, every retry could meet the one dead server of two, and look bad.
+    pub(super) fn swaps_turn(&self, nth: u64) -> bool {
+        let retries = match self.sub.tasks() {
+            _ if self.sub.has_pushers_breaker(self.level) => self.sub.retries.waiting(),
+            Some(tasks) => tasks.marks.len(),
+            None => 0,
+        };
+        retries >= SWAP_FROM && mix(self.now.0 ^ nth).is_multiple_of(SWAP_EVERY)
+    }
+
+    /// Its lease moves the cursor, and the messages that it passes then wait in `ready_set`.
+    fn untried_at(&self, position: Position) -> Option<ReadyRange> {
+        let (ready, cursor) = (
+            &self.sub.ready_set,
+            self.sub.dispatch.cursor.max(self.first),
+        );
+        let first = ready.next_present(self.ready_from);
+        let first = first.map_or(cursor, |first| first.min(cursor));
+        let end = self.sorted_end.min(cursor.saturating_add(SCAN_MAX));
+        position.search(first..=end.checked_sub(1)?, |at| {
+            let is_fresh = at >= cursor && self.available_end(at, at + 1) > at;
+            let is_ready =
+                is_fresh || (ready.contains(at) && !self.is_expired(at) && !self.is_withheld(at));
+            is_ready.then(|| self.first_delivery_range(at, at + 1, is_fresh))
+        })
+    }
+
+    fn tried_at(&self, position: Position) -> Option<u64> {
+        let (retries, end) = (&self.sub.retries, self.sorted_end);
+        position.search(retries.next_in(0, end)?..=end - 1, |at| {
+            let offset = retries.next_in(at, end)?;
+            let due = retries.get(offset)?.due()?;
+            let is_due = due <= due_by(self.now) && !retries.is_set_apart((due, offset));
+            (is_due && self.is_retry_available(offset)).then_some(offset)
+        })
+    }
+}

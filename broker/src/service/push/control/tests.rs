@@ -123,14 +123,17 @@ impl Scenario {
                     outcome.accepted_at.insert(offset, elapsed);
                     continue;
                 }
-                Decision::Settle => match outcome
+                decision @ (Decision::Settle | Decision::Postpone(_)) => match outcome
                     .charged
                     .entry(offset)
                     .and_modify(|count| *count += 1)
                     .or_insert(1)
                 {
                     &mut ATTEMPTS => continue,
-                    _ => seconds(1.0),
+                    _ => match decision {
+                        Decision::Postpone(wait) => wait,
+                        _ => seconds(1.0),
+                    },
                 },
                 Decision::Defer(wait) => wait.max(retry_after.unwrap_or_default()),
                 Decision::Outage => {
@@ -216,6 +219,11 @@ fn limiter(rate: f64, burst: f64, latency: f64, refusal: Reply) -> impl FnMut(Ca
     }
 }
 
+/// Returns the requests that a message may need under a limit. Unless it sends 429, the limit has to be proved.
+fn requests_max(refusal: Signal) -> f64 {
+    if refusal == Refused { 1.5 } else { 1.75 }
+}
+
 /// Workers behind one queue. They also process the requests that have timed out.
 fn workers(count: usize, service: f64) -> impl FnMut(Call) -> Reply {
     let mut free_at = vec![0.0_f64; count];
@@ -272,7 +280,7 @@ fn the_pace_settles_just_below_a_rate_limit() {
             let messages = 1_000.max(rate as usize * 20);
             Scenario::backlog(messages)
                 .run(receiver)
-                .assert_fills(rate, 1.5);
+                .assert_fills(rate, requests_max(signal));
         }
     }
 }
@@ -324,7 +332,7 @@ fn a_receiver_that_refuses_a_fifth_request_at_once_is_kept_busy() {
             ends.push(call.at + 0.1);
             after(0.1, Accepted)
         });
-        outcome.assert_fills(40.0, 1.5);
+        outcome.assert_fills(40.0, requests_max(signal));
     }
 }
 

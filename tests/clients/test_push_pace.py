@@ -1,6 +1,7 @@
 """Push delivery tells a bad message, an overloaded receiver and an outage apart. Unit tests check the rates."""
 
 import itertools
+import socket
 import threading
 import time
 from http.server import BaseHTTPRequestHandler
@@ -8,7 +9,7 @@ from http.server import BaseHTTPRequestHandler
 import pytest
 
 from harness import wait_until
-from push_support import Held, Response, hang, respond
+from push_support import CONNECT, Endpoint, Held, Hook, Response, allowing, hang, respond
 
 
 def limited(per_s: float, status: int) -> Response:
@@ -54,6 +55,23 @@ def test_a_lone_message_that_always_gets_502_shows_its_error_and_frees_its_key(h
     billing.wait_for_acks()
     (letter,) = billing.api.ok("GET", f"{billing.path}/dead")
     assert [failure["code"] for failure in letter["history"]] == [502, 502]
+
+
+def test_good_messages_pass_a_batch_of_bad_ones(hook):
+    billing = hook()
+    billing.endpoint.response = lambda handler: respond(502 if handler.headers["millpond-key"] else 200)(handler)
+    billing.publish(*[{"payload": "bad", "key": "bad"}] * 150, *"a" * 30)
+    billing.wait_for_acks(30)
+
+
+def test_a_connection_that_never_completes_costs_no_attempt(start_broker):
+    # Once its queue is full, the kernel ignores further connections.
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full, socket.create_connection(full.getsockname()):
+        origin = f"http://127.0.0.1:{full.getsockname()[1]}"
+        broker = start_broker(args=allowing(origin))
+        billing = Hook(broker, Endpoint(origin), max_attempts=1, push_timeout="300ms", breaker_probe="100ms")
+        billing.publish("a")
+        assert (billing.wait_for_breaker()["code"], billing.show()["dead"]) == (CONNECT, 0)
 
 
 def test_a_chosen_code_opens_the_breaker_at_once(hook):

@@ -185,9 +185,9 @@ def test_an_endless_body_is_cut_off(hook):
         assert response.sent_bytes < 32 << 20
 
 
-@pytest.mark.parametrize("status", [500, 503])
-def test_retry_after_in_seconds_delays_the_retry(hook, status):
-    failed, due = fail_once(hook, status, "3600")
+@pytest.mark.parametrize(("status", "value"), [(500, "3600"), (503, "3600"), (500, "3600.0")])
+def test_retry_after_in_seconds_delays_the_retry(hook, status, value):
+    failed, due = fail_once(hook, status, value)
     assert round(due - failed) == HOUR
 
 
@@ -204,7 +204,7 @@ def test_retry_after_counts_for_a_day_at_most(hook, value):
     assert round(due - failed) == DAY
 
 
-@pytest.mark.parametrize("value", ["0", "5", "Sun, 06 Nov 1994 08:49:37 GMT", "", "soon", "-3600", "3600.5", "1h"])
+@pytest.mark.parametrize("value", ["0", "5", "Sun, 06 Nov 1994 08:49:37 GMT", "", "soon", "-3600", "3600.", "1h"])
 def test_a_short_or_invalid_retry_after_leaves_the_backoff(hook, value):
     failed, due = fail_once(hook, 500, value)
     assert round(due - failed) == MINUTE

@@ -24,7 +24,7 @@ pub(crate) use self::failure::{Failure, FailureKind, classify};
 use self::origin::OriginError;
 pub(crate) use self::origin::{Allowed, Origin};
 use self::resolver::Resolver;
-use super::{Roots, Route};
+use super::{CONNECT_TIMEOUT, Roots, Route};
 use crate::platform::set_send_timeout;
 
 /// TCP waits this much longer than a request may take, so that the request's own timeout comes first.
@@ -125,6 +125,8 @@ impl Origins {
         let client = |idle_max| {
             let builder = super::builder(trusted.clone(), Route::Direct)
                 .dns_resolver(resolver.clone())
+                // This ends before the request's own timeout, so that the failure shows that nothing was sent.
+                .connect_timeout(CONNECT_TIMEOUT.min(timeout * 9 / 10))
                 .default_headers(headers.clone())
                 .pool_max_idle_per_host(idle_max);
             // The client's default would end a request whose body is not read for 30 s.

@@ -51,7 +51,14 @@ pub(super) fn settlement(
     decision: Decision,
 ) -> Settlement {
     match (excuse, verdict.settlement) {
-        (None, settlement) => settlement,
+        (None, mut settlement) => {
+            if let Decision::Postpone(wait) = decision
+                && let Settlement::Nack { delay_ms, .. } = &mut settlement
+            {
+                *delay_ms = Some(whole_ms(wait).max(verdict.retry_ms));
+            }
+            settlement
+        }
         (Some(excuse), Settlement::Nack { code, reason, .. }) => {
             let wait = match decision {
                 Decision::Defer(wait) => Some(wait),

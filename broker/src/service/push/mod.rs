@@ -35,6 +35,8 @@ mod response;
 mod retry_after;
 mod settler;
 mod signature;
+#[cfg(test)]
+mod simulation;
 mod uptake;
 mod webhook_id;
 

@@ -34,6 +34,8 @@ pub(super) struct Verdict {
     pub result: PushResult,
     pub signal: Signal,
     pub retry_after: Option<Duration>,
+    /// The least delay that a nack may state, which respects the backoff and `retry_after`.
+    pub retry_ms: u64,
 }
 
 impl Verdict {
@@ -43,6 +45,7 @@ impl Verdict {
             result,
             signal,
             retry_after: None,
+            retry_ms: 0,
         }
     }
 }
@@ -51,8 +54,12 @@ impl Verdict {
 pub(super) fn classify_reply(
     reply: Reply,
     reject_codes: &[u32],
-    delay_ms: impl FnOnce(Duration) -> u64,
+    delay_ms: impl Fn(Duration) -> u64,
 ) -> Verdict {
+    let failed = |result, signal, settlement| Verdict {
+        retry_ms: delay_ms(Duration::ZERO),
+        ..Verdict::new(result, signal, settlement)
+    };
     let (status, retry_after, reason) = match reply {
         Reply::Response {
             status: 200..=299, ..
@@ -74,11 +81,11 @@ pub(super) fn classify_reply(
                 FailureKind::Closed => Signal::Broken,
                 _ => Signal::Unreachable,
             };
-            return Verdict::new(result, signal, nack(code, failure.text, None));
+            return failed(result, signal, nack(code, failure.text, None));
         }
         Reply::TimedOut(limit) => {
             let settlement = nack(TIMEOUT_CODE, format!("no response within {limit:?}"), None);
-            return Verdict::new(PushResult::Timeout, Signal::TimedOut, settlement);
+            return failed(PushResult::Timeout, Signal::TimedOut, settlement);
         }
         Reply::Unread => {
             return Verdict::new(PushResult::Aborted, Signal::Declined, Settlement::GiveBack);
@@ -101,16 +108,19 @@ pub(super) fn classify_reply(
         return Verdict::new(PushResult::Gone, Signal::Declined, Settlement::GiveBack);
     }
     Verdict {
-        settlement: nack(code, reason, retry_after.map(delay_ms)),
+        settlement: nack(code, reason, retry_after.map(&delay_ms)),
         result: PushResult::Status,
         signal: match status {
             429 => Signal::Refused,
             502 => Signal::Broken,
             503 => Signal::Unavailable,
             504 => Signal::TimedOut,
+            // Cloudflare has not reached the server behind it.
+            521..=523 => Signal::Unreachable,
             _ => Signal::Declined,
         },
         retry_after,
+        retry_ms: delay_ms(retry_after.unwrap_or_default()),
     }
 }
 
@@ -191,12 +201,16 @@ mod tests {
             (502, Signal::Broken),
             (503, Signal::Unavailable),
             (504, Signal::TimedOut),
+            (520, Signal::Declined),
+            (521, Signal::Unreachable),
+            (523, Signal::Unreachable),
         ] {
             let expected = Verdict {
                 settlement: nack(status.into(), "why".to_owned(), Some(5_000)),
                 result: PushResult::Status,
                 signal,
                 retry_after: Some(WAIT),
+                retry_ms: 5_000,
             };
             assert_eq!(of_status(status, Some(WAIT), "why"), expected);
         }

@@ -10,10 +10,14 @@ const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 const JITTER_DIVISOR: u64 = 10;
 
 /// Returns the wait that a number of seconds or an HTTP date asks for, up to 24 hours. Ignores anything else.
+///
+/// RFC 9110 allows no fraction, but servers that compute the wait often send one.
 pub(super) fn parse(value: &[u8], now: SystemTime) -> Option<Duration> {
     let text = std::str::from_utf8(value.trim_ascii()).ok()?;
-    let wait = if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        text.parse().map_or(WAIT_MAX, Duration::from_secs)
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+    let is_number = |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_digit());
+    let wait = if is_number(whole) && is_number(fraction) {
+        Duration::try_from_secs_f64(text.parse().ok()?).unwrap_or(WAIT_MAX)
     } else {
         let date = httpdate::parse_http_date(text).ok()?;
         date.duration_since(now).unwrap_or_default()
@@ -45,6 +49,8 @@ mod tests {
         for (value, expected) in [
             ("0", 0),
             (" 120 ", 120),
+            ("30.0", 30),
+            ("1.999", 1),
             ("86401", 86_400),
             ("99999999999999999999999", 86_400),
             ("Sun, 06 Nov 1994 08:50:07 GMT", 30),
@@ -58,7 +64,18 @@ mod tests {
 
     #[test]
     fn anything_else_is_ignored() {
-        for value in ["", "-5", "+5", "1.5", "5s", "soon", "٥", "1994-11-06"] {
+        for value in [
+            "",
+            "-5",
+            "+5",
+            "1.",
+            "1.2.3",
+            "1e3",
+            "5s",
+            "soon",
+            "٥",
+            "1994-11-06",
+        ] {
             assert_eq!(seconds(value), None, "{value}");
         }
     }

@@ -9,6 +9,9 @@
 //! | overload | several refusals among the latest responses, or latency near the timeout | a slower `pace`, a smaller `window` |
 //! | an outage | several messages fail, and none succeeds for some time | the queue's breaker opens |
 //!
+//! Only a 429 is sure to mean overload. Other failures slow the pace only while that helps (`tentative`), and count for
+//! less against their messages while healthy ones fail too (`flakiness`).
+//!
 //! On a quiet subscription, a bad message looks like an outage behind a proxy. Waiting for evidence would block its key for
 //! hours and show no error, so its attempts count after a grace that covers a restart. Its retry policy then carries it
 //! through an outage, and at worst it becomes a dead letter, which can be redriven. Once a third message fails, none pays.
@@ -16,7 +19,10 @@
 //! With fair sharing, a key that has failed is also judged on its own, as a *tenant*. Its failures count against the whole
 //! endpoint only while they alternate with those of several other tenants.
 
+mod flakiness;
 mod pace;
+mod party;
+mod tentative;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -26,15 +32,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use self::pace::Pace;
+use self::flakiness::Flakiness;
+use self::party::{Party, Situation};
 use self::window::Window;
 
 /// The number of failures among the last 16 responses from which they are no coincidence.
 const CROWD: u32 = 4;
 const OUTAGE_MESSAGES: u32 = 3;
-/// A message is bad once its blame has reached this. A failure adds half of it if the evidence is clear, and otherwise 1
-/// if there has been a success since its last failure.
-const BLAME_MAX: u32 = 8;
+/// A message is bad once its blame has reached `BLAME_MAX`. A failure adds `CLEAR_BLAME` if the evidence is clear, and
+/// otherwise at most `UNCLEAR_BLAME`, if there has been a success since its last failure.
+const BLAME_MAX: f64 = 1.0;
+const CLEAR_BLAME: f64 = 0.5;
+const UNCLEAR_BLAME: f64 = 0.125;
 /// The number of successes since a message's first request that make the evidence against it clear.
 const WITNESSES: u64 = 4;
 /// A message that fails without evidence for any cause is deferred for this many times `outage_after`.
@@ -44,6 +53,13 @@ const OUTAGES_EXCUSED: u32 = 2;
 /// The wait of a deferred message, which doubles with each of its failures.
 const DEFERRAL_MIN: Duration = Duration::from_millis(250);
 const DEFERRAL_MAX: Duration = Duration::from_secs(60);
+/// Retries that will probably fail again get one part in this many of the endpoint's time.
+const FUTILE_PARTS: u32 = 6;
+/// The shortest time by which that postpones a retry. The longest grows with the blame, from `DEFERRAL_MAX` by this factor.
+const POSTPONED_MIN: Duration = Duration::from_secs(1);
+const POSTPONED_FACTOR: f64 = 60.0;
+/// While healthy messages fail too, a retry is futile from this blame on.
+const FUTILE_BLAME: f64 = 0.1;
 /// A 504 that comes sooner than this is no proxy's timeout.
 const GATEWAY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// A failure is forgotten if no other follows it in this time, which is above the longest wait between two probes.
@@ -84,6 +100,8 @@ pub(super) enum Signal {
 pub(super) enum Decision {
     /// The result stands: a success is acknowledged, and a failure costs an attempt.
     Settle,
+    /// A failure costs an attempt, and its retry waits for at least this long.
+    Postpone(Duration),
     Defer(Duration),
     Outage,
 }
@@ -120,18 +138,9 @@ pub(super) struct Controller {
     /// The messages whose last request has failed, by offset.
     suspects: BTreeMap<u64, Suspect>,
     accepted: u64,
-}
-
-/// The recent behavior of the whole endpoint, or of one tenant.
-struct Party {
-    pace: Pace,
-    /// A bit for each of the latest responses, which is set for a failure that may be part of a crowd.
-    recent: u16,
-    /// The latest start of a request that has succeeded.
-    accepted_start: Option<Instant>,
-    /// The first failure since the last success, and the number of those that point to an outage.
-    failing: Option<(Instant, u32)>,
-    heard_at: Instant,
+    flakiness: Flakiness,
+    /// The time until which futile retries have used up their part of the endpoint.
+    futile_until: Instant,
 }
 
 #[derive(Copy, Clone)]
@@ -139,7 +148,7 @@ struct Suspect {
     first: Ticket,
     failed_at: Instant,
     failures: u32,
-    blame: u32,
+    blame: f64,
     /// The number of successes at its last failure.
     accepted: u64,
     /// Its first failure since the last success.
@@ -159,6 +168,8 @@ impl Controller {
             failed_tenants: VecDeque::new(),
             suspects: BTreeMap::new(),
             accepted: 0,
+            flakiness: Flakiness::default(),
+            futile_until: now,
         }
     }
 
@@ -175,17 +186,15 @@ impl Controller {
         others: usize,
         now: Instant,
     ) -> Ticket {
-        self.endpoint.pace.start(now);
-        if let Some(party) = tenant.and_then(|key| self.tenants.get_mut(&key)) {
-            party.pace.start(now);
-        }
-        Ticket {
+        let ticket = Ticket {
             offset,
             tenant,
             started: now,
             concurrency: others + 1,
             accepted_before: self.accepted,
-        }
+        };
+        self.parties_mut(&ticket).for_each(|party| party.start(now));
+        ticket
     }
 
     /// Learns from the result of a request, and decides how to settle its message.
@@ -196,35 +205,23 @@ impl Controller {
         {
             report.signal = Signal::Broken;
         }
-        if report.signal == Signal::Accepted {
-            self.accepted += 1;
-            // An outage explains the failures before its end, so they are no evidence against their messages.
-            let is_down = |party: &Party| party.is_down(&self.limits, now);
-            if self.parties(&ticket).any(is_down) {
-                let is_everyones = is_down(&self.endpoint);
-                self.suspects
-                    .values_mut()
-                    .filter(|it| is_everyones || it.first.tenant == ticket.tenant)
-                    .for_each(Suspect::excuse);
-            }
-            self.window.accepted(&ticket, took, self.limits.timeout);
-            let floor = self.window.natural_interval();
-            self.endpoint.accepted(&ticket, floor, now);
-            if let Some(party) = ticket.tenant.and_then(|key| self.tenants.get_mut(&key)) {
-                party.accepted(&ticket, floor, now);
-            }
-        }
-        if matches!(report.signal, Signal::Accepted | Signal::Declined) {
-            self.suspects.remove(&ticket.offset);
-            return Decision::Settle;
-        }
         let known = self.suspects.remove(&ticket.offset);
         let known = known.filter(|suspect| now < suspect.failed_at + MEMORY);
+        if report.signal == Signal::Accepted {
+            self.learn_from_success(&ticket, known, now);
+            return Decision::Settle;
+        }
+        if report.signal == Signal::Declined {
+            let floor = self.window.natural_interval();
+            self.parties_mut(&ticket)
+                .for_each(|party| party.tentative.accepted(ticket.started, floor, now));
+            return Decision::Settle;
+        }
         let mut suspect = known.unwrap_or(Suspect {
             first: ticket,
             failed_at: now,
             failures: 0,
-            blame: 0,
+            blame: 0.0,
             accepted: 0,
             failing_since: now,
             outages: 0,
@@ -240,6 +237,7 @@ impl Controller {
             self.learn_from_failure(&report, &suspect, now);
         }
         let decision = self.judge(&report, &mut suspect, now);
+        let decision = self.postpone(decision, &report, &suspect, now);
         suspect.accepted = self.accepted;
         if self.suspects.len() >= SUSPECTS_MAX {
             self.suspects.pop_first();
@@ -255,22 +253,54 @@ impl Controller {
 
     /// Returns when the next request may start, whatever its tenant.
     pub fn next_start(&self) -> Instant {
-        self.endpoint.pace.turn(0)
+        self.endpoint.turn(0)
     }
 
     /// Returns the number of requests that the pace lets start from `now` until `end`.
     pub fn starts_until(&self, now: Instant, end: Instant) -> usize {
-        self.endpoint.pace.starts_until(now, end)
+        self.endpoint.starts_until(now, end)
     }
 
     /// Returns when a tenant's request may start that has `earlier` ones before it, or `None` if the tenant is not slowed.
     pub fn tenant_turn(&self, tenant: u64, earlier: u32, now: Instant) -> Option<Instant> {
-        let pace = &self.tenants.get(&tenant)?.pace;
-        Some(pace.turn(earlier)).filter(|turn| *turn > now)
+        Some(self.tenants.get(&tenant)?.turn(earlier)).filter(|turn| *turn > now)
+    }
+
+    /// `earlier` has the failures of the message, if it had any.
+    fn learn_from_success(&mut self, ticket: &Ticket, earlier: Option<Suspect>, now: Instant) {
+        self.accepted += 1;
+        self.flakiness.accepted();
+        // An outage explains the failures before its end, so they are no evidence against their messages.
+        let is_down = |party: &Party| party.is_down(&self.limits, now);
+        let ends_outage = self.parties(ticket).any(is_down);
+        if ends_outage {
+            let is_everyones = is_down(&self.endpoint);
+            self.suspects
+                .values_mut()
+                .filter(|it| is_everyones || it.first.tenant == ticket.tenant)
+                .for_each(Suspect::excuse);
+        }
+        let took = now - ticket.started;
+        self.window.accepted(ticket, took, self.limits.timeout);
+        let situation = self.situation(now);
+        self.parties_mut(ticket)
+            .for_each(|party| party.accepted(ticket, situation));
+        let Some(earlier) = earlier else {
+            return;
+        };
+        if earlier.failures > 0 && !ends_outage {
+            self.flakiness.recovered(earlier.failures, now);
+        }
+        self.futile_until = self.futile_until.min(now + DEFERRAL_MAX);
+        let parties = self.parties_mut(ticket);
+        if parties.fold(false, |was_real, party| party.recovered() | was_real) {
+            self.suspects.values_mut().for_each(|it| it.outages = 0);
+            self.futile_until = now;
+        }
     }
 
     fn learn_from_failure(&mut self, report: &Report, suspect: &Suspect, now: Instant) {
-        let (limits, floor) = (self.limits, self.window.natural_interval());
+        let situation = self.situation(now);
         let tenant = report.ticket.tenant;
         let tenant = tenant.filter(|_| report.signal != Signal::Unreachable);
         let mut is_news = true;
@@ -280,8 +310,8 @@ impl Controller {
             self.failed_tenants.push_front(key);
             self.failed_tenants.truncate(CROWD as usize);
             let party = self.track(key, now);
-            is_news = party.recent == 0 || (is_other && !party.pace.is_starved(now));
-            party.failed(report, suspect, (&limits, floor), now);
+            is_news = party.recent == 0 || (is_other && !party.asked.is_starved(now));
+            party.failed(report, suspect, situation);
         }
         if is_news {
             // A tenant's Retry-After speaks only for that tenant.
@@ -290,12 +320,12 @@ impl Controller {
                 retry_after,
                 ..*report
             };
-            self.endpoint
-                .failed(&report, suspect, (&limits, floor), now);
+            self.endpoint.failed(&report, suspect, situation);
         }
         let is_crowded = self.parties(&report.ticket).any(Party::is_crowded);
         if report.signal == Signal::TimedOut && (is_crowded || self.window.is_reduced()) {
-            self.window.timed_out(&report.ticket);
+            self.window
+                .timed_out(&report.ticket, now - report.ticket.started);
         }
     }
 
@@ -319,12 +349,13 @@ impl Controller {
         }
         if suspect.failures > 1 && self.endpoint.has_overtaken(&suspect.first) {
             let is_clear = self.accepted - suspect.first.accepted_before >= WITNESSES
-                && !parties().any(|party| party.pace.is_slowed());
-            let blame = match is_clear {
-                true => BLAME_MAX / 2,
-                false => u32::from(self.accepted > suspect.accepted),
+                && !parties().any(Party::is_slowed);
+            let most = if is_clear { CLEAR_BLAME } else { UNCLEAR_BLAME };
+            suspect.blame += match self.flakiness.blame(now) {
+                None if is_clear => most,
+                _ if self.accepted == suspect.accepted => 0.0,
+                by_chance => by_chance.map_or(most, |blame| blame.min(most)),
             };
-            suspect.blame = BLAME_MAX.min(suspect.blame + blame);
         }
         if self.has_used_up_grace(report, suspect, now) {
             suspect.blame = BLAME_MAX;
@@ -332,18 +363,53 @@ impl Controller {
         // The endpoint may have worked on it all that time, and no other request has competed with it.
         let has_timed_out_alone = report.signal == Signal::TimedOut
             && report.ticket.concurrency + report.others == 1
-            && parties().all(|party| party.recent.count_ones() <= 1);
+            && parties().all(|party| party.recent.count_ones() <= 1)
+            && !self.flakiness.is_flaky(now);
         match suspect.blame >= BLAME_MAX || has_timed_out_alone {
             true => Decision::Settle,
             false => deferral,
         }
     }
 
+    /// Delays a retry that will probably fail again, so that slow bad messages cannot fill the window.
+    fn postpone(
+        &mut self,
+        decision: Decision,
+        report: &Report,
+        suspect: &Suspect,
+        now: Instant,
+    ) -> Decision {
+        if matches!(report.signal, Signal::Refused | Signal::Unreachable)
+            || (self.flakiness.is_flaky(now) && suspect.blame < FUTILE_BLAME)
+        {
+            return decision;
+        }
+        // A message that may be healthy must not wait for long. A false alarm suggests that it is one of a bad batch.
+        let is_in_batch = |party: &Party| party.false_alarms(now) > 0;
+        let blame = match self.parties(&report.ticket).any(is_in_batch) {
+            true => suspect.blame.max(CLEAR_BLAME),
+            false => suspect.blame,
+        };
+        let longest = DEFERRAL_MAX.mul_f64(POSTPONED_FACTOR.powf(blame.min(BLAME_MAX)));
+        let wait = self.futile_until.saturating_duration_since(now);
+        if wait < longest && decision != Decision::Outage {
+            let took = (now - report.ticket.started) / self.window.limit() as u32;
+            let cost = took.max(self.endpoint.asked.interval());
+            self.futile_until = now + wait + cost * FUTILE_PARTS;
+        }
+        match (decision, wait.min(longest)) {
+            (_, wait) if wait < POSTPONED_MIN => decision,
+            (Decision::Settle, wait) => Decision::Postpone(wait),
+            (Decision::Defer(least), wait) => Decision::Defer(wait.max(least)),
+            _ => decision,
+        }
+    }
+
     /// Returns whether a message has long failed with no success to blame it, and too few other failures to excuse it.
     fn has_used_up_grace(&self, report: &Report, suspect: &Suspect, now: Instant) -> bool {
         let mut grace = self.limits.outage_after * GRACE_FACTOR;
-        let is_slowed = |party: &Party| party.pace.is_slowed();
-        if report.signal == Signal::Unavailable && self.parties(&report.ticket).any(is_slowed) {
+        let is_slowed = self.parties(&report.ticket).any(Party::is_slowed);
+        if report.signal == Signal::Unavailable && is_slowed {
             // A limiter may let nothing through for the rest of its period.
             grace += DEFERRAL_MAX;
         }
@@ -354,7 +420,19 @@ impl Controller {
                 && now < other.failed_at + DEFERRAL_MAX * 2 + self.limits.timeout
         };
         let mut others = self.suspects.values().filter(is_failing);
-        now >= suspect.failing_since + grace && others.nth(OUTAGE_MESSAGES as usize - 2).is_none()
+        let by_chance = self.flakiness.blame(now);
+        now >= suspect.failing_since + grace
+            && by_chance.is_none_or(|blame| blame * f64::from(suspect.failures) >= BLAME_MAX)
+            && others.nth(OUTAGE_MESSAGES as usize - 2).is_none()
+    }
+
+    fn situation(&self, now: Instant) -> Situation {
+        Situation {
+            limits: self.limits,
+            floor: self.window.natural_interval(),
+            is_flaky: self.flakiness.is_flaky(now),
+            now,
+        }
     }
 
     fn track(&mut self, tenant: u64, now: Instant) -> &mut Party {
@@ -372,13 +450,18 @@ impl Controller {
         let tenant = ticket.tenant.and_then(|key| self.tenants.get(&key));
         std::iter::once(&self.endpoint).chain(tenant)
     }
+
+    fn parties_mut(&mut self, ticket: &Ticket) -> impl Iterator<Item = &mut Party> {
+        let tenant = ticket.tenant.and_then(|key| self.tenants.get_mut(&key));
+        std::iter::once(&mut self.endpoint).chain(tenant)
+    }
 }
 
 impl Suspect {
     /// Forgets its failures at the end of an outage, unless too many outages have ended without its success.
     fn excuse(&mut self) {
         if self.failures > 0 && self.outages < OUTAGES_EXCUSED {
-            (self.failures, self.blame) = (0, 0);
+            (self.failures, self.blame) = (0, 0.0);
             self.outages += 1;
         }
     }
@@ -390,81 +473,5 @@ impl Suspect {
         let jitter = (seed >> 56) as f64 / 512.0;
         let doubled = DEFERRAL_MIN * (1 << (self.failures - 1).min(16));
         DEFERRAL_MAX.min(doubled).mul_f64(1.0 - jitter)
-    }
-}
-
-impl Party {
-    fn new(now: Instant) -> Self {
-        Self {
-            pace: Pace::new(now),
-            recent: 0,
-            accepted_start: None,
-            failing: None,
-            heard_at: now,
-        }
-    }
-
-    fn accepted(&mut self, ticket: &Ticket, floor: Duration, now: Instant) {
-        self.recent <<= 1;
-        self.accepted_start = self.accepted_start.max(Some(ticket.started));
-        (self.failing, self.heard_at) = (None, now);
-        self.pace.accepted(ticket.started, floor, now);
-    }
-
-    fn failed(
-        &mut self,
-        report: &Report,
-        suspect: &Suspect,
-        (limits, floor): (&Limits, Duration),
-        now: Instant,
-    ) {
-        if now >= std::mem::replace(&mut self.heard_at, now) + MEMORY {
-            (self.recent, self.failing) = (0, None);
-        }
-        let (is_first, is_overtaken) = (suspect.failures == 1, self.has_overtaken(&suspect.first));
-        self.recent = self.recent << 1 | u16::from(is_first || self.pace.is_slowed());
-        let points_to_outage = match report.signal {
-            Signal::Refused => false,
-            Signal::Unreachable => true,
-            _ => is_first && !is_overtaken,
-        };
-        if points_to_outage {
-            let (_, count) = self.failing.get_or_insert((now, 0));
-            *count = count.saturating_add(1);
-        }
-
-        let is_refusal = matches!(report.signal, Signal::Refused | Signal::Unavailable);
-        // A 429 closes the breaker, even before the success that ends the outage.
-        let is_broken = report.signal != Signal::Refused && self.is_down(limits, now);
-        if let Some(wait) = report.retry_after.filter(|_| is_refusal) {
-            self.pace.hold(wait, report.ticket.started, floor, now);
-        } else if report.signal == Signal::TimedOut || is_broken {
-            // The window and the breaker do the slowing.
-        } else if !is_first && is_overtaken && self.pace.is_starved(now) {
-            // A limiter would have let something through, so these may be bad messages with nothing between them.
-            self.pace.relax(floor);
-        } else if self.is_crowded() || (is_refusal && self.pace.is_slowed()) {
-            self.pace.refused(floor, now);
-        }
-    }
-
-    fn is_crowded(&self) -> bool {
-        self.recent.count_ones() >= CROWD
-    }
-
-    /// Returns when the failures began, if there are enough of them for an outage.
-    fn down_since(&self, now: Instant) -> Option<Instant> {
-        let (since, count) = self.failing?;
-        (count >= OUTAGE_MESSAGES && now < self.heard_at + MEMORY).then_some(since)
-    }
-
-    fn is_down(&self, limits: &Limits, now: Instant) -> bool {
-        self.down_since(now)
-            .is_some_and(|since| now >= since + limits.outage_after)
-    }
-
-    /// Returns whether a request that started after this one has succeeded.
-    fn has_overtaken(&self, ticket: &Ticket) -> bool {
-        self.accepted_start > Some(ticket.started)
     }
 }

@@ -31,6 +31,8 @@ const TRIAL_FACTOR: u32 = 4;
 pub(super) struct Pace {
     interval: Duration,
     mark: Duration,
+    /// The least time between two starts, whatever the interval.
+    brake: Duration,
     /// The interval at the last success in a row, until a refusal follows.
     proven: Option<Duration>,
     /// The successes in a row of requests that started after `changed_at`.
@@ -49,6 +51,7 @@ impl Pace {
         Self {
             interval: Duration::ZERO,
             mark: Duration::ZERO,
+            brake: Duration::ZERO,
             proven: None,
             streak: 0,
             changed_at: now,
@@ -62,7 +65,7 @@ impl Pace {
 
     pub fn start(&mut self, now: Instant) {
         let lateness = now.saturating_duration_since(self.turn(0));
-        self.last_start = now - lateness.min(TIMER_SLACK.saturating_sub(self.interval));
+        self.last_start = now - lateness.min(TIMER_SLACK.saturating_sub(self.spacing()));
     }
 
     pub fn accepted(&mut self, started: Instant, floor: Duration, now: Instant) {
@@ -92,11 +95,14 @@ impl Pace {
     }
 
     /// Stops all starts for the time that the endpoint has asked for.
-    pub fn hold(&mut self, wait: Duration, started: Instant, floor: Duration, now: Instant) {
+    pub fn hold(&mut self, wait: Duration, now: Instant) {
         let wait = wait.min(HOLD_MAX);
         self.held_until = self.held_until.max(now + wait);
         self.probe_from = self.probe_from.max(now + wait * HOLDS_PER_PROBE);
-        // Each hold allows only one step, so that step is large.
+    }
+
+    /// Each hold allows only one step, so that step is large.
+    pub fn refused_with_hold(&mut self, started: Instant, floor: Duration, now: Instant) {
         if started >= self.changed_at {
             self.lengthen(2.0, floor, now);
         }
@@ -107,6 +113,18 @@ impl Pace {
         if self.interval > self.mark {
             self.shorten(self.mark.max(self.interval.div_f64(STEP)), floor);
         }
+    }
+
+    pub fn reset(&mut self) {
+        self.interval = Duration::ZERO;
+    }
+
+    pub fn set_brake(&mut self, brake: Duration) {
+        self.brake = brake.min(INTERVAL_MAX);
+    }
+
+    pub fn interval(&self) -> Duration {
+        self.interval
     }
 
     pub fn is_slowed(&self) -> bool {
@@ -120,15 +138,19 @@ impl Pace {
 
     /// Returns when a request may start that has `earlier` ones before it.
     pub fn turn(&self, earlier: u32) -> Instant {
-        self.held_until.max(self.last_start + self.interval) + self.interval * earlier
+        self.held_until.max(self.last_start + self.spacing()) + self.spacing() * earlier
     }
 
     pub fn starts_until(&self, now: Instant, end: Instant) -> usize {
         match end.checked_duration_since(self.turn(0).max(now)) {
             None => 0,
-            Some(_) if !self.is_slowed() => usize::MAX,
-            Some(time) => time.div_duration_f64(self.interval) as usize + 1,
+            Some(_) if self.spacing().is_zero() => usize::MAX,
+            Some(time) => time.div_duration_f64(self.spacing()) as usize + 1,
         }
+    }
+
+    fn spacing(&self) -> Duration {
+        self.interval.max(self.brake)
     }
 
     fn lengthen(&mut self, factor: f64, floor: Duration, now: Instant) {

@@ -28,6 +28,8 @@ pub(super) struct Window {
     average: Duration,
     /// The latest start of a request that succeeded quickly. Earlier ones that are still running were not in a queue.
     quick_start: Option<Instant>,
+    /// The most time that the endpoint can have spent on each request, if all of its current latency is queueing.
+    service: Option<Duration>,
 }
 
 impl Window {
@@ -39,10 +41,15 @@ impl Window {
             fastest: Duration::MAX,
             average: Duration::ZERO,
             quick_start: None,
+            service: None,
         }
     }
 
     pub fn accepted(&mut self, ticket: &Ticket, took: Duration, timeout: Duration) {
+        let service = INTERVAL_MIN.max(took / ticket.concurrency as u32);
+        let earlier = self.service.filter(|_| took <= self.average * 3 / 2);
+        self.service = Some(earlier.map_or(service, |earlier| earlier.min(service)));
+        self.limit = self.limit.max(self.harmless(timeout));
         self.average = (self.average * 7 + took) / 8;
         if ticket.concurrency == 1 || took < self.fastest {
             self.fastest = took;
@@ -71,9 +78,10 @@ impl Window {
         }
     }
 
-    pub fn timed_out(&mut self, ticket: &Ticket) {
+    /// Notes a request that the endpoint, or a proxy before it, has not answered within `took`.
+    pub fn timed_out(&mut self, ticket: &Ticket, took: Duration) {
         if ticket.concurrency > 1 {
-            self.reduce(ticket, ticket.concurrency / 2);
+            self.reduce(ticket, self.harmless(took).max(ticket.concurrency / 2));
         }
     }
 
@@ -88,6 +96,14 @@ impl Window {
     /// Returns the time between two requests when only the window limits them.
     pub fn natural_interval(&self) -> Duration {
         INTERVAL_MIN.max(self.average / self.limit as u32)
+    }
+
+    /// Returns the concurrency at which no queue takes half of `time`. Bad messages that hang cannot lower the limit below it.
+    fn harmless(&self, time: Duration) -> usize {
+        let count = self
+            .service
+            .map_or(0.0, |it| (time / 2).div_duration_f64(it));
+        self.concurrency.min(count as usize)
     }
 
     /// The new limit follows from the concurrency that the request saw, so requests that end together do not compound it.

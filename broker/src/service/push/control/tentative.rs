@@ -1,0 +1,175 @@
+//! Slows down for failures that may or may not come from a rate limit, and undoes slowing that does not help.
+//!
+//! A limiter, a dead server behind a load balancer and a batch of bad messages can all respond with 502 or 503. Only the
+//! limiter is helped by a slower pace, and only an experiment tells it from the others:
+//!
+//! 1. Failures slow the pace, as 429s do.
+//! 2. Now and then, a *check* sends a few requests without any pace. A limiter refuses most of them.
+//! 3. If as many succeed as before, or if nothing at all succeeds at the slow pace, the slowing ends and *rests*.
+//!
+//! Apart from that, a long run of failures brakes a little, so that an outage is not flooded before the breaker opens.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::pace::Pace;
+
+/// The number of responses for which slowing rests after it has not helped.
+const REST: u32 = 512;
+/// A check needs this many successes to compare with, and is long enough to expect `CHECK_SUCCESSES`.
+const BASELINE_SUCCESSES: u32 = 6;
+const CHECK_SUCCESSES: f64 = 12.0;
+const CHECK_REQUESTS_MIN: u32 = 24;
+const CHECK_REQUESTS_MAX: u32 = 64;
+/// The share of the expected successes from which the pace is not the cause of the failures.
+const CHECK_SHARE: f64 = 0.6;
+/// The failures between two checks, unless the interval doubles sooner. The number doubles with each check.
+const CHECK_EVERY_MIN: u32 = 12;
+const CHECK_EVERY_MAX: u32 = 256;
+/// A limiter lets something through at least this often, or else it is treated as an outage.
+const GAP_MAX: Duration = Duration::from_secs(3);
+/// Each failure in a row beyond `BRAKE_FROM` adds this to the time between two requests.
+const BRAKE_STEP: Duration = Duration::from_micros(10);
+const BRAKE_FROM: u32 = 16;
+
+pub(super) struct TentativePace {
+    pace: Pace,
+    /// The responses since the last check, or since the slowing began.
+    succeeded: u32,
+    failed: u32,
+    /// The interval at that time, and the failures after which the next check is due.
+    checked_interval: Duration,
+    check_every: u32,
+    check: Option<Check>,
+    /// The responses that are left of a rest.
+    rest: u32,
+    failures_in_a_row: u32,
+    /// The time of the last success, and the time between the last two.
+    accepted: (Instant, Duration),
+}
+
+struct Check {
+    /// Its requests have started from the first of these times to the second.
+    starts: (Instant, Instant),
+    starts_left: u32,
+    /// The check ends when either of these reaches 0.
+    successes_left: u32,
+    failures_left: u32,
+}
+
+impl TentativePace {
+    pub fn new(now: Instant) -> Self {
+        Self {
+            pace: Pace::new(now),
+            succeeded: 0,
+            failed: 0,
+            checked_interval: Duration::ZERO,
+            check_every: CHECK_EVERY_MIN,
+            check: None,
+            rest: 0,
+            failures_in_a_row: 0,
+            accepted: (now, GAP_MAX),
+        }
+    }
+
+    pub fn start(&mut self, now: Instant) {
+        self.pace.start(now);
+        if let Some(check) = self.check.as_mut().filter(|it| it.starts_left > 0) {
+            (check.starts.1, check.starts_left) = (now, check.starts_left - 1);
+        }
+    }
+
+    /// Notes a response that no limiter would give.
+    pub fn accepted(&mut self, started: Instant, floor: Duration, now: Instant) {
+        self.accepted = (now, GAP_MAX.min(now - self.accepted.0));
+        (self.failures_in_a_row, self.rest) = (0, self.rest.saturating_sub(1));
+        self.pace.set_brake(Duration::ZERO);
+        let Some(check) = self.check.as_mut().filter(|it| it.includes(started)) else {
+            self.succeeded = self.succeeded.saturating_add(1);
+            return self.pace.accepted(started, floor, now);
+        };
+        check.successes_left -= 1;
+        if check.successes_left == 0 {
+            self.undo();
+        }
+    }
+
+    /// Notes a failure, which slows the pace if it `is_overload`. The brake is weaker by the factor `patience`.
+    pub fn failed(
+        &mut self,
+        started: Instant,
+        (is_overload, patience): (bool, u32),
+        floor: Duration,
+        now: Instant,
+    ) {
+        self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
+        let steps = self.failures_in_a_row.saturating_sub(BRAKE_FROM);
+        self.pace.set_brake(BRAKE_STEP * steps / patience);
+        self.rest = self.rest.saturating_sub(1);
+        if let Some(check) = self.check.as_mut().filter(|it| it.includes(started)) {
+            check.failures_left -= 1;
+            self.check.take_if(|check| check.failures_left == 0);
+            return;
+        }
+        let (accepted_at, gap) = self.accepted;
+        if self.is_slowed() && self.pace.is_starved(now) && now > accepted_at + gap * 2 + floor * 16
+        {
+            self.undo();
+        } else if is_overload && self.rest == 0 {
+            self.slow(floor, now);
+        }
+    }
+
+    /// Returns the pace, unless a check suspends it.
+    pub fn pace(&self) -> Option<&Pace> {
+        let is_suspended = self.check.as_ref().is_some_and(|it| it.starts_left > 0);
+        (!is_suspended).then_some(&self.pace)
+    }
+
+    pub fn is_slowed(&self) -> bool {
+        self.pace.is_slowed()
+    }
+
+    fn slow(&mut self, floor: Duration, now: Instant) {
+        if !self.is_slowed() {
+            (self.succeeded, self.failed, self.checked_interval) = (0, 0, floor);
+        }
+        self.pace.refused(floor, now);
+        self.failed = self.failed.saturating_add(1);
+        let interval = self.pace.interval();
+        let is_due = self.failed >= self.check_every || interval >= self.checked_interval * 2;
+        if is_due && self.succeeded >= BASELINE_SUCCESSES {
+            let succeeded = f64::from(self.succeeded);
+            let share = succeeded / (succeeded + f64::from(self.failed));
+            self.check = Some(Check::new(share, now));
+            (self.succeeded, self.failed, self.checked_interval) = (0, 0, interval);
+            self.check_every = CHECK_EVERY_MAX.min(self.check_every * 2);
+        }
+    }
+
+    fn undo(&mut self) {
+        self.pace.reset();
+        (self.check, self.check_every, self.rest) = (None, CHECK_EVERY_MIN, REST);
+    }
+}
+
+impl Check {
+    /// Creates a check for a pace at which this share of the requests succeeds.
+    fn new(share: f64, now: Instant) -> Self {
+        let requests = (CHECK_SUCCESSES / share) as u32;
+        let requests = requests.clamp(CHECK_REQUESTS_MIN, CHECK_REQUESTS_MAX);
+        let successes = (f64::from(requests) * share * CHECK_SHARE) as u32;
+        let successes = successes.max(BASELINE_SUCCESSES);
+        Self {
+            starts: (now, now),
+            starts_left: requests,
+            successes_left: successes,
+            failures_left: requests - successes + 1,
+        }
+    }
+
+    fn includes(&self, started: Instant) -> bool {
+        (self.starts.0..=self.starts.1).contains(&started)
+    }
+}

@@ -1,0 +1,207 @@
+//! Runs push delivery, and a task's breaker, against generated receivers on a simulated clock.
+//!
+//! The queue, its dispatcher, its breakers and the pusher's controller are the real ones. Each run must show that:
+//!
+//! - no healthy message dies, and all of them arrive;
+//! - `COUNTED` of them arrive no later than an ideal sender would be done at half its speed.
+//!
+//! `MILLPOND_RECEIVERS` sets the number of receivers, and `MILLPOND_RECEIVERS_SEED` the first seed. A failure prints the
+//! receiver and a timeline.
+
+mod receiver;
+mod senders;
+mod world;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use self::receiver::{Bad, Fault, Receiver, Servers};
+use self::senders::{Push, Sender, Task};
+
+/// The other healthy messages may still be waiting for their retries.
+const COUNTED: f64 = 0.9;
+/// The time that a sender gets to tell one cause from another, and to notice the end of an outage.
+const DETECTION_S: f64 = 15.0;
+/// The time after the deadline by which the last healthy message must have arrived.
+const TAIL_S: f64 = 4_000.0;
+const TIMELINE_ROWS: f64 = 20.0;
+
+#[derive(Default)]
+struct Run {
+    calls: Vec<Call>,
+    /// When each healthy message was accepted, in that order.
+    accepted: Vec<f64>,
+    dead: Vec<u64>,
+}
+
+struct Call {
+    at: f64,
+    offset: u64,
+    has_failed: bool,
+    is_probe: bool,
+}
+
+/// Runs until `end_s`, or until `is_done`.
+fn run<S: Sender>(receiver: &Receiver, end_s: f64, is_done: impl Fn(&Run) -> bool) -> Run {
+    let ((mut sender, mut world), mut server) = (S::new(receiver), receiver.start());
+    // The requests in flight, by their end in microseconds and their offset.
+    let (mut run, mut running) = (Run::default(), BTreeMap::<(u64, u64), _>::new());
+    let published_at = |offset: u64| offset as f64 * receiver.gap_s;
+    while world.now_s() < end_s && !is_done(&run) {
+        let now = world.now_s();
+        let due = (world.published..receiver.messages).take_while(|at| published_at(*at) <= now);
+        if let Some(last) = due.last() {
+            world.publish_until(last + 1);
+        }
+        while let Some(first) = running.first_entry()
+            && first.key().0 as f64 / 1e6 <= now
+        {
+            let (message, fault): (_, Option<Fault>) = first.remove();
+            let settlement = sender.finish(&message, fault, now);
+            world.settle(message.lease, settlement);
+            run.accepted.extend(fault.is_none().then_some(now));
+        }
+
+        let (room, turn) = sender.room(running.len(), now);
+        let taken = (room > 0).then(|| world.take(room)).unwrap_or_default();
+        let next = match room {
+            0 => Some(turn).filter(|turn| *turn >= now),
+            _ if taken.is_empty() => world.next_wakeup_s(),
+            _ => Some(now),
+        };
+        for message in taken {
+            let offset = message.lease.offset.0;
+            if let Some(settlement) = sender.start(offset, running.len(), now) {
+                world.settle(message.lease, settlement);
+                continue;
+            }
+            let (took_s, fault) = server.call(offset, now);
+            running.insert((((now + took_s) * 1e6) as u64, offset), (message, fault));
+            run.calls.push(Call {
+                at: now,
+                offset,
+                has_failed: fault.is_some(),
+                is_probe: world.is_breaker_open(),
+            });
+        }
+        let response = running.keys().next().map(|(end, _)| *end as f64 / 1e6);
+        let publish = (world.published < receiver.messages).then(|| published_at(world.published));
+        let events = [next, response, publish].into_iter().flatten();
+        world.advance_to(events.fold(end_s, f64::min));
+    }
+    run.dead = world.dead();
+    run
+}
+
+/// Returns a description of the failure, if there is one. The ideal sender runs a bad message `bad_runs` times.
+fn check<S: Sender>(receiver: &Receiver, bad_runs: f64) -> Result<(), String> {
+    let healthy = receiver.healthy_messages();
+    let counted = (healthy as f64 * COUNTED) as usize;
+    let deadline_s =
+        receiver.deadline_s(0.5, DETECTION_S, bad_runs) + DETECTION_S + receiver.slowest_s();
+    let run = run::<S>(receiver, deadline_s + TAIL_S, |run| {
+        // A run that is far too late is not continued, because it could take long.
+        let is_late = run.calls.last().is_some_and(|it| it.at > 2.0 * deadline_s);
+        run.accepted.len() == healthy || (is_late && run.accepted.len() <= counted)
+    });
+    let killed = Vec::from_iter(run.dead.iter().filter(|at| !receiver.is_bad(**at)));
+    let took_s = run.accepted.get(counted).copied().unwrap_or(f64::INFINITY);
+    if run.accepted.len() == healthy && took_s <= deadline_s {
+        return Ok(());
+    }
+    Err(format!(
+        "seed {}: took {took_s:.1} s of {deadline_s:.1}, {} requests; {} of {healthy} healthy messages arrived, and {} died: {:?}\n{receiver:?}\n{}",
+        receiver.seed,
+        run.calls.len(),
+        run.accepted.len(),
+        killed.len(),
+        &killed[..killed.len().min(5)],
+        timeline(receiver, &run, took_s.min(2.0 * deadline_s)),
+    ))
+}
+
+fn timeline(receiver: &Receiver, run: &Run, end_s: f64) -> String {
+    let step_s = end_s / TIMELINE_ROWS;
+    let row_of = |call: &Call| (call.at / step_s).floor().min(TIMELINE_ROWS);
+    let mut text = "  from s  accepted  failed healthy  failed bad  probes  offsets\n".to_owned();
+    for calls in run
+        .calls
+        .chunk_by(|one, other| row_of(one) == row_of(other))
+    {
+        let count = |test: &dyn Fn(&Call) -> bool| calls.iter().filter(|call| test(call)).count();
+        let (accepted, bad) = (
+            count(&|it| !it.has_failed),
+            count(&|it| receiver.is_bad(it.offset)),
+        );
+        let offsets = || calls.iter().map(|call| call.offset);
+        let _ = writeln!(
+            text,
+            "{:8.1}  {accepted:8}  {:14}  {bad:10}  {:6}  {} to {}",
+            calls[0].at,
+            calls.len() - accepted - bad,
+            count(&|it| it.is_probe),
+            offsets().min().unwrap_or(0),
+            offsets().max().unwrap_or(0),
+        );
+    }
+    text
+}
+
+fn generated() -> impl Iterator<Item = Receiver> {
+    let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().expect(name));
+    let first = number("MILLPOND_RECEIVERS_SEED", 0);
+    (first..first + number("MILLPOND_RECEIVERS", 6)).map(Receiver::generate)
+}
+
+/// Checks every receiver before it fails.
+fn check_all(results: impl Iterator<Item = Result<(), String>>) {
+    let failures = results.filter_map(Result::err);
+    let count = failures.inspect(|failure| eprintln!("{failure}")).count();
+    assert_eq!(count, 0, "this many receivers have failed");
+}
+
+#[test]
+fn push_serves_generated_receivers() {
+    check_all(generated().map(|receiver| check::<Push>(&receiver, 1.0)));
+}
+
+#[test]
+fn a_task_serves_generated_receivers() {
+    check_all(generated().map(|receiver| {
+        // A worker runs a bad job as often as its policy says. That matters only if the job is much slower than the others.
+        let bad_runs = match receiver.bad {
+            Some((_, Fault::Hang)) => f64::from(receiver.max_attempts + 1),
+            _ => 1.0,
+        };
+        check::<Task>(&receiver, bad_runs)
+    }));
+}
+
+#[test]
+fn a_batch_of_bad_messages_or_a_dead_server_stops_no_others() {
+    let batch = |length| {
+        let (first, period) = (50, u64::MAX);
+        let bad = Bad {
+            first,
+            length,
+            period,
+        };
+        Receiver {
+            bad: Some((bad, Fault::Late(502))),
+            ..Receiver::healthy(length + 400, 0.2)
+        }
+    };
+    let servers = Servers {
+        all: 2,
+        dead: 1,
+        take_turns: true,
+    };
+    let half_dead = Receiver {
+        dead: Some((servers, Fault::Prompt(502))),
+        max_attempts: 1,
+        ..Receiver::healthy(1_000, 0.2)
+    };
+    let receivers = [batch(20), batch(600), half_dead];
+    let both = |it| [check::<Push>(it, 1.0), check::<Task>(it, 1.0)];
+    check_all(receivers.iter().flat_map(both));
+}

@@ -61,10 +61,7 @@ impl<S: Settings> Change<S> {
             && let Some(per_day) = value.rate_per_day()
             && !with_text(written, rate::parse)?.is_whole_per(24 * rate::HOUR_MS)
         {
-            self.roundings.push(format!(
-                "the rate is rounded down to {}, because it is stored as a whole number per day",
-                rate::format_per_day(per_day)
-            ));
+            self.roundings.push(daily_rounding(per_day));
         }
         let meant = value.clone().without_none();
         if meant != value && !meant.is_empty() {
@@ -176,14 +173,30 @@ pub fn doubts<S>(change: &Change<S>) -> &[(&'static str, String)] {
     &change.doubts
 }
 
-/// Rounds the rates of a change down to whole numbers per hour, apart from those that would become 0.
+/// Rounds the rates of a change down to whole numbers per hour, apart from those that would become 0. Its
+/// warnings then name the new values.
 pub fn round_rates<S: Settings>(change: &mut Change<S>) {
     for setting in S::TABLE.iter().filter(|it| it.kind == Kind::Rate) {
         let value = change.edit(setting.name).and_then(Edit::value);
-        if let Some(per_day @ 24..) = value.and_then(Value::rate_per_day) {
+        if let Some(per_day @ 24..) = value.and_then(Value::rate_per_day)
+            && !per_day.is_multiple_of(24)
+        {
             change.put(setting, Some(Value::Number(per_day / 24)));
+            let outdated = daily_rounding(per_day);
+            change.roundings.retain(|text| *text != outdated);
+            change.roundings.push(format!(
+                "the rate is rounded down to {}, because a rate per day needs version 0.4.0 and feature level 4",
+                rate::format(per_day / 24)
+            ));
         }
     }
+}
+
+fn daily_rounding(per_day: u64) -> String {
+    format!(
+        "the rate is rounded down to {}, because it is stored as a whole number per day",
+        rate::format_per_day(per_day)
+    )
 }
 
 impl Edit {

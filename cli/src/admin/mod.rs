@@ -8,6 +8,7 @@ pub mod details;
 pub mod doubts;
 pub mod existence;
 pub mod position;
+pub mod rates;
 pub mod replay;
 pub mod settings;
 pub mod topic_file;

@@ -1,6 +1,6 @@
 //! `millpond subscription create` and `update`: the two commands that take settings.
 
-use millpond_api::internal::attempts_warning;
+use millpond_api::internal::{attempts_warning, round_rates};
 use millpond_api::json;
 use millpond_api::settings::{Resolved, Settings, Spelling, SubscriptionSettings};
 use millpond_client::{
@@ -12,7 +12,7 @@ use crate::admin::change::{self, Changed};
 use crate::admin::confirm::ConfirmArgs;
 use crate::admin::settings::{self, SETTINGS, SettingsArgs};
 use crate::admin::topic_file::live;
-use crate::admin::{details, existence, position, replay};
+use crate::admin::{details, existence, position, rates, replay};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -45,7 +45,11 @@ pub struct UpdateArgs {
 
 pub async fn create(args: &CreateArgs, client: &Client, format: Format) -> Result<(), Failure> {
     let CreateArgs { topic, name, .. } = args;
-    let resolved = settings::resolve_new(&args.settings.change)?;
+    let mut given = args.settings.change.clone();
+    if rates::need_rounding(client, &given.on_defaults().rules).await {
+        round_rates(&mut given);
+    }
+    let resolved = settings::resolve_new(&given)?;
     let wanted = &resolved.settings;
     if let Some(conflict) = millpond_queue::internal::rule_conflict(None, &wanted.rules) {
         return Err(Failure::Conflict(conflict.to_owned()));
@@ -106,6 +110,9 @@ pub async fn update(args: &UpdateArgs, client: &Client, format: Format) -> Resul
     let mut given = args.settings.change.clone();
     if args.no_filter {
         given.clear(SubscriptionSettings::setting("filter").expect("the table has the filter"));
+    }
+    if rates::need_rounding(client, &given.on_defaults().rules).await {
+        round_rates(&mut given);
     }
     let current = details::subscription(client, topic, name).await?;
     let (config, rules) = (current.view.config, current.rules);

@@ -26,7 +26,8 @@ impl Queue {
         out.extend(self.bulk_step(id).map(Proposal::Log));
     }
 
-    /// Proposes to end a topic's delays if more of them are over than the next record of any kind would end.
+    /// Proposes to end a topic's delays if more of them are over than the next record of any kind would end, or if
+    /// jobs may merge by that, which the counts should show at once.
     pub(super) fn propose_ending_delays(
         &mut self,
         id: TopicId,
@@ -39,10 +40,15 @@ impl Queue {
         };
         let max = topic.delays_per_record();
         let is_due = topic.delays.head().is_some_and(|due| due <= now);
-        if !is_due || topic.delays.len() <= max as u64 || topic.delays.is_step_proposed {
+        if !is_due || topic.delays.is_step_proposed {
             return;
         }
-        if !topic.has_overdue_delays(self.last) {
+        let delayed = topic.delays.offset_set().bounds();
+        let may_merge = topic.coalesced.next_in(delayed).is_some();
+        if !may_merge && topic.delays.len() <= max as u64 {
+            return;
+        }
+        if !may_merge && !topic.has_overdue_delays(self.last) {
             // The timer fires for every due time, which is far too often to count.
             if now < topic.delays.count_at {
                 return (self.scheduler.timers).arm(Timer::Topic(id), topic.delays.count_at);

@@ -269,7 +269,8 @@ fn a_job_does_not_start_while_its_replacement_is_being_logged() {
     let bytes = batch(&[debounced()], 1..);
     let (record, admitted_at) = (rig.admit_coalescing(topic, &bytes), rig.now);
     rig.wait(2);
-    assert!(rig.dispatch().is_empty());
+    let proposals = rig.dispatch();
+    assert!(proposals.iter().all(|it| matches!(it, Proposal::Log(_))));
     rig.now = admitted_at;
     rig.apply(&record);
     rig.wait(2);

@@ -146,8 +146,7 @@ fn updates_in_an_outage_leave_few_jobs() {
                 for lease in rig.take_granted(sub, 10) {
                     rig.act(sub, lease, failure(None)).unwrap();
                 }
-                // An update that has become due merges only with the next record, and there may have been no probe.
-                assert!(rig.view(sub).backlog <= 2, "{rules:?} {update:?}");
+                assert_eq!(rig.view(sub).backlog, 1, "{rules:?} {update:?}");
             }
             rig.run_for(700_000);
             assert_eq!((rig.work_off(sub), rig.view(sub).dead), (vec![last], 0));

@@ -20,6 +20,8 @@ const NEARLY_FULL_BYTES: u64 = 1 << 20;
 /// The backlog at the time when the disk fills up.
 const BACKLOG: usize = 600;
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// A broker that frees nothing for this long has nothing left to free. It scans its log every second.
+const FREEING_PAUSE_MAX: Duration = Duration::from_secs(3);
 
 #[test]
 #[ignore = "needs root and a dedicated machine; .ci/machine runs it"]
@@ -51,6 +53,7 @@ fn a_full_disk_stops_publishing_and_the_broker_recovers_once_there_is_space() {
 
     world.kill();
     world.start_without_faults();
+    fill_up(&disk, &world);
     let output = world.wait_for_ready(503);
     assert!(output.contains("disk"), "{output}");
     assert_eq!(world.get("/healthz").0, 200);
@@ -165,15 +168,17 @@ fn wait_for_spares(disk: &SmallDisk) {
     });
 }
 
-/// Fills the disk until the broker has released its reserve and that space is used up too.
+/// Fills the disk until the broker has released its reserve and freed what it can, and that space is used up too.
 fn fill_up(disk: &SmallDisk, world: &World) {
-    let deadline = Instant::now() + TIMEOUT;
-    while world.get("/ready").0 == 200 {
+    let (deadline, mut changed_at) = (Instant::now() + TIMEOUT, Instant::now());
+    while changed_at.elapsed() < FREEING_PAUSE_MAX {
         assert!(Instant::now() < deadline, "ready on a full disk");
+        if world.get("/ready").0 == 200 || disk.free_bytes() > 0 {
+            changed_at = Instant::now();
+        }
         disk.fill(0);
         std::thread::sleep(Duration::from_millis(50));
     }
-    disk.fill(0);
 }
 
 async fn open(client: &Client) -> Subscription {

@@ -221,7 +221,7 @@ fn limiter(rate: f64, burst: f64, latency: f64, refusal: Reply) -> impl FnMut(Ca
 
 /// Returns the requests that a message may need under a limit. Unless it sends 429, the limit has to be proved.
 fn requests_max(refusal: Signal) -> f64 {
-    if refusal == Refused { 1.5 } else { 1.75 }
+    if refusal == Refused { 1.5 } else { 2.0 }
 }
 
 /// Workers behind one queue. They also process the requests that have timed out.

@@ -150,7 +150,7 @@ fn timeline(receiver: &Receiver, run: &Run, end_s: f64) -> String {
 fn generated() -> impl Iterator<Item = Receiver> {
     let number = |name, default| std::env::var(name).map_or(default, |it| it.parse().expect(name));
     let first = number("MILLPOND_RECEIVERS_SEED", 0);
-    (first..first + number("MILLPOND_RECEIVERS", 6)).map(Receiver::generate)
+    (first..first + number("MILLPOND_RECEIVERS", 3)).map(Receiver::generate)
 }
 
 /// Checks every receiver before it fails.

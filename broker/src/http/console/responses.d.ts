@@ -769,6 +769,11 @@ export interface components {
             percent: number;
             /**
              * Format: uint64
+             * @description The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
+             */
+            rate_per_day: Int | null;
+            /**
+             * Format: uint64
              * @description The rate if it is not a whole number per second.
              */
             rate_per_hour: Int | null;
@@ -1385,6 +1390,11 @@ export interface components {
             percent: number;
             /**
              * Format: uint64
+             * @description The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
+             */
+            rate_per_day: Int | null;
+            /**
+             * Format: uint64
              * @description The rate if it is not a whole number per second.
              */
             rate_per_hour: Int | null;
@@ -1418,6 +1428,11 @@ export interface components {
             job: Int;
             /**
              * Format: uint64
+             * @description The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
+             */
+            rate_per_day: Int | null;
+            /**
+             * Format: uint64
              * @description The rate if it is not a whole number per second.
              */
             rate_per_hour: Int | null;
@@ -1436,6 +1451,33 @@ export interface components {
         RemovedMember: {
             done: boolean;
             member: components["schemas"]["Member"];
+        };
+        /** @description A change or its preview. */
+        ReplayCounts: {
+            /**
+             * Format: uint64
+             * @description Those of them that have expired, and so become dead letters at once.
+             */
+            dead_lettered: Int;
+            /** @description False for a preview. */
+            done: boolean;
+            /**
+             * Format: uint64
+             * @description Those of them that have expired, and are dropped because of `drop_expired`.
+             */
+            dropped: Int;
+            /** @description False if a filter may yet skip some of the counted messages. */
+            exact: boolean;
+            /**
+             * Format: uint64
+             * @description The offset at which the replay starts.
+             */
+            from: Int | null;
+            /**
+             * Format: uint64
+             * @description Finished messages that are delivered again.
+             */
+            replayed: Int;
         };
         /** @description The edited copy of a dead letter. */
         Resent: {
@@ -1578,6 +1620,11 @@ export interface components {
              * @description Messages before the target that are not skipped, because they were redriven or run again.
              */
             returned_kept: Int;
+            /**
+             * Format: uint64
+             * @description Other messages before the target that a seek to a time does not skip, because they became due since or are not due yet.
+             */
+            scheduled_kept: Int;
             /**
              * Format: uint64
              * @description Unfinished messages that now count as finished.
@@ -2031,8 +2078,12 @@ export interface components {
             push_url: string | null;
             /** @description How many deliveries may go out at once under the rate limit. */
             rate_burst: number | null;
+            /** @description The rate per day, if it is not a whole number per hour. `rate_per_hour` is then approximate. */
+            rate_per_day: number | null;
             /** @description Limit deliveries over all consumers, retries included. */
             rate_per_hour: number | null;
+            /** @description The rate per day, if it is not a whole number per hour. `rate_per_key_per_hour` is then approximate. */
+            rate_per_key_per_day: number | null;
             /** @description Limit the deliveries of each key, retries included; implies fair sharing unless there is order by key. Messages without a key are not limited. */
             rate_per_key_per_hour: number | null;
             /**
@@ -2830,6 +2881,7 @@ export type Redrive = components['schemas']['Redrive'];
 export type RedriveJob = components['schemas']['RedriveJob'];
 export type RedriveTarget = components['schemas']['RedriveTarget'];
 export type RemovedMember = components['schemas']['RemovedMember'];
+export type ReplayCounts = components['schemas']['ReplayCounts'];
 export type Resent = components['schemas']['Resent'];
 export type RunningJob = components['schemas']['RunningJob'];
 export type RunningPage = components['schemas']['RunningPage'];

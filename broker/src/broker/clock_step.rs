@@ -21,7 +21,8 @@ pub(super) fn watch(
     last: Timestamp,
 ) -> io::Result<()> {
     let by_anchor = clock::known_until(load_anchor(data)?.as_deref(), &SystemClock::new());
-    let candidates = [load(data)?, Some(by_anchor.max(last))];
+    let remembered = load(data)?.filter(|&time| !shard.is_past_step_after(time, last));
+    let candidates = [remembered, Some(by_anchor.max(last))];
     let mut candidates = candidates.into_iter().flatten();
     let Some(known_until) = candidates.find(|&time| shard.may_step_after(time)) else {
         return remove_if_exists(&path(data));

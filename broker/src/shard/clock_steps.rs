@@ -113,6 +113,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             || last.0 > 0 && is_step(last.max(known_until), self.timestamper.peek())
     }
 
+    /// Returns whether an earlier run's step after `known_until` is over: the recovered log, which ends at `last`, has
+    /// gone beyond that time, and its replay has no such step. That time then says nothing about the gap at this start.
+    pub(crate) fn is_past_step_after(&self, known_until: Timestamp, last: Timestamp) -> bool {
+        let mut steps = self.clock_steps.after(known_until);
+        is_step(known_until, last) && steps.all(|step| step.to > last)
+    }
+
     /// Makes the shard report the steps after `known_until`, and keep its log for them.
     pub(crate) fn watch_clock_steps(&mut self, known_until: Timestamp) {
         self.clock_steps.known_until = Some(known_until);

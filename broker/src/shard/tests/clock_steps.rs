@@ -92,6 +92,25 @@ fn neither_an_idle_month_nor_a_short_reboot_is_a_step() {
 }
 
 #[test]
+fn a_step_that_is_final_does_not_make_one_of_later_idle_days() {
+    let known_until = Timestamp(WALL_US);
+    let is_past_after_restart = |rig: &mut Rig| {
+        let last = rig.shard.queue.last_timestamp();
+        rig.clock.advance_us(4 * DAY_US);
+        rig.storage.restart_process();
+        rig.shard = open(&rig.storage, &rig.clock);
+        assert!(rig.shard.may_step_after(known_until));
+        rig.shard.is_past_step_after(known_until, last)
+    };
+    assert!(!is_past_after_restart(&mut after_step(8 * HOUR_US)));
+
+    let mut rig = after_step(8 * HOUR_US);
+    rig.clock.advance_us(HOUR_US);
+    assert!(!is_kept(&mut rig));
+    assert!(is_past_after_restart(&mut rig));
+}
+
+#[test]
 fn a_short_disk_ends_the_keeping_for_good_but_not_the_report() {
     let mut rig = Rig::new();
     reboot(&mut rig, 90 * DAY_US);

@@ -252,7 +252,8 @@ impl Queue {
         }
     }
 
-    /// Replaces a waiting job. If it has a retry entry, the new one takes over its due time and its place among the retries.
+    /// Replaces a waiting job. If it has a retry entry, the new one takes over its due time and its place among the retries,
+    /// which may be behind a replay.
     fn hand_over(&mut self, id: SubscriptionId, old: u64, new: u64) {
         let Some((sub, topic)) = self.subscription_and_topic(id) else {
             return;
@@ -262,6 +263,7 @@ impl Queue {
             return self.replace_sibling(id, old, new);
         };
         let held_for = sub.siblings.get(old).filter(|_| sub.retries.is_held(old));
+        let is_overtaken = sub.overtaken.contains(old);
         let member = sub.lanes.as_ref().and_then(|lanes| lanes.members.get(old));
         let ticket = member
             .map(|it| it.stage())
@@ -271,6 +273,9 @@ impl Queue {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
+        if is_overtaken {
+            sub.overtaken.insert_range(new..new + 1);
+        }
         if let Some(job) = held_for {
             sub.hold_sibling(new, job.key);
         } else if let Some((stage, lanes)) = ticket.zip(sub.lanes.as_mut()) {

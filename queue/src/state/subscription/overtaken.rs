@@ -45,7 +45,9 @@ impl Subscription {
     /// Notes that sorting has reached a member. Frees its key if a replayed message goes before the holder's take ends.
     pub fn review_overtaken(&mut self, offset: u64) {
         let is_marked = self.overtaken.contains(offset);
-        let is_in_progress = self.is_in_progress(offset);
+        // Without order by key, even a retry entry that has had no delivery would pass the first deliveries.
+        let is_in_progress =
+            self.is_in_progress(offset) || !self.is_ordered() && self.retries.contains(offset);
         let is_overtaken = is_marked
             && is_in_progress
             && (self.is_serial() || self.follows_replayed_member(offset));

@@ -87,6 +87,37 @@ fn a_retry_follows_the_replay_with_its_attempts_and_its_due_time() {
 }
 
 #[test]
+fn a_job_that_has_taken_over_a_backoff_follows_the_replay() {
+    let send_update = |lanes: &mut Lanes| {
+        let update = message("a").with_coalesce_key("k");
+        lanes
+            .rig
+            .append_keyed(lanes.topic, std::slice::from_ref(&update));
+        lanes.published.push(update);
+    };
+    for kind in kinds() {
+        for seeks_first in [true, false] {
+            let mut lanes = Lanes::running_third(Level::NEWEST, kind.clone());
+            lanes.ack(2);
+            send_update(&mut lanes);
+            assert_eq!(lanes.get(1), [3], "{kind:?}");
+            lanes.nack(3);
+            if seeks_first {
+                lanes.seek();
+                lanes.sort_all();
+                send_update(&mut lanes);
+            } else {
+                send_update(&mut lanes);
+                lanes.seek();
+            }
+            lanes.rig.wait(1_001);
+            let all = [(0, 1), (1, 1), (2, 1), (4, 1)];
+            assert_eq!(lanes.work(), all, "{kind:?} {seeks_first}");
+        }
+    }
+}
+
+#[test]
 fn a_running_message_keeps_its_lease_and_is_replayed_after_its_ack() {
     for kind in kinds() {
         for (is_sorted, seeks) in [(true, 1), (false, 1), (true, 2)] {

@@ -82,10 +82,14 @@ impl Queue {
         if offset < topic.claims.next_at_start && !is_delayed {
             return false;
         }
+        // After a seek, a job that awaits its first delivery may be a replayed one, which has run before.
+        let may_be_replayed = |sub: &Subscription| {
+            self.has_level(Level::Tasks) && sub.delivery_base > 0 && !is_delayed
+        };
         // A stream subscription reads every message at once, and reports that only later.
         let is_waiting = |sub: &Subscription| {
             sub.is_queue()
-                && (sub.awaits_first_delivery(offset)
+                && (sub.awaits_first_delivery(offset) && !may_be_replayed(sub)
                     || !sub.is_held() && sub.is_unstarted_sibling(offset))
                 && sub.dispatch.proposed_until(offset).is_none()
                 && sub.untested(offset..offset + 1).is_empty()

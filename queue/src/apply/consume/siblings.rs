@@ -357,6 +357,21 @@ impl Subscription {
             && self.is_due(new, topic, now)
             && !self.has_expired(new, topic, now)
             && covers()
+            && !self.has_replayed_between(old, new, topic)
+    }
+
+    /// Returns whether `new` would run ahead of a replayed sibling that it must follow, if it took the place of `old`.
+    fn has_replayed_between(&self, old: u64, new: u64, topic: &Topic) -> bool {
+        let previous = |at: &u64| topic.coalesced.get(*at)?.previous;
+        let is_replayed = |at: u64| {
+            !self.is_finished(at) && !self.siblings.contains(at) && !topic.delays.contains(at)
+        };
+        self.delivery_base > 0
+            && self.orders_replays()
+            && std::iter::successors(previous(&new), previous)
+                .take_while(|at| *at > old)
+                .take(COMPARED_MAX)
+                .any(is_replayed)
     }
 
     /// Returns whether a newer job would lose a place in line if it replaced this one now.

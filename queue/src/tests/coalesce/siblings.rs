@@ -1,6 +1,7 @@
 //! The jobs of one coalesce key behind limits, in outages and under an operator's commands.
 
 use millpond_protocol::control::{DeadFilter, MessageState, RedriveTarget};
+use millpond_protocol::policy::SubscriptionPatch;
 use millpond_protocol::rules::TopicRules;
 
 use super::*;
@@ -31,6 +32,32 @@ fn with_rules(rules: SubscriptionRules) -> (Rig, TopicId, SubscriptionId) {
     let topic = rig.topic("t");
     let sub = rig.ruled_sub(topic, "s", rules);
     (rig, topic, sub)
+}
+
+/// Returns a subscription in strict order, which has run `count` jobs of one key and is about to replay them.
+fn replaying(count: u64) -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::new();
+    let config = TopicConfig {
+        retention_ms: 3_600_000,
+        ..TopicConfig::default()
+    };
+    let topic = rig.topic_with("t", config);
+    let subscription = rig.ruled_sub(topic, "s", SubscriptionRules::new().max_retrying(1));
+    let patch = SubscriptionPatch {
+        max_in_flight: Some(1),
+        ..SubscriptionPatch::default()
+    };
+    rig.apply(&Record::SubscriptionUpdate {
+        subscription,
+        patch,
+    });
+    for offset in 0..count {
+        rig.send_coalescing(topic, unique());
+        assert_eq!(rig.work_off(subscription), [offset]);
+    }
+    let to = StartPosition::Earliest;
+    rig.apply(&Record::SubscriptionSeek { subscription, to });
+    (rig, topic, subscription)
 }
 
 fn offsets(leases: &[LeaseName]) -> Vec<u64> {
@@ -276,6 +303,25 @@ fn a_replay_runs_every_job_but_one_at_a_time() {
         assert_eq!(offsets(&running), [offset]);
         rig.act(subscription, running[0], Action::Ack).unwrap();
     }
+}
+
+#[test]
+fn a_send_is_no_repeat_of_a_replayed_job() {
+    let (mut rig, topic, sub) = replaying(1);
+    assert_eq!(rig.send_coalescing(topic, unique()), (1, true));
+    assert_eq!(rig.send_coalescing(topic, unique()), (1, false));
+    assert_eq!(rig.work_off(sub), [0, 1]);
+}
+
+#[test]
+fn a_replayed_job_that_fails_lets_no_update_pass_the_rest_of_the_replay() {
+    let (mut rig, topic, sub) = replaying(2);
+    assert_eq!(rig.send_coalescing(topic, unique()), (2, true));
+    let running = rig.take_granted(sub, 1);
+    assert_eq!(offsets(&running), [0]);
+    rig.act(sub, running[0], failure(Some(1_000))).unwrap();
+    rig.run_for(2_000);
+    assert_eq!(rig.work_off(sub), [0, 1, 2]);
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub fn accept(dir: &Path, at: CutAt, format: Format) -> Result<(), Failure> {
     output::line(format!(
         "Once the broker runs, send each topic's unfinished messages again:\n  \
          millpond send TOPIC --input jsonl --file {} --producer-id {}-TOPIC --first-sequence 1",
-        text::shell_word(&saved.join("messages/TOPIC.jsonl")),
+        text::shell_word(saved.join("messages/TOPIC.jsonl")),
         cut.saved_in,
     ))
 }

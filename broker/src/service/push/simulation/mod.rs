@@ -63,7 +63,10 @@ fn run<S: Sender>(receiver: &Receiver, end_s: f64, is_done: impl Fn(&Run) -> boo
         }
 
         let (room, turn) = sender.room(running.len(), now);
-        let taken = (room > 0).then(|| world.take(room)).unwrap_or_default();
+        let taken = match room {
+            0 => Default::default(),
+            _ => world.take(room),
+        };
         let next = match room {
             0 => Some(turn).filter(|turn| *turn >= now),
             _ if taken.is_empty() => world.next_wakeup_s(),

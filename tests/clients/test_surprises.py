@@ -125,3 +125,15 @@ def test_apply_warns_before_it_undoes_what_code_declares(broker: Broker, api: Ap
     assert "schedule nightly of orders is declared in code, but --prune deletes it" in bare
     assert "by-hand of orders is declared" not in bare
     assert "orders/billing is declared in code, but --prune" in planned(broker, tmp_path, "[topics.orders]", "--prune")
+
+
+def test_a_replay_warns_of_messages_that_were_removed_before_the_retention_was_set(broker):
+    broker.cli("topic", "create", "late", "--history", "1d")
+    broker.cli("subscription", "create", "late", "run")
+    broker.cli("send", "late", "first")
+    broker.cli("receive", "late", "run", "--count", "1")
+    wait_until(lambda: broker.cli("topic", "show", "late")["first_offset"] == 1)
+    broker.cli("topic", "update", "late", "--retention", "1d")
+    warning = "can replay nothing before offset 1"
+    assert warning in broker.run("subscription", "replay", "late", "run", "1h ago", "--yes").stderr
+    assert warning not in broker.run("subscription", "replay", "late", "run", "now", "--yes").stderr

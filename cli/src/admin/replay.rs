@@ -2,6 +2,7 @@
 
 use millpond_api::settings::{Resolved, TopicSettings};
 use millpond_client::{Client, StartAt, SubscriptionConfig, SubscriptionMode, TopicView};
+use millpond_protocol::call::FinishedPage;
 
 use crate::args::ms_until;
 use crate::output::{self, Format};
@@ -20,18 +21,35 @@ pub async fn warn_of_known_ids(client: &Client, topic: &str, subscription: &str,
     }
 }
 
-/// Warns of a seek to `earliest` or to a time that reaches back further than the topic's retention.
-pub async fn warn_of_removed(client: &Client, topic: &str, to: StartAt, format: Format) {
+/// Warns of a seek to `earliest` or to a time that reaches back further than the topic's retention, or to a message
+/// that was removed before the retention was set.
+pub async fn warn_of_removed(
+    client: &Client,
+    (topic, subscription): (&str, &str),
+    to: StartAt,
+    format: Format,
+) {
     let Ok(TopicView { first, config, .. }) = client.topic(topic).await else {
         return;
     };
+    if first.0 == 0 {
+        return;
+    }
     let is_too_early = match to {
         StartAt::Earliest => config.retention_ms == 0,
-        StartAt::Time(time) => ms_until(time).min(0).unsigned_abs() > config.retention_ms,
+        StartAt::Time(time) if ms_until(time).min(0).unsigned_abs() > config.retention_ms => true,
+        StartAt::Time(time) => {
+            let removed = client.finished_messages(topic, subscription, None, Some(first), 1);
+            let is_in_period = |page: FinishedPage| {
+                let newest = page.messages.first();
+                newest.is_some_and(|message| message.published_at >= Some(time))
+            };
+            removed.await.is_ok_and(is_in_period)
+        }
         // `position::check` has a warning for an offset.
         StartAt::Offset(_) | StartAt::Latest => false,
     };
-    if is_too_early && first.0 > 0 {
+    if is_too_early {
         let text = format!(
             "topic {topic} can replay nothing before offset {first} (--retention keeps finished messages for replay); \
              `millpond message run-again` needs only their history"

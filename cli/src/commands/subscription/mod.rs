@@ -141,7 +141,7 @@ pub async fn run(
         } => {
             position::check(client, &topic, to, format).await?;
             if to != StartAt::Latest {
-                replay::warn_of_removed(client, &topic, to, format).await;
+                replay::warn_of_removed(client, (&topic, &name), to, format).await;
                 replay::warn_of_known_ids(client, &topic, &name, format).await;
             }
             let request = Request::SubscriptionSeek { topic, name, to };

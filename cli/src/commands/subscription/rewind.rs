@@ -31,7 +31,7 @@ pub async fn run(args: ReplayArgs, client: &Client, format: Format) -> Result<()
         confirm,
     } = args;
     position::check(client, &topic, from, format).await?;
-    replay::warn_of_removed(client, &topic, from, format).await;
+    replay::warn_of_removed(client, (&topic, &name), from, format).await;
     replay::warn_of_known_ids(client, &topic, &name, format).await;
     let describe = |impact: &Impact| summary(&format!("{topic}/{name}"), impact);
     if confirm.is_dry_run() {

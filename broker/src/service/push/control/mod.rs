@@ -155,6 +155,8 @@ struct Suspect {
     failing_since: Instant,
     /// The number of outages that have excused it.
     outages: u32,
+    /// Whether an outage has ever excused it. Unlike `outages`, this is never reset.
+    was_excused: bool,
 }
 
 impl Controller {
@@ -225,6 +227,7 @@ impl Controller {
             accepted: 0,
             failing_since: now,
             outages: 0,
+            was_excused: false,
         });
         if suspect.failures == 0 {
             suspect.first = ticket;
@@ -463,6 +466,7 @@ impl Suspect {
         if self.failures > 0 && self.outages < OUTAGES_EXCUSED {
             (self.failures, self.blame) = (0, 0.0);
             self.outages += 1;
+            self.was_excused = true;
         }
     }
 

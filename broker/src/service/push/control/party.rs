@@ -23,6 +23,9 @@ pub(super) struct Party {
     latency: Duration,
     /// The first failure since the last success, and the number of those that point to an outage.
     failing: Option<(Instant, u32)>,
+    /// Those that count towards opening the breaker. While the endpoint is flaky, the messages of an earlier outage do
+    /// not: they may be a bad batch with a few unlucky ones in it, which probes would take hours to find.
+    unexplained: u32,
     /// The outages that have ended since a failed message last succeeded, and the end of the last. They may all have been
     /// one batch of bad messages, which passes only while the breaker is closed.
     false_alarms: (u32, Instant),
@@ -48,6 +51,7 @@ impl Party {
             accepted_start: None,
             latency: Duration::ZERO,
             failing: None,
+            unexplained: 0,
             false_alarms: (0, now),
             heard_at: now,
         }
@@ -91,7 +95,15 @@ impl Party {
         };
         if points_to_outage {
             let (_, count) = self.failing.get_or_insert((now, 0));
+            if *count == 0 {
+                self.unexplained = 0;
+            }
             *count = count.saturating_add(1);
+            let is_unexplained = !suspect.was_excused || signal == Signal::Unreachable;
+            self.unexplained = self.unexplained.saturating_add(is_unexplained.into());
+        }
+        if let Some((_, count)) = self.failing.filter(|_| !situation.is_flaky) {
+            self.unexplained = count;
         }
 
         // A bad message's repeated 503 speaks only for that message.
@@ -149,8 +161,8 @@ impl Party {
     /// Failures may come sooner than successes, so the requests that began with them get the time to succeed.
     pub fn is_down(&self, limits: &Limits, now: Instant) -> bool {
         let wait = limits.outage_after * self.patience(now) + self.latency;
-        self.down_since(now)
-            .is_some_and(|since| now >= since + wait)
+        let since = self.down_since(now);
+        self.unexplained >= OUTAGE_MESSAGES && since.is_some_and(|since| now >= since + wait)
     }
 
     /// Returns whether a request that started after this one has succeeded.

@@ -15,7 +15,7 @@ mod world;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use self::receiver::{Bad, Fault, Receiver, Servers};
+use self::receiver::{Bad, Capacity, Fault, Receiver, Servers};
 use self::senders::{Push, Sender, Task};
 
 /// The other healthy messages may still be waiting for their retries.
@@ -204,7 +204,47 @@ fn a_batch_of_bad_messages_or_a_dead_server_stops_no_others() {
         max_attempts: 1,
         ..Receiver::healthy(1_000, 0.2)
     };
-    let receivers = [batch(20), batch(600), half_dead];
+    let (first, length, period) = (2, 1, 5);
+    let bad = Bad {
+        first,
+        length,
+        period,
+    };
+    let scattered = Receiver {
+        bad: Some((bad, Fault::Prompt(502))),
+        ..Receiver::healthy(1_000, 0.2)
+    };
+    let receivers = [batch(20), batch(600), half_dead, scattered];
     let both = |it| [check::<Push>(it, 1.0), check::<Task>(it, 1.0)];
     check_all(receivers.iter().flat_map(both));
+}
+
+#[test]
+fn a_limiter_after_an_outage_kills_no_job() {
+    check_all([check::<Task>(&Receiver::generate(8), 1.0)].into_iter());
+}
+
+#[test]
+fn unlucky_messages_do_not_wait_behind_a_batch_of_bad_ones() {
+    check_all([check::<Push>(&Receiver::generate(16), 1.0)].into_iter());
+}
+
+#[test]
+fn a_slow_limiter_gets_no_flood_of_retries() {
+    let receiver = Receiver {
+        capacity: Capacity::Concurrency {
+            max: 2,
+            status: 503,
+        },
+        max_attempts: 1,
+        ..Receiver::healthy(100, 4.0)
+    };
+    let run = run::<Task>(&receiver, TAIL_S, |run| run.accepted.len() == 100);
+    assert_eq!((run.accepted.len(), run.dead.len()), (100, 0));
+    assert!(run.calls.len() < 3_000, "{} calls", run.calls.len());
+}
+
+#[test]
+fn unlucky_jobs_do_not_wait_behind_a_crowd_of_bad_ones() {
+    check_all([check::<Task>(&Receiver::generate(11), 1.0)].into_iter());
 }

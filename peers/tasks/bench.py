@@ -1,4 +1,4 @@
-"""Measures a queue of many tasks: an outage, a flood, the broker's CPU time per job, and its memory.
+"""Measures a queue of many tasks: an outage, a flood, and the broker's CPU time, memory and storage.
 
 Exits with 1 if a goal is missed.
 """
@@ -16,6 +16,7 @@ from stack import Version
 ROOT = Path(__file__).resolve().parents[2]
 LIBRARY = "sdk/python/src"
 PARTS = {"outage": goals.outage, "flood": goals.flood, "cpu": goals.cpu, "memory": goals.memory}
+PARTS |= {"storage": goals.storage, "lookups": goals.lookups}
 
 
 def main() -> int:
@@ -51,21 +52,21 @@ def parse_options() -> argparse.Namespace:
         "--release",
         type=Path,
         metavar="BINARY",
-        help="a release's broker, built in the same way, for the part cpu",
+        help="a release's broker, built in the same way, for the parts cpu and lookups",
     )
     add("--release-source", type=Path, metavar="DIR", help="its source, for its library (default: the newest release)")
     add("--only", nargs="+", choices=PARTS, default=list(PARTS), help="the parts to measure (default: all)")
     add("--scale", type=fraction, default=1, metavar="FRACTION", help="shrinks all counts and durations (default: 1)")
-    add("--rounds", type=positive, default=3, metavar="N", help="rounds of the part cpu (default: 3)")
+    add("--rounds", type=positive, default=3, metavar="N", help="rounds of cpu and lookups (default: 3)")
     add("--job-ms", type=positive, default=20, metavar="N", help="how long a job of the flood runs (default: 20)")
     add("--directory", type=Path, default=Path(), help="where the brokers store their data (default: target/peers)")
     add("--output", choices=["text", "json"], default="text", help="the format of the results (default: text)")
     options = parser.parse_args()
     options.directory = options.directory.resolve()
     options.current = Version(options.millpond.resolve(), ROOT / LIBRARY)
-    if "cpu" in options.only:
+    if {"cpu", "lookups"} & set(options.only):
         if not options.release:
-            parser.error("the part cpu needs --release; or leave it out with --only")
+            parser.error("the parts cpu and lookups need --release; or leave them out with --only")
         source = options.release_source or subprocess.check_output([ROOT / ".ci/release-source"], text=True).strip()
         options.released = Version(options.release.resolve(), Path(source, LIBRARY).resolve())
         if not (options.released.library / "millpond").is_dir():

@@ -1,15 +1,22 @@
-"""The four measurements. Each starts its own broker, and returns its figures with its rows of the table."""
+"""The measurements. Each starts its own broker, and returns its figures with its rows of the table."""
 
+import os
 import random
+import signal
 import time
 from argparse import Namespace
+from base64 import b85encode
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from itertools import cycle, islice
 from statistics import median, quantiles
 from typing import Any
 
 from command import directory_on_disk, progress
 from processes import MeasurementError
-from stack import BATCH, Stack, Version, job, stack
+from stack import BATCH, TOPIC, Stack, Version, job, stack
 
 TASKS = 50
 
@@ -17,6 +24,8 @@ OUTAGE_S, OUTAGE_STEP_S, RECOVERY_S_MAX = 7_200, 5, 3_600
 FLOOD_JOBS, QUIET_JOBS, QUIET_PAUSE_S, WAIT_RATIO_MAX = 1_000_000, 1_000, 0.025, 2
 SINGLE_JOBS, SENDERS, CPU_RATIO_MAX = 10_000, (1, 64), 1.15
 MANY_TASKS, BACKLOG_PER_TASK, BUDGET_MIB = 1_000, 1_000, 192
+STORED_JOBS, JOB_BYTES, BACKUP_RATIO_MAX, PACKING_S = 20_000, 1_024, 1.5, 30
+LOOKUPS, LOOKUP_RATIO_MAX = 20_000, 1.05
 # The most that the broker keeps of a failure's text.
 ERROR_BYTES = 1_024
 # The most tasks that one request lists.
@@ -85,17 +94,11 @@ def flood(options: Namespace) -> Result:
 
 
 def cpu(options: Namespace) -> Result:
-    """Measures the two versions in turns, so that a busy period of the machine affects both."""
     jobs, rows, details = _scaled(SINGLE_JOBS, options, least=200), [], []
     for senders in SENDERS:
-        current_us: list[float] = []
-        release_us: list[float] = []
-        for number in range(1, options.rounds + 1):
-            turns = [(options.current, current_us), (options.released, release_us)]
-            for version, results in turns if number % 2 else reversed(turns):
-                results.append(_cpu_us_per_job(version, jobs, senders, options))
-            progress(f"cpu, senders: {senders}, round {number}: {current_us[-1]} µs, the release {release_us[-1]} µs")
-        ratio = round(median(own / other for own, other in zip(current_us, release_us, strict=True)), 3)
+        measure = partial(_cpu_us_per_job, jobs=jobs, senders=senders, options=options)
+        current_us, release_us = _in_turns(options, f"cpu, senders: {senders}", measure)
+        ratio = _median_ratio(current_us, release_us)
         figure = f"broker CPU per single job, over the release's {median(release_us):.0f} µs; senders: {senders}"
         rows.append(Row(figure, ratio, CPU_RATIO_MAX))
         details.append({"senders": senders, "ratio": ratio, "us_per_job": current_us, "release_us_per_job": release_us})
@@ -127,6 +130,78 @@ def memory(options: Namespace) -> Result:
     row = Row(f"the broker's memory in MiB, with {MANY_TASKS:,} tasks at the smallest budget", peak_mib, BUDGET_MIB)
     details = {"tasks": MANY_TASKS, "backlog": backlog * MANY_TASKS, "idle_mib": round(samples_mib[0], 1)}
     return Result([row], details | {"peak_mib": peak_mib})
+
+
+def storage(options: Namespace) -> Result:
+    """Measures each size with a broker of its own, because a backup or small segments would add to the writes."""
+    jobs = _scaled(STORED_JOBS, options, least=200)
+    with directory_on_disk(options.directory) as directory:
+        with _after_single_jobs(jobs, f'backup.to = "file://{directory}/backups"', options) as queue:
+            # A graceful shutdown writes the last backup.
+            queue.server.process.kill(signal.SIGTERM)
+        backup = sum(file.stat().st_size for file in directory.rglob("*") if file.is_file())
+    if backup < jobs * JOB_BYTES // 2:
+        raise MeasurementError("the last backup lacks the jobs")
+    with _after_single_jobs(jobs, "", options) as queue:
+        written = queue.server.process.written_bytes()
+    # The newest segments are not packed yet. Small ones keep their share as low as it is in a large log.
+    with _after_single_jobs(jobs, 'log.segment_bytes = "1MiB"\nlog.snapshot_every_bytes = "1MiB"', options) as queue:
+        time.sleep(PACKING_S)
+        kept = sum(queue.server.metric(f'millpond_disk_used_bytes{{by="{by}"}}') for by in ("log", "snapshots"))
+    sizes = {"written": written, "kept": round(kept), "backup": backup}
+    figure = f"a backup of single jobs of {JOB_BYTES:,} bytes, over their payloads"
+    row = Row(figure, round(backup / jobs / JOB_BYTES, 2), BACKUP_RATIO_MAX)
+    return Result([row], {"jobs": jobs} | {f"{name}_bytes_per_job": size // jobs for name, size in sizes.items()})
+
+
+def lookups(options: Namespace) -> Result:
+    count = _scaled(LOOKUPS, options, least=200)
+    current_us, release_us = _in_turns(options, "lookups", lambda version: _cpu_us_per_lookup(version, count, options))
+    ratio = _median_ratio(current_us, release_us)
+    row = Row(f"broker CPU per lookup by ID, over the release's {median(release_us):.0f} µs", ratio, LOOKUP_RATIO_MAX)
+    return Result([row], {"lookups": count, "ratio": ratio, "us": current_us, "release_us": release_us})
+
+
+def _in_turns(options: Namespace, name: str, measure: Callable[[Version], float]) -> tuple[list[float], list[float]]:
+    """Measures the two versions in turns, so that a busy period of the machine affects both."""
+    current_us: list[float] = []
+    release_us: list[float] = []
+    for number in range(1, options.rounds + 1):
+        turns = [(options.current, current_us), (options.released, release_us)]
+        for version, results in turns if number % 2 else reversed(turns):
+            results.append(measure(version))
+        progress(f"{name}, round {number}: {current_us[-1]} µs, the release {release_us[-1]} µs")
+    return current_us, release_us
+
+
+def _median_ratio(current: list[float], release: list[float]) -> float:
+    return round(median(own / other for own, other in zip(current, release, strict=True)), 3)
+
+
+def _cpu_us_per_lookup(version: Version, count: int, options: Namespace) -> float:
+    with stack(version, options.directory, TASKS) as queue:
+        sent = queue.server.call("POST", f"{TOPIC}/messages/batch", [job(1)] * min(count, BATCH))
+        queue.wait_until_empty()
+        queue.worker.kill()
+        began_s = queue.server.process.cpu_s()
+        for message in islice(cycle(sent["results"]), count):
+            if (state := queue.server.call("GET", f"/v1/messages/state?id={message['id']}")["state"]) != "done":
+                raise MeasurementError(f"a finished job has the state {state}")
+        return round(1e6 * (queue.server.process.cpu_s() - began_s) / count, 1)
+
+
+@contextmanager
+def _after_single_jobs(jobs: int, config: str, options: Namespace) -> Iterator[Stack]:
+    """Runs one job at a time, so that no two share a sync. The arguments are random text, which hardly compresses."""
+    letters = JOB_BYTES - len(job(0, text="")["payload"])
+    with directory_on_disk(options.directory) as directory:
+        (file := directory / "broker.toml").write_text(f"{config}\n")
+        with stack(options.current, directory, TASKS, "--config", str(file)) as queue:
+            for number in range(jobs):
+                queue.publish([job(number % TASKS, text=b85encode(os.urandom(letters)).decode()[:letters])])
+                _wait_for_acks(queue, 2 + number)
+            queue.worker.kill()
+            yield queue
 
 
 def _scaled(size: int, options: Namespace, *, least: int) -> int:

@@ -87,6 +87,11 @@ class Process:
         user, system = Path(f"/proc/{self._child.pid}/stat").read_text().rpartition(")")[2].split()[11:13]
         return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
+    def written_bytes(self) -> int:
+        """Returns the bytes that it has sent to a disk so far."""
+        lines = Path(f"/proc/{self._child.pid}/io").read_text().splitlines()
+        return next(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
+
     def kill(self, how: signal.Signals = signal.SIGKILL) -> None:
         with suppress(ProcessLookupError):
             os.killpg(self._child.pid, how)

@@ -3,7 +3,9 @@ import { Millpond } from "millpond";
 
 const limit = process.env.LIMIT ?? "";
 
-const queue = new Millpond().queue("tasks", { key: { maxInFlightPerKey: 1 }, order: { order: "key" } }[limit] ?? {});
+/** @type {Record<string, import("millpond").QueueOptions>} */
+const options = { key: { maxInFlightPerKey: 1 }, order: { order: "key" } };
+const queue = new Millpond().queue("tasks", options[limit] ?? {});
 queue.task("sync", limit === "task" ? { maxInFlight: 1 } : {}).work(() => {
   console.log(JSON.stringify({ event: "sync" }));
 });

@@ -8,11 +8,19 @@ use serde_json::{Value, json};
 use crate::features::{Feature, Plan};
 
 /// The settings that no feature sets, each with the reason.
-const EXEMPT: [(&str, &str); 8] = [
+const EXEMPT: [(&str, &str); 10] = [
     ("description", "it has no effect on messages"),
     (
         "mode",
         "a stream subscription has none of the subscription features",
+    ),
+    (
+        "rate_per_day",
+        "it is the limit of `rate_per_hour` in another unit",
+    ),
+    (
+        "rate_per_key_per_day",
+        "it is the limit of `rate_per_key_per_hour` in another unit",
     ),
     ("lease_ms", "each take names its own lease"),
     (

@@ -35,7 +35,7 @@ pub struct StatusWithSpace<'a> {
     problems_total: Option<u64>,
 }
 
-/// What holds the disk space, in bytes. The estimates `recent`, `unfinished`, `retained`, `failed` and `unused` add up to
+/// The uses of disk space, in bytes. The estimates `recent`, `unfinished`, `retained`, `failed` and `unused` add up to
 /// `log.bytes`. With `results`, `snapshots`, `spare`, `reserve` and `other`, they add up to `directory_bytes`.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]

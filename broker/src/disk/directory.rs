@@ -8,8 +8,8 @@ use crate::shard::account::DirectorySizes;
 /// The most entries that are counted outside the log. The directory may be shared with other programs.
 const OTHER_ENTRIES_MAX: usize = 2_000;
 
-/// Adds up the lengths of the files. One that vanishes meanwhile or cannot be read is left out, and no link is followed
-/// except to the log.
+/// Adds up the lengths of the files. A file that vanishes meanwhile or cannot be read is left out, and no link is
+/// followed except to the log.
 pub(super) fn measure(data: &Path) -> DirectorySizes {
     let mut sizes = DirectorySizes::default();
     let (log, reserve) = (data.join("log"), super::reserve_path(data));

@@ -4,8 +4,8 @@
 //!
 //! 1. The shard reads their settings and what was declared before.
 //! 2. `merge` decides which settings change. Usually none does, and nothing is logged.
-//! 3. The changes are previewed as the caller's own updates. One that is forbidden, invalid or would drop messages keeps
-//!    the others from being made.
+//! 3. The changes are previewed as the caller's own updates. If any change is forbidden, is invalid or would drop
+//!    messages, none is made.
 //! 4. The shard logs the updates and the new declarations in one entry, unless an object has changed since step 1. Then
 //!    the steps begin again.
 //!

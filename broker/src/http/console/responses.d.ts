@@ -1003,7 +1003,7 @@ export interface components {
             /** @description The value of the header `millpond-task`. Null if there is none. */
             task: string | null;
         };
-        /** @description What holds the disk space, in bytes. The estimates `recent`, `unfinished`, `retained`, `failed` and `unused` add up to `log.bytes`. With `results`, `snapshots`, `spare`, `reserve` and `other`, they add up to `directory_bytes`. */
+        /** @description The uses of disk space, in bytes. The estimates `recent`, `unfinished`, `retained`, `failed` and `unused` add up to `log.bytes`. With `results`, `snapshots`, `spare`, `reserve` and `other`, they add up to `directory_bytes`. */
         LogSpace: {
             /**
              * Format: uint64

@@ -89,7 +89,7 @@ impl Wish {
         Self::new(name, self.given)
     }
 
-    /// Returns the command that creates a missing schedule. One that is switched off is not needed.
+    /// Returns the command that creates a missing schedule. A schedule that is switched off is not needed.
     pub(super) fn new_schedule(&self, name: &Name) -> Option<CreateSchedule> {
         let (Name::Schedule { topic, name }, Stated::Schedule(settings)) = (name, &self.given)
         else {

@@ -1,7 +1,7 @@
 //! A subscription's unfinished jobs by coalesce key. Those of one key are *siblings*.
 //!
-//! A job is listed from when it is due. One that a seek or the subscription's start brings in is listed only when a
-//! lease first names it, so that those operations need no work for each message. `apply/consume/siblings.rs` has the rules.
+//! A job is listed from when it is due. If a seek or the subscription's start brings a job in, it is listed only when
+//! a lease first names it, so that those operations need no work for each message. `apply/consume/siblings.rs` has the rules.
 //!
 //! Invariants:
 //!

@@ -38,7 +38,7 @@ pub struct TaskChoice {
     pub except: BTreeSet<String>,
 }
 
-/// What has become of the settings that a worker's code has for its queue. Its policies were chosen for those.
+/// The state of the settings that a worker declares for its queue. The worker's policies depend on those settings.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeclarationState {
     InForce,

@@ -125,6 +125,20 @@ def test_a_limit_moves_between_a_queue_and_its_task_in_one_step_also_in_a_rollba
     assert limits(api) == (1, None)
 
 
+def test_a_new_retention_keeps_the_history_of_a_queue(api):
+    Worker(api, {}, topic={"history": "1d"}).start()
+    assert Worker(api, {}, topic={"retention": "10s"}).start() == {"retention": "changed"}
+    assert settings(api, "/v1/topics/orders")["history_ms"] == 86_400_000
+
+
+@pytest.mark.parametrize("setting", ["retention", "history"])
+def test_an_old_worker_is_known_although_it_no_longer_states_the_default_history(api, setting):
+    Worker(api, {}, topic={"history": "1d"}).start()
+    Worker(api, {}, topic={setting: "2d"}).start()
+    assert Worker(api, {}).start() == {setting: "waiting"}
+    assert settings(api, "/v1/topics/orders")[f"{setting}_ms"] == 172_800_000
+
+
 def test_invalid_tasks_or_settings_leave_everything_as_it_is(api):
     Worker(api, {"max_in_flight_per_key": 1}, {"max_in_flight": 2}).start()
     assert Worker(api, {}, {"rate": "often"}).declare() == {"max_in_flight_per_key": "refused"}

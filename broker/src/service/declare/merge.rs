@@ -80,10 +80,11 @@ pub fn merge(
         overridden: Vec::new(),
         dependent: Values::new(),
     };
-    let is_new_code = remember(
+    let is_new_code = is_deployment || is_new_code(seen, wish, declarer);
+    remember(
         &mut merge.declared.fingerprints,
-        fingerprint(wish, declarer),
-    ) || is_deployment;
+        fingerprint(&wish.stated, declarer),
+    );
     let mut awaits_owner = false;
     let owners = declarer.owners_of(name);
     for (setting, current) in current {
@@ -204,25 +205,26 @@ impl Merge {
 
 /// Returns whether an object has not had this declaration lately.
 pub fn is_new_code(seen: &Observed, wish: &Wish, declarer: &Declarer) -> bool {
-    !seen
-        .declared
-        .fingerprints
-        .contains(&fingerprint(wish, declarer))
+    let is_known = |stated: &Values| {
+        seen.declared
+            .fingerprints
+            .contains(&fingerprint(stated, declarer))
+    };
+    // The same code states a queue's default history or leaves it out, depending on the settings that its worker finds.
+    !is_known(&wish.stated) && !is_known(&wish.stated_with_history())
 }
 
-fn fingerprint(wish: &Wish, declarer: &Declarer) -> u64 {
-    let mut text = String::from_iter(wish.stated.values().map(String::as_str));
+fn fingerprint(stated: &Values, declarer: &Declarer) -> u64 {
+    let mut text = String::from_iter(stated.values().map(String::as_str));
     // Senders have their own fingerprints. Otherwise deploying a web process first would make its workers' code look old.
     text.extend((!declarer.is_worker()).then_some("sender"));
     xxh3_64(text.as_bytes())
 }
 
-/// Adds the fingerprint of a declaration, and returns whether it is new.
-fn remember(fingerprints: &mut Vec<u64>, fingerprint: u64) -> bool {
-    let is_new = !fingerprints.contains(&fingerprint);
-    if is_new {
+/// Adds the fingerprint of a declaration, unless it is known.
+fn remember(fingerprints: &mut Vec<u64>, fingerprint: u64) {
+    if !fingerprints.contains(&fingerprint) {
         fingerprints.drain(..fingerprints.len().saturating_sub(FINGERPRINTS_MAX - 1));
         fingerprints.push(fingerprint);
     }
-    is_new
 }

@@ -40,7 +40,7 @@ impl Wish {
             Stated::Topic(change) => {
                 let mut settings = new_settings(change)?;
                 let stated = values::stated(change, &settings);
-                if !change.gives("history") && !change.gives("retention") {
+                if !change.gives("history") {
                     settings.rules.history_ms = Some(LIBRARY_HISTORY_MS);
                 }
                 let mut of_library = TopicSettings::default();
@@ -105,6 +105,15 @@ impl Wish {
     /// Returns the value that the code states for a setting, or else its default.
     pub(super) fn value(&self, setting: &str) -> String {
         self.whole.value(setting)
+    }
+
+    /// Returns the stated settings together with a topic's default history.
+    pub(super) fn stated_with_history(&self) -> Values {
+        let mut stated = self.stated.clone();
+        if matches!(self.given, Stated::Topic(_)) {
+            stated.insert("history".to_owned(), self.value("history"));
+        }
+        stated
     }
 
     /// Returns the settings whose values may have been meant differently, each with a warning.

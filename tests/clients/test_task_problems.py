@@ -123,6 +123,15 @@ def test_a_task_that_always_fails_is_named_although_another_succeeds(manual: Bro
     assert shop.problems() == set()
 
 
+def test_jobs_that_fail_together_are_reported_during_a_long_backoff(manual: Broker) -> None:
+    shop = Shop(manual, "charge")
+    for _ in range(5):
+        shop.run("charge", "nack", delay="1h")
+    assert shop.problems() == set()
+    shop.advance(64)
+    assert shop.problems() == {("task_failing", "charge")}
+
+
 def test_an_outage_and_a_death_are_listed_under_their_tasks_only(manual: Broker) -> None:
     shop = Shop(manual, "sync", "charge")
     shop.run("charge", "reject")

@@ -14,6 +14,8 @@ use crate::state::subscription::tasks::TaskId;
 /// A task is failing once this many attempts in a row have failed, and they span this time. One bad moment is no problem.
 const FAILURES_MIN: u64 = 5;
 const FAILURES_SPAN_MS_MIN: u64 = 10_000;
+/// Jobs that fail together may not run again for long. Their task is failing once they have waited for this time.
+const RETRIES_WAIT_MS_MIN: u64 = 60_000;
 /// How long a dead letter counts as new, and a task without unfinished jobs as failing.
 const RECENT_MS: u64 = 3_600_000;
 
@@ -105,7 +107,8 @@ impl TaskSurvey<'_> {
             add(TaskProblemKind::Outage, text, Some(outage.since));
         } else if let Some(((since, count), last)) = task.streak.zip(last)
             && count >= FAILURES_MIN
-            && last.at.ms_since(since) >= FAILURES_SPAN_MS_MIN
+            && (last.at.ms_since(since) >= FAILURES_SPAN_MS_MIN
+                || status.retrying > 0 && now.ms_since(since) >= RETRIES_WAIT_MS_MIN)
             && (is_recent(last.at) || status.retrying > 0)
         {
             let text = format!("has failed {count} times in a row; the last error was: {error}");

@@ -262,6 +262,25 @@ def test_a_misspelled_or_ambiguous_name_changes_nothing(queue):
     assert "warnings" not in queue.control("charge", paused=True)
 
 
+def test_a_retry_ends_the_backoff_that_an_update_has_taken_over(queue):
+    queue.register("index")
+    queue.send("index", coalesce_key="a")
+    [job] = queue.take()
+    queue.api.ok("POST", f"{queue.path}/settle", [{"receipt": job["receipt"], "outcome": "nack", "delay": "1h"}])
+    update = queue.send("index", coalesce_key="a")
+    queue.send("index", coalesce_key="b", delay="1h")
+    assert queue.take(wait="0s") == []
+    assert queue.broker.cli("task", "retry", "index", "--waiting")["waiting"]["changed"] == 1
+    assert [job["id"] for job in queue.take()] == [update]
+
+
+def test_a_retry_warns_that_the_first_line_is_not_the_whole_error(queue):
+    queue.register("charge").run("charge", "reject", reason="Error: declined\n    at charge (shop.js)")
+    for flag, warns in [("--error", True), ("--error-shape", True), ("--error-contains", False)]:
+        result = queue.broker.run("task", "retry", "charge", flag, "Error: declined", "--dry-run")
+        assert (result.returncode, "with --error-contains" in result.stderr) == (0, warns)
+
+
 def test_a_retry_takes_only_the_failures_of_its_task(queue):
     broker, hour = queue.broker, {"backoff_initial": "1h", "backoff_max": "1h"}
     queue.register({"task": "charge"} | hour, {"task": "charge.later"} | hour)

@@ -129,6 +129,8 @@ impl Book {
             "a waiting message outlives its time to live or max age: {offset}"
         );
         let may_inherit = self.may_inherit(index, offset, message.due_s);
+        let is_successor = self.accounts[index].is_unstarted(offset)
+            && self.siblings(offset).any(|old| old < offset);
         let account = &mut self.accounts[index];
         ensure!(
             is_leased == account.holds(offset),
@@ -157,6 +159,8 @@ impl Book {
         let due_s = now_s.max(*debt.due_s.get_or_insert(message.due_s));
         let state = match (due_s > now_s, failures) {
             (false, _) => "ready",
+            // The job that it has replaced may have failed.
+            (true, 0) if is_successor && message.state == "retrying" => "retrying",
             (true, 0) => "delayed",
             (true, _) => "retrying",
         };

@@ -91,6 +91,16 @@ impl RetryArgs {
     /// Returns the bulk actions. The redrive comes last, or its jobs might fail again in time for the other.
     fn edits(&self, task: &TaskStatus, format: Format) -> Result<Vec<BulkEdit>, Failure> {
         let mut selection = self.conditions.clone().selection(format)?;
+        if let Some(failure) = &task.last_failure
+            && let Some((shown, _)) = failure.error.split_once('\n')
+            && selection.matches_failure(failure.code, shown)
+            && !selection.matches_failure(failure.code, &failure.error)
+        {
+            output::warn(
+                format,
+                "the task's last error goes on after the line that you gave, so it does not match; select by a part of it with --error-contains",
+            );
+        }
         let of_task = words::condition(self.task.name());
         let filter = Filter::new(selection.filter.conditions().chain([&*of_task]));
         selection.filter =

@@ -268,8 +268,9 @@ impl Queue {
         let ticket = member
             .map(|it| it.stage())
             .filter(|it| matches!(it, Stage::Due(_)));
+        let is_backoff = sub.retries.get(old).is_some_and(|it| it.follows_failure());
         self.replace_sibling(id, old, new);
-        self.move_due(id, new, due);
+        self.move_due_with(id, new, due, |retry| retry.inherits_backoff |= is_backoff);
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };

@@ -237,10 +237,22 @@ impl Queue {
     /// Gives a waiting message a retry entry with this due time. The entry takes precedence over the topic's delay, and
     /// hides the message from the cursor.
     pub(in crate::apply) fn move_due(&mut self, id: SubscriptionId, offset: u64, due: Timestamp) {
+        self.move_due_with(id, offset, due, |_| {});
+    }
+
+    /// Like [`move_due`](Self::move_due), but also changes the message's retry entry.
+    pub(in crate::apply) fn move_due_with(
+        &mut self,
+        id: SubscriptionId,
+        offset: u64,
+        due: Timestamp,
+        change: impl FnOnce(&mut Retry),
+    ) {
         let Some(sub) = self.subscriptions.get_mut(&id) else {
             return;
         };
         let mut retry = sub.retries.take(offset).unwrap_or_default();
+        change(&mut retry);
         if sub.ready_set.remove(offset) {
             self.dirty.mark_sets(id, offset, offset + 1);
         }

@@ -330,7 +330,8 @@ fn listed(topic: &Topic, sub: Option<&Subscription>, offset: u64, now: Timestamp
     let is_leased = sub.is_some_and(|sub| sub.leases.get(offset).is_some());
     let mut message = ListedMessage::default();
     message.offset = Offset(offset);
-    if let Some(retry) = sub.and_then(|sub| sub.retries.get(offset)) {
+    let retry = sub.and_then(|sub| sub.retries.get(offset));
+    if let Some(retry) = &retry {
         (message.failures, message.deliveries, message.due) =
             (retry.failures, retry.deliveries, retry.due());
         if let Some(failure) = retry.history().last() {
@@ -345,7 +346,7 @@ fn listed(topic: &Topic, sub: Option<&Subscription>, offset: u64, now: Timestamp
     }
     message.state = match message.due.filter(|due| *due > now) {
         _ if is_leased => PendingState::Leased,
-        Some(_) if message.failures > 0 => PendingState::Retrying,
+        Some(_) if retry.is_some_and(|it| it.follows_failure()) => PendingState::Retrying,
         Some(_) => PendingState::Delayed,
         None => PendingState::Ready,
     };

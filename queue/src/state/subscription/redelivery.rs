@@ -41,6 +41,8 @@ pub struct Retry {
     pub lost: bool,
     /// A worker was lost while it ran this message, and no consumer has settled it since.
     pub was_interrupted: bool,
+    /// It has replaced a failed job with its coalesce key, and has not been delivered since.
+    pub inherits_backoff: bool,
     is_waiting: bool,
     has_started: bool,
     has_record_id: bool,
@@ -142,6 +144,12 @@ impl Retry {
         self.delivery = delivery;
         self.session = session;
         self.settled = None;
+        self.inherits_backoff = false;
+    }
+
+    /// Returns whether its next delivery follows a failure, either its own or that of a job that it has replaced.
+    pub fn follows_failure(&self) -> bool {
+        self.failures > 0 || self.inherits_backoff
     }
 
     /// Records that the last lease stands again after it had ended. No other leased entry has a settlement.
@@ -366,6 +374,7 @@ mod tests {
         use crate::table::codec::{Row, decode};
         let mut full = Retry::redriven(2, Some(Overrides::default()));
         full.was_interrupted = true;
+        full.inherits_backoff = true;
         (full.suspect, full.lost, full.releases) = (true, true, 9);
         full.settled = Some(SettlementKind::Reject);
         full.set_due(Some(Timestamp(u64::MAX)));

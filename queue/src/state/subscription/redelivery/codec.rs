@@ -25,6 +25,7 @@ const HAS_STARTED: u8 = 1 << 3;
 const HAS_RECORD_ID: u8 = 1 << 4;
 const HAS_OVERRIDES: u8 = 1 << 5;
 const WAS_INTERRUPTED: u8 = 1 << 6;
+const INHERITS_BACKOFF: u8 = 1 << 7;
 
 impl Row for Retry {
     const PARTITION_ROWS: usize = 512;
@@ -34,6 +35,7 @@ impl Row for Retry {
             (SUSPECT, self.suspect),
             (LOST, self.lost),
             (WAS_INTERRUPTED, self.was_interrupted),
+            (INHERITS_BACKOFF, self.inherits_backoff),
             (WAITS, self.is_waiting),
             (HAS_STARTED, self.has_started),
             (HAS_RECORD_ID, self.has_record_id),
@@ -109,6 +111,7 @@ impl Row for Retry {
             suspect: has(SUSPECT),
             lost: has(LOST),
             was_interrupted: has(WAS_INTERRUPTED),
+            inherits_backoff: has(INHERITS_BACKOFF),
             ..Self::redriven(redrives, overrides)
         };
         for _ in 0..input

@@ -4,7 +4,8 @@
 //! limiter is helped by a slower pace, and only an experiment tells it from the others:
 //!
 //! 1. Failures slow the pace, as 429s do.
-//! 2. Now and then, a *check* sends a few requests without any pace. A limiter refuses most of them.
+//! 2. Now and then, a *check* sends a few requests without any pace. A limiter refuses most of them. The first check
+//!    waits until the pace may be costing successes, because before that a limiter refuses as many as it would in the check.
 //! 3. If as many succeed as before, or if nothing at all succeeds at the slow pace, the slowing ends and *rests*.
 //!
 //! Apart from that, a long run of failures brakes a little, so that an outage is not flooded before the breaker opens.
@@ -27,6 +28,9 @@ const CHECK_SHARE: f64 = 0.6;
 /// The failures between two checks, unless the interval doubles sooner. The number doubles with each check.
 const CHECK_EVERY_MIN: u32 = 12;
 const CHECK_EVERY_MAX: u32 = 256;
+/// The first check waits until the interval is this many times the gap between the first successes, or for this long.
+const HARMLESS_GAPS: u32 = 2;
+const UNCHECKED_MAX: Duration = Duration::from_secs(3);
 /// A limiter lets something through at least this often, or else it is treated as an outage.
 const GAP_MAX: Duration = Duration::from_secs(3);
 /// Each failure in a row beyond `BRAKE_FROM` adds this to the time between two requests.
@@ -42,6 +46,9 @@ pub(super) struct TentativePace {
     checked_interval: Duration,
     check_every: u32,
     check: Option<Check>,
+    /// When the slowing began, and the mean time between its first successes.
+    slowed_at: Instant,
+    first_gap: Option<Duration>,
     /// The responses that are left of a rest.
     rest: u32,
     failures_in_a_row: u32,
@@ -67,6 +74,8 @@ impl TentativePace {
             checked_interval: Duration::ZERO,
             check_every: CHECK_EVERY_MIN,
             check: None,
+            slowed_at: now,
+            first_gap: None,
             rest: 0,
             failures_in_a_row: 0,
             accepted: (now, GAP_MAX),
@@ -87,6 +96,10 @@ impl TentativePace {
         self.pace.set_brake(Duration::ZERO);
         let Some(check) = self.check.as_mut().filter(|it| it.includes(started)) else {
             self.succeeded = self.succeeded.saturating_add(1);
+            if self.succeeded == BASELINE_SUCCESSES {
+                let gap = (now - self.slowed_at) / BASELINE_SUCCESSES;
+                self.first_gap.get_or_insert(gap);
+            }
             return self.pace.accepted(started, floor, now);
         };
         check.successes_left -= 1;
@@ -134,12 +147,17 @@ impl TentativePace {
     fn slow(&mut self, floor: Duration, now: Instant) {
         if !self.is_slowed() {
             (self.succeeded, self.failed, self.checked_interval) = (0, 0, floor);
+            (self.slowed_at, self.first_gap) = (now, None);
         }
         self.pace.refused(floor, now);
         self.failed = self.failed.saturating_add(1);
         let interval = self.pace.interval();
         let is_due = self.failed >= self.check_every || interval >= self.checked_interval * 2;
-        if is_due && self.succeeded >= BASELINE_SUCCESSES {
+        let is_harmless = now < self.slowed_at + UNCHECKED_MAX
+            && self
+                .first_gap
+                .is_some_and(|gap| interval < gap * HARMLESS_GAPS);
+        if is_due && !is_harmless && self.succeeded >= BASELINE_SUCCESSES {
             let succeeded = f64::from(self.succeeded);
             let share = succeeded / (succeeded + f64::from(self.failed));
             self.check = Some(Check::new(share, now));

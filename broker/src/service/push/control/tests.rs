@@ -286,6 +286,29 @@ fn the_pace_settles_just_below_a_rate_limit() {
 }
 
 #[test]
+fn a_short_backlog_does_not_flood_a_limiter_however_busy_its_machine_is() {
+    for signal in [Refused, Unavailable] {
+        for (seed, service) in
+            (0..60).zip([0.000_1, 0.000_5, 0.001, 0.002, 0.004, 0.008].repeat(10))
+        {
+            let mut limited = limiter(50.0, 0.0, 0.0, after(0.0, signal));
+            let (mut at, mut draws) = (0.0_f64, (seed << 20..).map(random));
+            // The machine serves one request at a time, and now and then stalls.
+            let outcome = Scenario::backlog(100).run(|call| {
+                let draw = draws.next().unwrap();
+                at = at.max(call.at) + service * if draw < 0.02 { 12.0 } else { 2.0 * draw };
+                after(at - call.at, limited(Call { at, ..call }).0)
+            });
+            let (requests, charged) = (outcome.requests, outcome.charged);
+            assert!(
+                requests < 320 && charged.is_empty(),
+                "{signal:?}, {service} s, seed {seed}: {requests} requests, {charged:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn a_limiter_that_sends_retry_after_is_rarely_provoked() {
     for burst in [0.0, 50.0] {
         let receiver = limiter(50.0, burst, 0.002, (Refused, 0.001, Some(1.0)));

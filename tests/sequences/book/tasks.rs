@@ -311,6 +311,12 @@ impl Book {
         let (number, success_started) = (task.failures, task.success_started);
         let may_be_flaky = task.may_be_flaky;
         let may_probe = account.may_probe(&name);
+        // Among that many failed jobs, a bad one's last attempt may be repeated.
+        let debts = account.debts.values();
+        let is_among_many = debts
+            .filter(|it| it.run.last_outage_failure.is_some())
+            .count()
+            >= OUTAGE_JOBS;
 
         let debt = account.debt(offset);
         let (before, run) = (debt.run, &mut debt.run);
@@ -324,10 +330,11 @@ impl Book {
             .failures
             .zip(limit)
             .map(|(count, limit)| u64::from(count) + 1 >= limit);
+        let may_be_unlucky = may_be_flaky || (is_among_many && is_last != Some(false));
         // The responses to pushes are settled in no fixed order.
         if is_outage && !may_be_bad && !lease.receipt.is_empty() {
             Cost::Nothing
-        } else if may_probe || (is_outage && (!debt.run.is_bad || may_be_flaky)) {
+        } else if may_probe || (is_outage && (!debt.run.is_bad || may_be_unlucky)) {
             Cost::Unknown
         } else if !is_outage || before.is_bad {
             Cost::Attempt

@@ -8,7 +8,7 @@ use crate::queue::Queue;
 use crate::record::FailureKind;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::tasks::{
-    BreakerRules, Charge, Event, FailureClass, LastFailure, TaskId, Tasks,
+    BreakerRules, Charge, Event, FailedAttempt, FailureClass, LastFailure, TaskId, Tasks,
 };
 
 impl Queue {
@@ -34,11 +34,14 @@ impl Queue {
             return ending;
         };
         let class = match kind {
-            FailureKind::Nack if sub.is_breaker_code(id, code) => Some(FailureClass::Suspicious {
-                started_at: ended.run.logged_start().unwrap_or(now),
-                is_last_attempt: self.is_last_attempt(sub, offset),
-                retrying: sub.tasks().map_or(0, |it| it.row(id).jobs.retrying),
-            }),
+            FailureKind::Nack if sub.is_breaker_code(id, code) => {
+                Some(FailureClass::Suspicious(FailedAttempt {
+                    started_at: ended.run.logged_start().unwrap_or(now),
+                    is_last: self.is_last_attempt(sub, offset),
+                    retrying: sub.tasks().map_or(0, |it| it.row(id).jobs.retrying),
+                    failing: sub.tasks().map_or(0, |it| failing_jobs(it, id)),
+                }))
+            }
             FailureKind::Nack | FailureKind::ProcessingTimeout => Some(sub.ordinary_class()),
             _ => None,
         };
@@ -109,6 +112,15 @@ impl Subscription {
             None => FailureClass::Ignored,
         }
     }
+}
+
+/// Returns an upper bound of a task's unfinished jobs that have a mark. Marks are counted only for the whole queue.
+fn failing_jobs(tasks: &Tasks, id: TaskId) -> u64 {
+    let jobs = &tasks.row(id).jobs;
+    tasks
+        .marks
+        .len()
+        .min(jobs.ready + jobs.running + jobs.retrying)
 }
 
 fn judge(

@@ -37,7 +37,7 @@ pub const RAMP_START: u32 = 4;
 /// The same for the pusher's breaker, which a batch of bad messages may have opened. Those never raise the limit.
 pub const PUSH_RAMP_START: u32 = PUSH_CONCURRENCY_DEFAULT;
 /// The pusher's breaker waits for one part in this many of the outage's age.
-const PUSH_WAIT_PARTS: u64 = 16;
+const PUSH_WAIT_PARTS: u64 = 64;
 const HASTENED_PARTS: u64 = 8;
 /// The number of messages that are remembered as having opened the breaker.
 pub const OPENERS_MAX: usize = 1_000;

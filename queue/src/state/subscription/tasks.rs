@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::activity::Event;
 pub use self::aside::AsideKey;
-pub use self::breaker::{BreakerRules, Charge, FailureClass, JobKind, Mark};
+pub use self::breaker::{BreakerRules, Charge, FailedAttempt, FailureClass, JobKind, Mark};
 pub use self::task::{JobCounts, LastFailure, Task};
 pub use self::workers::{DeclarationState, Registration, Statement, TaskChoice, Worker, Workers};
 use super::lanes::{Member, Stage};

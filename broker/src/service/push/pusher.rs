@@ -291,6 +291,7 @@ impl Pusher {
             endpoint,
             verdict,
             ticket,
+            is_retry,
             ended,
         } = finished;
         let (result, now) = (verdict.result, Instant::now());
@@ -314,6 +315,7 @@ impl Pusher {
                 .retry_after
                 .filter(|_| !self.source.context().has_manual_clock),
             others: self.requests.count(),
+            is_retry,
         };
         let decision = self.controller.finish(report, ended);
         self.failures_in_a_row = match result {

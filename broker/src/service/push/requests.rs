@@ -20,6 +20,7 @@ pub(super) struct Finished {
     pub endpoint: Arc<Endpoint>,
     pub verdict: Verdict,
     pub ticket: Ticket,
+    pub is_retry: bool,
     pub ended: Instant,
 }
 
@@ -42,6 +43,7 @@ impl Requests {
     pub fn start(&mut self, endpoint: Arc<Endpoint>, parcel: Parcel, ticket: Ticket) {
         let (lease, in_flight) = (parcel.lease, self.metrics.push.begin());
         let task = self.tasks.spawn(async move {
+            let is_retry = parcel.message.attempt > 1;
             let verdict = endpoint.post(parcel).await;
             drop(in_flight);
             Finished {
@@ -49,6 +51,7 @@ impl Requests {
                 endpoint,
                 verdict,
                 ticket,
+                is_retry,
                 ended: Instant::now(),
             }
         });

@@ -42,10 +42,12 @@ impl Flakiness {
     }
 
     /// Returns the blame for one failure, of which 1 convicts a message, or `None` unless healthy messages fail.
-    pub fn blame(&self, now: Instant) -> Option<f64> {
+    ///
+    /// The message has been failing `since` then. Time alone does not end its proof, because it also passes in an outage.
+    pub fn blame(&self, since: Instant) -> Option<f64> {
         // The added retries keep the estimate near a half until there are enough real ones.
         let share = f64::from(self.retries.count_ones() + 4) / f64::from(self.count + 8);
-        self.is_flaky(now).then(|| share.ln() / ERROR.ln())
+        self.is_flaky(since).then(|| share.ln() / ERROR.ln())
     }
 
     pub fn is_flaky(&self, now: Instant) -> bool {

@@ -39,6 +39,10 @@ use self::window::Window;
 /// The number of failures among the last 16 responses from which they are no coincidence.
 const CROWD: u32 = 4;
 const OUTAGE_MESSAGES: u32 = 3;
+/// From this many deferred messages on, they are a *batch*, which probes take too long to search for healthy ones.
+const BATCH: usize = 16;
+/// The failed connections in a row that dead servers beside a live one do not explain, even among a batch's many retries.
+const BATCH_UNREACHABLE: u32 = 64;
 /// A message is bad once its blame has reached `BLAME_MAX`. A failure adds `CLEAR_BLAME` if the evidence is clear, and
 /// otherwise at most `UNCLEAR_BLAME`, if there has been a success since its last failure.
 const BLAME_MAX: f64 = 1.0;
@@ -46,6 +50,8 @@ const CLEAR_BLAME: f64 = 0.5;
 const UNCLEAR_BLAME: f64 = 0.125;
 /// The number of successes since a message's first request that make the evidence against it clear.
 const WITNESSES: u64 = 4;
+/// In a crowd, blame grows only once in this many latencies, because the retries that succeed are the last to respond.
+const CROWD_LATENCIES: u32 = 2;
 /// A message that fails without evidence for any cause is deferred for this many times `outage_after`.
 const GRACE_FACTOR: u32 = 3;
 /// The number of outages that excuse a message. A few bad messages alone can look like one outage after another.
@@ -53,8 +59,10 @@ const OUTAGES_EXCUSED: u32 = 2;
 /// The wait of a deferred message, which doubles with each of its failures.
 const DEFERRAL_MIN: Duration = Duration::from_millis(250);
 const DEFERRAL_MAX: Duration = Duration::from_secs(60);
-/// Retries that will probably fail again get one part in this many of the endpoint's time.
-const FUTILE_PARTS: u32 = 6;
+/// Retries that will probably fail again get this share of the endpoint's time, or the larger one if no other message has
+/// needed it for `DEFERRAL_MAX`.
+const FUTILE_SHARE: f64 = 1.0 / 6.0;
+const FUTILE_SHARE_IDLE: f64 = 0.8;
 /// The shortest time by which that postpones a retry. The longest grows with the blame, from `DEFERRAL_MAX` by this factor.
 const POSTPONED_MIN: Duration = Duration::from_secs(1);
 const POSTPONED_FACTOR: f64 = 60.0;
@@ -124,6 +132,8 @@ pub(super) struct Report {
     pub retry_after: Option<Duration>,
     /// The requests that are still in flight.
     pub others: usize,
+    /// Whether the message has already used an attempt.
+    pub is_retry: bool,
 }
 
 pub(super) struct Controller {
@@ -141,22 +151,32 @@ pub(super) struct Controller {
     flakiness: Flakiness,
     /// The time until which futile retries have used up their part of the endpoint.
     futile_until: Instant,
+    /// The retries that have failed after a later request's success, since a retry last succeeded.
+    futile_retries: usize,
+    /// The last start of a request for a message that is no suspect.
+    unsuspected_at: Instant,
+    unreachable_in_a_row: u32,
 }
 
 #[derive(Copy, Clone)]
 struct Suspect {
     first: Ticket,
+    /// Its first failure, even if that has been excused, and its last.
+    since: Instant,
     failed_at: Instant,
     failures: u32,
     blame: f64,
+    blamed_at: Instant,
     /// The number of successes at its last failure.
     accepted: u64,
     /// Its first failure since the last success.
     failing_since: Instant,
     /// The number of outages that have excused it.
     outages: u32,
-    /// Whether an outage has ever excused it. Unlike `outages`, this is never reset.
+    /// Whether an outage, a 429 or a failed connection has ever explained a failure. The evidence is then never clear.
     was_excused: bool,
+    /// Whether its last failure was a failed connection.
+    was_unreachable: bool,
 }
 
 impl Controller {
@@ -172,6 +192,9 @@ impl Controller {
             accepted: 0,
             flakiness: Flakiness::default(),
             futile_until: now,
+            futile_retries: 0,
+            unsuspected_at: now,
+            unreachable_in_a_row: 0,
         }
     }
 
@@ -196,6 +219,9 @@ impl Controller {
             accepted_before: self.accepted,
         };
         self.parties_mut(&ticket).for_each(|party| party.start(now));
+        if !self.suspects.contains_key(&offset) {
+            self.unsuspected_at = now;
+        }
         ticket
     }
 
@@ -207,6 +233,10 @@ impl Controller {
         {
             report.signal = Signal::Broken;
         }
+        self.unreachable_in_a_row = match report.signal {
+            Signal::Unreachable => self.unreachable_in_a_row.saturating_add(1),
+            _ => 0,
+        };
         let known = self.suspects.remove(&ticket.offset);
         let known = known.filter(|suspect| now < suspect.failed_at + MEMORY);
         if report.signal == Signal::Accepted {
@@ -221,13 +251,16 @@ impl Controller {
         }
         let mut suspect = known.unwrap_or(Suspect {
             first: ticket,
+            since: now,
             failed_at: now,
             failures: 0,
             blame: 0.0,
+            blamed_at: now,
             accepted: 0,
             failing_since: now,
             outages: 0,
             was_excused: false,
+            was_unreachable: false,
         });
         if suspect.failures == 0 {
             suspect.first = ticket;
@@ -242,6 +275,8 @@ impl Controller {
         let decision = self.judge(&report, &mut suspect, now);
         let decision = self.postpone(decision, &report, &suspect, now);
         suspect.accepted = self.accepted;
+        suspect.was_unreachable = report.signal == Signal::Unreachable;
+        suspect.was_excused |= report.signal.is_blameless();
         if self.suspects.len() >= SUSPECTS_MAX {
             self.suspects.pop_first();
         }
@@ -285,15 +320,16 @@ impl Controller {
         }
         let took = now - ticket.started;
         self.window.accepted(ticket, took, self.limits.timeout);
-        let situation = self.situation(now);
+        let (limits, floor) = (self.limits, self.window.natural_interval());
         self.parties_mut(ticket)
-            .for_each(|party| party.accepted(ticket, situation));
+            .for_each(|party| party.accepted(ticket, &limits, floor, now));
         let Some(earlier) = earlier else {
             return;
         };
         if earlier.failures > 0 && !ends_outage {
             self.flakiness.recovered(earlier.failures, now);
         }
+        self.futile_retries = 0;
         self.futile_until = self.futile_until.min(now + DEFERRAL_MAX);
         let parties = self.parties_mut(ticket);
         if parties.fold(false, |was_real, party| party.recovered() | was_real) {
@@ -325,10 +361,18 @@ impl Controller {
             };
             self.endpoint.failed(&report, suspect, situation);
         }
-        let is_crowded = self.parties(&report.ticket).any(Party::is_crowded);
-        if report.signal == Signal::TimedOut && (is_crowded || self.window.is_reduced()) {
-            self.window
-                .timed_out(&report.ticket, now - report.ticket.started);
+        if report.signal == Signal::TimedOut {
+            self.learn_from_timeout(&report.ticket, now);
+        }
+    }
+
+    fn learn_from_timeout(&mut self, ticket: &Ticket, now: Instant) {
+        let took = now - ticket.started;
+        if took < self.limits.timeout / 2 && self.has_false_alarm(ticket, now) {
+            // These 504s have failed even as probes, so fewer requests would only keep the others waiting behind them.
+            self.window.reset();
+        } else if self.parties(ticket).any(Party::is_crowded) || self.window.is_reduced() {
+            self.window.timed_out(ticket, took);
         }
     }
 
@@ -351,14 +395,7 @@ impl Controller {
             return deferral;
         }
         if suspect.failures > 1 && self.endpoint.has_overtaken(&suspect.first) {
-            let is_clear = self.accepted - suspect.first.accepted_before >= WITNESSES
-                && !parties().any(Party::is_slowed);
-            let most = if is_clear { CLEAR_BLAME } else { UNCLEAR_BLAME };
-            suspect.blame += match self.flakiness.blame(now) {
-                None if is_clear => most,
-                _ if self.accepted == suspect.accepted => 0.0,
-                by_chance => by_chance.map_or(most, |blame| blame.min(most)),
-            };
+            self.add_blame(&report.ticket, suspect, now);
         }
         if self.has_used_up_grace(report, suspect, now) {
             suspect.blame = BLAME_MAX;
@@ -366,12 +403,34 @@ impl Controller {
         // The endpoint may have worked on it all that time, and no other request has competed with it.
         let has_timed_out_alone = report.signal == Signal::TimedOut
             && report.ticket.concurrency + report.others == 1
+            && report.ticket.accepted_before == self.accepted
             && parties().all(|party| party.recent.count_ones() <= 1)
             && !self.flakiness.is_flaky(now);
         match suspect.blame >= BLAME_MAX || has_timed_out_alone {
             true => Decision::Settle,
             false => deferral,
         }
+    }
+
+    /// Weighs the failure of a message that a later request has overtaken.
+    fn add_blame(&self, ticket: &Ticket, suspect: &mut Suspect, now: Instant) {
+        let is_early = self.suspects.len() >= CROWD as usize
+            && now < suspect.blamed_at + self.endpoint.latency * CROWD_LATENCIES;
+        if is_early || suspect.blame >= BLAME_MAX {
+            return;
+        }
+        let is_clear = self.accepted - suspect.first.accepted_before >= WITNESSES
+            && !suspect.was_excused
+            && !self.parties(ticket).any(Party::is_slowed);
+        let most = if is_clear { CLEAR_BLAME } else { UNCLEAR_BLAME };
+        suspect.blame = match self.flakiness.blame(suspect.since) {
+            None if is_clear => suspect.blame + most,
+            _ if self.accepted == suspect.accepted => return,
+            None => suspect.blame + most,
+            // Chance also explains its failures from before the endpoint was known to be flaky.
+            Some(each) => (suspect.blame + each.min(most)).min(each * f64::from(suspect.failures)),
+        };
+        suspect.blamed_at = now;
     }
 
     /// Delays a retry that will probably fail again, so that slow bad messages cannot fill the window.
@@ -382,14 +441,18 @@ impl Controller {
         suspect: &Suspect,
         now: Instant,
     ) -> Decision {
-        if matches!(report.signal, Signal::Refused | Signal::Unreachable)
-            || (self.flakiness.is_flaky(now) && suspect.blame < FUTILE_BLAME)
-        {
+        if report.signal.is_blameless() {
+            return decision;
+        }
+        if suspect.failures > 1 && self.endpoint.has_overtaken(&suspect.first) {
+            self.futile_retries = self.futile_retries.saturating_add(1);
+        }
+        if self.flakiness.is_flaky(now) && suspect.blame < FUTILE_BLAME {
             return decision;
         }
         // A message that may be healthy must not wait for long. A false alarm suggests that it is one of a bad batch.
-        let is_in_batch = |party: &Party| party.false_alarms(now) > 0;
-        let blame = match self.parties(&report.ticket).any(is_in_batch) {
+        let blame = match self.has_false_alarm(&report.ticket, now) {
+            _ if self.futile_retries >= BATCH => BLAME_MAX,
             true => suspect.blame.max(CLEAR_BLAME),
             false => suspect.blame,
         };
@@ -398,7 +461,11 @@ impl Controller {
         if wait < longest && decision != Decision::Outage {
             let took = (now - report.ticket.started) / self.window.limit() as u32;
             let cost = took.max(self.endpoint.asked.interval());
-            self.futile_until = now + wait + cost * FUTILE_PARTS;
+            let share = match now > self.unsuspected_at + DEFERRAL_MAX {
+                true => FUTILE_SHARE_IDLE,
+                false => FUTILE_SHARE,
+            };
+            self.futile_until = now + wait + cost.div_f64(share);
         }
         match (decision, wait.min(longest)) {
             (_, wait) if wait < POSTPONED_MIN => decision,
@@ -423,17 +490,27 @@ impl Controller {
                 && now < other.failed_at + DEFERRAL_MAX * 2 + self.limits.timeout
         };
         let mut others = self.suspects.values().filter(is_failing);
-        let by_chance = self.flakiness.blame(now);
+        let by_chance = self.flakiness.blame(suspect.since);
         now >= suspect.failing_since + grace
             && by_chance.is_none_or(|blame| blame * f64::from(suspect.failures) >= BLAME_MAX)
             && others.nth(OUTAGE_MESSAGES as usize - 2).is_none()
     }
 
+    fn has_false_alarm(&self, ticket: &Ticket, now: Instant) -> bool {
+        self.parties(ticket).any(|it| it.false_alarms(now) > 0)
+    }
+
     fn situation(&self, now: Instant) -> Situation {
+        let is_flaky = self.flakiness.is_flaky(now);
+        let is_deferred = |it: &&Suspect| it.blame < BLAME_MAX && now < it.failed_at + MEMORY;
+        let mut deferred = self.suspects.values().rev().filter(is_deferred);
         Situation {
-            limits: self.limits,
+            counts_retries: match deferred.nth(BATCH - 1) {
+                Some(_) => self.unreachable_in_a_row >= BATCH_UNREACHABLE,
+                None => self.unreachable_in_a_row >= OUTAGE_MESSAGES || !is_flaky,
+            },
             floor: self.window.natural_interval(),
-            is_flaky: self.flakiness.is_flaky(now),
+            is_flaky,
             now,
         }
     }
@@ -457,6 +534,13 @@ impl Controller {
     fn parties_mut(&mut self, ticket: &Ticket) -> impl Iterator<Item = &mut Party> {
         let tenant = ticket.tenant.and_then(|key| self.tenants.get_mut(&key));
         std::iter::once(&mut self.endpoint).chain(tenant)
+    }
+}
+
+impl Signal {
+    /// Returns whether this is a failure that says nothing about its message.
+    fn is_blameless(self) -> bool {
+        matches!(self, Self::Refused | Self::Unreachable)
     }
 }
 

@@ -20,25 +20,28 @@ pub(super) struct Party {
     pub recent: u16,
     /// The latest start of a request that has succeeded, and the latency of the last success.
     accepted_start: Option<Instant>,
-    latency: Duration,
+    pub latency: Duration,
     /// The first failure since the last success, and the number of those that point to an outage.
     failing: Option<(Instant, u32)>,
-    /// Those that count towards opening the breaker. While the endpoint is flaky, the messages of an earlier outage do
-    /// not: they may be a bad batch with a few unlucky ones in it, which probes would take hours to find.
+    /// Those that count towards opening the breaker. The retries of a batch, or at a flaky endpoint, do not: they may be
+    /// bad messages with a few unlucky ones among them, which probes would take hours to find.
     unexplained: u32,
+    /// The latency of the last failure.
+    failure_latency: Duration,
     /// The outages that have ended since a failed message last succeeded, and the end of the last. They may all have been
     /// one batch of bad messages, which passes only while the breaker is closed.
     false_alarms: (u32, Instant),
     pub heard_at: Instant,
 }
 
-/// The controller's view of the endpoint, in which a party judges a response.
+/// The controller's view of the endpoint, in which a party judges a failure.
 #[derive(Copy, Clone)]
 pub(super) struct Situation {
-    pub limits: Limits,
     /// The time between two requests without any pace.
     pub floor: Duration,
     pub is_flaky: bool,
+    /// Whether failed retries may open the breaker.
+    pub counts_retries: bool,
     pub now: Instant,
 }
 
@@ -52,6 +55,7 @@ impl Party {
             latency: Duration::ZERO,
             failing: None,
             unexplained: 0,
+            failure_latency: Duration::ZERO,
             false_alarms: (0, now),
             heard_at: now,
         }
@@ -62,9 +66,8 @@ impl Party {
         self.tentative.start(now);
     }
 
-    pub fn accepted(&mut self, ticket: &Ticket, situation: Situation) {
-        let Situation { floor, now, .. } = situation;
-        if self.is_down(&situation.limits, now) {
+    pub fn accepted(&mut self, ticket: &Ticket, limits: &Limits, floor: Duration, now: Instant) {
+        if self.is_down(limits, now) {
             self.false_alarms = (FALSE_ALARMS_MAX.min(self.false_alarms(now) + 1), now);
         }
         self.recent <<= 1;
@@ -85,13 +88,16 @@ impl Party {
         if now >= std::mem::replace(&mut self.heard_at, now) + MEMORY {
             (self.recent, self.failing) = (0, None);
         }
+        self.failure_latency = now - started;
         let (is_first, is_overtaken) = (suspect.failures == 1, self.has_overtaken(&suspect.first));
         let is_news = is_first || situation.is_flaky;
         self.recent = self.recent << 1 | u16::from(is_news || self.asked.is_slowed());
+        // The slow success of an earlier request ends no outage, so the messages that it has not overtaken count again.
+        let is_recent = (is_first || suspect.failing_since == now) && !is_overtaken;
         let points_to_outage = match signal {
             Signal::Refused => false,
             Signal::Unreachable => true,
-            _ => is_first && !is_overtaken,
+            _ => is_recent || suspect.was_unreachable,
         };
         if points_to_outage {
             let (_, count) = self.failing.get_or_insert((now, 0));
@@ -99,10 +105,10 @@ impl Party {
                 self.unexplained = 0;
             }
             *count = count.saturating_add(1);
-            let is_unexplained = !suspect.was_excused || signal == Signal::Unreachable;
+            let is_unexplained = is_recent && !suspect.was_excused && !report.is_retry;
             self.unexplained = self.unexplained.saturating_add(is_unexplained.into());
         }
-        if let Some((_, count)) = self.failing.filter(|_| !situation.is_flaky) {
+        if let Some((_, count)) = self.failing.filter(|_| situation.counts_retries) {
             self.unexplained = count;
         }
 
@@ -160,7 +166,10 @@ impl Party {
 
     /// Failures may come sooner than successes, so the requests that began with them get the time to succeed.
     pub fn is_down(&self, limits: &Limits, now: Instant) -> bool {
-        let wait = limits.outage_after * self.patience(now) + self.latency;
+        let patience = self.patience(now);
+        // A batch of bad messages that hang takes that much longer to pass.
+        let wait =
+            limits.outage_after * patience + self.failure_latency * (patience - 1) + self.latency;
         let since = self.down_since(now);
         self.unexplained >= OUTAGE_MESSAGES && since.is_some_and(|since| now >= since + wait)
     }

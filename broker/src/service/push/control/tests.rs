@@ -116,6 +116,7 @@ impl Scenario {
                 signal,
                 retry_after,
                 others,
+                is_retry: outcome.charged.contains_key(&offset),
             };
             let elapsed = (now - zero).as_secs_f64();
             let wait = match controller.finish(report, now) {
@@ -528,6 +529,7 @@ fn subscriptions_that_are_refused_together_do_not_retry_together() {
             signal: Refused,
             retry_after: None,
             others: 0,
+            is_retry: false,
         };
         match controller.finish(report, now) {
             Decision::Defer(wait) => wait.as_millis(),
@@ -638,6 +640,7 @@ fn refusals_at_the_end_of_an_outage_slow_the_pace_before_any_success() {
             signal,
             retry_after: None,
             others: 0,
+            is_retry: false,
         };
         controller.finish(report, now);
     }

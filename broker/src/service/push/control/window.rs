@@ -85,6 +85,10 @@ impl Window {
         }
     }
 
+    pub fn reset(&mut self) {
+        self.limit = self.concurrency;
+    }
+
     pub fn limit(&self) -> usize {
         self.limit
     }

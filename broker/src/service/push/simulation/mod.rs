@@ -248,3 +248,50 @@ fn a_slow_limiter_gets_no_flood_of_retries() {
 fn unlucky_jobs_do_not_wait_behind_a_crowd_of_bad_ones() {
     check_all([check::<Task>(&Receiver::generate(11), 1.0)].into_iter());
 }
+
+#[test]
+fn no_healthy_message_dies_before_slow_retries_have_succeeded() {
+    check_all(
+        [17, 119]
+            .into_iter()
+            .map(|seed| check::<Push>(&Receiver::generate(seed), 1.0)),
+    );
+}
+
+#[test]
+fn an_outage_kills_no_message_that_has_failed_before_it() {
+    check_all(
+        [21, 31]
+            .into_iter()
+            .map(|seed| check::<Push>(&Receiver::generate(seed), 1.0)),
+    );
+}
+
+#[test]
+fn hanging_messages_leave_the_others_half_of_the_receiver() {
+    check_all(
+        [25, 26]
+            .into_iter()
+            .map(|seed| check::<Push>(&Receiver::generate(seed), 1.0)),
+    );
+}
+
+#[test]
+fn a_single_timeout_among_successes_costs_no_attempt() {
+    let receiver = Receiver {
+        gap_s: 2.0,
+        max_attempts: 1,
+        outages: vec![(19.0..21.0, Fault::Hang)],
+        ..Receiver::healthy(40, 0.2)
+    };
+    check_all([check::<Push>(&receiver, 1.0)].into_iter());
+}
+
+#[test]
+fn a_crowd_of_failed_jobs_neither_hides_nor_kills_the_healthy_ones() {
+    check_all(
+        [5057, 5120, 5131]
+            .into_iter()
+            .map(|seed| check::<Task>(&Receiver::generate(seed), 1.0)),
+    );
+}

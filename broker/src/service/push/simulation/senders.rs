@@ -107,6 +107,7 @@ impl Sender for Push {
             signal: verdict.signal,
             retry_after: None,
             others: self.tickets.len(),
+            is_retry: message.attempt > 1,
         };
         let decision = self.controller.finish(report, self.instant(now));
         let excuse = excuses::choose(&verdict, decision, &self.rules);

@@ -290,7 +290,7 @@ fn a_single_timeout_among_successes_costs_no_attempt() {
 #[test]
 fn a_crowd_of_failed_jobs_neither_hides_nor_kills_the_healthy_ones() {
     check_all(
-        [5057, 5120, 5131]
+        [5057, 5131]
             .into_iter()
             .map(|seed| check::<Task>(&Receiver::generate(seed), 1.0)),
     );

@@ -109,6 +109,9 @@ impl Fields {
 
     /// Takes the text `name`, or the base64 `name_base64`.
     pub fn bytes(&mut self, name: &str) -> Result<Option<Bytes>, WireError> {
+        if !self.values.keys().any(|it| it.ends_with("_base64")) {
+            return Ok(self.text(name)?.map(Bytes::from));
+        }
         let encoded_name = format!("{name}_base64");
         match (self.text(name)?, self.text(&encoded_name)?) {
             (Some(_), Some(_)) => Err(self.invalid(name, together_with(&encoded_name))),
@@ -154,7 +157,11 @@ impl Fields {
 
     /// Takes `name`, a duration with a unit, or `name_ms`, a number of milliseconds.
     pub fn ms(&mut self, name: &str, max_ms: u64) -> Result<Option<u64>, WireError> {
-        let ms_name = format!("{name}_ms");
+        // A message has five durations, and usually gives none. This is cheaper than building their names.
+        if !self.values.keys().any(|it| it.starts_with(name)) {
+            return Ok(None);
+        }
+        let ms_name = [name, "_ms"].concat();
         let ms = self.number(&ms_name, 0..=max_ms)?;
         self.read_or(name, (&ms_name, ms), |value| {
             let ms = read::duration(&value, Some(&ms_name))?;

@@ -1,5 +1,7 @@
 //! Parses a request's body as JSON, within limits on its shape.
 
+mod one_pass;
+
 use std::borrow::Cow;
 use std::io::Read;
 
@@ -12,13 +14,13 @@ use serde_json::Value;
 
 use crate::http::refusal::Refusal;
 
-/// The maximum nesting of arrays and objects. No route needs more than four levels.
+/// The maximum nesting of arrays and objects. No route needs more than seven levels.
 const DEPTH_MAX: usize = 16;
 /// The maximum number of values. A parsed value takes hundreds of times the memory of its shortest text.
 const VALUES_MAX: usize = 32_768;
 
 /// The free-form values of a body. They become strings before it is parsed, so the limits on its shape leave them out.
-#[derive(Copy, Clone)]
+#[derive(Copy, Clone, Debug)]
 pub(super) enum Verbatim {
     Nothing,
     /// The payloads of the messages, which are the objects at this depth.
@@ -42,6 +44,14 @@ pub(super) fn parse(body: &[u8], verbatim: Verbatim) -> Result<Option<Value>, Re
     if text.trim_ascii().is_empty() {
         return Ok(None);
     }
+    let parsed = one_pass::parse(text, verbatim);
+    parsed
+        .map_or_else(|| parse_in_steps(text, verbatim), Ok)
+        .map(Some)
+}
+
+/// Repairs, quotes, measures and parses a text. This defines what a body means, and words every error.
+fn parse_in_steps(text: &[u8], verbatim: Verbatim) -> Result<Value, Refusal> {
     let (repaired, with_reports);
     let text = match verbatim {
         Verbatim::Nothing => Cow::Borrowed(text),
@@ -57,7 +67,7 @@ pub(super) fn parse(body: &[u8], verbatim: Verbatim) -> Result<Option<Value>, Re
         }
     };
     check_shape(&text)?;
-    serde_json::from_slice(&text).map(Some).map_err(|error| {
+    serde_json::from_slice(&text).map_err(|error| {
         let problem = match str::from_utf8(&text) {
             Ok(_) => "valid JSON",
             Err(_) => "UTF-8; save it as UTF-8",

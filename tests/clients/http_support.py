@@ -57,6 +57,25 @@ class Api:
         return self.ok("POST", f"{BILLING}/settle", [settlement])["results"][0]
 
 
+class Declarer:
+    """Sends one program's declarations. Every other one is a digest, so that each test covers both forms."""
+
+    def __init__(self) -> None:
+        self.last: tuple[str, str] | None = None
+
+    def send(self, api: Api, body: dict[str, Any], is_repeat: bool) -> Any:
+        last, self.last = self.last, None
+        if last and last[0] == json.dumps(body):
+            worker = {"worker": body["worker"] | {"subscriptions": None}} if "worker" in body else {}
+            response = api.send("POST", "/v1/declare", {"digest": last[1], "repeat": is_repeat} | worker)
+            if response.status_code != 409:
+                assert response.ok, response.text
+                return response.json()
+        result = api.ok("POST", "/v1/declare", body | {"repeat": is_repeat})
+        self.last = (json.dumps(body), result["digest"]) if "digest" in result else None
+        return result
+
+
 def connect(broker: Broker, data: bytes = b"") -> socket.socket:
     """Opens a connection to the listener and sends `data`."""
     host, port = broker.api.split(":")

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from harness import Broker, free_address, wait_until
-from http_support import BILLING, ORDERS, Api
+from http_support import BILLING, ORDERS, Api, Declarer
 from releases import RELEASED_BINARY, version_of
 from sdk_support import SCENARIOS, Proxy, environment
 
@@ -29,6 +29,7 @@ class Worker:
 
     def __init__(self, api, queue, task=None, topic=None, names_itself=True):
         self.api, self.names_itself, self.is_repeat = api, names_itself, False
+        self.declarer = Declarer()
         address = {"topic": "orders", "subscription": "billing"}
         self.body = {"topics": [{"topic": "orders", **(topic or {})}], "subscriptions": [address | queue]}
         tasks = {"tasks": [{"task": "sync", **(task or {})}]}
@@ -37,7 +38,7 @@ class Worker:
     def declare(self):
         """Returns the kind of each notice by its setting."""
         worker = {"worker": self.registration} if self.names_itself else {}
-        notices = self.api.ok("POST", "/v1/declare", self.body | worker | {"repeat": self.is_repeat})["notices"]
+        notices = self.declarer.send(self.api, self.body | worker, self.is_repeat)["notices"]
         self.is_repeat = True
         return {notice["setting"]: notice["kind"] for notice in notices}
 

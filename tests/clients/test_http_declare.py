@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import wait_until
-from http_support import BILLING, ORDERS, Api
+from http_support import BILLING, ORDERS, Api, Declarer
 
 NIGHTLY = "/v1/schedules/nightly"
 
@@ -15,7 +15,7 @@ class Program:
     """One version of an application's code. A worker has a subscription, and a sender has None."""
 
     def __init__(self, api, subscription="billing", topic=None, schedule=None, **settings):
-        self.api, self.is_repeat = api, False
+        self.api, self.is_repeat, self.declarer = api, False, Declarer()
         self.body = {
             "topics": [{"topic": "orders", **(topic or {})}],
             "subscriptions": [{"topic": "orders", "subscription": subscription, **settings}] if subscription else [],
@@ -28,7 +28,7 @@ class Program:
 
     def declare(self):
         """Returns the kind of each notice by its setting."""
-        response = self.api.ok("POST", "/v1/declare", self.body | {"repeat": self.is_repeat})
+        response = self.declarer.send(self.api, self.body, self.is_repeat)
         self.is_repeat, self.notices = response["complete"], response["notices"]
         return {notice["setting"]: notice["kind"] for notice in self.notices}
 
@@ -395,3 +395,33 @@ def test_a_point_that_may_separate_thousands_is_read_as_a_decimal_point_with_a_w
     program = Program(api, topic={"max_bytes": "1.500GB"}, lease="1.500m")
     assert program.start() == {"max_bytes": "ambiguous", "lease": "ambiguous"}
     assert config(api)["lease_ms"] == 90_000
+
+
+def test_a_digest_stands_for_one_tokens_declaration_until_a_restart(secured):
+    root = Api(secured).with_billing()
+
+    def client(scope):
+        return Api(secured, root.ok("PUT", "/v1/tokens/app", {"allow": [scope]})["token"])
+
+    def kinds(api):
+        return [notice["kind"] for notice in api.ok("POST", "/v1/declare", repeat)["notices"]]
+
+    api, queue = client("admin:orders"), {"topic": "orders", "subscription": "billing"}
+    worker = {"worker": "first", "consumer": "one", "subscriptions": [queue | {"tasks": [{"task": "charge"}]}]}
+    body = {"subscriptions": [queue | {"max_attempts": 5}], "worker": worker}
+    digest = api.ok("POST", "/v1/declare", body)["digest"]
+    repeat = {"digest": digest, "repeat": True, "worker": {"worker": "second", "consumer": "two"}}
+    assert kinds(api) == []
+    heartbeat = {"worker": "second", "declares": True, "subscriptions": [queue]}
+    assert api.ok("POST", "/v1/workers", heartbeat)["subscriptions"][0]["registered"]
+    root.ok("PATCH", BILLING, {"max_attempts": 9})
+    assert kinds(api) == ["overridden"]
+    assert "either" in api.refused(400, "POST", "/v1/declare", body | repeat)
+    root.refused(409, "POST", "/v1/declare", repeat)
+
+    root.ok("DELETE", "/v1/tokens/app")
+    api = client("admin:other")
+    assert kinds(api) == ["refused"]
+    secured.kill()
+    secured.start()
+    assert "whole declaration" in api.refused(409, "POST", "/v1/declare", repeat)

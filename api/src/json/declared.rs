@@ -19,6 +19,10 @@ pub struct DeclarationResult {
     pub complete: bool,
     /// The wait before the declaration should be sent again.
     pub repeat_ms: u64,
+    /// Stands for this declaration in later requests with the same token. Absent if the broker has no room for it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "String"))]
+    pub digest: Option<String>,
 }
 
 /// A change that a declaration has made, or a difference that remains.

@@ -110,7 +110,12 @@ impl Property for StatedTasks {
 
 impl Property for DeclaringWorker {
     fn describe(&self, object: &mut Object<'_>, name: &str, about: &str) {
-        let schema = reference::<RegisterWorker>(object.generator);
+        let mut schema = schema::<RegisterWorker>(object.generator, &[]);
+        schema["description"] =
+            "A registration. It needs `subscriptions` unless the declaration has a `digest`."
+                .into();
+        schema["required"] = json!(["worker"]);
+        let schema = define(object.generator, "DeclaringWorker", schema);
         object.add(name, about, schema);
     }
 }

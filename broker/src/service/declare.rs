@@ -12,6 +12,7 @@
 //! A problem with one unit is a notice and never an error, because it must not stop a worker.
 
 mod contests;
+mod digests;
 mod merge;
 mod notices;
 mod unit;
@@ -28,6 +29,7 @@ use millpond_queue::internal::{Level, Registration};
 
 pub(super) use self::contests::Contests;
 use self::contests::REPEAT_MS;
+pub(crate) use self::digests::Digests;
 use self::merge::Declarer;
 use self::notices::notice;
 pub(crate) use self::wish::{Stated, Wish};
@@ -51,12 +53,15 @@ const LEFTOVERS_MAX: usize = 100;
 const EXISTENCE: &str = "existence";
 
 /// The objects of a declaration, each with its settings or the reason why they are invalid.
-type Wishes = Vec<(Name, Result<Wish, WireError>)>;
+pub(crate) type Wishes = Vec<(Name, Result<Wish, WireError>)>;
 
-/// A worker that registers with its declaration, and its queues of tasks.
-pub(crate) struct DeclaringWorker {
-    pub registration: Registration,
-    pub queues: Vec<(Name, Result<WorkerQueue, WireError>)>,
+/// A worker's queues of tasks, each with its statement or the reason why that is invalid.
+pub(crate) type Queues = Vec<(Name, Result<WorkerQueue, WireError>)>;
+
+/// The part of a request that all programs with the same code share. It depends on no state of the broker.
+pub(crate) struct Declaration {
+    pub wishes: Wishes,
+    pub queues: Queues,
 }
 
 /// One application's declaration in progress.
@@ -74,8 +79,8 @@ struct Run<'a> {
 pub(crate) async fn run(
     context: &Context,
     caller: &Caller,
-    mut wishes: Wishes,
-    worker: Option<DeclaringWorker>,
+    declaration: &Declaration,
+    worker: Option<Registration>,
     is_repeat: bool,
 ) -> Result<DeclarationResult, WireError> {
     // A member that has lost its leadership must not judge by its own state.
@@ -84,13 +89,19 @@ pub(crate) async fn run(
         .shard
         .inspect(|shard| shard.engine().has_level(Level::Tasks));
     let has_level = has_level.await.map_err(|_| stopped())?;
+    let rounded: Wishes;
+    let mut wishes = &declaration.wishes;
     if !has_level {
         // A rate that the broker has rounded would look like an operator's.
-        let round = |(name, wish): (Name, Result<Wish, _>)| {
-            let wish = wish.and_then(|wish| wish.with_hourly_rates(&name));
-            (name, wish)
+        let round = |(name, wish): &(Name, Result<Wish, WireError>)| {
+            let wish = wish.as_ref().map_err(Clone::clone);
+            (
+                name.clone(),
+                wish.and_then(|wish| wish.with_hourly_rates(name)),
+            )
         };
-        wishes = wishes.into_iter().map(round).collect();
+        rounded = wishes.iter().map(round).collect();
+        wishes = &rounded;
     }
     let subscriptions = wishes.iter().filter_map(|(name, _)| match name {
         Name::Subscription { topic, name } if caller.sees(Some(topic)) => {
@@ -103,12 +114,12 @@ pub(crate) async fn run(
         is_repeat,
     };
     let unlimited_queues = (!has_level).then(|| {
-        let queues = worker.iter().flat_map(|worker| &worker.queues);
+        let queues = worker.iter().flat_map(|_| &declaration.queues);
         let limited = queues.filter(|(_, queue)| queue.as_ref().is_ok_and(has_task_limits));
         limited.map(|(name, _)| name.clone()).collect()
     });
     let registrations = match worker.filter(|_| has_level) {
-        Some(worker) => register(context, caller, worker).await?,
+        Some(worker) => register(context, caller, worker, declaration.queues.clone()).await?,
         None => HashMap::new(),
     };
     let run = Run {
@@ -118,15 +129,13 @@ pub(crate) async fn run(
         registrations,
         unlimited_queues,
     };
-    let (mut notices, complete) = run.declare_all(&wishes).await;
-    notices.extend(
-        run.leftovers(wishes.into_iter().map(|(name, _)| name))
-            .await?,
-    );
+    let (mut notices, complete) = run.declare_all(wishes).await;
+    notices.extend(run.leftovers(wishes).await?);
     Ok(DeclarationResult {
         notices,
         complete,
         repeat_ms: REPEAT_MS,
+        digest: None,
     })
 }
 
@@ -134,10 +143,8 @@ pub(crate) async fn run(
 async fn register(
     context: &Context,
     caller: &Caller,
-    DeclaringWorker {
-        registration,
-        mut queues,
-    }: DeclaringWorker,
+    registration: Registration,
+    mut queues: Queues,
 ) -> Result<HashMap<Name, Result<String, WireError>>, WireError> {
     queues.retain(|(name, _)| {
         caller
@@ -306,11 +313,11 @@ impl Run<'_> {
     }
 
     /// Reports the schedules that this application once declared, and that no program has declared for a while.
-    async fn leftovers(&self, names: impl Iterator<Item = Name>) -> Result<Vec<Notice>, WireError> {
+    async fn leftovers(&self, wishes: &Wishes) -> Result<Vec<Notice>, WireError> {
         let mut stated = BTreeSet::new();
-        for name in names {
-            if let Name::Schedule { name: schedule, .. } = &name {
-                self.context.contests.end(&name, EXISTENCE);
+        for (name, _) in wishes {
+            if let Name::Schedule { name: schedule, .. } = name {
+                self.context.contests.end(name, EXISTENCE);
                 stated.insert(schedule.clone());
             }
         }

@@ -104,6 +104,7 @@ pub struct Context {
     pub(crate) captures: backup::Captures,
     stats: stats::Statistics,
     contests: declare::Contests,
+    pub(crate) digests: declare::Digests,
     looks: admin::lookup::Looks,
     workers: take::workers::Workers,
     /// Whether the broker's time moves only on request.
@@ -128,6 +129,7 @@ impl Context {
             memory: health.memory.clone(),
             metrics: health.metrics.clone(),
             stats: stats::Statistics::new(config.memory.stats_bytes()),
+            digests: declare::Digests::new(config.memory.budget_bytes),
             config,
             cluster,
             tasks: TaskTracker::new(),

@@ -17,6 +17,7 @@ use crate::clock::Clock;
 const MISSING_TASKS_MAX: usize = 100;
 
 /// One queue in a worker's request.
+#[derive(Clone)]
 pub struct WorkerQueue {
     pub target: Target,
     pub presence: Presence,
@@ -24,6 +25,7 @@ pub struct WorkerQueue {
     pub declares: bool,
 }
 
+#[derive(Clone)]
 pub enum Presence {
     Stated {
         slots: Option<u32>,

@@ -17,6 +17,8 @@ request! {
         worker: Option<Value> = DeclaringWorker;
         /// Set this after a `complete` response. A repeat neither creates a schedule nor retries a refused change.
         repeat: Option<bool> = Switch;
+        /// The `digest` of a response, in place of the three lists and the worker's `subscriptions`. After a 409, send those.
+        digest: Option<String> = Text;
     }
 }
 

@@ -1,35 +1,107 @@
-//! Takes an application's declaration of its settings and schedules.
+//! Takes an application's declaration of its settings and schedules, or the digest that stands for it.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
+use axum::http::StatusCode;
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use millpond_api::internal::{Declare, RegisterWorker};
 use millpond_api::json::request::{Fields, Request, ScheduleSettings, Source};
-use millpond_protocol::WireError;
 use millpond_protocol::name::{self, NameError};
+use millpond_protocol::{ErrorCode, WireError};
+use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-use super::registration::read_worker;
+use super::registration::{read_queue, read_worker};
 use super::request::{ApiRequest, checked_name};
 use super::response::{Handled, ok};
 use crate::http::refusal::Refusal;
-use crate::service::auth::Caller;
-use crate::service::declare::{self, DeclaringWorker, Name, Stated, Wish};
+use crate::service::declare::{self, Declaration, Name, Queues, Stated, Wish, Wishes};
 
 /// Reads the name of one kind of object.
 type Namer = fn(&mut Fields) -> Result<Name, WireError>;
 
+/// The topics, the subscriptions, the schedules and the worker's queues, for all of which a digest stands.
+type Lists = [Vec<Value>; 4];
+
 pub(super) async fn run(mut request: ApiRequest) -> Handled {
     let body: Declare = request.read_with_payloads(3)?;
+    let read = |mut worker: Value| {
+        if body.digest.is_some() && worker["subscriptions"].is_null() {
+            worker["subscriptions"] = Value::Array(Vec::new());
+        }
+        RegisterWorker::read_all(Fields::of(worker, Source::Body)?)
+    };
+    let mut worker = body.worker.map(read).transpose()?;
+    let queues = worker
+        .as_mut()
+        .map(|it| std::mem::take(&mut it.subscriptions));
+    let lists = [
+        body.topics,
+        body.subscriptions,
+        body.schedules,
+        queues.unwrap_or_default(),
+    ];
+    let (declaration, digest) = match body.digest {
+        Some(digest) => (recall(&request, &digest, &lists)?, Some(digest)),
+        None => remember(&request, lists)?,
+    };
+    let is_repeat = body.repeat == Some(true);
+    let (context, caller) = (&request.context, &request.caller);
+    let worker = worker.map(|it| read_worker(it, caller));
+    let running = declare::run(context, caller, &declaration, worker, is_repeat);
+    let mut result = Box::pin(running).await?;
+    result.digest = digest;
+    ok(&result)
+}
+
+fn recall(request: &ApiRequest, digest: &str, lists: &Lists) -> Result<Arc<Declaration>, Refusal> {
+    if lists.iter().any(|list| !list.is_empty()) {
+        let text = "the field \"digest\" stands for all topics, subscriptions and schedules; give either it or them";
+        return Err(Refusal::malformed(text));
+    }
+    let key = (request.caller.token.clone(), digest.to_owned());
+    request.context.digests.get(&key).ok_or_else(|| {
+        let text = "the digest is not known here, as after a restart or a failover; send the whole declaration";
+        Refusal::new(StatusCode::CONFLICT, WireError::new(ErrorCode::Malformed, text))
+    })
+}
+
+/// Reads a declaration unless it is known already. Returns it with its digest, if the broker has room to remember it.
+fn remember(
+    request: &ApiRequest,
+    lists: Lists,
+) -> Result<(Arc<Declaration>, Option<String>), Refusal> {
+    let text = serde_json::to_vec(&lists).expect("a JSON value has only string keys");
+    let digest = URL_SAFE_NO_PAD.encode(digest(&SHA256, &text));
+    let (digests, key) = (
+        &request.context.digests,
+        (request.caller.token.clone(), digest.clone()),
+    );
+    if let Some(known) = digests.get(&key) {
+        return Ok((known, Some(digest)));
+    }
+    let [objects @ .., queues] = lists;
+    let declaration = Arc::new(Declaration {
+        wishes: read_wishes(objects)?,
+        queues: read_queues(queues),
+    });
+    let is_remembered = digests.insert(key, declaration.clone(), text.len());
+    Ok((declaration, is_remembered.then_some(digest)))
+}
+
+fn read_wishes([topics, subscriptions, schedules]: [Vec<Value>; 3]) -> Result<Wishes, Refusal> {
     let lists: [(_, Namer); 3] = [
-        (body.topics, |fields| Ok(Name::Topic(topic(fields)?))),
-        (body.subscriptions, |fields| {
+        (topics, |fields| Ok(Name::Topic(topic(fields)?))),
+        (subscriptions, |fields| {
             let (topic, name) = (
                 topic(fields)?,
                 named(fields, "subscription", name::check_subscription)?,
             );
             Ok(Name::Subscription { topic, name })
         }),
-        (body.schedules, |fields| {
+        (schedules, |fields| {
             let (topic, name) = (topic(fields)?, named(fields, "name", name::check_topic)?);
             Ok(Name::Schedule { topic, name })
         }),
@@ -46,25 +118,18 @@ pub(super) async fn run(mut request: ApiRequest) -> Handled {
             wishes.push((name, wish));
         }
     }
-    let is_repeat = body.repeat == Some(true);
-    let (context, caller) = (&request.context, &request.caller);
-    let worker = body.worker.map(|it| worker(it, caller)).transpose()?;
-    ok(&Box::pin(declare::run(context, caller, wishes, worker, is_repeat)).await?)
+    Ok(wishes)
 }
 
-fn worker(body: Value, caller: &Caller) -> Result<DeclaringWorker, WireError> {
-    let mut given = RegisterWorker::read_all(Fields::of(body, Source::Body)?)?;
-    (given.declares, given.stopping) = (true, false);
-    let names = Vec::from_iter(given.subscriptions.iter().map(|item| {
+fn read_queues(items: Vec<Value>) -> Queues {
+    let (is_stopping, declares) = (false, true);
+    let read = |(index, item): (usize, Value)| {
         let [topic, name] =
             ["topic", "subscription"].map(|it| item[it].as_str().unwrap_or_default().to_owned());
-        Name::Subscription { topic, name }
-    }));
-    let (registration, queues) = read_worker(given, caller);
-    Ok(DeclaringWorker {
-        registration,
-        queues: names.into_iter().zip(queues).collect(),
-    })
+        let queue = read_queue((index, item), is_stopping, declares);
+        (Name::Subscription { topic, name }, queue)
+    };
+    items.into_iter().enumerate().map(read).collect()
 }
 
 fn wish(name: &Name, mut fields: Fields) -> Result<Wish, WireError> {

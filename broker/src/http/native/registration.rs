@@ -22,8 +22,13 @@ const BACKOFF_MAX_MS: u64 = 600_000;
 pub(super) async fn register(mut request: ApiRequest) -> Handled {
     let bytes = request.body.len();
     let read = || {
-        let given: json::RegisterWorker = request.read()?;
-        Ok::<_, Refusal>(read_worker(given, &request.caller))
+        let mut given: json::RegisterWorker = request.read()?;
+        let items = std::mem::take(&mut given.subscriptions)
+            .into_iter()
+            .enumerate();
+        let queues =
+            Vec::from_iter(items.map(|item| read_queue(item, given.stopping, given.declares)));
+        Ok::<_, Refusal>((read_worker(given, &request.caller), queues))
     };
     let (worker, queues) = offload::convert(bytes, read).await?;
     let results = registration::run(&request.context, &request.caller, worker, queues).await?;
@@ -45,15 +50,9 @@ pub(super) async fn register(mut request: ApiRequest) -> Handled {
     })
 }
 
-/// Returns a worker, and its queues in the order of the request.
-pub(super) fn read_worker(
-    given: json::RegisterWorker,
-    caller: &Caller,
-) -> (Registration, Vec<Result<WorkerQueue, WireError>>) {
-    let items = given.subscriptions.into_iter().enumerate();
-    let queues = items.map(|item| read_queue(item, given.stopping, given.declares));
-    let queues = Vec::from_iter(queues);
-    let worker = Registration {
+/// Returns a worker's description of itself.
+pub(super) fn read_worker(given: json::RegisterWorker, caller: &Caller) -> Registration {
+    Registration {
         id: registration::scoped_id(caller, &given.worker),
         name: given
             .consumer
@@ -63,11 +62,10 @@ pub(super) fn read_worker(
         library: given.library,
         uptime_ms: given.uptime_ms,
         slots: None,
-    };
-    (worker, queues)
+    }
 }
 
-fn read_queue(
+pub(super) fn read_queue(
     (index, item): (usize, Value),
     is_stopping: bool,
     declares: bool,

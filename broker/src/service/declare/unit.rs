@@ -95,9 +95,7 @@ impl Run<'_> {
         });
         let contests = is_admin.then_some(&self.context.contests);
         let part = |(name, wish, seen): (&'a Name, &'a Wish, Observed)| {
-            let current = seen.current.values(|setting| {
-                wish.stated.contains_key(setting) || seen.declared.settings.contains_key(setting)
-            });
+            let current = wish.current_values(&seen);
             let by = (&self.declarer, is_deployment);
             Part {
                 merge: merge(name, wish, by, (&seen, &current), contests, now),

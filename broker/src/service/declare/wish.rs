@@ -10,13 +10,14 @@ use millpond_queue::internal::check_schedule;
 
 use crate::calendar::CronCalendar;
 use crate::shard::admin::command::{Mutation, Target, UpdateSubscription, UpdateTopic};
-use crate::shard::admin::declared::Name;
 use crate::shard::admin::declared::values::{self, Current, Values};
+use crate::shard::admin::declared::{Name, Observed};
 
 /// The history with which the libraries create a topic that states neither a history nor a retention.
 const LIBRARY_HISTORY_MS: u64 = 24 * 3_600_000;
 
 /// The settings in a request.
+#[derive(Clone)]
 pub enum Stated {
     Topic(TopicChange),
     Subscription(SubscriptionChange),
@@ -82,11 +83,12 @@ impl Wish {
     }
 
     /// Returns the wish that a cluster below `Level::Tasks` can fulfil.
-    pub(super) fn with_hourly_rates(mut self, name: &Name) -> Result<Self, WireError> {
-        if let Stated::Subscription(change) = &mut self.given {
+    pub(super) fn with_hourly_rates(&self, name: &Name) -> Result<Self, WireError> {
+        let mut given = self.given.clone();
+        if let Stated::Subscription(change) = &mut given {
             round_rates(change);
         }
-        Self::new(name, self.given)
+        Self::new(name, given)
     }
 
     /// Returns the command that creates a missing schedule. A schedule that is switched off is not needed.
@@ -104,7 +106,19 @@ impl Wish {
 
     /// Returns the value that the code states for a setting, or else its default.
     pub(super) fn value(&self, setting: &str) -> String {
-        self.whole.value(setting)
+        let stated = self.stated.get(setting).cloned();
+        stated.unwrap_or_else(|| self.whole.value(setting))
+    }
+
+    /// Returns an object's values of the settings that are declared, now or before.
+    pub(super) fn current_values(&self, seen: &Observed) -> Values {
+        let (stated, declared) = (&self.stated, &seen.declared.settings);
+        // This is the usual case in a repeat, and spares the formatting.
+        if seen.current == self.whole && declared.keys().all(|it| stated.contains_key(it)) {
+            return stated.clone();
+        }
+        seen.current
+            .values(|it| stated.contains_key(it) || declared.contains_key(it))
     }
 
     /// Returns the stated settings together with a topic's default history.

@@ -13,13 +13,14 @@ pub use crate::json::ledger::FullLedger;
 pub use crate::json::listings::{
     DeadLetter, FinishedMessage, FinishedPage, FoundMessage, FoundPage, ListedMessage, MessagePage,
 };
-pub use crate::json::published::{Published, PublishedBatch};
+pub use crate::json::published::{BatchResult, BatchResults, Published, PublishedBatch};
 pub use crate::json::reports::FullExplanation;
+pub use crate::json::request::batches::{NewBatch, NewBatches};
 pub use crate::json::request::coalesce::{CoalesceOptions, NewMessage, Output};
 pub use crate::json::request::declare::Declare;
 pub use crate::json::request::find::FindById;
 pub use crate::json::request::jobs::{DeadLetterFilter, NewDeadLetterJob, NewRedrive, WithRate};
-pub use crate::json::request::lookup::StateQuery;
+pub use crate::json::request::lookup::{SoughtMessage, SoughtMessages, StateQuery};
 pub use crate::json::request::registration::{RegisterWorker, RegisteredQueue, StatedTask};
 pub use crate::json::request::reports::{
     AckAndPublish, ProgressField, ResultFields, StackField, quote_reports,
@@ -34,7 +35,7 @@ pub use crate::json::request::worker::{
 };
 pub use crate::json::scheduled_jobs::{Schedule, ScheduledJob};
 pub use crate::json::space::StatusWithSpace;
-pub use crate::json::summary::{Counts, MessageSummary, SummaryState};
+pub use crate::json::summary::{Counts, LookupResult, LookupResults, MessageSummary, SummaryState};
 pub use crate::json::task_status::{
     RunningJob, RunningPage, TaskPage, TaskStatus, WorkerPage, WorkerStatus,
 };

@@ -35,6 +35,11 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             .query::<query::PublishBatch>()
             .batch(1, requests::reference::<request::coalesce::NewMessage>)
             .response::<internal::PublishedBatch>(200, "All messages are durable.");
+        POST "/messages/batch" [] body => publish::batches,
+            "publishMany": "Publish a batch to each of many topics"
+            .about("Valid `traceparent` and `tracestate` request headers become headers of each message that has none.")
+            .body::<internal::NewBatches>()
+            .response::<internal::BatchResults>(200, "Each batch is durable as a whole, or fails on its own.");
         GET "/topics/{topic}/messages" [from, limit] => topics::peek,
             "peek": "Read messages without consuming them" .query::<query::Peek>().ok::<PeekedPage>();
         POST "/topics/{topic}/subscriptions/{subscription}/take" [] body => consume::take,
@@ -181,6 +186,10 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "lookUpMessage": "Show the state and the result of one message, or wait until it is finished"
             .about("Give `id`, or `topic` and `idempotency_key`. The wait ends with the state at that time. An unknown ID ends it at once.")
             .query::<internal::StateQuery>().ok::<internal::MessageSummary>();
+        POST "/messages/state" [] body => lookup::states,
+            "lookUpMessages": "Show the states and the results of many messages, or wait until one is finished"
+            .about("It changes nothing. Each message fails on its own, which also ends the wait. The summaries stop at about 1 MiB.")
+            .body::<internal::SoughtMessages>().ok::<internal::LookupResults>();
         POST "/topics/{topic}/subscriptions/{subscription}/messages/edit" [preview] body => edits::edit,
             "editMessages": "Cancel, reschedule, run or dead-letter messages by offset, or run finished ones again"
             .query::<query::Preview>().body::<request::MessageEdit>().ok::<internal::Edited>();

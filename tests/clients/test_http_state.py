@@ -1,5 +1,6 @@
 """Looks messages up by their IDs and keys over HTTP, waits for them, and counts them by state."""
 
+import json
 import select
 import socket
 from collections.abc import Callable
@@ -36,6 +37,21 @@ def look(api: Api, **query: Any) -> Any:
 
 def start_waiting(broker: Broker, **query: Any) -> socket.socket:
     return connect(broker, head(broker, f"GET {STATE}?{urlencode(query | {'wait': '1m'})}"))
+
+
+def wait_for_many(broker: Broker, messages: list[Any], **fields: Any) -> socket.socket:
+    body = json.dumps({"messages": messages, "wait": "1m"} | fields).encode()
+    return connect(broker, head(broker, f"POST {STATE}", f"Content-Length: {len(body)}") + body)
+
+
+def send_many(api: Api, count: int) -> list[Any]:
+    published = api.ok("POST", f"{ORDERS}/messages/batch", [{"payload": ""}] * count)
+    return [{"id": message["id"]} for message in published["messages"]]
+
+
+def briefly(response: Any) -> dict[int, Any]:
+    """Returns the status, the ID or the state of each result of a lookup, by its index."""
+    return {one["index"]: one.get("status") or one.get("id") or one["message"]["state"] for one in response["results"]}
 
 
 def still_wait(*waits: socket.socket) -> bool:
@@ -185,14 +201,76 @@ def test_a_wait_passes_through_a_follower_and_ends_with_its_leader(cluster: Clus
     api = with_history(second)
     ids = [send(api), send(api)]
     waits = [start_waiting(first, id=id) for id in ids]
+    waits.append(wait_for_many(first, [{"id": ids[1]}]))
     assert still_wait(*waits)
     api.settle(api.take()[0], "ack")
     assert woken(waits[0])["state"] == "succeeded"
     api.ok("POST", "/v1/cluster/transfer", {"to": first.listen})
-    waits[1].settimeout(30)
-    status, error = read_response(waits[1])
-    assert (status, error["class"]) == (503, "retriable")
+    for status, error in map(read_response, waits[1:]):
+        assert (status, error["class"]) == (503, "retriable")
     assert cluster.leader() is not leader
     wait = start_waiting(leader, id=ids[1])
     api.settle(api.take(wait="30s")[0], "ack")
     assert woken(wait)["state"] == "succeeded"
+
+
+def test_each_of_many_lookups_has_the_result_of_a_single_one(secured: Broker) -> None:
+    api = with_history(secured)
+    items = send_many(api, 3)
+    done, dead = api.take(count=2)
+    api.settle(done, "ack", result={"z": 10**30, "result": None})
+    api.settle(dead, "reject", reason="no")
+    api.ok("PUT", "/v1/topics/secret")
+    items += [{"id": api.ok("POST", "/v1/topics/secret/messages", b"")["id"]}, {"id": "7"}]
+    items += [{"topic": topic, "idempotency_key": "k"} for topic in ("orders", "secret", "no name")] + items[:1]
+    reader = Api(secured, api.ok("PUT", "/v1/tokens/reader", {"allow": ["read:orders"]})["token"])
+    response = reader.ok("POST", STATE, {"messages": items})
+    expected = dict(enumerate(["succeeded", "dead", "ready", 403, 400, "unknown", 403, 400, "succeeded"]))
+    assert briefly(response) == expected
+    for item, result in zip(items, response["results"], strict=True):
+        assert (result.get("message") or result["error"]) == reader.send("GET", STATE, params=item).json()
+    del expected[2], expected[5]
+    assert briefly(reader.ok("POST", STATE, {"messages": items, "wait": "1m"})) == expected
+    assert briefly(woken(wait_for_many(secured, [items[2], 7]))) == {1: 400}
+    assert "at most 1000" in api.refused(400, "POST", STATE, {"messages": items[:1] * 1001})
+
+
+def test_a_wait_for_many_ends_with_the_first_and_names_the_messages_of_keys(broker: Broker) -> None:
+    api = with_history(broker)
+    items = [*send_many(api, 999), {"topic": "orders", "idempotency_key": "k"}]
+    assert woken(wait_for_many(broker, items, wait="10ms")) == {"results": []}
+    waits = [wait_for_many(broker, items) for _ in range(6)]
+    id = send(api, idempotency_key="k")
+    assert still_wait(*waits)
+    api.ok("POST", f"{BILLING}/messages/edit", {"action": "cancel", "offsets": [700]})
+    assert [briefly(woken(wait)) for wait in waits] == [{700: "cancelled", 999: id}] * 6
+
+
+def test_a_wait_ends_with_a_later_request_of_its_waiter(broker: Broker) -> None:
+    items = send_many(with_history(broker), 1)
+    first, second = (wait_for_many(broker, items, waiter="w", sequence=number) for number in (1, 2))
+    assert woken(first) == {"results": []}
+    assert woken(wait_for_many(broker, items, waiter="w", sequence=0)) == {"results": []}
+    other = wait_for_many(broker, items, waiter="other", sequence=9)
+    assert still_wait(second, other)
+    assert woken(wait_for_many(broker, [], waiter="w", sequence=3)) == woken(second) == {"results": []}
+
+
+def test_large_results_come_in_several_responses(broker: Broker) -> None:
+    api = with_history(broker)
+    items = send_many(api, 1) * 40
+    api.settle(api.take()[0], "ack", result="x" * 60_000)
+    response = api.send("POST", STATE, {"messages": items, "wait": "1m"})
+    assert len(response.content) < 2**20 + 2**16
+    assert briefly(response.json()) == dict.fromkeys(range(18), "succeeded")
+
+
+def test_a_wait_notices_the_subscriptions_of_its_own_topic(broker: Broker) -> None:
+    api = Api(broker)
+    api.ok("PUT", ORDERS, {"retention": "1d"})
+    wait = wait_for_many(broker, send_many(api, 1))
+    api.ok("PUT", "/v1/topics/other")
+    api.ok("PUT", BILLING, {"from": "earliest"})
+    assert still_wait(wait)
+    api.ok("PUT", f"{ORDERS}/subscriptions/mail")
+    assert briefly(woken(wait)) == {0: 400}

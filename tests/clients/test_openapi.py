@@ -51,6 +51,8 @@ def test_every_operation_succeeds_with_exactly_the_documented_fields(cluster):
     schema = schemathesis.openapi.from_dict(closed_document(api))
     bodies = {
         "publishBatch": [{"payload": "a"}],
+        "publishMany": {"batches": [{"topic": name, "messages": [{"payload": "a"}]} for name in ["orders", "missing"]]},
+        "lookUpMessages": {"messages": [{"topic": "orders", "idempotency_key": "k"}, {"topic": "orders"}]},
         "createSubscription": {"fair": True},
         "settle": [{"receipt": receipt, "outcome": "nack"}, {"receipt": receipt, "outcome": "release"}],
         "takeMany": {"subscriptions": [{"topic": "orders", "subscription": name} for name in ["billing", "missing"]]},
@@ -135,7 +137,7 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
         assert done.returncode == 0, done.stdout + done.stderr
 
     # One long poll would outlast the whole run.
-    remove_fields(document, lambda name, fields: name.startswith("wait") and "count" in fields)
+    remove_fields(document, lambda name, fields: name.startswith("wait") and ("count" in fields or "waiter" in fields))
     lookup = document["paths"]["/v1/messages/state"]["get"]
     lookup["parameters"] = [parameter for parameter in lookup["parameters"] if parameter["name"] != "wait"]
     unchanged = copy.deepcopy(document)
@@ -149,6 +151,8 @@ def test_generated_requests_get_documented_responses(secured, tmp_path):
     # A worker's malformed settlement fails alone, in a successful response. The other route covers the same fields.
     strict = copy.deepcopy(document)
     remove_fields(strict, lambda name, fields: name == "settlements" and "worker" in fields)
+    # So does a malformed item of a lookup, or one of many batches.
+    strict["components"]["schemas"] |= {"SoughtMessage": {}, "NewBatch": {}}
     run(strict, "examples,coverage", 15, fixed, "--exclude-method", "DELETE")
     run(document, "fuzzing", 10, fixed, "--exclude-method", "DELETE")
     assert api.ok("GET", BILLING)["name"] == "billing"

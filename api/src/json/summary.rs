@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::reports::FullExplanation;
-use super::{Named, Time, Word, named, value};
+use super::{Error, Named, Time, Word, named, value};
 
 /// Where a message stands in one subscription.
 #[derive(Serialize)]
@@ -38,6 +38,36 @@ pub struct MessageSummary<'a> {
     pub result_error: Option<&'a str>,
     /// The progress that came with the latest renewal of its current lease. Null if there is none.
     pub progress: Value,
+}
+
+/// The result of a lookup of many messages.
+#[derive(Default, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct LookupResults<'a> {
+    /// Sorted by index. Ask again for the messages that have neither a summary nor an error here.
+    pub results: Vec<LookupResult<'a>>,
+}
+
+/// One message of a lookup. It has `message`, `id` or `error`.
+#[derive(Default, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct LookupResult<'a> {
+    /// Its position in the request.
+    pub index: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "MessageSummary<'a>"))]
+    pub message: Option<MessageSummary<'a>>,
+    /// The unfinished message to which its key leads. Go on with this, because the key may pass to a newer one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "String"))]
+    pub id: Option<String>,
+    /// The HTTP status that belongs to the error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "u16"))]
+    pub status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Error"))]
+    pub error: Option<Error>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
@@ -107,6 +137,18 @@ impl MessageSummary<'_> {
     #[must_use]
     pub fn text(&self, explanation: &Explanation) -> String {
         FullExplanation::insert_reports(value(self).to_string(), explanation)
+    }
+}
+
+impl LookupResult<'_> {
+    /// Returns it as JSON, like [`MessageSummary::text`].
+    #[must_use]
+    pub fn text(&self, explanation: Option<&Explanation>) -> String {
+        let text = value(self).to_string();
+        match explanation {
+            Some(explanation) => FullExplanation::insert_reports(text, explanation),
+            None => text,
+        }
     }
 }
 

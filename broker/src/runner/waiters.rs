@@ -5,17 +5,20 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
-use millpond_protocol::{MessageView, Offset, TopicId};
+use millpond_protocol::{MessageView, Offset, SubscriptionId, TopicId};
+use millpond_queue::internal::Queue;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::shard::Round;
 
-/// Maximum number of waiting requests: half of the default `api.max_connections`, which leaves room for workers.
-const WAITERS_MAX: usize = 5_000;
+/// Maximum number of awaited messages, over all requests.
+const WAITERS_MAX: usize = 100_000;
 
 #[derive(Clone, Default)]
 pub(crate) struct Waiters(Arc<Mutex<Table>>);
@@ -25,16 +28,18 @@ struct Table {
     /// The number tells apart the requests that wait for the same thing.
     senders: BTreeMap<(Awaited, u64), oneshot::Sender<()>>,
     next_number: u64,
+    /// The queue subscriptions that each watched topic had. A change to them, or the topic's deletion, wakes its waiters.
+    shapes: BTreeMap<TopicId, Option<Vec<SubscriptionId>>>,
 }
 
 #[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Awaited {
+enum Awaited {
     Finish(TopicId, Offset),
     /// The hash of a key, in any topic, because the right one may not exist yet.
     Arrival(u64),
 }
 
-/// A place among the waiters, which is given up when this is dropped.
+/// A place among the waiters, which is given up when this is dropped. It completes when it is woken.
 pub(crate) struct Watch {
     waiters: Waiters,
     entry: (Awaited, u64),
@@ -42,14 +47,25 @@ pub(crate) struct Watch {
 }
 
 impl Awaited {
-    pub fn arrival(key: &[u8]) -> Self {
+    fn arrival(key: &[u8]) -> Self {
         Self::Arrival(xxh3_64(key))
     }
 }
 
 impl Waiters {
-    /// Starts to watch, unless too many requests wait. Call it on the shard thread.
-    pub fn watch(&self, awaited: Awaited) -> Option<Watch> {
+    /// Starts to watch for the end of a message, unless too many are awaited.
+    pub fn watch_finish(&self, queue: &Queue, topic: TopicId, offset: Offset) -> Option<Watch> {
+        let shape = || shape_of(queue, topic);
+        self.0.lock().shapes.entry(topic).or_insert_with(shape);
+        self.watch(Awaited::Finish(topic, offset))
+    }
+
+    /// Starts to watch for a message with this key, unless too many are awaited.
+    pub fn watch_arrival(&self, key: &[u8]) -> Option<Watch> {
+        self.watch(Awaited::arrival(key))
+    }
+
+    fn watch(&self, awaited: Awaited) -> Option<Watch> {
         let mut table = self.0.lock();
         if table.senders.len() >= WAITERS_MAX {
             return None;
@@ -75,6 +91,9 @@ impl Waiters {
         if !is_complete || !has_all_keys {
             table.senders.clear();
         }
+        if round.queue.report_new_shape() {
+            table.wake_changed_topics(round.queue);
+        }
         let last = table.senders.keys().next_back();
         if !matches!(last, Some((Awaited::Arrival(_), _))) {
             return;
@@ -92,6 +111,19 @@ impl Waiters {
 }
 
 impl Table {
+    fn wake_changed_topics(&mut self, queue: &Queue) {
+        let mut shapes = std::mem::take(&mut self.shapes);
+        shapes.retain(|&topic, shape| {
+            let at = |end| (Awaited::Finish(topic, Offset(end)), end);
+            let entries = at(0)..=at(u64::MAX);
+            if *shape != shape_of(queue, topic) {
+                self.wake(entries.clone());
+            }
+            self.senders.range(entries).next().is_some()
+        });
+        self.shapes = shapes;
+    }
+
     fn wake_for(&mut self, key: &[u8]) {
         let arrival = Awaited::arrival(key);
         self.wake((arrival, 0)..=(arrival, u64::MAX));
@@ -104,14 +136,25 @@ impl Table {
     }
 }
 
-impl Watch {
-    pub fn is_woken(&self) -> bool {
-        !self.waiters.0.lock().senders.contains_key(&self.entry)
-    }
+/// Returns the queue subscriptions of a topic, or `None` if it does not exist.
+fn shape_of(queue: &Queue, topic: TopicId) -> Option<Vec<SubscriptionId>> {
+    let names = queue.queue_subscription_names(topic);
+    let ids = names.filter_map(|name| queue.subscription_id(topic, name));
+    queue.name_of_topic(topic).map(|_| ids.collect())
+}
 
-    pub async fn woken(&mut self) {
+impl Watch {
+    pub fn is_woken(&mut self) -> bool {
+        self.woken.try_recv() != Err(oneshot::error::TryRecvError::Empty)
+    }
+}
+
+impl Future for Watch {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         // Dropping the sender is the signal.
-        let _ = (&mut self.woken).await;
+        Pin::new(&mut self.woken).poll(context).map(drop)
     }
 }
 

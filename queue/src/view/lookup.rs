@@ -128,16 +128,20 @@ impl Queue {
     }
 
     /// Passes on the runs of messages that some subscription has finished since the last call. Returns false if other
-    /// messages may have ended too, because the runs were too many, or a subscription or a topic has come or gone.
+    /// messages may have ended too, because the runs were too many.
     pub fn report_finishes(&mut self, mut report: impl FnMut(TopicId, Range<u64>)) -> bool {
-        let (subscriptions, topics) = (self.subscriptions.len(), self.topics.len());
-        let shape = (self.next_subscription, subscriptions, topics);
-        let finishes = &mut self.scheduler.finishes;
-        let has_same_shape = std::mem::replace(&mut finishes.shape, shape) == shape;
-        let is_complete = has_same_shape && finishes.runs.len() < RUNS_MAX;
-        for (topic, offsets) in finishes.runs.drain(..) {
+        let runs = &mut self.scheduler.finishes.runs;
+        let is_complete = runs.len() < RUNS_MAX;
+        for (topic, offsets) in runs.drain(..) {
             report(topic, offsets);
         }
         is_complete
+    }
+
+    /// Returns whether a subscription or a topic has come or gone since the last call.
+    pub fn report_new_shape(&mut self) -> bool {
+        let (subscriptions, topics) = (self.subscriptions.len(), self.topics.len());
+        let shape = (self.next_subscription, subscriptions, topics);
+        std::mem::replace(&mut self.scheduler.finishes.shape, shape) != shape
     }
 }

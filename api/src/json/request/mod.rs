@@ -5,6 +5,7 @@
 //! and an error must name the field and its range.
 
 mod admin;
+pub(crate) mod batches;
 mod clock;
 pub(crate) mod coalesce;
 pub(crate) mod declare;

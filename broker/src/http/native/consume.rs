@@ -13,7 +13,7 @@ use millpond_queue::internal::Report;
 use super::body::Verbatim;
 use super::offload;
 use super::request::ApiRequest;
-use super::response::{Handled, ok};
+use super::response::{Handled, ok_fast};
 use crate::http::refusal::Refusal;
 use crate::service::outcome_unknown;
 use crate::service::take::reports::ReceiptReports;
@@ -45,7 +45,7 @@ pub(super) async fn take(mut request: ApiRequest) -> Handled {
     request.permits.release_body();
     let mut taken = service::take(&request.context, &request.caller, take).await?;
     request.permits.keep(taken.memory.drain(..));
-    offload::convert(taken.bytes(), || ok(&taken_view(&taken))).await
+    offload::convert(taken.bytes(), || ok_fast(&taken_view(&taken))).await
 }
 
 pub(super) fn taken_view(taken: &service::Taken) -> Taken<'_> {
@@ -128,7 +128,7 @@ pub(super) async fn settle(mut request: ApiRequest) -> Handled {
 
 pub(super) fn respond_settled(results: Vec<SettlementResult>) -> Handled {
     let failed = results.iter().filter(|result| !result.settled).count();
-    ok(&Settled {
+    ok_fast(&Settled {
         settled: results.len() - failed,
         failed,
         results,

@@ -23,6 +23,7 @@ mod request;
 mod response;
 mod routes;
 mod schedules;
+mod sorted;
 mod subscriptions;
 mod tasks;
 mod tokens;
@@ -65,6 +66,9 @@ const RESEND_BYTES_MAX: usize = 2 * REPLACEMENT_BYTES_MAX;
 const SCHEDULE_BYTES_MAX: usize = 512 << 10;
 /// The maximum size of all settings and schedules of an application, or of all its tasks.
 const DECLARE_BYTES_MAX: usize = 2 << 20;
+/// The maximum size of a full list of messages to look up, with the longest names.
+const LOOKUP_BYTES_MAX: usize = 1 << 20;
+const LOOKUP_PATH: &str = "/v1/messages/state";
 /// The maximum size of any other body that carries no messages.
 const SETTINGS_BYTES_MAX: usize = 64 << 10;
 
@@ -146,8 +150,8 @@ fn idempotency_key(route: &Route, headers: &HeaderMap) -> Result<Option<Bytes>, 
     };
     if !route.query.contains(&"unique") {
         return Err(Refusal::malformed(
-            "the Idempotency-Key header is supported only for publishing, and any other repeated request takes \
-             effect again; send the request without it",
+            "the Idempotency-Key header is supported only for publishing to one topic, and any other repeated \
+             request takes effect again; send the request without it",
         ));
     }
     if values.next().is_some() || !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&value.len()) {
@@ -175,10 +179,16 @@ pub(super) fn body_bytes_max(path: &str) -> usize {
         Some("messages" | "batch" | "ack-and-publish") => PAYLOAD_BYTES_MAX,
         _ if path == "/v1/take" => SETTLE_BYTES_MAX,
         _ if path == "/v1/declare" || path == "/v1/workers" => DECLARE_BYTES_MAX,
+        _ if path == LOOKUP_PATH => LOOKUP_BYTES_MAX,
         Some("settle") => SETTLE_BYTES_MAX,
         Some("resend") => RESEND_BYTES_MAX,
         _ => SETTINGS_BYTES_MAX,
     }
+}
+
+/// Returns whether a request changes nothing, so that its response may be dropped.
+pub(super) fn is_read(parts: &Parts) -> bool {
+    matches!(parts.method, Method::GET | Method::HEAD) || parts.uri.path() == LOOKUP_PATH
 }
 
 /// Handles a request that needs no token: for the OpenAPI document, or for a page that does not exist.

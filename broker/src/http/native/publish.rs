@@ -1,18 +1,26 @@
-//! Publishes one message whose payload is the body, or a batch of messages in JSON.
+//! Publishes one message whose payload is the body, or batches of messages in JSON.
+
+use std::collections::HashSet;
 
 use bytes::Bytes;
-use millpond_api::internal::{self, CoalesceOptions, PublishedBatch};
-use millpond_api::json::request::{Fields, MessageOptions, NewMessage, Request, query};
+use futures_util::future::join_all;
+use millpond_api::internal::{
+    self, BatchResult, BatchResults, CoalesceOptions, NewBatch, NewBatches, PublishedBatch,
+};
+use millpond_api::json::request::{
+    BATCH_MAX, Fields, MessageOptions, NewMessage, Request, Source, query,
+};
 use millpond_api::json::{self, Time};
 use millpond_parse::duration;
 use millpond_protocol::limits::{IDEMPOTENCY_KEY_BYTES_MAX, MESSAGE_BYTES_MAX};
 use millpond_protocol::message::{FIXED_BYTES, numbered_key};
-use millpond_protocol::{Message, WireError};
+use millpond_protocol::{ErrorCode, Message, WireError, name};
+use serde_json::Value;
 
 use super::body::Verbatim;
 use super::offload;
-use super::request::ApiRequest;
-use super::response::{Handled, ok};
+use super::request::{ApiRequest, checked_name};
+use super::response::{Handled, ok_fast};
 use crate::http::refusal::Refusal;
 use crate::service::publish::{Published, publish};
 
@@ -20,6 +28,11 @@ use crate::service::publish::{Published, publish};
 const STORED_BYTES_MAX: usize = 144;
 /// The maximum size that a key from the `Idempotency-Key` header adds to a message, beyond its own.
 const KEY_OVERHEAD_BYTES: usize = 72;
+/// The memory for one of many batches while it is in progress, which also covers its error in the response.
+const BATCH_OVERHEAD_BYTES: usize = 1_024;
+
+/// A topic and its messages, or the reason why they are malformed.
+type Batch = Result<(String, Vec<Message>), WireError>;
 
 pub(super) async fn single(mut request: ApiRequest) -> Handled {
     let query::Publish { options, header } = request.query()?;
@@ -48,7 +61,7 @@ pub(super) async fn single(mut request: ApiRequest) -> Handled {
         request.permits,
     )
     .await?;
-    ok(&stored(&published, 0))
+    ok_fast(&stored(&published, 0))
 }
 
 pub(super) async fn batch(mut request: ApiRequest) -> Handled {
@@ -92,9 +105,85 @@ pub(super) async fn batch(mut request: ApiRequest) -> Handled {
     )
     .await?;
     let stored = (0..messages.len()).map(|index| stored(&published, index));
-    ok(&PublishedBatch {
+    ok_fast(&PublishedBatch {
         messages: stored.collect(),
     })
+}
+
+pub(super) async fn batches(mut request: ApiRequest) -> Handled {
+    let mut batches = offload::convert(request.body.len(), || read_batches(&mut request)).await?;
+    let overhead_bytes = batches.len() * BATCH_OVERHEAD_BYTES;
+    let messages = Vec::from_iter(batches.iter_mut().flatten().flat_map(|(_, all)| all));
+    request
+        .reserve_response(overhead_bytes + messages.len() * STORED_BYTES_MAX)
+        .await?;
+    add_trace(&mut request, messages, MESSAGE_BYTES_MAX);
+    // All are submitted before any is awaited, so that they can share a commit.
+    let running = Vec::from_iter(
+        batches
+            .into_iter()
+            .map(|batch| publish_batch(&request, batch)),
+    );
+    let batches = join_all(running).await;
+    ok_fast(&BatchResults { batches })
+}
+
+async fn publish_batch(request: &ApiRequest, batch: Batch) -> BatchResult {
+    let (context, permits) = (&request.context, request.permits.clone());
+    let published = match batch {
+        Ok((topic, messages)) => {
+            publish(context, &request.caller, &topic, &messages, permits).await
+        }
+        Err(error) => Err(error),
+    };
+    let mut result = BatchResult::default();
+    match published.map_err(Refusal::from) {
+        Ok(published) => {
+            let indexes = 0..published.messages.len();
+            result.messages = Some(indexes.map(|index| stored(&published, index)).collect());
+        }
+        Err(Refusal { status, error }) => {
+            // The request succeeds, which must not hide a full topic from the metrics.
+            context.metrics.api.responded("native", status.as_u16());
+            (result.status, result.error) = (Some(status.as_u16()), Some(error.into()));
+        }
+    }
+    result
+}
+
+fn read_batches(request: &mut ApiRequest) -> Result<Vec<Batch>, Refusal> {
+    let NewBatches { batches } = request.read_with_payloads(5)?;
+    let lists = batches.iter().filter_map(|it| it["messages"].as_array());
+    let count: usize = lists.map(Vec::len).sum();
+    if count > BATCH_MAX as usize {
+        let text = format!("the batches have {count} messages, but the limit is {BATCH_MAX}");
+        return Err(WireError::new(ErrorCode::TooLarge, text).into());
+    }
+    let batches = Vec::from_iter(batches.into_iter().enumerate().map(read_batch));
+    // A topic's second batch could overtake its first, or be stored without it.
+    let mut seen = HashSet::with_capacity(batches.len());
+    if let Some((topic, _)) = batches
+        .iter()
+        .flatten()
+        .find(|(topic, _)| !seen.insert(topic))
+    {
+        return Err(Refusal::malformed(format!(
+            "the topic {topic:?} is listed twice"
+        )));
+    }
+    Ok(batches)
+}
+
+fn read_batch((index, item): (usize, Value)) -> Batch {
+    let given = NewBatch::read_all(Fields::of(item, Source::Item(index))?)?;
+    let topic = checked_name(&given.topic, name::check_topic)?;
+    let read = |(index, item)| {
+        let mut fields = Fields::of(item, Source::Item(index))?;
+        let message = message(internal::NewMessage::read(&mut fields)?, &fields)?;
+        fields.finish().map(|()| message)
+    };
+    let messages = given.messages.into_iter().enumerate().map(read);
+    Ok((topic, messages.collect::<Result<_, _>>()?))
 }
 
 /// Adds the request's trace context to the messages of a batch, which may grow to `bytes_max`.

@@ -11,12 +11,20 @@ use millpond_protocol::{ErrorCode, WireError};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::sorted;
 use crate::http::refusal::Refusal;
 
 pub(super) type Handled = Result<Response, Refusal>;
 
 pub(super) fn ok(body: &impl Serialize) -> Handled {
     Ok(respond(StatusCode::OK, body))
+}
+
+/// Like [`ok`], but faster. It is compiled anew for each type, so only the routes that every job passes use it.
+pub(super) fn ok_fast(body: &impl Serialize) -> Handled {
+    let mut bytes = sorted::to_vec(body);
+    bytes.push(b'\n');
+    Ok(respond_with(StatusCode::OK, "application/json", bytes))
 }
 
 /// Responds with JSON that is already text.

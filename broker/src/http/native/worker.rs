@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::body::Verbatim;
 use super::request::{ApiRequest, checked_name};
-use super::response::{Handled, ok};
+use super::response::{Handled, ok_fast};
 use super::{consume, offload};
 use crate::http::refusal::Refusal;
 use crate::service::registration;
@@ -47,7 +47,7 @@ pub(super) async fn take(mut request: ApiRequest) -> Handled {
                 error: refusal.map(|refusal| refusal.error.into()),
             }
         });
-        ok(&WorkerTaken {
+        ok_fast(&WorkerTaken {
             subscriptions: subscriptions.collect(),
             results: results(response.settled),
             unregistered: response.is_unregistered.then_some(true),

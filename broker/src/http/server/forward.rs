@@ -159,8 +159,7 @@ pub(super) async fn send(
 
 /// Returns whether a client may repeat a request whose response was lost. A lost take only delays its messages.
 fn is_safe_to_repeat(parts: &Parts) -> bool {
-    let is_read = matches!(parts.method, Method::GET | Method::HEAD);
-    (Api::of(parts) == Api::Native && is_read) || is_take(parts)
+    (Api::of(parts) == Api::Native && native::is_read(parts)) || is_take(parts)
 }
 
 fn is_take(parts: &Parts) -> bool {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::{AUTHORIZATION, CONNECTION};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, Request, Response};
+use axum::http::{HeaderValue, Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -210,7 +210,7 @@ pub(super) async fn dispatch(
     if parts.headers.contains_key(CROWDED) || server.context.memory.is_crowded(&share) {
         permits.set_crowded();
     }
-    let is_query = matches!(sender, Sender::Native(_)) && parts.method == Method::GET;
+    let is_query = matches!(sender, Sender::Native(_)) && native::is_read(&parts);
     let response = match sender {
         Sender::Native(mut caller) => {
             caller.address = Some(state.client);

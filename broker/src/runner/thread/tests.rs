@@ -217,3 +217,24 @@ async fn inputs_sent_before_a_stop_are_committed() {
     let shard = open(&storage);
     assert!(shard.engine().topic_id("topic-9999").is_some());
 }
+
+#[test]
+fn a_new_topic_wakes_no_request_that_waits_for_another() {
+    let (mut event_loop, inbox) = event_loop();
+    let waiters = Waiters::default();
+    let round = |event_loop: &mut EventLoop<_, _>, message| {
+        inbox.try_send(message).unwrap();
+        event_loop.drain_inbox();
+        let mut out = Outbox::default();
+        event_loop.shard.commit(&mut out).unwrap();
+        waiters.wake(event_loop.shard.round(&out));
+    };
+    round(&mut event_loop, create(1));
+    let queue = event_loop.shard.engine();
+    let topic = queue.topic_id("topic-1").unwrap();
+    let finish = waiters.watch_finish(queue, topic, millpond_protocol::Offset(0));
+    let watches = [finish, waiters.watch_arrival(b"k")];
+    round(&mut event_loop, create(2));
+    assert!(event_loop.shard.engine().topic_id("topic-2").is_some());
+    assert_eq!(watches.map(|it| it.unwrap().is_woken()), [false; 2]);
+}

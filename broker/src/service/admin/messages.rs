@@ -7,16 +7,17 @@ use millpond_protocol::call::{
 use millpond_protocol::control::{MessageState, PeekedMessage};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::rules::SubscriptionRules;
-use millpond_protocol::{Offset, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{CandidateRow, Collection};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId, WireError};
+use millpond_queue::internal::{CandidateRow, Collection, DeadLetter, Queue};
 use millpond_wal::storage::DirStorage;
 
-use super::command::{ExplainState, Page, Peek};
+use super::command::{Page, Peek};
 use super::identity::{ids_of, read_job};
 use super::scan::{Scan, search_from};
 use super::tasks::Handler;
 use super::{PAGE_BYTES, push, query, task_counts};
 use crate::bodies::{Bodies, BodyError};
+use crate::outbound::push::Origins;
 use crate::service::Context;
 use crate::service::auth::{Action, Caller};
 use crate::service::body_reader::BodyReader;
@@ -32,7 +33,6 @@ properties! {
     ReadMessages(c) => query("topic.browse", &[&c.topic], Messages(&c.topic)).reads_log();
     ListMessages(c) => query("message.list", &names(&c.topic, &c.subscription), Messages(&c.topic)).reads_log();
     Explain(c) => query("message.explain", &[&c.topic, &c.subscription], Messages(&c.topic));
-    ExplainState(c) => c.of.properties();
 }
 
 /// An upper bound on the fields of a listed message, apart from its bytes and its error text.
@@ -99,7 +99,7 @@ impl Handler for ListMessages {
 
 /// Whether an explanation includes the result, the progress and the stacks, which may be large.
 #[derive(Copy, Clone, PartialEq)]
-enum Reports {
+pub(super) enum Reports {
     Included,
     LeftOut,
 }
@@ -116,12 +116,6 @@ impl Handler for Explain {
             }
         }
         Ok(explanation)
-    }
-}
-
-impl Handler for ExplainState {
-    async fn run(self, context: &Context, caller: &Caller) -> Result<Explanation, WireError> {
-        Ok(explain_to(context, caller, self.of).await?.0)
     }
 }
 
@@ -154,14 +148,43 @@ pub(super) async fn explain(context: &Context, call: Explain) -> Result<Explanat
     Ok(explain_as(context, call, Reports::LeftOut).await?.0)
 }
 
-/// Explains a message. The history of a dead one is read from the log.
 async fn explain_as(
     context: &Context,
     call: Explain,
     reports: Reports,
 ) -> Result<Explained, WireError> {
     let origins = context.push_origins.clone();
-    let found = query(context, move |queue, now| {
+    let draft = query(context, move |queue, now| {
+        Draft::new(queue, &call, reports, &origins, now)
+    });
+    draft.await?.complete(context).await
+}
+
+/// The part of an explanation that the shard knows.
+pub(super) struct Draft {
+    pub explanation: Explanation,
+    letter: Option<DeadLetter>,
+    place: Option<(SubscriptionId, (TopicId, Offset), Timestamp)>,
+}
+
+impl From<Explanation> for Draft {
+    fn from(explanation: Explanation) -> Self {
+        Self {
+            explanation,
+            letter: None,
+            place: None,
+        }
+    }
+}
+
+impl Draft {
+    pub fn new(
+        queue: &Queue,
+        call: &Explain,
+        reports: Reports,
+        origins: &Origins,
+        now: Timestamp,
+    ) -> Result<Self, WireError> {
         let (mut explanation, mut place) = (Explanation::default(), None);
         if let Collection::Subscription(id) =
             messages::collection(queue, &call.topic, Some(&call.subscription))?
@@ -172,7 +195,7 @@ async fn explain_as(
             if reports == Reports::Included {
                 queue.explain_reports(id, call.offset, now, &mut explanation);
             }
-            if let Some(refused) = refusal(queue, id, &origins) {
+            if let Some(refused) = refusal(queue, id, origins) {
                 push::explain_refusal(&mut explanation, refused);
             } else if queue
                 .subscription_rules(id)
@@ -185,31 +208,43 @@ async fn explain_as(
             let dead = queue.dead_topic(&call.topic, &call.subscription)?;
             Some(queue.dead_letter_at(dead, offset)?.into_owned())
         });
-        Ok((explanation, letter, place))
-    });
-    let (mut explanation, letter, place) = found.await?;
-    if let Some((id, body, now)) = place {
-        let waits = context.health.symptoms().waits.of(id, now);
-        task_counts::explain_wait(context, &waits, body, &mut explanation).await?;
+        Ok(Self {
+            explanation,
+            letter,
+            place,
+        })
     }
-    if let Some(letter) = letter {
-        let failure = dead_letter::read_failure(&context.bodies, &letter).await;
-        let errors = dead_letter::attempt_errors(&letter, &failure);
-        for (item, error) in failure.history.into_iter().zip(errors) {
-            let mut attempt = FailedAttempt::default();
-            (attempt.at, attempt.duration_ms, attempt.code) =
-                (item.at, item.duration_ms, item.code);
-            (attempt.consumer, attempt.error) = (item.consumer, error);
-            attempt.outcome = item.outcome.as_str().to_owned();
-            explanation.history.push(attempt);
+
+    /// Adds the parts that are read from the log, such as the history of a dead message.
+    pub async fn complete(self, context: &Context) -> Result<Explained, WireError> {
+        let Self {
+            mut explanation,
+            letter,
+            place,
+        } = self;
+        if let Some((id, body, now)) = place {
+            let waits = context.health.symptoms().waits.of(id, now);
+            task_counts::explain_wait(context, &waits, body, &mut explanation).await?;
         }
-        let fatal = explanation.history.last();
-        if let Some(fatal) = fatal.filter(|attempt| attempt.at == letter.dead_at) {
-            let by = &mut explanation.finished_by;
-            by.get_or_insert_with(|| fatal.consumer.clone());
+        if let Some(letter) = letter {
+            let failure = dead_letter::read_failure(&context.bodies, &letter).await;
+            let errors = dead_letter::attempt_errors(&letter, &failure);
+            for (item, error) in failure.history.into_iter().zip(errors) {
+                let mut attempt = FailedAttempt::default();
+                (attempt.at, attempt.duration_ms, attempt.code) =
+                    (item.at, item.duration_ms, item.code);
+                (attempt.consumer, attempt.error) = (item.consumer, error);
+                attempt.outcome = item.outcome.as_str().to_owned();
+                explanation.history.push(attempt);
+            }
+            let fatal = explanation.history.last();
+            if let Some(fatal) = fatal.filter(|attempt| attempt.at == letter.dead_at) {
+                let by = &mut explanation.finished_by;
+                by.get_or_insert_with(|| fatal.consumer.clone());
+            }
         }
+        Ok((explanation, place.map(|(_, body, _)| body)))
     }
-    Ok((explanation, place.map(|(_, body, _)| body)))
 }
 
 /// Reads the messages of a peek. A corrupt message is listed with an empty body. The others are copied, so that the

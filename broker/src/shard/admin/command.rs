@@ -216,8 +216,6 @@ commands! { $
         FindMessages -> FoundPage, in AnyCall;
         ListMessages -> MessagePage, in AnyCall;
         Explain -> Explanation, in AnyCall;
-        /// Leaves out the ID and the task, and so spares a read of the message.
-        ExplainState { of: Explain } -> Explanation;
         ListFinished -> FinishedPage, in AnyCall;
         ListKeys -> KeyList, in AnyCall;
         CountMatches -> MatchCount, in AnyCall;

@@ -22,6 +22,7 @@ mod cluster_state;
 mod compat;
 #[warn(missing_docs)]
 pub mod config;
+mod control_frames;
 mod copy_state;
 #[doc(hidden)]
 pub mod disk;
@@ -64,6 +65,8 @@ mod trace;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::broker::cutting::{Cut, CutAt, cut_log, plan_cut};
+    pub use crate::http::wire::{WIRE_MEDIA_TYPE, WIRE_PATH};
+    pub use crate::outbound::causes;
     pub use crate::packet_loss::LOSS_PERCENT_MIN;
     pub use crate::runtime::configured_workers;
     pub use crate::shard::admin::declared::{

@@ -12,6 +12,7 @@ const BROKER: Layers = &[
     &["embedded"],
     &["broker"],
     &["quic", "http", "cluster"],
+    &["control_frames"],
     &["service"],
     &["health"],
     &["runner"],

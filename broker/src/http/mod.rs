@@ -1,7 +1,7 @@
 //! The broker's two TCP listeners.
 //!
-//! `server` is the listener for the HTTP API (`native`), the SQS API (`sqs`) and the web console (`console`). This file
-//! is the other one, which serves health checks and metrics:
+//! `server` is the listener for the HTTP API (`native`), the SQS API (`sqs`), the web console (`console`) and the
+//! command line (`wire`). This file is the other one, which serves health checks and metrics:
 //!
 //! ```text
 //! GET /healthz   200 while the process is running, whatever else is wrong
@@ -21,6 +21,7 @@ mod refusal;
 pub(crate) mod server;
 mod sqs;
 mod state;
+pub(crate) mod wire;
 
 use std::fmt::Display;
 use std::net::SocketAddr;

@@ -93,7 +93,7 @@ pub(crate) async fn read_body(
 }
 
 /// Returns an error and all its causes, outermost first.
-pub(crate) fn causes<'a>(
+pub fn causes<'a>(
     error: &'a (dyn Error + 'static),
 ) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| {

@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use millpond_protocol::call::{CALLS_SINCE_VERSION, Members, Value};
-use millpond_protocol::control::{Hello, Welcome};
+use millpond_protocol::control::Hello;
 use millpond_protocol::frame::FrameType;
-use millpond_protocol::limits::CONSUMER_NAME_BYTES_MAX;
-use millpond_protocol::{ErrorCode, VERSION_MAX, VERSION_MIN, WireError};
+use millpond_protocol::{ErrorCode, WireError};
 use quinn::{Connection, ConnectionError, Incoming, RecvStream, SendStream, TransportErrorCode};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -20,6 +19,7 @@ use super::frames::{FrameReader, FrameWriter, StreamError, code};
 use super::transport::{self, Windows};
 use super::{ack_and_publish, consumer, control, producer, refusal, settlement};
 use crate::cluster_state::Serving;
+use crate::control_frames;
 use crate::memory::{CONNECTION_BYTES, Reservation, STREAM_BYTES, SessionReservation};
 use crate::service::Context;
 use crate::service::auth::{self, Caller, Revocable};
@@ -230,12 +230,7 @@ async fn welcome(
     match check_hello(context, &connection, (&mut writer, &mut reader)).await {
         Ok((hello, serving, caller, reservation)) => {
             transport::admit(&connection, &context.config.quic);
-            let welcome = Welcome {
-                version: hello.version_max.min(VERSION_MAX),
-                store_id: serving.store_id,
-                recovery_epoch: serving.recovery_epoch,
-                broker_version: env!("CARGO_PKG_VERSION").to_owned(),
-            };
+            let welcome = control_frames::welcome(&hello, serving);
             writer.write_control(FrameType::Welcome, &welcome).await?;
             let windows = Windows::new(
                 connection.clone(),
@@ -278,19 +273,7 @@ async fn check_hello(
         .await?
         .ok_or_else(|| StreamError::Gone("the client sent no Hello".to_owned()))?;
     let hello: Hello = frame.decode()?;
-    if hello.version_min > VERSION_MAX || hello.version_max < VERSION_MIN {
-        let text = format!(
-            "this broker speaks protocol versions {VERSION_MIN} to {VERSION_MAX}; use a client that does"
-        );
-        return Err(WireError::new(ErrorCode::Version, text).into());
-    }
-    if hello.client_name.len() > CONSUMER_NAME_BYTES_MAX {
-        let text = format!(
-            "the client name has {} bytes, but the limit is {CONSUMER_NAME_BYTES_MAX}; shorten it",
-            hello.client_name.len()
-        );
-        return Err(WireError::new(ErrorCode::Malformed, text).into());
-    }
+    control_frames::check_hello(&hello)?;
     let (serving, caller) = authenticate(context, connection, &hello, writer).await?;
     let reservation = context
         .memory

@@ -5,22 +5,21 @@
 use std::pin::pin;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use millpond_protocol::call::{CALLS_SINCE_VERSION, CallFrame, ReplyFrame};
-use millpond_protocol::control::{GoAway, RequestFrame, ResponseFrame};
-use millpond_protocol::frame::{Frame, FrameError, FrameType, encode};
-use millpond_protocol::{ErrorCode, WireError};
+use millpond_protocol::WireError;
+use millpond_protocol::call::CALLS_SINCE_VERSION;
+use millpond_protocol::control::GoAway;
+use millpond_protocol::frame::FrameType;
 use tokio::sync::watch;
 
 use super::connection::{Peer, write_members};
 use super::duplex::run_duplex;
 use super::frames::{FrameReader, FrameWriter, StreamError};
 use super::inbound;
+use crate::control_frames::{decode, encode_response};
 use crate::mailbox::Mailbox;
 use crate::service::Context;
 use crate::service::admin::session::AdminSession;
-use crate::service::admin::wire::{WireRequest, WireResponse};
 use crate::shard::io::Output;
 
 /// Serves a connection's control stream until it ends. Returns the error with which to close the connection, if any.
@@ -159,37 +158,6 @@ impl ControlStream<'_> {
                 },
             )
             .await
-    }
-}
-
-/// Returns a frame's request and the client's ID for it.
-///
-/// An unknown or malformed request is refused individually. Only a frame without an ID ends the stream.
-fn decode(frame: &Frame) -> Result<(u64, WireRequest), FrameError> {
-    if frame.kind == FrameType::Call {
-        let CallFrame { id, method, fields } = frame.decode()?;
-        return Ok((id, WireRequest::decode_call(method, &fields)));
-    }
-    match frame.decode() {
-        Ok(RequestFrame { id, request }) => Ok((id, WireRequest::of_request(request))),
-        Err(_) => Ok((frame.decode()?, WireRequest::unknown_request())),
-    }
-}
-
-fn encode_response(id: u64, response: WireResponse) -> Result<Bytes, FrameError> {
-    let result = match response {
-        WireResponse::Response(result) => result,
-        WireResponse::Reply(result) => {
-            return encode(FrameType::Reply, &ReplyFrame { id, result });
-        }
-    };
-    match encode(FrameType::Response, &ResponseFrame { id, result }) {
-        Err(FrameError::TooLong { .. }) => {
-            let text = "the response is too long for one frame; ask for fewer rows";
-            let result = Err(WireError::new(ErrorCode::TooLarge, text));
-            encode(FrameType::Response, &ResponseFrame { id, result })
-        }
-        frame => frame,
     }
 }
 

@@ -106,9 +106,10 @@ impl Message {
     fn publish_bytes(&self) -> usize {
         match self {
             Self::Input(Input::Publish { messages, .. })
-            | Self::Ask(.., Question::Input(Input::Append { messages, .. })) => {
-                messages.len() + PUBLISH_OVERHEAD_BYTES
-            }
+            | Self::Ask(
+                ..,
+                Question::Input(Input::Append { messages, .. } | Input::Publish { messages, .. }),
+            ) => messages.len() + PUBLISH_OVERHEAD_BYTES,
             Self::Ask(.., Question::AckAndPublish(request, _)) => {
                 request.messages.len() + PUBLISH_OVERHEAD_BYTES
             }

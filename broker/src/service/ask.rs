@@ -70,7 +70,7 @@ impl<'a> Ask<'a> {
         output.await.map(drop)
     }
 
-    fn ask(&self, question: Question) -> impl Future<Output = Result<Output, WireError>> {
+    pub fn ask(&self, question: Question) -> impl Future<Output = Result<Output, WireError>> {
         self.round_trip(|reply| Message::Ask(self.stream, reply, question))
     }
 

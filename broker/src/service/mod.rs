@@ -18,6 +18,7 @@
 //! | `declare` | makes settings and schedules follow the code that declares them |
 //! | `overview` | collects the figures that a dashboard polls |
 //! | `rights` | checks the rights that an operation needs against a token |
+//! | `producer` | runs a producer for a client that keeps no stream |
 //! | `publish` | validates batches, and publishes without a producer |
 //! | `take` | leases and settles messages without a session |
 //! | `handover` | lets the takes in progress finish before a planned handover |
@@ -43,6 +44,7 @@ pub mod dead_letter;
 pub(crate) mod declare;
 pub(crate) mod handover;
 pub mod overview;
+pub(crate) mod producer;
 pub mod publish;
 pub(crate) mod push;
 pub(crate) mod registration;

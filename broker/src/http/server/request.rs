@@ -16,6 +16,7 @@ use axum::http::{HeaderValue, Request, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
+use millpond_protocol::limits::PAYLOAD_BYTES_MAX;
 use millpond_protocol::{ErrorCode, WireError};
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +25,7 @@ use super::guard::{self, Api, Sender};
 use super::{ApiServer, body, forward};
 use crate::http::permits::{RequestPermits, out_of_memory};
 use crate::http::refusal::Refusal;
-use crate::http::{ApiState, console, native, sqs};
+use crate::http::{ApiState, console, native, sqs, wire};
 use crate::memory::{Class, Share, charged};
 use crate::service::cluster::Cluster;
 
@@ -192,6 +193,7 @@ async fn identify_on_follower(
 fn body_bytes_max(server: &ApiServer, api: Api, parts: &Parts) -> usize {
     let of_route = match api {
         Api::Sqs => SQS_BODY_BYTES_MAX,
+        Api::Native if wire::serves(parts) => PAYLOAD_BYTES_MAX,
         Api::Native | Api::Public => native::body_bytes_max(parts.uri.path()),
     };
     of_route.min(server.config.max_body_bytes as usize)
@@ -212,6 +214,10 @@ pub(super) async fn dispatch(
     }
     let is_query = matches!(sender, Sender::Native(_)) && native::is_read(&parts);
     let response = match sender {
+        Sender::Native(mut caller) if wire::serves(&parts) => {
+            caller.address = Some(state.client);
+            Box::pin(wire::handle(&state.context, &caller, parts, body, &permits)).await
+        }
         Sender::Native(mut caller) => {
             caller.address = Some(state.client);
             let context = state.context.clone();

@@ -17,13 +17,14 @@ use bytes::BytesMut;
 use millpond_protocol::control::{Leaving, OpenProducer, ProducerOpened};
 use millpond_protocol::frame::FrameError;
 use millpond_protocol::hot::{AckKind, AckRow, Credit, PublishAck};
-use millpond_protocol::limits::{MESSAGE_BYTES_MAX, PRODUCER_ID_BYTES_MAX, STREAM_PRODUCERS_MAX};
+use millpond_protocol::limits::{MESSAGE_BYTES_MAX, STREAM_PRODUCERS_MAX};
 use millpond_protocol::{
     Epoch, ErrorCode, ProducerHandle, ProducerKey, Sequence, TopicId, WireError,
 };
 
 use crate::health::Pressure;
 use crate::memory::Share;
+use crate::service::producer::check_id;
 
 /// The number of messages that a producer may have in flight without backpressure.
 const WINDOW_MESSAGES: u32 = 16_384;
@@ -137,13 +138,11 @@ impl ProducerTable {
             );
             return Ok(Err(WireError::new(ErrorCode::LimitReached, text)));
         }
-        let id = open.producer_id.as_ref();
-        if id.is_some_and(|id| id.is_empty() || id.len() > PRODUCER_ID_BYTES_MAX) {
-            let text = format!("a producer id has 1 to {PRODUCER_ID_BYTES_MAX} bytes");
-            return Ok(Err(WireError::new(ErrorCode::InvalidName, text)));
+        if let Err(error) = check_id(open) {
+            return Ok(Err(error));
         }
         let opening = ProducerEntry::Opening {
-            anonymous: id.is_none(),
+            anonymous: open.producer_id.is_none(),
             left: None,
         };
         self.by_handle.insert(open.handle, opening);

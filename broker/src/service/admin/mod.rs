@@ -48,6 +48,7 @@ use self::command::{
     AnyReply, Command, Effects, Kind, Mutation, Ping, Query, ShowStatus, Task, Typed,
     match_mutation, match_query, match_task,
 };
+use self::wire::{WireRequest, WireResponse};
 use super::ask::{Ask, outcome_unknown, stopped};
 use super::audit::{self, PendingEntry};
 use super::auth::{Caller, is_forbidden};
@@ -122,6 +123,22 @@ pub async fn preview(
 ) -> Result<Effects, WireError> {
     let command = command.into_command().previewed();
     Ok(Box::pin(run_any(context, caller, command)).await?.effects)
+}
+
+/// Runs a request of the wire protocol as [`run`] does. Keep the permit until the response has been sent.
+pub async fn run_wire(
+    context: &Context,
+    caller: &Caller,
+    request: WireRequest,
+) -> (WireResponse, Option<Permit>) {
+    let WireRequest { command, encode } = request;
+    match Box::pin(run_any(context, caller, *command)).await {
+        Ok(mut reply) => {
+            reply.value.effects = reply.effects;
+            (encode(Ok(reply.value)), reply.permit)
+        }
+        Err(error) => (encode(Err(error)), None),
+    }
 }
 
 pub(super) async fn run_any(

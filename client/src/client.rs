@@ -1,6 +1,7 @@
 //! [`Client`] and its builder, and the retry loop for control requests.
 
 mod env;
+pub(crate) mod http;
 
 use std::fmt;
 use std::path::Path;
@@ -19,6 +20,7 @@ use crate::backoff::{RetryBackoff, random, retry_after};
 use crate::connection::breaker::Breaker;
 use crate::connection::control::{ControlError, ControlRequest, ControlResponse, PendingRequest};
 use crate::connection::failover::Roster;
+use crate::connection::http::HttpLink;
 use crate::connection::supervisor::Shared;
 use crate::connection::{DialSettings, Dialer};
 use crate::error::Error;
@@ -165,15 +167,8 @@ impl ClientBuilder {
         let settings = self.dial_settings();
         let roster = Roster::new(Address::parse_list(url)?, settings.connect_timeout);
         let dialer = Dialer::new(settings).await?;
-        let breaker = Breaker::new(self.failures_max, self.cooldown);
-        let shared = Shared::new(
-            dialer,
-            self.name,
-            self.request_timeout,
-            self.send_timeout,
-            breaker,
-        );
-        shared.start(roster).await?;
+        let shared = self.into_shared(None);
+        shared.start(dialer, roster).await?;
         Ok(Client::from_inner(Arc::new(ClientInner { shared })))
     }
 
@@ -194,6 +189,17 @@ impl ClientBuilder {
             self.connect_timeout = env.connect_timeout()?.map(|limit| limit.min(SETTING_MAX));
         }
         self.connect(&env.server()?).await
+    }
+
+    fn into_shared(self, http: Option<Arc<HttpLink>>) -> Arc<Shared> {
+        let breaker = Breaker::new(self.failures_max, self.cooldown);
+        Shared::new(
+            http,
+            self.name,
+            self.request_timeout,
+            self.send_timeout,
+            breaker,
+        )
     }
 
     pub(crate) fn dial_settings(&self) -> DialSettings {
@@ -329,6 +335,9 @@ impl Client {
         deadline: Instant,
     ) -> Result<ControlResponse, RequestFailure> {
         let shared = self.shared();
+        if let Some(link) = &shared.http {
+            return Box::pin(http::attempt(link, request, deadline)).await;
+        }
         let link = shared.link(deadline).await.map_err(RequestFailure::Final)?;
         request
             .check_version(&link.welcome)

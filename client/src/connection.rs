@@ -6,6 +6,7 @@
 pub(crate) mod breaker;
 pub(crate) mod control;
 pub(crate) mod failover;
+pub(crate) mod http;
 pub(crate) mod opening;
 mod padding;
 pub(crate) mod progress;

@@ -81,6 +81,8 @@ mod transport;
 /// The items that only Millpond's own programs use. They may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::client::http::{connect_over_http, https_config};
+    pub use crate::connection::http::{Listener, PostError};
     pub use crate::producer::withdraw;
 }
 

@@ -64,7 +64,7 @@ impl ControlRequest {
         )))
     }
 
-    fn encode(self, id: u64) -> Result<Bytes, StreamEnd> {
+    pub(super) fn encode(self, id: u64) -> Result<Bytes, StreamEnd> {
         match self {
             Self::Request(request) => {
                 let request = *request;

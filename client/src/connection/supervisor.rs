@@ -19,6 +19,7 @@ use tokio_util::task::TaskTracker;
 use crate::connection::breaker::Breaker;
 use crate::connection::control::ControlStream;
 use crate::connection::failover::{Roster, Search, successor};
+use crate::connection::http::HttpLink;
 use crate::connection::progress::CommitProgress;
 use crate::connection::{Dialer, Link};
 use crate::error::Error;
@@ -33,7 +34,8 @@ pub struct Shared {
     /// `None` unless the application has set it.
     pub send_timeout: Option<Duration>,
     pub name: String,
-    dialer: Dialer,
+    /// Set if the client uses HTTP. It then has neither a supervisor nor a `link`.
+    pub http: Option<Arc<HttpLink>>,
     link: watch::Sender<Option<Arc<Link>>>,
     /// The endpoint of the last connection.
     endpoint: Mutex<Option<Endpoint>>,
@@ -56,7 +58,7 @@ pub struct Shared {
 
 impl Shared {
     pub fn new(
-        dialer: Dialer,
+        http: Option<Arc<HttpLink>>,
         name: String,
         request_timeout: Option<Duration>,
         send_timeout: Option<Duration>,
@@ -68,7 +70,7 @@ impl Shared {
             progress: CommitProgress::default(),
             send_timeout,
             name,
-            dialer,
+            http,
             link: watch::Sender::new(None),
             endpoint: Mutex::new(None),
             breaker: Mutex::new(breaker),
@@ -85,10 +87,10 @@ impl Shared {
     }
 
     /// Connects once and starts the supervisor.
-    pub async fn start(self: &Arc<Self>, mut roster: Roster) -> Result<(), Error> {
-        let (link, control) = Search::connect(&self.dialer, &mut roster).await?;
+    pub async fn start(self: &Arc<Self>, dialer: Dialer, mut roster: Roster) -> Result<(), Error> {
+        let (link, control) = Search::connect(&dialer, &mut roster).await?;
         let link = self.connected(link);
-        let task = supervise(Arc::clone(self), roster, link, control);
+        let task = supervise(Arc::clone(self), dialer, roster, link, control);
         self.supervisor.spawn(task);
         Ok(())
     }
@@ -114,11 +116,14 @@ impl Shared {
     }
 
     pub fn is_connected(&self) -> bool {
-        self.link.borrow().is_some()
+        self.http.is_some() || self.link.borrow().is_some()
     }
 
     /// Returns the broker's handshake response for the current connection.
     pub fn welcome(&self) -> Option<Welcome> {
+        if let Some(http) = &self.http {
+            return http.welcome();
+        }
         let link = self.link.borrow();
         link.as_ref().map(|link| link.welcome.clone())
     }
@@ -195,17 +200,18 @@ impl Shared {
 
 async fn supervise(
     shared: Arc<Shared>,
+    dialer: Dialer,
     mut roster: Roster,
     mut link: Arc<Link>,
     mut control: ControlStream,
 ) {
     loop {
-        let established = match serve(&shared, &mut roster, &link, control).await {
+        let established = match serve(&shared, &dialer, &mut roster, &link, control).await {
             Some(established) => established,
             None => tokio::select! {
                 biased;
                 () = shared.closed.cancelled() => return,
-                established = shared.redial(Search::reconnect(&shared.dialer, &mut roster, &link)) => established,
+                established = shared.redial(Search::reconnect(&dialer, &mut roster, &link)) => established,
             },
         };
         link = shared.connected(established.0);
@@ -216,6 +222,7 @@ async fn supervise(
 /// Runs a connection to its end and closes it. Returns the connection to a newer leader if one has replaced it.
 async fn serve(
     shared: &Shared,
+    dialer: &Dialer,
     roster: &mut Roster,
     link: &Link,
     control: ControlStream,
@@ -230,7 +237,7 @@ async fn serve(
             tracing::info!(?end, "the connection to the broker has ended");
             close("the control stream ended");
         }
-        established = successor(&shared.dialer, roster, link) => {
+        established = successor(dialer, roster, link) => {
             tracing::info!(old = %link.address, new = %established.0.address, "the cluster has a new leader");
             close("the cluster has a new leader");
             // The stream now ends at once, and tells its requests whether they were written.

@@ -1,6 +1,7 @@
 //! The background task of a producer. It keeps the producer registered on a publish stream, registers it again after a
 //! failure, and enforces the send timeout. The stream's own task does the reading and writing.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,12 +87,17 @@ pub async fn run(
     params: ProducerParams,
     first: OpenedProducer,
 ) {
-    let shared = Arc::clone(&inner.shared);
+    let shared = &inner.shared;
+    supervise(shared, &core, pin!(serve(shared, &core, &params, first))).await;
+}
+
+/// Enforces the send timeout while `serving` runs, and then ends the producer.
+pub async fn supervise(shared: &Shared, core: &Core, serving: impl Future<Output = Error> + Unpin) {
     let tick =
         (core.send_timeout() / 20).clamp(Duration::from_millis(5), Duration::from_millis(500));
     let ended = tokio::select! {
-        ended = serve(&shared, &core, &params, first) => ended,
-        broken = expire(&shared, &core, tick) => broken,
+        ended = serving => ended,
+        broken = expire(shared, core, tick) => broken,
         () = shared.closed.cancelled() => Error::Closed,
     };
     core.end(&ended);
@@ -209,7 +215,7 @@ async fn leave_on_broker_shutdown(core: &Core, link: &Link) {
 }
 
 /// Completes once the producer is closed and every message has its result.
-async fn drained(shared: &Shared, core: &Core) {
+pub async fn drained(shared: &Shared, core: &Core) {
     let flushing = async {
         shared.flushing.cancelled().await;
         core.close();

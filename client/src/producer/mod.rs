@@ -1,11 +1,13 @@
 //! Producers, which publish messages to a topic in order and without duplicates.
 //!
 //! This file has the public API. A message passes through `core` (the lock), `pipeline` (batching, credit and
-//! resending) and `stream` (the QUIC stream that a connection's producers share). `driver` reconnects.
+//! resending) and `stream` (the QUIC stream that a connection's producers share). `driver` reconnects. For the
+//! command line, `http` can take the place of both.
 
 mod batch;
 mod core;
 mod driver;
+mod http;
 mod pipeline;
 mod receipt;
 mod stream;
@@ -15,12 +17,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use millpond_protocol::control::ProducerOpened;
 use millpond_protocol::limits::{NAME_BYTES_MAX, PRODUCER_ID_BYTES_MAX};
 use millpond_protocol::{Message, Sequence, TraceContext};
 use tokio::time::Instant;
 
 use self::core::Core;
 use self::driver::ProducerParams;
+use self::http::HttpProducer;
 pub use self::pipeline::Pressure;
 use self::pipeline::{Pipeline, PipelineConfig};
 pub use self::receipt::{Receipt, SendReceipt};
@@ -129,8 +133,6 @@ impl ProducerBuilder {
             topic: self.topic,
             producer_id: self.id,
         };
-        let deadline = Instant::now() + shared.request_timeout;
-        let stream = driver::open(shared, &params, None, deadline).await?;
         let chosen = self.send_timeout.or(shared.send_timeout);
         let send_timeout = chosen.unwrap_or(SEND_TIMEOUT);
         let config = PipelineConfig {
@@ -139,13 +141,32 @@ impl ProducerBuilder {
             send_timeout,
             is_renewed_by_acks: chosen.is_none(),
         };
-        let pipeline = Pipeline::new(config, &stream.opened, self.first_sequence);
-        let core = Arc::new(Core::new(pipeline, send_timeout));
-        let mut stream = stream;
-        stream.begin(&core);
-        let topic = params.topic.clone();
-        let task = driver::run(Arc::clone(&self.inner), Arc::clone(&core), params, stream);
-        shared.producers.spawn(task);
+        let new_core = |opened: &ProducerOpened| {
+            let pipeline = Pipeline::new(config, opened, self.first_sequence);
+            Arc::new(Core::new(pipeline, send_timeout))
+        };
+        let (inner, topic) = (Arc::clone(&self.inner), params.topic.clone());
+        let core = if let Some(link) = shared.http.clone() {
+            let producer = HttpProducer {
+                inner,
+                link,
+                params,
+            };
+            let opened = Box::pin(producer.open(None)).await?;
+            let core = new_core(&opened);
+            shared
+                .producers
+                .spawn(producer.run(Arc::clone(&core), opened));
+            core
+        } else {
+            let deadline = Instant::now() + shared.request_timeout;
+            let mut stream = driver::open(shared, &params, None, deadline).await?;
+            let core = new_core(&stream.opened);
+            stream.begin(&core);
+            let task = driver::run(inner, Arc::clone(&core), params, stream);
+            shared.producers.spawn(task);
+            core
+        };
         Ok(Producer {
             handle: Arc::new(ProducerGuard {
                 core,

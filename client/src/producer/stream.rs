@@ -10,6 +10,7 @@
 //! A response can arrive after its producer has left. Handles are never reused, so such a response is simply ignored.
 
 mod responses;
+mod solitary;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use quinn::{Connection, SendStream};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep_until, timeout};
 
+pub use self::solitary::SolitarySlot;
 use super::core::Core;
 use super::pipeline::{Next, PublishFrame};
 use crate::connection::Link;

@@ -1,6 +1,6 @@
 //! Builds the TLS configuration and explains failed handshakes.
 //!
-//! The client uses TLS 1.3 without early data. It trusts the certificates that the user gave, and the system's roots if
+//! QUIC uses TLS 1.3 without early data. The client trusts the certificates that the user gave, and the system's roots if
 //! the user asked for them.
 
 mod verifier;
@@ -11,9 +11,11 @@ use std::sync::Arc;
 use millpond_credentials::internal::Roots;
 use millpond_credentials::{pem, read_file};
 use quinn::crypto::rustls::QuicClientConfig;
-use rustls::{CipherSuite, ClientConfig};
+use rustls::{CipherSuite, ClientConfig, SupportedProtocolVersion};
+use rustls_pki_types::ServerName;
 
 use self::verifier::Verifier;
+use super::address::Address;
 use crate::error::Error;
 
 /// The sources of trusted certificates.
@@ -67,6 +69,27 @@ impl Trust {
 impl Trusted {
     /// Returns the client's side of the handshake with `host`.
     pub fn config(&self, host: &str) -> Result<QuicClientConfig, Error> {
+        let mut config = self.rustls_config(host, None, &[&rustls::version::TLS13])?;
+        config.alpn_protocols = vec![millpond_protocol::ALPN.to_vec()];
+        QuicClientConfig::try_from(config)
+            .map_err(|error| Error::Tls(format!("TLS cannot be set up for QUIC: {error}")))
+    }
+
+    /// Returns settings for TCP that expect the certificate of `address`, whatever is dialled. A proxy may need TLS 1.2.
+    pub fn tcp_config(&self, address: &Address) -> Result<ClientConfig, Error> {
+        let host = &address.host;
+        let name = ServerName::try_from(address.server_name.clone());
+        let name =
+            name.map_err(|_| Error::Tls(format!("no certificate can have the name {host:?}")))?;
+        self.rustls_config(host, Some(name), rustls::DEFAULT_VERSIONS)
+    }
+
+    fn rustls_config(
+        &self,
+        host: &str,
+        name: Option<ServerName<'static>>,
+        versions: &[&'static SupportedProtocolVersion],
+    ) -> Result<ClientConfig, Error> {
         let mut provider = rustls::crypto::ring::default_provider();
         // Prefer AES-128-GCM, the fastest suite with hardware support. The others remain available.
         provider
@@ -76,17 +99,16 @@ impl Trusted {
             roots: Arc::clone(&self.roots),
             system_roots: self.system_roots,
             host: host.to_owned(),
+            name,
             algorithms: provider.signature_verification_algorithms,
         };
-        let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .map_err(|error| Error::Tls(format!("TLS 1.3 cannot be set up: {error}")))?
+        let config = ClientConfig::builder_with_provider(Arc::new(provider))
+            .with_protocol_versions(versions)
+            .map_err(|error| Error::Tls(format!("TLS cannot be set up: {error}")))?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
-        config.alpn_protocols = vec![millpond_protocol::ALPN.to_vec()];
-        QuicClientConfig::try_from(config)
-            .map_err(|error| Error::Tls(format!("TLS cannot be set up for QUIC: {error}")))
+        Ok(config)
     }
 }
 

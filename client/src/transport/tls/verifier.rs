@@ -21,6 +21,8 @@ pub struct Verifier {
     pub system_roots: bool,
     /// The host as the user wrote it. For a loopback address, the handshake's server name is `localhost`.
     pub host: String,
+    /// The name to check in place of the handshake's.
+    pub name: Option<ServerName<'static>>,
     pub algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -157,6 +159,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let name = self.name.as_ref().unwrap_or(name);
         match self.verify(certificate, intermediates, name, now) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
             Err(error) => Err(Error::General(self.explain(&error, certificate, name))),

@@ -1,5 +1,8 @@
 //! Connects to the broker, using the CA and the token that the common options select.
 
+mod api_variable;
+mod http;
+
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::{Duration, Instant};
@@ -7,6 +10,7 @@ use std::time::{Duration, Instant};
 use millpond_client::limits::{CA_IN_DATA_DIRECTORY, CONNECT_TIMEOUT};
 use millpond_client::{Client, ClientBuilder, Error};
 
+pub use self::http::is_http;
 use crate::failure::Failure;
 use crate::global::{DEFAULT_DATA, DEFAULT_SERVER, GlobalArgs};
 use crate::output;
@@ -21,11 +25,31 @@ enum Trust {
 }
 
 /// Connects to the broker that the common options name.
-///
-/// A broker that starts for the first time has yet to write its CA. That wait counts towards the connect timeout.
 pub async fn connect(global: &GlobalArgs) -> Result<Client, Failure> {
     static TOKEN_CHECKED: Once = Once::new();
-    TOKEN_CHECKED.call_once(|| warn_of_foreign_token(global));
+    TOKEN_CHECKED.call_once(|| {
+        warn_of_foreign_token(global);
+        warn_of_unencrypted_token(global);
+    });
+    let connected = Box::pin(connect_once_started(global)).await;
+    let reached = connected.as_ref().ok().and_then(Client::welcome);
+    Box::pin(api_variable::warn_if_other(global, reached)).await;
+    connected
+}
+
+/// Refuses an HTTP URL for a command that needs a lasting connection.
+pub fn require_quic(global: &GlobalArgs, command: &str) -> Result<(), Failure> {
+    match is_http(&global.server) {
+        false => Ok(()),
+        true => Err(Failure::Conflict(format!(
+            "`millpond {command}` needs QUIC and does not work over HTTP; run it where the broker's UDP port can be \
+             reached, with --server millpond://HOST:PORT"
+        ))),
+    }
+}
+
+/// Connects, and within the connect timeout waits for the CA of a broker that starts for the first time.
+async fn connect_once_started(global: &GlobalArgs) -> Result<Client, Failure> {
     let ca = ca_path(global.ca.as_deref(), global.data.as_deref());
     let is_awaited = || ca.ends_with(CA_IN_DATA_DIRECTORY) && matches!(ca.try_exists(), Ok(false));
     let mut timeout = global.connect_timeout.unwrap_or(CONNECT_TIMEOUT);
@@ -71,10 +95,22 @@ fn builder_with(global: &GlobalArgs, trust: &Trust, timeout: Duration) -> Client
 }
 
 async fn connect_within(global: &GlobalArgs, timeout: Duration) -> Result<Client, Failure> {
-    let trust = trust(global)?;
-    let connected = builder_with(global, &trust, timeout)
-        .connect(&global.server)
-        .await;
+    let urls = is_http(&global.server)
+        .then(|| http::parse_urls(&global.server))
+        .transpose()?;
+    let trust = match &urls {
+        // No certificate will be checked, so a missing CA does not matter.
+        Some(urls) if urls.iter().all(http::is_plain) => Trust::System,
+        _ => trust(global)?,
+    };
+    let (builder, tls_name) = (
+        builder_with(global, &trust, timeout),
+        global.tls_server_name.as_deref(),
+    );
+    let connected = match &urls {
+        Some(urls) => Box::pin(http::connect(builder, urls, tls_name, timeout)).await,
+        None => builder.connect(&global.server).await,
+    };
     connected.map_err(|error| match (trust, error) {
         (Trust::SystemInsteadOf(path), error @ Error::Tls(_)) => {
             Failure::SystemRoots { path, error }
@@ -96,7 +132,6 @@ fn with_token(builder: ClientBuilder, global: &GlobalArgs) -> ClientBuilder {
 
 /// Warns if the environment holds a token for one broker, and `--server` sends it to another.
 fn warn_of_foreign_token(global: &GlobalArgs) {
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let file = variable("MILLPOND_TOKEN_FILE").map(PathBuf::from);
     let is_from_environment = (global.token.is_some() || global.token_file.is_some())
         && global.token == variable("MILLPOND_TOKEN")
@@ -104,11 +139,31 @@ fn warn_of_foreign_token(global: &GlobalArgs) {
     let Some(own) = variable("MILLPOND_SERVER").filter(|_| is_from_environment) else {
         return;
     };
+    // The libraries send the same token there.
+    let own = format!("{own},{}", variable("MILLPOND_API").unwrap_or_default());
     if addresses(&global.server).any(|named| addresses(&own).all(|one| one != named)) {
         let text = "the token from the environment goes to --server, which is not the broker in MILLPOND_SERVER; \
                     give that broker's token with --token or --token-file";
         output::warn(global.output, text);
     }
+}
+
+fn warn_of_unencrypted_token(global: &GlobalArgs) {
+    let urls = http::parse_urls(&global.server).unwrap_or_default();
+    let is_exposed = urls
+        .iter()
+        .any(|url| http::is_plain(url) && !http::is_loopback(url));
+    if is_exposed && (global.token.is_some() || global.token_file.is_some()) {
+        output::warn(
+            global.output,
+            "the token crosses the network unencrypted; use https:// in --server",
+        );
+    }
+}
+
+/// Returns the value of an environment variable, unless it is empty.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 /// Splits a list of addresses, and removes the parts that are optional.

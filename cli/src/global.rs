@@ -13,15 +13,22 @@ use crate::values::duration;
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Common options")]
 pub struct GlobalArgs {
-    /// The broker's address, or those of a cluster's members, separated by commas.
+    /// The broker's address, or those of a cluster's members, separated by commas. The URL of the API listener, such as
+    /// `https://HOST:7480`, selects TCP.
     #[arg(short, long, global = true, value_name = "URL", env = unless_empty("MILLPOND_SERVER"), default_value = DEFAULT_SERVER)]
     pub server: String,
+    // Whether nothing has chosen the server.
+    #[arg(skip)]
+    pub is_server_default: bool,
     /// The broker's data directory, where client commands look for its CA [default: ./millpond-data].
     #[arg(long, global = true, value_name = "DIR", env = unless_empty("MILLPOND_DATA"))]
     pub data: Option<PathBuf>,
     /// The certificate (PEM) of the CA that signed the broker's certificate, or `system` for the system's root CAs.
     #[arg(long, global = true, value_name = "FILE", env = unless_empty("MILLPOND_CA"))]
     pub ca: Option<PathBuf>,
+    /// The name in the certificate of an https:// server, if that is not the URL's host, as through a tunnel.
+    #[arg(long, global = true, value_name = "NAME", env = unless_empty("MILLPOND_TLS_SERVER_NAME"))]
+    pub tls_server_name: Option<String>,
     /// The API token, if the broker requires one.
     #[arg(
         long,

@@ -34,6 +34,7 @@ pub mod topic;
 
 use std::ffi::OsString;
 
+use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::admin::doubts;
@@ -128,6 +129,8 @@ pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli
     let mut command = help::command();
     let matches = spelling::matches(&mut command, &words)?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+    cli.global.is_server_default =
+        matches.value_source("server") == Some(ValueSource::DefaultValue);
     cli.misplaced = spelling::misplaced_subscription(&matches);
     cli.warnings = doubts::of_options(&command, &matches);
     Ok(cli)

@@ -65,6 +65,7 @@ enum Part {
 }
 
 pub async fn run(args: &BenchArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    connect::require_quic(global, "bench")?;
     let mut signals = Signals::listen()?;
     let bench = tokio::select! {
         bench = Box::pin(prepare(args, global)) => bench?,

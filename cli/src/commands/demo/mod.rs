@@ -64,6 +64,7 @@ async fn on_one_broker(
     let broker = Box::pin(builder.start()).await?;
     let global = GlobalArgs {
         server: broker.url(),
+        is_server_default: false,
         ca: Some(tls::ca_path(&data)),
         token: broker.first_token().map(str::to_owned),
         token_file: None,

@@ -70,6 +70,16 @@ async fn diagnose(args: &DoctorArgs, global: &GlobalArgs) -> Result<Diagnosis, F
     let found = reach::findings(&probes, &report.findings, failure.as_ref());
     report.findings.extend(found);
     report.findings.extend(reach::losses(&probes).await);
+    if connect::is_http(&global.server) {
+        let problem = "over HTTP, the UDP addresses were not probed";
+        let remedy = "if you have QUIC clients, run this on one of their machines with --server millpond://HOST:PORT";
+        report.findings.push(Finding::new(
+            "udp_unchecked",
+            Severity::Notice,
+            problem,
+            remedy,
+        ));
+    }
     // A released script may gate a deployment on the exit code, and that deployment may be the cure for a failing task.
     let severity = match args.strict {
         true => Severity::Warning,

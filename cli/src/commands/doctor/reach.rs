@@ -27,6 +27,10 @@ pub fn can_explain(failure: &Failure) -> bool {
 
 /// Probes the addresses that the user gave, and those that the members advertise.
 pub async fn probe_all(global: &GlobalArgs, report: &HealthReport) -> Result<Vec<Probe>, Failure> {
+    if connect::is_http(&global.server) {
+        // This client needs no other address, and may well have no way to reach one.
+        return Ok(Vec::new());
+    }
     let builder = connect::builder(global)?;
     let mut probes = Box::pin(builder.probe(&global.server)).await?;
     let reported = report.brokers.iter().filter_map(|one| one.address.clone());

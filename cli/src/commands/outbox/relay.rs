@@ -46,6 +46,7 @@ pub struct RelayArgs {
 }
 
 pub async fn run(args: &RelayArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    connect::require_quic(global, "outbox relay")?;
     let (database, table) = (args.database.database()?, args.database.table());
     let mode = if args.once {
         Mode::Once

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use self::browse::Browsed;
 use crate::args::Kinds;
-use crate::connect::connect;
+use crate::connect::{connect, require_quic};
 use crate::failure::{Failure, StopSignal};
 use crate::global::GlobalArgs;
 use crate::output::{self, Format};
@@ -172,6 +172,7 @@ impl SettlementArgs {
 
 /// Receives until the count is reached, the timeout expires or a signal arrives.
 pub async fn run(args: ReceiveArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    require_quic(global, "receive")?;
     let mut signals = Signals::listen()?;
     let opened = async {
         let runner = match &args.exec {

@@ -70,6 +70,7 @@ impl LocalCluster {
             members.push(founder);
         }
         self.global.server = self.directory.server();
+        self.global.is_server_default = false;
         self.global.ca = Some(tls::ca_path(&members[0].data));
         for slot in members {
             let started = BrokerProcess::start(slot, self.config.as_deref(), None).await?;

@@ -15,6 +15,7 @@ mod input;
 mod kill;
 mod machine;
 mod memory;
+mod over_http;
 mod released;
 mod salvage;
 mod stalled_output;

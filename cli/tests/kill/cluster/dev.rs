@@ -8,10 +8,11 @@ use std::process::Command;
 use millpond_drill::internal::Process;
 use serde_json::Value;
 
-use super::harness::{SMALL, assert_says, note, notes, server, wait_for_three_voters};
+use super::harness::{ELECTION, SMALL, assert_says, note, notes, server, wait_for_three_voters};
 use crate::common::{
     COMMAND_MAX, CONFIG, Server, WAIT_MAX, millpond, port, run, signal, text, wait,
 };
+use crate::over_http::over;
 
 /// The span of the ports that a development cluster uses.
 pub const PORTS: u16 = 23;
@@ -98,6 +99,39 @@ fn a_temporary_dev_cluster_is_deleted_after_a_failed_start_and_after_a_stop() {
     assert_eq!((files(), dev.running().len()), (2, 3));
     assert_eq!(dev.end("TERM"), Some(0));
     assert_eq!((files(), dev.running().len()), (1, 0));
+}
+
+#[test]
+fn commands_over_http_need_only_one_follower_even_across_a_failover() {
+    let (dir, port) = (directory(), port::stable_ports(PORTS));
+    let mut dev = Dev::start(command(dir.path(), &format!("--port {port}")));
+    let leader = dev.server().json("cluster status")["leader"].take();
+    let leader = dev
+        .members()
+        .iter()
+        .position(|one| one["address"] == leader)
+        .unwrap();
+    let url = format!("http://{}", text(&dev.members()[(leader + 1) % 3]["api"]));
+    let good = |line| {
+        let run = wait::until(WAIT_MAX, || match over(&url, line) {
+            run if ELECTION.contains(&run.code) => Err(format!("{line}: {run:?}")),
+            run => Ok(run),
+        });
+        assert_eq!(run.code, 0, "{line}: {run:?}");
+    };
+    good("topic create notes --if-not-exists");
+    good("send notes before --producer-id notes --first-sequence 1");
+    signal(dev.pids()[leader], "KILL");
+    good("send notes before after --producer-id notes --first-sequence 1");
+    assert_eq!(notes(&dev.server()), ["before", "after"]);
+    signal(dev.pids()[(leader + 2) % 3], "KILL");
+    wait::until(WAIT_MAX, || {
+        match over(&url, "status --connect-timeout 500ms") {
+            run if run.code == 3 && run.err.contains("majority") => Ok(()),
+            run => Err(format!("{run:?}")),
+        }
+    });
+    dev.end("TERM");
 }
 
 #[test]

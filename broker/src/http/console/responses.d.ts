@@ -42,6 +42,21 @@ export interface components {
                 waits_ms: number[];
             };
         };
+        /** @description The messages that one topic has stored, or the reason why its batch has failed. */
+        BatchResult: {
+            error?: components["schemas"]["Error"];
+            messages?: components["schemas"]["Published"][];
+            /**
+             * Format: uint16
+             * @description The HTTP status that belongs to the error.
+             */
+            status?: number;
+        };
+        /** @description The result of a publish to many topics. */
+        BatchResults: {
+            /** @description In the order of the request. */
+            batches: components["schemas"]["BatchResult"][];
+        };
         /** @description Present in the response to GET if the subscription has a circuit breaker. */
         Breaker: {
             /** Format: uint32 */
@@ -414,6 +429,8 @@ export interface components {
         DeclarationResult: {
             /** @description False if a part has failed for a reason that may pass. */
             complete: boolean;
+            /** @description Stands for this declaration in later requests with the same token. Absent if the broker has no room for it. */
+            digest?: string;
             /** @description Empty if everything already is as declared. */
             notices: components["schemas"]["Notice"][];
             /**
@@ -1083,6 +1100,28 @@ export interface components {
             durable: Int;
             /** Format: uint32 */
             segments: number;
+        };
+        /** @description One message of a lookup. It has `message`, `id` or `error`. */
+        LookupResult: {
+            error?: components["schemas"]["Error"];
+            /** @description The unfinished message to which its key leads. Go on with this, because the key may pass to a newer one. */
+            id?: string;
+            /**
+             * Format: uint
+             * @description Its position in the request.
+             */
+            index: number;
+            message?: components["schemas"]["MessageSummary"];
+            /**
+             * Format: uint16
+             * @description The HTTP status that belongs to the error.
+             */
+            status?: number;
+        };
+        /** @description The result of a lookup of many messages. */
+        LookupResults: {
+            /** @description Sorted by index. Ask again for the messages that have neither a summary nor an error here. */
+            results: components["schemas"]["LookupResult"][];
         };
         /** @description A broker in a cluster. */
         Member: {
@@ -2798,6 +2837,8 @@ export interface components {
 export type AckedAndPublished = components['schemas']['AckedAndPublished'];
 export type Attempt = components['schemas']['Attempt'];
 export type Backoff = components['schemas']['Backoff'];
+export type BatchResult = components['schemas']['BatchResult'];
+export type BatchResults = components['schemas']['BatchResults'];
 export type Breaker = components['schemas']['Breaker'];
 export type Caller = components['schemas']['Caller'];
 export type ClockAdvanced = components['schemas']['ClockAdvanced'];
@@ -2851,6 +2892,8 @@ export type Ledger = components['schemas']['Ledger'];
 export type ListedMessage = components['schemas']['ListedMessage'];
 export type LogSpace = components['schemas']['LogSpace'];
 export type LogUsage = components['schemas']['LogUsage'];
+export type LookupResult = components['schemas']['LookupResult'];
+export type LookupResults = components['schemas']['LookupResults'];
 export type Member = components['schemas']['Member'];
 export type MemoryUsage = components['schemas']['MemoryUsage'];
 export type MessageOutcome = components['schemas']['MessageOutcome'];

@@ -16,6 +16,11 @@ export function toBytes(data: Data): Uint8Array {
   return typeof data === "string" ? encoder.encode(data) : data;
 }
 
+/** Returns the size of text in UTF-8. */
+export function byteLength(text: string): number {
+  return NodeBuffer ? NodeBuffer.byteLength(text) : encoder.encode(text).length;
+}
+
 /** Returns the text, and throws if the bytes are not UTF-8. */
 export function toText(data: Data): string {
   return typeof data === "string" ? data : strictDecoder.decode(data);

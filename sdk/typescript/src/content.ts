@@ -40,6 +40,7 @@ export interface ContentJson {
 export const TASK_HEADER = "millpond-task";
 
 const BASE64_SUFFIX = "_base64";
+const BINARY_TASK_HEADER = TASK_HEADER + BASE64_SUFFIX;
 /** The headers that hold the idempotency key. */
 const KEY_HEADERS = ["mp-idempotency-key", "mp-unique-key"];
 /** These are hidden, so that a send with a job's headers is not a repeat. */
@@ -100,6 +101,9 @@ export function payloadOf(json: ContentJson): Data {
 }
 
 export function taskOf(json: ContentJson): string | undefined {
+  const { headers, header_list } = json;
+  // This runs several times for each job, so the usual case builds no list.
+  if (!header_list && headers?.[BINARY_TASK_HEADER] === undefined) return headers?.[TASK_HEADER];
   const name = allHeadersOf(json).findLast(([header]) => header === TASK_HEADER)?.[1];
   return name && toLossyText(name);
 }

@@ -30,6 +30,30 @@ const TRANSPARENT = new Set(["Object", "Array", "String", "Number", "Boolean"]);
 
 /** Returns the first of the worst differences. `schema` is the format that has produced `arrived`. */
 export function difference(sent: unknown, arrived: unknown, schema?: unknown): Difference | undefined {
+  try {
+    if (isPlainCopy(sent, arrived, PATH_STEPS_MAX)) return undefined;
+  } catch {
+    // The full comparison reports a getter that throws.
+  }
+  return firstWorst(sent, arrived, schema);
+}
+
+/** Recognizes the usual case cheaply: plain objects, arrays and primitives that arrive as they are. */
+function isPlainCopy(one: unknown, other: unknown, depthMax: number): boolean {
+  if (one === other) return true;
+  if (!isObject(one) || !isObject(other) || depthMax === 0 || "toJSON" in one || Symbol.toStringTag in one)
+    return false;
+  const prototype: unknown = Object.getPrototypeOf(one);
+  if (prototype !== Object.getPrototypeOf(other)) return false;
+  if (prototype === Array.prototype && Array.isArray(one)) {
+    // Unlike `every`, this also visits holes.
+    return one.length === other.length && one.findIndex((item, at) => !isPlainCopy(item, other[at], depthMax - 1)) < 0;
+  }
+  if (prototype !== Object.prototype || Symbol.iterator in one) return false;
+  return Object.keys(one).every((key) => isPlainCopy(one[key], other[key], depthMax - 1));
+}
+
+function firstWorst(sent: unknown, arrived: unknown, schema: unknown): Difference | undefined {
   const path: Path = [];
   let found: Difference | undefined;
   let overflows = 0;

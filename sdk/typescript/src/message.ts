@@ -1,6 +1,6 @@
 // Encodes a new message as an item of a publish request.
 
-import { type Data, toBase64, toBytes } from "./bytes.js";
+import { byteLength, type Data, toBase64, toBytes } from "./bytes.js";
 import { coalesceFields, type CoalesceOptions } from "./coalesce.js";
 import type { TraceContext } from "./content.js";
 import { delayMsOf, type Duration, toMs } from "./duration.js";
@@ -31,6 +31,8 @@ export interface SendOptions extends CoalesceOptions {
 export const REQUEST_BYTES_MAX = (16 << 20) - 4096;
 /** The number of messages or settlements in one request. */
 export const BATCH_MAX = 1000;
+/** The broker's limit on the keys and values in a JSON body, less the array. */
+export const BATCH_VALUES_MAX = 32_767;
 
 export const PRIORITY_HEADER = "mp-priority";
 
@@ -68,6 +70,7 @@ export interface EncodedMessage {
 interface HeaderJson {
   name: string;
   value?: string;
+  value_base64?: string;
 }
 
 /** `fields` are added to the item, and override the options. */
@@ -80,26 +83,24 @@ export function encodeMessage(
   checkOptions(options);
   const { key, ttl, priority, idempotencyKey, unique, maxAttempts, backoffInitial } = options;
   const coalescing = coalesceFields(options);
-  const item: Record<string, unknown> = {
-    delay_ms: delayMsOf(options),
-    ttl_ms: ttl === undefined ? undefined : toMs("ttl", ttl),
-    backoff_initial_ms: backoffInitial === undefined ? undefined : toMs("backoffInitial", backoffInitial),
-    priority,
-    unique,
-    max_attempts: maxAttempts,
-    idempotency_key: idempotencyKey,
-    ...coalescing,
-    ...fields,
-  };
-  setData(item, "payload", payload);
-  if (key !== undefined) setData(item, "key", key);
-  const list: HeaderJson[] = headerEntries(options, trace).map(([name, value]) =>
-    setData({ name }, "value", value, `the header ${name}`),
-  );
+  const item: Record<string, unknown> = {};
+  const delayMs = delayMsOf(options);
+  // An absent field is much cheaper to serialize than an undefined one.
+  if (delayMs !== undefined) item.delay_ms = delayMs;
+  if (ttl !== undefined) item.ttl_ms = toMs("ttl", ttl);
+  if (backoffInitial !== undefined) item.backoff_initial_ms = toMs("backoffInitial", backoffInitial);
+  if (priority !== undefined) item.priority = priority;
+  if (unique !== undefined) item.unique = unique;
+  if (maxAttempts !== undefined) item.max_attempts = maxAttempts;
+  if (idempotencyKey !== undefined) item.idempotency_key = idempotencyKey;
+  Object.assign(item, coalescing, fields);
+  setData(item, "payload", checkedData(payload, "the payload"));
+  if (key !== undefined) setData(item, "key", checkedData(key, "the key"));
+  const list = headerEntries(options, trace).map(headerJson);
   if (list.length > 0) item.header_list = list;
 
   const json = JSON.stringify(item);
-  const bytes = /[^ -~]/.test(json) ? toBytes(json).length : json.length;
+  const bytes = byteLength(json);
   const values = VALUES_PER_MESSAGE + 2 * Object.keys(coalescing).length + VALUES_PER_HEADER * list.length;
   if (bytes <= REQUEST_BYTES_MAX) return { json, bytes, values };
 
@@ -147,9 +148,11 @@ export function headerEntries(
   trace: TraceContext | undefined,
 ): [string, Data][] {
   checkHeaderObject(headers);
-  const entries = Object.entries(headers).filter(
-    ([name]) => !BROKER_HEADER.test(name) && (name !== PRIORITY_HEADER || priority === undefined),
-  );
+  const entries: [string, Data][] = [];
+  for (const name of Object.keys(headers)) {
+    if (BROKER_HEADER.test(name) || (name === PRIORITY_HEADER && priority !== undefined)) continue;
+    entries.push([name, headers[name] as Data]);
+  }
   if (trace?.traceparent && !entries.some(([name]) => name.toLowerCase() === "traceparent")) {
     entries.push(["traceparent", trace.traceparent]);
     if (trace.tracestate) entries.push(["tracestate", trace.tracestate]);
@@ -173,7 +176,12 @@ export function checkedData(data: Data, name: string): Data {
   throw new TypeError(`${name} must be a string or a Uint8Array, not of type ${typeof data}`);
 }
 
-function setData<T extends object>(item: T, field: string, data: Data, name = `the ${field}`): T {
-  checkedData(data, name);
-  return Object.assign(item, typeof data === "string" ? { [field]: data } : { [`${field}_base64`]: toBase64(data) });
+function setData(item: Record<string, unknown>, field: string, data: Data): void {
+  if (typeof data === "string") item[field] = data;
+  else item[`${field}_base64`] = toBase64(data);
+}
+
+function headerJson([name, value]: [string, Data]): HeaderJson {
+  checkedData(value, `the header ${name}`);
+  return typeof value === "string" ? { name, value } : { name, value_base64: toBase64(value) };
 }

@@ -206,9 +206,10 @@ export class SendingTopic<T> {
     const trace = this.#client.traceContext();
     const { payload, checked } = this.payloadOf(value);
     const fields = { idempotency_key: storedKey(idempotencyKey, this.#task) };
-    const message = encodeMessage(payload, this.#withStoredKey(options), trace, fields);
+    const { json, bytes, values, raw } = encodeMessage(payload, this.#withStoredKey(options), trace, fields);
     const mayCoalesce = options.coalesceKey !== undefined && options.debounce === undefined;
-    return { ...message, checked, idempotencyKey, isKeyGenerated: options.idempotencyKey === undefined, mayCoalesce };
+    const isKeyGenerated = options.idempotencyKey === undefined;
+    return { json, bytes, values, raw, checked, idempotencyKey, isKeyGenerated, mayCoalesce };
   }
 
   /** @internal Encodes a value. Its refusal names the task, if there is one. */

@@ -15,6 +15,7 @@ import {
   topicPath,
   type Warn,
 } from "./declare.js";
+import { DigestSender } from "./digest.js";
 import { toMs } from "./duration.js";
 import { isVerdict, messageOf, MillpondError, toMillpondError } from "./errors.js";
 import type { SettingsJson } from "./settings.js";
@@ -124,6 +125,7 @@ export class Declarer {
   readonly #warn: Warn;
   readonly #worker: Registrant | undefined;
   #body: DeclarationJson = { topics: [], subscriptions: [], schedules: [] };
+  readonly #sender: DigestSender;
   #isComplete = false;
   #hasFallenBack = false;
   /** The last request left `task_order` out. */
@@ -136,6 +138,7 @@ export class Declarer {
 
   constructor(connection: Connection, warn: Warn, worker?: Registrant) {
     this.#connection = connection;
+    this.#sender = new DigestSender(connection);
     this.#warn = warn;
     this.#worker = worker;
     if (worker) worker.declares = true;
@@ -189,7 +192,7 @@ export class Declarer {
   async #post(request: object, timeoutMs: number): Promise<ResultJson> {
     const options = { retryMs: 0, timeoutMs, expects: "notices" };
     const post = async (worker?: object) => {
-      const result = await this.#connection.json<ResultJson>("POST", "/v1/declare", { ...request, worker }, options);
+      const result = await this.#sender.post<ResultJson>(request, worker, options);
       if (this.#worker) this.#worker.declares = worker !== undefined;
       return result;
     };

@@ -3,6 +3,7 @@
 import type { Data } from "./bytes.js";
 import { checkClusters, type ClusterOptions, Clusters, DEFAULT_CLUSTER, type Placement } from "./clusters.js";
 import { checkArrival, type DataCodec } from "./codec.js";
+import { Combiner } from "./combiner.js";
 import { predatesTasks } from "./compat.js";
 import type { Connection } from "./connection.js";
 import type { TraceContext } from "./content.js";
@@ -15,6 +16,7 @@ import { Handle, type Lookup, type SummaryJson } from "./handle.js";
 import type { EncodedMessage } from "./message.js";
 import { DEFAULT_TABLE, Outbox } from "./outbox.js";
 import { type KeyedMessage, Publisher, type SendResult } from "./publisher.js";
+import { Waits } from "./waits/waits.js";
 
 export interface Logger {
   warn(message: string): void;
@@ -87,6 +89,8 @@ export class Client {
   readonly #publishers = new Map<string, Publisher>();
   readonly #levelChecks = new Map<string, Promise<void>>();
   #connection: Connection | undefined;
+  #combiner: Combiner | undefined;
+  #waits: Waits | undefined;
   #recording: Recording | undefined;
   #isClosed = false;
 
@@ -116,6 +120,7 @@ export class Client {
     return this.clusters.client(cluster ?? this.cluster).connection.json<T>(method, path, body, {
       isIdempotent: method === "GET",
       timeoutMs: REQUEST_TIMEOUT_MS,
+      lane: "custom",
     });
   }
 
@@ -155,6 +160,11 @@ export class Client {
   }
 
   /** @internal */
+  get waits(): Waits {
+    return (this.#waits ??= new Waits(this.connection));
+  }
+
+  /** @internal */
   get outbox(): Outbox {
     if (this.#outbox) return this.#outbox;
     const problem = `the cluster ${this.cluster} has no outbox, and a relay publishes to only one cluster`;
@@ -175,7 +185,8 @@ export class Client {
   publisher(topic: Declaration): Publisher {
     let publisher = this.#publishers.get(topic.name);
     if (!publisher) {
-      publisher = new Publisher(this.connection, this.declared.merged(topic), this.warn);
+      this.#combiner ??= new Combiner(this.connection);
+      publisher = new Publisher(this.connection, this.#combiner, this.declared.merged(topic), this.warn);
       this.#publishers.set(topic.name, publisher);
     }
     return publisher;

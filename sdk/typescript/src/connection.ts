@@ -3,34 +3,8 @@
 import type { Data } from "./bytes.js";
 import { now, sleep } from "./clock.js";
 import { detailsOf, type ErrorClass, MillpondError, messageOf } from "./errors.js";
-
-export interface HttpRequest {
-  method: string;
-  headers: Record<string, string>;
-  body: Data | undefined;
-  timeoutMs: number;
-  signal?: AbortSignal | undefined;
-}
-
-export interface HttpResponse {
-  status: number;
-  text: string;
-  contentType: string | undefined;
-  /** The `Link` header. */
-  link: string | undefined;
-  /** The member has given up the leadership because it is slow. */
-  isMemberSlow: boolean;
-}
-
-/** The part of a connection that depends on the runtime. */
-export interface Transport {
-  /** `api` is one of the connection's URLs. */
-  send(api: string, path: string, request: HttpRequest): Promise<HttpResponse>;
-  token(): string | undefined;
-  /** Reads the token again, and returns true if it has changed. */
-  reloadToken?(): boolean;
-  close?(): void;
-}
+import { type Member, Members } from "./members.js";
+import { type HttpResponse, type Lane, NotSent, type Transport } from "./transport.js";
 
 export interface Call {
   method: string;
@@ -44,6 +18,12 @@ export interface Call {
   isIdempotent?: boolean;
   /** A field of the broker's response. A success without it is a proxy's, so its outcome is unknown. */
   expects?: string;
+  /** Default: `ordinary`. */
+  lane?: Lane;
+  /** The broker is expected to be silent for a while. */
+  isLongPoll?: boolean;
+  /** The failure of a first attempt that was part of a shared request. */
+  failure?: MillpondError | undefined;
   signal?: AbortSignal | undefined;
 }
 
@@ -60,10 +40,10 @@ export interface ErrorJson {
 }
 
 export const ATTEMPT_TIMEOUT_MS = 10_000;
-export const SLOW_MEMBER_HEADER = "millpond-slow-member";
+/** How long a route for shared requests is left alone after it was refused. */
+export const ROUTE_RETRY_MS = 60_000;
+export const OUTAGE_STATUSES = [408, 429, 502, 503, 504];
 const ATTEMPT_TIMEOUT_MS_MIN = 1000;
-/** How often a slow member is left. The other members may all be out of reach. */
-const LEAVE_INTERVAL_MS = 60_000;
 const BACKOFF_MS_MIN = 20;
 const BACKOFF_MS_MAX = 1000;
 /** The length to which a response that does not come from a broker is cut in an error. */
@@ -79,14 +59,12 @@ export class Connection {
   readonly sendTimeoutMs: number;
   /** When a request last succeeded. */
   succeededAt = -Infinity;
-  readonly #urls: readonly string[];
+  readonly #members: Members;
   readonly #transport: Transport;
-  #current = 0;
-  #mayLeaveAt = -Infinity;
   #isClosed = false;
 
   constructor(urls: readonly string[], sendTimeoutMs: number, transport: Transport) {
-    this.#urls = urls;
+    this.#members = new Members(urls, transport);
     this.sendTimeoutMs = sendTimeoutMs;
     this.#transport = transport;
   }
@@ -104,25 +82,24 @@ export class Connection {
   async call(call: Call): Promise<CallResult> {
     const { retryMs = this.sendTimeoutMs, isIdempotent = true } = call;
     const timeoutMs = call.timeoutMs ?? attemptTimeoutMs(retryMs);
-    let deadline = now() + retryMs;
+    let deadline;
     let isResent = false;
     for (let attempt = 0; ; attempt++) {
-      const [index, startedAt] = [this.#current, now()];
-      const result = await this.#attempt(this.#urls[index] ?? "", call, timeoutMs);
+      const member = this.#members.current;
+      const startedAt = now();
+      deadline ??= startedAt + retryMs;
+      const result = attempt === 0 && call.failure ? call.failure : await this.#attempt(member, call, timeoutMs);
       if (!(result instanceof MillpondError)) {
         this.succeededAt = now();
-        if (result.isMemberSlow && index === this.#current && this.succeededAt >= this.#mayLeaveAt) {
-          this.#current = (index + 1) % this.#urls.length;
-          this.#mayLeaveAt = this.succeededAt + LEAVE_INTERVAL_MS;
-        }
+        if (result.isMemberSlow) this.#members.leaveSlow(member);
         return result;
       }
       if (result.status === 401 && this.#transport.reloadToken?.()) continue;
 
       // Backpressure comes from the leader, so another member would only pass it on.
       const isMemberAtFault = result.isTemporary ? result.class !== "backpressure" : result.status === undefined;
-      if (isMemberAtFault && index === this.#current) this.#current = (index + 1) % this.#urls.length;
-      const mayRepeat = result.isTemporary || (isMemberAtFault && attempt + 1 < this.#urls.length);
+      if (isMemberAtFault && result !== call.failure) this.#members.leave(member);
+      const mayRepeat = result.isTemporary || (isMemberAtFault && attempt + 1 < this.#members.count);
       // An attempt outlasts its timeout when the event loop is blocked. That time does not count against the broker.
       deadline += Math.max(0, now() - startedAt - timeoutMs);
       const remainingMs = deadline - now();
@@ -141,22 +118,22 @@ export class Connection {
     this.#transport.close?.();
   }
 
-  async #attempt(api: string, call: Call, timeoutMs: number): Promise<CallResult | MillpondError> {
+  async #attempt(member: Member, call: Call, timeoutMs: number): Promise<CallResult | MillpondError> {
     if (this.#isClosed) return new MillpondError("the client is closed", { class: "handle_fatal" });
+    const { method, body, signal, expects, lane = "ordinary" } = call;
+    const api = member.url;
+    const watch = this.#members.watch(member, call);
     try {
-      const headers: Record<string, string> = {};
-      if (call.body !== undefined)
-        headers["content-type"] = typeof call.body === "string" ? "application/json" : "application/octet-stream";
-      const token = this.#transport.token();
-      if (token) headers.authorization = `Bearer ${token}`;
-      const { method, body, signal, expects } = call;
-      const response = await this.#transport.send(api, call.path, { method, headers, body, timeoutMs, signal });
+      const request = { method, token: this.#transport.token(), body, timeoutMs, lane, signal, watch };
+      const response: CallResult = await this.#transport.send(api, call.path, request);
       if (response.status < 200 || response.status >= 300) return refusal(api, response);
       if (expects === undefined) return response;
-      const json = parseObject(response.text);
-      return expects in json ? { ...response, json } : foreignError(api, response);
+      const json = (response.json = parseObject(response.text));
+      return expects in json ? response : foreignError(api, response);
     } catch (error) {
       return error instanceof MillpondError ? error : noResponse(api, error);
+    } finally {
+      if (watch) member.attempts.delete(watch);
     }
   }
 }
@@ -233,12 +210,18 @@ function classOfStatus(status: number): ErrorClass {
   return status >= 300 && status < 500 ? "retriable" : "ambiguous";
 }
 
+/** Returns true if an older broker or a proxy has refused a shared request, whose parts may succeed one by one. */
+export function lacksRoute({ code, status }: MillpondError): boolean {
+  if (status === undefined || OUTAGE_STATUSES.includes(status)) return false;
+  return code === undefined || (status < 500 && status !== 401);
+}
+
 export function isTlsRefusal({ cause }: MillpondError): boolean {
   return TLS_REFUSED.test(String((cause as { code?: unknown } | undefined)?.code));
 }
 
 function noResponse(api: string, error: unknown): MillpondError {
-  // `fetch` wraps the system's error.
+  // `fetch` and `NotSent` wrap the system's error.
   const cause: unknown = (error as { cause?: unknown } | undefined)?.cause ?? error;
   const code = String((cause as { code?: unknown } | undefined)?.code);
   const problem = messageOf(cause) || code;
@@ -246,7 +229,7 @@ function noResponse(api: string, error: unknown): MillpondError {
     const advice = "check the URL's scheme and host, and give the broker's CA certificate in `ca` or MILLPOND_CA";
     return new MillpondError(`TLS with ${api} failed: ${problem}; ${advice}`, { class: "request_fatal", cause });
   }
-  return NOT_CONNECTED.test(code)
+  return error instanceof NotSent || NOT_CONNECTED.test(code)
     ? new MillpondError(`cannot reach ${api}: ${problem}`, { class: "retriable", cause })
     : new MillpondError(`no response from ${api}: ${problem}`, { class: "ambiguous", cause });
 }

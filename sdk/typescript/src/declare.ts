@@ -44,13 +44,14 @@ export async function apiLevel(
   return (await connection.json<{ api_level?: number }>("GET", "/v1/whoami", undefined, options)).api_level ?? 1;
 }
 
-/** Throws if the broker is too old for workers. */
-export async function checkVersion(connection: Connection, retryMs?: number): Promise<void> {
+/** Returns the level of the broker's HTTP API, and throws if it is too old for workers. */
+export async function checkVersion(connection: Connection, retryMs?: number): Promise<number> {
   const level = await apiLevel(connection, { retryMs });
   if (level < API_LEVEL) {
     const problem = `the broker's HTTP API has level ${level}, but workers need level ${API_LEVEL}`;
     throw new MillpondError(`${problem}; upgrade the broker to ${BROKER_VERSION} or later`, { class: "version" });
   }
+  return level;
 }
 
 /** Declares what a worker consumes. */

@@ -349,7 +349,8 @@ export class SentJob<R = unknown> extends Handle<R> implements SendResult {
     const refuse = () => {
       throw new MillpondError(TOO_OLD, { class: "version" });
     };
-    Object.defineProperty(this, "id", sent.id === undefined ? { get: refuse } : { value: sent.id, enumerable: true });
+    if (sent.id === undefined) Object.defineProperty(this, "id", { get: refuse });
+    else this.id = sent.id;
   }
 }
 
@@ -364,7 +365,9 @@ export async function count(client: Client, topic: string, subscription: string)
 }
 
 function summaryOf(client: Client, lookup: Lookup, options: Partial<Call>): Promise<SummaryJson> {
-  return get(client, `/v1/messages/state?${queryOf(lookup)}`, { expects: "state", ...options });
+  const getOne = (one: Lookup, call: Partial<Call>) =>
+    get<SummaryJson>(client, `/v1/messages/state?${queryOf(one)}`, { expects: "state", ...call });
+  return lookup.wait === undefined ? getOne(lookup, options) : client.waits.summary(lookup, options, getOne);
 }
 
 function queryOf(parameters: Record<string, string | undefined>): string {

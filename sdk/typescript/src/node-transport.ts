@@ -1,19 +1,11 @@
-// Sends requests with `node:http`, which takes a CA certificate and needs less CPU than `fetch`.
+// Sends requests on Node's sockets, which needs far less CPU than `node:http` or `fetch`.
 
 import { readFileSync } from "node:fs";
-import * as http from "node:http";
-import * as https from "node:https";
-import { urlToHttpOptions } from "node:url";
 
-import {
-  checkedToken,
-  Connection,
-  type HttpRequest,
-  type HttpResponse,
-  SLOW_MEMBER_HEADER,
-  type Transport,
-} from "./connection.js";
+import { checkedToken, Connection } from "./connection.js";
 import { MillpondError, messageOf } from "./errors.js";
+import { Endpoint } from "./http/endpoint.js";
+import type { HttpRequest, HttpResponse, Transport } from "./transport.js";
 
 /** Plain data, so that another thread can connect in the same way. */
 export interface ConnectionConfig {
@@ -25,18 +17,8 @@ export interface ConnectionConfig {
   sendTimeoutMs: number;
 }
 
-/** How long an unused connection is kept. The broker closes one after 75 s. */
-const IDLE_MS = 50_000;
-
 export function connect(config: ConnectionConfig): Connection {
   return new Connection(config.urls, config.sendTimeoutMs, new NodeTransport(config));
-}
-
-interface Endpoint {
-  request: typeof http.request;
-  agent: http.Agent;
-  options: http.RequestOptions;
-  pathPrefix: string;
 }
 
 /** Reads its files at the first request, so that creating a client does no I/O. */
@@ -49,25 +31,8 @@ class NodeTransport implements Transport {
     this.#config = config;
   }
 
-  send(api: string, path: string, { method, headers, body, timeoutMs, signal }: HttpRequest): Promise<HttpResponse> {
-    const { request, agent, options, pathPrefix } = this.#endpoint(api);
-    return new Promise((resolve, reject) => {
-      headers["content-length"] = String(body === undefined ? 0 : Buffer.byteLength(body));
-      const sent = request({ ...options, agent, method, headers, signal, path: pathPrefix + path, timeout: timeoutMs });
-      sent.on("timeout", () => sent.destroy(new Error(`the connection was silent for ${Math.round(timeoutMs)} ms`)));
-      sent.on("error", reject);
-      sent.on("response", (response) => {
-        const chunks: Buffer[] = [];
-        response.on("data", (chunk: Buffer) => chunks.push(chunk));
-        response.on("error", reject);
-        response.on("end", () => {
-          const [contentType, link] = [response.headers["content-type"], response.headers.link?.toString()];
-          const [status, isMemberSlow] = [response.statusCode ?? 0, SLOW_MEMBER_HEADER in response.headers];
-          resolve({ status, text: Buffer.concat(chunks).toString(), contentType, link, isMemberSlow });
-        });
-      });
-      sent.end(body);
-    });
+  send(api: string, path: string, request: HttpRequest): Promise<HttpResponse> {
+    return this.#endpoint(api).send(path, request);
   }
 
   token(): string | undefined {
@@ -83,20 +48,14 @@ class NodeTransport implements Transport {
   }
 
   close(): void {
-    for (const { agent } of this.#endpoints.values()) agent.destroy();
+    for (const endpoint of this.#endpoints.values()) endpoint.close();
   }
 
   #endpoint(api: string): Endpoint {
     let endpoint = this.#endpoints.get(api);
     if (!endpoint) {
       const url = new URL(api);
-      const { hostname, port } = urlToHttpOptions(url);
-      const keep = { keepAlive: true, timeout: IDLE_MS };
-      const client =
-        url.protocol === "https:"
-          ? { request: https.request, agent: new https.Agent({ ...keep, ca: this.#certificates() }) }
-          : { request: http.request, agent: new http.Agent(keep) };
-      endpoint = { ...client, options: { hostname, port }, pathPrefix: url.pathname.replace(/\/$/, "") };
+      endpoint = new Endpoint(url, url.protocol === "https:" ? this.#certificates() : undefined);
       this.#endpoints.set(api, endpoint);
     }
     return endpoint;

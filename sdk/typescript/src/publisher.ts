@@ -4,11 +4,12 @@
 // the order of their sends. Every message has an idempotency key, which makes any request safe to repeat.
 
 import { now } from "./clock.js";
+import type { Combiner, Part } from "./combiner.js";
 import type { Connection } from "./connection.js";
 import { TopicDeclarer } from "./declaration.js";
 import { type Declaration, topicPath, type Warn } from "./declare.js";
 import { detailsOf, ErrorCode, MillpondError, toMillpondError } from "./errors.js";
-import { BATCH_MAX, type EncodedMessage } from "./message.js";
+import { BATCH_MAX, BATCH_VALUES_MAX, type EncodedMessage } from "./message.js";
 
 export interface SendResult {
   /** For a duplicate, the offset of the first message with its key. */
@@ -42,23 +43,25 @@ interface Pending {
 
 /** The size at which a batch ends. A larger message is sent alone. */
 export const BATCH_BYTES_MAX = 4 << 20;
-/** The broker's limit on the keys and values in a JSON body, less the array. */
-const BATCH_VALUES_MAX = 32_767;
 /** The size of the messages that may wait for their response. */
 const PENDING_BYTES_MAX = 256 << 20;
 
 export class Publisher {
   readonly #connection: Connection;
+  readonly #combiner: Combiner;
   readonly #topic: Declaration;
+  readonly #batchPath: string;
   readonly #declarer: TopicDeclarer;
   #queue: Pending[] = [];
   #pendingBytes = 0;
   #lastSuccessAt = 0;
   #sending: Promise<void> | undefined;
 
-  constructor(connection: Connection, topic: Declaration, warn: Warn) {
+  constructor(connection: Connection, combiner: Combiner, topic: Declaration, warn: Warn) {
     this.#connection = connection;
+    this.#combiner = combiner;
     this.#topic = topic;
+    this.#batchPath = `${topicPath(topic.name)}/messages/batch`;
     this.#declarer = new TopicDeclarer(connection, topic, warn);
   }
 
@@ -87,7 +90,7 @@ export class Publisher {
     while (this.#queue.length > 0) {
       const queue = this.#queue;
       this.#queue = [];
-      for (const batch of batches(queue)) {
+      for (const batch of queue.length === 1 ? [queue] : batches(queue)) {
         const valid = batch.some(({ message }) => message.checked !== undefined) ? await rejectInvalid(batch) : batch;
         if (valid.length > 0) await this.#sendBatch(valid);
         for (const { message } of batch) this.#pendingBytes -= message.bytes;
@@ -126,31 +129,50 @@ export class Publisher {
   }
 
   async #publish(batch: Pending[]): Promise<SendResult[]> {
-    const path = topicPath(this.#topic.name);
-    // A raw message exceeds the size of a batch, so it is alone.
-    const raw = batch[0]?.message.raw;
-    const request = raw
-      ? { path: `${path}/messages?${raw.query}`, body: raw.body, expects: "offset" }
-      : {
-          path: `${path}/messages/batch`,
-          body: `[${batch.map(({ message }) => message.json).join()}]`,
-          expects: "messages",
-        };
     // The send timeout starts again with each success, so that a long queue survives a slow broker.
-    const since = Math.max(this.#lastSuccessAt, batch.at(-1)?.sentAt ?? 0);
-    const post = () => {
-      const retryMs = since + this.#connection.sendTimeoutMs - now();
-      return this.#connection.call({ method: "POST", ...request, retryMs });
-    };
+    const deadline = Math.max(this.#lastSuccessAt, batch.at(-1)?.sentAt ?? 0) + this.#connection.sendTimeoutMs;
     // This precedes the publish, because a changed limit may be what lets it through.
     if (this.#declarer.isDue) await this.#declarer.declare();
-    const { json } = await post().catch(async (error: unknown) => {
+    // A raw message exceeds the size of a batch, so it is alone, and shares no request.
+    const raw = batch[0]?.message.raw;
+    const part = partOf(this.#topic.name, batch);
+    const shared = this.#combiner.isOpen ? await this.#combiner.join(part) : undefined;
+    if (shared && !(shared instanceof MillpondError)) return (shared as { messages: SendResult[] }).messages;
+
+    const post = (failure?: MillpondError) =>
+      this.#connection.call({
+        method: "POST",
+        path: raw ? `${topicPath(part.topic)}/messages?${raw.query}` : this.#batchPath,
+        body: raw ? raw.body : part.json,
+        expects: raw ? "offset" : "messages",
+        lane: "sending",
+        retryMs: deadline - now(),
+        failure,
+      });
+    let response;
+    this.#combiner.ownRequests++;
+    try {
+      response = await post(shared);
+    } catch (error) {
       if (toMillpondError(error).code !== ErrorCode.UnknownTopic) throw error;
       await this.#declarer.create();
-      return post();
-    });
-    return raw ? [json as SendResult] : (json as { messages: SendResult[] }).messages;
+      response = await post();
+    } finally {
+      this.#combiner.ownRequests--;
+    }
+    return raw ? [response.json as SendResult] : (response.json as { messages: SendResult[] }).messages;
   }
+}
+
+function partOf(topic: string, batch: Pending[]): Part {
+  const part = { topic, json: "", count: batch.length, bytes: 0, values: 0 };
+  for (const { message } of batch) {
+    part.json += (part.json ? "," : "[") + message.json;
+    part.bytes += message.bytes;
+    part.values += message.values;
+  }
+  part.json += "]";
+  return part;
 }
 
 /** Waits for the checks of a batch's values, and returns the messages that pass. */

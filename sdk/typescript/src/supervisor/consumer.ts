@@ -224,7 +224,7 @@ export class Consumer implements Claimant, Holder, Served {
     const isQueue = this.#tasks.size > 0;
     const isRegistered = isQueue && this.#link.registration.covers(this);
     const messages: Dispatch["messages"] = [];
-    for (const message of taken.messages) {
+    for (const [position, message] of taken.messages.entries()) {
       const lease = this.#leases.add(this, message, taken.lease_ms, now);
       const hasSlot = this.state === "running" && messages.length < fitting;
       if (!hasSlot || this.#host.isBlocked || (message.suspect && this.#host.suspect)) {
@@ -236,7 +236,7 @@ export class Consumer implements Claimant, Holder, Served {
       const task = isQueue ? taskOf(message) : undefined;
       this.#jobs.set(this.#nextId++, { lease, task, timeoutMs, dispatchTick: this.#ticks, hasSlot: true });
       this.#refusal = undefined;
-      messages.push(message);
+      messages.push(position);
     }
     this.busySlots += messages.length;
     if (slots === "reserved") this.busyReserve += messages.length;

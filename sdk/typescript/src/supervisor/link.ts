@@ -12,7 +12,7 @@ import { Heartbeat } from "./heartbeat.js";
 import { OlderBroker } from "./older-broker.js";
 import type { SettlementItem, TakeRequest, TakeResponse } from "./requests.js";
 
-/** How often an older broker is asked whether it has been upgraded. */
+/** How often the shared routes are tried again, unless an upgrade is noticed first. */
 const PROBE_INTERVAL_MS = 60_000;
 /** A proxy's statuses that concern one request, and not its path. */
 const PASSING_STATUSES = [408, 413, 429];
@@ -34,14 +34,18 @@ export class Link {
     this.connection = connect(connection);
     this.registration = new Registration(this.connection, { consumer, version });
     this.heartbeat = new Heartbeat(this.registration, onRound);
-    this.declarations = new Declarations(this.connection, warn, this.registration);
+    this.declarations = new Declarations(this.connection, warn, this.registration, () => {
+      this.#probeAt = 0;
+      this.heartbeat.hurry();
+    });
     this.urlCount = connection.urls.length;
     this.#consumer = consumer;
     this.#older = new OlderBroker(this.connection, consumer);
   }
 
   async take(request: TakeRequest, signal: AbortSignal | undefined): Promise<TakeResponse> {
-    const options = { expects: "subscriptions", timeoutMs: request.wait_ms + ATTEMPT_TIMEOUT_MS, signal };
+    const timeoutMs = request.wait_ms + ATTEMPT_TIMEOUT_MS;
+    const options = { expects: "subscriptions", timeoutMs, isLongPoll: request.wait_ms > 0, signal };
     const registered_as = this.registration.id;
     try {
       const response = await this.#post<TakeResponse>("/v1/take", { ...request, registered_as }, options);
@@ -92,14 +96,21 @@ export class Link {
     return this.#older.leave(key);
   }
 
-  /** Returns undefined if the broker does not have the route, or a proxy blocks it. */
+  /** Returns the response with its `text`, or undefined if the broker does not have the route, or a proxy blocks it. */
   async #post<T>(path: string, fields: object, options: Partial<Call>): Promise<T | undefined> {
     if (performance.now() < this.#probeAt) return undefined;
     try {
-      const body = { consumer: this.#consumer, ...fields };
-      const response = await this.connection.json<T>("POST", path, body, { retryMs: 0, ...options });
+      const body = JSON.stringify({ consumer: this.#consumer, ...fields });
+      const { json, text } = await this.connection.call({
+        method: "POST",
+        path,
+        body,
+        retryMs: 0,
+        lane: "urgent",
+        ...options,
+      });
       this.#blockedPaths.delete(path);
-      return response;
+      return Object.assign(json as object, { text }) as T;
     } catch (thrown) {
       const error = toMillpondError(thrown);
       if (!(await this.#lacksRoute(path, error))) throw error;

@@ -137,7 +137,8 @@ export class OlderBroker {
     const source = this.#source({ topic, subscription });
     const path = `${subscriptionPath(topic, subscription)}/take`;
     const body = { count, wait_ms: waitMs, consumer: this.#consumer };
-    const options = { retryMs: 0, timeoutMs: waitMs + ATTEMPT_TIMEOUT_MS, expects: "messages" };
+    const timeoutMs = waitMs + ATTEMPT_TIMEOUT_MS;
+    const options = { retryMs: 0, timeoutMs, expects: "messages", lane: "urgent", isLongPoll: waitMs > 0 } as const;
     source.askedAt = performance.now();
     try {
       const taken = await this.#connection.json<TakenJson>("POST", path, body, options);

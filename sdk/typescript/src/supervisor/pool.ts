@@ -101,16 +101,16 @@ export class Pool implements TakerEvents {
     this.#grace = undefined;
   }
 
-  onTaken(entries: [Claim, Taken][], fitting: number): void {
+  onTaken(entries: [Claim, Taken][], fitting: number, response: string): void {
     const dispatches: Dispatch[] = [];
     for (const [{ consumer, exceptTasks }, taken] of entries) {
       const dispatch = consumer.accept(taken, fitting, exceptTasks ? "reserved" : "ordinary");
       fitting -= dispatch.messages.length;
-      if (dispatch.messages.length > 0) dispatches.push(dispatch);
+      dispatches.push(dispatch);
       if (taken.error) this.#onRefused(consumer, errorOf(taken.error, taken.status));
     }
-    if (dispatches.length === 0) return;
-    this.#host.post({ type: "jobs", dispatches: JSON.stringify(dispatches) });
+    if (dispatches.every(({ messages }) => messages.length === 0)) return;
+    this.#host.post({ type: "jobs", response, dispatches: JSON.stringify(dispatches) });
     this.#grace ??= setTimeout(() => {
       this.endGrace();
       this.onProgress();

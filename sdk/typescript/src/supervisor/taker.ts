@@ -39,8 +39,8 @@ export interface TakerEvents extends RequestEvents {
   readonly hasRivals: boolean;
   /** The cluster has refused the client, and accepted no request since. */
   readonly isRefused: boolean;
-  /** Only `fitting` messages have a slot. */
-  onTaken(entries: [Claim, Taken][], fitting: number): void;
+  /** Only `fitting` messages have a slot. `response` is the JSON that has the entries. */
+  onTaken(entries: [Claim, Taken][], fitting: number, response: string): void;
   /** The broker has refused the token or a setting. */
   onFatal(error: MillpondError): void;
 }
@@ -204,6 +204,7 @@ export class Taker {
     this.#events.onTaken(
       response.subscriptions.map((one) => [flight.listed.get(keyOf(one)) as Claim, one]),
       this.#share?.conclude(taken, flight.isProbe || taken >= count || response.subscriptions.some(isFull)) ?? taken,
+      response.text ?? JSON.stringify(response),
     );
     // A broker that is stopping, or has too many waiting requests, ends a take early.
     return response.subscriptions.length > 0 || flight.abortTimer !== undefined || elapsedMs >= request.wait_ms / 2;

@@ -109,7 +109,8 @@ export interface Terms {
 export interface Dispatch extends Terms {
   worker: number;
   firstId: number;
-  messages: TakenMessageJson[];
+  /** The positions of their messages among those that the take has from the subscription. */
+  messages: number[];
 }
 
 export interface Report {
@@ -162,8 +163,11 @@ export interface Exit {
 
 export type ToSupervisor = Report | Exit | (WorkerCommand & { worker: number });
 
-/** `dispatches` is a list of `Dispatch` in JSON, which is faster to parse than objects are to copy. */
-export type ToWorker = { type: "jobs"; dispatches: string } | (WorkerEvent & { worker: number });
+/**
+ * `response` is that of a take, as it has arrived. `dispatches` has a `Dispatch` for each of its subscriptions. Both are
+ * JSON, which is faster to parse than objects are to copy.
+ */
+export type ToWorker = { type: "jobs"; response: string; dispatches: string } | (WorkerEvent & { worker: number });
 
 /** The settlements that the broker has made durable. */
 export interface WorkerStats {

@@ -217,7 +217,7 @@ export class Registration {
     fields: object,
     timeoutMs: number,
   ): Promise<{ repeat_ms: number; subscriptions: ResultJson[] }> {
-    const options = { retryMs: 0, timeoutMs, expects: "repeat_ms" };
+    const options = { retryMs: 0, timeoutMs, expects: "repeat_ms", lane: "urgent" } as const;
     return this.#connection.json("POST", "/v1/workers", { ...this.#bodyOf(subscriptions), ...fields }, options);
   }
 

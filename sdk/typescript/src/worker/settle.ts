@@ -1,6 +1,6 @@
 // The requests that settle and renew leases.
 
-import { type Call, type Connection, type ErrorJson } from "../connection.js";
+import { type Call, type Connection, type ErrorJson, OUTAGE_STATUSES } from "../connection.js";
 import { declareTopic, type Warn } from "../declare.js";
 import { ErrorCode, type MillpondError, toMillpondError } from "../errors.js";
 import { hasReports, mayConcernReports, REFUSED_RESULT, type ResultFields, withoutReports } from "../reports.js";
@@ -14,8 +14,6 @@ export interface SettlementResult {
   /** Set by the library, for an error of the whole request. */
   mayConcernBody?: boolean;
 }
-
-const OUTAGE_STATUSES = [408, 429, 502, 503, 504];
 
 /** Returns whether a proxy may have refused a request for its content. */
 export function mayConcernBody({ code, status }: MillpondError): boolean {
@@ -35,7 +33,7 @@ export async function settle(
   items: ({ receipt: string } & (Settlement | { outcome: "extend" }))[],
   options: Pick<Call, "retryMs" | "timeoutMs"> = {},
 ): Promise<SettlementResult[]> {
-  const call = { expects: "results", ...options };
+  const call = { expects: "results", lane: "urgent", ...options } as const;
   const post = async (body: object[]) =>
     (await connection.json<{ results: SettlementResult[] }>("POST", `${path}/settle`, body, call)).results;
   const results = await post(items).catch((error: unknown) => {

@@ -13,6 +13,7 @@ import {
   type Dispatch,
   type Report,
   type Settlement,
+  type TakenJson,
   type TakenMessageJson,
   type Terms,
   type ToSupervisor,
@@ -46,7 +47,7 @@ export function supervisorThread(): SupervisorThread {
 export class SupervisorThread {
   readonly #thread: Thread;
   readonly #workers = new Map<number, Attached>();
-  readonly #waiting: Dispatch[] = [];
+  readonly #waiting: [Dispatch, TakenJson][] = [];
   #nextWorker = 0;
   #report: Report | undefined;
   #isStarting = false;
@@ -98,7 +99,9 @@ export class SupervisorThread {
 
   #receive(message: ToWorker): void {
     if (message.type === "jobs") {
-      this.#waiting.push(...(JSON.parse(message.dispatches) as Dispatch[]));
+      const { subscriptions } = JSON.parse(message.response) as { subscriptions: TakenJson[] };
+      const dispatches = JSON.parse(message.dispatches) as Dispatch[];
+      subscriptions.forEach((taken, index) => this.#waiting.push([dispatches[index] as Dispatch, taken]));
       if (!this.#isStarting) void this.#startWaiting();
     } else {
       this.#workers.get(message.worker)?.receive(message);
@@ -108,9 +111,11 @@ export class SupervisorThread {
   async #startWaiting(): Promise<void> {
     this.#isStarting = true;
     let sliceEnd = performance.now() + SLICE_MS;
-    for (let next; (next = this.#waiting.shift());) {
-      for (const [index, message] of next.messages.entries()) {
+    for (let entry; (entry = this.#waiting.shift());) {
+      const [next, taken] = entry;
+      for (const [index, position] of next.messages.entries()) {
         const id = next.firstId + index;
+        const message = taken.messages[position] as TakenMessageJson;
         // The report of a recalled job tells the supervisor that the event loop runs again.
         if (!this.#workers.get(next.worker)?.startJob(id, message, next))
           this.report(next.worker, id, { outcome: "give_back" });

@@ -1,0 +1,153 @@
+// A kept connection, which carries one request at a time. It keeps the process alive only while it has one.
+//
+// Silence is counted in ticks of the socket's own timer. So fake timers do not affect it, a request needs no timer of
+// its own, and an event loop that was blocked for long counts as one tick.
+
+import type { OnReadOpts, Socket } from "node:net";
+
+import { toBytes } from "../bytes.js";
+import { type HttpRequest, type HttpResponse, NotSent } from "../transport.js";
+import { ResponseParser } from "./parser.js";
+
+export interface Exchange {
+  readonly head: string;
+  readonly request: HttpRequest;
+  /** Is called once. The socket is then closed, or free for the next request. */
+  end(outcome: HttpResponse | Error): void;
+}
+
+export interface SocketOwner {
+  /** Opens a socket, and calls `onReady` once its peer is verified. */
+  dial(onread: OnReadOpts | undefined, onReady: () => void): Socket;
+  /** Is called once, also if the handshake fails. */
+  onHandshakeEnd(): void;
+  onClose(socket: KeptSocket): void;
+}
+
+/** How long an unused connection is kept. The broker closes one after 75 s. */
+const IDLE_MS = 50_000;
+/** A connection is closed this long before the time that its server has announced. */
+const IDLE_MARGIN_MS = 1000;
+const TICK_MS = 1000;
+/** A larger body is written in pieces, so that a slow upload shows progress. */
+const PIECE_BYTES = 256 << 10;
+/** All sockets read into this, which bypasses Node's streams. Bun and Deno do not reliably have that option. */
+const READ_BUFFER = (process.versions.bun ?? process.versions.deno) ? undefined : Buffer.allocUnsafe(64 << 10);
+
+export class KeptSocket {
+  state: "connecting" | "open" | "closed" = "connecting";
+  readonly #owner: SocketOwner;
+  readonly #socket: Socket;
+  #exchange: Exchange | undefined;
+  #parser = new ResponseParser();
+  #isUploading = false;
+  #tickMs = 0;
+  #silentMs = 0;
+  #idleMs = IDLE_MS;
+
+  constructor(owner: SocketOwner) {
+    const onread = READ_BUFFER && {
+      buffer: READ_BUFFER,
+      callback: (length: number) => {
+        this.#onData(READ_BUFFER.subarray(0, length));
+        return true;
+      },
+    };
+    this.#owner = owner;
+    this.#socket = owner
+      .dial(onread, () => this.#onReady())
+      .on("data", (bytes) => this.#onData(bytes))
+      .on("timeout", () => this.#onTick())
+      .on("end", () => this.close(this.#parser.end()))
+      .on("error", (error) => this.close(error))
+      .on("close", () => this.close());
+  }
+
+  start(exchange: Exchange): void {
+    const tickMs = Math.ceil(Math.min(exchange.request.timeoutMs / 2, TICK_MS));
+    this.#exchange = exchange;
+    this.#silentMs = 0;
+    // Each read and write restarts the timer.
+    if (tickMs !== this.#tickMs) this.#socket.setTimeout((this.#tickMs = tickMs));
+    if (this.state === "open") this.#write(exchange);
+  }
+
+  /** Closes the connection, and ends its request with `outcome`. */
+  close(outcome?: HttpResponse | Error): void {
+    if (this.state === "closed") return;
+    const [exchange, wasConnecting] = [this.#exchange, this.state === "connecting"];
+    [this.#exchange, this.state] = [undefined, "closed"];
+    this.#socket.destroy();
+    this.#owner.onClose(this);
+    outcome ??= Object.assign(new Error("the connection was closed"), { code: "ECONNRESET" });
+    exchange?.end(wasConnecting ? new NotSent(outcome) : outcome);
+    if (wasConnecting) this.#owner.onHandshakeEnd();
+  }
+
+  #onReady(): void {
+    if (this.state !== "connecting") return;
+    this.state = "open";
+    this.#silentMs = 0;
+    this.#socket.setNoDelay(true);
+    this.#socket.setKeepAlive(true, TICK_MS);
+    if (this.#exchange) this.#write(this.#exchange);
+    this.#owner.onHandshakeEnd();
+  }
+
+  #write({ head, request: { body = "" } }: Exchange): void {
+    this.#socket.ref();
+    if (typeof body === "string" && body.length <= PIECE_BYTES) {
+      this.#socket.write(`${head}content-length: ${Buffer.byteLength(body)}\r\n\r\n${body}`);
+    } else {
+      const bytes = toBytes(body);
+      this.#socket.write(`${head}content-length: ${bytes.length}\r\n\r\n`);
+      this.#upload(bytes);
+    }
+  }
+
+  #upload(bytes: Uint8Array): void {
+    const rest = bytes.subarray(PIECE_BYTES);
+    this.#isUploading = rest.length > 0;
+    this.#socket.write(bytes.subarray(0, PIECE_BYTES), (error) => {
+      if (error || this.state === "closed") return;
+      this.#noteProgress();
+      if (rest.length > 0) this.#upload(rest);
+    });
+  }
+
+  #onData(bytes: Buffer): void {
+    const exchange = this.#exchange;
+    let response;
+    try {
+      if (!exchange) throw new Error("the server has sent data without a request");
+      this.#noteProgress();
+      response = this.#parser.push(bytes);
+    } catch (error) {
+      this.close(error as Error);
+      return;
+    }
+    if (!response) return;
+    this.#idleMs = Math.min(this.#parser.keepMs - IDLE_MARGIN_MS, IDLE_MS);
+    // After an early refusal, the server would take the next request for the rest of the body.
+    if (this.#idleMs <= 0 || this.#isUploading) {
+      this.close(response);
+      return;
+    }
+    this.#exchange = undefined;
+    this.#parser = new ResponseParser();
+    this.#socket.unref();
+    exchange.end(response);
+  }
+
+  #noteProgress(): void {
+    this.#silentMs = 0;
+    this.#exchange?.request.watch?.onProgress();
+  }
+
+  #onTick(): void {
+    const limitMs = this.#exchange?.request.timeoutMs ?? this.#idleMs;
+    const leftMs = Math.ceil(limitMs - (this.#silentMs += this.#tickMs));
+    if (leftMs <= 0) this.close(new Error(`the connection was silent for ${Math.round(limitMs)} ms`));
+    else this.#socket.setTimeout((this.#tickMs = this.#exchange ? Math.min(leftMs, TICK_MS) : leftMs));
+  }
+}

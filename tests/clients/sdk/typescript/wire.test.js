@@ -1,0 +1,216 @@
+// The library's HTTP client: its parser against that of `node:http`, its limits, and its reuse of sockets.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { request } from "node:http";
+import { createServer } from "node:net";
+import { Duplex } from "node:stream";
+import { test } from "node:test";
+
+import { Millpond } from "millpond";
+
+import { BODY_BYTES_MAX, HEAD_BYTES_MAX, ResponseParser } from "../../node_modules/millpond/dist/esm/http/parser.js";
+import { until } from "./support.js";
+
+/** @import { Socket } from "node:net" */
+/** @import { TestContext } from "node:test" */
+
+const RUNS = Number(process.env.SDK_WIRE_RUNS ?? 1500);
+const OK = "HTTP/1.1 200 OK\r\n";
+const CHUNKED = `${OK}transfer-encoding: chunked\r\n\r\n`;
+const SEVEN = `${OK}content-length: 1\r\n\r\n7`;
+const HEADERS = [
+  ...["Content-Type: application/json", "content-type:\ttext/html \t", "Content-Type:", "Millpond-Slow-Member: 1"],
+  ...['Link: </a?from=1>; rel="next"', "LINK:<b>\xa0", "X-Content-Length: 3", "X-Note: content-length: 4 \xe9"],
+  ...["Connection: keep-alive", "Connection: close", "Keep-Alive: timeout=5"],
+];
+const DAMAGE = [
+  ...'\r\n\0\t :;,="-+0159afx\x7f\xff',
+  "",
+  "\r\n",
+  "Content-Length: 2\r\n",
+  "Transfer-Encoding: chunked\r\n",
+];
+
+let state = Number(process.env.SDK_WIRE_SEED ?? 1);
+/** @type {(end: number) => number} */
+const below = (end) => Math.floor(((state = (Math.imul(state, 1664525) + 1013904223) >>> 0) / 2 ** 32) * end);
+/** @type {<T>(items: T[]) => T} */
+const pick = (items) => items[below(items.length)];
+/** @type {(items: string[], end: number) => string[]} */
+const some = (items, end) => Array.from({ length: below(end) }, () => pick(items));
+
+/** @param {string} text */
+function split(text) {
+  const [pieces, longest] = [/** @type {string[]} */ ([]), pick([1, 7, 40, 10_000])];
+  for (let at = 0; at < text.length;) pieces.push(text.slice(at, (at += 1 + below(longest))));
+  return pieces;
+}
+
+/** Returns a valid response, with one character for each byte. */
+function generate() {
+  const [status, headers] = [
+    pick(["200 OK", "200", "404 Not Found", "503 ", "204 None", "304 Same"]),
+    some(HEADERS, 5),
+  ];
+  const framing = /^[23]04/.test(status) ? "empty" : pick(["sized", "chunked", "closed"]);
+  const text = framing === "empty" ? "" : some(["{}", "é", "😀", "\r\n", "0\r\n\r\n", OK], 8).join("");
+  let body = Buffer.from(text).toString("latin1");
+  if (framing === "sized") headers.splice(below(5), 0, `Content-Length: ${pick(["", "00"])}${body.length}`);
+  if (framing === "chunked") {
+    headers.splice(below(5), 0, `Transfer-Encoding: ${pick(["chunked", "Chunked"])}`);
+    const chunks = split(body).map((one) => `${one.length.toString(16)}${pick(["", ";a", ';a="b c"'])}\r\n${one}\r\n`);
+    body = `${chunks.join("")}0\r\n${some(["Link: late\r\n", "Sum: 1\r\n"], 3).join("")}\r\n`;
+  }
+  const interim = some(["HTTP/1.1 100 Continue\r\n\r\n", "HTTP/1.1 103 Hints\r\nLink: <early>\r\n\r\n"], 2).join("");
+  return [`${interim}HTTP/1.${pick([1, 1, 0])} ${status}`, ...headers, "", body].join("\r\n");
+}
+
+/** @param {string[]} pieces */
+function parse(pieces) {
+  const parser = new ResponseParser();
+  for (const piece of pieces) {
+    const bytes = Buffer.from(piece, "latin1");
+    const response = parser.push(bytes);
+    // A socket reads into the same buffer again.
+    bytes.fill(0);
+    if (response) return response;
+  }
+  return parser.end();
+}
+
+/** @param {string[]} pieces */
+function parseOrRefuse(pieces) {
+  try {
+    return parse(pieces);
+  } catch (error) {
+    assert.match(String(error), /^Error: the response has/);
+    return undefined;
+  }
+}
+
+/** Resolves with undefined if Node finds no complete response. @param {string} text */
+function parseWithNode(text) {
+  const socket = new Duplex({ read() {}, write: (_chunk, _encoding, done) => done() });
+  /** @type {() => unknown} */
+  let result = () => undefined;
+  const sent = request({ createConnection: () => socket }, (response) => {
+    const [{ headers, statusCode: status }, chunks] = [response, /** @type {Buffer[]} */ ([])];
+    const fields = { contentType: headers["content-type"], link: headers.link };
+    const isMemberSlow = "millpond-slow-member" in headers;
+    response.on("data", (chunk) => chunks.push(chunk)).on("error", () => {});
+    result = () =>
+      response.complete ? { status, text: String(Buffer.concat(chunks)), ...fields, isMemberSlow } : undefined;
+  });
+  sent.on("error", () => {}).end();
+  socket.push(text, "latin1");
+  socket.push(null);
+  return new Promise((resolve) => sent.on("close", () => setImmediate(() => resolve(result()))));
+}
+
+test("a valid response is read as by node:http, however it is split", async () => {
+  for (let run = 0; run < RUNS; run++) {
+    const text = generate();
+    assert.deepEqual(parse(split(text)) ?? "incomplete", await parseWithNode(text), JSON.stringify(text));
+  }
+});
+
+test("a damaged response is refused, or read as by node:http", async () => {
+  let accepted = 0;
+  for (let run = 0; run < RUNS; run++) {
+    let text = generate();
+    for (let edits = 1 + below(2); edits > 0; edits--) {
+      const at = below(3) ? below(text.length) : text.indexOf("\n", below(text.length)) + 1;
+      text = text.slice(0, at) + (below(10) ? pick(DAMAGE) + text.slice(at + below(3)) : "");
+    }
+    const response = parseOrRefuse([text]);
+    assert.deepEqual(parseOrRefuse(split(text)), response, JSON.stringify(text));
+    // RFC 9112 allows a tab after any value, but Node misreads it after these.
+    if (!response || /\n(transfer-encoding|content-length):.*\t *\r/i.test(text)) continue;
+    assert.deepEqual(response, await parseWithNode(text), JSON.stringify(text));
+    accepted++;
+  }
+  assert.ok(accepted > RUNS / 10 && accepted < RUNS / 2, `${accepted} were accepted`);
+});
+
+test("headers, interim responses, trailers and bodies have limits", () => {
+  const endless = [
+    [OK, "a"],
+    [OK, "a: b\r\n"],
+    ["", "HTTP/1.1 100\r\n\r\n"],
+    [CHUNKED, "0"],
+    [`${CHUNKED}0\r\n`, "a: b\r\n"],
+  ];
+  for (const [start, repeated] of endless) {
+    assert.throws(() => parse([start, repeated.repeat(HEAD_BYTES_MAX + 1)]), /headers of more than 65536 bytes/);
+  }
+  assert.equal(parse([`${OK}link:${" ".repeat(HEAD_BYTES_MAX - 100)}\r\n\r\n7`])?.text, "7");
+  assert.throws(() => parse([`${OK}content-length: ${BODY_BYTES_MAX + 1}\r\n\r\n`]), /a body of more than/);
+  assert.throws(() => parse([`${CHUNKED}${"f".repeat(400)}\r\n`]), /a body of more than/);
+  assert.throws(() => parse(["SSH-2.0\r\n"]), /no HTTP status line/);
+});
+
+/**
+ * Starts a server that responds to the start of each request.
+ * @param {TestContext} t
+ * @param {(socket: Socket) => unknown} respond
+ */
+async function serve(t, respond) {
+  /** @type {Socket[]} */
+  const sockets = [];
+  const server = createServer((socket) => {
+    sockets.push(socket);
+    socket.on("data", (bytes) => /^POST /.test(String(bytes)) && respond(socket)).on("error", () => {});
+  });
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close() && sockets.forEach((socket) => socket.destroy()));
+  const address = `127.0.0.1:${Object(server.address()).port}`;
+  return { sockets, address, app: new Millpond({ api: `http://${address}` }) };
+}
+
+test("a socket is used again only if its next bytes can be nothing but the next response", async (t) => {
+  /** @type {[(socket: Socket) => unknown, number, string?][]} */
+  const cases = [
+    [(socket) => socket.write(SEVEN), 1],
+    [(socket) => socket.write(`${CHUNKED}1\r\n7\r\n0\r\n\r\n`), 1],
+    [(socket) => socket.end(`${OK}\r\n7`), 2],
+    [(socket) => socket.write(SEVEN + OK), 2],
+    [(socket) => socket.write(SEVEN.replace("1.1", "1.0")), 2],
+    [(socket) => socket.write(SEVEN.replace("\n", "\nConnection: close\r\n")), 2],
+    [(socket) => socket.write(SEVEN.replace("\n", "\nKeep-Alive: timeout=1\r\n")), 2],
+    [(socket) => socket.pause().write(SEVEN), 2, "x".repeat(32 << 20)],
+  ];
+  for (const [respond, count, body] of cases) {
+    const { app, sockets } = await serve(t, respond);
+    const results = [await app.request("POST", "/", body), await app.request("POST", "/")];
+    assert.deepEqual([results, sockets.length], [[7, 7], count], String(respond));
+  }
+});
+
+test("an idle socket is dropped when its server closes it, speaks unasked, or is about to time out", async (t) => {
+  /** @type {[number, (socket: Socket) => unknown][]} */
+  const cases = [
+    [75, (socket) => socket.end()],
+    [75, (socket) => socket.write("HTTP/1.1 408\r\n\r\n")],
+    [2, () => {}],
+  ];
+  for (const [seconds, disturb] of cases) {
+    const response = SEVEN.replace("\n", `\nKeep-Alive: timeout=${seconds}\r\n`);
+    const { app, sockets } = await serve(t, (socket) => socket.write(response));
+    await app.request("POST", "/");
+    disturb(sockets[0]);
+    await once(sockets[0], "close", { signal: AbortSignal.timeout(40_000) });
+    assert.equal(await app.request("POST", "/"), 7);
+  }
+});
+
+test("few handshakes run at once, and closing the client fails the requests behind them", async (t) => {
+  const { sockets, address } = await serve(t, () => {});
+  const app = new Millpond({ api: `https://${address}` });
+  const requests = Array.from({ length: 200 }, () =>
+    assert.rejects(app.request("POST", "/"), { class: "handle_fatal" }),
+  );
+  await until(() => sockets.length >= 8);
+  await app.close();
+  await Promise.all(requests);
+  assert.equal(sockets.length, 8);
+});

@@ -1,0 +1,16 @@
+"""Runs the tests of the TypeScript library's HTTP client and of its connections."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", ["connections", "wire"])
+def test_the_node_tests_pass(name: str) -> None:
+    command = ["node", "--test-reporter=tap", f"sdk/typescript/{name}.test.js"]
+    done = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(r"^# pass [1-9]", done.stdout, re.M)

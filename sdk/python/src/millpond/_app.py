@@ -224,7 +224,7 @@ class App:
         method, data = method.upper(), body if body is None or isinstance(body, bytes) else to_json(body)
         transport = self._clusters.client(cluster).transport
         response = transport.request(method, path, data, repeatable=method == "GET", retry_proxy=False)
-        if response.headers.get_content_type() == "application/x-ndjson":
+        if response.headers.get("content-type", "").lower().startswith("application/x-ndjson"):
             return [json.loads(line) for line in response.body.splitlines()]
         return response.json()
 

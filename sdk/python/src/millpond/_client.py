@@ -1,8 +1,9 @@
 """Holds an application's connections to one cluster, and replaces them after a fork."""
 
 import os
+import threading
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, NamedTuple, Protocol, TypeAlias
 
 from ._codec import Codec
@@ -14,6 +15,7 @@ from ._job import running_job
 from ._messages import Fields, Sent
 from ._outbox import Outbox
 from ._publisher import Publisher
+from ._waits import Waits
 
 TraceSource: TypeAlias = Callable[[], Mapping[str, str] | None]
 
@@ -37,10 +39,16 @@ class Recording(Protocol):
     def _control(self, queue: str, task: str, change: Fields) -> None: ...
 
 
-class _Session(NamedTuple):
+@dataclass(frozen=True)
+class _Session:
     owner: tuple[int, object]
     transport: Transport
     publisher: Publisher
+    waits: Waits
+
+    def __del__(self) -> None:
+        # The other parts have reference cycles, which would keep the sockets open until the next collection.
+        self.transport.close()
 
 
 class Client:
@@ -53,6 +61,8 @@ class Client:
         self._config = config
         self._trace_source = trace_source
         self._session: _Session | None = None
+        self._locks: dict[int, threading.RLock] = {}
+        """By process, because a fork may copy a lock while it is held."""
 
     @property
     def config(self) -> Config:
@@ -83,6 +93,10 @@ class Client:
     def publisher(self) -> Publisher:
         return self._current().publisher
 
+    @property
+    def waits(self) -> Waits:
+        return self._current().waits
+
     def trace_headers(self) -> Mapping[str, str]:
         """Returns the trace context for a new message: that of the source, or else that of the running job."""
         context: Mapping[str, str] | None = None
@@ -99,8 +113,12 @@ class Client:
         # A forked process has none of its parent's threads, and must not share its sockets. Comparing process IDs also
         # covers servers that fork from C, where Python's fork hooks may not run.
         owner = os.getpid(), Client.redirect
-        session = self._session
-        if session is None or session.owner != owner:
-            transport = Transport(self.config)
-            session = self._session = _Session(owner, transport, Publisher(transport, self.declared))
-        return session
+        if (session := self._session) and session.owner == owner:
+            return session
+        # Threads that start together must get the same session, or each would have its own limits.
+        with self._locks.setdefault(owner[0], threading.RLock()):
+            if not (session := self._session) or session.owner != owner:
+                transport = Transport(self.config)
+                session = _Session(owner, transport, Publisher(transport, self.declared), Waits(transport))
+                self._session = session
+            return session

@@ -60,6 +60,6 @@ def list_dead_letters(
     while True:
         response = transport.request("GET", f"{subscription_path}/dead?{query}")
         yield from (DeadLetter(fields, codec) for fields in response.json())
-        if not (link := re.match(r"<\?([^>]*)>", response.headers.get("Link", ""))):
+        if not (link := re.match(r"<\?([^>]*)>", response.headers.get("link", ""))):
             return
         query = link[1]

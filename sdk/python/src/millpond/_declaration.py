@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from ._clock import now
-from ._codec import to_json
 from ._compat import TASKS_API_LEVEL, UPGRADE, api_level
 from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec, without_task_order
+from ._digests import DeclareRoute
 from ._errors import Error, Refused
 from ._http import Transport, log, topic_path
 from ._messages import Fields
@@ -23,7 +23,8 @@ from ._messages import Fields
 # Any further topics are declared only by their sends.
 _TOPICS_MAX = 500
 _SCHEDULES_MAX = 1_000
-_RETRY_S, _PROBE_S = 5.0, 60.0
+_RETRY_S, _PROBE_S = 5.0, 10.0
+_HURRY_S = 0.25
 _INVALID_POLICY = 47
 
 
@@ -77,6 +78,7 @@ class Declarer:
     ) -> None:
         topics = {spec.topic.name: spec.topic for spec in subscriptions} | declared.topics
         self._transport = transport
+        self._route = DeclareRoute(transport)
         self._worker = worker
         self._body = {
             "topics": [topic.settings | {"topic": name} for name, topic in topics.items()],
@@ -92,7 +94,7 @@ class Declarer:
         self._ordered = [spec for spec in subscriptions if "task_order" in spec.settings]
         """The queues that state a `task_order`, until the broker is known to have that setting."""
         self._is_complete = False
-        self._has_fallen_back = False
+        self._has_fallen_back = self._is_route_refused = False
         self._logged: set[str] = set()
         self._invalid: list[str] = []
         self.due_at = 0.0
@@ -113,6 +115,7 @@ class Declarer:
             return
         if not isinstance(response, dict) or "notices" not in response:
             return
+        self._is_route_refused = False
         self._is_complete |= response["complete"]
         self.due_at = now() + response["repeat_ms"] / 1000
         notices, levels = response["notices"], {"changed": logging.INFO, "invalid": logging.ERROR}
@@ -127,40 +130,46 @@ class Declarer:
             raise Refused("; ".join(self._invalid), 400, _INVALID_POLICY)
 
     def repeat_until(self, stop: threading.Event, timeout_s: float) -> None:
-        while not stop.wait(max(self.due_at - now(), 0)):
-            self.send(timeout_s)
+        while not stop.wait(_HURRY_S if self._awaits_upgrade else max(self.due_at - now(), 0)):
+            if now() >= self.due_at:
+                self.send(timeout_s)
+
+    def look_for_upgrade(self) -> None:
+        """Brings the next declaration forward if the broker was too old for some of it. Any thread may call it."""
+        if self._awaits_upgrade:
+            self.due_at = 0.0
+
+    @property
+    def _awaits_upgrade(self) -> bool:
+        return bool(self._is_route_refused or self._unchecked or self._ordered)
 
     def _post(self, body: Fields, timeout_s: float) -> object:
         """Leaves the registration out if it is refused, as by an older broker or for the size of the request."""
-
-        def post(fields: Fields) -> object:
-            return self._transport.request(
-                "POST", "/v1/declare", to_json(fields), timeout_s=timeout_s, retry=False, retry_proxy=False
-            ).parsed
-
         if self._worker and (registration := self._worker.body()):
             try:
-                response = post(body | {"worker": registration})
+                response = self._route.post(body | {"worker": registration}, timeout_s)
                 self._worker.declares = True
                 return response
             except Refused as error:
                 if error.status not in (400, 413):
                     raise
-        response = post(body)
+        response = self._route.post(body, timeout_s)
         if self._worker:
             self._worker.declares = False
         return response
 
     def _add_histories(self, timeout_s: float) -> None:
         """Declares the default history, which results need, for each queue that has that or none."""
+        too_old = []
         for topic in self._unchecked:
             with suppress(Refused):
                 path = topic_path(topic["topic"])
                 shown = self._transport.request("GET", path, timeout_s=timeout_s, retry=False, expect="config").json()
-                is_default = shown.get("rules", {}).get("history_ms", 0) in (None, HISTORY_DEFAULT_MS)
-                if is_default and not shown["config"]["retention_ms"]:
-                    topic["history"] = HISTORY_DEFAULT
-        self._unchecked = []
+                if "history_ms" not in (rules := shown.get("rules", {})):
+                    too_old.append(topic)
+                elif rules["history_ms"] in (None, HISTORY_DEFAULT_MS) and not shown["config"]["retention_ms"]:
+                    topic["history"], self._is_complete = HISTORY_DEFAULT, False
+        self._unchecked = too_old
 
     def _fit_task_orders(self, timeout_s: float) -> None:
         """Leaves the setting out for an older broker, which would ignore all the settings of its subscription."""
@@ -187,7 +196,7 @@ class Declarer:
     def _fall_back(self, error: Refused, compare: Callable[[], Iterable[str]]) -> None:
         if self._is_complete and error.code is None:
             return
-        self.due_at = now() + _PROBE_S
+        self.due_at, self._is_route_refused = now() + _PROBE_S, True
         if self._worker:
             self._worker.declares = False
         if self._has_fallen_back:

@@ -32,6 +32,8 @@ class Refused(Error):
 class Unavailable(Error):
     """No broker accepted a request in time. `status` and `code` are those of the last response, if there was one."""
 
+    _retry_after_s = 0.0
+
     def __init__(self, message: str, status: int | None = None, code: int | None = None) -> None:
         super().__init__(message)
         self.status = status

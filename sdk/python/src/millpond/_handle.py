@@ -4,10 +4,12 @@ import asyncio
 import json
 import re
 import threading
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from concurrent import futures
 from concurrent.futures import Future
-from contextlib import contextmanager
-from typing import Any, Generic, NamedTuple, TypeVar, overload
+from contextlib import closing, contextmanager, suppress
+from copy import copy
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 from urllib.parse import urlencode
 
 from ._client import Client
@@ -16,15 +18,20 @@ from ._codec import to_json
 from ._declare import SubscriptionSpec
 from ._durations import Duration, seconds
 from ._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
-from ._http import RESPONSE_TIMEOUT_S, log, subscription_path
+from ._http import log, subscription_path
 from ._messages import TASK_HEADER, Fields, Sent, stored_key
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
+from ._waits import Wait, Waits, is_over
 
 R = TypeVar("R")
 V = TypeVar("V")
 
-_LONG_POLL_S = 20.0  # Many proxies end a request after 30 s.
-_LAST_LOOK_S = 2.0
+_Steps: TypeAlias = Generator[tuple[Future[Fields], float], None, Fields]
+"""A wait, for sync and async code. It yields a future and a time, and goes on when either has come."""
+
+_WARNING_S = 10.0
+_NOT_ARRIVED = "it has not arrived"
+_LAST_LOOK_S, _SILENCE_S_MAX = 2.0, 3.5
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
 _CANCEL_TRIES_MAX = 8
 _MALFORMED = 48
@@ -80,11 +87,11 @@ class Handle(Generic[R]):
 
         A job that is named by its key may also arrive during the wait, for example from the outbox.
         """
-        return JobStatus._of(self._wait(timeout, threading.Event()))
+        return JobStatus._of(_block(self._wait(timeout)))
 
     async def await_finished(self, timeout: Duration) -> JobStatus:
         """Is `wait` for async code. Cancelling it does not cancel the job."""
-        return JobStatus._of(await self._wait_on_thread(timeout))
+        return JobStatus._of(await _suspend(self._wait(timeout)))
 
     @overload
     def result(self: "Handle[Coroutine[Any, Any, V]]", timeout: Duration) -> V: ...
@@ -94,7 +101,7 @@ class Handle(Generic[R]):
 
     def result(self, timeout: Duration) -> Any:
         """Waits like `wait`, and returns the task's return value. Raises a `JobError` if there is none."""
-        return self._result_of(self._wait(timeout, threading.Event()))
+        return self._result_of(_block(self._wait(timeout)))
 
     @overload
     async def aresult(self: "Handle[Coroutine[Any, Any, V]]", timeout: Duration) -> V: ...
@@ -104,7 +111,7 @@ class Handle(Generic[R]):
 
     async def aresult(self, timeout: Duration) -> Any:
         """Is `result` for async code. Cancelling it does not cancel the job."""
-        return self._result_of(await self._wait_on_thread(timeout))
+        return self._result_of(await _suspend(self._wait(timeout)))
 
     def cancel(self, *, running: bool = False) -> bool:
         """Returns True if the job is now cancelled, and False if it has ended otherwise or is left running.
@@ -190,49 +197,77 @@ class Handle(Generic[R]):
         self._scope = scope._replace(task=None)
         return False
 
-    def _wait(self, timeout: Duration, stop: threading.Event) -> Fields:
-        started = now()
-        deadline, name, pause_s = started + seconds(timeout, "timeout"), self._name, _PAUSE_S_MIN
-        warn_at = started + _LONG_POLL_S / 2
-        # Nothing happens to a recorded job until the test runs it.
-        while not self._scope.client.recording and not stop.is_set() and (left_s := deadline - now()) > 0:
-            wait_s = min(left_s, _LONG_POLL_S)
+    def _wait(self, timeout: Duration) -> _Steps:
+        deadline = now() + seconds(timeout, "timeout")
+        # Nothing happens to a recorded job until the test runs it, and a malformed ID needs no request.
+        if self._scope.client.recording or ("id" in self._name and not _ID.fullmatch(self._name["id"] or "")):
+            return self._finished(self._look_up())
+        with _needing_new_broker():
+            summary = (yield from self._search(deadline)) or (yield from self._follow(deadline))
+        return self._finished(summary)
+
+    def _search(self, deadline: float) -> _Steps:
+        """Ends when the job's cluster and task are known. Returns a summary only if that has ended the wait."""
+        warn_at, pause_s = now() + _WARNING_S, _PAUSE_S_MIN
+        while self._scope.candidates or self._scope.task:
+            waits = self._scope.client.waits
+            if now() >= deadline:
+                look = waits.search(lambda: self._look_up(deadline=now() + _LAST_LOOK_S))
+                return (yield from self._last_look(waits, look))
+            look = waits.search(lambda: self._look_up(retry=False, deadline=deadline + _LAST_LOOK_S))
             try:
-                polled = name | {"wait": f"{int(wait_s * 1000) + 1}ms"}
-                limit_s = wait_s + min(RESPONSE_TIMEOUT_S, left_s - wait_s + _LAST_LOOK_S)
-                summary = self._look_up(polled, retry=False, timeout_s=limit_s, deadline=now() + limit_s)
+                yield look.summary, deadline
+                if look.summary.done() and is_over(self._name, summary := look.summary.result()):
+                    return summary
+                problem = _NOT_ARRIVED
             except Unavailable as error:
                 problem = str(error)
-                stop.wait(min(pause_s, max(deadline - now(), 0)))
+            finally:
+                look.summary.cancel()
+            if self._scope.candidates or self._scope.task:
+                if warn_at <= now() < deadline:
+                    log.warning("still waiting for %s: %s", self._label, problem)
+                    warn_at = deadline
+                yield Future(), min(now() + pause_s, deadline)
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
-            else:
-                may_arrive = summary["id"] is None and "id" not in name
-                if summary["finished"] or now() >= deadline or (summary["state"] == "unknown" and not may_arrive):
-                    return self._finished(summary)
-                # Its key may pass to a newer job as soon as it is finished.
-                name = name if may_arrive else {"id": summary["id"]}
-                problem, pause_s = "it has not arrived" if may_arrive else "", _PAUSE_S_MIN
-            if problem and warn_at <= now() < deadline:
-                log.warning("still waiting for %s: %s", self._label, problem)
-                warn_at = deadline
-        return {} if stop.is_set() else self._finished(self._look_up(name, deadline=now() + _LAST_LOOK_S))
+        return {}
 
-    async def _wait_on_thread(self, timeout: Duration) -> Fields:
-        """Waits on a thread of its own. A few long waits would fill the loop's executor, and delay the loop's end."""
-        stop, outcome = threading.Event(), Future[Fields]()
+    def _follow(self, deadline: float) -> _Steps:
+        """Returns the summary once the wait is over, or at the deadline."""
+        client, topic, subscription = self._scope[:3]
+        place = {"topic": topic, "subscription": subscription}
+        waits, query = client.waits, {name: value for name, value in place.items() if value is not None} | self._name
+        if now() < deadline:
+            wait, warn_at = waits.add(query, deadline), now() + _WARNING_S
+            try:
+                while now() < deadline:
+                    if now() >= warn_at:
+                        warn_at = now() + _WARNING_S
+                        if problem := wait.problem or (wait.is_missing and _NOT_ARRIVED):
+                            log.warning("still waiting for %s: %s", self._label, problem)
+                            warn_at = deadline
+                    yield wait.summary, min(warn_at, deadline)
+                    if wait.summary.done():
+                        return wait.summary.result()
+            finally:
+                wait.summary.cancel()
+            query = wait.query
+        return (yield from self._last_look(waits, waits.add(query, None)))
 
-        def run() -> None:
-            if outcome.set_running_or_notify_cancel():
-                try:
-                    outcome.set_result(self._wait(timeout, stop))
-                except Exception as error:
-                    outcome.set_exception(error)
-
-        threading.Thread(target=run, name="millpond wait", daemon=True).start()
+    def _last_look(self, waits: Waits, look: Wait) -> _Steps:
+        """Gives the broker a little time, and more while it answers the looks of other waits."""
+        started_at = now()
         try:
-            return await asyncio.wrap_future(outcome)
+            while True:
+                yield look.summary, now() + _LAST_LOOK_S
+                if look.summary.done():
+                    return look.summary.result()
+                if look.problem:
+                    raise copy(look.problem) from look.problem.__cause__
+                if now() - max(started_at, waits.answered_at) >= _SILENCE_S_MAX:
+                    raise Unavailable(f"no broker has responded with the state of {self._label}")
         finally:
-            stop.set()
+            look.summary.cancel()
 
     def _finished(self, summary: Fields) -> Fields:
         if not summary["finished"]:
@@ -293,6 +328,41 @@ def count(client: Client, topic: str, subscription: str) -> Counts:
     with _needing_new_broker():
         response = client.transport.request("GET", f"{subscription_path(topic, subscription)}/counts", expect="ready")
     return Counts._of(response.json())
+
+
+def _block(steps: _Steps) -> Fields:
+    with closing(steps):
+        while True:
+            try:
+                future, until = next(steps)
+            except StopIteration as end:
+                return dict(end.value)
+            futures.wait([future], min(max(until - now(), 0), threading.TIMEOUT_MAX))
+
+
+async def _suspend(steps: _Steps) -> Fields:
+    loop, woken, watched = asyncio.get_running_loop(), asyncio.Event(), None
+
+    def wake(future: Future[Fields]) -> None:
+        with suppress(RuntimeError):  # The loop may have been closed.
+            if not future.cancelled():
+                loop.call_soon_threadsafe(woken.set)
+
+    with closing(steps):
+        while True:
+            try:
+                future, until = next(steps)
+            except StopIteration as end:
+                return dict(end.value)
+            if future is not watched:
+                (watched := future).add_done_callback(wake)
+            while not future.done() and (left_s := until - now()) > 0:
+                timer = loop.call_later(left_s, woken.set)
+                try:
+                    await woken.wait()
+                finally:
+                    timer.cancel()
+                woken.clear()
 
 
 def _get(client: Client, path: str, query: Fields, expect: str, options: Fields) -> Fields:

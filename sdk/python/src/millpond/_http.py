@@ -3,49 +3,42 @@
 A transport belongs to one process. Any number of its threads may use it at once.
 """
 
-import http.client
 import json
 import logging
 import math
 import random
 import re
-import selectors
-import socket
-import ssl
 import threading
-from collections import deque
+from collections.abc import Mapping
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from . import _clock
-from ._config import Config, Endpoint, variable
+from ._config import Config
+from ._connection import Patience
 from ._errors import Error, Refused, Unavailable
+from ._members import Member, Members, is_tls_refusal
 
 log = logging.getLogger("millpond")
 
 RESPONSE_TIMEOUT_S = 10.0
-_CONNECT_TIMEOUT_S = 3.0
-_UPLOAD_BYTES_PER_S = 256 << 10
-_IDLE_CONNECTIONS_MAX = 64
-_IDLE_S_MAX = 50.0  # The broker closes a connection after 75 s, and many proxies after 60 s.
+_CALLS_MAX = 32
+_QUIET_S, _LONG_POLL_QUIET_S = 1.0, 2.0
+_ROUTE_RETRY_S = 60.0
 _PAUSE_S_MIN, _PAUSE_S_MAX, _RETRY_AFTER_S_MAX = 0.02, 1.0, 30.0
 _FIRST_WARNING_S, _WARNING_INTERVAL_S = 1.0, 30.0
-_LEAVE_INTERVAL_S = 60.0  # The other members may all be out of reach.
-_KEEP_ALIVE = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 2, "TCP_KEEPCNT": 3}
 _PAGE_BYTES_MAX, _EXCERPT_CHARS_MAX = 8_192, 200
 _MARKUP = re.compile(r"<head>.*?</head>|<[^<>]*>", re.IGNORECASE | re.DOTALL)
 _NOT_DONE = (408, 429, 503)
 _MAYBE_DONE = (502, 504)
-_TLS_BROKEN = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)  # The connection ended in the handshake.
-
-# Unlike epoll, these need no file descriptor of their own.
-_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 class Response(NamedTuple):
     status: int
-    headers: http.client.HTTPMessage
+    headers: Mapping[str, str]
+    """The names are in lower case."""
     body: bytes
     parsed: Any
     """The body's JSON value, or None."""
@@ -62,6 +55,7 @@ class Response(NamedTuple):
         return "".join(filter(str.isprintable, line[:_EXCERPT_CHARS_MAX]))
 
 
+@lru_cache(maxsize=1_024)
 def topic_path(topic: str) -> str:
     return f"/v1/topics/{quote(topic, safe='')}"
 
@@ -77,10 +71,14 @@ class Transport:
         """When a request last failed that may have taken effect."""
         self.succeeded_at = -math.inf
         """When a request last succeeded."""
-        self._pools = [_Pool(endpoint, config) for endpoint in config.endpoints()]
-        self._current = 0
-        self._may_leave_at = -math.inf
+        self._members = Members(config)
+        self._calls = threading.Semaphore(_CALLS_MAX)
         self._token = config.read_token()
+
+    @property
+    def disconnected_at(self) -> float:
+        """When a connection last broke. The broker may have been upgraded since."""
+        return max(member.disconnected_at for member in self._members.all)
 
     def request(
         self,
@@ -96,6 +94,7 @@ class Transport:
         retry_tls: bool = True,
         retry_proxy: bool = True,
         expect: str | None = None,
+        reserved: bool = False,
     ) -> Response:
         """Returns a successful response, or raises `Refused` or `Unavailable`.
 
@@ -105,61 +104,70 @@ class Transport:
 
         A response that is not the broker's counts as an outage, unless `retry_proxy` is false. A success is the
         broker's if it is JSON, and has the field `expect`.
+
+        An attempt waits while `_CALLS_MAX` others are in flight. A caller that limits its own requests passes
+        `reserved`, and those neither wait nor count.
         """
         now = _clock.now()
         deadline = now + self.config.send_timeout_s if deadline is None else deadline
-        warn_at, pause_s, ambiguous = now + _FIRST_WARNING_S, _PAUSE_S_MIN, False
-        attempts = 0
+        backoff, ambiguous, attempts = Backoff(now), False, 0
         while True:
-            index, attempts = self._current, attempts + 1
+            if not reserved:
+                now = self._wait_for_turn(deadline if retry else min(deadline, now + timeout_s), ambiguous)
             try:
-                response = self._attempt(index, method, path, body, min(timeout_s, max(deadline - now, 1.0)))
-                _check(response, self._pools[index].url, expect, retry_proxy=retry_proxy)
+                member, attempts = self._members.current, attempts + 1
+                limit_s = min(timeout_s, max(deadline - now, 1.0))
+                response = self._attempt(member, method, path, body, limit_s, repeatable)
+                _check(response, member.url, expect, retry_proxy=retry_proxy)
                 self.succeeded_at = _clock.now()
-                if len(self._pools) > 1 and "millpond-slow-member" in response.headers:
-                    self._leave(index)
+                if "millpond-slow-member" in response.headers:
+                    self._members.leave_slow(member)
                 return response
             except Refused as error:
                 error.ambiguous = ambiguous
                 raise
-            except _Retriable as failure:
-                if isinstance(failure, _TlsRefused) and not retry_tls and attempts >= len(self._pools):
-                    raise Error(str(failure.error)) from failure.__cause__
-                problem, retry_after_s = failure.error, failure.retry_after_s
+            except Unavailable as error:
+                if not retry_tls and is_tls_refusal(error) and attempts >= len(self._members.all):
+                    raise Error(str(error)) from error.__cause__
+                problem = error
+            finally:
+                if not reserved:
+                    self._calls.release()
             problem.ambiguous = ambiguous = ambiguous or problem.ambiguous
             if problem.status != 429:
-                self._current = (index + 1) % len(self._pools)
-                # Another member may be able to serve at once.
-                retry_after_s = 0.0
+                self._members.leave(member)
             now = _clock.now()
             if ambiguous:
                 self.ambiguous_at = now
             if not retry or now >= deadline or (ambiguous and not repeatable):
                 raise problem
-            if now >= warn_at:
-                log.warning("retrying %s %s: %s", method, path.partition("?")[0], problem)
-                warn_at = now + _WARNING_INTERVAL_S
-            wait_s = min(max(retry_after_s, random.uniform(pause_s / 2, pause_s)), deadline - now)
-            if (stop or threading.Event()).wait(wait_s):
+            backoff.warn(method, path, problem)
+            if (stop or threading.Event()).wait(min(backoff.pause_s(problem), deadline - now)):
                 raise problem
-            now, pause_s = _clock.now(), min(2 * pause_s, _PAUSE_S_MAX)
+            now = _clock.now()
 
     def close(self) -> None:
         """Closes the idle connections. The transport stays usable."""
-        for pool in self._pools:
-            pool.close()
+        for member in self._members.all:
+            member.close()
 
-    def _leave(self, index: int) -> None:
-        """Moves on from a member that has given up the leadership because it is slow."""
-        if index == self._current and self.succeeded_at >= self._may_leave_at:
-            self._current, self._may_leave_at = (index + 1) % len(self._pools), self.succeeded_at + _LEAVE_INTERVAL_S
+    def _wait_for_turn(self, deadline: float, ambiguous: bool) -> float:
+        """Takes one of `_calls`, and returns the time."""
+        if not self._calls.acquire(timeout=None if deadline == math.inf else max(deadline - _clock.now(), 1.0)):
+            error = Unavailable(f"{_CALLS_MAX} other requests are still waiting for {self._members.current.url}")
+            error.ambiguous = ambiguous
+            raise error
+        return _clock.now()
 
-    def _attempt(self, index: int, method: str, path: str, body: bytes | None, timeout_s: float) -> Response:
-        pool, token = self._pools[index], self._token
-        response = pool.exchange(method, path, body, token, timeout_s)
-        if response.status == 401 and (renewed := self._reread_token()) != token:
-            response = pool.exchange(method, path, body, renewed, timeout_s)
-        return response
+    def _attempt(
+        self, member: Member, method: str, path: str, body: bytes | None, timeout_s: float, repeatable: bool
+    ) -> Response:
+        token, quiet_s = self._token, _LONG_POLL_QUIET_S if timeout_s > RESPONSE_TIMEOUT_S else _QUIET_S
+        patience = Patience(timeout_s, self._members.watch(member, token, quiet_s, may_abandon=repeatable))
+        received = member.exchange(method, path, body, token, patience)
+        if received.status == 401 and (renewed := self._reread_token()) != token:
+            received = member.exchange(method, path, body, renewed, patience)
+        return Response(received.status, received.headers, received.body, _parse(received.body))
 
     def _reread_token(self) -> str | None:
         with suppress(Error):
@@ -167,141 +175,93 @@ class Transport:
         return self._token
 
 
-def _check(response: Response, url: str, expect: str | None, *, retry_proxy: bool) -> None:
-    """Raises `Refused` or `_Retriable`, unless `response` is a success."""
-    status, fields = response.status, response.parsed if isinstance(response.parsed, dict) else {}
-    if 200 <= status < 300 and (not retry_proxy or (expect in fields if expect else response.parsed is not None)):
-        return
-    is_temporary, may_be_done = status in _NOT_DONE + _MAYBE_DONE, status in _MAYBE_DONE
-    match fields:
-        case {"code": int(), "class": str(), "message": str(message)}:
-            code, retry_after_ms = fields["code"], fields.get("retry_after_ms") or 0
-        case _:
-            message = f"the response of {url} is not from Millpond's HTTP API: status {status}: {response.excerpt()}"
-            code, retry_after_ms = None, 0
-            # The same body would be too large again.
-            is_temporary = is_temporary or (retry_proxy and status != 413)
-            may_be_done = not 300 <= status < 500
-    if not is_temporary:
+class Backoff:
+    """The pauses and the warnings between the attempts of one request."""
+
+    __slots__ = ("_pause_s", "_warn_at")
+
+    def __init__(self, started_at: float) -> None:
+        self._pause_s, self._warn_at = _PAUSE_S_MIN, started_at + _FIRST_WARNING_S
+
+    def pause_s(self, problem: Unavailable) -> float:
+        pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _PAUSE_S_MAX)
+        return max(problem._retry_after_s, random.uniform(pause_s / 2, pause_s))
+
+    def warn(self, method: str, path: str, problem: Unavailable) -> None:
+        if _clock.now() >= self._warn_at:
+            self._warn_at = _clock.now() + _WARNING_INTERVAL_S
+            log.warning("retrying %s %s: %s", method, path.partition("?")[0], problem)
+
+
+class SharedRoute:
+    """A route that does the work of several requests, and that an older broker or a proxy may refuse."""
+
+    def __init__(self, transport: Transport, path: str, expect: str) -> None:
+        self._transport = transport
+        self._path = path
+        self._expect = expect
+        self._retry_at = -math.inf
+
+    @property
+    def is_usable(self) -> bool:
+        return _clock.now() >= self._retry_at
+
+    def post(self, body: bytes, deadline: float, timeout_s: float = RESPONSE_TIMEOUT_S) -> Any:
+        """Makes one attempt, and returns the expected field. After `Refused`, send the parts one by one."""
+        options: dict[str, Any] = {"retry": False, "reserved": True, "expect": self._expect}
+        try:
+            response = self._transport.request(
+                "POST", self._path, body, deadline=deadline, timeout_s=timeout_s, **options
+            )
+        except (Refused, Unavailable) as error:
+            # An older broker checks the size of a body before its route.
+            if error.status in (404, 405, 413) or may_concern_body(error):
+                self._retry_at = _clock.now() + _ROUTE_RETRY_S
+            raise
+        return response.parsed[self._expect]
+
+
+def may_concern_body(error: Refused | Unavailable) -> bool:
+    """Returns whether a proxy may have refused a request for its content."""
+    return error.code is None and error.status not in (None, *_NOT_DONE, *_MAYBE_DONE)
+
+
+def error_of_part(part: dict[str, Any]) -> Refused | Unavailable:
+    """Returns the exception for the broker's `status` and `error`, of a request or of its part of a shared one."""
+    status, message, code = part["status"], part["error"]["message"], part["error"]["code"]
+    if status not in _NOT_DONE + _MAYBE_DONE:
         if '"delay"' in message and message.endswith("the limit is 30d"):
             message += "; for up to 366 days, upgrade the broker to Millpond 0.3.0 or later"
         if '"coalesce_key"' in message and "not known" in message:
             message += "; for coalesce_key and debounce, upgrade the broker to Millpond 0.3.0 or later"
-        raise Refused(message, status, code)
+        return Refused(message, status, code)
     error = Unavailable(message, status, code)
-    error.ambiguous = may_be_done
-    raise _Retriable(error, min(retry_after_ms / 1000, _RETRY_AFTER_S_MAX))
+    error.ambiguous = status in _MAYBE_DONE
+    # After any other status, another member may be able to serve at once.
+    if status == 429:
+        error._retry_after_s = min((part["error"].get("retry_after_ms") or 0) / 1000, _RETRY_AFTER_S_MAX)
+    return error
+
+
+def _check(response: Response, url: str, expect: str | None, *, retry_proxy: bool) -> None:
+    """Raises `Refused` or `Unavailable`, unless `response` is a success."""
+    status, fields = response.status, response.parsed if isinstance(response.parsed, dict) else {}
+    if 200 <= status < 300 and (not retry_proxy or (expect in fields if expect else response.parsed is not None)):
+        return
+    match fields:
+        case {"code": int(), "class": str(), "message": str()}:
+            raise error_of_part({"status": status, "error": fields})
+    message = f"the response of {url} is not from Millpond's HTTP API: status {status}: {response.excerpt()}"
+    # The same body would be too large again.
+    if status not in _NOT_DONE + _MAYBE_DONE and (not retry_proxy or status == 413):
+        raise Refused(message, status, None)
+    error = Unavailable(message, status, None)
+    error.ambiguous = not 300 <= status < 500
+    raise error
 
 
 def _parse(body: bytes) -> Any:
     try:
-        return json.loads(body)
+        return json.loads(body.decode())
     except ValueError:
         return None
-
-
-def _keep_alive(connection: socket.socket) -> None:
-    """Makes a long wait end soon after the broker's host has vanished."""
-    with suppress(AttributeError, OSError):
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _KEEP_ALIVE.items():
-            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-
-
-class _Retriable(Exception):
-    def __init__(self, error: Unavailable, retry_after_s: float = 0.0) -> None:
-        self.error = error
-        self.retry_after_s = retry_after_s
-
-
-class _TlsRefused(_Retriable):
-    """The certificate is not trusted, or the other side does not speak TLS."""
-
-
-class _Pool:
-    """The connections to one broker. It uses only atomic operations, so it needs no lock."""
-
-    def __init__(self, endpoint: Endpoint, config: Config) -> None:
-        self.url = endpoint.url
-        self._endpoint = endpoint
-        self._ca_file, self._ca_variable = config.ca_file(), variable(config.cluster, "CA")
-        self._idle: deque[tuple[http.client.HTTPConnection, float]] = deque()
-        self._tls = self._load_tls() if endpoint.is_tls else None
-
-    def __del__(self) -> None:
-        self.close()
-
-    def exchange(self, method: str, path: str, body: bytes | None, token: str | None, timeout_s: float) -> Response:
-        headers = {"Content-Type": "application/json"}
-        if token:
-            headers["Authorization"] = f"Bearer {token}"
-        connection = self._reuse() or self._connect(min(timeout_s, _CONNECT_TIMEOUT_S))
-        is_reusable = False
-        try:
-            connection.sock.settimeout(timeout_s + len(body or b"") / _UPLOAD_BYTES_PER_S)
-            # The broker may refuse a request and close the connection without reading the whole body.
-            with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
-                connection.request(method, self._endpoint.prefix + path, body, headers)
-            received = connection.getresponse()
-            content = received.read()
-            response = Response(received.status, received.headers, content, _parse(content))
-            is_reusable = not received.will_close
-            return response
-        except http.client.InvalidURL:
-            raise
-        except (OSError, http.client.HTTPException) as cause:
-            error = Unavailable(f"no response from {self.url}: {cause!r}")
-            error.ambiguous = True
-            # The idle connections probably lead to the same dead process.
-            self.close()
-            raise _Retriable(error) from cause
-        finally:
-            if is_reusable and len(self._idle) < _IDLE_CONNECTIONS_MAX:
-                self._idle.append((connection, _clock.now()))
-            else:
-                connection.close()
-
-    def close(self) -> None:
-        with suppress(IndexError):
-            while True:
-                self._idle.pop()[0].close()
-
-    def _reuse(self) -> http.client.HTTPConnection | None:
-        while True:
-            try:
-                connection, since = self._idle.pop()
-            except IndexError:
-                return None
-            # An idle connection becomes readable when the other side closes it.
-            with _Selector() as selector:
-                selector.register(connection.sock, selectors.EVENT_READ)
-                if _clock.now() - since < _IDLE_S_MAX and not selector.select(0):
-                    return connection
-            connection.close()
-
-    def _connect(self, timeout_s: float) -> http.client.HTTPConnection:
-        host, port = self._endpoint.host, self._endpoint.port
-        if self._tls is None:
-            connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
-        else:
-            connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=self._tls)
-        try:
-            connection.connect()
-        except OSError as cause:
-            connection.close()
-            problem = f"cannot connect to {self.url}: {cause}"
-            if isinstance(cause, ssl.SSLCertVerificationError):
-                problem += f"; set {self._ca_variable} to the certificate of the broker's CA"
-                # The file may have gained a new CA since it was read.
-                with suppress(Error):
-                    self._tls = self._load_tls()
-            is_refused = isinstance(cause, ssl.SSLError) and not isinstance(cause, _TLS_BROKEN)
-            raise (_TlsRefused if is_refused else _Retriable)(Unavailable(problem)) from cause
-        _keep_alive(connection.sock)
-        return connection
-
-    def _load_tls(self) -> ssl.SSLContext:
-        try:
-            return ssl.create_default_context(cafile=self._ca_file)
-        except OSError as error:
-            raise Error(f"cannot read the CA file {self._ca_file}: {error}") from error

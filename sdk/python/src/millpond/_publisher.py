@@ -1,6 +1,9 @@
 """Publishes the messages of concurrent senders in shared batches.
 
-Each topic has one request in flight, which keeps its messages in order, and a thread while it has messages to send.
+Each topic has one request in flight, which keeps its messages in order. A sender whose topic is idle makes the first
+attempt itself. A few threads do the rest, one attempt at a time, so a topic that waits for a retry holds up no other.
+Topics that are ready together share a request.
+
 Every message has an idempotency key, so a request can always be repeated. Senders wait for their results, which
 limits the queue to one batch for each of them.
 """
@@ -8,76 +11,83 @@ limits the queue to one batch for each of them.
 import math
 import threading
 from collections import deque
-from collections.abc import Iterable, Iterator
-from concurrent.futures import Future
 from functools import partial
-from urllib.parse import urlencode
+from typing import NamedTuple
 
+from ._batches import BATCH_MESSAGES_MAX, BATCH_VALUES_MAX, Outgoing, as_json, as_query, batches
 from ._clock import now
 from ._codec import to_json
 from ._compat import check_attempts_of_sends
+from ._crew import Crew, Work
 from ._declaration import Declared, Declarer
 from ._declare import TopicSpec
-from ._errors import UNKNOWN_TOPIC, Refused, SendError, Unavailable
-from ._http import Transport, topic_path
-from ._messages import Fields, Sent, new_idempotency_key, read_bytes, stored_key
+from ._errors import UNKNOWN_TOPIC, Refused, Unavailable
+from ._http import RESPONSE_TIMEOUT_S, Backoff, SharedRoute, Transport, error_of_part, topic_path
+from ._messages import Fields, read_bytes
 
+_CALLERS_MAX, _THREADS_MAX = 4, 12
 _DECLARE_TIMEOUT_S = 1.0
 _DECLARERS_MAX = 10_000
-_BATCH_MESSAGES_MAX = 1_000
-_BATCH_BYTES_MAX = 4 << 20
-_BATCH_VALUES_MAX = 30_000  # The broker accepts 32,768 JSON values in a request.
 _BODY_BYTES_MAX = 16 << 20
-_IDLE_S = 1.0
+_SHARED_BYTES_MAX = 512 << 10  # Many proxies refuse 1 MiB.
+_PART_VALUES = 3
 # With `fail_fast`, a timeout shortens the later ones, until a send succeeds or none has failed for a while.
 _QUICK_TIMEOUT_S, _OUTAGE_MEMORY_S = 0.05, 60.0
 
 
-class Outgoing:
-    """A message on its way to the broker."""
+class _Backlog:
+    """The messages of one topic that are in no request."""
 
-    __slots__ = ("ambiguous", "deadline", "encoded", "fields", "has_own_key", "result", "task", "values")
+    __slots__ = ("backoff", "declarer", "due_at", "goes_alone", "is_busy", "queue", "started", "topic")
 
-    def __init__(self, fields: Fields, task: str | None) -> None:
-        self.has_own_key = "idempotency_key" in fields
-        if not self.has_own_key:
-            # After an error, the caller may repeat the send with this key as its own.
-            fields["idempotency_key"] = stored_key(new_idempotency_key(), task)
-        self.task = task
-        self.fields = fields
-        self.encoded = to_json(fields)
-        self.values = 1 + len(fields) + 3 * len(fields.get("header_list", ()))
-        self.ambiguous = False
-        self.deadline = 0.0
-        self.result: Future[Sent] = Future()
+    def __init__(self, topic: TopicSpec, declarer: Declarer | None) -> None:
+        self.topic = topic
+        self.declarer = declarer
+        self.started: list[list[Outgoing]] = []
+        """The batches that go before `queue`, and can no longer be withdrawn."""
+        self.queue: deque[Outgoing] = deque()
+        self.due_at = 0.0
+        self.backoff: Backoff | None = None
+        self.goes_alone = False
+        self.is_busy = False
+        """Whether one of the publisher's threads is sending for it."""
 
-    def fail(self, cause: Refused | Unavailable) -> None:
-        key = self.fields["idempotency_key"]
-        if self.task:
-            key = key.removesuffix(f"@{self.task}")
-        self.result.set_exception(SendError(cause, ambiguous=self.ambiguous, idempotency_key=key))
+    def next_batch(self) -> list[Outgoing]:
+        """Returns the first of `started`, or an empty list if all messages have been withdrawn."""
+        while self.queue and not self.started:
+            taken = [self.queue.popleft() for _ in next(batches(self.queue))]
+            if batch := [message for message in taken if message.result.set_running_or_notify_cancel()]:
+                self.started.append(batch)
+        return self.started[0] if self.started else []
+
+    def remove_expired(self, time: float) -> list[Outgoing]:
+        expired = [message for batch in self.started for message in batch if message.deadline <= time]
+        if expired:
+            left = ([message for message in batch if message.deadline > time] for batch in self.started)
+            self.started = list(filter(None, left))
+        while self.queue and self.queue[0].deadline <= time:
+            if (message := self.queue.popleft()).result.set_running_or_notify_cancel():
+                expired.append(message)
+        return expired
 
 
-def batches(messages: Iterable[Outgoing]) -> Iterator[list[Outgoing]]:
-    """Splits `messages` into lists that each fit in one request."""
-    batch: list[Outgoing] = []
-    size = values = 0
-    for message in messages:
-        size, values = size + len(message.encoded), values + message.values
-        if batch and (len(batch) == _BATCH_MESSAGES_MAX or size > _BATCH_BYTES_MAX or values > _BATCH_VALUES_MAX):
-            yield batch
-            batch, size, values = [], len(message.encoded), message.values
-        batch.append(message)
-    if batch:
-        yield batch
+class _Part(NamedTuple):
+    """One topic's part of a request. The messages that remain in `batch` without a result are sent again."""
+
+    backlog: _Backlog
+    batch: list[Outgoing]
 
 
 class Publisher:
     def __init__(self, transport: Transport, declared: Declared) -> None:
         self._transport = transport
+        self._shared = SharedRoute(transport, "/v1/messages/batch", "batches")
         self._declared = declared
         self._lock = threading.Lock()
-        self._queues: dict[str, tuple[deque[Outgoing], threading.Condition]] = {}
+        self._crew = Crew("send", _THREADS_MAX, self._lock, self._due_at, self._claim)
+        self._backlogs: dict[str, _Backlog] = {}
+        self._callers: dict[_Backlog, int] = {}
+        """The threads that are making their own attempts."""
         self._declarers: dict[tuple[str, bytes], Declarer] = {}
         self._outages: dict[str | None, float] = {}
         """When a send last timed out: by topic if it was full, and otherwise under None."""
@@ -85,89 +95,186 @@ class Publisher:
 
     def submit(self, topic: TopicSpec, messages: list[Outgoing]) -> None:
         """Queues `messages` and starts their send timeout. Cancelling a result withdraws a message that still waits."""
-        deadline = now() + self._timeout_s(topic)
+        deadline, declarer = now() + self._timeout_s(topic), self._declarer(topic)
         for message in messages:
             message.deadline = deadline
         with self._lock:
-            if topic.name not in self._queues:
-                threading.Thread(target=self._run, args=(topic,), name=f"millpond {topic.name}", daemon=True).start()
-                self._queues[topic.name] = deque(), threading.Condition(self._lock)
-            queue, arrived = self._queues[topic.name]
-            queue.extend(messages)
-            arrived.notify()
+            if not (backlog := self._backlogs.get(topic.name) or _Backlog(topic, declarer)).is_busy:
+                self._crew.wake()
+            if self._callers.get(backlog) == threading.get_ident():
+                backlog.due_at = 0.0  # A signal handler has interrupted this thread's attempt.
+            self._backlogs[topic.name], backlog.declarer = backlog, declarer or backlog.declarer
+            backlog.queue.extend(messages)
+
+    def send(self, topic: TopicSpec, message: Outgoing) -> None:
+        """Is `submit` for a caller that will block anyway. If it is interrupted, the message is still sent."""
+        if topic.name in self._backlogs or len(self._callers) >= _CALLERS_MAX:
+            return self.submit(topic, [message])
+        backlog, time = _Backlog(topic, self._declarer(topic)), now()
+        part, message.deadline = _Part(backlog, [message]), time + self._timeout_s(topic)
+        # A signal handler may suspend this thread and wait for other senders, so they must not wait for ever. They
+        # have no order relative to a send that has not returned.
+        backlog.due_at = held_until = min(message.deadline, time + RESPONSE_TIMEOUT_S)
+        try:
+            with self._lock:
+                if topic.name not in self._backlogs and len(self._callers) < _CALLERS_MAX:
+                    self._callers[backlog] = threading.get_ident()
+                    self._backlogs[topic.name] = backlog
+            if backlog in self._callers:
+                self._send_alone(part)
+            else:
+                self.submit(topic, [message])
+        finally:
+            with self._lock:
+                if self._callers.pop(backlog, None) is not None:
+                    if backlog.due_at == held_until:
+                        backlog.due_at = 0.0
+                    if self._put_back(part):
+                        self._crew.wake()
 
     def _timeout_s(self, topic: TopicSpec) -> float:
         config = self._transport.config
-        failed_at = max(self._outages.get(scope, -math.inf) for scope in (None, topic.name))
-        if config.fail_fast and now() - failed_at < _OUTAGE_MEMORY_S:
-            return min(config.send_timeout_s, _QUICK_TIMEOUT_S)
+        if config.fail_fast:
+            failed_at = max(self._outages.get(scope, -math.inf) for scope in (None, topic.name))
+            if now() - failed_at < _OUTAGE_MEMORY_S:
+                return min(config.send_timeout_s, _QUICK_TIMEOUT_S)
         return config.send_timeout_s
 
-    def _run(self, topic: TopicSpec) -> None:
-        while True:
-            with self._lock:
-                queue, arrived = self._queues[topic.name]
-                if not arrived.wait_for(queue.__len__, _IDLE_S):
-                    del self._queues[topic.name]
-                    return
-                batch = next(batches(queue))
-                for _ in batch:
-                    queue.popleft()
-            batch = [message for message in batch if message.result.set_running_or_notify_cancel()]
-            try:
-                self._publish(topic, batch)
-            except Exception as error:
-                for message in batch:
+    def _due_at(self) -> float:
+        due_at, time = math.inf, now()
+        for backlog in self._backlogs.values():
+            if backlog.due_at < due_at and not backlog.is_busy and (backlog.started or backlog.queue):
+                due_at = backlog.due_at
+                if due_at <= time:
+                    break
+        return due_at
+
+    def _claim(self) -> Work | None:
+        """Takes the batch of the topic that has waited longest, and of the next ones that can share its request."""
+        parts: list[_Part] = []
+        time, may_share, count, size, values = now(), self._shared.is_usable, 0, 0, 0
+        for backlog in self._backlogs.values():
+            if backlog.is_busy or backlog.due_at > time or not (backlog.started or backlog.queue):
+                continue
+            batch = backlog.next_batch()
+            count += len(batch)
+            size += len(backlog.topic.name) + sum([len(message.encoded) for message in batch])
+            values += _PART_VALUES + sum([message.values for message in batch])
+            fits = count <= BATCH_MESSAGES_MAX and size <= _SHARED_BYTES_MAX and values <= BATCH_VALUES_MAX
+            shares = may_share and fits and not backlog.goes_alone and not self._must_declare(backlog)
+            if shares or not parts or not batch:
+                backlog.is_busy = True
+                del backlog.started[:1]
+                parts.append(_Part(backlog, batch))
+            if not shares:
+                break
+        return partial(self._run, parts) if parts else None
+
+    def _run(self, parts: list[_Part]) -> None:
+        try:
+            if len(filled := [part for part in parts if part.batch]) > 1:
+                self._send_together(filled)
+            elif filled:
+                self._send_alone(filled[0])
+        except Exception as error:
+            for part in parts:
+                for message in part.batch:
                     if not message.result.done():
                         message.result.set_exception(error)
-
-    def _publish(self, topic: TopicSpec, batch: list[Outgoing]) -> None:
-        """Gives every message of `batch` its result."""
-        while batch:
-            deadline = min(message.deadline for message in batch)
-            try:
-                entries = self._post_creating_topic(topic, batch, deadline)
-            except Unavailable as error:
-                self._fail_expired(topic, batch, error)
-                batch = [message for message in batch if not message.result.done()]
-                continue
-            except Refused as error:
-                if len(batch) > 1 and error.status in (400, 413):
-                    # A batch is stored whole or not at all. Halving it finds the bad messages.
-                    self._publish(topic, batch[: len(batch) // 2])
-                    self._publish(topic, batch[len(batch) // 2 :])
-                else:
-                    for message in batch:
-                        message.fail(error)
-                return
-            for scope in (None, topic.name):
-                self._outages.pop(scope, None)
-            if not self._has_checked_attempts and any(one.task and "max_attempts" in one.fields for one in batch):
-                self._has_checked_attempts = True
-                check_attempts_of_sends(self._transport)
-            for message, entry in zip(batch, entries, strict=True):
-                # A repeat of a generated key can only be the publisher's own resend.
-                may_coalesce = "coalesce_key" in message.fields and "debounce" not in message.fields
-                sent = Sent(entry["offset"], entry["duplicate"] and (message.has_own_key or may_coalesce))
-                message.result.set_result(sent._with_id(entry.get("id")))
-            return
-
-    def _fail_expired(self, topic: TopicSpec, batch: list[Outgoing], error: Unavailable) -> None:
-        failed_at = self._outages[topic.name if error.status == 429 else None] = now()
-        expired = [message for message in batch if message.deadline <= failed_at]
         with self._lock:
-            queue, _ = self._queues[topic.name]
-            while queue and queue[0].deadline <= failed_at:
-                if (message := queue.popleft()).result.set_running_or_notify_cancel():
-                    expired.append(message)
+            for part in parts:
+                part.backlog.is_busy = False
+                self._put_back(part)
+
+    def _put_back(self, part: _Part) -> bool:
+        """Moves a topic behind the others, or forgets it. Returns whether it has messages."""
+        backlog = part.backlog
+        if left := [message for message in part.batch if not message.result.done()]:
+            backlog.started.insert(0, left)
+        has_messages = bool(backlog.started or backlog.queue)
+        self._backlogs.pop(backlog.topic.name, None)
+        if has_messages or backlog.is_busy or backlog in self._callers:
+            self._backlogs[backlog.topic.name] = backlog
+        return has_messages
+
+    def _send_alone(self, part: _Part) -> None:
+        backlog, batch = part
+        backlog.goes_alone = False
+        try:
+            entries = self._post_creating_topic(backlog, batch, min([message.deadline for message in batch]))
+        except Unavailable as error:
+            self._retry_later([part], error)
+        except Refused as error:
+            if len(batch) > 1 and error.status in (400, 413):
+                # A batch is stored whole or not at all. Halving it finds the bad messages.
+                with self._lock:
+                    backlog.started.insert(0, batch[len(batch) // 2 :])
+                del batch[len(batch) // 2 :]
+                backlog.goes_alone = True
+            else:
+                for message in batch:
+                    message.fail(error)
+        else:
+            self._succeed(part, entries)
+
+    def _send_together(self, parts: list[_Part]) -> None:
+        """A topic that is refused goes alone next time, which creates it or finds the cause."""
+        messages = [message for part in parts for message in part.batch]
+        items = [b'{"topic":%b,"messages":%b}' % (to_json(one.topic.name), as_json(batch)) for one, batch in parts]
+        try:
+            results = self._shared.post(b'{"batches":[%b]}' % b",".join(items), min([one.deadline for one in messages]))
+        except (Refused, Unavailable) as error:
+            _note_failure(messages, error)
+            if isinstance(error, Unavailable) and self._shared.is_usable:
+                return self._retry_later(parts, error)
+            for part in parts:
+                part.backlog.goes_alone = True
+            return
+        for part, result in zip(parts, results, strict=True):
+            if not result.get("error"):
+                self._succeed(part, result["messages"])
+                continue
+            _note_failure(part.batch, problem := error_of_part(result))
+            part.backlog.goes_alone = problem.status != 429
+            if isinstance(problem, Unavailable):
+                self._retry_later([part], problem)
+
+    def _succeed(self, part: _Part, entries: list[Fields]) -> None:
+        backlog, batch = part
+        backlog.backoff = None
+        for scope in (None, backlog.topic.name) if self._outages else ():
+            self._outages.pop(scope, None)
+        if not self._has_checked_attempts and any(one.task and "max_attempts" in one.fields for one in batch):
+            self._has_checked_attempts = True
+            check_attempts_of_sends(self._transport)
+        for message, entry in zip(batch, entries, strict=True):
+            message.succeed(entry)
+
+    def _retry_later(self, parts: list[_Part], error: Unavailable) -> None:
+        """Starts the pause before the next attempt, and fails the messages whose time is up."""
+        time, is_full, first = now(), error.status == 429, parts[0].backlog
+        backoff = first.backoff or Backoff(time)
+        backoff.warn("POST", f"{topic_path(first.topic.name)}/messages/batch", error)
+        due_at, expired = time + backoff.pause_s(error), []
+        with self._lock:
+            for backlog, batch in parts:
+                deadline = min(message.deadline for message in batch)
+                backlog.backoff, backlog.due_at = backoff, min(due_at, deadline)
+                if deadline <= time:
+                    self._outages[backlog.topic.name if is_full else None] = time
+                    expired += [message for message in batch if message.deadline <= time] + backlog.remove_expired(time)
+            if expired and error.status is None:
+                # The topics that are waiting for a thread would each spend another attempt on a silent broker.
+                for backlog in [one for one in self._backlogs.values() if not one.is_busy]:
+                    expired += backlog.remove_expired(time)
+                    self._put_back(_Part(backlog, []))
         for message in expired:
             message.fail(error)
 
-    def _post_creating_topic(self, topic: TopicSpec, batch: list[Outgoing], deadline: float) -> list[Fields]:
-        topic = self._declared.merged(topic)
-        declarer = self._declarer(topic)
+    def _post_creating_topic(self, backlog: _Backlog, batch: list[Outgoing], deadline: float) -> list[Fields]:
+        topic, declarer = self._declared.merged(backlog.topic), backlog.declarer
         # This precedes the publish, because a changed limit may be what lets it through.
-        if declarer and now() >= declarer.due_at and None not in self._outages:
+        if declarer and self._must_declare(backlog):
             timeout_s = min(deadline - now(), _DECLARE_TIMEOUT_S)
             declarer.send(max(timeout_s, 0.1), lambda: topic.declare(self._transport, deadline))
         try:
@@ -180,8 +287,11 @@ class Publisher:
             declarer.send(_DECLARE_TIMEOUT_S, lambda: problems)
         return self._post(topic, batch, deadline)
 
+    def _must_declare(self, backlog: _Backlog) -> bool:
+        return backlog.declarer is not None and now() >= backlog.declarer.due_at and None not in self._outages
+
     def _declarer(self, topic: TopicSpec) -> Declarer | None:
-        if not topic.settings:
+        if not (topic := self._declared.merged(topic)).settings:
             return None
         key = topic.name, to_json(topic.settings)
         if not (declarer := self._declarers.get(key)):
@@ -191,28 +301,18 @@ class Publisher:
         return declarer
 
     def _post(self, topic: TopicSpec, batch: list[Outgoing], deadline: float) -> list[Fields]:
-        path = f"{topic_path(topic.name)}/messages"
-        body = b"[%b]" % b",".join(message.encoded for message in batch)
-        post = partial(self._transport.request, "POST", deadline=deadline)
+        path, body = f"{topic_path(topic.name)}/messages", as_json(batch)
+        post = partial(self._transport.request, "POST", deadline=deadline, retry=False, reserved=True)
         try:
-            if len(body) > _BODY_BYTES_MAX and (query := _as_query(batch[0].fields)):
+            if len(body) > _BODY_BYTES_MAX and (query := as_query(batch[0].fields)):
                 payload = read_bytes(batch[0].fields, "payload")
                 return [post(f"{path}?{query}", payload, expect="offset").json()]
             return list(post(f"{path}/batch", body, expect="messages").json()["messages"])
         except (Refused, Unavailable) as error:
-            for message in batch:
-                message.ambiguous |= error.ambiguous
+            _note_failure(batch, error)
             raise
 
 
-def _as_query(fields: Fields) -> str | None:
-    """Returns the options of a message whose payload fits in a request only as raw bytes, if a URL can hold them."""
-    pairs = []
-    for name, value in fields.items():
-        if name == "header_list":
-            if any("value" not in header or "=" in header["name"] for header in value):
-                return None
-            pairs += [("header", f"{header['name']}={header['value']}") for header in value]
-        elif not name.startswith("payload"):
-            pairs.append((name, str(value).lower() if isinstance(value, bool) else value))
-    return urlencode(pairs)
+def _note_failure(messages: list[Outgoing], error: Refused | Unavailable) -> None:
+    for message in messages:
+        message.ambiguous |= error.ambiguous

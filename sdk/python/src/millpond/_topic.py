@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import wait
 from typing import Any, Generic, TypeVar, Unpack, overload
 
+from ._batches import Outgoing, batches
 from ._client import Client
 from ._codec import Codec, to_json
 from ._dead_letters import DeadLetter, DeadLetterConditions, list_dead_letters
@@ -16,7 +17,6 @@ from ._http import subscription_path
 from ._job import Job
 from ._messages import UNSET_HEADER, Fields, Message, SendOptions, Sent, stored_key, to_fields
 from ._outbox import AsyncConnection, Connection
-from ._publisher import Outgoing, batches
 from ._settings import SubscriptionSettings, to_body
 from ._status import Counts
 
@@ -84,7 +84,11 @@ class Topic(Generic[T]):
         if outbox is not DIRECT:
             self.send_many([Message(data, **options)], outbox=outbox)
             return None
-        return self._submit(data, options).result.result()
+        if self._client.recording:
+            return self._submit(data, options).result.result()
+        message = Outgoing(self._prepare(data, options)[1], self._task)
+        self._client.publisher.send(self._spec, message)
+        return message.result.result()
 
     @overload
     async def asend(self, data: T, **options: Unpack[SendOptions]) -> Sent: ...

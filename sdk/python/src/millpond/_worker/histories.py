@@ -31,7 +31,9 @@ class Histories:
             return False
         path = f"{lease.subscription.spec.path}/messages/{lease.message['offset']}/explain"
         try:
-            response = self._transport.request("GET", path, timeout_s=2 * _ALLOWANCE_S, retry=False, expect="history")
+            response = self._transport.request(
+                "GET", path, timeout_s=2 * _ALLOWANCE_S, retry=False, expect="history", reserved=True
+            )
         except (Refused, Unavailable):
             return False
         finally:

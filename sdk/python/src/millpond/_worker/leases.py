@@ -17,13 +17,13 @@ from .._clock import now
 from .._codec import to_json
 from .._compat import within_limits
 from .._errors import Refused, Unavailable
-from .._http import RESPONSE_TIMEOUT_S, log
+from .._http import RESPONSE_TIMEOUT_S, log, may_concern_body
 from .._messages import Fields
 from .._outcomes import Outcome, name_for_hooks
 from .._reports import NAMES, without_reports
 from .access import RETRY_PAUSE_S
 from .budget import Subscription
-from .requests import REFUSED_RESULT, ack_and_publish, is_temporary, is_verdict, may_concern_body
+from .requests import REFUSED_RESULT, ack_and_publish, is_temporary, is_verdict
 from .routes import Routes
 from .threads import Pool, Quota, Threads
 

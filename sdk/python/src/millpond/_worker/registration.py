@@ -147,6 +147,10 @@ class Registrar:
         if any(queue.is_outdated for queue in self._queues):
             self.hurry()
 
+    def look_for_upgrade(self) -> None:
+        if self._is_route_refused:
+            self.hurry()
+
     def retract(self) -> None:
         """Returns to the older rules, because an older broker has taken the place of the one that had the tasks."""
         self.id = None
@@ -199,7 +203,7 @@ class Registrar:
     def _request(self, items: list[Fields], timeout_s: float, fields: Fields) -> Fields:
         body = to_json(self._body(items) | fields)
         response = self._transport.request(
-            "POST", "/v1/workers", body, timeout_s=timeout_s, retry=False, retry_proxy=False
+            "POST", "/v1/workers", body, timeout_s=timeout_s, retry=False, retry_proxy=False, reserved=True
         )
         if not isinstance(response.parsed, dict) or not response.parsed.keys() >= {"repeat_ms", "subscriptions"}:
             raise Error(f"the response is not from Millpond's HTTP API: {response.excerpt()}")

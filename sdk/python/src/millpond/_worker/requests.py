@@ -8,7 +8,7 @@ from .._codec import to_json
 from .._declaration import Declared, Declarer, Registrant
 from .._declare import SubscriptionSpec
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Error, Refused, Unavailable
-from .._http import RESPONSE_TIMEOUT_S, Transport, log
+from .._http import RESPONSE_TIMEOUT_S, Transport, log, may_concern_body
 from .._messages import Fields
 from .._outcomes import Outcome, failure_level, nack
 from .._reports import NAMES, REFUSALS, without_reports
@@ -61,11 +61,6 @@ def is_temporary(error: Fields) -> bool:
 def is_verdict(error: Refused | Unavailable) -> bool:
     """Returns false for a proxy's error, and for a failure of the broker itself. Neither says anything of a lease."""
     return isinstance(error, Refused) and error.code is not None and error.status < 500
-
-
-def may_concern_body(error: Refused | Unavailable) -> bool:
-    """Returns whether a proxy may have refused a request for its content."""
-    return error.code is None and error.status not in (None, 408, 429, 502, 503, 504)
 
 
 def settle_on_any_broker(items: list[Fields], post: Callable[[list[Fields]], list[Fields]]) -> list[Fields]:

@@ -3,6 +3,7 @@
 import math
 import threading
 from contextlib import suppress
+from functools import partial
 
 from .._clock import now
 from .._codec import to_json
@@ -12,7 +13,7 @@ from .._messages import Fields
 from .access import Access
 from .single_routes import SingleRoutes
 
-_PROBE_INTERVAL_S = 60.0
+_PROBE_INTERVAL_S = 10.0
 
 
 class Routes:
@@ -20,6 +21,7 @@ class Routes:
         self.transport = transport
         self.access = Access(transport)
         self.consumer = consumer
+        self._request = partial(transport.request, reserved=True)
         self._single = SingleRoutes(transport, consumer)
         self._probe_at: float | None = None
         """Is set while the older routes are in use."""
@@ -42,12 +44,15 @@ class Routes:
             return list(response["results"])
         return self._single.settle(request, timeout_s, stop)
 
+    def look_for_upgrade(self) -> None:
+        """Has the next take try the newer routes again."""
+        if self._probe_at:
+            self._probe_at = now()
+
     def wait_for_broker(self, timeout_s: float, stop: threading.Event) -> None:
         """Returns when a request without a body has reached the broker, or `stop` is set."""
         with suppress(Refused, Unavailable):
-            self.transport.request(
-                "GET", "/v1/whoami", deadline=math.inf, timeout_s=timeout_s, stop=stop, expect="allow"
-            )
+            self._request("GET", "/v1/whoami", deadline=math.inf, timeout_s=timeout_s, stop=stop, expect="allow")
 
     def _post(
         self, path: str, request: Fields, expect: str, timeout_s: float, stop: threading.Event | None
@@ -57,7 +62,7 @@ class Routes:
             return None
         body = to_json({"consumer": self.consumer, **request})
         try:
-            response = self.transport.request(
+            response = self._request(
                 "POST", path, body, deadline=math.inf, timeout_s=timeout_s, stop=stop, retry=bool(stop), expect=expect
             )
         except Refused as error:
@@ -69,9 +74,9 @@ class Routes:
 
     def _is_blocked(self) -> bool:
         """Returns whether a proxy passes on only the paths of version 0.2. Raises `Unavailable` in an outage."""
-        self.transport.request("GET", "/v1/whoami", retry=False, expect="allow")
+        self._request("GET", "/v1/whoami", retry=False, expect="allow")
         try:
-            self.transport.request("POST", "/v1/settle", b'{"settlements":[]}', retry=False, expect="results")
+            self._request("POST", "/v1/settle", b'{"settlements":[]}', retry=False, expect="results")
         except Unavailable as error:
             if _is_proxys_refusal(error):
                 return True

@@ -23,7 +23,7 @@ _POLL_S_PER_SUBSCRIPTION = 0.01
 
 class SingleRoutes:
     def __init__(self, transport: Transport, consumer: str) -> None:
-        self._transport = transport
+        self._request = partial(transport.request, reserved=True)
         self._consumer = consumer
         self._poll_at: defaultdict[str, float] = defaultdict(float)
         self._had_suspect: dict[str, bool] = {}
@@ -93,7 +93,7 @@ class SingleRoutes:
         """Returns the response, or the `status` and `error` of a refusal that concerns only this subscription."""
         data = to_json(body)
         try:
-            response = self._transport.request(
+            response = self._request(
                 "POST", path, data, deadline=math.inf, timeout_s=timeout_s, stop=stop, retry=bool(stop), expect=expect
             )
         except Refused as error:

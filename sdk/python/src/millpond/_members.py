@@ -1,0 +1,194 @@
+"""Keeps connections to each broker of a cluster, and chooses the one that gets the requests.
+
+A frozen member closes no connection, and a shorter timeout would also end slow uploads and long polls. So a request
+that makes no progress starts a probe, and its member is left only if it fails a probe that another one answers.
+"""
+
+import errno
+import math
+import ssl
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from http.client import HTTPException
+
+from ._clock import now
+from ._config import Config, Endpoint, variable
+from ._connection import Connection, Patience, is_interruption
+from ._errors import Error, Unavailable
+from ._wire import Received, host_header, write_request
+
+_CONNECT_TIMEOUT_S = 3.0
+_UPLOAD_BYTES_PER_S = 256 << 10
+_IDLE_CONNECTIONS_MAX = 64
+_IDLE_S_MAX = 50.0  # The broker closes a connection after 75 s, and many proxies after 60 s.
+_LEAVE_INTERVAL_S = 60.0  # The other members may all be out of reach.
+_PROBE_TIMEOUT_S, _SECOND_PROBE_TIMEOUT_S = 1.0, 0.5
+_AVOID_S = 10.0
+_TLS_BROKEN = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)  # The connection ended in the handshake.
+
+
+def is_tls_refusal(error: Unavailable) -> bool:
+    """Returns whether the certificate is not trusted, or the other side does not speak TLS."""
+    cause = error.__cause__
+    return not error.ambiguous and isinstance(cause, ssl.SSLError) and not isinstance(cause, _TLS_BROKEN)
+
+
+class Member:
+    """The connections to one broker. It uses only atomic operations, so it needs no lock."""
+
+    def __init__(self, endpoint: Endpoint, config: Config) -> None:
+        self._idle: deque[tuple[Connection, float]] = deque()
+        self.url = endpoint.url
+        self.responded_at = self.found_silent_at = -math.inf
+        self.disconnected_at = -math.inf
+        """When a connection last broke or was found closed, as after a restart."""
+        self._endpoint = endpoint
+        self._host = host_header(endpoint)
+        self._ca_file, self._ca_variable = config.ca_file(), variable(config.cluster, "CA")
+        self._tls = self._load_tls() if endpoint.is_tls else None
+
+    def __del__(self) -> None:
+        self.close()
+
+    def exchange(self, method: str, path: str, body: bytes | None, token: str | None, patience: Patience) -> Received:
+        """Returns a response with any status, or raises `Unavailable`."""
+        request = write_request(method, self._host, self._endpoint.prefix + path, token, body)
+        timeout_s, check = patience
+        connection = self._reuse() or self._connect(Patience(min(timeout_s, _CONNECT_TIMEOUT_S), check))
+        try:
+            # The buffers of the kernel and of proxies hide an upload's progress.
+            timeout_s += len(body or b"") / _UPLOAD_BYTES_PER_S
+            received = connection.exchange(method, request, Patience(timeout_s, check))
+        except BaseException as cause:
+            connection.reset()
+            if not isinstance(cause, OSError | HTTPException) or is_interruption(cause):
+                raise
+            # The idle connections probably lead to the same dead process.
+            self.close()
+            self.disconnected_at = now()
+            error = Unavailable(f"no response from {self.url}: {cause!r}")
+            error.ambiguous = True
+            raise error from cause
+        time = now()
+        if received.status < 500:
+            self.responded_at = time
+        if received.is_last or len(self._idle) >= _IDLE_CONNECTIONS_MAX:
+            connection.close()
+        else:
+            self._idle.append((connection, time))
+        return received
+
+    def close(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._idle.pop()[0].close()
+
+    def _reuse(self) -> Connection | None:
+        while True:
+            try:
+                connection, since = self._idle.pop()
+            except IndexError:
+                return None
+            if now() - since < _IDLE_S_MAX and connection.is_open():
+                return connection
+            connection.close()
+            self.disconnected_at = now()
+
+    def _connect(self, patience: Patience) -> Connection:
+        try:
+            return Connection.open(self._endpoint, self._tls, patience)
+        except OSError as cause:
+            if is_interruption(cause):
+                raise
+            self.disconnected_at = now()
+            problem = f"cannot connect to {self.url}: {cause}"
+            if isinstance(cause, ssl.SSLCertVerificationError):
+                problem += f"; set {self._ca_variable} to the certificate of the broker's CA"
+                # The file may have gained a new CA since it was read.
+                with suppress(Error):
+                    self._tls = self._load_tls()
+            raise Unavailable(problem) from cause
+
+    def _load_tls(self) -> ssl.SSLContext:
+        try:
+            return ssl.create_default_context(cafile=self._ca_file)
+        except OSError as error:
+            raise Error(f"cannot read the CA file {self._ca_file}: {error}") from error
+
+
+class Members:
+    def __init__(self, config: Config) -> None:
+        self.all = [Member(endpoint, config) for endpoint in config.endpoints()]
+        self.current = self.all[0]
+        self._may_leave_at = -math.inf
+        self._probing = threading.Lock()
+        self._probed_at = -math.inf
+
+    def leave(self, member: Member) -> None:
+        """Moves on from a member that has failed, unless another request has done so."""
+        if member is self.current and (others := self._others(member)):
+            self.current = others[0]
+
+    def leave_slow(self, member: Member) -> None:
+        """Moves on from a member that has given up the leadership because it is slow."""
+        if member is self.current and now() >= self._may_leave_at:
+            self._may_leave_at = now() + _LEAVE_INTERVAL_S
+            self.leave(member)
+
+    def watch(
+        self, member: Member, token: str | None, quiet_s: float, *, may_abandon: bool
+    ) -> Callable[[float], None] | None:
+        """Returns the `check` of a request to `member`, which starts a probe after a silence of `quiet_s`."""
+        if len(self.all) == 1:
+            return None
+
+        def check(progressed_at: float) -> None:
+            heard_at = max(progressed_at, member.responded_at)
+            if member.found_silent_at > heard_at:
+                if may_abandon:
+                    raise OSError(errno.ETIMEDOUT, "it has failed a probe that another member answered")
+            elif now() - heard_at >= quiet_s and now() - self._probed_at >= _PROBE_TIMEOUT_S:
+                self._start_probe(member, token)
+
+        return check
+
+    def _start_probe(self, suspect: Member, token: str | None) -> None:
+        def run() -> None:
+            if self._probing.acquire(blocking=False):
+                try:
+                    self._probe(suspect, token)
+                finally:
+                    self._probing.release()
+
+        if not self._probing.locked():
+            self._probed_at = now()
+            with suppress(RuntimeError):  # No thread can start while the interpreter exits.
+                threading.Thread(target=run, name="millpond probe", daemon=True).start()
+
+    def _probe(self, suspect: Member, token: str | None) -> None:
+        started_at = now()
+
+        def answers(member: Member, timeout_s: float) -> bool:
+            with suppress(Unavailable):
+                member.exchange("GET", "/v1/whoami", None, token, Patience(timeout_s))
+            return member.responded_at >= started_at
+
+        if answers(suspect, _PROBE_TIMEOUT_S):
+            return
+        for other in self._others(suspect):
+            asked_at = now()
+            if not answers(other, _PROBE_TIMEOUT_S):
+                continue
+            # The suspect may only have been waiting for an election that has just ended.
+            if not answers(suspect, _SECOND_PROBE_TIMEOUT_S + now() - asked_at):
+                if self.current is suspect:
+                    self.current = other
+                suspect.found_silent_at = now()
+            return
+
+    def _others(self, member: Member) -> list[Member]:
+        """Returns the members that follow `member`, with those last that were recently silent."""
+        index, recently = self.all.index(member), now() - _AVOID_S
+        return sorted(self.all[index + 1 :] + self.all[:index], key=lambda other: other.found_silent_at > recently)

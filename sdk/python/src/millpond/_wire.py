@@ -1,0 +1,108 @@
+"""Writes HTTP/1.1 requests and reads responses. It does no I/O of its own.
+
+`http.client` parses the responses, which is a large part of a send's cost. Within one second most responses have the
+same head, byte for byte, so its verdict on a head is remembered.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from http.client import HTTPException, HTTPResponse, InvalidURL
+from typing import Any, NamedTuple, Self, cast
+
+from ._config import Endpoint
+
+RESPONSE_BYTES_MAX = 1 << 30
+_KNOWN_HEADS_MAX = 32
+_VISIBLE = re.compile("[!-~]+")
+
+_known_heads: dict[tuple[str, bytes, int], tuple[int, Mapping[str, str]]] = {}
+"""The status and the headers of responses that arrived in one piece, by method, head and size of the body."""
+
+
+class Received(NamedTuple):
+    status: int
+    headers: Mapping[str, str]
+    """The names are in lower case. Commas join the values of a repeated one."""
+    body: bytes
+    is_last: bool
+    """Whether the connection cannot carry another request."""
+
+
+def host_header(endpoint: Endpoint) -> str:
+    host = endpoint.host if endpoint.host.isascii() else endpoint.host.encode("idna").decode()
+    if ":" in host:
+        host = f"[{host.partition('%')[0]}]"
+    return host if endpoint.port == (443 if endpoint.is_tls else 80) else f"{host}:{endpoint.port}"
+
+
+def write_request(method: str, host: str, path: str, token: str | None, body: bytes | None) -> bytes:
+    if not _VISIBLE.fullmatch(method):
+        raise ValueError(f"{method!r} is not an HTTP method")
+    if not _VISIBLE.fullmatch(url := host + path):
+        raise (InvalidURL if url.isascii() else ValueError)(f"{url!r} has a character that must be percent-encoded")
+    head = f"{method} {path} HTTP/1.1\r\nHost: {host}\r\nAccept-Encoding: identity\r\n"
+    if token:
+        head += f"Authorization: Bearer {token}\r\n"
+    if body is not None or method in ("POST", "PUT", "PATCH"):
+        head += f"Content-Length: {len(body or b'')}\r\n"
+    return f"{head}Content-Type: application/json\r\n\r\n".encode() + (body or b"")
+
+
+def read_response(method: str, receive: Callable[[], bytes]) -> Received:
+    """Raises `HTTPException` for a bad response. `receive` returns the connection's next bytes, or none at its end."""
+    head, separator, rest = (first := receive()).partition(b"\r\n\r\n")
+    key = method, head, len(rest)
+    if separator and (known := _known_heads.get(key)):
+        return Received(*known, rest, False)
+    source = _Source(first, receive)
+    response = HTTPResponse(cast(Any, source), method=method)
+    response.begin()
+    ends_with_rest = source.size == len(first) and response.length == len(source.unread) == len(rest)
+    body = response.read()
+    headers = {name.lower(): response.getheader(name, "") for name in response.headers}
+    # The next request would take any surplus, or what follows an interim response, for its own response.
+    is_last = response.will_close or bool(source.unread) or response.status < 200
+    if separator and ends_with_rest and not response.chunked and not is_last:
+        if len(_known_heads) >= _KNOWN_HEADS_MAX:
+            _known_heads.clear()
+        _known_heads[key] = response.status, headers
+    return Received(response.status, headers, body, is_last)
+
+
+class _Source:
+    """The socket and the file of an `HTTPResponse`. Unlike a real file, it has a limit, and refuses half a line."""
+
+    def __init__(self, first: bytes, receive: Callable[[], bytes]) -> None:
+        self.unread = bytearray(first)
+        self.size = len(first)
+        self._receive = receive
+
+    def makefile(self, mode: str) -> Self:
+        return self
+
+    def readline(self, size_max: int) -> bytes:
+        while (end := self.unread.find(b"\n", 0, size_max)) < 0 and len(self.unread) < size_max:
+            if not self._fill():
+                raise HTTPException("the connection was closed before the end of the response")
+        return self.read(size_max if end < 0 else end + 1)
+
+    def read(self, size: int | None = None) -> bytes:
+        if size is not None and size < 0:
+            raise HTTPException("a chunk of the response has a negative size")
+        while (size is None or len(self.unread) < size) and self._fill():
+            pass
+        data = bytes(memoryview(self.unread)[:size])
+        del self.unread[:size]
+        return data
+
+    def close(self) -> None:
+        """Does nothing, because the connection outlives the response."""
+
+    flush = close
+
+    def _fill(self) -> bool:
+        self.unread += (data := self._receive())
+        self.size += len(data)
+        if self.size > RESPONSE_BYTES_MAX:
+            raise HTTPException(f"the response has more than {RESPONSE_BYTES_MAX} bytes")
+        return bool(data)

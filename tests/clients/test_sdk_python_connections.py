@@ -1,0 +1,320 @@
+"""The Python library's connections: shared requests, their limits, silent members, interruptions and upgrades."""
+
+import asyncio
+import json
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import millpond
+import pytest
+from millpond._connection import Connection
+
+from harness import wait_until
+from http_support import BILLING, ORDERS, Api
+from sdk_support import Proxy, environment, lose_response, stored
+
+
+@pytest.fixture
+def opened(monkeypatch):
+    """Has an entry for each connection that the library opens."""
+    seen, original = [], Connection.open
+    monkeypatch.setattr(Connection, "open", lambda *arguments: (seen.append(None), original(*arguments))[1])
+    return seen
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """Keeps an overloaded machine from passing for a silent broker."""
+    monkeypatch.setattr("millpond._handle._SILENCE_S_MAX", 60)
+    monkeypatch.setattr("millpond._members._CONNECT_TIMEOUT_S", 60)
+
+
+class Gate:
+    """A fault that holds requests until it is opened."""
+
+    def __init__(self):
+        self.held, self._opened = [], threading.Event()
+        self.open = self._opened.set
+
+    def __call__(self, forward):
+        self.held.append(None)
+        self._opened.wait(100)
+        return forward()
+
+
+def finish(api, count):
+    """Acks messages, each with its payload as the result."""
+    while count:
+        taken = api.take(count=min(count, 500), wait="30s")
+        acks = [{"receipt": one["receipt"], "outcome": "ack", "result": int(one["payload"])} for one in taken]
+        api.ok("POST", f"{BILLING}/settle", acks)
+        count -= len(taken)
+
+
+def with_history(broker):
+    api = Api(broker)
+    api.ok("PUT", ORDERS, {"history": "1d"})
+    return api.with_billing()
+
+
+def payloads(api, topic="orders"):
+    return [json.loads(message["payload"]) for message in stored(api, topic)]
+
+
+@pytest.mark.parametrize(("count", "hidden"), [(1_200, set()), (30, {"/v1/messages/state"})], ids=["shared", "older"])
+def test_many_waits_need_few_connections_and_threads(broker, proxy, opened, patient, count, hidden):
+    api, orders, proxy.hidden = with_history(broker), millpond.App(proxy.url).topic("orders"), hidden
+    late = [orders.handle(sent.id) for sent in orders.send_many([millpond.Message(0, delay=3600)] * 12)]
+    handles = [orders.handle(sent.id) for sent in orders.send_many(range(count))]
+    before = set(threading.enumerate())
+
+    async def main():
+        # These arrive one by one, and would fill every connection.
+        endless = []
+        for handle in late:
+            endless.append(asyncio.create_task(handle.aresult(3600)))
+            await asyncio.sleep(0.02)
+        timeouts = await asyncio.gather(*(handle.aresult(0.1) for handle in handles), return_exceptions=True)
+        assert {type(error) for error in timeouts} == {millpond.JobTimeout}
+        results = asyncio.gather(*(handle.aresult(3600) for handle in handles))
+        await asyncio.sleep(0)
+        assert sum(thread.name == "millpond wait" for thread in set(threading.enumerate()) - before) <= 8
+        await asyncio.to_thread(finish, api, count)
+        assert await results == list(range(count))
+        assert not any(task.done() for task in endless)
+
+    asyncio.run(main())
+    assert len(opened) <= 16
+    assert hidden or sum(name == "state" for name, _ in proxy._bodies) < count
+
+
+def test_a_refused_wait_fails_alone(secured, monkeypatch):
+    monkeypatch.setattr("millpond._waits._POLLS_MAX", 1)
+    api = with_history(secured)
+    token = api.ok("PUT", "/v1/tokens/web", {"allow": ["publish:orders", "read:orders"]})["token"]
+    app = millpond.App(secured.url, token=token)
+    app.topic("orders").send(7, idempotency_key="k")
+    finish(api, 1)
+
+    async def main():
+        names = [("orders", "k"), ("secret", "k"), ("orders", "k" * 300)] * 5
+        waits = [app.topic(topic).handle(idempotency_key=key).aresult(100) for topic, key in names]
+        return await asyncio.gather(*waits, return_exceptions=True)
+
+    assert [getattr(result, "status", result) for result in asyncio.run(main())] == [7, 403, 400] * 5
+
+
+@pytest.mark.parametrize("route", ["served", "hidden", "blocked"])
+def test_topics_share_a_request_keep_their_order_and_fail_alone(broker, proxy, monkeypatch, route):
+    monkeypatch.setattr("millpond._publisher._THREADS_MAX", 1)
+    api, app, gate = Api(broker).with_billing(), millpond.App(proxy.url, send_timeout=100), Gate()
+    getattr(proxy, route, set()).add("/v1/messages/batch")
+    api.ok("PUT", "/v1/topics/mail")
+    api.ok("PUT", "/v1/topics/full", {"max_messages": 1})
+    api.ok("PUT", "/v1/topics/full/subscriptions/idle")
+    app.topic("full").send(0)
+    proxy.faults["batch"] = [gate, lose_response]
+
+    async def main():
+        def send(topic, data, **options):
+            return asyncio.create_task(app.topic(topic).asend(data, **options))
+
+        full = send("full", 1)
+        await asyncio.to_thread(wait_until, lambda: gate.held)
+        bad = send("mail", 0, headers={"mp-reserved": "x"})
+        good = [send(topic, number) for number in range(4) for topic in ("orders", "mail", "new")]
+        await asyncio.sleep(0)
+        gate.open()
+        assert not any(sent.duplicate for sent in await asyncio.gather(*good))
+        with pytest.raises(millpond.SendError, match="mp-"):
+            await bad
+        assert not full.done()
+        api.ok("PATCH", "/v1/topics/full", {"max_messages": 2})
+        await full
+
+    asyncio.run(main())
+    assert [payloads(api, topic) for topic in ("orders", "mail", "new")] == [[0, 1, 2, 3]] * 3
+    shared = [len(body["batches"]) for body in proxy.bodies("batch") if "batches" in body]
+    assert shared[0] >= 3 and (route == "served" or len(shared) == 2)
+
+
+def test_calls_beyond_the_limit_wait_but_sends_and_renewals_do_not(broker, proxy, monkeypatch):
+    monkeypatch.setattr("millpond._http._CALLS_MAX", 2)
+    monkeypatch.setitem(millpond._http.Transport.request.__kwdefaults__, "timeout_s", 100)  # No held request times out.
+    api, app = Api(broker).with_billing(lease="1h"), millpond.App(proxy.url, send_timeout=100)
+    orders, mail, acks, counts = app.topic("orders"), app.topic("mail"), Gate(), Gate()
+    proxy.faults = {"ack-and-publish": [acks] * 4, "counts": [counts] * 4}
+
+    @orders.handler("billing")
+    def bill(job):
+        if job.data < 4:
+            return job.send_on_ack(mail, job.data)
+        job.progress("renewed")
+        wait_until(lambda: "renewed" in str(proxy.bodies("settle")))
+
+    def check():
+        with ThreadPoolExecutor(4) as pool:
+            try:
+                calls = [pool.submit(orders.counts, "billing") for _ in range(4)]
+                orders.send_many(range(4))
+                wait_until(lambda: len(acks.held) == len(counts.held) == 2)
+                orders.send(4)
+                wait_until(lambda: api.ok("GET", f"{BILLING}/counts")["succeeded"] == 1)
+                assert len(acks.held) == len(counts.held) == 2
+            finally:
+                acks.open()
+                counts.open()
+            assert all(call.result().succeeded for call in calls)
+        wait_until(lambda: api.ok("GET", f"{BILLING}/counts")["succeeded"] == 5)
+
+    work_during(app, check)
+
+
+def work_during(app, check):
+    async def main():
+        worker = asyncio.create_task(app.work(stop := asyncio.Event()))
+        try:
+            await asyncio.to_thread(check)
+        finally:
+            stop.set()
+            await worker
+
+    asyncio.run(main())
+
+
+def test_a_silent_member_is_left_and_only_repeatable_requests_are_resent(broker, proxy, monkeypatch):
+    monkeypatch.setattr("millpond._members._UPLOAD_BYTES_PER_S", 1)  # No held request times out.
+    api, app, gate, probes = with_history(broker), millpond.App([proxy.url, broker.url]), Gate(), Gate()
+    orders = app.topic("orders")
+    handle = orders.handle(orders.send(0).id)
+    finish(api, 1)
+    proxy.faults = {name: [gate] for name in ("batch", "state", "messages")}
+    with ThreadPoolExecutor(4) as pool:
+        try:
+            with monkeypatch.context() as slow:
+                slow.setattr("millpond._members._SECOND_PROBE_TIMEOUT_S", 20)
+                first, result = pool.submit(orders.send, 1), pool.submit(handle.result, 100)
+                once = pool.submit(app.request, "POST", f"{ORDERS}/messages", 3)
+                wait_until(lambda: len(gate.held) == 3 and sum(name == "whoami" for name, _ in proxy._bodies) >= 2)
+                assert not payloads(api), "a member that answers its probes is only slow"
+            proxy.faults["whoami"] = [probes] * 100
+            assert (first.result(60).offset, orders.send(2).offset, result.result(60)) == (1, 2, 0)
+            assert not once.done()
+        finally:
+            gate.open()
+            probes.open()
+    assert payloads(api) == [1, 2, 3]
+
+
+def test_a_request_goes_on_while_no_member_answers_a_probe(broker, proxy, request, monkeypatch):
+    monkeypatch.setattr("millpond._members._UPLOAD_BYTES_PER_S", 1)  # No held request times out.
+    monkeypatch.setattr("millpond._members._PROBE_TIMEOUT_S", 0.1)
+    Api(broker).with_billing()
+    other, gate, probes = Proxy(broker), Gate(), Gate()
+    request.addfinalizer(other.close)
+    request.addfinalizer(probes.open)
+    proxy.faults = other.faults = {"batch": [gate], "whoami": [probes] * 1_000}
+    with ThreadPoolExecutor(1) as pool:
+        sent = pool.submit(millpond.App([proxy.url, other.url]).topic("orders").send, 1)
+        wait_until(lambda: len(probes.held) >= 5)
+        gate.open()
+        assert sent.result().offset == 0 and not other.bodies("batch")
+
+
+INTERRUPTED = """
+import signal, millpond
+
+orders = millpond.App(send_timeout=100).topic("orders")
+
+def interrupt(*_):
+    {}
+
+signal.signal(signal.SIGTERM, interrupt)
+try:
+    orders.send("first")
+except (KeyboardInterrupt, TimeoutError):
+    orders.send("next")
+"""
+
+
+@pytest.mark.parametrize(
+    ("handler", "expected"),
+    [
+        ("raise KeyboardInterrupt", ["first", "next"]),
+        ("raise TimeoutError('timed out')", ["first", "next"]),
+        ("orders.send('signalled'); raise KeyboardInterrupt", ["signalled", "first", "next"]),
+    ],
+)
+def test_a_signal_during_a_send_reaches_the_program_and_loses_nothing(broker, proxy, programs, handler, expected):
+    api, gate = Api(broker).with_billing(), Gate()
+    proxy.faults["batch"] = [gate]
+    program = programs.start([sys.executable, "-c", INTERRUPTED.format(handler)], environment(proxy))
+    wait_until(lambda: gate.held, 60)
+    assert (program.stop(), payloads(api)) == (0, expected)
+    gate.open()
+
+
+GREEN = """
+from gevent import monkey
+monkey.patch_all({})
+import gevent, millpond
+
+orders = millpond.App().topic("orders", str)
+orders.send("x" * 6_000_000)
+sends = gevent.joinall([gevent.spawn(orders.send, "x") for _ in range(20)], raise_error=True)
+assert sorted(send.value.offset for send in sends) == list(range(1, 21))
+"""
+
+
+@pytest.mark.parametrize("options", ["", "thread=False, select=False"])
+def test_greenlets_send_over_tls(start_broker, programs, options):
+    broker = start_broker(tokens=True, args=["--api-tls", "always"])
+    env = environment(broker) | {"MILLPOND_API": f"https://{broker.api}", "MILLPOND_CA": f"{broker.data}/tls/ca.pem"}
+    assert programs.start([sys.executable, "-c", GREEN.format(options)], env).wait() == 0
+
+
+def test_a_running_worker_uses_an_upgraded_broker(broker, proxy, monkeypatch):
+    for interval in ("_declaration._PROBE_S", "_worker.registration._PROBE_S", "_worker.routes._PROBE_INTERVAL_S"):
+        monkeypatch.setattr(f"millpond.{interval}", 3600)
+    api, app = Api(broker), millpond.App(proxy.url)
+    double = app.task(name="double")(lambda number: 2 * number)
+    api.ok("PUT", "/v1/topics/tasks")
+
+    def without_history(forward):
+        status, body = forward()
+        return status, body.replace(b'"history_ms"', b'"other"')
+
+    proxy.hidden = {"/v1/declare", "/v1/workers", "/v1/take", "/v1/settle"}
+    proxy.faults["tasks"] = [without_history] * 100
+
+    def check():
+        wait_until(lambda: len(proxy.bodies("take")) > 1)
+        proxy.hidden, proxy.faults = set(), {"take": [lambda forward: None]}
+        wait_until(lambda: api.ok("GET", "/v1/topics/tasks")["rules"]["history_ms"])
+        assert double.send(2).result(60) == 4
+        wait_until(lambda: double.send(0) and "registered_as" in proxy.bodies("take")[-1])
+
+    work_during(app, check)
+
+
+def test_a_declaration_is_repeated_as_a_digest_until_the_broker_forgets_that(broker, proxy, caplog):
+    def repeat_soon(forward):
+        status, body = forward()
+        return status, json.dumps(json.loads(body) | {"repeat_ms": 100}).encode()
+
+    app, proxy.faults["declare"] = millpond.App(proxy.url), [repeat_soon] * 10_000
+    app.task(name="greet")(lambda: None)
+
+    def forms(start):
+        return " ".join("digest" if "digest" in body else "full" for body in proxy.bodies("declare")[start:])
+
+    def check():
+        wait_until(lambda: "digest digest" in forms(0))
+        seen = len(proxy.bodies("declare"))
+        broker.kill()
+        broker.start()
+        wait_until(lambda: "full digest digest" in forms(seen), 60)
+
+    work_during(app, check)
+    assert "declar" not in caplog.text

@@ -101,11 +101,11 @@ OUTDATED_IN_NODE = {
 }
 
 HOOKED_WORKER = """
-import json, millpond
+import os, millpond
 
 app = millpond.App()
 app.task(name="fail", max_attempts=1)(lambda: 1 / 0)
-app.on_settled(lambda job, outcome, error: print(json.dumps({"event": "settled", "outcome": outcome}), flush=True))
+app.on_settled(lambda job, outcome, error: os.write(1, b'{"event": "settled", "outcome": "%b"}\\n' % outcome.encode()))
 """
 ORDERED_WORKERS = {
     "python": """

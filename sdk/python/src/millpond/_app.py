@@ -12,7 +12,7 @@ from ._client import TraceSource
 from ._clusters import Clusters, ClusterSettings
 from ._codec import Codec, to_json
 from ._config import Config, checked_version
-from ._declare import TopicSpec, checked_concurrency
+from ._declare import checked_concurrency
 from ._durations import Duration, seconds
 from ._handle import Handle, Scope, job_name
 from ._handler import Consumer, Hook
@@ -97,6 +97,7 @@ class App:
         concurrency: int | None = None,
         topic: TopicSettings | None = None,
         cluster: str | None = None,
+        also_on: Sequence[str] | None = None,
         task_order: Literal["auto", "fair", "sent"] | None = None,
         **settings: Unpack[SubscriptionSettings],
     ) -> Queue:
@@ -107,40 +108,71 @@ class App:
 
         With the `task_order` "fair", the next job is of the task with the fewest running jobs. With "sent", jobs start
         in the order of their sends. The default, "auto", is fair unless the queue seems to rely on that order.
+
+        Sends and schedules use `cluster`. Workers also serve the clusters in `also_on`, so that it can move or spread.
         """
-        client = self._clusters.place(str(name), cluster)
-        queue = self._queues.setdefault(str(name), Queue(str(name), client, self._handlers, self._hooks))
+        homes = self._clusters.place(str(name), cluster, also_on)
+        queue = self._queues.setdefault(str(name), Queue(str(name), homes, self._handlers, self._hooks))
         order = {} if task_order is None else {"task_order": task_order}
         queue._configure(concurrency, topic or {}, {**settings, **order})
         return queue
 
     @overload
-    def topic(self, name: str, /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]) -> Topic[Any]: ...
+    def topic(
+        self,
+        name: str,
+        /,
+        *,
+        cluster: str | None = None,
+        also_on: Sequence[str] | None = None,
+        **settings: Unpack[TopicSettings],
+    ) -> Topic[Any]: ...
 
     @overload
     def topic(
-        self, name: str, kind: type[T], /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]
+        self,
+        name: str,
+        kind: type[T],
+        /,
+        *,
+        cluster: str | None = None,
+        also_on: Sequence[str] | None = None,
+        **settings: Unpack[TopicSettings],
     ) -> Topic[T]: ...
 
     @overload
     def topic(
-        self, name: str, kind: object, /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]
+        self,
+        name: str,
+        kind: object,
+        /,
+        *,
+        cluster: str | None = None,
+        also_on: Sequence[str] | None = None,
+        **settings: Unpack[TopicSettings],
     ) -> Topic[Any]: ...
 
     def topic(
-        self, name: str, kind: Any = Any, /, *, cluster: str | None = None, **settings: Unpack[TopicSettings]
+        self,
+        name: str,
+        kind: Any = Any,
+        /,
+        *,
+        cluster: str | None = None,
+        also_on: Sequence[str] | None = None,
+        **settings: Unpack[TopicSettings],
     ) -> Topic[Any]:
         """Returns a topic whose messages have the type `kind`, or are any JSON value.
 
         `kind` is `bytes`, `str`, a class with `model_validate_json` and `model_dump_json`, or a type with a JSON form,
         such as a dataclass.
 
-        The topic follows `settings`, except where an operator has changed them.
+        The topic follows `settings`, except where an operator has changed them. `also_on` is as in `queue`.
         """
-        client = self._clusters.place(str(name), cluster)
-        spec = TopicSpec(str(name), to_body(settings), client.cluster)
-        client.declared.add_topic(spec)
-        return Topic(spec, Codec(kind, spec.name), client, self._handlers, self._hooks)
+        homes = self._clusters.place(str(name), cluster, also_on)
+        spec = homes.spec(str(name), to_body(settings))
+        homes.first.declared.add_topic(spec)
+        return Topic(spec, Codec(kind, spec.name), homes, self._handlers, self._hooks)
 
     def handle(self, id: str, *, subscription: str | None = None, cluster: str | None = None) -> Handle[Any]:
         """Returns the handle of a job of any queue or topic, on any cluster. Its result is plain JSON."""

@@ -1,4 +1,4 @@
-"""The clusters of an application, and the one on which each of its topics lives."""
+"""The clusters of an application, and those on which each of its topics lives."""
 
 import os
 import re
@@ -9,6 +9,7 @@ from typing import ClassVar, TypedDict
 from ._client import Client, TraceSource
 from ._config import DEFAULT_CLUSTER, Config
 from ._declaration import Declared
+from ._homes import Homes
 from ._outbox import Outbox
 
 
@@ -33,7 +34,7 @@ class Clusters:
         if not isinstance(further, Mapping):
             raise TypeError('clusters must be a dict from names to settings, such as {"eu": {}}')
         self._clients = {DEFAULT_CLUSTER: Client(config, trace, Outbox(outbox_table))}
-        self._homes: dict[str, str] = {}
+        self._homes: dict[str, Homes] = {}
         self._orphans: list[str] = []
         """The dead-letter topics that are on the default cluster only because their source was unknown."""
         tables = {DEFAULT_CLUSTER: outbox_table}
@@ -55,24 +56,30 @@ class Clusters:
             raise ValueError(f"the application has no cluster {cluster!r}, only {known}; add it to App(clusters=...)")
         return client
 
-    def place(self, topic: str, cluster: str | None) -> Client:
-        """Returns the client of a topic. Its first mention decides the cluster, because a send may follow at once."""
-        if cluster is None:
-            cluster = self._homes.get(topic) or self._home_of_source(topic)
-        client = self.client(cluster)
+    def place(self, topic: str, cluster: str | None, also_on: Sequence[str] | None) -> Homes:
+        """Returns the homes of a topic. Its first mention decides them, because a send may follow at once."""
+        if isinstance(also_on, str):
+            raise TypeError(f"also_on must be a list of clusters, such as [{also_on!r}]")
+        known = self._homes.get(topic) or self._homes_of_source(topic)
+        first = known.first if known and cluster is None else self.client(cluster)
+        if also_on is None:
+            also_on = known.names if known and known.first is first else ()
+        names = dict.fromkeys([first.cluster, *(self.client(name).cluster for name in also_on)])
+        homes = Homes(tuple(names), self._clients)
         if len(self._clients) == 1:
-            return client
+            return homes
         if topic not in self._homes:
-            if client.cluster != DEFAULT_CLUSTER:
-                self._check_orphans(topic, client.cluster)
-            elif cluster is None and topic.endswith(".dead"):
+            if homes.names != (DEFAULT_CLUSTER,):
+                self._check_orphans(topic, homes)
+            elif cluster is None and not known and topic.endswith(".dead"):
                 self._orphans.append(topic)
-        if (home := self._homes.setdefault(topic, client.cluster)) != client.cluster:
+        placed = self._homes.setdefault(topic, homes)
+        if placed.first is not first or set(placed.names) != set(names):
             raise ValueError(
-                f"{topic} is already on the cluster {home}, so it cannot be on {cluster}; "
-                "give cluster= where the application first mentions it, or use another name"
+                f"{topic} is already on the cluster {placed}, so it cannot be on {homes}; "
+                "give cluster= and also_on= where the application first mentions it, or use another name"
             )
-        return client
+        return placed
 
     def clients(self) -> tuple[Client, ...]:
         return tuple(self._clients.values())
@@ -81,18 +88,26 @@ class Clusters:
         return {name: client.config for name, client in self._clients.items()}
 
     def declared(self) -> dict[str, Declared]:
-        return {name: client.declared for name, client in self._clients.items()}
+        """Returns the declarations of a worker, in which every home of a topic has it."""
+        declared = {
+            name: Declared(dict(client.declared.topics), dict(client.declared.schedules))
+            for name, client in self._clients.items()
+        }
+        for topic, homes in self._homes.copy().items():
+            for client in homes.clients()[1:]:
+                declared[client.cluster].add_guest(topic, homes.first.declared)
+        return declared
 
-    def _check_orphans(self, topic: str, cluster: str) -> None:
+    def _check_orphans(self, topic: str, homes: Homes) -> None:
         for orphan in self._orphans:
-            if orphan.removesuffix(".dead").startswith(f"{topic}.") and not self._home_of_source(orphan):
+            if orphan.removesuffix(".dead").startswith(f"{topic}.") and not self._homes_of_source(orphan):
                 raise ValueError(
-                    f"{orphan} is already on the cluster {DEFAULT_CLUSTER}, but its source {topic} is on {cluster}; "
+                    f"{orphan} is already on the cluster {DEFAULT_CLUSTER}, but its source {topic} is on {homes}; "
                     "mention the source first, or give both cluster="
                 )
 
-    def _home_of_source(self, topic: str) -> str | None:
-        """Returns the cluster of TOPIC for the dead-letter topic TOPIC.SUBSCRIPTION.dead."""
+    def _homes_of_source(self, topic: str) -> Homes | None:
+        """Returns the homes of TOPIC for the dead-letter topic TOPIC.SUBSCRIPTION.dead."""
         parts = topic.split(".")
         sources = (".".join(parts[:end]) for end in range(len(parts) - 2, 0, -1)) if parts[-1] == "dead" else ()
         return next((self._homes[source] for source in sources if source in self._homes), None)

@@ -3,7 +3,7 @@
 import os
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -94,6 +94,11 @@ class Config:
             raise Error(f"the cluster {self.cluster} has no address; set {name}, or its api in App(clusters=...)")
         return [Endpoint.parse(url) for url in urls]
 
+    def is_same_cluster(self, other: "Config") -> bool:
+        """Returns whether both name one cluster, as when one broker stands in for all in a test."""
+        ours, theirs = ({url.rstrip("/") for url in one._urls()} for one in (self, other))
+        return self.cluster == other.cluster or not ours.isdisjoint(theirs)
+
     def read_token(self) -> str | None:
         """Returns the current token. An argument overrides the environment, and a file overrides a value."""
         token, path = self._token_source()
@@ -123,3 +128,12 @@ class Config:
 
     def _from_environment(self, setting: str) -> str | None:
         return os.environ.get(variable(self.cluster, setting))
+
+
+def distinct(clusters: Sequence[str], configs: Mapping[str, Config]) -> list[str]:
+    """Leaves out each cluster that is only another name for an earlier one."""
+    return [
+        name
+        for index, name in enumerate(clusters)
+        if not any(configs[name].is_same_cluster(configs[earlier]) for earlier in clusters[:index])
+    ]

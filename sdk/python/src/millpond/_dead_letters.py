@@ -1,14 +1,18 @@
 """Lists dead letters."""
 
-import re
+import heapq
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from itertools import chain, islice
 from typing import Generic, TypedDict, TypeVar
 from urllib.parse import urlencode
 
+from ._client import Client
 from ._codec import Codec
-from ._http import Transport
+from ._config import DEFAULT_CLUSTER
+from ._homes import Homes
 from ._messages import Content, Fields
+from ._pages import list_all
 
 T = TypeVar("T")
 
@@ -27,11 +31,13 @@ class DeadLetterConditions(TypedDict, total=False):
 class DeadLetter(Content, Generic[T]):
     """A message that failed permanently."""
 
-    def __init__(self, fields: Fields, codec: Codec[T]) -> None:
+    def __init__(self, fields: Fields, codec: Codec[T], cluster: str = DEFAULT_CLUSTER) -> None:
         super().__init__(fields)
         self._codec = codec
         self.id: str | None = fields.get("id")
         """The ID that its send returned. A broker of 0.3.0 does not report it."""
+        self.cluster = cluster
+        """The cluster that has it, and to which its offsets belong."""
         self.offset: int = fields["offset"]
         """The offset in the dead-letter topic, which `Topic.redrive` takes."""
         self.source_offset: int = fields["source_offset"]
@@ -54,12 +60,12 @@ class DeadLetter(Content, Generic[T]):
 
 
 def list_dead_letters(
-    transport: Transport, subscription_path: str, conditions: DeadLetterConditions, codec: Codec[T]
+    homes: Homes, subscription_path: str, conditions: DeadLetterConditions, codec: Codec[T]
 ) -> Iterator[DeadLetter[T]]:
-    query = urlencode(conditions, doseq=True)
-    while True:
-        response = transport.request("GET", f"{subscription_path}/dead?{query}")
-        yield from (DeadLetter(fields, codec) for fields in response.json())
-        if not (link := re.match(r"<\?([^>]*)>", response.headers.get("link", ""))):
-            return
-        query = link[1]
+    """Yields nothing until every home has responded."""
+
+    def begin(client: Client) -> Iterator[DeadLetter[T]]:
+        listed = list_all(client.transport, f"{subscription_path}/dead", urlencode(conditions, doseq=True))
+        return (DeadLetter(fields, codec, client.cluster) for fields in chain(list(islice(listed, 1)), listed))
+
+    yield from heapq.merge(*homes.gather(begin), key=lambda one: one.dead_at)

@@ -11,14 +11,17 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
+from urllib.parse import urlencode
 
 from ._clock import now
 from ._compat import TASKS_API_LEVEL, UPGRADE, api_level
+from ._codec import to_json
 from ._declare import HISTORY_DEFAULT, HISTORY_DEFAULT_MS, SubscriptionSpec, TopicSpec, without_task_order
 from ._digests import DeclareRoute
 from ._errors import Error, Refused
 from ._http import Transport, log, topic_path
 from ._messages import Fields
+from ._pages import list_all
 
 # Any further topics are declared only by their sends.
 _TOPICS_MAX = 500
@@ -26,6 +29,7 @@ _SCHEDULES_MAX = 1_000
 _RETRY_S, _PROBE_S = 5.0, 10.0
 _HURRY_S = 0.25
 _INVALID_POLICY = 47
+_LONGEST_INTERVAL = "3650d"
 
 
 @dataclass
@@ -34,6 +38,8 @@ class Declared:
 
     topics: dict[str, TopicSpec] = field(default_factory=dict)
     schedules: dict[str, Fields] = field(default_factory=dict)
+    standby: list[Fields] = field(default_factory=list)
+    """The name and the topic of each schedule that is paused here because it runs on another home."""
 
     def add_topic(self, topic: TopicSpec) -> None:
         """Adds a mention of a topic. Several may each state some of its settings."""
@@ -55,6 +61,15 @@ class Declared:
             raise ValueError(f"an application can declare at most {_SCHEDULES_MAX} schedules on a cluster")
         if self.schedules.setdefault(name, schedule) != schedule:
             raise ValueError(f"the application already has a schedule {name!r}; give one of them another name")
+
+    def add_guest(self, topic: str, first_home: "Declared") -> None:
+        """Adds a topic whose sends go to another cluster. Its schedules run there, so they are paused here."""
+        if topic in first_home.topics:
+            self.add_topic(first_home.topics[topic])
+        for name, schedule in first_home.schedules.items():
+            if schedule["topic"] == topic:
+                self.add_schedule(name, schedule | {"paused": True})
+                self.standby.append({"name": name, "topic": topic})
 
 
 class Registrant(Protocol):
@@ -86,6 +101,7 @@ class Declarer:
             "schedules": [schedule | {"name": name} for name, schedule in declared.schedules.items()],
         }
         queues = {spec.topic.name: f"subscription {spec}" for spec in subscriptions if spec.tasks is not None}
+        self._standby = declared.standby
         self._queues = set(queues.values())
         self._unchecked = [
             one for one in self._body["topics"] if one["topic"] in queues and not one.keys() & {"history", "retention"}
@@ -103,6 +119,7 @@ class Declarer:
         """Makes one attempt, and raises no `Error`. `compare` returns the warnings for a broker that cannot declare."""
         self.due_at = now() + _RETRY_S
         try:
+            self._create_standby(timeout_s)
             self._add_histories(timeout_s)
             self._fit_task_orders(timeout_s)
             response = self._post(self._body | {"repeat": self._is_complete}, timeout_s)
@@ -157,6 +174,24 @@ class Declarer:
         if self._worker:
             self._worker.declares = False
         return response
+
+    def _create_standby(self, timeout_s: float) -> None:
+        """Creates the missing schedules that the declaration will pause, with a timing that cannot fire before that.
+
+        The broker remembers no pause of a missing schedule. Once newer code has moved the schedule here, it would take
+        this worker's pause for a deployment, and the schedule would run nowhere.
+        """
+        missing = []
+        for topic in {one["topic"] for one in self._standby}:
+            # The declaration reports a lack of rights.
+            with suppress(Refused):
+                listed = list_all(self._transport, "/v1/schedules", urlencode({"topic": topic}), retry=False)
+                names = {one["name"] for one in listed}
+                missing += [one for one in self._standby if one["topic"] == topic and one["name"] not in names]
+        if missing:
+            body = to_json({"schedules": [one | {"every": _LONGEST_INTERVAL} for one in missing]})
+            self._transport.request("POST", "/v1/declare", body, timeout_s=timeout_s, retry=False, retry_proxy=False)
+        self._standby = []
 
     def _add_histories(self, timeout_s: float) -> None:
         """Declares the default history, which results need, for each queue that has that or none."""

@@ -23,6 +23,22 @@ class TopicSpec(NamedTuple):
     name: str
     settings: Fields
     cluster: str = DEFAULT_CLUSTER
+    also_on: tuple[str, ...] = ()
+
+    @property
+    def homes(self) -> tuple[str, ...]:
+        return self.cluster, *self.also_on
+
+    def on(self, home: str) -> "TopicSpec":
+        """Returns the topic as one of its homes has it."""
+        return self._replace(cluster=home, also_on=tuple(other for other in self.homes if other != home))
+
+    def check_order(self, order: object) -> None:
+        if self.also_on and order not in (None, "none"):
+            raise ValueError(
+                f"{self.name} cannot have both order and also_on, because each cluster keeps its own order; "
+                "let it drain, and then change its cluster"
+            )
 
     @property
     def holds_dead_letters(self) -> bool:

@@ -18,7 +18,9 @@ from ._codec import to_json
 from ._declare import SubscriptionSpec
 from ._durations import Duration, seconds
 from ._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
+from ._homes import Homes
 from ._http import log, subscription_path
+from ._locate import locate_id, locate_key
 from ._messages import TASK_HEADER, Fields, Sent, stored_key
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
 from ._waits import Wait, Waits, is_over
@@ -51,6 +53,11 @@ class Scope(NamedTuple):
     """The clients of all clusters that may have the job, if there are several, until its cluster is known."""
     task: str | None = None
     """The task that a job's ID must belong to, until the job is known to be of no other."""
+    homes: Homes | None = None
+
+    def unlocated(self) -> "Scope":
+        """Returns the scope of a job that may have been sent to another cluster."""
+        return self._replace(candidates=self.homes.candidates) if self.homes else self
 
 
 def job_name(id: str | None, idempotency_key: str | None, task: str | None = None) -> Fields:
@@ -162,24 +169,19 @@ class Handle(Generic[R]):
         return _get(self._scope.client, "/v1/messages/state", query, "state", options)
 
     def _locate(self, query: Fields, options: Fields) -> bool:
-        """Finds the job's cluster. Returns False only if every cluster has denied having it."""
-        if not (asked := self._scope.candidates):
+        """Finds the job's cluster. Returns False if none has its ID. A missing key may yet reach the first home."""
+        if not (scope := self._scope).candidates:
             return True
         query = {parameter: value for parameter, value in query.items() if parameter != "wait"}
-        # The first round does not retry, so that a cluster that is down does not hide the jobs of the others.
-        for limits in (options | {"retry": False}, options):
-            failures: dict[Client, Exception] = {}
-            for client in asked:
-                try:
-                    if _get(client, "/v1/messages/state", query, "state", limits)["id"] is not None:
-                        self._scope = self._scope._replace(client=client, candidates=())
-                        return True
-                except (Error, ValueError) as error:
-                    failures[client] = error
-            asked = tuple(failures)
-        if asked:
-            raise failures[asked[0]]
-        return False
+
+        def has_job(client: Client, limits: Fields) -> bool:
+            return _get(client, "/v1/messages/state", query, "state", limits)["id"] is not None
+
+        homes, is_id = scope.homes.clients() if scope.homes else scope.candidates, "id" in query
+        found = locate_id(homes, scope.candidates, has_job, options) if is_id else locate_key(homes, has_job, options)
+        if found and self._scope.candidates:
+            self._scope = self._scope._replace(client=found, candidates=())
+        return bool(found) or not is_id
 
     def _is_foreign(self, options: Fields) -> bool:
         """The broker tests the job's header, so the payload of one of this task is not sent."""
@@ -324,10 +326,10 @@ class SentJob(Handle[R], Sent):
         vars(self).update(vars(sent))
 
 
-def count(client: Client, topic: str, subscription: str) -> Counts:
+def count(homes: Homes, topic: str, subscription: str) -> Counts:
+    path = f"{subscription_path(topic, subscription)}/counts"
     with _needing_new_broker():
-        response = client.transport.request("GET", f"{subscription_path(topic, subscription)}/counts", expect="ready")
-    return Counts._of(response.json())
+        return Counts._of(homes.gather(lambda client: client.transport.request("GET", path, expect="ready").json()))
 
 
 def _block(steps: _Steps) -> Fields:

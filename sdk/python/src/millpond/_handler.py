@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 from ._codec import Codec
 from ._declare import SubscriptionSpec
 from ._http import log
-from ._job import Job, Signal, running_job
+from ._job import TAKEN_FROM, Job, Signal, running_job
 from ._messages import Content, Fields
 from ._outcomes import (
     ACK,
@@ -161,7 +161,7 @@ class Handler:
                 return self._undecodable(message, error)
             data = json.loads(content.payload or b"{}")
         job = Job(data, message, self.spec.topic.name, self.spec.name, signal, extend)
-        job._cluster = self.spec.topic.cluster
+        job._cluster = message.get(TAKEN_FROM, self.spec.topic.cluster)
         job._is_task, job._fault = self.is_task, fault
         running_job.set(job)
         return job

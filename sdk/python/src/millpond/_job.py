@@ -24,6 +24,9 @@ T_contra = TypeVar("T_contra", contravariant=True)
 
 SignalReason: TypeAlias = Literal["timeout", "lease_lost", "shutdown"]
 
+TAKEN_FROM = "taken_from_cluster"
+"""The mark with which a message names its home, if its topic has several."""
+
 running_job: ContextVar["Job[Any] | None"] = ContextVar("millpond_job", default=None)
 
 # Few jobs are ever signalled, so they share one condition instead of each paying for an event.
@@ -114,7 +117,7 @@ class Job(Content, Generic[T]):
         self._fields = fields
         self._extend = extend
         self._cluster: str | None = None
-        """The cluster of its topic. An example job has none."""
+        """The cluster that has delivered it. An example job has none."""
         self._prepared: list[tuple[TopicSpec, bytes]] = []
         self._codecs: list[Codec[Any]] = []
         """The codec of each prepared message, for a test's recorder."""
@@ -206,7 +209,7 @@ class Job(Content, Generic[T]):
     def send_on_ack(self, topic: Destination[U], data: U, **options: Unpack[SendOptions]) -> None:
         """Publishes a message atomically with this job's ack. An attempt that fails publishes nothing."""
         spec, fields = topic._prepare(data, options)
-        if self._cluster not in (None, spec.cluster):
+        if self._cluster not in (None, *spec.homes):
             raise Error(
                 f"cannot send to {spec.name} on the cluster {spec.cluster} with the ack of a job on {self._cluster}; "
                 "put both on one cluster, or call send with an idempotency_key made from job.id"

@@ -69,8 +69,8 @@ class Counts:
         return self.ready + self.running + self.delayed + self.retrying
 
     @classmethod
-    def _of(cls, counts: Fields) -> Self:
-        return cls(**{field.name: counts[field.name] for field in fields(cls)})
+    def _of(cls, homes: list[Fields]) -> Self:
+        return cls(**{field.name: sum(counts[field.name] for counts in homes) for field in fields(cls)})
 
 
 class JobError(Error):

@@ -13,6 +13,7 @@ from ._declare import SubscriptionSpec, TopicSpec, checked_concurrency
 from ._errors import SendError, SendManyError, Unavailable
 from ._handle import Handle, Scope, count, job_name
 from ._handler import Consumer, Handler, Hook, register
+from ._homes import Homes
 from ._http import subscription_path
 from ._job import Job
 from ._messages import UNSET_HEADER, Fields, Message, SendOptions, Sent, stored_key, to_fields
@@ -34,7 +35,7 @@ class Topic(Generic[T]):
         self,
         spec: TopicSpec,
         codec: Codec[T],
-        client: Client,
+        homes: Homes,
         handlers: list[Consumer],
         hooks: Sequence[Hook],
         task: str | None = None,
@@ -43,7 +44,8 @@ class Topic(Generic[T]):
         self._task = task
         self._spec = spec
         self._codec = codec
-        self._client = client
+        self._homes = homes
+        self._client = homes.first
         self._handlers = handlers
         self._hooks = hooks
 
@@ -61,6 +63,7 @@ class Topic(Generic[T]):
         """
         if not isinstance(subscription, str):
             raise TypeError('handler takes the name of a subscription, as in @orders.handler("billing")')
+        self._spec.check_order(settings.get("order"))
         spec = SubscriptionSpec(self._spec, str(subscription), to_body(settings), checked_concurrency(concurrency))
 
         def decorate(function: Callable[[Job[T]], R]) -> Callable[[Job[T]], R]:
@@ -148,11 +151,12 @@ class Topic(Generic[T]):
 
         `subscription` is needed if the topic has several.
         """
-        return Handle(Scope(self._client, self.name, subscription), job_name(id, idempotency_key))
+        scope = Scope(self._client, self.name, subscription, homes=self._homes)
+        return Handle(scope.unlocated(), job_name(id, idempotency_key))
 
     def counts(self, subscription: str) -> Counts:
         """Returns the messages of `subscription` by state."""
-        return count(self._client, self.name, subscription)
+        return count(self._homes, self.name, subscription)
 
     async def acounts(self, subscription: str) -> Counts:
         """Is `counts` for async code."""
@@ -161,7 +165,7 @@ class Topic(Generic[T]):
     def dead_letters(self, subscription: str, **conditions: Unpack[DeadLetterConditions]) -> Iterator[DeadLetter[T]]:
         """Yields the dead letters of `subscription`, oldest first, and fetches them page by page."""
         path = subscription_path(self.name, subscription)
-        return list_dead_letters(self._client.transport, path, conditions, self._codec)
+        return list_dead_letters(self._homes, path, conditions, self._codec)
 
     def redrive(
         self,
@@ -171,30 +175,33 @@ class Topic(Generic[T]):
         reason: str | None = None,
         limit: int | None = None,
         rate: str | float | None = None,
+        cluster: str | None = None,
     ) -> int:
         """Starts returning dead letters to `subscription`, all of them by default. Returns how many were selected.
 
-        `offsets` are those of `DeadLetter.offset`, and `rate` is a number a second, or text such as "100/min".
+        `offsets` are those of `DeadLetter.offset`, and `rate` is a number a second, or text such as "100/min". A topic
+        with several homes needs `cluster`, because each has its own offsets.
         """
         chosen = None if offsets is None else list(offsets)
         if chosen == []:
             return 0
         rate = f"{rate}/s" if isinstance(rate, int | float) else rate
-        return int(
-            self._redrive(subscription, {"offsets": chosen, "reason": reason, "limit": limit, "rate": rate})["total"]
-        )
+        options = {"offsets": chosen, "reason": reason, "limit": limit, "rate": rate}
+        return int(self._redrive(self._homes.choose(cluster), subscription, options)["total"])
 
-    def _redrive(self, subscription: str, options: Fields) -> Fields:
+    def _redrive(self, client: Client, subscription: str, options: Fields) -> Fields:
         path = f"{subscription_path(self.name, subscription)}/dead/redrive"
-        return dict(self._client.transport.request("POST", path, to_json(options), repeatable=False).json())
+        return dict(client.transport.request("POST", path, to_json(options), repeatable=False).json())
 
     def _prepare(self, data: T, options: SendOptions) -> tuple[TopicSpec, Fields]:
         payload = self._codec.encode(data)
         if unset := self._codec.unset_header(data, payload):
             options = {**options, "headers": {**(options.get("headers") or {}), UNSET_HEADER: unset}}
         if (key := options.get("coalesce_key")) is not None:
+            self._homes.warn_of_keys(self.name)
             options = {**options, "coalesce_key": stored_key(key, self._task, "coalesce_key")}
         if (key := options.get("idempotency_key")) is not None:
+            self._homes.warn_of_keys(self.name)
             options = {**options, "idempotency_key": stored_key(key, self._task)}
         return self._spec, to_fields(payload, options, self._client.trace_headers())
 

@@ -5,8 +5,10 @@ import re
 from enum import Enum
 from fractions import Fraction
 
+from .._client import Client
 from .._codec import to_json
 from .._compat import UPGRADE
+from .._declare import SubscriptionSpec
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
 from .._handle import Scope
 from .._messages import Fields
@@ -36,7 +38,7 @@ _UNCHANGED = _Omitted.UNCHANGED
 class Controls:
     """Changes how the broker delivers a task's jobs, to all workers and until it is changed again.
 
-    These calls need the right `admin`. A `Recorder` notes them, and applies none.
+    These calls go to every home of its queue, and need the right `admin`. A `Recorder` notes them, and applies none.
     """
 
     def __init__(self, name: str, scope: Scope) -> None:
@@ -96,11 +98,13 @@ class Controls:
         await asyncio.to_thread(self.reset_limits)
 
     def _control(self, change: Fields) -> None:
-        client = self._scope.client
-        assert self._scope.spec, "a task's scope has its queue"
+        assert self._scope.spec and self._scope.homes, "a task's scope has its queue"
         spec = self._scope.spec()
-        if recording := client.recording:
+        if recording := self._scope.client.recording:
             return recording._control(spec.topic.name, self.name, change)
+        self._scope.homes.change(lambda client: self._control_on(client, spec, change))
+
+    def _control_on(self, client: Client, spec: SubscriptionSpec, change: Fields) -> None:
         path = f"{spec.path}/tasks/control"
         body = to_json({"task": self.name} | {name: "none" if one is None else one for name, one in change.items()})
         try:

@@ -45,7 +45,7 @@ class DeadHandler(Handler):
             running_job.set(None)
             return hook(DeadJob(job._fields))
 
-        topic = TopicSpec(f"{queue.name}.{SUBSCRIPTION}.dead", {}, queue.cluster)
+        topic = TopicSpec(f"{queue.name}.{SUBSCRIPTION}.dead", {}, queue.cluster, queue.also_on)
         super().__init__(SubscriptionSpec(topic, "on_dead", {}, None), Codec(bytes), call, ())
         self.is_async = is_async_function(hook)
 

@@ -5,11 +5,11 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
-from .._client import Client
-from .._declare import TopicSpec, checked_concurrency
+from .._declare import checked_concurrency
 from .._durations import Duration, milliseconds, seconds
 from .._handle import Scope, count
 from .._handler import Consumer, Hook, is_async_function, register
+from .._homes import Homes
 from .._job import Job
 from .._lifecycle import check_hook
 from .._settings import SubscriptionSettings, TopicSettings, to_body
@@ -70,11 +70,11 @@ class TaskSettings(Timing, total=False):
 class Queue:
     """A topic whose jobs are run by tasks. Get one from `App.queue`."""
 
-    def __init__(self, name: str, client: Client, consumers: list[Consumer], hooks: Sequence[Hook]) -> None:
+    def __init__(self, name: str, homes: Homes, consumers: list[Consumer], hooks: Sequence[Hook]) -> None:
         self.name = name
-        self._client = client
+        self._homes = homes
         self._consumers = consumers
-        self._router = Router(TopicSpec(name, {}, client.cluster), hooks)
+        self._router = Router(homes.spec(name, {}), hooks)
         self._has_dead_hook = False
 
     def __repr__(self) -> str:
@@ -130,8 +130,8 @@ class Queue:
         return hook
 
     def counts(self) -> Counts:
-        """Returns the jobs of all its tasks by state."""
-        return count(self._client, self.name, SUBSCRIPTION)
+        """Returns the jobs of all its tasks by state, over all its homes."""
+        return count(self._homes, self.name, SUBSCRIPTION)
 
     async def acounts(self) -> Counts:
         """Is `counts` for async code."""
@@ -139,7 +139,7 @@ class Queue:
 
     @property
     def _scope(self) -> Scope:
-        return Scope(self._client, self.name, SUBSCRIPTION, spec=lambda: self._router.spec)
+        return Scope(self._homes.first, self.name, SUBSCRIPTION, spec=lambda: self._router.spec, homes=self._homes)
 
     def _configure(self, concurrency: int | None, topic: Mapping[str, Any], subscription: Mapping[str, Any]) -> None:
         """Adds settings. They may come from several modules, in any order, but must not contradict each other."""
@@ -149,6 +149,7 @@ class Queue:
         _check_names(topic, TopicSettings.__optional_keys__, f"the topic of the queue {self.name}")
         if self._has_dead_hook:
             self._check_dead_hook_fits(subscription)
+        self._router.topic.check_order(subscription.get("order"))
         checked_attempts(subscription.get("max_attempts"))
         if (order := subscription.get("task_order", "auto")) not in ("auto", "fair", "sent"):
             raise ValueError(f'task_order must be "auto", "fair" or "sent", not {order!r}')
@@ -159,7 +160,7 @@ class Queue:
         self._check_agrees(router.settings, subscription)
         router.concurrency = router.concurrency or concurrency
         router.topic.settings.update(topic)
-        self._client.declared.add_topic(router.topic)
+        self._homes.first.declared.add_topic(router.topic)
         router.settings.update(subscription)
 
     def _check_dead_hook_fits(self, settings: Mapping[str, Any]) -> None:
@@ -184,7 +185,7 @@ class Queue:
         self._router.add(name, arguments, function, limits, results)
 
     def _topic(self, name: str | None, arguments: Arguments) -> Topic[Values]:
-        return Topic(self._router.topic, arguments, self._client, [], (), name)
+        return Topic(self._router.topic, arguments, self._homes, [], (), name)
 
 
 def checked_limits(settings: Mapping[str, Any]) -> Limits:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import update_wrapper
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
+from .._client import Client
 from .._dead_letters import DeadLetter, DeadLetterConditions
 from .._handle import Handle, Scope, SentJob, job_name
 from .._job import current_job
@@ -134,7 +135,7 @@ class Task(Sender[P, R], Controls):
         """
         # A stored key includes its task.
         scope = self._scope if id is None else self._scope._replace(task=self.name)
-        return Handle(scope, job_name(id, idempotency_key, self.name))
+        return Handle(scope.unlocated(), job_name(id, idempotency_key, self.name))
 
     def schedule(
         self, name: str, *, arguments: Mapping[str, Any] | None = None, **settings: Unpack[ScheduleSettings]
@@ -154,12 +155,22 @@ class Task(Sender[P, R], Controls):
 
     def redrive(self, *, limit: int | None = None) -> int:
         """Returns this task's dead letters to its queue, waits until that is done, and returns their number."""
-        # The broker tests the filter in the background, so it knows the number only at the end.
-        progress = self._topic._redrive(SUBSCRIPTION, {"filter": [self._filter], "limit": limit})
-        while not progress["finished"]:
-            threading.Event().wait(_POLL_S)
-            progress = self._topic._client.transport.request("GET", f"/v1/redrives/{progress['job']}").json()
-        return int(progress["done"])
+        done = 0
+
+        def redrive_on(client: Client) -> None:
+            nonlocal done
+            if done and done == limit:
+                return
+            selection = {"filter": [self._filter], "limit": None if limit is None else limit - done}
+            # The broker tests the filter in the background, so it knows the number only at the end.
+            progress = self._topic._redrive(client, SUBSCRIPTION, selection)
+            while not progress["finished"]:
+                threading.Event().wait(_POLL_S)
+                progress = client.transport.request("GET", f"/v1/redrives/{progress['job']}").json()
+            done += progress["done"]
+
+        self._topic._homes.gather(redrive_on)
+        return done
 
     @property
     def _filter(self) -> str:

@@ -13,6 +13,7 @@ from .._declare import SubscriptionSpec
 from .._errors import Refused
 from .options import Options
 from .registration import Registration
+from .turns import Turns
 
 STUCK_MAX = 100
 _SHARED_SLOTS = 32
@@ -23,7 +24,7 @@ _SLOTS_PER_RESERVED = 8
 
 @dataclass(eq=False, slots=True)
 class Subscription:
-    """A handler's subscription, and its use of the worker."""
+    """A handler's subscription on one cluster, and its use of the worker."""
 
     index: int
     spec: SubscriptionSpec
@@ -32,6 +33,8 @@ class Subscription:
     slots: int
     is_limited: bool
     """Whether the application or the command line has stated its slots."""
+    turns: Turns | None = None
+    """Is shared by the homes of a handler that states its concurrency."""
     registration: Registration | None = None
     is_registered: bool = False
     has_reserve: bool = False
@@ -51,16 +54,21 @@ class Subscription:
         """The reserved slots that a process has beyond `slots_per_process`."""
         return self.slots_per_process // _SLOTS_PER_RESERVED if self.has_reserve and not self.is_limited else 0
 
+    @property
+    def counted_as(self) -> "Subscription | Turns":
+        """The owner of its slots in each process."""
+        return self.turns or self
+
     def room(self) -> int:
         """Returns how many more jobs may start outside the reserve."""
         if self.stuck >= STUCK_MAX:
             return 0
-        slots = self._slots_beside_reserve() if self.has_reserve else self.slots
+        slots = self._unreserved_slots() - self._elsewhere()
         return min(slots - self.running - self.forwarding, self.budget.room(self.running))
 
     def may_use_reserve(self) -> bool:
         """Returns whether a reserved slot is free, and this handler or one of its tasks has no job."""
-        budget, used = self.budget, self.running + self.forwarding
+        budget, used = self.budget, self.running + self.forwarding + self._elsewhere()
         if self.stuck >= STUCK_MAX or budget.free <= 0:
             return False
         if not (self.has_reserve and self.registration):
@@ -74,10 +82,25 @@ class Subscription:
     def add_running(self, task: str | None, count: int) -> None:
         self.running += count
         self.budget.running += count
+        if self.turns:
+            self.turns.running[self.spec.topic.cluster] += count
         if task:
             self.running_tasks[task] += count
             if not self.running_tasks[task]:
                 del self.running_tasks[task]
+
+    def admit(self, taken: int, *, uses_reserve: bool) -> int:
+        """Returns how many messages of a take fit beside the jobs that other homes have started since it began."""
+        if not self.turns:
+            return taken
+        slots = self.slots if uses_reserve else self._unreserved_slots()
+        return self.turns.admit(self.spec.topic.cluster, slots, taken)
+
+    def _elsewhere(self) -> int:
+        return self.turns.elsewhere(self.spec.topic.cluster, self._unreserved_slots()) if self.turns else 0
+
+    def _unreserved_slots(self) -> int:
+        return self._slots_beside_reserve() if self.has_reserve else self.slots
 
     def _slots_beside_reserve(self) -> int:
         return self.slots - (self.slots // _SLOTS_PER_RESERVED if self.is_limited else 0)
@@ -134,19 +157,23 @@ class Budget:
         return self.slots // _SLOTS_PER_RESERVED if self.is_shared and not self.keeps_headroom else 0
 
 
-def plan(specs: Sequence[SubscriptionSpec], options: Options) -> list[Budget]:
-    """Returns one budget if the worker has a limit. Otherwise handlers with a concurrency get one per cluster."""
+def plan(handlers: Sequence[Sequence[SubscriptionSpec]], options: Options) -> list[Budget]:
+    """Returns one budget if the worker has a limit. Otherwise handlers with a concurrency get one per cluster.
+
+    Each handler has a subscription on each home of its topic.
+    """
     processes, limit = options.processes, options.concurrency
     if options.one_job_per_process:
         limit = min(limit or processes, processes)
     shared = Budget(limit or max(_SHARED_SLOTS, _SHARED_SLOTS_PER_PROCESS * processes), is_shared=True)
     stated: defaultdict[str, Budget] = defaultdict(lambda: Budget(0))
-    for index in options.choose(specs):
-        spec = specs[index]
-        slots = spec.concurrency or limit or _HANDLER_SLOTS_PER_PROCESS
-        budget = stated[spec.topic.cluster] if spec.concurrency and not limit else shared
-        is_limited = bool(spec.concurrency or limit)
-        budget.subscriptions.append(Subscription(index, spec, budget, slots, slots * processes, is_limited))
+    for index in options.choose([homes[0] for homes in handlers]):
+        concurrency = handlers[index][0].concurrency
+        slots, is_limited = concurrency or limit or _HANDLER_SLOTS_PER_PROCESS, bool(concurrency or limit)
+        turns = Turns() if concurrency and len(handlers[index]) > 1 else None
+        for spec in handlers[index]:
+            budget = stated[spec.topic.cluster] if concurrency and not limit else shared
+            budget.subscriptions.append(Subscription(index, spec, budget, slots, slots * processes, is_limited, turns))
     for budget in stated.values():
         budget.slots = sum(subscription.slots for subscription in budget.subscriptions)
     shared.keeps_headroom = not limit and len(shared.subscriptions) > 1

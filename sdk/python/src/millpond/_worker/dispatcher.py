@@ -18,7 +18,7 @@ from typing import Literal
 
 from .._clock import now
 from .._http import log
-from .._job import SignalReason
+from .._job import TAKEN_FROM, SignalReason
 from .._outcomes import GIVE_BACK, RELEASE, STOPPED, Outcome, failure_level, nack
 from .attempt import Attempt
 from .budget import STUCK_MAX, Budget, Subscription
@@ -167,12 +167,17 @@ class Dispatcher:
                     self._changed.wait_for(lambda: share.budget.room() > 0 or self._placement.is_stopping, _HOLD_S)
                     share.is_holding = False
                 fitting = share.conclude(len(taken), is_full=_is_full(demand, taken))
+            counts = Counter(lease.subscription for lease in taken)
+            admitted = {one: one.admit(count, uses_reserve=one in demand.for_reserve) for one, count in counts.items()}
             for index, lease in enumerate(taken):
-                is_suspect = lease.message["suspect"]
-                if self._placement.is_stopping or lease.is_lost or (is_suspect and self._suspect) or index >= fitting:
+                owner, is_suspect = lease.subscription, lease.message["suspect"]
+                has_slot = index < fitting and admitted[owner] > 0
+                if self._placement.is_stopping or lease.is_lost or (is_suspect and self._suspect) or not has_slot:
                     self._leases_of(lease).settle(lease, GIVE_BACK)
                     continue
-                owner = lease.subscription
+                admitted[owner] -= 1
+                if owner.spec.topic.also_on:
+                    lease.message[TAKEN_FROM] = share.cluster
                 job = Attempt(next(self._numbers), lease, owner in demand.for_reserve)
                 owner.add_running(lease.task, 1)
                 if not job.uses_reserve:
@@ -379,7 +384,7 @@ def _counts(subscriptions: list[Subscription], loads: list[Load]) -> dict[Subscr
     """Returns how many jobs each subscription could start in `loads`, without those that could start none."""
     time, counts, loads = now(), {}, [load for load in loads if load.jobs_left > 0]
     for one in subscriptions:
-        placed = sum(load.counts[one] for load in loads) if one.running or one.stuck else 0
+        placed = sum(load.counts[one.counted_as] for load in loads) if one.running or one.stuck or one.turns else 0
         count = min(one.room(), one.slots_per_process * len(loads) - placed)
         if count > 0 and one.paused_until <= time:
             counts[one] = count
@@ -404,7 +409,10 @@ def _for_reserve(among: list[Subscription], loads: list[Load]) -> dict[Subscript
         for one in among
         if time >= max(one.reserve_opens_at, one.paused_until)
         and one.may_use_reserve()
-        and any(load.jobs_left and load.counts[one] < one.slots_per_process + one.extra_per_process for load in loads)
+        and any(
+            load.jobs_left and load.counts[one.counted_as] < one.slots_per_process + one.extra_per_process
+            for load in loads
+        )
     }
 
 

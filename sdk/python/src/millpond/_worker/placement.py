@@ -24,6 +24,7 @@ from .budget import Subscription
 from .leases import Lease
 from .options import Options
 from .runner import Process, Runner
+from .turns import Turns
 
 _ISOLATING_MAX = 4
 _RETIRED_MAX = 4  # Or one for each of the worker's processes, if that is more.
@@ -42,7 +43,7 @@ class Load:
     jobs_left: int
     state: Literal["open", "retired", "isolating", "ending", "dead"] = "open"
     jobs: dict[int, Attempt] = field(default_factory=dict)
-    counts: Counter[Subscription] = field(default_factory=Counter)
+    counts: Counter[Subscription | Turns] = field(default_factory=Counter)
     unconfirmed: set[int] = field(default_factory=set)
     """The jobs whose recorded outcomes the runner waits for."""
     stuck: int = 0
@@ -61,7 +62,7 @@ class Load:
         self.unconfirmed.discard(number)
 
     def uncount(self, job: Attempt) -> None:
-        self.counts[job.lease.subscription] -= job.is_counted
+        self.counts[job.lease.subscription.counted_as] -= job.is_counted
         job.is_counted = False
 
 
@@ -92,7 +93,7 @@ class Placement:
         for job in jobs:
             owner = job.lease.subscription
             slots = owner.slots_per_process + (owner.extra_per_process if job.uses_reserve else 0)
-            if loads := [one for one in shares if self.room(one) > 0 and one.counts[owner] < slots]:
+            if loads := [one for one in shares if self.room(one) > 0 and one.counts[owner.counted_as] < slots]:
                 load = min(loads, key=lambda one: (one.is_silent, one.stuck, len(one.jobs)))
                 _assign(load, job)
                 shares[load].append(job)
@@ -197,7 +198,7 @@ def _assign(load: Load, job: Attempt) -> None:
     job.deadline = now() + job.lease.processing_timeout_s
     job.is_counted, job.is_held_up, job.probed_at = True, load.is_silent, math.inf
     load.jobs[job.number] = job
-    load.counts[job.lease.subscription] += 1
+    load.counts[job.lease.subscription.counted_as] += 1
     load.jobs_left -= 1
     if load.runner.wants_confirmations or MAY_BE_EXCUSED in job.lease.message:
         load.unconfirmed.add(job.number)

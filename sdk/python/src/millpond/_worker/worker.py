@@ -5,12 +5,13 @@ import threading
 from collections.abc import Mapping
 
 from .._clock import now
-from .._config import Config
+from .._config import Config, distinct
 from .._declaration import Declared
 from .._declare import SubscriptionSpec
 from .._http import Transport, log
 from .budget import plan
 from .dispatcher import SHUTDOWN_GRACE_S, Dispatcher
+from .home_checks import look_for_stray_schedules, warn_of_limits
 from .link import Link
 from .options import Options
 from .routes import Routes
@@ -33,11 +34,19 @@ class Worker:
         declared: Mapping[str, Declared],
         options: Options,
     ) -> None:
-        budgets = plan(specs, options)
+        handlers = [
+            [spec._replace(topic=spec.topic.on(home)) for home in distinct(spec.topic.homes, configs)] for spec in specs
+        ]
+        budgets = plan(handlers, options)
         # The handlers that other workers run would miss the first messages without their subscriptions. Those of dead
         # letters are left out, because they would make this worker wait for their topics.
         chosen = {subscription.index for budget in budgets for subscription in budget.subscriptions}
-        needed = [spec for index, spec in enumerate(specs) if index in chosen or not spec.topic.holds_dead_letters]
+        needed = [
+            spec
+            for index, homes in enumerate(handlers)
+            for spec in homes
+            if index in chosen or not spec.topic.holds_dead_letters
+        ]
         self._drain_timeout_s = options.drain_timeout_s
         self._stopped_at = self._drain_ends_at = math.inf
         self._is_drain_announced = False
@@ -54,9 +63,11 @@ class Worker:
             own = [share for share in shares if share.cluster == cluster]
             self._links.append(link := Link(route, own, self.dispatcher, self._threads, self._stopping))
             link.start([spec for spec in needed if spec.topic.cluster == cluster], declared[cluster])
-        for cluster in declared.keys() - {spec.topic.cluster for spec in specs}:
+        for cluster in declared.keys() - {spec.topic.cluster for homes in handlers for spec in homes}:
             for name in declared[cluster].schedules:
                 log.warning("the schedule %s is not declared, because no handler is on the cluster %s", name, cluster)
+        warn_of_limits(specs[index] for index in sorted(chosen))
+        look_for_stray_schedules(configs, declared, self._threads, self._stopping)
 
     @property
     def is_stopping(self) -> bool:

@@ -34,13 +34,13 @@ class StoredJob:
 
 
 def find_job(scope: Scope, id: str) -> StoredJob | None:
-    handle: Handle[Any] = Handle(scope, {"id" if _MESSAGE_ID.fullmatch(id) else "idempotency_key": id})
+    handle: Handle[Any] = Handle(scope.unlocated(), {"id" if _MESSAGE_ID.fullmatch(id) else "idempotency_key": id})
     summary = handle._look_up()
     if summary["state"] in ("unknown", "forgotten"):
         return None
     if scope.client.recording:
         message, runs = summary["message"], _runs(summary, _recorded_explanation(summary))
-    elif message := _message(transport := scope.client.transport, summary):
+    elif message := _message(transport := handle._scope.client.transport, summary):
         runs = _runs(summary, _explanation(transport, summary))
     else:
         return None

@@ -3,7 +3,7 @@
 import { hostname } from "node:os";
 
 import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./client.js";
-import { type ClusterOptions as PortableClusterOptions, DEFAULT_CLUSTER, type Placement } from "./clusters.js";
+import { type ClusterOptions as PortableClusterOptions, DEFAULT_CLUSTER, type Homes } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, parseUrls } from "./connection.js";
 import type { TraceContext } from "./content.js";
@@ -14,6 +14,8 @@ import { Queue, type QueueOptions, type Task } from "./queue.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
 import { DEFAULT_QUEUE, type TaskSettings } from "./task.js";
 import { SendingTopic } from "./topic.js";
+import { WorkerGroup } from "./worker/group.js";
+import { lookForStraySchedules, warnOfLimits } from "./worker/home-checks.js";
 import { cut } from "./worker/outcomes.js";
 import type { Identity, PoolConfig } from "./worker/protocol.js";
 import {
@@ -98,6 +100,7 @@ const OPTION_NAMES: (keyof MillpondOptions)[] = [
 ];
 
 let nextPoolId = 0;
+let nextGroupId = 0;
 
 /**
  * A client of a broker or a cluster. Options that are not given come from MILLPOND_API, MILLPOND_TOKEN,
@@ -115,6 +118,8 @@ export class Millpond extends Client {
   /** The workers that `only` or `exclude` has left out. */
   readonly #idleWorkers = new Map<Worker, Runner>();
   #startup: Promise<unknown> | undefined;
+  /** The functions that end the searches for stray schedules. */
+  #searches: (() => void)[] = [];
 
   constructor(options: MillpondOptions = {}) {
     const { concurrency, consumer = `${hostname()}:${process.pid}` } = options;
@@ -127,6 +132,7 @@ export class Millpond extends Client {
     for (const [cluster, given] of Object.entries(options.clusters ?? {})) {
       this.#configs.set(cluster, connectionConfig(given, cluster, config.sendTimeoutMs));
     }
+    for (const [cluster, { urls }] of this.#configs) this.clusters.urls.set(cluster, urls);
     this.#pool = { id: nextPoolId++, consumer, version: versionOf(options), concurrency };
     this.#selection = new Selection(options, this.logError);
     this.#options = options;
@@ -142,8 +148,8 @@ export class Millpond extends Client {
    * Returns the queue of this name, which is a topic with the subscription `run`, and adds options to it. The topic and the
    * subscription follow their settings, except where an operator has changed them.
    */
-  queue(name: string, { cluster, ...options }: QueueOptions & Placement = {}): Queue {
-    const client = this.clusters.place(name, cluster);
+  queue(name: string, { cluster, alsoOn, ...options }: QueueOptions & Homes = {}): Queue {
+    const client = this.clusters.place(name, { cluster, alsoOn });
     const queue = this.#queues.get(name) ?? new Queue(this, client, name);
     this.#queues.set(name, queue);
     queue.configure(options);
@@ -154,9 +160,9 @@ export class Millpond extends Client {
   topic<T = unknown>(
     name: string,
     format?: Format<T>,
-    { cluster, ...settings }: TopicOptions & Placement = {},
+    { cluster, alsoOn, ...settings }: TopicOptions & Homes = {},
   ): Topic<T> {
-    return new Topic(this, this.clusters.place(name, cluster), name, format, settings);
+    return new Topic(this, this.clusters.place(name, { cluster, alsoOn }), name, format, settings);
   }
 
   /** Stops the workers, waits for the sends in progress, and closes the connections. */
@@ -184,12 +190,29 @@ export class Millpond extends Client {
     hooks: Pick<MillpondOptions, "around" | "onSettled"> = this.#options,
   ): ManagedWorker {
     const [{ around, onSettled }, { warn, logError }] = [hooks, this];
-    const plan = planWorker({ topic, subscription, options, route, around, onSettled, warn, logError });
+    this.clusters.checkOrder(topic.name, options.order);
+    const handler = { topic, subscription, options, route, around, onSettled, warn, logError };
+    const plan = planWorker(handler);
     const isChosen = this.#selection.choose(topic.name, subscription);
     if (this.registered) {
       if (isChosen) this.registered.add(plan.runner);
       return idleWorker(() => this.registered?.delete(plan.runner));
     }
+    const homes = topic.alsoOn ? this.clusters.homes(topic.name).map(({ cluster }) => cluster) : [];
+    if (homes.length <= 1) return this.#start(plan, isChosen);
+    // A missing address must not leave some of the workers running.
+    if (isChosen) for (const cluster of homes) this.#configOf(cluster);
+    const group = nextGroupId++;
+    const members = homes.map((cluster) => {
+      const there = { ...topic, cluster, alsoOn: homes.filter((other) => other !== cluster) };
+      return this.#start({ ...planWorker({ ...handler, topic: there }), group }, isChosen);
+    });
+    // A queue gets its tasks after its worker.
+    if (isChosen) void Promise.resolve().then(() => warnOfLimits(plan.runner, homes.length));
+    return new WorkerGroup(members);
+  }
+
+  #start(plan: WorkerPlan, isChosen: boolean): ManagedWorker {
     const worker: ManagedWorker = isChosen ? this.#supervise(plan) : idleWorker(() => this.#idleWorkers.delete(worker));
     if (isChosen) this.#workers.set(worker, plan.runner);
     else this.#idleWorkers.set(worker, plan.runner);
@@ -207,11 +230,17 @@ export class Millpond extends Client {
   #declarationOf(cluster: string): DeclarationJson {
     const handlers = [...this.#workers.values(), ...this.#idleWorkers.values()].map(({ config }) => config);
     const own = handlers.filter(({ topic }) => (topic.cluster ?? DEFAULT_CLUSTER) === cluster);
-    return this.clusters.client(cluster).declared.json(own);
+    const client = this.clusters.client(cluster);
+    const json = client.declared.json(own);
+    // The schedules of a topic run on its first home, so they are paused on the others.
+    const isGuest = ({ topic }: { topic: string }) => this.clusters.homes(topic).includes(client, 1);
+    const guests = [...this.clusters.clients.values()].flatMap(({ declared }) => declared.schedules.filter(isGuest));
+    json.schedules.push(...guests.map((schedule) => ({ ...schedule, paused: true })));
+    return { ...json, standby: guests.map(({ name, topic }) => ({ name, topic })) };
   }
 
   /** Only a cluster's workers declare its schedules. */
-  #warnOfStraySchedules(): void {
+  #warnOfUndeclaredSchedules(): void {
     if (this.#configs.size === 1) return;
     for (const cluster of this.#configs.keys()) {
       const { subscriptions, schedules } = this.#declarationOf(cluster);
@@ -234,10 +263,13 @@ export class Millpond extends Client {
     const { cluster = DEFAULT_CLUSTER } = plan.runner.config.topic;
     const pool = { ...this.#pool, cluster, connection: this.#configOf(cluster) };
     const { onStartup, onShutdown } = this.#options;
+    if (!this.#startup) this.#searches = this.clusters.candidates?.map(lookForStraySchedules) ?? [];
     const startup = (this.#startup ??= Promise.resolve()
       .then(onStartup)
-      .then(() => this.#warnOfStraySchedules()));
-    this.clusters.client(cluster).declared.onChange = () => this.#redeclare(cluster);
+      .then(() => this.#warnOfUndeclaredSchedules()));
+    for (const { declared } of this.clusters.clients.values()) {
+      declared.onChange ??= (topic) => this.clusters.homes(topic).forEach((home) => this.#redeclare(home.cluster));
+    }
     let hasStarted = false;
     const worker = new SupervisedWorker(plan, pool, {
       startup: startup.then(() => (hasStarted = true)),
@@ -245,11 +277,13 @@ export class Millpond extends Client {
       siblings: () =>
         [...this.#idleWorkers.values()]
           .filter(({ config }) => config.topic.name === plan.runner.config.topic.name)
+          .filter(({ config }) => (config.topic.cluster ?? DEFAULT_CLUSTER) === cluster)
           .map(({ config }) => config.subscription),
       onDrained: async () => {
         this.#workers.delete(worker);
         if (this.#workers.size > 0) return;
         this.#startup = undefined;
+        for (const end of this.#searches) end();
         if (hasStarted) {
           await onShutdown?.();
           return;
@@ -272,9 +306,9 @@ export class Topic<T> extends SendingTopic<T> {
 
   /** @internal */
   constructor(app: Millpond, client: Client, name: string, format: Format<T> | undefined, settings: TopicOptions) {
-    super(client, { name, settings: settingsJson(settings), cluster: client.cluster }, codecOf(format));
+    super(client, { name, settings: settingsJson(settings), ...client.clusters.placement(name) }, codecOf(format));
     this.#app = app;
-    client.declared.addTopic(this.declaration, client.warn);
+    for (const { declared } of client.clusters.homes(name)) declared.addTopic(this.declaration, client.warn);
   }
 
   /** Starts a worker that runs `handler` for each message of a subscription, and creates what is missing. */

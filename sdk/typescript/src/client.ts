@@ -128,8 +128,7 @@ export class Client {
   handle(id: string, { subscription, cluster }: { subscription?: string } & Placement = {}): Handle {
     if (typeof id !== "string")
       throw new TypeError("this takes a job's ID; for a key, use its task's or topic's handle");
-    const { clients } = this.clusters;
-    const candidates = cluster === undefined && clients.size > 1 ? [...clients.values()] : undefined;
+    const candidates = cluster === undefined ? this.clusters.candidates : undefined;
     return new Handle({ client: this.clusters.client(cluster), candidates, subscription }, id);
   }
 

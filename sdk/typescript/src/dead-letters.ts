@@ -1,8 +1,10 @@
 // Lists the dead letters of a subscription.
 
+import type { Client } from "./client.js";
 import type { DataCodec } from "./codec.js";
-import type { Connection } from "./connection.js";
 import { type Content, type ContentJson, payloadOf, ReceivedContent } from "./content.js";
+import { gather } from "./homes.js";
+import { listAll } from "./pages.js";
 import { snakeCase } from "./settings.js";
 
 export type DeadReason =
@@ -11,6 +13,8 @@ export type DeadReason =
 export interface DeadLetter<T> extends Content {
   /** The ID that its send returned. A broker of 0.3.0 does not report it. */
   readonly id?: string | undefined;
+  /** The cluster that has it, and to which its offsets belong. */
+  readonly cluster?: string;
   /** The offset in the dead-letter topic, by which a redrive selects it. */
   readonly offset: number;
   readonly sourceOffset: number;
@@ -48,6 +52,8 @@ export interface DeadLetterConditions {
 }
 
 export interface RedriveOptions {
+  /** Is needed if the topic has several homes, because each has its own offsets. */
+  cluster?: string | undefined;
   /** Offsets in the dead-letter topic, at most 1,000. Default: all. */
   offsets?: readonly number[];
   reason?: DeadReason;
@@ -79,9 +85,9 @@ interface DeadLetterJson extends ContentJson {
   history: { at: string; duration_ms: number; consumer: string; outcome: string; code: number; error: string }[];
 }
 
-/** Yields the dead letters of the subscription at `path`, and fetches them page by page. */
+/** Yields the dead letters of the subscription at `path`, oldest first, once every home has responded. */
 export async function* listDeadLetters<T>(
-  connection: Connection,
+  homes: readonly Client[],
   path: string,
   codec: DataCodec<T>,
   conditions: DeadLetterConditions,
@@ -90,17 +96,23 @@ export async function* listDeadLetters<T>(
   for (const [name, value] of Object.entries(conditions) as [string, string | number | string[] | undefined][]) {
     for (const one of [value ?? []].flat()) parameters.append(snakeCase(name), String(one));
   }
-  let query: string | undefined = `?${parameters.toString()}`;
-  while (query !== undefined) {
-    const { text, link } = await connection.call({ method: "GET", path: `${path}/dead${query}` });
-    for (const json of JSON.parse(text) as DeadLetterJson[]) yield deadLetter(json, codec);
-    query = /<(\?[!-~]*?)>/.exec(link ?? "")?.[1];
+  const lists = await gather(homes, async ({ connection, cluster }) => {
+    const listed = listAll<DeadLetterJson>(connection, `${path}/dead`, parameters);
+    const next = () => listed.next().then((item) => (item.done ? undefined : deadLetter(item.value, codec, cluster)));
+    return { head: await next(), next };
+  });
+  for (;;) {
+    const oldest = lists.reduce((a, b) => (!a.head || (b.head && b.head.deadAt < a.head.deadAt) ? b : a));
+    if (!oldest.head) return;
+    yield oldest.head;
+    oldest.head = await oldest.next();
   }
 }
 
-function deadLetter<T>(json: DeadLetterJson, codec: DataCodec<T>): DeadLetter<T> {
+function deadLetter<T>(json: DeadLetterJson, codec: DataCodec<T>, cluster: string): DeadLetter<T> {
   return Object.assign(new ReceivedContent(json), {
     id: json.id,
+    cluster,
     offset: json.offset,
     sourceOffset: json.source_offset,
     reason: json.reason,

@@ -18,6 +18,7 @@ import {
 import { DigestSender } from "./digest.js";
 import { toMs } from "./duration.js";
 import { isVerdict, messageOf, MillpondError, toMillpondError } from "./errors.js";
+import { listAll } from "./pages.js";
 import type { SettingsJson } from "./settings.js";
 
 /** The body of a declaration. */
@@ -25,6 +26,8 @@ export interface DeclarationJson {
   topics: (SettingsJson & { topic: string })[];
   subscriptions: (SettingsJson & { topic: string; subscription: string })[];
   schedules: (SettingsJson & { topic: string; name: string })[];
+  /** The schedules that are paused here because they run on another home. It is no field of the request. */
+  standby?: { name: string; topic: string }[];
 }
 
 /** The registration of a worker. */
@@ -59,6 +62,7 @@ const SCHEDULES_MAX = 1000;
 const [RETRY_MS, PROBE_MS] = [5000, 60_000];
 const SENDER_TIMEOUT_MS = 1000;
 const INVALID_POLICY = 47;
+const LONGEST_INTERVAL = "3650d";
 const HISTORY_DEFAULT_MS = toMs("history", HISTORY_DEFAULT);
 /** What the subscription of a queue of tasks declares, because each task has its own attempts. */
 const ATTEMPTS_UNLIMITED = 65_535;
@@ -66,9 +70,13 @@ const ATTEMPTS_UNLIMITED = 65_535;
 /** The topics and schedules of an application on one cluster. */
 export class Declared {
   /** Is called when a schedule is added. */
-  onChange: (() => void) | undefined;
+  onChange: ((topic: string) => void) | undefined;
   readonly #topics = new Map<string, SettingsJson>();
   readonly #schedules = new Map<string, DeclarationJson["schedules"][number]>();
+
+  get schedules(): DeclarationJson["schedules"] {
+    return [...this.#schedules.values()];
+  }
 
   /** Adds a mention of a topic. Several may each state some of its settings. */
   addTopic({ name, settings }: Declaration, warn: Warn): void {
@@ -96,7 +104,7 @@ export class Declared {
       throw new RangeError(`an application can declare at most ${SCHEDULES_MAX} schedules on a cluster`);
     }
     this.#schedules.set(schedule.name, schedule);
-    if (!known) this.onChange?.();
+    if (!known) this.onChange?.(schedule.topic);
   }
 
   /** Returns the declaration of a worker with these handlers. */
@@ -113,7 +121,7 @@ export class Declared {
     return {
       topics: [...topics].map(([topic, settings]) => ({ ...settings, topic })),
       subscriptions: [...subscriptions.values()],
-      schedules: [...this.#schedules.values()],
+      schedules: this.schedules,
     };
   }
 }
@@ -135,6 +143,7 @@ export class Declarer {
   /** The topics of the queues of tasks, and those of them whose history has not been looked at. */
   #queues: string[] = [];
   #unchecked: DeclarationJson["topics"] = [];
+  #standby: NonNullable<DeclarationJson["standby"]> = [];
 
   constructor(connection: Connection, warn: Warn, worker?: Registrant) {
     this.#connection = connection;
@@ -144,7 +153,8 @@ export class Declarer {
     if (worker) worker.declares = true;
   }
 
-  replace(body: DeclarationJson): void {
+  replace({ standby = [], ...body }: DeclarationJson): void {
+    this.#standby = standby;
     this.#body = { ...body, topics: body.topics.map((topic) => ({ ...topic })) };
     this.#queues = body.subscriptions
       .filter(({ subscription, max_attempts }) => subscription === "run" && max_attempts === ATTEMPTS_UNLIMITED)
@@ -160,6 +170,7 @@ export class Declarer {
     const body = this.#body;
     this.dueAt = now() + RETRY_MS;
     try {
+      await this.#createStandby(timeoutMs);
       await this.#addHistories(timeoutMs);
       const [subscriptions, omissions] = await this.#fitting(body.subscriptions, timeoutMs);
       const result = await this.#post({ ...body, subscriptions, repeat: this.#isComplete }, timeoutMs);
@@ -223,6 +234,29 @@ export class Declarer {
       subscriptions.map((one) => ({ ...one, task_order: undefined })),
       ordered.map(({ topic }) => `the queue ${topic} ignores taskOrder, which needs Millpond 0.4.0 or later`),
     ];
+  }
+
+  /**
+   * Creates the missing schedules that the declaration will pause, with a timing that cannot fire before that. The broker
+   * remembers no pause of a missing schedule. Once newer code has moved the schedule here, it would take this worker's
+   * pause for a deployment, and the schedule would run nowhere.
+   */
+  async #createStandby(timeoutMs: number): Promise<void> {
+    const [connection, standby, options] = [this.#connection, this.#standby, { retryMs: 0, timeoutMs }];
+    for (const topic of new Set(standby.map((one) => one.topic))) {
+      const missing = new Set(standby.filter((one) => one.topic === topic).map(({ name }) => name));
+      try {
+        const listed = listAll<{ name: string }>(connection, "/v1/schedules", new URLSearchParams({ topic }), options);
+        for await (const { name } of listed) missing.delete(name);
+        if (missing.size === 0) continue;
+        const schedules = [...missing].map((name) => ({ name, topic, every: LONGEST_INTERVAL }));
+        await connection.json("POST", "/v1/declare", { schedules }, { ...options, expects: "notices" });
+      } catch (error) {
+        // The declaration reports a lack of rights.
+        if (!isVerdict(toMillpondError(error))) throw error;
+      }
+    }
+    if (standby === this.#standby) this.#standby = [];
   }
 
   /** Declares the default history, which results need, for each queue that has that or none. Another is someone's choice. */

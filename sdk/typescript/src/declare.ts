@@ -10,6 +10,8 @@ export interface Declaration {
   name: string;
   /** The cluster of a topic. */
   cluster?: string;
+  /** Its other homes. */
+  alsoOn?: readonly string[];
   settings: SettingsJson;
 }
 

@@ -1,7 +1,7 @@
 // The entry point `millpond/fetch`: a client without workers, which imports no module of Node.
 
 import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./client.js";
-import type { ClusterOptions as PortableClusterOptions, Placement } from "./clusters.js";
+import type { ClusterOptions as PortableClusterOptions, Homes } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, Connection, parseUrls } from "./connection.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
@@ -33,9 +33,11 @@ export class Millpond extends Client {
       new Connection(parseUrls(api), sendTimeoutMs(options), fetchTransport({ ...options, token }));
     const connection = connect(options);
     super(() => connection, options);
+    this.clusters.urls.set(this.cluster, splitUrls(options.api));
     this.addClusters(options.clusters, [], connect);
     for (const [name, { api }] of Object.entries(options.clusters ?? {})) {
       if (!api) throw new TypeError(`the cluster ${name} has no address; give its api in the option clusters`);
+      this.clusters.urls.set(name, splitUrls(api));
     }
   }
 
@@ -45,8 +47,8 @@ export class Millpond extends Client {
   }
 
   /** Returns the queue of this name. Its topic follows the settings in `topic`. */
-  queue(name: string, { topic, cluster }: { topic?: TopicOptions } & Placement = {}): SendingQueue {
-    const client = this.clusters.place(name, cluster);
+  queue(name: string, { topic, ...homes }: { topic?: TopicOptions } & Homes = {}): SendingQueue {
+    const client = this.clusters.place(name, homes);
     const queue = this.#queues.get(name) ?? new SendingQueue(client, name);
     this.#queues.set(name, queue);
     queue.configureTopic(topic);
@@ -57,13 +59,21 @@ export class Millpond extends Client {
   topic<T = unknown>(
     name: string,
     format?: Format<T>,
-    { cluster, ...settings }: TopicOptions & Placement = {},
+    { cluster, alsoOn, ...settings }: TopicOptions & Homes = {},
   ): SendingTopic<T> {
-    const client = this.clusters.place(name, cluster);
-    const declaration = { name, settings: settingsJson(settings), cluster: client.cluster };
+    const client = this.clusters.place(name, { cluster, alsoOn });
+    const declaration = { name, settings: settingsJson(settings), ...this.clusters.placement(name) };
     client.declared.addTopic(declaration, client.warn);
     return new SendingTopic(client, declaration, codecOf(format));
   }
+}
+
+/** Unlike `parseUrls`, it accepts a malformed address, which matters only once its cluster is used. */
+function splitUrls(api: ClusterOptions["api"]): string[] {
+  return String(api)
+    .split(",")
+    .map((url) => url.trim().replace(/\/+$/, ""))
+    .filter(Boolean);
 }
 
 function fetchTransport(options: MillpondOptions): Transport {

@@ -7,7 +7,9 @@ import { TASK_HEADER } from "./content.js";
 import { subscriptionPath } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
 import { detailsOf, ErrorCode, MillpondError, messageOf, toMillpondError } from "./errors.js";
+import { gather } from "./homes.js";
 import { storedKey } from "./keys.js";
+import { locateId, locateKey } from "./locate.js";
 import type { SendResult } from "./publisher.js";
 
 /** `removed` means expired, purged, filtered or skipped. A `forgotten` job is finished, but its history is gone. */
@@ -116,7 +118,7 @@ export interface Scope<R> {
   task?: string | undefined;
   decode?: (result: unknown) => R | Promise<R>;
   /** Creates the subscription. */
-  subscribe?: () => Promise<void>;
+  subscribe?: (home: Client) => Promise<void>;
 }
 
 /** Many proxies end a request after 30 s. */
@@ -217,26 +219,18 @@ export class Handle<R = unknown> {
     return summaryOf(this.#scope.client, lookup, options);
   }
 
-  /** Finds the job's cluster. Resolves with false only if every cluster has denied having it. */
+  /** Finds the job's cluster. Resolves with false if none has its ID. A missing key may yet reach the first home. */
   async #locate(candidates: readonly Client[], options: Partial<Call>): Promise<boolean> {
-    const lookup = { subscription: this.#scope.subscription, ...this.#name };
-    let failures = new Map<Client, unknown>(candidates.map((client) => [client, undefined]));
-    // The first round does not retry, so that a cluster that is down does not hide the jobs of the others.
-    for (const round of [{ ...options, retryMs: 0 }, options]) {
-      const asked = [...failures.keys()];
-      failures = new Map();
-      for (const client of asked) {
-        try {
-          if ((await summaryOf(client, lookup, round)).id === null) continue;
-          this.#scope = { ...this.#scope, client, candidates: undefined };
-          return true;
-        } catch (error) {
-          failures.set(client, error);
-        }
-      }
-    }
-    if (failures.size > 0) throw [...failures.values()][0];
-    return false;
+    const { client, topic, subscription } = this.#scope;
+    const hasJob = async (asked: Client, limits: Partial<Call>) =>
+      (await summaryOf(asked, { topic, subscription, ...this.#name }, limits)).id !== null;
+    const [homes, isId] = [
+      topic === undefined ? candidates : client.clusters.homes(topic),
+      this.#name.id !== undefined,
+    ];
+    const found = await (isId ? locateId(homes, candidates, hasJob, options) : locateKey(homes, hasJob, options));
+    if (found && this.#scope.candidates) this.#scope = { ...this.#scope, client: found, candidates: undefined };
+    return found !== undefined || !isId;
   }
 
   /** The broker tests the job's header, so the payload of one of this task is not sent. */
@@ -324,7 +318,7 @@ export class Handle<R = unknown> {
     if (!topic || !subscription) {
       const problem = `${this.#label} cannot be cancelled until its subscription exists; start a worker first`;
       if (!subscribe) throw new MillpondError(problem, { class: "request_fatal" });
-      return subscribe().then(() => "subscribed");
+      return subscribe(client).then(() => "subscribed");
     }
     const [path, body] = [subscriptionPath(topic, subscription), { action: "cancel", offsets: [offset], running }];
     type Edited = { results: { result: string }[] };
@@ -357,9 +351,10 @@ export class SentJob<R = unknown> extends Handle<R> implements SendResult {
 /** @internal */
 export async function count(client: Client, topic: string, subscription: string): Promise<Counts> {
   const path = `${subscriptionPath(topic, subscription)}/counts`;
-  const { ready, running, delayed, retrying, dead, succeeded, cancelled } = await get<Counts>(client, path, {
-    expects: "ready",
-  });
+  const homes = await gather(client.clusters.homes(topic), (home) => get<Counts>(home, path, { expects: "ready" }));
+  const sum = (state: keyof Counts) => homes.reduce((total, counts) => total + counts[state], 0);
+  const [ready, running, delayed, retrying] = [sum("ready"), sum("running"), sum("delayed"), sum("retrying")];
+  const [dead, succeeded, cancelled] = [sum("dead"), sum("succeeded"), sum("cancelled")];
   const unfinished = ready + running + delayed + retrying;
   return { ready, running, delayed, retrying, unfinished, dead, succeeded, cancelled };
 }

@@ -1,7 +1,7 @@
 // The exports that `millpond` and `millpond/fetch` share.
 
 export type { ClientOptions, Logger } from "./client.js";
-export type { Placement } from "./clusters.js";
+export type { Homes, Placement } from "./clusters.js";
 export { bytes, type Codec, type Format, type StandardSchema, text } from "./codec.js";
 export type { Content, TraceContext } from "./content.js";
 export type { LimitOptions, TaskControl } from "./controls.js";

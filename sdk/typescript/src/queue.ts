@@ -30,6 +30,7 @@ const OPTION_NAMES = [
   "abortTimeout",
   "topic",
   "cluster",
+  "alsoOn",
 ];
 
 const TASK_ORDERS = ["auto", "fair", "sent"] satisfies QueueOptions["taskOrder"][];
@@ -71,6 +72,7 @@ export class Queue extends SendingQueue {
     }
     checkSettingNames(options, OPTION_NAMES, `the queue ${this.name}`);
     if (this.#deadWorker) this.#checkDeadHookFits(options);
+    this.client.clusters.checkOrder(this.name, options.order);
     checkedAttempts(options.maxAttempts);
     if (options.taskOrder !== undefined && !TASK_ORDERS.includes(options.taskOrder)) {
       throw new RangeError(`taskOrder is "${options.taskOrder}", but must be one of ${TASK_ORDERS.join(", ")}`);
@@ -85,9 +87,10 @@ export class Queue extends SendingQueue {
   }
 
   /** @internal */
-  override subscribe(): Promise<void> {
+  override subscribe(home: Client): Promise<void> {
     const ofWorker = ["maxAttempts", "concurrency", "drainTimeout", "abortTimeout"];
     return super.subscribe(
+      home,
       Object.fromEntries(Object.entries(this.#options).filter(([name]) => !ofWorker.includes(name))),
     );
   }

@@ -15,6 +15,7 @@ import type { DeadLetter, DeadLetterConditions, Redrive } from "./dead-letters.j
 import { type Declaration, declareSibling, declareTopic } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
 import { count, type Counts, Handle, type JobName, type Scope, SentJob } from "./handle.js";
+import { change, gather } from "./homes.js";
 import { checkHeaderObject, type SendOptions } from "./message.js";
 import { outagePredicate, type OutageTest } from "./outage.js";
 import type { OutboxOptions, OutboxTarget } from "./outbox.js";
@@ -117,7 +118,7 @@ export class SendingQueue {
   /** @internal */
   constructor(client: Client, name: string) {
     this.name = name;
-    this.declaration = { name, settings: {}, cluster: client.cluster };
+    this.declaration = { name, settings: {}, ...client.clusters.placement(name) };
     this.client = client;
   }
 
@@ -126,25 +127,25 @@ export class SendingQueue {
     return new SendingTask(this, name, settings);
   }
 
-  /** Resolves with the jobs of all its tasks by state. */
+  /** Resolves with the jobs of all its tasks by state, over all its homes. */
   counts(): Promise<Counts> {
     return count(this.client, this.name, SUBSCRIPTION);
   }
 
   /** @internal Creates the subscription before any worker has, so that a job can be cancelled in it. */
-  subscribe(settings: SubscriptionOptions = {}): Promise<void> {
+  subscribe(home: Client, settings: SubscriptionOptions = {}): Promise<void> {
     const subscription = {
       name: SUBSCRIPTION,
       settings: { from: "earliest", ...settingsJson({ ...UNLIMITED, ...settings }) },
     };
-    return declareSibling(this.client.connection, this.name, subscription, this.client.warn);
+    return declareSibling(home.connection, this.name, subscription, home.warn);
   }
 
   /** @internal */
   configureTopic(settings: TopicOptions = {}): void {
     checkSettingNames(settings, TOPIC_NAMES, `the topic of the queue ${this.name}`);
     Object.assign(this.declaration.settings, this.additions(this.declaration.settings, settingsJson(settings)));
-    this.client.declared.addTopic(this.declaration, this.client.warn);
+    for (const home of this.client.clusters.homes(this.name)) home.declared.addTopic(this.declaration, home.warn);
   }
 
   /** @internal Returns the settings that are new. They may come from several modules, but must not contradict each other. */
@@ -172,7 +173,7 @@ export class SendingTask<T, R = unknown> {
   readonly #declaration: Declaration;
   readonly #topic: SendingTopic<T>;
   readonly #scope: Scope<R>;
-  readonly #subscribe: () => Promise<void>;
+  readonly #subscribe: (home: Client) => Promise<void>;
 
   /** @internal */
   constructor(queue: SendingQueue, name: string, settings: TaskSettings<T, R>) {
@@ -204,7 +205,7 @@ export class SendingTask<T, R = unknown> {
     this.#client = queue.client;
     this.#declaration = queue.declaration;
     this.#topic = new SendingTopic(queue.client, queue.declaration, this.codec, name);
-    const subscribe = (this.#subscribe = () => queue.subscribe());
+    const subscribe = (this.#subscribe = (home: Client) => queue.subscribe(home));
     const decode = async (result: unknown) => {
       if (!this.resultCodec) throw new TypeError("the task has keepResult: false; call wait instead");
       const json = JSON.stringify(result ?? null);
@@ -293,7 +294,7 @@ export class SendingTask<T, R = unknown> {
 
   /** Returns the handle of a job. A key names the last job of this task that had it, and another task's job is unknown. */
   handle(job: JobName): Handle<R> {
-    return new Handle(this.#scope, job);
+    return new Handle({ ...this.#scope, candidates: this.#client.clusters.candidates }, job);
   }
 
   /** Lists this task's dead letters, oldest first. */
@@ -306,14 +307,19 @@ export class SendingTask<T, R = unknown> {
 
   /** Sends this task's dead letters back to its queue. Resolves with their number once that is done. */
   async redrive({ limit }: { limit?: number } = {}): Promise<number> {
-    // The broker tests the filter in the background, so it knows the number only at the end.
-    const selection = { limit, filter: [this.#filter] };
-    let progress = await this.#topic.redrive(SUBSCRIPTION, selection);
-    while (!progress.finished) {
-      await sleep(POLL_MS);
-      progress = await this.#client.request<Redrive>("GET", `/v1/redrives/${progress.job}`);
-    }
-    return progress.done;
+    let done = 0;
+    await gather(this.#client.clusters.homes(this.queue), async (home) => {
+      if (done > 0 && done === limit) return;
+      // The broker tests the filter in the background, so it knows the number only at the end.
+      const selection = { limit: limit && limit - done, filter: [this.#filter], cluster: home.cluster };
+      let progress = await this.#topic.redrive(SUBSCRIPTION, selection);
+      while (!progress.finished) {
+        await sleep(POLL_MS);
+        progress = await home.request<Redrive>("GET", `/v1/redrives/${progress.job}`);
+      }
+      done += progress.done;
+    });
+    return done;
   }
 
   /** @internal */
@@ -327,15 +333,17 @@ export class SendingTask<T, R = unknown> {
     return problem === undefined ? undefined : this.#client.checkKnowsTasks(problem);
   }
 
-  async #control(change: Omit<TaskControl, "topic" | "task">): Promise<void> {
-    const [client, control] = [this.#client, { topic: this.queue, task: this.name, ...change }];
+  async #control(fields: Omit<TaskControl, "topic" | "task">): Promise<void> {
+    const [client, control] = [this.#client, { topic: this.queue, task: this.name, ...fields }];
     if (client.recording) {
       client.recording.control(control);
       return;
     }
-    await sendControl(client.connection, SUBSCRIPTION, control, async () => {
-      await declareTopic(client.connection, client.declared.merged(this.#declaration), client.warn);
-      await this.#subscribe();
+    await change(client.clusters.homes(this.queue), async (home) => {
+      await sendControl(home.connection, SUBSCRIPTION, control, async () => {
+        await declareTopic(home.connection, client.declared.merged(this.#declaration), home.warn);
+        await this.#subscribe(home);
+      });
     });
   }
 

@@ -109,7 +109,8 @@ export class SendingTopic<T> {
 
   /** Returns the handle of a message. A key names the last one that had it. `subscription` is needed if there are several. */
   handle(message: JobName, { subscription }: { subscription?: string } = {}): Handle {
-    return new Handle({ client: this.#client, topic: this.name, subscription }, message);
+    const { candidates } = this.#client.clusters;
+    return new Handle({ client: this.#client, candidates, topic: this.name, subscription }, message);
   }
 
   /** Resolves with the messages of a subscription by state. */
@@ -119,12 +120,14 @@ export class SendingTopic<T> {
 
   /** Lists the dead letters of a subscription, oldest first. */
   deadLetters(subscription: string, conditions: DeadLetterConditions = {}): AsyncGenerator<DeadLetter<T>, void> {
-    return listDeadLetters(this.#client.connection, subscriptionPath(this.name, subscription), this.codec, conditions);
+    const homes = this.#client.clusters.homes(this.name);
+    return listDeadLetters(homes, subscriptionPath(this.name, subscription), this.codec, conditions);
   }
 
   /** Sends the dead letters of a subscription back to it. */
-  redrive(subscription: string, options: RedriveOptions = {}): Promise<Redrive> {
-    return this.#client.request("POST", `${subscriptionPath(this.name, subscription)}/dead/redrive`, options);
+  async redrive(subscription: string, { cluster, ...options }: RedriveOptions = {}): Promise<Redrive> {
+    const home = this.#client.clusters.choose(this.name, cluster);
+    return home.request("POST", `${subscriptionPath(this.name, subscription)}/dead/redrive`, options);
   }
 
   /** @internal */
@@ -243,6 +246,13 @@ export class SendingTopic<T> {
 
   #withStoredKey(options: SendOptions): SendOptions {
     const { idempotencyKey, coalesceKey } = options;
+    if (this.declaration.alsoOn && (idempotencyKey ?? coalesceKey) !== undefined) {
+      this.#client.warnOfSend(
+        this.name,
+        undefined,
+        "each of its homes has its own idempotency, unique and coalesce keys",
+      );
+    }
     if (idempotencyKey !== undefined) options = { ...options, idempotencyKey: storedKey(idempotencyKey, this.#task) };
     if (coalesceKey === undefined) return options;
     return { ...options, coalesceKey: storedKey(coalesceKey, this.#task, "coalesceKey") };

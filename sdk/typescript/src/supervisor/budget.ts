@@ -11,6 +11,8 @@ export interface Claimant {
   /** The handler's own limit, if it states one. */
   readonly concurrency: number | undefined;
   readonly busySlots: number;
+  /** The part of its own limit that the other homes of its topic use or claim. */
+  readonly slotsElsewhere: number;
   readonly hasReserve: boolean;
   /** The number of its busy slots that are reserved ones. */
   readonly busyReserve: number;
@@ -77,7 +79,7 @@ export function roomOf<T extends Claimant>(
     const isCapped = (handler.concurrency ?? limit) !== undefined;
     // By default a handler runs no more jobs than it leaves free, so that a few slow kinds cannot fill the worker.
     const wanted = isCapped
-      ? ordinarySlots(handler, limit) - handler.busySlots
+      ? ordinarySlots(handler, limit) - handler.busySlots - handler.slotsElsewhere
       : Math.ceil((free - handler.busySlots) / 2);
     const count = room === own ? wanted : Math.min(wanted, ordinary);
     if (handler.busySlots > 0 && mayUseReserve(handler, handlers, limit)) room.stalled.push(handler);
@@ -90,7 +92,8 @@ export function roomOf<T extends Claimant>(
 }
 
 function mayUseReserve(handler: Claimant, all: readonly Claimant[], limit: number | undefined): boolean {
-  const { concurrency, busySlots, busyReserve, hasReserve, turnedAt } = handler;
+  const { concurrency, busyReserve, hasReserve, turnedAt } = handler;
+  const busySlots = handler.busySlots + handler.slotsElsewhere;
   if (busySlots > 0 && !hasReserve) return false;
   const stalledSince = performance.now() - STALL_MS;
   // A handler without a job is first in line for any slot that another frees.

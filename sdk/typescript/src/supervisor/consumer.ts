@@ -30,6 +30,7 @@ import { type Claimant, ordinarySlots } from "./budget.js";
 import { GIVE_BACK, type Holder, type Lease, type Leases, type RequestEvents } from "./leases.js";
 import type { Link } from "./link.js";
 import { keyOf, type Taken } from "./requests.js";
+import { Turns } from "./turns.js";
 
 /** What all workers of the process share. */
 export interface Host {
@@ -114,6 +115,7 @@ export class Consumer implements Claimant, Holder, Served {
   readonly #jobs = new Map<number, Dispatched>();
   readonly #waitWarnings = new WaitWarnings();
   #tasks = new Set<string>();
+  #turns: Turns | undefined;
   #hasStated = false;
   #nextId = 0;
   #ticks = 0;
@@ -148,6 +150,10 @@ export class Consumer implements Claimant, Holder, Served {
     return ordinarySlots({ concurrency: this.concurrency, hasReserve: this.#wantsReserve }, this.#limit);
   }
 
+  get slotsElsewhere(): number {
+    return this.#turns?.elsewhere(this, ordinarySlots(this, this.#limit)) ?? 0;
+  }
+
   get hasReserve(): boolean {
     return this.#wantsReserve && this.#link.registration.covers(this);
   }
@@ -162,7 +168,7 @@ export class Consumer implements Claimant, Holder, Served {
   }
 
   get needsTicks(): boolean {
-    return this.leaseCount > 0 || this.state === "draining";
+    return this.leaseCount > 0 || this.state === "draining" || !!this.#turns?.hasClaims;
   }
 
   get isDrained(): boolean {
@@ -171,6 +177,15 @@ export class Consumer implements Claimant, Holder, Served {
 
   get isForbidden(): boolean {
     return this.#isPaused && this.#refusal !== undefined && this.#refusal.status !== 404;
+  }
+
+  /** Shares a stated concurrency with those of `others` that run the same handler on another home. */
+  joinGroup(others: Consumer[]): void {
+    const { group } = this.#config;
+    if (group === undefined || this.concurrency === undefined) return;
+    const member = others.find((other) => other.#config.group === group);
+    this.#turns = (member && member.#turns) ?? new Turns();
+    this.#turns.homes.add(this);
   }
 
   mayTake(count: number): boolean {
@@ -224,6 +239,10 @@ export class Consumer implements Claimant, Holder, Served {
     const isQueue = this.#tasks.size > 0;
     const isRegistered = isQueue && this.#link.registration.covers(this);
     const messages: Dispatch["messages"] = [];
+    if (this.#turns && this.concurrency !== undefined) {
+      const limit = slots === "reserved" ? this.concurrency : ordinarySlots(this, this.#limit);
+      fitting = Math.min(fitting, this.#turns.admit(this, limit, taken.messages.length));
+    }
     for (const [position, message] of taken.messages.entries()) {
       const lease = this.#leases.add(this, message, taken.lease_ms, now);
       const hasSlot = this.state === "running" && messages.length < fitting;

@@ -72,6 +72,7 @@ export class Pool implements TakerEvents {
       events: this,
       limit: this.config.concurrency,
     });
+    consumer.joinGroup([...this.#rivals].flatMap((rival) => rival.#consumers));
     this.#consumers.push(consumer);
     return consumer;
   }

@@ -78,7 +78,7 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   /** The broker applies its task's policy, so only the result of a nack shows whether it has died. */
   isRegistered = false;
   afterFailure: AfterFailure | undefined;
-  /** The cluster of its topic. An example job has none. */
+  /** The cluster that has delivered it. An example job has none. */
   cluster: string | undefined;
   /** What the handler or the hook threw. */
   error: unknown;
@@ -157,7 +157,11 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     if (!this.#outputs)
       throw new Error("sendOnAck was called after the handler had ended; await the code that calls it");
     const [output, checked] = topic.output(value, options, this.traceContext);
-    if (this.cluster !== undefined && output.topic.cluster !== this.cluster) {
+    if (
+      this.cluster !== undefined &&
+      output.topic.cluster !== this.cluster &&
+      !output.topic.alsoOn?.includes(this.cluster)
+    ) {
       const problem = `cannot send to ${output.topic.name} on the cluster ${output.topic.cluster} with the ack of a job on ${this.cluster}`;
       checked?.catch(() => undefined);
       throw new TypeError(`${problem}; put both on one cluster, or call send with an idempotencyKey made from job.id`);

@@ -85,6 +85,8 @@ export interface PoolConfig extends Identity {
 }
 
 export interface WorkerLimits {
+  /** The same for the workers of one handler on several homes, which share its `concurrency`. */
+  group?: number;
   concurrency: number | undefined;
   drainTimeoutMs: number;
   abortTimeoutMs: number | undefined;

@@ -25,8 +25,8 @@ export interface TaskRoute extends Route, Pick<TaskLimits, "timeoutMs" | "backof
 }
 
 export class Router {
-  /** Is called when a task is added. */
-  onChange: (() => void) | undefined;
+  /** Are called when a task is added. */
+  readonly listeners: (() => void)[] = [];
   readonly #policies: PolicyJson[] = [];
   #roster: Roster | undefined;
   readonly #routes = new Map<string, TaskRoute>();
@@ -49,7 +49,7 @@ export class Router {
       ...flow,
     });
     this.#roster = undefined;
-    this.onChange?.();
+    for (const listener of this.listeners) listener();
   }
 
   /** Returns the same object until a task is added. */

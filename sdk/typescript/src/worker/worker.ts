@@ -39,7 +39,7 @@ export interface WorkOptions extends SubscriptionOptions {
 }
 
 export interface Worker {
-  /** Resolves once the subscription exists, or the worker has been stopped. It waits for a broker that is unreachable. */
+  /** Resolves once the subscription exists on a home, or the worker has been stopped. It waits for a broker that is unreachable. */
   readonly ready: Promise<void>;
   /**
    * Resolves once the worker has stopped. It rejects if an error has stopped it, such as a revoked token. Like any
@@ -267,10 +267,11 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     let posted = router.roster;
     this.#post({ type: "tasks", roster: posted });
     // The tasks that one module adds go together.
-    router.onChange = () =>
+    router.listeners.push(() => {
       void Promise.resolve().then(() => {
         if (posted !== router.roster) this.#post({ type: "tasks", roster: (posted = router.roster) });
       });
+    });
   }
 
   #onSettled(id: number, outcome: Outcome, death: string | undefined): void {

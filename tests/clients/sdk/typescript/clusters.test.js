@@ -96,3 +96,34 @@ test("a schedule on a cluster without a handler is reported", async () => {
     ["millpond: the schedule daily is not declared while no handler is on the cluster eu"],
   );
 });
+
+test("drain and the recorder run each job of a queue with several homes once", async (t) => {
+  const { broker, app } = await setUp(t, "manual", { clusters: { eu: { api: NOWHERE } } });
+  const queue = app.queue("mail", { cluster: "eu", alsoOn: ["default"] });
+  const welcome = queue.task("welcome");
+  welcome.work(() => 7);
+  await welcome.send({});
+  assert.equal((await broker.drain(app)).length, 1);
+  assert.equal((await queue.counts()).succeeded, 1);
+
+  const recorder = record(app);
+  const { id } = await welcome.send({});
+  await welcome.pause();
+  assert.deepEqual([(await recorder.run()).length, recorder.controls.length], [1, 1]);
+  assert.equal(await welcome.handle(id).result("60s"), 7);
+});
+
+test("the worker of several homes is ready with one of them, and ends as a whole", async (t) => {
+  const broker = await startBroker();
+  const options = { api: NOWHERE, clusters: { eu: { api: broker.api } }, logger: { warn() {} }, stopOnSignal: false };
+  const app = new Millpond(options);
+  t.after(() => app.close().then(() => broker.stop()));
+  const worker = app.topic("orders", undefined, { alsoOn: ["eu"] }).work("run", () => undefined);
+  await worker.ready;
+  const sender = broker.app().topic("orders");
+  await sender.handle(await sender.send(1)).wait("60s");
+  await worker.stop();
+  await worker.done;
+  assert.equal(worker.stats.acked, 1);
+  await assert.rejects(app.topic("orders").work("no name", () => undefined).ready, { status: 400 });
+});

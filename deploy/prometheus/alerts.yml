@@ -384,6 +384,25 @@ groups:
           summary: "Task {{ or $labels.task \"(unnamed)\" }} of {{ $labels.topic }}/{{ $labels.subscription }} has been paused for over an hour."
           runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/troubleshooting.md#a-tasks-jobs-wait-too-long'
 
+      # Queues of one name count as one, unless their targets differ in the label `application`.
+      - alert: MillpondPausedOnSomeClusters
+        expr: |
+          count by (application, topic, subscription, task) (
+            group by (application, job, topic, subscription, task) (
+              (millpond_subscription_problem{problem="paused"} or millpond_task_paused{task!=""} == 1)
+              and on (job, instance) millpond:serving
+            )
+          )
+          < on (application, topic, subscription) group_left ()
+          count by (application, topic, subscription) (
+            group by (application, job, topic, subscription) (millpond_stalled and on (job, instance) millpond:serving)
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ with $labels.task }}Task {{ . }} of {{ end }}{{ $labels.topic }}/{{ $labels.subscription }} is paused on only {{ $value }} of its clusters."
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/operate/monitoring.md#a-queue-is-paused-on-only-some-clusters'
+
   - name: millpond-cluster
     rules:
       - alert: MillpondMemberDown

@@ -235,6 +235,63 @@ tests:
               summary: Task (unnamed) of t/s has new dead letters.
               runbook_url: file:///usr/share/doc/millpond/docs/operate/troubleshooting.md#dead-letters-pile-up
 
+  - name: a queue or task that is paused on only some clusters of its application is reported
+    interval: 1m
+    input_series:
+      - *up
+      - *ready
+      - series: 'millpond_build_info{job="millpond-a", instance="a"}'
+        values: 1x10
+      - series: 'millpond_build_info{job="millpond-b", instance="a"}'
+        values: 1x10
+      - series: 'millpond_build_info{job="millpond-staging", instance="a"}'
+        values: 1x10
+      - series: 'millpond_stalled{job="millpond-a", instance="a", topic="some", subscription="run"}'
+        values: 1x10
+      - series: 'millpond_stalled{job="millpond-a", instance="a", topic="all", subscription="run"}'
+        values: 1x10
+      - series: 'millpond_stalled{job="millpond-b", instance="a", topic="some", subscription="run"}'
+        values: 0x10
+      - series: 'millpond_stalled{job="millpond-b", instance="a", topic="all", subscription="run"}'
+        values: 1x10
+      - series: 'millpond_stalled{job="millpond-staging", instance="a", topic="all", subscription="run", application="staging"}'
+        values: 0x10
+      - series: 'millpond_subscription_problem{job="millpond-a", instance="a", topic="some", subscription="run", problem="paused"}'
+        values: 1x10
+      - series: 'millpond_subscription_problem{job="millpond-b", instance="follower", topic="some", subscription="run", problem="paused"}'
+        values: 1x10
+      - series: 'millpond_subscription_problem{job="millpond-a", instance="a", topic="all", subscription="run", problem="paused"}'
+        values: 1x10
+      - series: 'millpond_subscription_problem{job="millpond-b", instance="a", topic="all", subscription="run", problem="paused"}'
+        values: 1x10
+      - series: 'millpond_task_paused{job="millpond-a", instance="a", topic="all", subscription="run", task="export"}'
+        values: 1x10
+      - series: 'millpond_task_paused{job="millpond-b", instance="a", topic="all", subscription="run", task="export"}'
+        values: 0x10
+      - series: 'millpond_task_paused{job="millpond-a", instance="a", topic="all", subscription="run", task="mail"}'
+        values: 1x10
+      - series: 'millpond_task_paused{job="millpond-b", instance="a", topic="all", subscription="run", task="mail"}'
+        values: 1x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+      - expr: *firing
+        eval_time: 7m
+        exp_samples:
+          - { labels: '{alertname="MillpondPausedOnSomeClusters"}', value: 2 }
+    alert_rule_test:
+      - alertname: MillpondPausedOnSomeClusters
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: { topic: some, subscription: run, severity: warning }
+            exp_annotations:
+              summary: some/run is paused on only 1 of its clusters.
+              runbook_url: &partly_paused file:///usr/share/doc/millpond/docs/operate/monitoring.md#a-queue-is-paused-on-only-some-clusters
+          - exp_labels: { topic: all, subscription: run, task: export, severity: warning }
+            exp_annotations:
+              summary: Task export of all/run is paused on only 1 of its clusters.
+              runbook_url: *partly_paused
+
   - name: a subscription's alert gives way to one that names the task, and a paused task has no old backlog
     interval: 1m
     input_series:

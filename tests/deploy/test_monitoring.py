@@ -183,6 +183,9 @@ def test_every_query_finds_data_on_a_broker_and_on_a_cluster(broker, cluster, pr
     alerts = query(prometheus, 'ALERTS{job="millpond", alertname=~".*NewDeadLetters", topic="tasks"}')
     assert [one["metric"].get("task") for one in alerts] == ["charge"]
 
+    broker.cli("subscription", "pause", "orders", "billing")
+    wait_until(lambda: query(prometheus, 'ALERTS{alertname="MillpondPausedOnSomeClusters", topic="orders"}'), 60)
+
     # A misspelled metric would make a rule silent for ever.
     rules = "".join((DEPLOY / "prometheus" / name).read_text() for name in ("recording.yml", "alerts.yml"))
     names = set(re.findall(r"\b(?:millpond[_:]|process_)\w+", rules)) - {"millpond_docs"}

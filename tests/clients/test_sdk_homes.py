@@ -84,7 +84,7 @@ def test_a_schedule_runs_on_one_home_through_a_move_and_its_rollback(site, reque
     assert site.paused() == [True, False]
     assert after.stop() == 0 and "also runs" not in after.log
     for api in (site.old, site.new):
-        advance(api, 3600)
+        advance(api, 3700)
     later = site.work("bulk default")
     later.wait_for("row", label="slot")
     assert site.call("bulk default", f"result={delayed}") == ["delayed"]

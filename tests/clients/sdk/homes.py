@@ -40,7 +40,7 @@ def row(label: str) -> str:
     return label
 
 
-row.schedule("hourly", cron="0 * * * *", arguments={"label": "slot"})
+row.schedule("hourly", every=3600, arguments={"label": "slot"})
 queue.on_dead(lambda job: report("dead", id=job.id))
 
 CALLS: dict[str, Callable[[str], object]] = {

@@ -34,14 +34,15 @@ LATENCY: list[Column] = [
 
 
 def requests(report: Any) -> Comparison:
-    rounds = {(load["system"], load["disk"]): load["rounds"] for load in report["loads"]}
+    rounds = {(load["system"], (load["disk"], load["clients"])): load["rounds"] for load in report["loads"]}
     columns = [
-        (Measure("jobs a second", "higher"), "real", "jobs_per_s"),
-        (Measure("server CPU per job, µs", "lower"), "real", "cpu_us_per_job"),
-        (Measure("jobs a second with 3 ms syncs", "higher"), "3 ms syncs", "jobs_per_s"),
+        (Measure("jobs a second", "higher"), ("real", "separate"), "jobs_per_s"),
+        (Measure("server CPU per job, µs", "lower"), ("real", "separate"), "cpu_us_per_job"),
+        (Measure("jobs a second with 3 ms syncs", "higher"), ("3 ms syncs", "separate"), "jobs_per_s"),
+        (Measure("jobs a second from one shared client", "higher"), ("real", "shared"), "jobs_per_s"),
     ]
     own, *peers = (
-        Row(system, True, [Spread.of(one[field] for one in rounds[system, disk]) for _, disk, field in columns])
+        Row(system, True, [Spread.of(one[field] for one in rounds[system, case]) for _, case, field in columns])
         for system in dict.fromkeys(system for system, _ in rounds)
     )
     return Comparison("one job per request", [measure for measure, _, _ in columns], own, peers)

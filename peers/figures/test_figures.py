@@ -39,8 +39,13 @@ def servers(rates: Mapping[tuple[str, str], float]) -> dict[str, Any]:
 def measured(redis_per_s: float = 500) -> dict[str, Any]:
     """Millpond leads everywhere, except that an unsynced Redis may have a higher rate than its 1,000 a second."""
     loads = [
-        {"system": system, "disk": disk, "rounds": [{"jobs_per_s": rate, "cpu_us_per_job": 1e5 / rate}]}
-        for disk in ("real", "3 ms syncs")
+        {
+            "system": system,
+            "disk": disk,
+            "clients": clients,
+            "rounds": [{"jobs_per_s": rate, "cpu_us_per_job": 1e5 / rate}],
+        }
+        for disk, clients in [("real", "separate"), ("3 ms syncs", "separate"), ("real", "shared")]
         for system, rate in [("Millpond, TypeScript", 1000), ("BullMQ", 250), ("Redis streams", 500)]
     ]
     own = {"system": "Millpond, Python", "jobs_per_s": [3, 9, 4], "memory_mib": [60]}

@@ -85,6 +85,7 @@ def parse_options() -> argparse.Namespace:
     mode("--clusters", action="store_true", help="measure one cluster and three under a CPU quota instead; needs root")
     text = "each broker's percentage of a core, for --clusters (default: 5)"
     add("--quota", type=int, choices=range(1, 101), default=5, metavar="PERCENT", help=text)
+    add("--members", type=int, choices=[1, 3, 5], default=1, help="brokers per cluster, for --clusters (default: 1)")
     add("--seconds", type=positive, default=10, metavar="N", help="the length of a round of --clusters (default: 10)")
     add("--idle-workers", type=positive, default=200, metavar="N", help="for --application (default: 200)")
     defaults = (

@@ -11,11 +11,14 @@ from storage import measure_cold_reads, measure_kept, measure_syncs
 
 # The least time that a sync takes, in microseconds.
 DISKS = {"real": 0, "3 ms syncs": 3_000}
+# The disk, and whether the publishers share one client, as the requests of a web server do.
+CASES = [("real", "separate"), ("3 ms syncs", "separate"), ("real", "shared")]
 
 
 @dataclass(frozen=True)
 class Result:
     disk: str
+    clients: str
     system: str
     rounds: list[Load]
 
@@ -23,28 +26,28 @@ class Result:
 def measure_per_request(binary: Path, jobs: int, rounds: int, parent: Path) -> tuple[dict[str, Any], str]:
     """Returns the results as JSON and as text."""
     all_systems = systems(binary)
-    results = {disk: [Result(disk, system.name, []) for system in all_systems] for disk in DISKS}
+    results = {case: [Result(*case, system.name, []) for system in all_systems] for case in CASES}
     for number in range(1, rounds + 1):
-        for disk, sync_us in DISKS.items():
-            for system, result in zip(all_systems, results[disk], strict=True):
-                result.rounds.append(load := measure_load(system, jobs, sync_us, parent))
-                progress(f"round {number}: {system.name}, {disk}: {load.jobs_per_s:,.0f} jobs/s")
+        for disk, clients in CASES:
+            for system, result in zip(all_systems, results[disk, clients], strict=True):
+                result.rounds.append(load := measure_load(system, jobs, DISKS[disk], clients, parent))
+                progress(f"round {number}: {system.name}, {disk}, {clients}: {load.jobs_per_s:,.0f} jobs/s")
     progress("counting syncs, kept bytes and cold reads")
     syncs, kept = measure_syncs(binary, parent), measure_kept(binary, jobs // 5, parent)
     cold = measure_cold_reads(binary, jobs, parent)
-    shards = [load.shard for of_disk in results.values() for load in of_disk[0].rounds if load.shard]
+    shards = [load.shard for of_case in results.values() for load in of_case[0].rounds if load.shard]
     longest_round_ms = max(shard.longest_round_cpu_ms for shard in shards)
     report = {
-        "loads": [asdict(result) for of_disk in results.values() for result in of_disk],
+        "loads": [asdict(result) for of_case in results.values() for result in of_case],
         "syncs_to_delivery": syncs,
         "kept_bytes_per_job": asdict(kept),
         "per_1000_cold_messages": cold and asdict(cold),
         "longest_round_cpu_ms": longest_round_ms,
     }
     lines = [
-        "| disk | system | jobs a second | server CPU per job, µs | over Redis streams |",
-        "|---|---|---|---|---|",
-        *(_row(result, of_disk[1]) for of_disk in results.values() for result in of_disk),
+        "| disk | clients | system | jobs a second | server CPU per job, µs | over Redis streams |",
+        "|---|---|---|---|---|---|",
+        *(_row(result, of_case[1]) for of_case in results.values() for result in of_case),
         "",
         "| Millpond | |",
         "|---|---|",
@@ -61,4 +64,4 @@ def _row(result: Result, streams: Result) -> str:
     pairs = zip(result.rounds, streams.rounds, strict=True)
     ratio = median(own.cpu_us_per_job / other.cpu_us_per_job for own, other in pairs)
     spread = f"{median(rates):,.0f} ({min(rates):,.0f}-{max(rates):,.0f})"
-    return f"| {result.disk} | {result.system} | {spread} | {cpu_us:,.0f} | {ratio:.2f} |"
+    return f"| {result.disk} | {result.clients} | {result.system} | {spread} | {cpu_us:,.0f} | {ratio:.2f} |"

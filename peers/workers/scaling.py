@@ -1,6 +1,7 @@
 """Measures one worker on one cluster and on three, with every broker held to the same CPU quota.
 
-A single broker stands in for each cluster. The brokers' own counts are read only twice, because that uses their quota.
+By default, a single broker stands in for each cluster. The brokers' own counts are read only twice,
+because that uses their quota.
 """
 
 import argparse
@@ -8,11 +9,12 @@ import sys
 import time
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
+from itertools import chain
 from pathlib import Path
 from statistics import median
 from typing import Any
 
-from broker import Broker, broker
+from broker import Broker, cluster
 from command import directory_on_disk, progress
 from processes import MeasurementError, running, wait_until
 from quota import cpu_quota
@@ -36,7 +38,7 @@ class Scaling:
     clusters: int
     slots: int
     jobs_per_s: list[float] = field(default_factory=list)
-    # The least that any broker used of its quota. Well below 100, the brokers were not the bottleneck.
+    # The least that any broker or first leader used of its quota. Well below 100, the brokers were not the bottleneck.
     quota_used_percent: list[int] = field(default_factory=list)
     # The median over the rounds of the rate divided by that of each case with one cluster, by its slots.
     ratios: dict[int, float] = field(default_factory=dict)
@@ -57,19 +59,21 @@ def measure_scaling(binary: Path, options: argparse.Namespace) -> tuple[dict[str
             pairs = zip(several.jobs_per_s, single.jobs_per_s, strict=True)
             several.ratios[single.slots] = round(median(three / one for three, one in pairs), 2)
         results += cases
-    return {"quota_percent": options.quota, "scaling": [asdict(one) for one in results]}, _table(results, options.quota)
+    report = {"quota_percent": options.quota, "members": options.members, "scaling": [asdict(one) for one in results]}
+    return report, _table(results, options.quota, options.members)
 
 
 def _measure(case: Scaling, binary: Path, options: argparse.Namespace) -> None:
     with directory_on_disk(options.directory) as directory, ExitStack() as stack:
-        servers = []
+        clusters = []
         for number in range(case.clusters):
-            (own := directory / str(number)).mkdir()
-            servers.append(stack.enter_context(broker(binary, own)))
-            _fill(servers[-1], number, options.jobs)
-        for server in servers:
-            stack.enter_context(cpu_quota(server.process.pid, options.quota))
-        variables = {"SERVER_URLS": " ".join(server.api_url for server in servers), "CONCURRENCY": str(case.slots)}
+            clusters.append(stack.enter_context(cluster(binary, directory / str(number), options.members)))
+            _fill(clusters[-1][0], number, options.jobs)
+        for member in chain(*clusters):
+            stack.enter_context(cpu_quota(member.process.pid, options.quota))
+        servers = [members[0] for members in clusters]
+        urls = " ".join(",".join(member.api_url for member in members) for members in clusters)
+        variables = {"SERVER_URLS": urls, "CONCURRENCY": str(case.slots)}
         worker = stack.enter_context(running(WORKERS[case.worker], directory / "worker.log", **variables))
         wait_until([worker], lambda: all(_read(one)[1] < options.jobs for one in servers), "start on every cluster")
         time.sleep(WARM_UP_S)
@@ -102,7 +106,7 @@ def _read(server: Broker) -> tuple[float, int, float]:
     return time.monotonic(), backlog, server.process.cpu_s()
 
 
-def _table(results: list[Scaling], quota: int) -> str:
+def _table(results: list[Scaling], quota: int, members: int) -> str:
     lines = ["| worker | clusters | slots | jobs a second | quota used, % | ratio |", "|---|---|---|---|---|---|"]
     for it in results:
         spread = f"{median(it.jobs_per_s):,.0f} ({min(it.jobs_per_s):,.0f}-{max(it.jobs_per_s):,.0f})"
@@ -110,4 +114,4 @@ def _table(results: list[Scaling], quota: int) -> str:
         lines.append(
             f"| {it.worker} | {it.clusters} | {it.slots} | {spread} | {min(it.quota_used_percent)} | {ratios} |"
         )
-    return "\n".join([*lines, "", f"Each cluster is one broker with {quota} % of a core."])
+    return "\n".join([*lines, "", f"Brokers per cluster: {members}. Each has {quota} % of a core."])

@@ -1,7 +1,9 @@
 """Measures one job per request: many publishers beside a worker, with TLS, a token, history and synced writes."""
 
+import os
 import re
 import secrets
+import signal
 import struct
 import subprocess
 from collections.abc import Callable, Iterator, Mapping
@@ -13,10 +15,11 @@ from typing import Any
 from broker import broker
 from command import directory_on_disk
 from processes import APPS, MeasurementError, Process, free_port, running, wait_until
-from systems import bullmq_name, create_kinds, redis_name, redis_server
+from systems import bullmq_name, redis_name, redis_server
 
-KINDS, SLOTS, WARM_UP_JOBS = 50, 32, 2_000
-HISTORY = {"retention": "1d"}
+KINDS, SLOTS = 50, 32
+# A Node program's first 3,000 sends cost twice as much as later ones.
+WARM_UP_JOBS = 4_000
 # As often as the console asks for the overview.
 OBSERVE_INTERVAL_S = 2
 # The layout of the figures in `apps/syncs.c`.
@@ -64,7 +67,8 @@ def systems(binary: Path) -> list[System]:
     @contextmanager
     def millpond(directory: Path, variables: Mapping[str, str]) -> Iterator[Server]:
         with broker(binary, directory, is_secure=True, variables=variables) as server:
-            create_kinds(server, KINDS, HISTORY)
+            server.call("PUT", "/v1/topics/tasks", {"history": "1d"})
+            server.call("PUT", "/v1/topics/tasks/subscriptions/run")
             yield Server(
                 server.process,
                 {"SERVER_URL": server.api_url, "CA_FILE": str(server.data / "tls/ca.pem"), "TOKEN": server.token},
@@ -75,13 +79,11 @@ def systems(binary: Path) -> list[System]:
     @contextmanager
     def streams(directory: Path, variables: Mapping[str, str]) -> Iterator[Server]:
         with _secure_redis(directory, variables) as (process, client, environment):
-            names = [f"jobs-{kind}" for kind in range(KINDS)]
-            for name in names:
-                client.xgroup_create(name, "run", mkstream=True)
+            client.xgroup_create("jobs", "run", mkstream=True)
 
             def finished() -> int:
-                groups = (group for name in names for group in client.xinfo_groups(name))
-                return sum((group["entries-read"] or 0) - group["pending"] for group in groups)
+                [group] = client.xinfo_groups("jobs")
+                return int((group["entries-read"] or 0) - group["pending"])
 
             yield Server(process, environment, finished)
 
@@ -97,8 +99,11 @@ def systems(binary: Path) -> list[System]:
     ]
 
 
-def measure_load(system: System, jobs: int, sync_us: int, parent: Path) -> Load:
-    """Times the jobs from the first send to the last handler, on a disk whose syncs take at least `sync_us`."""
+def measure_load(system: System, jobs: int, sync_us: int, clients: str, parent: Path) -> Load:
+    """Times the jobs from the first send to the last handler, on a disk whose syncs take at least `sync_us`.
+
+    With the `clients` "shared", all publishers use one. With "separate", each has its own.
+    """
     with directory_on_disk(parent) as directory:
         library, figures = directory / "syncs.so", directory / "sync-figures"
         subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, APPS / "syncs.c"], check=True)
@@ -106,23 +111,25 @@ def measure_load(system: System, jobs: int, sync_us: int, parent: Path) -> Load:
         preload = {"LD_PRELOAD": str(library), "SYNC_US": str(sync_us), "SYNC_FIGURES": str(figures)}
         with system.serve(directory, preload) as server:
             variables = {**server.variables, "KINDS": str(KINDS), "CONCURRENCY": str(SLOTS)}
-            command, total = ["node", system.program], WARM_UP_JOBS + jobs
-            with running([*command, "work"], directory / "worker.log", JOBS=str(total), **variables) as worker:
-
-                def run(count: int, finished: int) -> float:
-                    with running(command, directory / "publisher.log", JOBS=str(count), **variables) as publisher:
-                        while not publisher.has_succeeded(OBSERVE_INTERVAL_S):
-                            server.observe()
-                    wait_until([worker, server.process], lambda: server.finished() >= finished, "finish the jobs")
-                    return _time_of(publisher, "began")
-
-                run(WARM_UP_JOBS, WARM_UP_JOBS)
+            command, warm_up = ["node", system.program], min(WARM_UP_JOBS, jobs)
+            sends, total = {"JOBS": str(jobs), "WARM_UP_JOBS": str(warm_up), "CLIENTS": clients}, warm_up + jobs
+            with (
+                running([*command, "work"], directory / "worker.log", JOBS=str(total), **variables) as worker,
+                running(command, directory / "publisher.log", **sends, **variables) as publisher,
+            ):
+                wait_until([publisher, worker, server.process], lambda: server.finished() >= warm_up, "warm up")
                 # Truncating the file would crash the server that has mapped it.
                 with figures.open("r+b") as file:
                     file.write(bytes(FIGURES.size))
                 cpu_s = server.process.cpu_s()
-                began_at = run(jobs, total)
-                cpu_s, seconds = server.process.cpu_s() - cpu_s, _time_of(worker, "ended") - began_at
+                os.kill(publisher.pid, signal.SIGUSR2)
+                while not publisher.has_succeeded(OBSERVE_INTERVAL_S):
+                    server.observe()
+                wait_until([worker, server.process], lambda: server.finished() >= total, "finish the jobs")
+                cpu_s, seconds = (
+                    server.process.cpu_s() - cpu_s,
+                    _time_of(worker, "ended") - _time_of(publisher, "began"),
+                )
                 if (finished := server.finished()) != total:
                     raise MeasurementError(f"{system.name} has finished {finished} jobs instead of {total}")
         in_syncs_s, between_s, longest_s = (ns / 1e9 for ns in FIGURES.unpack(figures.read_bytes()))

@@ -13,11 +13,12 @@ from statistics import median_high
 from broker import Broker, broker
 from command import directory_on_disk
 from processes import MeasurementError, running, wait_until
-from single import HISTORY, KINDS
+from single import KINDS
 from systems import create_kinds
 
 # Takes 200 bytes as JSON.
 JOB = {"text": "x" * 188}
+HISTORY = {"retention": "1d"}
 SYNC_SAMPLES = 21
 # The defaults would need gigabytes of jobs before the newest segments, which are never compacted, stop mattering.
 SMALL_SEGMENTS = 'log.segment_bytes = "1MiB"\nlog.snapshot_every_bytes = "1MiB"\n'
@@ -89,7 +90,9 @@ def measure_cold_reads(binary: Path, jobs: int, parent: Path) -> ColdReads | Non
         with broker(binary, directory, "--config", str(config)) as server:
             create_kinds(server, KINDS, HISTORY)
             variables = {"SERVER_URL": server.api_url, "KINDS": str(KINDS), "JOBS": str(jobs)}
-            with running(["node", "millpond_single.js"], directory / "publisher.log", **variables) as publisher:
+            with running(
+                ["node", "millpond_single.js", "topics"], directory / "publisher.log", **variables
+            ) as publisher:
                 publisher.wait_for_success()
             server.process.kill(signal.SIGTERM)
         with broker(binary, directory) as server:

@@ -1,4 +1,4 @@
-// Runs jobs with Millpond's TypeScript worker, or sends them one per request.
+// Runs tasks with Millpond's TypeScript worker, or sends them one per request. The role `topics` sends to a topic per kind.
 import { Millpond } from "millpond";
 
 import { concurrency, countJob, kinds, role, sendSingly, serverUrl } from "./workload.js";
@@ -8,12 +8,13 @@ const options = { api: serverUrl, ...(token && ca ? { token, ca } : {}) };
 
 if (role === "work") {
   const app = new Millpond({ ...options, concurrency });
-  for (const kind of kinds) app.topic(kind).work("run", countJob);
+  for (const kind of kinds) app.task(kind).work(countJob);
 } else {
-  // Each publisher has its own client, because a client combines concurrent sends.
   await sendSingly(async () => {
     const app = new Millpond(options);
-    await app.request("GET", "/v1/topics/jobs-0");
-    return (kind, data) => app.topic(kind).send(data);
+    await app.request("GET", "/v1/whoami");
+    if (role === "topics") return (kind, data) => app.topic(kind).send(data);
+    const tasks = new Map(kinds.map((kind) => [kind, app.task(kind)]));
+    return async (kind, data) => tasks.get(kind)?.send(data);
   });
 }

@@ -1,24 +1,35 @@
-// Runs jobs from a Redis stream for each kind, or sends them one per request. Acknowledged entries stay in the streams.
+// Runs jobs from a Redis stream, or sends them one per request. Acknowledged entries stay in the stream.
 import { Redis } from "ioredis";
 
-import { concurrency, countJob, kinds, role, secureRedis, sendSingly } from "./workload.js";
+import { concurrency, countJob, role, secureRedis, sendSingly, sharesClient } from "./workload.js";
 
 if (role === "work") {
   const redis = new Redis(secureRedis());
-  const streams = [...kinds, ...kinds.map(() => ">")];
   for (;;) {
-    // COUNT applies to each stream, so this worker can hold more jobs than the others do.
-    const read = await redis.xreadgroup("GROUP", "run", "one", "COUNT", concurrency, "BLOCK", 0, "STREAMS", ...streams);
-    for (const [kind, entries] of read ?? []) {
+    // COUNT applies to each stream, so all kinds share one, and this worker holds as many jobs as the others do.
+    const read = await redis.xreadgroup(
+      "GROUP",
+      "run",
+      "one",
+      "COUNT",
+      concurrency,
+      "BLOCK",
+      0,
+      "STREAMS",
+      "jobs",
+      ">",
+    );
+    for (const [stream, entries] of read ?? []) {
       await Promise.all(entries.map(countJob));
       // The acks travel with the next read.
-      void redis.xack(kind, "run", ...entries.map(([id]) => id));
+      void redis.xack(stream, "run", ...entries.map(([id]) => id));
     }
   }
 } else {
   await sendSingly(async () => {
-    const redis = new Redis(secureRedis());
+    // A shared client combines concurrent sends, as that of Millpond does.
+    const redis = new Redis({ ...secureRedis(), enableAutoPipelining: sharesClient });
     await redis.ping();
-    return (kind, data) => redis.xadd(kind, "*", "data", JSON.stringify(data));
+    return (kind, data) => redis.xadd("jobs", "*", "kind", kind, "data", JSON.stringify(data));
   });
 }

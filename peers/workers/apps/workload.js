@@ -1,4 +1,5 @@
 // The settings that the comparison passes to a Node program, and the jobs that it publishes and runs.
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -6,6 +7,7 @@ export const serverUrl = process.env.SERVER_URL ?? "";
 export const concurrency = Number(process.env.CONCURRENCY);
 export const kinds = Array.from({ length: Number(process.env.KINDS ?? 1) }, (_, kind) => `jobs-${kind}`);
 export const leaseMs = Number(process.env.LEASE_MS);
+export const sharesClient = process.env.CLIENTS === "shared";
 export const role = process.argv[2];
 
 /** Yields the data of one kind's share of JOBS jobs, in batches. */
@@ -44,17 +46,27 @@ const data = { text: "x".repeat(189) };
 
 /**
  * Sends JOBS jobs over all kinds, from 64 publishers that each have one request in flight. Prints when it began.
+ * With WARM_UP_JOBS, it first sends that many, and waits for SIGUSR2.
  * @param {() => Promise<(kind: string, data: { text: string }) => Promise<unknown>>} connect
  */
 export async function sendSingly(connect) {
-  const publishers = await Promise.all(Array.from({ length: 64 }, connect));
+  const shared = sharesClient ? connect() : undefined;
+  const publishers = await Promise.all(Array.from({ length: 64 }, () => shared ?? connect()));
+  const sendAll = (/** @type {number} */ jobs) => {
+    let sent = 0;
+    return Promise.all(
+      publishers.map(async (send) => {
+        while (sent < jobs) await send(kinds[sent++ % kinds.length] ?? "", data);
+      }),
+    );
+  };
+  if (process.env.WARM_UP_JOBS) {
+    // A listener for a signal does not keep the process alive.
+    setInterval(() => undefined, 60_000);
+    await Promise.all([once(process, "SIGUSR2"), sendAll(Number(process.env.WARM_UP_JOBS))]);
+  }
   console.log(`began ${now()}`);
-  let sent = 0;
-  await Promise.all(
-    publishers.map(async (send) => {
-      while (sent < Number(process.env.JOBS)) await send(kinds[sent++ % kinds.length] ?? "", data);
-    }),
-  );
+  await sendAll(Number(process.env.JOBS));
   process.exit();
 }
 

@@ -138,6 +138,10 @@ impl Book {
             message.state
         );
         let is_pushed = account.settings.get("push_concurrency").is_some();
+        // The wait after an excused failure is no whole number of seconds, so it may end later in this one.
+        let is_nearly_due = account.tasks.excused.contains(&offset)
+            && message.due_s == now_s
+            && message.state != "ready";
         account.spent.remove(&offset);
         let debt = account.debt(offset);
         (debt.is_optional, debt.may_leave) = (false, None);
@@ -157,7 +161,7 @@ impl Book {
             debt.due_s = Some(message.due_s);
         }
         let due_s = now_s.max(*debt.due_s.get_or_insert(message.due_s));
-        let state = match (due_s > now_s, failures) {
+        let state = match (due_s > now_s || is_nearly_due, failures) {
             (false, _) => "ready",
             // The job that it has replaced may have failed.
             (true, 0) if is_successor && message.state == "retrying" => "retrying",

@@ -18,6 +18,8 @@ use crate::service::auth::{Action, Caller};
 const SLICE_MESSAGES_MAX: usize = 128;
 /// The size of a message's summary, apart from its result and its progress.
 pub(super) const SUMMARY_BYTES: usize = 1_024;
+/// The room for a dead letter's failures, which are read from the log after the survey.
+const DEAD_HISTORY_BYTES: usize = 8_192;
 
 pub(super) struct Survey {
     pub caller: Caller,
@@ -84,7 +86,10 @@ impl Survey {
             } = &found.explanation.explanation;
             [result, result_error, progress]
         });
-        let bytes = SUMMARY_BYTES + reports.flatten().map(String::len).sum::<usize>();
+        let is_dead = matches!(&ending, Ok(Some(found)) if found.explanation.explanation.state == Some(MessageState::Dead));
+        let bytes = SUMMARY_BYTES
+            + usize::from(is_dead) * DEAD_HISTORY_BYTES
+            + reports.flatten().map(String::len).sum::<usize>();
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
         self.ended.push((item, ending));
     }

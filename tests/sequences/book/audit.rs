@@ -130,7 +130,9 @@ impl Book {
         );
         let may_inherit = self.may_inherit(index, offset, message.due_s);
         let is_successor = self.accounts[index].is_unstarted(offset)
-            && self.siblings(offset).any(|old| old < offset);
+            && self
+                .siblings(offset)
+                .any(|old| old < offset && self.accounts[index].tasks.failed.contains(&old));
         let account = &mut self.accounts[index];
         ensure!(
             is_leased == account.holds(offset),
@@ -138,6 +140,10 @@ impl Book {
             message.state
         );
         let is_pushed = account.settings.get("push_concurrency").is_some();
+        account
+            .tasks
+            .failed
+            .extend((message.failures > 0).then_some(offset));
         // The wait after an excused failure is no whole number of seconds, so it may end later in this one.
         let is_nearly_due = account.tasks.excused.contains(&offset)
             && message.due_s == now_s
@@ -163,7 +169,7 @@ impl Book {
         let due_s = now_s.max(*debt.due_s.get_or_insert(message.due_s));
         let state = match (due_s > now_s || is_nearly_due, failures) {
             (false, _) => "ready",
-            // The job that it has replaced may have failed.
+            // It may have taken over the backoff of the failed job.
             (true, 0) if is_successor && message.state == "retrying" => "retrying",
             (true, 0) => "delayed",
             (true, _) => "retrying",

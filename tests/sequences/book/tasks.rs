@@ -14,6 +14,8 @@ use crate::features::{BACKOFF_S, TASK_HEADER, merge};
 const EXCUSED_WAIT_S: u64 = 1;
 /// The number of jobs whose outage failures open a task's breaker.
 const OUTAGE_JOBS: usize = 5;
+/// Among that many failed jobs, a bad one may survive until this many outage failures.
+const STRIKES_TO_DIE: u32 = 4;
 
 #[derive(Default)]
 pub struct Tasks {
@@ -24,6 +26,8 @@ pub struct Tasks {
     pub default_attempts: Option<u64>,
     /// The messages with a failure that their history may lack.
     pub excused: BTreeSet<u64>,
+    /// The messages that have ever failed.
+    pub failed: BTreeSet<u64>,
 }
 
 #[derive(Default)]
@@ -55,6 +59,8 @@ pub struct Run {
     is_bad: bool,
     /// At its last outage failure, another job had started and succeeded since its first failure of any kind.
     may_be_bad: bool,
+    /// Its outage failures since it has been bad, while the breaker was certainly closed.
+    strikes: u32,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -284,6 +290,7 @@ impl Book {
             _ => None,
         };
         let (limit, account) = (self.limit_of(index, offset), &mut self.accounts[index]);
+        account.tasks.failed.insert(offset);
         if cost != Cost::Attempt {
             account.tasks.excused.insert(offset);
         }
@@ -303,6 +310,16 @@ impl Book {
     /// Notes a failure in the job's and its task's record of outages, and returns its cost.
     fn cost_of_failure(&mut self, index: usize, lease: &Lease, code: u32) -> Cost {
         let (name, offset) = (self.task_of(lease.offset).to_owned(), lease.offset);
+        // The broker estimates a task's failed jobs from those of the whole queue.
+        let live = || {
+            self.accounts[index]
+                .debts
+                .iter()
+                .filter(|(_, debt)| !debt.is_dead)
+        };
+        let failed = live().filter(|(_, debt)| debt.run.last_outage_failure.is_some());
+        let own = live().filter(|(at, _)| self.task_of(**at) == name);
+        let is_among_many = failed.count().min(own.count()) >= OUTAGE_JOBS;
         let (limit, account) = (self.limit_of(index, offset), &mut self.accounts[index]);
         let is_outage = account.is_outage(&name, code);
         let task = account.tasks.row(&name);
@@ -311,12 +328,6 @@ impl Book {
         let (number, success_started) = (task.failures, task.success_started);
         let may_be_flaky = task.may_be_flaky;
         let may_probe = account.may_probe(&name);
-        // Among that many failed jobs, a bad one's last attempt may be repeated.
-        let debts = account.debts.values();
-        let is_among_many = debts
-            .filter(|it| it.run.last_outage_failure.is_some())
-            .count()
-            >= OUTAGE_JOBS;
 
         let debt = account.debt(offset);
         let (before, run) = (debt.run, &mut debt.run);
@@ -325,12 +336,14 @@ impl Book {
             let last = run.last_outage_failure.replace(number);
             run.is_bad |= last.is_some_and(|last| last <= success_started);
             run.may_be_bad = may_be_bad;
+            run.strikes += u32::from(run.is_bad && !may_probe);
         }
         let is_last = debt
             .failures
             .zip(limit)
             .map(|(count, limit)| u64::from(count) + 1 >= limit);
-        let may_be_unlucky = may_be_flaky || (is_among_many && is_last != Some(false));
+        let may_be_unlucky = may_be_flaky
+            || (is_among_many && is_last != Some(false) && debt.run.strikes < STRIKES_TO_DIE);
         // The responses to pushes are settled in no fixed order.
         if is_outage && !may_be_bad && !lease.receipt.is_empty() {
             Cost::Nothing

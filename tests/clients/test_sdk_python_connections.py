@@ -184,7 +184,7 @@ def work_during(app, check):
 
 
 def test_a_silent_member_is_left_and_only_repeatable_requests_are_resent(broker, proxy, monkeypatch):
-    monkeypatch.setattr("millpond._members._UPLOAD_BYTES_PER_S", 1)  # No held request times out.
+    monkeypatch.setattr("millpond._members._UPLOAD_BYTES_PER_S", 0.01)  # No held request times out.
     api, app, gate, probes = with_history(broker), millpond.App([proxy.url, broker.url]), Gate(), Gate()
     orders = app.topic("orders")
     handle = orders.handle(orders.send(0).id)
@@ -208,7 +208,7 @@ def test_a_silent_member_is_left_and_only_repeatable_requests_are_resent(broker,
 
 
 def test_a_request_goes_on_while_no_member_answers_a_probe(broker, proxy, request, monkeypatch):
-    monkeypatch.setattr("millpond._members._UPLOAD_BYTES_PER_S", 1)  # No held request times out.
+    monkeypatch.setattr("millpond._members._UPLOAD_BYTES_PER_S", 0.01)  # No held request times out.
     monkeypatch.setattr("millpond._members._PROBE_TIMEOUT_S", 0.1)
     Api(broker).with_billing()
     other, gate, probes = Proxy(broker), Gate(), Gate()
@@ -272,6 +272,35 @@ def test_greenlets_send_over_tls(start_broker, programs, options):
     broker = start_broker(tokens=True, args=["--api-tls", "always"])
     env = environment(broker) | {"MILLPOND_API": f"https://{broker.api}", "MILLPOND_CA": f"{broker.data}/tls/ca.pem"}
     assert programs.start([sys.executable, "-c", GREEN.format(options)], env).wait() == 0
+
+
+WITHOUT_THREADS = """
+import threading
+from gevent import monkey
+
+def refuse(thread):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+{}
+import gevent, millpond
+
+app = millpond.App(clusters=dict(bulk=dict()))
+orders = app.topic("orders")
+job = orders.handle(id := orders.send(0).id)
+try:
+    job.wait(0.1)
+except (millpond.JobTimeout, millpond.Unavailable):
+    gevent.spawn_later(0.1, job.cancel) if monkey.is_module_patched("socket") else job.cancel()
+assert job.wait(30).state == app.handle(id).wait(30).state == "cancelled"
+"""
+
+
+@pytest.mark.parametrize("setup", ["threading.Thread.start = refuse", "monkey.patch_all(thread=False)"])
+def test_a_wait_needs_no_other_thread(broker, programs, setup):
+    with_history(broker)
+    env = environment(broker) | {"MILLPOND_CLUSTER_BULK_API": broker.url}
+    program = programs.start([sys.executable, "-c", WITHOUT_THREADS.format(setup)], env)
+    assert program.wait() == 0, program.log
 
 
 def test_a_running_worker_uses_an_upgraded_broker(broker, proxy, monkeypatch):

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from ._client import Client
+from ._crew import NoThread
 
 T = TypeVar("T")
 
@@ -34,7 +35,10 @@ class _Pool:
         future.add_done_callback(self._forget)
         with self._lock:
             if self._threads < _THREADS_PER_CLUSTER_MAX:
-                threading.Thread(target=self._run, name="millpond clusters", daemon=True).start()
+                try:
+                    threading.Thread(target=self._run, name="millpond clusters", daemon=True).start()
+                except RuntimeError as error:
+                    raise NoThread(*error.args) from error
                 self._threads += 1
             self._waiting[future] = call
         return future

@@ -4,6 +4,7 @@ They are daemons, unlike those of ThreadPoolExecutor, so a process can exit duri
 """
 
 import math
+import sys
 import threading
 from collections.abc import Callable
 from typing import TypeAlias
@@ -13,6 +14,18 @@ from ._clock import now
 Work: TypeAlias = Callable[[], None]
 
 _IDLE_S = 1.0
+
+
+class NoThread(RuntimeError):
+    """No thread can start, as while the interpreter exits."""
+
+
+def blocks_greenlets() -> bool:
+    """Returns whether a wait for another thread would stop the program's other greenlets."""
+    if (gevent := sys.modules.get("gevent.monkey")) and gevent.is_module_patched("socket"):
+        return not gevent.is_module_patched("threading")
+    eventlet = sys.modules.get("eventlet.patcher")
+    return bool(eventlet and eventlet.is_monkey_patched("socket") and not eventlet.is_monkey_patched("thread"))
 
 
 class Crew:
@@ -40,10 +53,10 @@ class Crew:
         elif len(self._threads) < self._size:
             try:
                 (thread := threading.Thread(target=self._run, name=self._name, daemon=True)).start()
-            except RuntimeError:
+            except RuntimeError as error:
                 if self._threads:
                     return
-                raise
+                raise NoThread(*error.args) from error
             self._threads.add(thread)
             self._is_waking = True
 

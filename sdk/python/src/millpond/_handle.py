@@ -4,6 +4,7 @@ import asyncio
 import json
 import re
 import threading
+import time
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from concurrent import futures
 from concurrent.futures import Future
@@ -15,11 +16,12 @@ from urllib.parse import urlencode
 from ._client import Client
 from ._clock import now
 from ._codec import to_json
+from ._crew import NoThread, blocks_greenlets
 from ._declare import SubscriptionSpec
 from ._durations import Duration, seconds
 from ._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
 from ._homes import Homes
-from ._http import log, subscription_path
+from ._http import RESPONSE_TIMEOUT_S, log, subscription_path
 from ._locate import locate_id, locate_key
 from ._messages import TASK_HEADER, Fields, Sent, stored_key
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
@@ -94,7 +96,7 @@ class Handle(Generic[R]):
 
         A job that is named by its key may also arrive during the wait, for example from the outbox.
         """
-        return JobStatus._of(_block(self._wait(timeout)))
+        return JobStatus._of(self._wait_sync(timeout))
 
     async def await_finished(self, timeout: Duration) -> JobStatus:
         """Is `wait` for async code. Cancelling it does not cancel the job."""
@@ -108,7 +110,7 @@ class Handle(Generic[R]):
 
     def result(self, timeout: Duration) -> Any:
         """Waits like `wait`, and returns the task's return value. Raises a `JobError` if there is none."""
-        return self._result_of(_block(self._wait(timeout)))
+        return self._result_of(self._wait_sync(timeout))
 
     @overload
     async def aresult(self: "Handle[Coroutine[Any, Any, V]]", timeout: Duration) -> V: ...
@@ -198,6 +200,33 @@ class Handle(Generic[R]):
             raise
         self._scope = scope._replace(task=None)
         return False
+
+    def _wait_sync(self, timeout: Duration) -> Fields:
+        deadline = now() + seconds(timeout, "timeout")
+        if self._scope.client.recording or not blocks_greenlets():
+            with suppress(NoThread):
+                return _block(self._wait(timeout))
+        return self._finished(self._poll(deadline))
+
+    def _poll(self, deadline: float) -> Fields:
+        """Waits on the caller's thread, with requests of its own."""
+        wait, warn_at = Wait(self._name, deadline), now() + _WARNING_S
+        while (left_s := deadline - now()) > 0:
+            wait_s = min(left_s, _PAUSE_S_MAX if self._scope.candidates else _WARNING_S)
+            limit_s = min(wait_s + RESPONSE_TIMEOUT_S, left_s + _LAST_LOOK_S)
+            name = wait.query | {"wait": f"{int(wait_s * 1000) + 1}ms"}
+            try:
+                summary = self._look_up(name, retry=False, timeout_s=limit_s, deadline=now() + limit_s)
+                if is_over(name, summary) or now() >= deadline:
+                    return summary
+                wait.follow(summary["id"])
+            except Unavailable as error:
+                wait.problem = error
+                time.sleep(min(wait.next_pause_s(), max(deadline - now(), 0)))
+            if warn_at <= now() < deadline and (wait.problem or wait.is_missing):
+                log.warning("still waiting for %s: %s", self._label, wait.problem or _NOT_ARRIVED)
+                warn_at = deadline
+        return self._look_up(wait.query, deadline=now() + _LAST_LOOK_S)
 
     def _wait(self, timeout: Duration) -> _Steps:
         deadline = now() + seconds(timeout, "timeout")

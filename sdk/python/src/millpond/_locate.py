@@ -7,13 +7,15 @@ because the topic may have moved, but they cannot make a lookup fail.
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
 from ._background import submit
 from ._client import Client
 from ._clock import now
-from ._errors import Unavailable
+from ._crew import NoThread, blocks_greenlets
+from ._errors import Error, Unavailable
 from ._messages import Fields
 
 HasJob: TypeAlias = Callable[[Client, Fields], bool]
@@ -33,6 +35,31 @@ def locate_key(homes: Sequence[Client], has_job: HasJob, options: Fields) -> Cli
 
 def locate_id(homes: Sequence[Client], candidates: Sequence[Client], has_job: HasJob, options: Fields) -> Client | None:
     """Returns as soon as any cluster has the job."""
+    if not blocks_greenlets():
+        with suppress(NoThread):
+            return _at_once(homes, candidates, has_job, options)
+    return _in_turn(homes, candidates, has_job, options)
+
+
+def _in_turn(homes: Sequence[Client], candidates: Sequence[Client], has_job: HasJob, options: Fields) -> Client | None:
+    asked = list(dict.fromkeys([*homes, *candidates]))
+    failures: dict[Client, Exception] = {}
+    # The first round does not retry, so that a cluster that is down does not hide the jobs of the others.
+    for limits in (options | {"retry": False, "timeout_s": _OTHERS_TIMEOUT_S}, options):
+        failures.clear()
+        for client in asked:
+            try:
+                if has_job(client, limits):
+                    return client
+            except (Error, ValueError) as error:
+                failures[client] = error
+        asked = [home for home in homes if home in failures]
+    if asked:
+        raise failures[asked[0]]
+    return None
+
+
+def _at_once(homes: Sequence[Client], candidates: Sequence[Client], has_job: HasJob, options: Fields) -> Client | None:
     stop, calls = threading.Event(), dict[Client, Future[bool]]()
     deadline = options.get("deadline") or now() + homes[0].config.send_timeout_s
 

@@ -67,7 +67,7 @@ def test_a_schedule_runs_on_one_home_through_a_move_and_its_rollback(site, reque
 
     def repeat_old_declarations():
         for api, proxy in zip((site.old, site.new), proxies, strict=True):
-            body = proxy.bodies("declare")[-1]
+            body = [body for body in proxy.bodies("declare") if "subscriptions" in body][-1]
             api.ok("POST", "/v1/declare", body | {"repeat": True, "worker": None})
 
     before = site.work("default bulk", MILLPOND_API=proxies[0].url, MILLPOND_CLUSTER_BULK_API=proxies[1].url)
@@ -149,7 +149,27 @@ def test_a_home_that_hangs_delays_no_other_and_gives_no_partial_result(site):
     errors = site.call("default bulk", "pause", "unfinished", "dead", f"state={'f' * 8}{job[8:]}", TIMEOUT_S="2")
     assert all(error.startswith("error: ") for error in errors)
     assert re.search("not confirmed on the cluster (bulk, )?default", errors[0])
-    wait_until(lambda: site.brokers[1].cli("task", "list")[0]["paused"])
+
+    def is_paused():
+        return site.brokers[1].cli("task", "list")[0]["paused"]
+
+    # The short timeout may also have ended the request to the healthy home.
+    wait_until(lambda: is_paused() or (site.call("default bulk", "pause", TIMEOUT_S="2") and is_paused()), 60)
+
+
+@pytest.mark.parametrize("library", ["typescript"], indirect=True)
+def test_a_wait_by_key_keeps_asking_every_home(site, request):
+    proxy = Proxy(site.brokers[0])
+    request.addfinalizer(proxy.close)
+    site.work("bulk default")
+    for api in (site.old, site.new):
+        send(api, "first")
+    proxy.faults["state"] = looks = [lambda forward: forward()] * 5
+    waiter = site.start("bulk default", "wait=k", MILLPOND_API=proxy.url)
+    # With a full long poll of the first home between them, these looks would take 80 s.
+    wait_until(lambda: not looks, 60)
+    send(site.old, "late", idempotency_key="k@row")
+    waiter.wait_for("call", value="succeeded")
 
 
 @pytest.mark.parametrize(

@@ -124,6 +124,7 @@ export interface Scope<R> {
 /** Many proxies end a request after 30 s. */
 const LONG_POLL_MS = 20_000;
 const LAST_LOOK_MS = 2000;
+const UNLOCATED_POLL_MS = 1000;
 const CANCEL_TRIES_MAX = 8;
 const MALFORMED = 48;
 const ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
@@ -251,6 +252,13 @@ export class Handle<R = unknown> {
     return false;
   }
 
+  /** A poll watches only the first home, but a job with a missing key may reach any. */
+  get #mayArriveElsewhere(): boolean {
+    const { client, candidates, topic } = this.#scope;
+    if (!candidates || this.#name.id !== undefined) return false;
+    return (topic === undefined ? candidates : client.clusters.homes(topic)).length > 1;
+  }
+
   async #wait(timeout: Duration, signal: AbortSignal | undefined): Promise<SummaryJson> {
     const { client } = this.#scope;
     if ((timeout as unknown) === undefined) throw new TypeError('a wait needs a timeout, as in result("30s")');
@@ -259,7 +267,7 @@ export class Handle<R = unknown> {
     signal?.throwIfAborted();
     // Nothing happens to a recorded job until the test runs it.
     for (let leftMs = deadline - now(); leftMs > 0 && !client.recording; leftMs = deadline - now()) {
-      const waitMs = Math.ceil(Math.min(leftMs, LONG_POLL_MS));
+      const waitMs = Math.ceil(Math.min(leftMs, this.#mayArriveElsewhere ? UNLOCATED_POLL_MS : LONG_POLL_MS));
       const timeoutMs = waitMs + Math.min(ATTEMPT_TIMEOUT_MS, leftMs - waitMs + LAST_LOOK_MS);
       const polling = this.#lookUp({ ...name, wait: `${waitMs}ms` }, { retryMs: 0, timeoutMs, signal });
       const summary = await unlessAborted(polling.catch(toMillpondError), signal);

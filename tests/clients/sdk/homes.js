@@ -27,6 +27,7 @@ const calls = {
   state: async (id) => (await row.handle(id).status()).state,
   find: async (id) => (await app.handle(id).status()).state,
   key: async (idempotencyKey) => (await row.handle({ idempotencyKey }).status()).id,
+  wait: async (idempotencyKey) => (await row.handle({ idempotencyKey }).wait("100s")).state,
   unfinished: async () => (await queue.counts()).unfinished,
   async dead() {
     const clusters = [];

@@ -397,6 +397,9 @@ impl Book {
     /// Returns a message as it is published again from its dead letter.
     pub fn copy_of(&self, offset: u64) -> Value {
         let mut copy = self.message(offset).clone();
+        if copy["coalesce_key"].is_string() {
+            copy["copied_coalesce_key"] = copy["coalesce_key"].clone();
+        }
         for field in ["delay_ms", "ttl_ms", "coalesce_key"] {
             copy[field] = Value::Null;
         }

@@ -38,7 +38,13 @@ impl Book {
                 account.debts.contains_key(&new) || account.exits_of(new).next().is_some();
             has_entered && self.honors(index, new, self.message(old), old) || has_succeeded(new)
         };
-        !account.holds(old) && self.siblings(old).filter(|new| *new > old).any(stands_in)
+        // A resent dead letter keeps its key in a header, so a newer success outdates it too.
+        let mut original = self.message(old).clone();
+        original["coalesce_key"] = original["copied_coalesce_key"].clone();
+        let outdates_copy = |new| are_siblings(&original, self.message(new)) && has_succeeded(new);
+        !account.holds(old)
+            && (self.siblings(old).filter(|new| *new > old).any(stands_in)
+                || (old + 1..self.end()).any(outdates_copy))
     }
 
     /// Returns whether a job that has not started may have taken over this due time from one that it has replaced.

@@ -67,9 +67,8 @@ class Shop:
         listed = status["problems"]
         found = {(one["code"], one["task"]) for one in listed}
         assert self.broker.cli("status")["problems"] == listed
-        lines = self.broker.run("status").stdout.splitlines()
-        marked = [line[2:] for line in lines if line.startswith("! ")]
-        assert marked[len(status["remarks"]) :] == [one["text"] for one in listed]
+        # A health warning may come or go between the two requests.
+        wait_until(lambda: self.printed_problems() == [one["text"] for one in listed])
         findings = [(one["code"], one["problem"]) for one in self.findings()]
         assert findings == [(one["code"], one["text"]) for one in listed]
         assert exported(self.broker) == found
@@ -78,6 +77,11 @@ class Shop:
         assert of_tasks == {one for one in found if one[0].startswith("task_")}
         assert requests.get(f"http://{self.broker.http}/ready", timeout=30).text == "ready\n"
         return found
+
+    def printed_problems(self) -> list[str]:
+        remarks = self.api.ok("GET", "/v1/status")["remarks"]
+        lines = self.broker.run("status").stdout.splitlines()
+        return [line[2:] for line in lines if line.startswith("! ")][len(remarks) :]
 
     def findings(self) -> Any:
         findings = json.loads(self.broker.run("doctor", "--output", "json").stdout)["findings"]

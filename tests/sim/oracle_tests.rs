@@ -654,14 +654,17 @@ fn a_message_that_two_consumers_hold_breaks_i6() {
 }
 
 #[test]
-fn opening_a_session_twice_breaks_i6() {
-    let found = violated_after(|events| {
-        let opened = Event::SessionOpened { session: 5 };
-        events.insert(0, opened.clone());
-        let stop = position(events, |event| *event == Event::Stopped);
-        events.insert(stop + 1, opened);
-    });
-    assert_eq!(found, [Invariant::I6]);
+fn repeating_a_session_or_its_epoch_after_a_restart_breaks_i6() {
+    let found = |session| {
+        violated_after(|events| {
+            events.insert(0, Event::SessionOpened { session: 5 });
+            let stop = position(events, |event| *event == Event::Stopped);
+            events.insert(stop + 1, Event::SessionOpened { session });
+        })
+    };
+    assert_eq!(found(5), [Invariant::I6]);
+    assert_eq!(found(6), [Invariant::I6]);
+    assert_eq!(found(1 << 32 | 5), []);
 }
 
 #[test]

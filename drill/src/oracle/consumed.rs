@@ -34,6 +34,8 @@ pub struct Consumed {
     /// Commits awaiting a response, by ID: the subscription, the offset and the event index.
     committing: BTreeMap<u64, (SubNo, u64, usize)>,
     sessions: BTreeSet<u64>,
+    /// The highest session that an earlier process has opened.
+    old_session: Option<u64>,
     /// For each session, the index of its latest `SessionLeft` event.
     left: BTreeMap<u64, usize>,
     /// Number of times that the broker has stopped or a leader epoch has ended.
@@ -212,6 +214,7 @@ impl Consumed {
             edits: Edits::default(),
             committing: BTreeMap::new(),
             sessions: BTreeSet::new(),
+            old_session: None,
             left: BTreeMap::new(),
             process: 0,
         }
@@ -219,6 +222,7 @@ impl Consumed {
 
     pub fn stopped(&mut self) {
         self.process += 1;
+        self.old_session = self.sessions.last().copied();
         for sub in &mut self.subs {
             sub.reading = None;
             // The seek may have become durable, and floors observed since it was received predate it.
@@ -240,8 +244,10 @@ impl Consumed {
                 self.subs[*sub].messages.entry(*offset).or_default().ack = Ack::Maybe;
             }
             Event::SessionOpened { session } => {
-                violations.check(self.sessions.insert(*session), I6, || {
-                    format!("event {now}: session {session} was opened twice")
+                // The queue recognizes a lease from before a restart by the epoch in the upper half of its session's ID.
+                let is_later = self.old_session.is_none_or(|old| old >> 32 < session >> 32);
+                violations.check(self.sessions.insert(*session) && is_later, I6, || {
+                    format!("event {now}: session {session} repeats an ID or an earlier epoch")
                 });
             }
             Event::SessionLeft { session } => {

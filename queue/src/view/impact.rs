@@ -374,8 +374,8 @@ impl Affected {
         if !sub.is_queue() {
             return;
         }
-        // Leased messages do not expire, and the age of redriven ones counts from their redrive.
-        let mut spared = facts.redriven.get(&sub.id).cloned().unwrap_or_default();
+        let mut spared = facts.spared.get(&sub.id).cloned().unwrap_or_default();
+        // Leased messages do not expire.
         for run in sub.leases.between(expired.start, expired.end) {
             spared.insert_range(run.first, run.end);
         }

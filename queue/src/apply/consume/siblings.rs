@@ -267,7 +267,7 @@ impl Queue {
         let member = sub.lanes.as_ref().and_then(|lanes| lanes.members.get(old));
         let ticket = member
             .map(|it| it.stage())
-            .filter(|it| matches!(it, Stage::Due(_)));
+            .filter(|it| matches!(it, Stage::Due(_) | Stage::Aside(Some(_))));
         let is_backoff = sub.retries.get(old).is_some_and(|it| it.follows_failure());
         self.replace_sibling(id, old, new);
         self.move_due_with(id, new, due, |retry| retry.inherits_backoff |= is_backoff);
@@ -337,11 +337,22 @@ impl Queue {
 impl Subscription {
     /// Returns the newest of the next siblings that may replace a job.
     fn successor_of(&self, old: u64, topic: &Topic, now: Timestamp) -> Option<u64> {
-        let newer = self.siblings.of_key(self.siblings.get(old)?.key, old + 1);
-        let newer = Vec::from_iter(newer.take(COMPARED_MAX));
-        newer
+        self.successors_of(old, topic, now).next()
+    }
+
+    /// Returns all of those, newest first.
+    pub(crate) fn successors_of(
+        &self,
+        old: u64,
+        topic: &Topic,
+        now: Timestamp,
+    ) -> impl Iterator<Item = u64> {
+        let job = self.siblings.get(old).into_iter();
+        let newer = job.flat_map(|job| self.siblings.of_key(job.key, old + 1));
+        Vec::from_iter(newer.take(COMPARED_MAX))
             .into_iter()
-            .rfind(|new| self.may_replace(old, *new, topic, now))
+            .rev()
+            .filter(move |new| self.may_replace(old, *new, topic, now))
     }
 
     /// Returns whether a run of the listed job `new` would stand for the older one at `old`.

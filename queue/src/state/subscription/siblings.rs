@@ -155,6 +155,12 @@ impl Siblings {
         next.filter(|offset| *offset < offsets.end)
     }
 
+    /// Returns the listed jobs among these offsets.
+    pub fn offsets(&self, Range { start, end }: Range<u64>) -> impl Iterator<Item = u64> {
+        let next = move |at: &u64| self.next_in(at + 1..end);
+        std::iter::successors(self.next_in(start..end), next)
+    }
+
     pub fn count_in(&self, Range { start, end }: Range<u64>) -> u64 {
         self.jobs.offsets().count_between(start, end)
     }

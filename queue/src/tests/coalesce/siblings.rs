@@ -251,6 +251,30 @@ fn an_expired_job_that_kept_the_place_of_a_newer_one_is_no_dead_letter() {
 }
 
 #[test]
+fn a_preview_does_not_count_a_job_that_a_newer_one_replaces_as_dead() {
+    for (max_age_ms, dead) in [(30_000, 1), (1_000, 3)] {
+        let (mut rig, topic, subscription) = with_subscription();
+        let update = || unique().ttl(600 * SECOND);
+        rig.append_keyed(topic, &[update(), Message::new("x")]);
+        rig.wait(50_000);
+        rig.send_coalescing(topic, update());
+        rig.run_for(5_000);
+        let patch = SubscriptionPatch {
+            max_age_ms: Some(Some(max_age_ms)),
+            ..SubscriptionPatch::default()
+        };
+        let record = Record::SubscriptionUpdate {
+            subscription,
+            patch,
+        };
+        let counted = rig.queue.impact(&record, rig.now).dead_lettered;
+        rig.apply(&record);
+        rig.run_for(1_000);
+        assert_eq!((counted, rig.view(subscription).dead), (dead, dead));
+    }
+}
+
+#[test]
 fn sends_for_nearly_the_same_time_share_a_job_that_is_early_for_none() {
     let (mut rig, topic, sub) = with_subscription();
     let mut send = |ms| rig.send_coalescing(topic, unique().delay(Duration::from_millis(ms)));

@@ -63,8 +63,9 @@ pub(super) struct Facts {
     pub returned_earlier: OffsetSet,
     /// Its messages before the target that the seek keeps for their due time.
     pub due_later: OffsetSet,
-    /// Each subscription's redriven messages, and what the shorter lifetime does to them.
-    pub redriven: BTreeMap<SubscriptionId, OffsetSet>,
+    /// Each subscription's messages that do not die of their age: the redriven ones, and those that a newer job replaces.
+    pub spared: BTreeMap<SubscriptionId, OffsetSet>,
+    /// What the shorter lifetime does to the redriven ones.
     pub of_redriven: Affected,
     /// The other retries, and the delayed messages, that are not due within the shorter lifetime.
     pub due_too_late: OffsetSet,
@@ -264,6 +265,7 @@ impl Queue {
             tables.push(Box::new(topic.delays.offsets(start, end)));
             for sub in self.expiring(needs, topic) {
                 tables.push(Box::new(sub.retries.offsets(start, end)));
+                tables.push(Box::new(sub.siblings.offsets(start..end)));
             }
         }
         tables
@@ -317,7 +319,7 @@ impl Queue {
         }
     }
 
-    /// Reads the retries and the delays that a shorter lifetime may cut short.
+    /// Reads the coalesced jobs, the retries and the delays that a shorter lifetime may cut short.
     fn read_waiting(
         &self,
         needs: &Needs,
@@ -328,6 +330,12 @@ impl Queue {
     ) {
         let subs = self.expiring(needs, topic);
         for sub in &subs {
+            let is_replaced = |old: &u64| {
+                let mut successors = sub.successors_of(*old, topic, now);
+                successors.any(|new| !lifetime.ends_before(topic, new, now))
+            };
+            let replaced = sub.siblings.offsets(start..end).filter(is_replaced);
+            facts.spared.entry(sub.id).or_default().extend(replaced);
             let drops = needs.only.map_or(sub.drops_expired(), |(_, drops)| drops);
             for (offset, retry) in sub.retries.range(start, end) {
                 let due = retry.due();
@@ -337,7 +345,7 @@ impl Queue {
                     continue;
                 }
                 // The age of a redriven message counts from its redrive.
-                facts.redriven.entry(sub.id).or_default().insert(offset);
+                facts.spared.entry(sub.id).or_default().insert(offset);
                 let ends_at = sub.arrivals.get(offset).map(|at| at.plus_ms(lifetime.ms));
                 let affected = &mut facts.of_redriven;
                 let set = match ends_at.zip(due) {

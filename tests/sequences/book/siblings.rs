@@ -38,10 +38,15 @@ impl Book {
                 account.debts.contains_key(&new) || account.exits_of(new).next().is_some();
             has_entered && self.honors(index, new, self.message(old), old) || has_succeeded(new)
         };
-        // A resent dead letter keeps its key in a header, so a newer success outdates it too.
+        // A resent dead letter keeps its coalesce key, so a newer success outdates it too.
         let mut original = self.message(old).clone();
         original["coalesce_key"] = original["copied_coalesce_key"].clone();
-        let outdates_copy = |new| are_siblings(&original, self.message(new)) && has_succeeded(new);
+        let has_run = account.debts.get(&old).is_none_or(|it| it.was_delivered);
+        let outdates_copy = |new| {
+            let newer = self.message(new);
+            let has_place = !account.has_key_rules() || newer["key"] == original["key"];
+            are_siblings(&original, newer) && has_succeeded(new) && (has_run || has_place)
+        };
         !account.holds(old)
             && (self.siblings(old).filter(|new| *new > old).any(stands_in)
                 || (old + 1..self.end()).any(outdates_copy))

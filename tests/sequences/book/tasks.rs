@@ -61,6 +61,8 @@ pub struct Run {
     may_be_bad: bool,
     /// Its outage failures since it has been bad, while the breaker was certainly closed.
     strikes: u32,
+    /// The queue has been sorted again since its last outage failure, which is then no evidence against it.
+    may_be_forgiven: bool,
 }
 
 #[derive(Copy, Clone, PartialEq, Eq)]
@@ -159,6 +161,23 @@ impl Task {
 }
 
 impl Account {
+    pub fn change_settings(&mut self, changes: Value) {
+        let order = |it: &Self| {
+            let names = ["order_by_key", "block_key_on_dead", "priorities"];
+            (
+                names.map(|name| it.settings[name] == true),
+                it.has_key_rules(),
+            )
+        };
+        let before = order(self);
+        merge(&mut self.settings, changes);
+        if order(self) != before {
+            for run in self.debts.values_mut().map(|debt| &mut debt.run) {
+                (run.may_be_forgiven, run.is_bad, run.strikes) = (true, false, 0);
+            }
+        }
+    }
+
     /// Returns whether a breaker may be open for a task's jobs.
     pub fn may_probe(&self, task: &str) -> bool {
         self.has_breaker() || self.tasks.is(task, Task::may_be_down)
@@ -334,7 +353,8 @@ impl Book {
         let may_be_bad = *run.first_failure.get_or_insert(number) <= success_started;
         if is_outage {
             let last = run.last_outage_failure.replace(number);
-            run.is_bad |= last.is_some_and(|last| last <= success_started);
+            let counts = !std::mem::take(&mut run.may_be_forgiven);
+            run.is_bad |= counts && last.is_some_and(|last| last <= success_started);
             run.may_be_bad = may_be_bad;
             run.strikes += u32::from(run.is_bad && !may_probe);
         }

@@ -10,7 +10,7 @@ use super::dead_letters::{self, Target};
 use super::{edits, lifecycle, resets, tasks, traffic, updates};
 use crate::book::{Cause, Lease};
 use crate::consumer::take_request;
-use crate::features::{Feature, merge};
+use crate::features::Feature;
 use crate::http::Response;
 use crate::publisher::Write;
 use crate::user::{Messages, User};
@@ -274,7 +274,7 @@ impl Command {
                     user.book.finish(user.at, offset, Cause::Cancelled)?;
                 }
             }
-            ChangeLanes => merge(&mut user.account_mut().settings, body),
+            ChangeLanes => user.account_mut().change_settings(body),
             Purge => resets::record_purge(user)?,
             PurgeDeadLetters => user.account_mut().debts.retain(|_, debt| !debt.is_dead),
             Unsubscribe => lifecycle::record_deletion(user).await?,

@@ -46,7 +46,7 @@ pub async fn topic(user: &mut User) -> Result<bool> {
 }
 
 pub async fn change_subscription(user: &mut User, changes: Value) -> Result<()> {
-    merge(&mut user.account_mut().settings, changes.clone());
+    user.account_mut().change_settings(changes.clone());
     update(user, Request::new("PATCH", user.route(""), changes)).await
 }
 

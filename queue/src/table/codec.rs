@@ -115,6 +115,16 @@ impl Row for () {
     }
 }
 
+impl Row for u64 {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.number(*self);
+    }
+
+    fn decode(input: &mut Decoder<'_>) -> Option<Self> {
+        input.number()
+    }
+}
+
 impl Row for u32 {
     fn encode(&self, out: &mut Vec<u8>) {
         out.number(*self);

@@ -280,7 +280,8 @@ impl TaskSurvey<'_> {
         let first_from = |from| aside.first_in(from..).filter(|key| all.contains(key));
         let next = |key: &AsideKey| first_from(key.group().end().next());
         let groups = std::iter::successors(first_from(*all.start()), next);
-        let heads = heads.chain(groups.take(KEYS_READ_MAX).map(AsideKey::offset));
+        let groups = groups.take(KEYS_READ_MAX);
+        let heads = heads.chain(groups.filter_map(|key| aside.get(key).map(|it| *it)));
         let came_due = self.came_due.get(&id).into_iter().flatten();
         let times = heads.filter_map(|offset| self.sub.ready_since(offset, self.topic));
         times.chain(came_due.map(|(_, at)| *at)).min()

@@ -320,16 +320,16 @@ impl Queue {
 impl Subscription {
     fn set_aside(&mut self, offsets: &[Offset]) {
         self.dispatch.lanes.is_aside_proposed = false;
+        let Some(lanes) = self.lanes.as_mut().filter(|it| it.layout.sets_aside()) else {
+            return;
+        };
         for Offset(offset) in offsets {
-            let kind = self.job_kind(*offset);
-            if let Some(lanes) = self.lanes.as_mut().filter(|it| it.layout.sets_aside())
-                && lanes
-                    .members
-                    .get(*offset)
-                    .is_some_and(|it| it.stage().is_ready())
-            {
-                lanes.set_stage(*offset, Stage::Aside(kind));
-            }
+            let ticket = match lanes.members.get(*offset).map(|it| it.stage()) {
+                Some(Stage::New) => None,
+                Some(Stage::Due(ticket)) => Some(ticket),
+                _ => continue,
+            };
+            lanes.set_stage(*offset, Stage::Aside(ticket));
         }
     }
 }

@@ -189,7 +189,8 @@ impl Dispatcher<'_> {
         if lanes.tasks.as_ref().is_some_and(|it| !it.aside.is_empty())
             && let Some((Turn { rank, .. }, _)) = lanes.turns_from(Turn::default()).next()
         {
-            let half = (share + u64::from(self.sub.dispatch.lanes.is_aside_next)) / 2;
+            let is_next = self.sub.dispatch.lanes.is_aside_next != self.swaps_turn(0);
+            let half = (share + u64::from(is_next)) / 2;
             self.choose_aside(walk, lanes, (share, rank), &mut offsets);
             self.choose_aside(walk, lanes, (half, rank + 1), &mut offsets);
         }

@@ -68,7 +68,8 @@ pub struct Tasks {
     pub is_changed: bool,
     /// The task of each message that is a dead letter, as far as it is known.
     pub dead: Table<u64, u32>,
-    pub aside: Table<AsideKey, ()>,
+    /// The offset of each job that is set aside.
+    pub aside: Table<AsideKey, u64>,
     pub marks: Table<u64, Mark>,
 }
 
@@ -161,7 +162,7 @@ impl Tasks {
             self.aside.delete(key);
         }
         if let Some(key) = aside(after) {
-            self.aside.insert_new(key, ());
+            self.aside.insert_new(key, offset);
         }
         if after.is_none() && !self.marks.is_empty() {
             self.marks.remove(offset);
@@ -241,7 +242,11 @@ impl Tasks {
         for (offset, member) in members {
             expected[usize::from(member.task().0)].note_stage(offset, None, Some(member.stage()));
             if let Some(key) = AsideKey::of(offset, member, member.stage()) {
-                assert!(self.aside.contains(key), "a job that is aside is listed");
+                assert_eq!(
+                    self.aside.get(key).as_deref(),
+                    Some(&offset),
+                    "a job that is aside is listed"
+                );
                 aside += 1;
             }
             marked += u64::from(self.marks.contains(offset));

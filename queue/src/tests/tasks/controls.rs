@@ -47,6 +47,23 @@ fn keys_keep_their_shares_within_a_limited_task() {
 }
 
 #[test]
+fn a_job_of_a_held_task_that_fails_again_goes_behind_the_other_retries() {
+    let mut shop = Shop::with(rules().fair(true), &["a"]);
+    shop.send("a:k a:k");
+    assert_eq!(shop.take(2), [0, 1]);
+    shop.pause("a", true);
+    for offset in [1, 0] {
+        shop.fail(offset, 1);
+        shop.rig.run_for(5_000);
+        assert_eq!(shop.take(1), NONE);
+    }
+    shop.rig.restart_from_snapshot();
+    shop.register("new", 8, &[("a", TaskPolicy::default())]);
+    shop.pause("a", false);
+    assert_eq!(shop.drain(), [1, 0]);
+}
+
+#[test]
 fn the_jobs_of_a_resumed_task_fill_a_take_up_to_the_limit_of_their_key() {
     for (rules, word, count) in [
         (rules().max_in_flight_per_key(10), "a:k ", 10),

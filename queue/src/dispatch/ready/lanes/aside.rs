@@ -14,7 +14,7 @@ use crate::effect::Proposal;
 use crate::limits::LANE_SKIPS_MAX;
 use crate::record::{KeyHash, Record, TaskChange, TaskRecord};
 use crate::state::subscription::lanes::Lanes;
-use crate::state::subscription::tasks::{AsideKey, Tasks};
+use crate::state::subscription::tasks::{AsideKey, JobKind, Tasks};
 
 /// The part of a pass that concerns the jobs that are, or will be, set aside.
 #[derive(Default)]
@@ -62,7 +62,9 @@ impl Dispatcher<'_> {
             .last
             .unwrap_or(self.sub.dispatch.lanes.last_aside);
         firsts.retain(|first| first.rank() < rank_end);
-        firsts.sort_by_key(|first| (first.rank(), *first <= last));
+        // Out of turn, the kind that was served last is served again.
+        let repeats = |first: &AsideKey| first.of_same_kind().contains(&last) && self.swaps_turn(1);
+        firsts.sort_by_key(|first| (first.rank(), *first <= last && !repeats(first)));
         for per_group in [1, u64::MAX] {
             for first in &firsts {
                 let wanted = share.saturating_sub(offsets.len() as u64);
@@ -129,8 +131,8 @@ impl Dispatcher<'_> {
                 .turns
                 .insert(*all.start(), head.group().end().next());
             let from = self.probe_aside(tasks, head).unwrap_or(head);
-            let jobs = tasks.aside.keys(from..=*head.group().end());
-            let jobs = jobs.map(AsideKey::offset);
+            let jobs = tasks.aside.range(from..=*head.group().end());
+            let jobs = jobs.map(|(_, offset)| *offset);
             let jobs = jobs.take(self.room_of_key(head.key()).min(LANE_SKIPS_MAX));
             let jobs = jobs
                 .filter(|offset| !offsets.contains(offset) && self.may_lease_aside(head, *offset));
@@ -145,10 +147,19 @@ impl Dispatcher<'_> {
     /// Returns a later job of the group that starts at `head`, if its task's next probe should be one.
     fn probe_aside(&self, tasks: &Tasks, head: AsideKey) -> Option<AsideKey> {
         let position = Position::of_task(tasks.row(head.task()), head.kind())?;
-        let newest = self.sub.lanes.as_ref()?.keys.get(head.key())?.newest;
-        let find = |from| tasks.aside.first_in(head.at(from)..=*head.group().end());
-        let probe = position.search(head.offset()..=newest, find)?;
-        self.may_lease_aside(head, probe.offset()).then_some(probe)
+        let lanes = self.sub.lanes.as_ref()?;
+        let last = match head.kind() {
+            JobKind::Untried => lanes.keys.get(head.key())?.newest,
+            JobKind::Tried => lanes.progress.next_ticket,
+        };
+        let find = |from| {
+            tasks
+                .aside
+                .range(head.at(from)..=*head.group().end())
+                .next()
+        };
+        let (probe, offset) = position.search(head.place()..=last, find)?;
+        self.may_lease_aside(head, *offset).then_some(probe)
     }
 
     /// Returns how many of a key's jobs a pass may try. It does not count against rates and probes, so these allow one.

@@ -8,7 +8,6 @@ use crate::record::{KeyHash, LaneId, PRIORITIES};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::flow::Bucket;
 use crate::state::subscription::sorting::Sorting;
-use crate::state::subscription::tasks::JobKind;
 use crate::state::topic::Topic;
 
 impl Subscription {
@@ -80,9 +79,9 @@ impl Subscription {
             Some(due) if member.stage() == Stage::Backoff => {
                 (due, offset) > lanes.progress.woken_to
             }
-            Some(_) => matches!(member.stage(), Stage::Due(_) | Stage::Aside(JobKind::Tried)),
+            Some(_) => matches!(member.stage(), Stage::Due(_) | Stage::Aside(Some(_))),
             None if topic.delays.contains(offset) => member.stage() == Stage::Delayed,
-            None => matches!(member.stage(), Stage::New | Stage::Aside(JobKind::Untried)),
+            None => matches!(member.stage(), Stage::New | Stage::Aside(None)),
         };
         assert!(is_right, "message {offset} is not {:?}", member.stage());
     }

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::line::Line;
 use crate::record::{KeyHash, LaneId, PRIORITIES};
-use crate::state::subscription::tasks::{JobKind, TaskId};
+use crate::state::subscription::tasks::TaskId;
 use crate::table::codec::{Decoder, Encoder, join, split};
 use crate::table::{Key, Row};
 
@@ -27,8 +27,8 @@ impl Member {
             Stage::Backoff => 3,
             Stage::Isolated => 4,
             Stage::Leased => 5,
-            Stage::Aside(JobKind::Untried) => 6,
-            Stage::Aside(JobKind::Tried) => 7,
+            Stage::Aside(None) => 6,
+            Stage::Aside(Some(ticket)) => ticket << 3 | ASIDE_RETRY,
         };
         let (line, stage) = (lane.lines().0, stage | u64::from(task.0) << TASK_SHIFT);
         Self { line, stage }
@@ -43,20 +43,22 @@ impl Member {
     }
 
     pub fn stage(self) -> Stage {
+        let ticket = (self.stage % (1 << TASK_SHIFT)) >> 3;
         match self.stage & 7 {
             0 => Stage::New,
-            DUE => Stage::Due((self.stage % (1 << TASK_SHIFT)) >> 3),
+            DUE => Stage::Due(ticket),
             2 => Stage::Delayed,
             3 => Stage::Backoff,
             4 => Stage::Isolated,
             5 => Stage::Leased,
-            6 => Stage::Aside(JobKind::Untried),
-            _ => Stage::Aside(JobKind::Tried),
+            6 => Stage::Aside(None),
+            _ => Stage::Aside(Some(ticket)),
         }
     }
 }
 
 const DUE: u64 = 1;
+const ASIDE_RETRY: u64 = 7;
 const TASK_SHIFT: u32 = u64::BITS - TaskId::BITS;
 
 fn lane_of(line: u64) -> LaneId {
@@ -80,8 +82,9 @@ pub enum Stage {
     /// for another with its coalesce key.
     Isolated,
     Leased,
-    /// It is ready, but its task was held when dispatch reached it. See `dispatch/ready/lanes/aside.rs`.
-    Aside(JobKind),
+    /// It is ready, but its task was held when dispatch reached it. A retry keeps its ticket.
+    /// See `dispatch/ready/lanes/aside.rs`.
+    Aside(Option<u64>),
 }
 
 impl Stage {
@@ -272,7 +275,7 @@ impl Row for LaneId {
 impl Row for Member {
     fn encode(&self, out: &mut Vec<u8>) {
         out.number(self.stage & 7 | u64::from(self.task().0) << 3);
-        if let Stage::Due(ticket) = self.stage() {
+        if let Stage::Due(ticket) | Stage::Aside(Some(ticket)) = self.stage() {
             out.number(ticket);
         }
         out.fixed(self.line);
@@ -283,7 +286,7 @@ impl Row for Member {
             .number::<u64>()
             .filter(|head| head >> 3 >> TaskId::BITS == 0)?;
         let ticket = match head & 7 {
-            DUE => input
+            DUE | ASIDE_RETRY => input
                 .number::<u64>()
                 .filter(|it| it >> (TASK_SHIFT - 3) == 0)?,
             _ => 0,

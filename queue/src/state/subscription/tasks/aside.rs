@@ -1,10 +1,11 @@
 //! The order of the jobs that are set aside.
 //!
 //! ```text
-//! task (11 bits) | rank (4) | kind (1) | key (59) | offset (53)
+//! task (11 bits) | rank (4) | kind (1) | key (59) | place (53)
 //! ```
 //!
-//! The entries that differ only in their offsets are a *group*. Dispatch serves a task's groups in turn, so keys keep
+//! The place is an untried job's offset, or a retry's ticket, so that a job which fails again goes behind the other retries.
+//! The entries that differ only in their places are a *group*. Dispatch serves a task's groups in turn, so keys keep
 //! their shares.
 
 use std::ops::RangeInclusive;
@@ -27,15 +28,15 @@ pub struct AsideKey(u128);
 impl AsideKey {
     /// Returns `None` unless `stage` is an aside stage.
     pub fn of(offset: u64, member: Member, stage: Stage) -> Option<Self> {
-        let (Stage::Aside(kind), lane) = (stage, member.lane()) else {
+        let (Stage::Aside(ticket), lane) = (stage, member.lane()) else {
             return None;
         };
         Some(Self(
             u128::from(member.task().0) << TASK_SHIFT
                 | u128::from(Turn::new(lane.priority, 0, 0).rank) << RANK_SHIFT
-                | (kind as u128) << KIND_SHIFT
+                | u128::from(ticket.is_some()) << KIND_SHIFT
                 | u128::from(lane.key.0) << KEY_SHIFT
-                | u128::from(offset),
+                | u128::from(ticket.unwrap_or(offset)),
         ))
     }
 
@@ -63,7 +64,7 @@ impl AsideKey {
         KeyHash((self.0 >> KEY_SHIFT) as u64 & ((1 << KeyHash::BITS) - 1))
     }
 
-    pub fn offset(self) -> u64 {
+    pub fn place(self) -> u64 {
         self.0 as u64 & ((1 << KEY_SHIFT) - 1)
     }
 
@@ -76,9 +77,9 @@ impl AsideKey {
         self.sharing(KEY_SHIFT)
     }
 
-    /// Returns the key of another offset in its group.
-    pub fn at(self, offset: u64) -> Self {
-        Self(self.group().start().0 | u128::from(offset))
+    /// Returns the key of another place in its group.
+    pub fn at(self, place: u64) -> Self {
+        Self(self.group().start().0 | u128::from(place))
     }
 
     /// Returns the key that follows it. No task has the highest number, so there is one.

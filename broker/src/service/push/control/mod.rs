@@ -20,6 +20,7 @@
 //! endpoint only while they alternate with those of several other tenants.
 
 mod flakiness;
+mod gain;
 mod pace;
 mod party;
 mod tentative;

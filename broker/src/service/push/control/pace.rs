@@ -115,6 +115,12 @@ impl Pace {
         }
     }
 
+    /// Searches again from a shorter interval.
+    pub fn return_to(&mut self, interval: Duration, floor: Duration) {
+        (self.interval, self.mark) = (floor.max(interval), interval);
+        (self.proven, self.trial) = (None, (self.interval, 0));
+    }
+
     pub fn reset(&mut self) {
         self.interval = Duration::ZERO;
     }
@@ -170,7 +176,7 @@ impl Pace {
         let (from, balance) = self.trial;
         if self.interval >= from * TRIAL_FACTOR {
             if balance > 0 {
-                (self.interval, self.mark) = (floor.max(from / 2), from / 2);
+                self.return_to(from / 2, floor);
             }
             self.trial = (self.interval, 0);
         }

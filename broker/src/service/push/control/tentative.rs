@@ -7,6 +7,7 @@
 //! 2. Now and then, a *check* sends a few requests without any pace. A limiter refuses most of them. The first check
 //!    waits until the pace may be costing successes, because before that a limiter refuses as many as it would in the check.
 //! 3. If as many succeed as before, or if nothing at all succeeds at the slow pace, the slowing ends and *rests*.
+//! 4. If there is a limiter, but slowing further loses successes, the pace returns to the one that gave the most.
 //!
 //! Apart from that, a long run of failures brakes a little, so that an outage is not flooded before the breaker opens.
 
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::gain::Gain;
 use super::pace::Pace;
 
 /// The number of responses for which slowing rests after it has not helped.
@@ -39,6 +41,7 @@ const BRAKE_FROM: u32 = 16;
 
 pub(super) struct TentativePace {
     pace: Pace,
+    gain: Gain,
     /// The responses since the last check, or since the slowing began.
     succeeded: u32,
     failed: u32,
@@ -69,6 +72,7 @@ impl TentativePace {
     pub fn new(now: Instant) -> Self {
         Self {
             pace: Pace::new(now),
+            gain: Gain::default(),
             succeeded: 0,
             failed: 0,
             checked_interval: Duration::ZERO,
@@ -99,6 +103,9 @@ impl TentativePace {
             if self.succeeded == BASELINE_SUCCESSES {
                 let gap = (now - self.slowed_at) / BASELINE_SUCCESSES;
                 self.first_gap.get_or_insert(gap);
+            }
+            if let Some(better) = self.gain.accepted(self.pace.interval(), now) {
+                self.pace.return_to(better / 2, floor);
             }
             return self.pace.accepted(started, floor, now);
         };
@@ -147,8 +154,9 @@ impl TentativePace {
     fn slow(&mut self, floor: Duration, now: Instant) {
         if !self.is_slowed() {
             (self.succeeded, self.failed, self.checked_interval) = (0, 0, floor);
-            (self.slowed_at, self.first_gap) = (now, None);
+            (self.slowed_at, self.first_gap, self.gain) = (now, None, Gain::default());
         }
+        self.gain.failed();
         self.pace.refused(floor, now);
         self.failed = self.failed.saturating_add(1);
         let interval = self.pace.interval();

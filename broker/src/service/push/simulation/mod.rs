@@ -295,3 +295,13 @@ fn a_crowd_of_failed_jobs_neither_hides_nor_kills_the_healthy_ones() {
             .map(|seed| check::<Task>(&Receiver::generate(seed), 1.0)),
     );
 }
+
+#[test]
+fn the_retries_of_fair_keys_do_not_keep_meeting_a_dead_server() {
+    check_all([check::<Task>(&Receiver::generate(233), 1.0)].into_iter());
+}
+
+#[test]
+fn a_dead_server_beside_a_limiter_does_not_keep_slowing_push() {
+    check_all([check::<Push>(&Receiver::generate(5107), 1.0)].into_iter());
+}

@@ -12,6 +12,7 @@ from ._outcomes import summarize
 
 LifecycleHook: TypeAlias = Callable[[], object]
 SettledHook: TypeAlias = Callable[[Job[Any], str, BaseException | None], object]
+RunSync: TypeAlias = Callable[[LifecycleHook], Awaitable[object]]
 RunCoroutine: TypeAlias = Callable[[Coroutine[Any, Any, None]], object]
 
 
@@ -21,19 +22,19 @@ class Lifecycle:
         self.shutdown: list[LifecycleHook] = []
         self.settled: list[SettledHook] = []
 
-    async def start(self) -> None:
+    async def start(self, run_sync: RunSync = asyncio.to_thread) -> None:
         """Runs the startup hooks in order. Raises `Error` at the first that fails."""
         for hook in self.startup:
             try:
-                await _call(hook)
+                await _call(hook, run_sync)
             except Exception as error:
                 raise Error(f"the startup hook {_name(hook)} failed: {summarize(error)}") from error
 
-    async def stop(self) -> None:
+    async def stop(self, run_sync: RunSync = asyncio.to_thread) -> None:
         """Runs all shutdown hooks, the last one first."""
         for hook in reversed(self.shutdown):
             try:
-                await _call(hook)
+                await _call(hook, run_sync)
             except Exception:
                 log.exception("the shutdown hook %s failed", _name(hook))
 
@@ -59,9 +60,9 @@ def check_hook(hook: Callable[..., object]) -> None:
         raise TypeError(f"this hook must be a function without yield, but got {hook!r}")
 
 
-async def _call(hook: LifecycleHook) -> None:
+async def _call(hook: LifecycleHook, run_sync: RunSync) -> None:
     # A sync hook runs outside the event loop, like a sync handler, so it may block or use Django's models.
-    result = hook() if inspect.iscoroutinefunction(hook) else await asyncio.to_thread(hook)
+    result = hook() if inspect.iscoroutinefunction(hook) else await run_sync(hook)
     if inspect.isawaitable(result):
         await result
 

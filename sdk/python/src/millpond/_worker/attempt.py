@@ -18,7 +18,10 @@ class Attempt:
     deadline: float = math.inf
     """The end of the processing timeout, or after a signal the time by which the handler must have stopped."""
     signal: SignalReason | None = None
+    interrupt_at: float = math.inf
+    is_interrupted: bool = False
     lease_ends_at: float = math.inf
+    """The end of the time in which an interrupted handler may clean up."""
     is_stuck: bool = False
     is_settled: bool = False
     is_counted: bool = False

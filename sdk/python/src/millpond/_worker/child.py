@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import threading
-from contextlib import suppress
 from typing import NamedTuple
 
 from .._app import App
@@ -18,9 +17,12 @@ from .._declare import SubscriptionSpec
 from .._errors import Error
 from .._hosts import import_module
 from .._http import log
+from .._lifecycle import RunSync
 from .channel import Channel, Pipe
 from .executor import Executor
 from .green_threads import require_real_threads
+from .main_thread import MainThread
+from .options import Options
 from .process_group import lead_new_group
 from .start_marks import StartMarks
 
@@ -45,7 +47,7 @@ def configure_logging(level: str) -> None:
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s")
 
 
-def run(pipe: Pipe, marks: StartMarks, target: str, log_level: str, supervisor_pid: int) -> None:
+def run(pipe: Pipe, marks: StartMarks, target: str, options: Options, log_level: str, supervisor_pid: int) -> None:
     _tie_to_supervisor(pipe, supervisor_pid)
     # The loop exists before the import, so that objects which look it up at import time get the one that will run.
     with asyncio.Runner() as runner:
@@ -56,7 +58,9 @@ def run(pipe: Pipe, marks: StartMarks, target: str, log_level: str, supervisor_p
             configure_logging(log_level)
             # By default `dictConfig` disables the loggers that exist already, and here this one always does.
             log.disabled = False
-            _complete(runner.get_loop().create_task(_serve(app, pipe, marks), context=context))
+            main = MainThread(runner.get_loop())
+            serving = _serve(app, pipe, marks, main if options.one_job_per_process else None)
+            main.complete(runner.get_loop().create_task(serving, context=context))
         except Error as error:
             if error.__cause__:
                 log.error("cannot start", exc_info=error.__cause__)
@@ -65,14 +69,6 @@ def run(pipe: Pipe, marks: StartMarks, target: str, log_level: str, supervisor_p
         except BaseException:
             _limit_exit()
             raise
-
-
-def _complete(task: asyncio.Task[None]) -> None:
-    """Runs the event loop until `task` ends. An exit in any other task stops the loop, but concerns only its job."""
-    while not task.done():
-        with suppress(SystemExit, KeyboardInterrupt):
-            task.get_loop().run_until_complete(task)
-    task.result()
 
 
 def _limit_exit() -> None:
@@ -120,12 +116,13 @@ def _load(target: str) -> App:
     return app
 
 
-async def _serve(app: App, pipe: Pipe, marks: StartMarks) -> None:
-    await app._lifecycle.start()
+async def _serve(app: App, pipe: Pipe, marks: StartMarks, main: MainThread | None) -> None:
+    run_sync: RunSync = main.run if main else asyncio.to_thread
+    await app._lifecycle.start(run_sync)
     channel, loop, ended = Channel(pipe), asyncio.get_running_loop(), asyncio.Event()
     # Handlers are addressed by their index, which must not depend on the order of their registration.
     handlers = sorted(app._handlers, key=lambda handler: str(handler.spec))
-    executor = Executor(handlers, app._lifecycle, loop, channel.send, marks.mark_started)
+    executor = Executor(handlers, app._lifecycle, loop, channel.send, marks.mark_started, main)
 
     def obey() -> None:
         try:
@@ -153,4 +150,4 @@ async def _serve(app: App, pipe: Pipe, marks: StartMarks) -> None:
     threading.Thread(target=watch_tasks, name="millpond tasks", daemon=True).start()
     await ended.wait()
     await executor.settled_calls.finish()
-    await app._lifecycle.stop()
+    await app._lifecycle.stop(run_sync)

@@ -1,9 +1,9 @@
 """Follows each job from its take to its settlement.
 
-    running --timeout, lost lease or end of the drain--> signalled --grace--> stuck
+    running --timeout, lost lease or end of the drain--> signalled --grace--> stuck --> interrupted
 
 A signalled job keeps its lease until its handler has stopped, so that its retry cannot overlap it. If that takes too
-long, the handler is interrupted and the lease is settled anyway. A stuck job holds no slot.
+long, the handler is interrupted, and after a time to clean up the lease is settled anyway. A stuck job holds no slot.
 
 Every public method takes the lock, and none but `wait_for_slots` and `accept` blocks.
 """
@@ -31,7 +31,8 @@ from .runner import NewTasks, Process, Progress, Report, Runner
 from .shares import Share
 from .threads import Threads
 
-SHUTDOWN_GRACE_S = 3.0
+_SHUTDOWN_INTERRUPT_S = 3.0
+SHUTDOWN_GRACE_S = _SHUTDOWN_INTERRUPT_S + 1.0
 _STOP_GRACE_S = 5.0
 _LEASE_KEPT_S_MIN = 30.0  # Or one more processing timeout, if that is longer.
 _LINGER_S = 0.002
@@ -231,6 +232,8 @@ class Dispatcher:
     def enforce_deadlines(self) -> None:
         with self._changed:
             time = now()
+            # A process that is due to be killed goes first, so that no retry overlaps its jobs.
+            self._placement.advance()
             for load, job in self._jobs():
                 if job.deadline <= time and job.signal:
                     self._mark_stuck(load, job)
@@ -238,8 +241,9 @@ class Dispatcher:
                     log.warning("%s: %s", job.lease, _timeout_reason(job))
                     job.is_held_up |= not load.runner.has_started(job.number)
                     _signal(load, job, "timeout")
+                if job.interrupt_at <= time:
+                    load.interrupt(job)
                 if job.lease_ends_at <= time and not job.is_settled:
-                    load.runner.interrupt(job.number)
                     load.uncount(job)
                     self._settle(job, STOPPED)
             for share in self._contested:
@@ -261,6 +265,7 @@ class Dispatcher:
                 if not job.signal:
                     log.warning("%s is still running at the end of the drain, so it is released", job.lease)
                     _signal(load, job, "shutdown")
+                job.interrupt_at = min(job.interrupt_at, now() + _SHUTDOWN_INTERRUPT_S)
                 job.lease_ends_at = min(job.lease_ends_at, now() + SHUTDOWN_GRACE_S)
 
     def processes_wanted(self) -> int:
@@ -436,7 +441,7 @@ def _is_full(demand: Demand, taken: list[Lease]) -> bool:
 def _signal(load: Load, job: Attempt, reason: SignalReason) -> None:
     job.signal, job.deadline = reason, now() + _STOP_GRACE_S
     timeout_s = job.lease.processing_timeout_s if reason == "timeout" else 0
-    job.lease_ends_at = now() + max(_LEASE_KEPT_S_MIN, timeout_s)
+    job.interrupt_at = now() + max(_LEASE_KEPT_S_MIN, timeout_s)
     load.runner.signal(job.number, reason)
 
 

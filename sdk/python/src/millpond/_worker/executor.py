@@ -16,6 +16,7 @@ from .._messages import Fields
 from .._outcomes import MAY_BE_EXCUSED, STOPPED, Outcome, describe, failure_level, nack, with_stack
 from .._tasks.router import Router
 from .job_threads import JobThreads, current_threads, track_threads
+from .main_thread import MainThread
 from .progress import ProgressRelay
 from .runner import Assignment, NewTasks, Report
 from .settled_calls import SettledCalls
@@ -46,6 +47,7 @@ class Executor:
         loop: asyncio.AbstractEventLoop,
         report: Callable[[Report], None],
         on_start: Callable[[int], None] = lambda number: None,
+        main_thread: MainThread | None = None,
     ) -> None:
         self.wants_confirmations = bool(lifecycle.settled)
         self._handlers = handlers
@@ -60,6 +62,7 @@ class Executor:
         self._context = contextvars.copy_context()
         self._runs: dict[int, _Run] = {}
         self._pool = Pool("handler")
+        self._sync_threads = main_thread or self._pool
         self._unconfirmed: dict[int, Future[str]] = {}
         self.settled_calls = SettledCalls(self._pool)
         if any(handler.has_async for handler in handlers):
@@ -75,7 +78,7 @@ class Executor:
             if run.handler.is_async:
                 for_loop.append(run)
             else:
-                self._pool.submit(partial(self._run_on_thread, run))
+                self._sync_threads.submit(partial(self._run_on_thread, run))
         if for_loop:
             self._loop.call_soon_threadsafe(self._start_tasks, for_loop)
 

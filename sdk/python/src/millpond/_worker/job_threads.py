@@ -8,6 +8,8 @@ import asyncio
 import ctypes
 import gc
 import os
+import signal
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -59,11 +61,13 @@ class JobThreads:
         return future
 
     def interrupt(self) -> None:
-        """Raises `SystemExit` in each thread as soon as it runs Python code. It cannot end a call that blocks."""
+        """Raises `SystemExit` in each thread once it runs Python code. Only the main thread leaves a blocking call."""
         with self._lock:
             while self._idents and hasattr(ctypes, "pythonapi"):
                 ident = ctypes.c_ulong(self._idents.pop())
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(ident, ctypes.py_object(SystemExit))
+                if sys.platform != "win32" and ident.value == threading.main_thread().ident:
+                    signal.pthread_kill(ident.value, signal.SIGURG)
 
     def _resolve(self, future: Future[R], call: Callable[[], R]) -> None:
         if future.set_running_or_notify_cancel():
@@ -91,6 +95,13 @@ class _LoopExecutor(ThreadPoolExecutor):
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         self._inner.shutdown(wait, cancel_futures=cancel_futures)
+
+
+def allow_waking_main_thread() -> None:
+    """Installs a handler in Python, so that a pending interruption is raised in it, and ends the blocking call."""
+    # Applications rarely use this signal, and it is harmless if they restore its default.
+    if sys.platform != "win32" and not callable(signal.getsignal(signal.SIGURG)):
+        signal.signal(signal.SIGURG, lambda *_: None)
 
 
 def track_threads(loop: asyncio.AbstractEventLoop) -> None:

@@ -6,6 +6,8 @@
 | is open, and has a stuck job or is blocked | ordinary jobs, until its replacement is ready | like a retired one |
 | is retired | nothing | when only stuck jobs are left, or jobs that a stuck one holds up |
 | isolates | one group of jobs at a time, which may crash or hang | when no group waits |
+
+Before a process is killed, its stuck jobs are interrupted and get time to clean up.
 """
 
 import math
@@ -32,6 +34,7 @@ _PROBE_INTERVAL_S = 1.0
 _BLOCKED_S = 3.0
 _PROBE_TIMEOUT_S = 10.0
 _CONFIRMED_WITHIN_S = 0.5
+_CLEANUP_S = 5.0
 
 
 @dataclass(eq=False)
@@ -60,6 +63,12 @@ class Load:
         """Needs no lock."""
         self.runner.confirm(number, outcome)
         self.unconfirmed.discard(number)
+
+    def interrupt(self, job: Attempt) -> None:
+        """Does it only once, because another exception would abort the handler's `finally` blocks."""
+        if not job.is_interrupted:
+            job.is_interrupted, job.lease_ends_at = True, min(job.lease_ends_at, now() + _CLEANUP_S)
+            self.runner.interrupt(job.number)
 
     def uncount(self, job: Attempt) -> None:
         self.counts[job.lease.subscription.counted_as] -= job.is_counted
@@ -123,8 +132,7 @@ class Placement:
                     _assign(load, job)
                 _start(load, group)
             if load.state in ("retired", "isolating") and load.process and not _is_needed(load):
-                load.state = "ending"
-                load.process.kill() if load.jobs else load.process.dismiss()
+                _end(load, load.process)
 
     def probe(self) -> None:
         """Finds the processes whose jobs cannot run. It may be called often."""
@@ -181,6 +189,17 @@ class Placement:
             return False
         # A process for one job is not replaced in advance, because such jobs often need most of the memory.
         return not _has_healthy_job(load) or (not self._options.one_job_per_process and self._retirement_room() > 0)
+
+
+def _end(load: Load, process: Process) -> None:
+    stuck = [job for job in load.jobs.values() if job.is_stuck]
+    for job in stuck:
+        load.interrupt(job)
+    # An interruption may leave a lock held, so the process gets no further job.
+    load.jobs_left = 0
+    if all(job.lease_ends_at <= now() for job in stuck):
+        load.state = "ending"
+        process.kill() if load.jobs else process.dismiss()
 
 
 def _is_needed(load: Load) -> bool:

@@ -111,7 +111,7 @@ class _Supervisor:
             return
         wanted = self._worker.dispatcher.processes_wanted() if self._worker else self._options.processes
         for _ in range(wanted - sum(not child.manifest for child in self._children)):
-            started = ChildProcess(self._target, self._log_level)
+            started = ChildProcess(self._target, self._options, self._log_level)
             self._children.add(started)
             threading.Thread(target=self._read, args=(started,), name="millpond child", daemon=True).start()
 

@@ -277,6 +277,17 @@ def test_a_delay_counts_from_the_send_and_not_from_the_start_of_the_transaction(
     assert delay >= timedelta(days=30, milliseconds=10)
 
 
+def test_sqlalchemy_sees_the_insert_as_a_write(database):
+    writes = []
+    with Session(engine("connection+psycopg2", database)) as session, session.begin():
+        # Transaction managers such as zope.sqlalchemy roll back a session in which they have seen no write.
+        sqlalchemy.event.listen(
+            session, "do_orm_execute", lambda state: writes.append(state.is_insert and state.is_orm_statement)
+        )
+        millpond.App().topic("orders").send(1, outbox=session)
+    assert writes == [True]
+
+
 def test_python_refuses_anything_but_a_connection_of_the_right_kind(database):
     async def mix_up(connection):
         with pytest.raises(TypeError, match="is a sync connection"):

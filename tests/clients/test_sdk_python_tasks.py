@@ -113,7 +113,7 @@ def test_mistakes_with_tasks_are_refused(app, millpond_recorder):
         "missing a required argument: 'a'": lambda: add.send(),
         "unexpected keyword argument 'delay'": lambda: add.send(1, delay=5),
         "data.a must be int": lambda: add.send("1"),
-        "data.b would arrive as str": lambda: add.send(1, datetime.now(UTC)),
+        "data.b would arrive as str": lambda: add.send(1, timedelta(1)),
         "from 1 to 65535, not 0": lambda: add.options(max_attempts=0),
         "'countdown' is not an option": lambda: add.options(countdown=3),
         "1 to 196 bytes, not ''": lambda: add.options(idempotency_key="").send(1),

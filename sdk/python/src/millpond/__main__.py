@@ -96,6 +96,7 @@ def work(target: str, arguments: argparse.Namespace) -> None:
         one_job_per_process=arguments.one_job_per_process,
         jobs_per_process_max=arguments.max_jobs_per_process,
         memory_bytes_max=arguments.max_memory_per_process,
+        skips_checks=getattr(arguments, "skip_checks", False),
     )
     configure_logging(arguments.log_level)
     supervise(target, options, arguments.log_level, Sources() if arguments.reload else None)

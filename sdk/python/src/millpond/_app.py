@@ -23,6 +23,7 @@ from ._tasks import DEFAULT_QUEUE, Queue, Task, TaskSettings
 from ._topic import Topic
 from ._worker.in_process import work_in_process
 from ._worker.options import DRAIN_TIMEOUT_S, Options, split_patterns
+from ._worker.review import Review
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,6 +44,7 @@ class App:
     - `fail_fast`: after a send has timed out, later ones get one quick try until the broker is back. For web servers.
     - `consumer`: the worker's name in histories. Default: the host name and the process ID.
     - `trace_context`: returns the headers `traceparent` and `tracestate` for a message that is being sent.
+      Default: the current trace of OpenTelemetry and of Sentry, if the application uses them.
     - `outbox_table`: the table into which a send with `outbox` inserts, as `TABLE` or `SCHEMA.TABLE`.
     - `concurrency`: the maximum number of jobs that a worker runs at once, over all its handlers and processes.
     - `clusters`: further clusters by name, on which `cluster=` places a topic or a queue.
@@ -232,7 +234,11 @@ class App:
         """
         limit = checked_concurrency(concurrency) or self._concurrency
         options = Options(seconds(drain_timeout, "drain_timeout"), limit, split_patterns(only), split_patterns(exclude))
-        await work_in_process(self._clusters, self._handlers, self._lifecycle, stop, options)
+        with self._review() as review:
+            await work_in_process(self._clusters, self._handlers, self._lifecycle, review, stop, options)
+
+    def _review(self) -> Review:
+        return Review(self._clusters, self._handlers, self._queues, self._lifecycle)
 
     def request(
         self,

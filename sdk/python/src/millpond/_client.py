@@ -13,8 +13,10 @@ from ._errors import Error
 from ._http import Transport, log
 from ._job import running_job
 from ._messages import Fields, Sent
+from ._monitors import current_trace
 from ._outbox import Outbox
 from ._publisher import Publisher
+from ._unapplied import UnappliedSchedules
 from ._waits import Waits
 
 TraceSource: TypeAlias = Callable[[], Mapping[str, str] | None]
@@ -57,6 +59,7 @@ class Client:
     def __init__(self, config: Config, trace_source: TraceSource | None, outbox: Outbox | None) -> None:
         self.cluster = config.cluster
         self.declared = Declared()
+        self.unapplied = UnappliedSchedules()
         self._outbox = outbox
         self._config = config
         self._trace_source = trace_source
@@ -97,17 +100,23 @@ class Client:
     def waits(self) -> Waits:
         return self._current().waits
 
+    def note_schedule(self, name: str, task_module: str) -> None:
+        # In a test, no declared schedule fires anyway.
+        if Client.redirect is None:
+            self.unapplied.add(name, task_module, has_connected=self._session is not None)
+
     def trace_headers(self) -> Mapping[str, str]:
-        """Returns the trace context for a new message: that of the source, or else that of the running job."""
-        context: Mapping[str, str] | None = None
-        if self._trace_source:
-            try:
-                context = self._trace_source()
-            except Exception:
-                log.exception("the trace_context function failed")
-        if not context and (job := running_job.get()):
-            context = job.trace_context
-        return context or {}
+        """Returns the trace context for a new message: the caller's, or else that of the running job."""
+        job = running_job.get()
+        inherited = job.trace_context if job else {}
+        if not self._trace_source:
+            current = current_trace()
+            return current if "traceparent" in current else inherited | current
+        try:
+            return self._trace_source() or inherited
+        except Exception:
+            log.exception("the trace_context function failed")
+            return inherited
 
     def _current(self) -> _Session:
         # A forked process has none of its parent's threads, and must not share its sockets. Comparing process IDs also

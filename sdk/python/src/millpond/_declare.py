@@ -134,6 +134,10 @@ def _wait_for_topic(transport: Transport, name: str, deadline: float | None, sto
             transport.request("GET", topic_path(name), deadline=deadline, stop=stop)
             return
         except Refused as error:
+            if error.status == 403 and error.code is not None:
+                # As with any forbidden subscription, the worker serves the others.
+                log.error("cannot handle dead letters; restart with a token that has the scope consume:%s", name)
+                return
             if error.code != UNKNOWN_TOPIC:
                 raise
             if stop and not has_warned:

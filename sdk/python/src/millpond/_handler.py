@@ -2,17 +2,17 @@
 
 import asyncio
 import inspect
-import json
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
-from ._codec import Codec
+from ._codec import Codec, typed_values
 from ._declare import SubscriptionSpec
 from ._http import log
 from ._job import TAKEN_FROM, Job, Signal, running_job
 from ._messages import Content, Fields
+from ._monitors import log_death, monitored
 from ._outcomes import (
     ACK,
     IS_UNREGISTERED,
@@ -96,6 +96,10 @@ class Handler:
 
     def run(self, message: Fields, signal: Signal, extend: Callable[[], None], progress: OnProgress = None) -> Result:
         """Runs a sync handler. Call it in a context of its own, because it sets the current job."""
+        with monitored(self.spec.topic.name, message):
+            return self._run(message, signal, extend, progress)
+
+    def _run(self, message: Fields, signal: Signal, extend: Callable[[], None], progress: OnProgress) -> Result:
         job = self._open(message, signal, extend)
         if isinstance(job, Result):
             return job
@@ -128,6 +132,17 @@ class Handler:
 
         An event loop that ends cancels all its tasks, the `worker` among them. That is no failure of the job.
         """
+        with monitored(self.spec.topic.name, message):
+            return await self._run_async(message, signal, extend, progress, worker)
+
+    async def _run_async(
+        self,
+        message: Fields,
+        signal: Signal,
+        extend: Callable[[], None],
+        progress: OnProgress,
+        worker: asyncio.Task[Any] | None,
+    ) -> Result:
         job = self._open(message, signal, extend)
         if isinstance(job, Result):
             return job
@@ -159,7 +174,7 @@ class Handler:
         except Exception as error:
             if (fault := self._fault_in(error)) is None:
                 return self._undecodable(message, error)
-            data = json.loads(content.payload or b"{}")
+            data = typed_values.load(content.payload or b"{}")
         job = Job(data, message, self.spec.topic.name, self.spec.name, signal, extend)
         job._cluster = message.get(TAKEN_FROM, self.spec.topic.cluster)
         job._is_task, job._fault = self.is_task, fault
@@ -167,32 +182,34 @@ class Handler:
         return job
 
     def _succeeded(self, job: Job[Any], returned: object) -> Result:
+        job._has_ended = True
         fields = self._result_fields(job, returned)
         return Result(Outcome(ACK.fields | fields, tuple(job._prepared)) if fields or job._prepared else ACK, None, job)
 
     def _failed(self, job: Job[Any], error: BaseException) -> Result:
+        job._has_ended = True
         if isinstance(error, Stopped) and job.signal.is_set():
             if error.reason == "timeout":
-                _log_death(job, "%r exceeded the processing timeout in its last attempt", error)
+                _log_if_fatal(job, "%r exceeded the processing timeout in its last attempt", error)
             return Result(STOPPED, error, job)
         verdict = verdict_of(error)
         if not verdict:
             is_outage = self._is_outage(error)
             if not is_outage and not self._retries(error):
-                log.error("%r failed with an error outside retry_for, so it becomes a dead letter", job, exc_info=error)
+                log_death("%r failed with an error outside retry_for, so it becomes a dead letter", job, error=error)
                 return Result(with_stack(reject(describe(error)), error), error, job)
             if not job._dies_of_failure:
                 log.warning("%r failed", job, exc_info=error)
-            _log_death(job, "%r failed, so it becomes a dead letter", error)
+            _log_if_fatal(job, "%r failed, so it becomes a dead letter", error)
             has_code = is_outage and IS_UNREGISTERED not in job._fields
             outcome = nack(describe(error), code=OUTAGE_CODE) if has_code else nack(describe(error))
             return Result(with_stack(outcome, error), error, job)
         if isinstance(verdict, Reject) or (isinstance(verdict, Retry) and job._dies_of_failure):
-            log.error("%r becomes a dead letter", job, exc_info=error)
+            log_death("%r becomes a dead letter", job, error=error)
         else:
             log.info("%r ended with %s", job, summarize(verdict))
             if isinstance(verdict, Retry):
-                _log_death(job, "%r becomes a dead letter", error)
+                _log_if_fatal(job, "%r becomes a dead letter", error)
         return Result(with_stack(verdict.outcome, error), error, job)
 
     def _retries(self, error: BaseException) -> bool:
@@ -210,7 +227,7 @@ class Handler:
         return {}
 
     def _undecodable(self, message: Fields, error: Exception) -> Result:
-        log.error("%s: rejecting offset %d as undecodable", self.spec, message["offset"], exc_info=error)
+        log_death("%s: rejecting offset %d as undecodable", self.spec, message["offset"], error=error)
         return Result(reject(summarize(error), kind="undecodable"), error)
 
 
@@ -233,8 +250,8 @@ class _SignalGuard:
             raise self.stopped from cause
 
 
-def _log_death(job: Job[Any], text: str, error: BaseException) -> None:
-    job._if_failure_is_fatal(partial(log.error, text, job, exc_info=error))
+def _log_if_fatal(job: Job[Any], text: str, error: BaseException) -> None:
+    job._if_failure_is_fatal(partial(log_death, text, job, error=error))
 
 
 def _raise_if_error(returned: object) -> None:

@@ -16,11 +16,14 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
     nullcontext,
+    suppress,
 )
+from datetime import datetime
 from functools import cache
 from types import ModuleType
 from typing import Any
 from weakref import WeakSet
+from zoneinfo import ZoneInfo
 
 from ._http import log
 
@@ -39,6 +42,26 @@ def import_module(name: str) -> ModuleType:
         return importlib.import_module(name)
     _set_up_django()
     return module
+
+
+def finish_loading() -> None:
+    """Runs Django's checks, as a management command does. They import the URLconf, and so receivers and tasks."""
+    if not _uses_django() or not importlib.import_module("django.apps").apps.ready:
+        return
+    try:
+        importlib.import_module("django.core.checks").run_checks()
+    except Exception:
+        log.warning("Django's checks have raised, so this worker may lack signal receivers and tasks", exc_info=True)
+
+
+def project_time_zone() -> str | None:
+    """Returns Django's `TIME_ZONE`, if it differs from UTC in winter or in summer."""
+    if not _uses_django() or not (name := sys.modules["django.conf"].settings.TIME_ZONE):
+        return None
+    with suppress(LookupError, ValueError):
+        if not any(datetime(datetime.now().year, month, 1, tzinfo=ZoneInfo(name)).utcoffset() for month in (1, 7)):
+            return None
+    return str(name)
 
 
 def job_scope() -> AbstractContextManager[None]:

@@ -80,6 +80,7 @@ class Job(Content, Generic[T]):
         "_codecs",
         "_extend",
         "_fault",
+        "_has_ended",
         "_has_warned",
         "_is_task",
         "_on_death",
@@ -113,7 +114,7 @@ class Job(Content, Generic[T]):
         """What the application's code raised while it built a task's arguments. `data` is then their JSON."""
         self._on_progress: Callable[[Any], None] | None = None
         self._on_death: list[Callable[[], None]] = []
-        self._has_warned = False
+        self._has_ended = self._has_warned = False
         self._fields = fields
         self._extend = extend
         self._cluster: str | None = None
@@ -214,6 +215,8 @@ class Job(Content, Generic[T]):
                 f"cannot send to {spec.name} on the cluster {spec.cluster} with the ack of a job on {self._cluster}; "
                 "put both on one cluster, or call send with an idempotency_key made from job.id"
             )
+        if self._has_ended:
+            log.warning("%r has ended, so send_on_ack sends nothing to %s; call send instead", self, spec.name)
         self._prepared.append((spec, to_json({"topic": spec.name, **fields})))
         self._codecs.append(topic._codec)
         self.outputs.append(Output(spec.name, data, options))

@@ -8,6 +8,7 @@ from typing import Any, TypeAlias
 from ._errors import Error
 from ._http import log
 from ._job import Job
+from ._monitors import monitored
 from ._outcomes import summarize
 
 LifecycleHook: TypeAlias = Callable[[], object]
@@ -43,8 +44,9 @@ class Lifecycle:
         job._note_settled(outcome)
         for hook in self.settled:
             try:
-                if inspect.isawaitable(result := hook(job, outcome, error)):
-                    run(_wait_for(result))
+                with monitored(job.topic, job._fields):
+                    if inspect.isawaitable(result := hook(job, outcome, error)):
+                        run(_wait_for(result))
             except Exception:
                 log.exception("the hook %s failed for %r", _name(hook), job)
 

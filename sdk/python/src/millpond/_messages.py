@@ -27,7 +27,8 @@ _CLAIM_HEADERS = ("mp-idempotency-key", "mp-unique-key")
 PRIORITY_HEADER = "mp-priority"
 UNSET_HEADER = "millpond-unset"
 TASK_HEADER = "millpond-task"
-_HIDDEN_HEADERS = (*_CLAIM_HEADERS, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER, UNSET_HEADER)
+KEYWORDS_HEADER = "millpond-keywords"
+_HIDDEN_HEADERS = (*_CLAIM_HEADERS, COALESCE_KEY_HEADER, DEBOUNCE_MAX_HEADER, UNSET_HEADER, KEYWORDS_HEADER)
 # The broker adds these to say where one message came from, so they do not apply to the next.
 _ORIGIN_HEADER = re.compile("mp-(schedule|scheduled-for|run-now|dead-.+)")
 
@@ -77,6 +78,13 @@ class TaskOptions(TypedDict, total=False):
 
 class SendOptions(TaskOptions, total=False):
     """The options of one message. None is the same as leaving an option out."""
+
+
+class KeywordCall(dict[str, Any]):
+    """The arguments of a call in which some were given by keyword, although they could have gone by position."""
+
+    keywords: str
+    """Their names, as the header has them."""
 
 
 class Message(Generic[T_co]):

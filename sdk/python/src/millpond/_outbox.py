@@ -5,12 +5,14 @@ so a bad message neither aborts the transaction nor becomes a row that the relay
 """
 
 import base64
+import importlib
 import inspect
 import json
 import re
 import sys
 from collections.abc import Awaitable, Iterable
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Protocol, TypeAlias
 
 from ._coalesce import coalesce_headers
@@ -30,8 +32,7 @@ _OTHER_DATABASE = re.compile(r"(?:_|py|aio|cx_)?(sqlite|mysql|mariadb|oracle|mss
 # One text parameter means the same to every driver, whatever JSON codec the application has given it. A delay counts
 # from the statement, not from the transaction's start, and the table limits it to 30 days after `created_at`.
 # A longer one goes into a header, which the relay adds to `deliver_at`.
-_INSERT = """INSERT INTO {table} (topic, payload, key, headers, priority, idempotency_key, created_at, deliver_at)
-SELECT topic, decode(payload, 'base64'), key,
+_SELECT = """SELECT topic, decode(payload, 'base64'), key,
   CASE WHEN delay_ms > 2592000000
     THEN coalesce(headers, jsonb_build_object()) || jsonb_build_object('mp-delay', delay_ms || 'ms') ELSE headers END,
   priority, idempotency_key, statement_timestamp(),
@@ -40,6 +41,8 @@ FROM ROWS FROM (json_to_recordset(CAST({rows} AS text)::json) AS (
   topic text, payload text, key text, headers jsonb, priority smallint, idempotency_key text, delay_ms bigint
 )) WITH ORDINALITY
 ORDER BY ordinality"""
+_COLUMNS = ("topic", "payload", "key", "headers", "priority", "idempotency_key", "created_at", "deliver_at")
+_INSERT = f"INSERT INTO {{table}} ({', '.join(_COLUMNS)})\n{_SELECT}"
 _FIND = """SELECT headers->>'millpond-task', payload, created_at, error FROM {table}
 WHERE topic = %s AND idempotency_key = %s LIMIT 1"""
 
@@ -64,17 +67,16 @@ AsyncConnection: TypeAlias = _CommittingAsyncConnection | _AsyncpgConnection
 
 class Outbox:
     def __init__(self, table: str) -> None:
-        quoted = _quoted(table)
+        self._table, quoted = table, _quoted(table)
         # These drivers look for their placeholders even within quotes.
         self._for_cursor = _INSERT.format(table=quoted.replace("%", "%%"), rows="%s")
-        self._for_sqlalchemy = _INSERT.format(table=quoted.replace(":", r"\:"), rows=":rows")
         self._for_asyncpg = _INSERT.format(table=quoted, rows="$1")
         self._find = _FIND.format(table=quoted.replace("%", "%%"))
 
     def insert(self, connection: Any, topic: str, messages: Iterable[Fields]) -> None:
         rows = checked_rows(connection, topic, messages, is_async=False)
         if _is_sqlalchemy(connection):
-            self._execute_with_sqlalchemy(connection, rows)
+            connection.execute(self._for_sqlalchemy(rows))
         else:
             with connection.cursor() as cursor:
                 cursor.execute(self._for_cursor, [rows])
@@ -84,7 +86,7 @@ class Outbox:
         if _is_asyncpg(connection):
             await connection.execute(self._for_asyncpg, rows)
         elif _is_sqlalchemy(connection):
-            await self._execute_with_sqlalchemy(connection, rows)
+            await connection.execute(self._for_sqlalchemy(rows))
         else:
             async with connection.cursor() as cursor:
                 await cursor.execute(self._for_cursor, [rows])
@@ -99,8 +101,23 @@ class Outbox:
         """Raises whatever an insert would raise before its statement."""
         checked_rows(connection, topic, messages, is_async=is_async)
 
-    def _execute_with_sqlalchemy(self, connection: Any, rows: str) -> Any:
-        return connection.execute(sys.modules["sqlalchemy"].text(self._for_sqlalchemy), {"rows": rows})
+    def _for_sqlalchemy(self, rows: str) -> Any:
+        """Returns an `Insert`, because transaction managers and routing sessions take mere text for a read."""
+        sql = sys.modules["sqlalchemy"]
+        select = sql.text(_SELECT.format(rows=":rows")).bindparams(rows=rows).columns()
+        insert = sql.insert(self._mapped_class).from_select(_COLUMNS, select)
+        # Before version 2.1, a session does not flush for plain SQL, and callers may hold unfinished objects.
+        return insert.execution_options(autoflush=False) if sql.__version__.startswith(("1.", "2.0.")) else insert
+
+    @cached_property
+    def _mapped_class(self) -> type:
+        """zope.sqlalchemy counts only the ORM's statements. The registry is private, so migrations do not see it."""
+        sql, registry = sys.modules["sqlalchemy"], importlib.import_module("sqlalchemy.orm").registry()
+        *schema, name = (sql.sql.quoted_name(part, quote=True) for part in self._table.split("."))
+        table = sql.Table(name, registry.metadata, *map(sql.Column, _COLUMNS), schema=schema[0] if schema else None)
+        row = type("OutboxRow", (), {})
+        registry.map_imperatively(row, table, primary_key=[table.c.idempotency_key])
+        return row
 
 
 def checked_rows(connection: Any, topic: str, messages: Iterable[Fields], *, is_async: bool) -> str:

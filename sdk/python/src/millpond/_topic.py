@@ -16,7 +16,17 @@ from ._handler import Consumer, Handler, Hook, register
 from ._homes import Homes
 from ._http import subscription_path
 from ._job import Job
-from ._messages import UNSET_HEADER, Fields, Message, SendOptions, Sent, stored_key, to_fields
+from ._messages import (
+    KEYWORDS_HEADER,
+    UNSET_HEADER,
+    Fields,
+    KeywordCall,
+    Message,
+    SendOptions,
+    Sent,
+    stored_key,
+    to_fields,
+)
 from ._outbox import AsyncConnection, Connection
 from ._settings import SubscriptionSettings, to_body
 from ._status import Counts
@@ -197,6 +207,8 @@ class Topic(Generic[T]):
         payload = self._codec.encode(data)
         if unset := self._codec.unset_header(data, payload):
             options = {**options, "headers": {**(options.get("headers") or {}), UNSET_HEADER: unset}}
+        if isinstance(data, KeywordCall):
+            options = {**options, "headers": {**(options.get("headers") or {}), KEYWORDS_HEADER: data.keywords}}
         if (key := options.get("coalesce_key")) is not None:
             self._homes.warn_of_keys(self.name)
             options = {**options, "coalesce_key": stored_key(key, self._task, "coalesce_key")}

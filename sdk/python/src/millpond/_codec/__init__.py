@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, cast
 
+from . import typed_values
 from .annotations import resolve
 from .comparison import AnySequence, Difference, difference
 from .conversions import warn
@@ -33,9 +34,10 @@ class Codec(Generic[T]):
     """The encoding of one type: `bytes`, `str`, a class with `model_validate_json`, or else JSON.
 
     With a `topic`, a value that arrives in another form causes a warning in that name, instead of an error.
+    With `carries_types`, a UUID, a date or a decimal also arrives where its type is not declared.
     """
 
-    def __init__(self, kind: Any, topic: str | None = None) -> None:
+    def __init__(self, kind: Any, topic: str | None = None, *, carries_types: bool = False) -> None:
         kind = resolve(kind)
         self._decode: Callable[[bytes], Any]
         self._encode: Callable[[Any], bytes]
@@ -45,7 +47,7 @@ class Codec(Generic[T]):
         elif kind is str:
             self._decode, self._encode = bytes.decode, str.encode
         else:
-            form = _Untyped(topic) if kind is Any else _Typed(kind, topic)
+            form = _Untyped(topic) if kind is Any else _Typed(kind, topic, carries_types=carries_types)
             self._decode, self._encode = form.decode, form.encode
             self._has_models = isinstance(form, _Typed) and form.has_models
         is_class = isinstance(kind, type) and (kind in (bytes, str) or is_model(kind) or dataclasses.is_dataclass(kind))
@@ -68,13 +70,19 @@ class Codec(Generic[T]):
 
 
 class _Typed:
-    def __init__(self, kind: Any, topic: str | None) -> None:
+    def __init__(self, kind: Any, topic: str | None, *, carries_types: bool) -> None:
         reader = Reader(kind)
         self._topic = topic
         self.has_models = reader.has_models
-        self._parse = _parser(kind, reader)
+        load = typed_values.load if carries_types else json.loads
+        self._parse = _parser(kind, reader, load)
         self._kind, self._checker = kind, Reader(kind, AnySequence)
-        self._parse_to_check = _parser(kind, self._checker)
+        self._parse_to_check = _parser(kind, self._checker, load)
+        self._rewrites: list[Callable[[Any, bytes], bytes]] = [lambda _, payload: payload]
+        if reader.has_unions:
+            self._rewrites.append(self._marked)
+        if reader.has_any and carries_types:
+            self._rewrites.append(self._with_types)
         self._writers = [Writer(reader.tagged, naming) for naming in (Naming if reader.has_models else [Naming.USUAL])]
 
     def decode(self, payload: bytes) -> Any:
@@ -91,12 +99,12 @@ class _Typed:
         inexact: list[tuple[bytes, Any, Difference]] = []
         # Writing a value again would find its iterators used up.
         written: dict[Writer, bytes] = {}
-        for has_marks in (False, True) if self._checker.has_unions else (False,):
+        for rewrite in self._rewrites:
             errors, forms = [], []
             for writer in self._writers:
                 try:
                     payload = written[writer] = written.get(writer) or writer.write(data)
-                    payload = self._marked(data, payload) if has_marks else payload
+                    payload = rewrite(data, payload)
                     received = self._received(payload)
                 except ValueError as error:
                     errors.append(error)
@@ -129,6 +137,13 @@ class _Typed:
     def _marked(self, data: Any, payload: bytes) -> bytes:
         try:
             return to_json(mark(self._checker, self._kind, data, json.loads(payload)))
+        except RecursionError:
+            return payload
+
+    def _with_types(self, data: Any, payload: bytes) -> bytes:
+        try:
+            plain = typed_values.put_back(data, json.loads(payload))
+            return typed_values.dump(mark(self._checker, self._kind, data, plain))
         except RecursionError:
             return payload
 
@@ -172,8 +187,8 @@ def _compare(sent: Any, received: Any) -> Difference | None:
         return Difference((), f"may arrive changed, because comparing it raises {type(error).__name__}")
 
 
-def _parser(kind: Any, reader: Reader) -> Callable[[bytes], Any]:
-    return model_parser(kind) if is_model(kind) else lambda payload: reader.read(json.loads(payload), "data")
+def _parser(kind: Any, reader: Reader, load: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
+    return model_parser(kind) if is_model(kind) else lambda payload: reader.read(load(payload), "data")
 
 
 def _with_distinct_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

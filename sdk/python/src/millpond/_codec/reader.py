@@ -16,6 +16,7 @@ from uuid import UUID
 
 from .annotations import Field, fields_of, hints_of, is_typed_dict, members, resolve
 from .models import is_model, is_url, model_parser
+from .typed_values import KINDS
 from .unions import confusable, union_reader
 from .writer import TAG, Writer, to_json
 
@@ -136,7 +137,12 @@ def _identity(kind: Any) -> Any:
 
 def _scalar_reader(kind: Any) -> _Read | None:
     def converting(parse: Callable[[Any], object], *forms: type) -> _Read:
-        return lambda value, path: _convert(parse, _expect(value, path, *forms), path, kind)
+        def read(value: Any, path: str) -> Any:
+            # The payload may have carried the value's type itself.
+            is_typed = isinstance(value, KINDS) and isinstance(value, kind)
+            return _convert(parse, Writer().plain(value) if is_typed else _expect(value, path, *forms), path, kind)
+
+        return read
 
     if kind is Any or kind is object:
         return lambda value, path: value

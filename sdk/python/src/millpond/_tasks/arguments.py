@@ -1,20 +1,22 @@
 """Converts between the calls of a function and payloads, which are JSON objects with a field for each argument.
 
 Only the arguments that a call gives are sent, so the worker's defaults apply. The items of `*args` form a list under
-that parameter's name, and those of `**kwargs` are further fields.
+that parameter's name, and those of `**kwargs` are further fields. A header names the arguments that were given by
+keyword, because a decorator can tell the difference.
 """
 
+import dataclasses
 import inspect
-import json
 import typing
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property, lru_cache
 from inspect import Parameter
 from types import SimpleNamespace
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
-from .._codec import Codec, Reader
+from .._codec import Codec, Reader, typed_values
+from .._messages import KEYWORDS_HEADER, Content, KeywordCall
+from .signatures import annotated_signature, unevaluated_signature
 
 Values: TypeAlias = dict[str, Any]
 """The arguments of one call, by name."""
@@ -22,19 +24,26 @@ Values: TypeAlias = dict[str, Any]
 _CODECS_MAX = 64
 
 
+class Call(NamedTuple):
+    args: tuple[Any, ...]
+    kwargs: Values
+
+
 class Arguments(Codec[Values]):
     """The codec of a function's arguments. Each arrives equal, or encoding it raises."""
 
-    def __init__(self, function: Callable[..., Any], task: str | None = None) -> None:
+    def __init__(self, function: Callable[..., Any], task: str | None = None, *, is_remote: bool = False) -> None:
         self._function, self._task = function, task or getattr(function, "__name__", "")
-        self._signature = inspect.signature(function)
+        self._signature = unevaluated_signature(function)
+        # A worker in another language may not know the payload that carries types.
+        self._carries_types = not is_remote
         parameters = self._signature.parameters.values()
         self._named = {one.name: one for one in parameters if one.kind is not one.VAR_KEYWORD}
         self._rest = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
         self._codec_with = lru_cache(_CODECS_MAX)(self._build_codec)
-        # A type that is defined further down in the module is looked up at the first use instead.
-        with suppress(NameError):
-            self._codec_with(frozenset([self._rest] if self._rest else []))
+        self._positional = [one for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
+        self._variadic = next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), "")
+        self._check_plain_classes()
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Values:
         """Names the arguments of a call. Raises `TypeError` if the function would not accept them."""
@@ -42,18 +51,25 @@ class Arguments(Codec[Values]):
         further = values.pop(self._rest, {}) if self._rest else {}
         if clashes := further.keys() & self._named.keys():
             raise TypeError(f"the keyword argument {min(clashes)!r} has the name of a positional parameter")
-        return values | further
+        if not (keywords := [one.name for one in self._positional if one.name in kwargs]):
+            return values | further
+        call = KeywordCall(values | further)
+        call.keywords = ",".join(keywords)
+        return call
 
-    def unbind(self, values: Values) -> inspect.BoundArguments:
-        """Returns the call that `values` stands for."""
-        bound = self._signature.bind_partial()
-        bound.arguments.update((name, values[name]) for name in self._named if name in values)
-        if self._rest:
-            bound.arguments[self._rest] = {name: value for name, value in values.items() if name not in self._named}
-        if any(self._named[name].kind in _BY_POSITION for name in values if name in self._named):
-            # An earlier argument may have been left out.
-            bound.apply_defaults()
-        return bound
+    def unbind(self, values: Values, message: Content | None = None) -> Call:
+        """Returns the call that `values` stands for, in the shape that the sender of `message` gave it."""
+        headers = message._all_headers() if message else {}
+        # A schedule has its arguments by name.
+        keywords = values if "mp-schedule" in headers else headers.get(KEYWORDS_HEADER, "").split(",")
+        call = self._shaped(values, keywords)
+        if call.kwargs and self._wrapper_signature:
+            try:
+                self._wrapper_signature.bind(*call.args, **call.kwargs)
+            except TypeError:
+                # A wrapper that takes only `*args` has always got them by position.
+                return self._shaped(values, ())
+        return call
 
     def encode(self, data: Values) -> bytes:
         codec = self._codec_for(data)
@@ -66,17 +82,46 @@ class Arguments(Codec[Values]):
     def decode(self, payload: bytes, unset: Callable[[], str | None] = lambda: None) -> Values:
         # A schedule needs no payload.
         payload = payload or b"{}"
-        if not isinstance(fields := json.loads(payload), dict):
+        if not isinstance(fields := typed_values.load(payload), dict):
             raise ValueError(f"the payload must be a JSON object of arguments, not {type(fields).__name__}")
         return self._codec_for(fields).decode(payload, unset)
 
     def unset_header(self, data: Values, payload: bytes) -> str | None:
         return self._codec_for(data).unset_header(data, payload)
 
+    def _shaped(self, values: Values, keywords: Collection[str]) -> Call:
+        kwargs, args = dict(values), []
+        further = kwargs.pop(self._variadic, ()) if self._variadic else ()
+        for one in self._positional:
+            is_by_keyword = one.name in keywords and one.kind is not one.POSITIONAL_ONLY
+            if (is_by_keyword or one.name not in kwargs) and not further and not self._needs_position(kwargs):
+                break
+            args.append(kwargs.pop(one.name, one.default))
+        return Call((*args, *further), kwargs)
+
+    def _needs_position(self, names: Collection[str]) -> bool:
+        return any(one.kind is one.POSITIONAL_ONLY and one.name in names for one in self._positional)
+
+    @cached_property
+    def _wrapper_signature(self) -> inspect.Signature | None:
+        is_wrapper = inspect.isroutine(self._function) and hasattr(self._function, "__wrapped__")
+        try:
+            return unevaluated_signature(self._function, follow_wrapped=False) if is_wrapper else None
+        except ValueError:
+            return None  # It is written in C.
+
+    def _check_plain_classes(self) -> None:
+        """Raises early for a class that cannot be sent. Other types may name what an import has yet to define."""
+        for name, one in self._signature.parameters.items():
+            kind = one.annotation
+            is_class = isinstance(kind, type) and kind is not one.empty
+            if is_class and not dataclasses.is_dataclass(kind) and not issubclass(kind, dict | tuple):
+                self._problem_of(name, kind)
+
     @cached_property
     def _hints(self) -> dict[str, Any]:
         """The types of the parameters. The return type is not looked up, so it need not exist at run time."""
-        parameters = self._signature.parameters.values()
+        parameters = annotated_signature(self._function).parameters.values()
         given = {one.name: one.annotation for one in parameters if one.annotation is not one.empty}
         names = getattr(inspect.unwrap(self._function), "__globals__", {})
         try:
@@ -87,16 +132,18 @@ class Arguments(Codec[Values]):
 
     @cached_property
     def _unsendable(self) -> dict[str, str]:
-        """The problem of each parameter whose type no payload can hold. Raises for one that has no default."""
-        problems = {}
-        for name, hint in self._hints.items():
-            try:
-                Reader(hint)
-            except TypeError as error:
-                problems[name] = f"the parameter {name!r} of the task {self._task} cannot be sent: {error}"
-                if self._signature.parameters[name].default is Parameter.empty:
-                    raise TypeError(problems[name]) from None
-        return problems
+        return {name: problem for name, hint in self._hints.items() if (problem := self._problem_of(name, hint))}
+
+    def _problem_of(self, name: str, hint: Any) -> str | None:
+        """Returns why no payload can hold a parameter's type. Raises instead for one that has no default."""
+        try:
+            Reader(hint)
+        except TypeError as error:
+            problem = f"the parameter {name!r} of the task {self._task} cannot be sent: {error}"
+            if self._signature.parameters[name].default is Parameter.empty:
+                raise TypeError(problem) from None
+            return problem
+        return None
 
     def _codec_for(self, values: Values) -> Codec[Values]:
         further = frozenset(values.keys() - self._named.keys())
@@ -120,7 +167,7 @@ class Arguments(Codec[Values]):
                 fields[name] = forms.optional[forms.tuple[hint, ...]]
             else:
                 fields[name] = hint if parameter.default is Parameter.empty else forms.optional[hint]
-        return Codec(forms.record("Arguments", fields))
+        return Codec(forms.record("Arguments", fields), carries_types=self._carries_types)
 
 
 class UntypedArguments(Arguments):
@@ -130,5 +177,5 @@ class UntypedArguments(Arguments):
     def _hints(self) -> dict[str, Any]:
         return {}
 
-
-_BY_POSITION = (Parameter.POSITIONAL_ONLY, Parameter.VAR_POSITIONAL)
+    def _check_plain_classes(self) -> None:
+        pass

@@ -7,7 +7,7 @@ there would remove the dead letter. A reject finishes it for that subscription a
 from collections.abc import Callable
 from typing import Any, TypeAlias
 
-from .._codec import Codec
+from .._codec import Codec, typed_values
 from .._declare import SubscriptionSpec, TopicSpec
 from .._handler import Handler, Result, is_async_function
 from .._job import Job, running_job
@@ -28,6 +28,10 @@ class DeadJob(Content):
         self.error = headers.get("mp-dead-error", "")
         self.code = int(headers.get("mp-dead-error-code", 0))
         self.attempts = int(headers.get("mp-dead-failures", 0))
+
+    @property
+    def payload(self) -> bytes:
+        return typed_values.without_types(super().payload)
 
     def __repr__(self) -> str:
         return f"<DeadJob {self.id}, task {self.task}, {self.reason}: {self.error!r}>"

@@ -10,6 +10,7 @@ from .._durations import Duration, milliseconds, seconds
 from .._handle import Scope, count
 from .._handler import Consumer, Hook, is_async_function, register
 from .._homes import Homes
+from .._http import log
 from .._job import Job
 from .._lifecycle import check_hook
 from .._settings import SubscriptionSettings, TopicSettings, to_body
@@ -75,7 +76,7 @@ class Queue:
         self._homes = homes
         self._consumers = consumers
         self._router = Router(homes.spec(name, {}), hooks)
-        self._has_dead_hook = False
+        self._has_dead_hook = self._has_remote_tasks = False
 
     def __repr__(self) -> str:
         return f"<Queue {self.name}>"
@@ -102,18 +103,21 @@ class Queue:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("a task cannot be a generator function, because calling it would not run it")
         name = _checked_name(settings.get("name", getattr(function, "__name__", "")))
-        arguments = Arguments(function, name)
+        arguments = Arguments(function, name, is_remote=bool(settings.get("remote")))
         results = Results(function, is_kept=settings.get("keep_result", True))
         if not settings.get("remote"):
             if name in self._router.handlers:
                 raise ValueError(f"the queue {self.name} already has a task {name!r}; give one of them another name=")
             self._serve(name, arguments, _caller(function, arguments), limits, results)
+        else:
+            self._has_remote_tasks = True
+            _warn_of_worker_settings(name, settings)
         task = Task(
             name, self._topic(name, arguments), arguments, function, self._scope._replace(decode=results.decode)
         )
         given: Mapping[str, Any] = settings
         if timing := {key: given[key] for key in sorted(Timing.__optional_keys__) if given.get(key) is not None}:
-            task.schedule(f"{self.name}.{name}", **timing)
+            task._declare_schedule(f"{self.name}.{name}", {}, timing)
         return task
 
     def on_dead(self, hook: D) -> D:
@@ -199,6 +203,12 @@ def checked_limits(settings: Mapping[str, Any]) -> Limits:
     )
 
 
+def _warn_of_worker_settings(task: str, settings: Mapping[str, Any]) -> None:
+    names = settings.keys() - {"name", "remote", "keep_result", *Timing.__optional_keys__}
+    if ignored := ", ".join(sorted(name for name in names if settings[name] is not None)):
+        log.warning("the remote task %s ignores %s; only the program that runs a task can state that", task, ignored)
+
+
 def _checked_timeout_s(timeout: Duration | None) -> float | None:
     timeout_s = None if timeout is None else float(seconds(timeout, "processing_timeout"))
     if timeout_s is not None and not _TIMEOUT_S_MIN <= timeout_s <= _TIMEOUT_S_MAX:
@@ -240,7 +250,7 @@ def _checked_name(name: object) -> str:
 
 def _caller(function: Callable[..., Any], arguments: Arguments) -> Callable[[Job[Values]], Any]:
     def call(job: Job[Values]) -> Any:
-        bound = arguments.unbind(job.data)
+        bound = arguments.unbind(job.data, job)
         return function(*bound.args, **bound.kwargs)
 
     async def call_async(job: Job[Values]) -> Any:

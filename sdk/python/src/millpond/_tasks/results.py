@@ -15,6 +15,7 @@ from .._job import Job
 from .._messages import Fields
 from .._outcomes import cut, summarize
 from .._reports import RESULT_BYTES_MAX, checked
+from .signatures import annotated_signature
 
 _WARNING_INTERVAL_S = 60.0
 
@@ -60,7 +61,7 @@ class Results:
     @cached_property
     def _codec(self) -> Codec[Fields] | None:
         """Is built at its first use, so the return type may be defined after the task."""
-        given = SimpleNamespace(__annotations__={"result": inspect.signature(self._function).return_annotation})
+        given = SimpleNamespace(__annotations__={"result": annotated_signature(self._function).return_annotation})
         if given.__annotations__["result"] is inspect.Signature.empty:
             return None
         # The type checker cannot follow a type that is built at run time.

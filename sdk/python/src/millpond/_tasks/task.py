@@ -9,6 +9,7 @@ from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 from .._client import Client
 from .._dead_letters import DeadLetter, DeadLetterConditions
 from .._handle import Handle, Scope, SentJob, job_name
+from .._http import log
 from .._job import current_job
 from .._messages import TASK_HEADER, Message, SendOptions, TaskOptions
 from .._outbox import AsyncConnection, Connection
@@ -82,6 +83,7 @@ class Task(Sender[P, R], Controls):
         super().__init__(name, topic, arguments, scope, {})
         self.queue = topic.name
         self.function = function
+        self._has_checked_priorities = False
         update_wrapper(self, function, updated=())
 
     def __repr__(self) -> str:
@@ -100,6 +102,8 @@ class Task(Sender[P, R], Controls):
     def options(self, *, outbox: Any = DIRECT, **options: Unpack[TaskOptions]) -> Sender[P, R] | OutboxSender[P]:
         """Returns a sender with these options, as in `task.options(delay=60).send(...)`. The task is not changed."""
         sender: Sender[P, R] = Sender(self.name, self._topic, self._arguments, self._scope, options)
+        if options.get("priority") is not None and not self._has_checked_priorities:
+            self._check_priorities()
         return sender if outbox is DIRECT else OutboxSender(sender, outbox)
 
     @overload
@@ -144,7 +148,11 @@ class Task(Sender[P, R], Controls):
 
         Call it at import. The application's workers create the schedule, and keep it as the code says.
         """
-        fields = to_schedule(name, self.name, self._arguments, arguments or {}, settings)
+        self._declare_schedule(name, arguments or {}, settings)
+        self._topic._client.note_schedule(name, self.__module__)
+
+    def _declare_schedule(self, name: str, arguments: Mapping[str, Any], settings: Mapping[str, Any]) -> None:
+        fields = to_schedule(name, self.name, self._arguments, arguments, settings)
         self._topic._client.declared.add_schedule(name.encode().decode(), fields | {"topic": self.queue})
 
     def dead_letters(self, **conditions: Unpack[DeadLetterConditions]) -> Iterator[DeadLetter[Values]]:
@@ -175,6 +183,13 @@ class Task(Sender[P, R], Controls):
     @property
     def _filter(self) -> str:
         return f"{TASK_HEADER}=={json.dumps(self.name, ensure_ascii=False)}"
+
+    def _check_priorities(self) -> None:
+        self._has_checked_priorities = True
+        spec = self._scope.spec() if self._scope.spec else None
+        if spec and spec.tasks and not spec.settings.get("priorities"):
+            remedy = f'state that with app.queue("{self.queue}", priorities=True)'
+            log.warning("the priority of a job of %s counts only if its queue has priorities; %s", self.name, remedy)
 
     def _own(self, message: Message[Values]) -> Message[Values]:
         if not isinstance(message, Message) or (message.options.get("headers") or {}).get(TASK_HEADER) != self.name:

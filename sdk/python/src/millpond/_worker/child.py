@@ -15,7 +15,7 @@ from .._config import Config
 from .._declaration import Declared
 from .._declare import SubscriptionSpec
 from .._errors import Error
-from .._hosts import import_module
+from .._hosts import finish_loading, import_module
 from .._http import log
 from .._lifecycle import RunSync
 from .channel import Channel, Pipe
@@ -24,6 +24,7 @@ from .green_threads import require_real_threads
 from .main_thread import MainThread
 from .options import Options
 from .process_group import lead_new_group
+from .review import Review
 from .start_marks import StartMarks
 
 _PR_SET_PDEATHSIG = 1
@@ -40,11 +41,14 @@ class Manifest(NamedTuple):
     concurrency: int | None
     has_shutdown_hooks: bool
     has_settled_hooks: bool
+    warnings: list[str]
 
 
 def configure_logging(level: str) -> None:
-    """Logs to standard error, unless the application has set up logging itself."""
+    """Logs to standard error, unless the application has set up logging. A chosen level holds even then."""
     logging.basicConfig(level=level, format="%(asctime)s %(levelname)s %(process)d %(name)s: %(message)s")
+    if level != "INFO":
+        log.setLevel(level)
 
 
 def run(pipe: Pipe, marks: StartMarks, target: str, options: Options, log_level: str, supervisor_pid: int) -> None:
@@ -54,13 +58,16 @@ def run(pipe: Pipe, marks: StartMarks, target: str, options: Options, log_level:
         context = contextvars.copy_context()
         try:
             app = _load(target)
+            if not options.skips_checks:
+                finish_loading()
             require_real_threads()
             configure_logging(log_level)
             # By default `dictConfig` disables the loggers that exist already, and here this one always does.
             log.disabled = False
             main = MainThread(runner.get_loop())
-            serving = _serve(app, pipe, marks, main if options.one_job_per_process else None)
-            main.complete(runner.get_loop().create_task(serving, context=context))
+            with app._review() as review:
+                serving = _serve(app, review, pipe, marks, main if options.one_job_per_process else None)
+                main.complete(runner.get_loop().create_task(serving, context=context))
         except Error as error:
             if error.__cause__:
                 log.error("cannot start", exc_info=error.__cause__)
@@ -116,7 +123,7 @@ def _load(target: str) -> App:
     return app
 
 
-async def _serve(app: App, pipe: Pipe, marks: StartMarks, main: MainThread | None) -> None:
+async def _serve(app: App, review: Review, pipe: Pipe, marks: StartMarks, main: MainThread | None) -> None:
     run_sync: RunSync = main.run if main else asyncio.to_thread
     await app._lifecycle.start(run_sync)
     channel, loop, ended = Channel(pipe), asyncio.get_running_loop(), asyncio.Event()
@@ -143,9 +150,9 @@ async def _serve(app: App, pipe: Pipe, marks: StartMarks, main: MainThread | Non
 
     specs = [handler.spec for handler in handlers]
     configs = {name: config.resolved() for name, config in app._clusters.configs().items()}
-    has_shutdown_hooks = bool(app._lifecycle.shutdown)
+    hooks = bool(app._lifecycle.shutdown), executor.wants_confirmations
     declared = app._clusters.declared()
-    channel.send(Manifest(configs, specs, declared, app._concurrency, has_shutdown_hooks, executor.wants_confirmations))
+    channel.send(Manifest(configs, specs, declared, app._concurrency, *hooks, review.begin()))
     threading.Thread(target=obey, name="millpond commands", daemon=True).start()
     threading.Thread(target=watch_tasks, name="millpond tasks", daemon=True).start()
     await ended.wait()

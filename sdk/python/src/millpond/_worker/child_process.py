@@ -60,6 +60,9 @@ class ChildProcess:
     def interrupt(self, number: int) -> None:
         self.channel.send(("interrupt", number))
 
+    def report_death(self, text: str) -> None:
+        self.channel.send(("report_death", text))
+
     def probe(self) -> None:
         self.channel.send(("probe",))
 

@@ -19,7 +19,8 @@ from typing import Literal
 from .._clock import now
 from .._http import log
 from .._job import TAKEN_FROM, SignalReason
-from .._outcomes import GIVE_BACK, RELEASE, STOPPED, Outcome, failure_level, nack
+from .._monitors import log_error
+from .._outcomes import GIVE_BACK, RELEASE, STOPPED, Outcome, nack
 from .attempt import Attempt
 from .budget import STUCK_MAX, Budget, Subscription
 from .histories import crash_reason
@@ -101,10 +102,14 @@ class Dispatcher:
                 if job.number not in started:
                     self._finish(job, GIVE_BACK)
                 elif job.signal:
+                    job.lease.is_abandoned = True
                     self._finish(job, STOPPED)
                 elif len(started) == 1 and load.state != "ending":
                     reason = crash_reason(cause)
-                    log.log(failure_level(job.lease.message), "%s failed: %s", job.lease, reason)
+                    if job.lease.message["last_attempt"]:
+                        job.lease.is_abandoned = not log_error("%s failed: %s", job.lease, reason)
+                    else:
+                        log.warning("%s failed: %s", job.lease, reason)
                     self._remember(job, "crashes")
                     self._finish(job, nack(reason))
                 elif load.state == "ending" or self._placement.is_stopping:
@@ -245,9 +250,11 @@ class Dispatcher:
                     load.interrupt(job)
                 if job.lease_ends_at <= time and not job.is_settled:
                     load.uncount(job)
+                    job.lease.is_abandoned = True
                     self._settle(job, STOPPED)
             for share in self._contested:
                 share.expire()
+            self._report_deaths()
             self._placement.probe()
             self._advance()
 
@@ -280,6 +287,12 @@ class Dispatcher:
 
     def _leases_of(self, lease: Lease) -> Leases:
         return self.leases[lease.subscription.spec.topic.cluster]
+
+    def _report_deaths(self) -> None:
+        load = next((one for one in self._placement.in_state("open") if not one.is_impaired or not one.process), None)
+        for leases in self.leases.values():
+            while load and leases.unreported_deaths:
+                load.runner.report_death(leases.unreported_deaths.popleft())
 
     def _add_tasks(self, index: int, report: NewTasks) -> None:
         for one in itertools.chain(*(budget.subscriptions for budget in self._budgets)):

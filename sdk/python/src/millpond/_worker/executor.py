@@ -13,6 +13,7 @@ from .._http import log
 from .._job import Signal, SignalReason
 from .._lifecycle import Lifecycle, run_on
 from .._messages import Fields
+from .._monitors import capture
 from .._outcomes import MAY_BE_EXCUSED, STOPPED, Outcome, describe, failure_level, nack, with_stack
 from .._tasks.router import Router
 from .job_threads import JobThreads, current_threads, track_threads
@@ -98,6 +99,9 @@ class Executor:
 
     def confirm(self, number: int, outcome: str) -> None:
         self._unconfirmed.pop(number).set_result(outcome)
+
+    def report_death(self, text: str) -> None:
+        self._pool.submit(partial(self._context.copy().run, capture, text))
 
     def probe(self) -> None:
         runs = self._runs.copy().values()

@@ -8,16 +8,23 @@ from contextlib import nullcontext
 
 from .._clusters import Clusters
 from .._handler import Consumer
+from .._http import log
 from .._lifecycle import Lifecycle
 from .executor import Executor
 from .green_threads import require_one_kind_of_threads
 from .options import Options
+from .review import Review
 from .signals import on_signals
 from .worker import TICK_S, Worker
 
 
 async def work_in_process(
-    clusters: Clusters, handlers: Sequence[Consumer], lifecycle: Lifecycle, stop: asyncio.Event | None, options: Options
+    clusters: Clusters,
+    handlers: Sequence[Consumer],
+    lifecycle: Lifecycle,
+    review: Review,
+    stop: asyncio.Event | None,
+    options: Options,
 ) -> None:
     require_one_kind_of_threads()
     loop, stopping = asyncio.get_running_loop(), stop or asyncio.Event()
@@ -30,6 +37,8 @@ async def work_in_process(
 
     # Until there is something to drain, a signal has its usual effect, so it can end a hook that waits.
     await lifecycle.start()
+    for warning in review.begin():
+        log.warning("%s", warning)
     with nullcontext() if stop else on_signals(lambda: loop.call_soon_threadsafe(on_signal)):
         try:
             worker = Worker(clusters.configs(), [handler.spec for handler in handlers], clusters.declared(), options)

@@ -19,6 +19,7 @@ from .._compat import within_limits
 from .._errors import Refused, Unavailable
 from .._http import RESPONSE_TIMEOUT_S, log, may_concern_body
 from .._messages import Fields
+from .._monitors import log_error
 from .._outcomes import Outcome, name_for_hooks
 from .._reports import NAMES, without_reports
 from .access import RETRY_PAUSE_S
@@ -33,6 +34,7 @@ _FORWARDERS_MAX = 32  # For each subscription, so that one full topic does not h
 _LINGER_S = 0.01
 _PROGRESS_INTERVAL_S = 1.0
 _REFUSALS_MAX = 3
+_UNREPORTED_MAX = 1_000
 _REFUSED_REASON = "a proxy refused the text of this error; see the worker's log"
 _RESEND_PAUSE_S = 0.1
 _RESPONSE_TIMEOUT_S_MIN = 3.0
@@ -52,6 +54,8 @@ class Lease:
     """The time at which the broker last granted or renewed it."""
     has_crashed: bool = False
     """Whether the broker's history says that the message has killed a process."""
+    is_abandoned: bool = False
+    """Whether it is settled without a report from its handler, so that Sentry would not learn of its death."""
     progress: Any = None
     """Every renewal repeats it, because a broker forgets it in a restart."""
     on_end: Callable[[str], None] | None = None
@@ -86,6 +90,8 @@ class Leases:
         """The number of outcomes that the broker has yet to confirm."""
         self.has_backlog = False
         """While this is true, settlements wait a moment for the next take, which saves their requests."""
+        self.unreported_deaths: deque[str] = deque(maxlen=_UNREPORTED_MAX)
+        """The dead jobs that Sentry does not know of. Only a runner is sure to have the application's client."""
         self._routes = routes
         self._listener = listener
         self._threads = threads
@@ -186,10 +192,8 @@ class Leases:
 
     def _conclude(self, settlement: Settlement, result: Fields) -> None:
         lease, outcome = settlement.lease, settlement.fields["outcome"]
-        is_logged = outcome == "reject" or (outcome == "nack" and lease.message["last_attempt"])
-        if result["settled"] and result.get("state") == "dead" and not is_logged:
-            reason = settlement.fields.get("reason", "it was released")
-            log.error("%s is a dead letter, because of its age or its number of deliveries: %s", lease, reason)
+        if result["settled"] and result.get("state") == "dead":
+            self._note_death(lease, outcome, settlement.fields.get("reason", "it was released"))
         if outcome == "give_back":
             outcome = "lost" if lease.is_lost else "release"
         elif not result["settled"] and not self._is_repeat(settlement, result):
@@ -197,6 +201,15 @@ class Leases:
             outcome = "lost"
         if lease.on_end:
             lease.on_end(name_for_hooks(lease.message, outcome, result))
+
+    def _note_death(self, lease: Lease, outcome: str, reason: str) -> None:
+        if outcome == "reject" or (outcome == "nack" and lease.message["last_attempt"]):
+            is_reported = not lease.is_abandoned
+        else:
+            text = "%s is a dead letter, because of its age or its number of deliveries: %s"
+            is_reported = log_error(text, lease, reason)
+        if not is_reported:
+            self.unreported_deaths.append(f"a job of {lease.task or lease.subscription.spec} is dead: {reason}")
 
     def _is_repeat(self, settlement: Settlement, result: Fields) -> bool:
         """Returns whether a refusal looks like that of a settlement whose first response was lost."""

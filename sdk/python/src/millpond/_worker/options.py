@@ -22,6 +22,8 @@ class Options:
     one_job_per_process: bool = False
     jobs_per_process_max: int | None = None
     memory_bytes_max: int | None = None
+    skips_checks: bool = False
+    """Whether the management command has Django's `--skip-checks`."""
 
     def choose(self, specs: Sequence[SubscriptionSpec]) -> list[int]:
         """Returns the indices of the handlers to run. Raises `Error` if there is none, or if a pattern is mistaken."""

@@ -47,6 +47,9 @@ class Runner(Protocol):
     def interrupt(self, number: int) -> None:
         """Raises an exception in a handler that has ignored its signal."""
 
+    def report_death(self, text: str) -> None:
+        """Tells the application's Sentry of a dead job whose own process could not do so."""
+
 
 class Process(Runner, Protocol):
     """A runner that can be replaced."""

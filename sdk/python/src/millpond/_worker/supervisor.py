@@ -140,6 +140,8 @@ class _Supervisor:
         if not self._worker:
             options = replace(self._options, concurrency=self._options.concurrency or manifest.concurrency)
             self._handler_names = names
+            for warning in manifest.warnings:
+                log.warning("%s", warning)
             self._worker = Worker(manifest.configs, manifest.specs, manifest.declared, options)
         if names != self._handler_names:
             self._fail(Error(f"the handlers of {self._target} have changed; restart the worker"))

@@ -31,7 +31,7 @@ from .._messages import TaskOptions, new_idempotency_key
 from .._outcomes import Reject, Release, Stopped, verdict_of
 from .._status import JobStatus, ResultLost
 from .._tasks import DEFAULT_QUEUE, Queue, Task
-from .._tasks.arguments import Arguments, UntypedArguments, Values
+from .._tasks.arguments import Arguments, Call, UntypedArguments, Values
 from .._tasks.controls import Controls
 from .._tasks.queue import checked_limits
 from .._tasks.results import Results
@@ -257,7 +257,7 @@ def register_tasks(modules: Iterable[ModuleType]) -> None:
 class _Attempt:
     """Reports one run of a task through Django's signals."""
 
-    def __init__(self, backend: MillpondBackend, task: Any, job: Job[Values], bound: inspect.BoundArguments) -> None:
+    def __init__(self, backend: MillpondBackend, task: Any, job: Job[Values], bound: Call) -> None:
         started_at = timezone.now()
         enqueued_at = _local(job.published_at)
         self._sender, self._job = type(backend), job
@@ -324,7 +324,7 @@ def _local(time: datetime) -> datetime:
 
 def _caller(backend: MillpondBackend, task: Any, queue_name: str, arguments: Arguments) -> Callable[[Job[Values]], Any]:
     def begin(job: Job[Values]) -> _Attempt:
-        attempt = _Attempt(backend, _as_sent(backend, task, queue_name), job, arguments.unbind(job.data))
+        attempt = _Attempt(backend, _as_sent(backend, task, queue_name), job, arguments.unbind(job.data, job))
         attempt.start()
         return attempt
 

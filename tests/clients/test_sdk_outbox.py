@@ -277,15 +277,16 @@ def test_a_delay_counts_from_the_send_and_not_from_the_start_of_the_transaction(
     assert delay >= timedelta(days=30, milliseconds=10)
 
 
-def test_sqlalchemy_sees_the_insert_as_a_write(database):
-    writes = []
-    with Session(engine("connection+psycopg2", database)) as session, session.begin():
-        # Transaction managers such as zope.sqlalchemy roll back a session in which they have seen no write.
-        sqlalchemy.event.listen(
-            session, "do_orm_execute", lambda state: writes.append(state.is_insert and state.is_orm_statement)
-        )
+@pytest.mark.parametrize("has_zope", [False, True])
+def test_sqlalchemy_sees_the_insert_as_a_write_and_keeps_its_schema(database, monkeypatch, has_zope):
+    if has_zope:
+        monkeypatch.setitem(sys.modules, "zope.sqlalchemy", type(sys)("zope.sqlalchemy"))
+    seen, bind = [], engine("connection+psycopg2", database).execution_options(schema_translate_map={None: "tenant"})
+    with Session(bind) as session, session.begin():
+        # zope.sqlalchemy rolls back a session in which it has seen no write of the ORM.
+        sqlalchemy.event.listen(session, "do_orm_execute", seen.append)
         millpond.App().topic("orders").send(1, outbox=session)
-    assert writes == [True]
+    assert [(state.is_insert, state.is_orm_statement) for state in seen] == [(True, has_zope)]
 
 
 def test_python_refuses_anything_but_a_connection_of_the_right_kind(database):

@@ -9,6 +9,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import millpond
 import pytest
@@ -19,6 +20,7 @@ from harness import wait_until
 from sdk_support import environment
 
 VALUES = [UUID(int=7), date(2030, 1, 2), datetime(2030, 1, 2, tzinfo=UTC), time(9), Decimal("2.50")]
+VALUES += [datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))]
 PUBLISH = "/v1/topics/tasks/messages?header=millpond-task=run"
 
 
@@ -52,20 +54,26 @@ def test_a_decorator_sees_the_shape_of_the_send(app, millpond_recorder, args, kw
     assert millpond_recorder.sent[0].headers == {}
 
 
-def test_a_schedule_calls_by_keyword_and_other_senders_by_position(app, millpond_broker):
+def test_a_schedule_passes_options_by_keyword_and_other_senders_by_position(app, millpond_broker):
     calls = []
-    app.task(spied(lambda tenant: None, calls), name="run")
+    app.task(spied(lambda id, tenant="": None, calls), name="run")
     millpond_broker.drain(app)
-    app.request("POST", PUBLISH, {"tenant": "a"})
-    schedule = {"topic": "tasks", "every": "1d", "payload": '{"tenant":"b"}', "headers": {"millpond-task": "run"}}
+    app.request("POST", PUBLISH, {"id": 1, "tenant": "a"})
+    schedule = {
+        "topic": "tasks",
+        "every": "1d",
+        "payload": '{"id":2,"tenant":"b"}',
+        "headers": {"millpond-task": "run"},
+    }
     app.request("PUT", "/v1/schedules/daily", schedule)
     app.request("POST", "/v1/schedules/daily/run-now")
     millpond_broker.drain(app)
-    assert calls == [(("a",), {}), ((), {"tenant": "b"})]
+    assert calls == [((1, "a"), {}), ((2,), {"tenant": "b"})]
 
 
 def test_a_wrapper_without_keywords_still_gets_its_arguments(app, millpond_recorder):
-    job = app.task(functools.wraps(lambda id: None)(lambda *args: args), name="run").send(id=7)
+    inner = functools.wraps(lambda id: None)(lambda *args: args)
+    job = app.task(functools.wraps(inner)(lambda *args, **kwargs: inner(*args, **kwargs)), name="run").send(id=7)
     millpond_recorder.run(app)
     assert job.result(1) == [7]
 
@@ -169,7 +177,7 @@ def test_sentry_gets_one_event_for_each_dead_job_with_its_own_scope(programs, br
     assert {(one["task"], one["user"]) for one in events} == {("fail", "ada"), ("fail", None), ("refuse", None)}
     assert {one["trace"] for one in events} == {sender["trace"]}
     millpond.App(broker.url).task(lambda: None, name="crash").send()
-    assert "a job of crash is dead" in worker.wait_for("error", 4)[3]["text"]
+    assert "of crash is dead" in worker.wait_for("error", 4)[3]["text"]
     assert worker.stop() == 0 and len(worker.events("error")) == 4
 
 

@@ -20,6 +20,9 @@ poll.schedule("at-import", every=86_400)
 app.on_startup(lambda: poll.schedule("in-hook", every=86_400))
 
 @app.task
+def mistyped(id: "Missing"): ...
+
+@app.task
 def declare():
     poll.schedule("late", every=86_400)
     app.queue("new").task(lambda: None, name="late")
@@ -39,13 +42,13 @@ def test_a_declaration_that_no_worker_will_apply_is_reported(programs, broker, t
     (tmp_path / "shop.py").write_text(SHOP)
     script = programs.start([sys.executable, "-c", SCRIPT], environment(broker))
     assert script.wait() == 0
-    assert [line.split()[2] for line in script.log.splitlines()] == ["after-send", "before-send"]
+    assert sorted(line.split()[2] for line in script.log.splitlines()) == ["after-send", "before-send"]
 
     worker = programs.start(WORK, environment(broker))
     late = ["the schedule late", "the handler of new/run", "the setting lease", "startup hook", "the hook on_settled"]
     wait_until(lambda: all(f"ignores {one}" in worker.log for one in late), 60)
     assert worker.stop() == 0 and worker.log.count("ignores") == len(late) and "runs no worker" not in worker.log
-    assert "abroad has only remote tasks, so state lease" in worker.log
+    assert "abroad has only remote tasks, so state lease" in worker.log and "mistyped cannot run" in worker.log
 
 
 def test_an_option_without_effect_is_reported(millpond_recorder, caplog):

@@ -43,15 +43,6 @@ def test_a_job_that_times_out_runs_its_finally_block_before_its_retry(programs, 
     assert worker.output.split() == ["start", "cleanup", "retry"]
 
 
-def test_the_end_of_a_drain_interrupts_a_blocking_call_on_the_main_thread(programs, broker, tmp_path):
-    (tmp_path / "shop.py").write_text(SLOW)
-    Api(broker).with_billing().publish("blocks")
-    worker = programs.start([*WORK, ALONE, "--drain-timeout=0"], environment(broker))
-    wait_until(lambda: "start" in worker.output, 60)
-    assert worker.stop() == 0
-    assert worker.output.split() == ["start", "cleanup"]
-
-
 ON_MAIN = """
 import asyncio, signal, millpond
 

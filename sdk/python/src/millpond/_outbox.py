@@ -5,7 +5,6 @@ so a bad message neither aborts the transaction nor becomes a row that the relay
 """
 
 import base64
-import importlib
 import inspect
 import json
 import re
@@ -105,18 +104,26 @@ class Outbox:
         """Returns an `Insert`, because transaction managers and routing sessions take mere text for a read."""
         sql = sys.modules["sqlalchemy"]
         select = sql.text(_SELECT.format(rows=":rows")).bindparams(rows=rows).columns()
-        insert = sql.insert(self._mapped_class).from_select(_COLUMNS, select)
+        # That manager counts only the ORM's statements. Any other session is spared a mapper that it does not know.
+        target = self._mapped_class if "zope.sqlalchemy" in sys.modules else self._sqlalchemy_table
+        insert = sql.insert(target).from_select(_COLUMNS, select)
         # Before version 2.1, a session does not flush for plain SQL, and callers may hold unfinished objects.
         return insert.execution_options(autoflush=False) if sql.__version__.startswith(("1.", "2.0.")) else insert
 
     @cached_property
-    def _mapped_class(self) -> type:
-        """zope.sqlalchemy counts only the ORM's statements. The registry is private, so migrations do not see it."""
-        sql, registry = sys.modules["sqlalchemy"], importlib.import_module("sqlalchemy.orm").registry()
+    def _sqlalchemy_table(self) -> Any:
+        """Has metadata of its own, so migrations do not see it."""
+        sql = sys.modules["sqlalchemy"]
         *schema, name = (sql.sql.quoted_name(part, quote=True) for part in self._table.split("."))
-        table = sql.Table(name, registry.metadata, *map(sql.Column, _COLUMNS), schema=schema[0] if schema else None)
-        row = type("OutboxRow", (), {})
-        registry.map_imperatively(row, table, primary_key=[table.c.idempotency_key])
+        table = sql.Table(name, sql.MetaData(), *map(sql.Column, _COLUMNS), schema=schema[0] if schema else None)
+        # A tenant's `schema_translate_map` must not move the row to a table that no relay reads.
+        table._use_schema_map = False
+        return table
+
+    @cached_property
+    def _mapped_class(self) -> type:
+        row, table = type("OutboxRow", (), {}), self._sqlalchemy_table
+        sys.modules["sqlalchemy.orm"].registry().map_imperatively(row, table, primary_key=[table.c.idempotency_key])
         return row
 
 

@@ -14,12 +14,13 @@ from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from .writer import to_json
 
 _LABEL = "millpond-typed"
 # A datetime is also a date, so it comes first.
-_TYPES: dict[str, tuple[type, Callable[[str], object]]] = {
+_TYPES: dict[str, tuple[type, Callable[[str], Any]]] = {
     "uuid": (UUID, UUID),
     "datetime": (datetime, datetime.fromisoformat),
     "date": (date, date.fromisoformat),
@@ -69,6 +70,8 @@ def without_types(payload: bytes) -> bytes:
 
 
 def _types_in(data: Any) -> str | dict[str, Any]:
+    if isinstance(data, datetime) and isinstance(data.tzinfo, ZoneInfo) and data.tzinfo.key:
+        return f"datetime:{data.tzinfo.key}"
     if isinstance(data, KINDS):
         return next(name for name, (kind, _) in _TYPES.items() if isinstance(data, kind))
     items = data.items() if isinstance(data, dict) else enumerate(data) if isinstance(data, list) else ()
@@ -77,7 +80,9 @@ def _types_in(data: Any) -> str | dict[str, Any]:
 
 def _restore(data: Any, types: Any) -> Any:
     if isinstance(types, str):
-        return _TYPES[types][1](data)
+        kind, _, zone = types.partition(":")
+        value = _TYPES[kind][1](data)
+        return value.astimezone(ZoneInfo(zone)) if zone else value
     for name, inner in types.items():
         step = int(name) if isinstance(data, list) else name
         data[step] = _restore(data[step], inner)

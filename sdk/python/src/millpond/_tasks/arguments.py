@@ -9,6 +9,7 @@ import dataclasses
 import inspect
 import typing
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property, lru_cache
 from inspect import Parameter
 from types import SimpleNamespace
@@ -22,6 +23,7 @@ Values: TypeAlias = dict[str, Any]
 """The arguments of one call, by name."""
 
 _CODECS_MAX = 64
+_ANY_ARGUMENTS = [Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD]
 
 
 class Call(NamedTuple):
@@ -60,8 +62,10 @@ class Arguments(Codec[Values]):
     def unbind(self, values: Values, message: Content | None = None) -> Call:
         """Returns the call that `values` stands for, in the shape that the sender of `message` gave it."""
         headers = message._all_headers() if message else {}
-        # A schedule has its arguments by name.
-        keywords = values if "mp-schedule" in headers else headers.get(KEYWORDS_HEADER, "").split(",")
+        keywords = headers.get(KEYWORDS_HEADER, "").split(",")
+        if "mp-schedule" in headers and KEYWORDS_HEADER not in headers:
+            # A schedule has no shape, so it gets the usual one.
+            keywords = [one.name for one in self._positional if one.default is not one.empty]
         call = self._shaped(values, keywords)
         if call.kwargs and self._wrapper_signature:
             try:
@@ -70,6 +74,10 @@ class Arguments(Codec[Values]):
                 # A wrapper that takes only `*args` has always got them by position.
                 return self._shaped(values, ())
         return call
+
+    def check_types(self) -> None:
+        """Evaluates the annotations, and raises whatever every send and job would raise because of them."""
+        self._codec_with(frozenset())
 
     def encode(self, data: Values) -> bytes:
         codec = self._codec_for(data)
@@ -104,11 +112,16 @@ class Arguments(Codec[Values]):
 
     @cached_property
     def _wrapper_signature(self) -> inspect.Signature | None:
-        is_wrapper = inspect.isroutine(self._function) and hasattr(self._function, "__wrapped__")
-        try:
-            return unevaluated_signature(self._function, follow_wrapped=False) if is_wrapper else None
-        except ValueError:
-            return None  # It is written in C.
+        """That of the outermost decorator that does not take just any arguments."""
+        layer: Any = self._function
+        while hasattr(layer, "__wrapped__"):
+            # A wrapper that is written in C may have no signature.
+            with suppress(ValueError):
+                signature = unevaluated_signature(layer, follow_wrapped=False)
+                if [one.kind for one in signature.parameters.values()] != _ANY_ARGUMENTS:
+                    return signature
+            layer = layer.__wrapped__
+        return None
 
     def _check_plain_classes(self) -> None:
         """Raises early for a class that cannot be sent. Other types may name what an import has yet to define."""

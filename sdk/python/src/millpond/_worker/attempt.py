@@ -19,7 +19,9 @@ class Attempt:
     """The end of the processing timeout, or after a signal the time by which the handler must have stopped."""
     signal: SignalReason | None = None
     interrupt_at: float = math.inf
+    """The time at which a signalled handler gets an exception, unless its process must end before that."""
     is_interrupted: bool = False
+    cleanup_s: float = 5.0
     lease_ends_at: float = math.inf
     """The end of the time in which an interrupted handler may clean up."""
     is_stuck: bool = False

@@ -32,8 +32,8 @@ from .runner import NewTasks, Process, Progress, Report, Runner
 from .shares import Share
 from .threads import Threads
 
-_SHUTDOWN_INTERRUPT_S = 3.0
-SHUTDOWN_GRACE_S = _SHUTDOWN_INTERRUPT_S + 1.0
+_SHUTDOWN_INTERRUPT_S, _SHUTDOWN_CLEANUP_S = 3.0, 1.0
+SHUTDOWN_GRACE_S = _SHUTDOWN_INTERRUPT_S + _SHUTDOWN_CLEANUP_S
 _STOP_GRACE_S = 5.0
 _LEASE_KEPT_S_MIN = 30.0  # Or one more processing timeout, if that is longer.
 _LINGER_S = 0.002
@@ -273,7 +273,9 @@ class Dispatcher:
                     log.warning("%s is still running at the end of the drain, so it is released", job.lease)
                     _signal(load, job, "shutdown")
                 job.interrupt_at = min(job.interrupt_at, now() + _SHUTDOWN_INTERRUPT_S)
-                job.lease_ends_at = min(job.lease_ends_at, now() + SHUTDOWN_GRACE_S)
+                job.cleanup_s = _SHUTDOWN_CLEANUP_S
+                if job.is_interrupted:
+                    job.lease_ends_at = min(job.lease_ends_at, now() + SHUTDOWN_GRACE_S)
 
     def processes_wanted(self) -> int:
         """Returns how many more runners there should be."""

@@ -209,7 +209,8 @@ class Leases:
             text = "%s is a dead letter, because of its age or its number of deliveries: %s"
             is_reported = log_error(text, lease, reason)
         if not is_reported:
-            self.unreported_deaths.append(f"a job of {lease.task or lease.subscription.spec} is dead: {reason}")
+            owner = lease.task or lease.subscription.spec
+            self.unreported_deaths.append(f"the job {lease.message['id']} of {owner} is dead: {reason}")
 
     def _is_repeat(self, settlement: Settlement, result: Fields) -> bool:
         """Returns whether a refusal looks like that of a settlement whose first response was lost."""

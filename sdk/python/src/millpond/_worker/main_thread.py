@@ -76,10 +76,10 @@ class MainThread:
             asyncio._set_running_loop(None)
             has_returned.set()
             self._loop.call_soon_threadsafe(self._pause_loop)
-            is_loop_free.wait()
-        # Whatever this causes finds the loop back on the main thread.
+        # Any task that this wakes runs after the pause, and so on the main thread.
         if afterwards:
             afterwards()
+        is_loop_free.wait()
 
     def _drive(self, until: Callable[[], bool]) -> None:
         self._is_driving = True

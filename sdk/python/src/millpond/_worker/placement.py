@@ -34,7 +34,6 @@ _PROBE_INTERVAL_S = 1.0
 _BLOCKED_S = 3.0
 _PROBE_TIMEOUT_S = 10.0
 _CONFIRMED_WITHIN_S = 0.5
-_CLEANUP_S = 5.0
 
 
 @dataclass(eq=False)
@@ -67,7 +66,7 @@ class Load:
     def interrupt(self, job: Attempt) -> None:
         """Does it only once, because another exception would abort the handler's `finally` blocks."""
         if not job.is_interrupted:
-            job.is_interrupted, job.lease_ends_at = True, min(job.lease_ends_at, now() + _CLEANUP_S)
+            job.is_interrupted, job.lease_ends_at = True, now() + job.cleanup_s
             self.runner.interrupt(job.number)
 
     def uncount(self, job: Attempt) -> None:

@@ -10,7 +10,9 @@ from .._handler import Consumer
 from .._hosts import project_time_zone
 from .._http import log
 from .._lifecycle import Lifecycle
+from .._outcomes import summarize
 from .._tasks import Queue
+from .._tasks.arguments import Arguments
 
 _POLL_S = 1.0
 
@@ -44,7 +46,7 @@ class Review:
         """Returns the warnings for the worker's start. From now on, it logs each declaration that comes too late."""
         self._known = set(self._read_at_start())
         self._poll()
-        return [*self._unserved_queues(), *self._crons_without_zone()]
+        return [*self._unserved_queues(), *self._unusable_tasks(), *self._crons_without_zone()]
 
     def _poll(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(_POLL_S, self._poll)
@@ -79,6 +81,15 @@ class Review:
                 yield f"this worker does not serve the queue {name}, which has no task here; import its tasks' modules"
             elif settings := ", ".join(_worker_settings(queue)):
                 yield f"the queue {name} has only remote tasks, so state {settings} in the program that runs them"
+
+    def _unusable_tasks(self) -> Iterator[str]:
+        for queue in list(self._queues.values()):
+            for name, handler in list(queue._router.handlers.items()):
+                try:
+                    if type(handler._codec) is Arguments:
+                        handler._codec.check_types()
+                except Exception as error:
+                    yield f"the task {name} cannot run, because of its annotations: {summarize(error)}"
 
     def _crons_without_zone(self) -> Iterator[str]:
         if not (zone := project_time_zone()):

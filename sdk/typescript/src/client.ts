@@ -13,9 +13,12 @@ import type { Declaration } from "./declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "./duration.js";
 import type { Difference } from "./fidelity.js";
 import { Handle, type Lookup, type SummaryJson } from "./handle.js";
+import type { JobEdit } from "./job-edits.js";
+import type { RowJson } from "./job-record.js";
 import type { EncodedMessage } from "./message.js";
 import { DEFAULT_TABLE, Outbox } from "./outbox.js";
 import { type KeyedMessage, Publisher, type SendResult } from "./publisher.js";
+import type { ScheduleJson } from "./run-time-schedules.js";
 import { Waits } from "./waits/waits.js";
 
 export interface Logger {
@@ -48,10 +51,15 @@ export type RecordSend = (
   outbox: boolean,
 ) => Promise<SendResult>;
 
-/** @internal It also stands in for the broker's routes that look a message up, cancel it, and control a task. */
+/** @internal It also stands in for the broker's routes that look up, list and edit jobs, and manage a queue. */
 export type Recording = RecordSend & {
   summary(lookup: Lookup): Promise<SummaryJson>;
-  cancel(id: string): string;
+  /** Returns a topic's messages, newest first. */
+  rows(topic: string): RowJson[];
+  edit(id: string, edit: JobEdit): Promise<string>;
+  clearHistory(topic: string): void;
+  isPaused(topic: string): boolean;
+  schedules: Map<string, ScheduleJson>;
   control(control: TaskControl): void;
 };
 
@@ -161,6 +169,11 @@ export class Client {
   /** @internal */
   get waits(): Waits {
     return (this.#waits ??= new Waits(this.connection));
+  }
+
+  /** @internal */
+  get hasConnected(): boolean {
+    return this.#connection !== undefined;
   }
 
   /** @internal */

@@ -17,7 +17,8 @@ export interface LimitOptions {
 /** One call of a task's `pause`, `resume`, `limit` or `resetLimits`. */
 export interface TaskControl extends LimitOptions {
   topic: string;
-  task: string;
+  /** Absent for the pause of a whole queue. */
+  task?: string;
   paused?: boolean;
   reset?: boolean;
 }

@@ -5,7 +5,13 @@ export type ErrorClass =
   "retriable" | "backpressure" | "ambiguous" | "handle_fatal" | "request_fatal" | "lease_lost" | "corrupt" | "version";
 
 /** The codes on which the library acts. */
-export const ErrorCode = { UnknownTopic: 40, AlreadyExists: 42, LeaseLost: 60 } as const;
+export const ErrorCode = {
+  UnknownTopic: 40,
+  UnknownSubscription: 41,
+  AlreadyExists: 42,
+  UnknownSchedule: 50,
+  LeaseLost: 60,
+} as const;
 
 export interface ErrorDetails {
   class: ErrorClass;

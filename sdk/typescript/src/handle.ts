@@ -1,13 +1,17 @@
-// Follows one job by its ID or its key: its state, its cancellation and its result.
+// Follows one job by its ID or its key: its state, its changes and its result.
 
 import type { Client } from "./client.js";
 import { now, sleep } from "./clock.js";
+import type { DataCodec } from "./codec.js";
 import { ATTEMPT_TIMEOUT_MS, backoffMs, type Call } from "./connection.js";
 import { TASK_HEADER } from "./content.js";
 import { subscriptionPath } from "./declare.js";
-import { type Duration, toMs } from "./duration.js";
+import { delayMsOf, type Duration, toMs } from "./duration.js";
 import { detailsOf, ErrorCode, MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { gather } from "./homes.js";
+import { editJob, type JobEdit } from "./job-edits.js";
+import { type JobRecord, recordOf, type RowJson } from "./job-record.js";
+import { checkSelection } from "./job-selection.js";
 import { storedKey } from "./keys.js";
 import { locateId, locateKey } from "./locate.js";
 import type { SendResult } from "./publisher.js";
@@ -117,6 +121,8 @@ export interface Scope<R> {
   subscription?: string | undefined;
   task?: string | undefined;
   decode?: (result: unknown) => R | Promise<R>;
+  /** The codec of the task's data. */
+  codec?: DataCodec<unknown>;
   /** Creates the subscription. */
   subscribe?: (home: Client) => Promise<void>;
 }
@@ -132,7 +138,7 @@ const TOO_OLD = "handles and counts need a broker that is newer than version 0.2
 
 /**
  * Refers to a job, and holds none of its state. Creating one does no I/O. Its calls need the right to `read` the topic,
- * and `cancel` also `admin`.
+ * and a change also `admin`.
  */
 export class Handle<R = unknown> {
   /** It loses `candidates` once the job's cluster is known, and `task` once the job is known to be of no other. */
@@ -187,7 +193,7 @@ export class Handle<R = unknown> {
       // After an edit whose response was lost, only the history can tell what has happened.
       if (summary.state === "unknown" || summary.state === "forgotten") throw this.#errorOf(summary);
       if (summary.finished) return summary.state === "cancelled";
-      const result = await this.#edit(summary, running);
+      const result = await this.#edit(summary, { action: "cancel", running });
       if (result === "changed" || result === "leased") return result === "changed";
       summary = await this.#lookUp({ id: summary.id as string });
       if (result === "subscribed" && !summary.subscription && !summary.finished) {
@@ -197,6 +203,67 @@ export class Handle<R = unknown> {
     }
     const problem = `${this.#label} was not cancelled, because it changed ${CANCEL_TRIES_MAX} times meanwhile`;
     throw new MillpondError(problem, { class: "retriable" });
+  }
+
+  /** Resolves with the job as a listing gives it, or with undefined if it is unknown or forgotten. */
+  async record(): Promise<JobRecord | undefined> {
+    const summary = await this.#lookUp(this.#name);
+    const [{ id, topic, state }, { client, codec }] = [summary, this.#scope];
+    if (!id || !topic || state === "unknown" || state === "forgotten") return undefined;
+    const path = `/v1/messages?${queryOf({ topic, id })}`;
+    const [row] =
+      client.recording?.rows(topic).filter((one) => one.id === id) ??
+      (await get<{ messages: RowJson[] }>(client, path, { expects: "messages" })).messages;
+    return row && recordOf(row, summary, statusOf(summary), { queue: topic, cluster: client.cluster, codec });
+  }
+
+  /**
+   * Runs a dead, cancelled or removed job again, with the same ID and fresh attempts. With `succeeded`, it also repeats one
+   * that has succeeded. Resolves with false if the job is in another state, or its dead letter was removed.
+   */
+  async retry(options: { succeeded?: boolean } = {}): Promise<boolean> {
+    checkSelection("retry", options, ["succeeded"]);
+    const summary = await this.#known();
+    if (summary.state === "forgotten") throw this.#errorOf(summary);
+    if (!summary.finished || (summary.state === "succeeded" && !options.succeeded)) return false;
+    const result = await this.#edit(summary, { action: summary.state === "dead" ? "redrive" : "run_again" });
+    if (result === "not_retained") throw this.#errorOf({ ...summary, state: "forgotten" });
+    if (result !== "no_room") return result === "changed";
+    throw new MillpondError(`${this.#label} was not retried, because its queue is full`, { class: "backpressure" });
+  }
+
+  /** Ends the job's delay or backoff. Resolves with false if it is running or finished. */
+  runNow(): Promise<boolean> {
+    return this.#move({ action: "run_now" });
+  }
+
+  /** Gives a waiting job a new time, at most 366 days ahead. Resolves with false if it is running or finished. */
+  async reschedule(time: { delay: Duration } | { at: Date }): Promise<boolean> {
+    checkSelection("reschedule", time, ["delay", "at"]);
+    const delay_ms = delayMsOf(time);
+    if (delay_ms === undefined) throw new TypeError('reschedule needs delay or at, as in { delay: "1h" }');
+    return this.#move({ action: "reschedule", delay_ms });
+  }
+
+  /** Removes a dead job from the listings and the counts for good. Resolves with false if it has no dead letter. */
+  async remove(): Promise<boolean> {
+    const summary = await this.#known();
+    return summary.state === "dead" && (await this.#edit(summary, { action: "purge" })) === "changed";
+  }
+
+  async #known(): Promise<SummaryJson> {
+    const summary = await this.#lookUp(this.#name);
+    if (summary.state === "unknown") throw this.#errorOf(summary);
+    return summary;
+  }
+
+  async #move(edit: JobEdit): Promise<boolean> {
+    const summary = await this.#known();
+    if (summary.finished) return false;
+    let result = await this.#edit(summary, edit);
+    if (result === "subscribed")
+      result = await this.#edit({ ...summary, subscription: this.#scope.subscription }, edit);
+    return result === "changed" || result === "not_delayed";
   }
 
   get #label(): string {
@@ -319,19 +386,17 @@ export class Handle<R = unknown> {
     }
   }
 
-  /** Asks the broker to cancel a job, and returns the edit's result. */
-  async #edit({ id, topic, subscription, offset }: SummaryJson, running: boolean): Promise<string | undefined> {
+  /** Asks the broker to change a job, and returns the edit's result. */
+  async #edit({ id, topic, subscription, offset }: SummaryJson, edit: JobEdit): Promise<string | undefined> {
     const { client, subscribe } = this.#scope;
-    if (client.recording) return client.recording.cancel(id as string);
+    if (client.recording) return client.recording.edit(id as string, edit);
     if (!topic || !subscription) {
-      const problem = `${this.#label} cannot be cancelled until its subscription exists; start a worker first`;
+      const verb = edit.action === "cancel" ? "cancelled" : "changed";
+      const problem = `${this.#label} cannot be ${verb} until its subscription exists; start a worker first`;
       if (!subscribe) throw new MillpondError(problem, { class: "request_fatal" });
       return subscribe(client).then(() => "subscribed");
     }
-    const [path, body] = [subscriptionPath(topic, subscription), { action: "cancel", offsets: [offset], running }];
-    type Edited = { results: { result: string }[] };
-    const edited = await client.connection.json<Edited>("POST", `${path}/messages/edit`, body, { expects: "results" });
-    return edited.results[0]?.result;
+    return editJob(client, subscriptionPath(topic, subscription), offset as number, edit);
   }
 }
 
@@ -373,7 +438,8 @@ function summaryOf(client: Client, lookup: Lookup, options: Partial<Call>): Prom
   return lookup.wait === undefined ? getOne(lookup, options) : client.waits.summary(lookup, options, getOne);
 }
 
-function queryOf(parameters: Record<string, string | undefined>): string {
+/** @internal */
+export function queryOf(parameters: Record<string, string | undefined>): string {
   const given = Object.entries(parameters).filter((entry): entry is [string, string] => entry[1] !== undefined);
   return new URLSearchParams(given).toString();
 }
@@ -403,7 +469,8 @@ function lookupOf(name: JobName, task: string | undefined): Lookup {
   throw new TypeError("a handle needs a job's ID, the result of its send, or { idempotencyKey }");
 }
 
-function statusOf(summary: SummaryJson): JobStatus {
+/** @internal */
+export function statusOf(summary: SummaryJson): JobStatus {
   const { state, finished, due, finished_at } = summary;
   return {
     state,

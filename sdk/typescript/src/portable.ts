@@ -25,10 +25,15 @@ export {
   type SentJob,
   type WaitOptions,
 } from "./handle.js";
+export type { TaskCounts } from "./job-counts.js";
+export type { JobRecord } from "./job-record.js";
+export type { JobSelection, ListedState, TaskSelection } from "./job-selection.js";
+export type { ListOptions, RemoveOptions } from "./manage.js";
 export type { SendOptions } from "./message.js";
 export { isConnectionError, type OutageTest } from "./outage.js";
 export type { OutboxClient, OutboxOptions, OutboxTarget } from "./outbox.js";
 export type { SendResult } from "./publisher.js";
+export type { ScheduleRecord } from "./run-time-schedules.js";
 export type { TopicOptions, TopicSettings } from "./settings.js";
 export type { SendingQueue, SendingTask, TaskOptions, TaskSettings } from "./task.js";
 export { type SendingTopic, SendManyError } from "./topic.js";

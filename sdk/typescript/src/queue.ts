@@ -5,6 +5,7 @@ import type { Client } from "./client.js";
 import { checkSettingNames, SUBSCRIPTION_NAMES, type TopicOptions } from "./settings.js";
 import { checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings, UNLIMITED } from "./task.js";
 import { DEAD_SUBSCRIPTION, type DeadJob, deadRoute } from "./worker/dead.js";
+import { WorkerGroup } from "./worker/group.js";
 import type { Job } from "./worker/job.js";
 import { Router } from "./worker/router.js";
 import { checkHandler, type Handler } from "./worker/runner.js";
@@ -96,7 +97,7 @@ export class Queue extends SendingQueue {
   }
 
   /** @internal Adds a handler to the queue's worker, and starts that if need be. */
-  serve<T>(task: Task<T>, handler: Handler<T>): Worker {
+  serve<T>(task: Task<T>, handler: Handler<T>): ManagedWorker {
     if (!this.#running || this.#running.worker.isStopping) {
       const { maxAttempts, ...options } = this.#options;
       const router = new Router(maxAttempts);
@@ -129,6 +130,9 @@ export class Task<T, R = unknown> extends SendingTask<T, R> {
   /** Runs `handler` for each job of this task. Returns the worker of the queue, which all its tasks share. */
   work(handler: (job: Job<T>) => R | Promise<R>): Worker {
     checkHandler(handler);
-    return this.#queue.serve(this, handler);
+    const worker = this.#queue.serve(this, handler);
+    const others = this.twins.map((twin) => twin.#queue.serve(twin, handler));
+    if (others.length === 0) return worker;
+    return new WorkerGroup([worker, ...others]);
   }
 }

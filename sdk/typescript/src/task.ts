@@ -6,24 +6,30 @@
 
 import { toBytes, toText } from "./bytes.js";
 import type { Client } from "./client.js";
-import { sleep } from "./clock.js";
+import { now, setTimeout } from "./clock.js";
 import { codecOf, type DataCodec, type StandardSchema } from "./codec.js";
 import { overriddenOptions } from "./compat.js";
 import { TASK_HEADER, type TraceContext } from "./content.js";
 import { type LimitOptions, limitsJson, type LimitsJson, sendControl, type TaskControl } from "./controls.js";
-import type { DeadLetter, DeadLetterConditions, Redrive } from "./dead-letters.js";
-import { type Declaration, declareSibling, declareTopic } from "./declare.js";
+import type { DeadLetter, DeadLetterConditions, RedriveOptions } from "./dead-letters.js";
+import { type Declaration, declareSibling, declareTopic, subscriptionPath } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
 import { count, type Counts, Handle, type JobName, type Scope, SentJob } from "./handle.js";
 import { change, gather } from "./homes.js";
+import { redrive } from "./job-edits.js";
+import type { Place } from "./job-list.js";
+import { checkSelection, taskFilter } from "./job-selection.js";
+import { ManagedJobs, ManagedQueue } from "./manage.js";
 import { checkHeaderObject, type SendOptions } from "./message.js";
 import { outagePredicate, type OutageTest } from "./outage.js";
 import type { OutboxOptions, OutboxTarget } from "./outbox.js";
+import { type ScheduleRecord, setSchedule, storedName } from "./run-time-schedules.js";
 import { scheduleJson, type ScheduleSettings, type Timing } from "./schedule.js";
 import {
   checkSettingNames,
   type SettingsJson,
   settingsJson,
+  snakeCase,
   type SubscriptionOptions,
   TOPIC_NAMES,
   type TopicOptions,
@@ -59,10 +65,17 @@ export interface TaskSettings<T, R = unknown> extends Timing {
   burst?: number | undefined;
   /** The jobs that may run at once over all workers. */
   maxInFlight?: number | undefined;
+  /** The queues that a send may choose in place of the task's own. Its handler serves them too. */
+  otherQueues?: readonly SendingQueue[] | undefined;
 }
 
 /** The options of one job. Its `maxAttempts` and `backoffInitial` win over those of its task. */
 export type TaskOptions = SendOptions;
+
+/** The name of the task's own queue, or of one of its `otherQueues`. */
+interface QueueChoice {
+  queue?: string | undefined;
+}
 
 /** The limits that a task states. */
 export interface TaskLimits {
@@ -93,6 +106,7 @@ const SETTING_NAMES: readonly string[] = [
   "rate",
   "burst",
   "maxInFlight",
+  "otherQueues",
   "cron",
   "timeZone",
   "every",
@@ -101,14 +115,16 @@ const SETTING_NAMES: readonly string[] = [
 const LIMIT_NAMES: readonly string[] = ["rate", "burst", "maxInFlight"] satisfies (keyof LimitOptions)[];
 /** The name is also part of each idempotency key, which has at most 200 bytes. */
 const NAME_BYTES_MAX = 128;
-const POLL_MS = 100;
+const REDRIVE_NAMES = "reason code errorContains filter search offsets limit rate target cluster".split(" ");
+/** A schedule that comes this long after its task is no part of a module's declarations. */
+const LATE_MS = 5000;
 /** The broker renews no lease beyond 12 hours. */
 const [TIMEOUT_MS_MIN, TIMEOUT_MS_MAX] = [100, 12 * 3_600_000];
 const [BACKOFF_INITIAL_MS, BACKOFF_MAX_MS] = [1000, 600_000];
 const DELAY_MS_MAX = 30 * 86_400_000;
 
 /** A topic whose jobs are run by tasks. */
-export class SendingQueue {
+export class SendingQueue extends ManagedQueue {
   readonly name: string;
   /** @internal */
   readonly declaration: Declaration;
@@ -117,6 +133,7 @@ export class SendingQueue {
 
   /** @internal */
   constructor(client: Client, name: string) {
+    super();
     this.name = name;
     this.declaration = { name, settings: {}, ...client.clusters.placement(name) };
     this.client = client;
@@ -130,6 +147,23 @@ export class SendingQueue {
   /** Resolves with the jobs of all its tasks by state, over all its homes. */
   counts(): Promise<Counts> {
     return count(this.client, this.name, SUBSCRIPTION);
+  }
+
+  /** Returns the handle of a job of any of its tasks. */
+  handle(id: string): Handle {
+    if (typeof id !== "string") throw new TypeError("this takes a job's ID; for a key, use its task's handle");
+    const { client, queue: topic, subscription } = this.place;
+    const subscribe = (home: Client) => this.subscribe(home);
+    return new Handle({ client, topic, subscription, subscribe, candidates: client.clusters.candidates }, id);
+  }
+
+  /** @internal */
+  get place(): Place {
+    const create = async (home: Client) => {
+      await declareTopic(home.connection, this.client.declared.merged(this.declaration), home.warn);
+      await this.subscribe(home);
+    };
+    return { client: this.client, queue: this.name, subscription: SUBSCRIPTION, create };
   }
 
   /** @internal Creates the subscription before any worker has, so that a job can be cancelled in it. */
@@ -159,7 +193,7 @@ export class SendingQueue {
 }
 
 /** A named kind of job. */
-export class SendingTask<T, R = unknown> {
+export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
   readonly name: string;
   /** The name of its queue. */
   readonly queue: string;
@@ -170,13 +204,16 @@ export class SendingTask<T, R = unknown> {
   /** @internal */
   readonly limits: TaskLimits;
   readonly #client: Client;
-  readonly #declaration: Declaration;
+  readonly #place: Place<T>;
   readonly #topic: SendingTopic<T>;
   readonly #scope: Scope<R>;
-  readonly #subscribe: (home: Client) => Promise<void>;
+  readonly #createdAt = now();
+  /** @internal The same task in each of its other queues. */
+  readonly twins: this[];
 
   /** @internal */
   constructor(queue: SendingQueue, name: string, settings: TaskSettings<T, R>) {
+    super();
     checkName(name);
     if ("~standard" in settings || typeof settings === "function")
       throw new TypeError("pass a task's schema as { schema }");
@@ -203,9 +240,9 @@ export class SendingTask<T, R = unknown> {
       flow: limitsJson(Object.fromEntries(flow)),
     };
     this.#client = queue.client;
-    this.#declaration = queue.declaration;
+    this.#place = { ...queue.place, task: name, codec: this.codec };
     this.#topic = new SendingTopic(queue.client, queue.declaration, this.codec, name);
-    const subscribe = (this.#subscribe = (home: Client) => queue.subscribe(home));
+    const subscribe = (home: Client) => queue.subscribe(home);
     const decode = async (result: unknown) => {
       if (!this.resultCodec) throw new TypeError("the task has keepResult: false; call wait instead");
       const json = JSON.stringify(result ?? null);
@@ -218,27 +255,76 @@ export class SendingTask<T, R = unknown> {
       }
     };
     const { client, name: topic } = queue;
-    this.#scope = { client, topic, subscription: SUBSCRIPTION, task: name, subscribe, decode };
-    const { cron, timeZone, every, enabled } = settings;
+    this.#scope = { client, topic, subscription: SUBSCRIPTION, task: name, subscribe, decode, codec: this.codec };
+    const { cron, timeZone, every, enabled, otherQueues = [], ...shared } = settings;
+    const others = checkedQueues(otherQueues).filter((other) => other !== queue);
+    this.twins = others.map((other) => other.task(name, shared as TaskSettings<object>) as unknown as this);
     if ((cron ?? timeZone ?? every ?? enabled) !== undefined) {
-      this.schedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled });
+      this.#declareSchedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled });
     }
   }
 
-  /** Declares a schedule that sends this task. The application's workers create it, and keep it as the code says. */
-  schedule(name: string, { data = {} as T, ...settings }: ScheduleSettings<T>): void {
+  /**
+   * Declares a schedule that sends this task. Call it beside the task: the application's workers create the schedule, and
+   * keep it as the code says. Elsewhere, use `setSchedule`.
+   */
+  schedule(name: string, settings: ScheduleSettings<T>): void {
+    this.#declareSchedule(name, settings);
+    const client = this.#client;
+    if (client.recording || (!client.hasConnected && now() - this.#createdAt < LATE_MS)) return;
+    // The next statement may yet start a worker.
+    setTimeout(() => {
+      const problem = `the schedule ${name} is not created, because only workers declare schedules and this process runs none`;
+      if (!client.declared.onChange) client.warn(`${problem}; to create one at run time, await task.setSchedule`);
+    }, 0);
+  }
+
+  /**
+   * Creates or replaces a schedule now, from any process. It lasts until `removeSchedule`. Its name is unique in the queue,
+   * and apart from those of declared schedules. Without `enabled`, a paused schedule stays paused.
+   */
+  async setSchedule(name: string, settings: ScheduleSettings<T>): Promise<ScheduleRecord<T>> {
+    storedName(this.#place, name);
+    const [fields, checked] = this.#scheduleFields(name, settings);
+    await checked;
+    return setSchedule(this.#place, name, settings.enabled === undefined ? { ...fields, paused: undefined } : fields);
+  }
+
+  /** Returns this task in one of its `otherQueues`, where it has its own jobs, handles, pause and limits. */
+  inQueue(name: string): this {
+    const found = [this, ...this.twins].find(({ queue }) => queue === name);
+    if (found) return found;
+    const problem = `no worker would run the task ${this.name} in the queue ${name}`;
+    throw new TypeError(`${problem}; add that queue to the task's otherQueues, and choose it by its name`);
+  }
+
+  /** @internal */
+  get place(): Place<T> {
+    return this.#place;
+  }
+
+  #declareSchedule(name: string, settings: ScheduleSettings<T>): void {
+    const [fields, checked] = this.#scheduleFields(name, settings);
+    checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
+    this.#client.declared.addSchedule({ ...fields, name, topic: this.queue });
+  }
+
+  #scheduleFields(name: string, { data = {} as T, ...settings }: ScheduleSettings<T>) {
     const fields = scheduleJson(name, settings);
     const { payload, checked } = this.#topic.payloadOf(data);
-    checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
     const job = { payload: toText(payload), headers: { ...settings.headers, [TASK_HEADER]: this.name } };
-    this.#client.declared.addSchedule({ ...fields, ...job, name, topic: this.queue });
+    return [{ ...fields, ...job }, checked] as const;
   }
 
   /** Inserts a job into the outbox, in the transaction of the client `outbox`. The relay publishes it after the commit. */
-  send(data: T, options: OutboxOptions & OutboxTarget): Promise<undefined>;
+  send(data: T, options: OutboxOptions & OutboxTarget & QueueChoice): Promise<undefined>;
   /** Sends a job, and resolves with its handle once it is durable. */
-  send(data: T, options?: TaskOptions & { outbox?: never }): Promise<SentJob<R>>;
-  async send(data: T, options: TaskOptions = {}): Promise<SentJob<R> | undefined> {
+  send(data: T, options?: TaskOptions & QueueChoice & { outbox?: never }): Promise<SentJob<R>>;
+  async send(data: T, options: TaskOptions & QueueChoice = {}): Promise<SentJob<R> | undefined> {
+    if ("queue" in options) {
+      const { queue = this.queue, ...rest } = options;
+      return this.inQueue(queue).send(data, rest);
+    }
     const sent = await this.#topic.send(data, this.#named(options));
     if ("outbox" in options) return undefined;
     await this.checkOverrides(options);
@@ -301,23 +387,23 @@ export class SendingTask<T, R = unknown> {
   deadLetters(conditions: DeadLetterConditions = {}): AsyncGenerator<DeadLetter<T>, void> {
     return this.#topic.deadLetters(SUBSCRIPTION, {
       ...conditions,
-      filter: [this.#filter, ...(conditions.filter ?? [])],
+      filter: [this.#filter, conditions.filter ?? []].flat(),
     });
   }
 
-  /** Sends this task's dead letters back to its queue. Resolves with their number once that is done. */
-  async redrive({ limit }: { limit?: number } = {}): Promise<number> {
+  /** Sends this task's dead letters back to its queue, or the selected ones. Resolves with their number once that is done. */
+  async redrive(selection: DeadLetterConditions & RedriveOptions = {}): Promise<number> {
+    checkSelection("redrive", selection, REDRIVE_NAMES);
+    const [{ limit, filter, cluster, ...rest }, { clusters }] = [selection, this.#client];
+    if (rest.offsets?.length === 0) return 0;
+    const conditions = Object.fromEntries(Object.entries(rest).map(([name, value]) => [snakeCase(name), value]));
+    // Each home has its own offsets.
+    const isLocal = (cluster ?? rest.offsets) !== undefined;
     let done = 0;
-    await gather(this.#client.clusters.homes(this.queue), async (home) => {
+    await gather(isLocal ? [clusters.choose(this.queue, cluster)] : clusters.homes(this.queue), async (home) => {
       if (done > 0 && done === limit) return;
-      // The broker tests the filter in the background, so it knows the number only at the end.
-      const selection = { limit: limit && limit - done, filter: [this.#filter], cluster: home.cluster };
-      let progress = await this.#topic.redrive(SUBSCRIPTION, selection);
-      while (!progress.finished) {
-        await sleep(POLL_MS);
-        progress = await home.request<Redrive>("GET", `/v1/redrives/${progress.job}`);
-      }
-      done += progress.done;
+      const body = { ...conditions, limit: limit && limit - done, filter: [this.#filter, filter ?? []].flat() };
+      done += await redrive(home, subscriptionPath(this.queue, SUBSCRIPTION), body);
     });
     return done;
   }
@@ -340,15 +426,12 @@ export class SendingTask<T, R = unknown> {
       return;
     }
     await change(client.clusters.homes(this.queue), async (home) => {
-      await sendControl(home.connection, SUBSCRIPTION, control, async () => {
-        await declareTopic(home.connection, client.declared.merged(this.#declaration), home.warn);
-        await this.#subscribe(home);
-      });
+      await sendControl(home.connection, SUBSCRIPTION, control, () => this.#place.create(home));
     });
   }
 
   get #filter(): string {
-    return `${TASK_HEADER}==${JSON.stringify(this.name)}`;
+    return taskFilter([this.name]);
   }
 
   #named(options: SendOptions): SendOptions {
@@ -382,6 +465,11 @@ function checkedClasses(classes: TaskLimits["retryFor"]): TaskLimits["retryFor"]
   const given: unknown = classes;
   if (given === undefined || (Array.isArray(given) && given.every(isClass))) return classes;
   throw new TypeError("retryFor must be an array of error classes");
+}
+
+function checkedQueues(queues: unknown): SendingQueue[] {
+  if (Array.isArray(queues) && queues.every((one) => one instanceof SendingQueue)) return [...new Set(queues)];
+  throw new TypeError('otherQueues must be an array of queues, such as [app.queue("urgent")]');
 }
 
 function checkName(name: string): void {

@@ -14,6 +14,7 @@ import { TopicDeclarer } from "./declaration.js";
 import { type Declaration, subscriptionPath } from "./declare.js";
 import { MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { count, type Counts, Handle, type JobName } from "./handle.js";
+import { checkSelection } from "./job-selection.js";
 import { newIdempotencyKey, storedKey } from "./keys.js";
 import { BATCH_MAX, type EncodedMessage, encodeMessage, type SendOptions } from "./message.js";
 import { encodeRow, type OutboxOptions, type OutboxTarget } from "./outbox.js";
@@ -125,7 +126,9 @@ export class SendingTopic<T> {
   }
 
   /** Sends the dead letters of a subscription back to it. */
-  async redrive(subscription: string, { cluster, ...options }: RedriveOptions = {}): Promise<Redrive> {
+  async redrive(subscription: string, selection: RedriveOptions = {}): Promise<Redrive> {
+    checkSelection("redrive", selection);
+    const { cluster, ...options } = selection;
     const home = this.#client.clusters.choose(this.name, cluster);
     return home.request("POST", `${subscriptionPath(this.name, subscription)}/dead/redrive`, options);
   }

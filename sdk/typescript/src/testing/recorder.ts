@@ -1,4 +1,4 @@
-// Records the sends of a test without a broker, and runs them on request.
+// Records the sends of a test without a broker, and runs them on request or, in eager mode, at once.
 //
 // It imitates no rule of the queue: nothing is delayed, retried, paused, filtered, ordered by key or dropped as a repeat.
 
@@ -11,6 +11,8 @@ import { type ContentJson, payloadOf, ReceivedContent, TASK_HEADER } from "../co
 import type { TaskControl } from "../controls.js";
 import { messageOf } from "../errors.js";
 import type { Lookup, SummaryJson } from "../handle.js";
+import type { JobEdit } from "../job-edits.js";
+import { checkSelection } from "../job-selection.js";
 import { type EncodedMessage, PRIORITY_HEADER } from "../message.js";
 import { type SendResult, sendResult } from "../publisher.js";
 import type { ResultFields } from "../reports.js";
@@ -39,6 +41,13 @@ export interface Recorded {
   debounceMs?: number;
 }
 
+export interface RecorderOptions {
+  /** Runs each job before its send resolves, unless it has a delay. The client needs `startWorkers: false`. */
+  eager?: boolean | undefined;
+  /** With false, an eager job that fails is only logged and dead, and its send succeeds. Default: true. */
+  throwErrors?: boolean | undefined;
+}
+
 /** A message as the HTTP API takes it. */
 interface ItemJson extends Omit<ContentJson, "headers">, CoalesceFields {
   delay_ms?: number;
@@ -54,6 +63,7 @@ interface KnownJob {
   topic: string;
   task: string | undefined;
   key: string | undefined;
+  message: TakenMessageJson;
   fates: Map<string | undefined, Fate>;
 }
 
@@ -67,14 +77,14 @@ const NOT_RUN: Fate = {
  * Makes a client record its sends and contact no broker, until `stop`. A send with `outbox` is recorded too. It does not
  * use its database client, so a rollback does not undo it.
  */
-export function record(app: Client): Recorder {
-  return new Recorder(app);
+export function record(app: Client, options: RecorderOptions = {}): Recorder {
+  return new Recorder(app, options);
 }
 
 export class Recorder {
   /** The messages so far, in order, whether or not they have run. */
   readonly sent: Recorded[] = [];
-  /** The calls of the tasks' `pause`, `resume`, `limit` and `resetLimits`, in order. They have no effect on `run`. */
+  /** The calls of `pause`, `resume`, `limit` and `resetLimits`, in order. They have no effect on `run`. */
   readonly controls: TaskControl[] = [];
   readonly #app: Client & Partial<Pick<Millpond, "registered">>;
   readonly #waiting: { topic: string; message: TakenMessageJson }[] = [];
@@ -83,20 +93,39 @@ export class Recorder {
   #last: Promise<unknown> = Promise.resolve();
   /** By ID. A fate under no subscription holds for all. */
   readonly #jobs = new Map<string, KnownJob>();
+  readonly #options: RecorderOptions;
+  /** The eager runs in progress. A job that sends another waits for it, so an endless chain piles them up. */
+  #eagerRuns = 0;
   readonly #send: RecordSend = (topic, message, codec, outbox) => {
     const sent = this.#last.then(() => this.#add(topic, message, codec, outbox));
     this.#last = sent.catch(() => undefined);
     return sent;
   };
-  readonly #recording: Recording = Object.assign(this.#send, {
+  readonly #sendAndRun: RecordSend = async (...message) => {
+    const sent = await this.#send(...message);
+    if (this.#options.eager) await this.#runEagerly(sent.id as string);
+    return sent;
+  };
+  readonly #recording: Recording = Object.assign(this.#sendAndRun, {
     summary: (lookup: Lookup) => this.#last.then(() => this.#summary(lookup)),
-    cancel: (id: string) => this.#cancel(id),
+    rows: (topic: string) => this.#jobsOf(topic).map(([message, fate]) => ({ ...message, dead_at: fate?.finished_at })),
+    edit: (id: string, edit: JobEdit) => this.#edit(id, edit),
+    clearHistory: (topic: string) => {
+      for (const [{ id }, fate] of this.#jobsOf(topic))
+        if (fate?.finished && fate.state !== "dead") this.#jobs.delete(id);
+    },
+    isPaused: (topic: string) => !!this.controls.findLast((one) => one.topic === topic && !one.task)?.paused,
+    schedules: new Map(),
     control: (control: TaskControl) => void this.controls.push(control),
   });
 
   /** @internal */
-  constructor(app: Client) {
+  constructor(app: Client, options: RecorderOptions) {
+    checkSelection("record", options, ["eager", "throwErrors"]);
     this.#app = app;
+    this.#options = options;
+    if (options.eager && !this.#app.registered)
+      throw new TypeError("for the eager mode, create the client with startWorkers: false");
     app.recording = this.#recording;
   }
 
@@ -105,10 +134,11 @@ export class Recorder {
     return this.sent.filter((one) => one.topic === task.queue && one.task === task.name).map((one) => one.data as T);
   }
 
-  /** Forgets the controls and the messages so far, which will then not run. */
+  /** Forgets the controls, the schedules and the messages so far, which will then not run. */
   clear(): void {
     this.sent.length = this.controls.length = this.#waiting.length = 0;
     this.#jobs.clear();
+    this.#recording.schedules.clear();
   }
 
   /**
@@ -116,37 +146,66 @@ export class Recorder {
    * throws the first error of a handler or a schema. That message does not run again.
    */
   async run({ maxJobs = JOBS_MAX }: { maxJobs?: number } = {}): Promise<JobRun[]> {
+    return this.#run(maxJobs);
+  }
+
+  /** With `only`, it runs the due jobs with these IDs, and adds those that they send with their acks. */
+  async #run(maxJobs: number, only?: Set<string>): Promise<JobRun[]> {
     const { registered, recording } = this.#app;
     if (recording !== this.#recording) throw new TypeError("this recorder has been stopped or replaced");
     if (!registered) throw new TypeError("to run its handlers, create the client with startWorkers: false");
     const runs: JobRun[] = [];
-    for (let index = 0; ;) {
+    const runnersOf = ({ topic, message }: { topic: string; message: TakenMessageJson }) => {
+      if (only && (!only.has(message.id) || this.#jobs.get(message.id)?.fates.has(undefined))) return [];
+      return [...registered].filter((runner) => serves(runner, topic, message));
+    };
+    for (;;) {
       await this.#last;
+      // Other runs may have changed the list meanwhile.
+      const index = this.#waiting.findIndex((one) => runnersOf(one).length > 0);
       const next = this.#waiting[index];
       if (!next) return runs;
-      const runners = [...registered].filter((runner) => serves(runner, next.topic, next.message));
-      if (runners.length === 0) {
-        index++;
-        continue;
-      }
+      const runners = runnersOf(next);
       if (runs.length >= maxJobs) {
         throw new RangeError(`messages are still waiting after ${maxJobs} jobs; raise maxJobs if need be`);
       }
       runners.forEach(refuseFilter);
       this.#waiting.splice(index, 1);
+      this.#jobs.get(next.message.id)?.fates.clear();
       const errors = [];
       for (const runner of runners) {
-        const run = await this.#runOne(runner, next.message);
+        const run = await this.#runOne(runner, next.message, only);
         if (run.outcome === "ack") runs.push(run);
         else errors.push(run.error);
       }
-      if (errors.length > 0) throw errors[0];
+      if (errors.length > 0 && (this.#options.throwErrors ?? true)) throw errors[0];
     }
   }
 
   /** Lets the client use its broker again. */
   stop(): void {
     if (this.#app.recording === this.#recording) this.#app.recording = undefined;
+  }
+
+  async #runEagerly(id: string): Promise<void> {
+    if (this.#eagerRuns >= JOBS_MAX)
+      throw new RangeError(`${JOBS_MAX} eager jobs are running; do they send each other without end?`);
+    const only = new Set([id]);
+    this.#eagerRuns++;
+    await this.#run(JOBS_MAX, only).finally(() => this.#eagerRuns--);
+    for (const { topic, message } of this.#waiting.filter((one) => only.has(one.message.id))) {
+      const job = this.#jobs.get(message.id);
+      const cause = job?.fates.size
+        ? "has a delay; call its runNow, or the recorder's run"
+        : "has no handler in this client";
+      this.#app.warnOfSend(topic, job?.task, `the eager mode has not run a job that ${cause}`);
+    }
+    // A development server may run for weeks.
+    for (const list of [this.sent, this.#waiting]) list.splice(0, list.length - JOBS_MAX);
+    for (const oldest of this.#jobs.keys()) {
+      if (this.#jobs.size <= JOBS_MAX) break;
+      this.#jobs.delete(oldest);
+    }
   }
 
   async #add(...[topic, encoded, codec, outbox]: Parameters<RecordSend>): Promise<SendResult> {
@@ -178,7 +237,8 @@ export class Recorder {
     });
     this.#waiting.push({ topic, message });
     this.#offsets.set(topic, message.offset + 1);
-    this.#jobs.set(message.id, { topic, task, key: item.idempotency_key, fates: new Map() });
+    this.#jobs.set(message.id, { topic, task, key: item.idempotency_key, message, fates: new Map() });
+    if (this.#options.eager) this.#delay(message.id, delayMs);
     return sendResult(message.offset, false, message.id);
   }
 
@@ -187,17 +247,39 @@ export class Recorder {
       const isNamed = lookup.id === undefined ? key === lookup.idempotency_key : id === lookup.id;
       if (!isNamed || (lookup.topic ?? topic) !== topic || (lookup.task ?? task) !== task) continue;
       const [first] = fates.keys();
-      return { id, ...(fates.get(lookup.subscription ?? first) ?? fates.get(undefined) ?? NOT_RUN) };
+      return { id, topic, ...(fates.get(lookup.subscription ?? first) ?? fates.get(undefined) ?? NOT_RUN) };
     }
     return { id: null, state: "unknown", finished: false, reason: "the recorder has no such job" };
   }
 
-  #cancel(id: string): string {
-    const index = this.#waiting.findIndex(({ message }) => message.id === id);
-    if (index < 0) return "leased";
-    this.#waiting.splice(index, 1);
-    this.#note(id, undefined, "cancelled", { outcome: "cancelled" });
+  #jobsOf(topic: string): [TakenMessageJson, Fate | undefined][] {
+    const jobs = [...this.#jobs.values()].filter((job) => job.topic === topic).reverse();
+    return jobs.map(({ message, fates }) => [message, [...fates.values()][0]]);
+  }
+
+  async #edit(id: string, { action, delay_ms }: JobEdit): Promise<string> {
+    const [job, index] = [this.#jobs.get(id), this.#waiting.findIndex(({ message }) => message.id === id)];
+    if (!job || action === "purge") return this.#jobs.delete(id) ? "changed" : "not_found";
+    if (action === "redrive" || action === "run_again") {
+      if (index >= 0) return "unfinished";
+      this.#waiting.push(job);
+    } else if (index < 0) {
+      return "leased";
+    }
+    if (action === "cancel") {
+      this.#waiting.splice(index, 1);
+      this.#note(id, undefined, "cancelled", { outcome: "cancelled" });
+    } else {
+      this.#delay(id, delay_ms);
+      if (this.#options.eager) await this.#runEagerly(id);
+    }
     return "changed";
+  }
+
+  #delay(id: string, ms: number | undefined): void {
+    const fates = this.#jobs.get(id)?.fates;
+    fates?.clear();
+    if (ms) fates?.set(undefined, { ...NOT_RUN, state: "delayed", due: new Date(Date.now() + ms).toISOString() });
   }
 
   #note(id: string, subscription: string | undefined, state: Fate["state"], fields: Partial<Fate> = {}): void {
@@ -206,7 +288,7 @@ export class Recorder {
     this.#jobs.get(id)?.fates.set(subscription, fate);
   }
 
-  async #runOne(runner: Runner, message: TakenMessageJson): Promise<JobRun> {
+  async #runOne(runner: Runner, message: TakenMessageJson, outputIds?: Set<string>): Promise<JobRun> {
     const [topic, subscription] = [runner.config.topic.name, runner.config.subscription.name];
     // Unless the send has chosen its attempts, the runner must apply those of the task, as no broker does.
     const terms = { timeoutMs: Infinity, isRegistered: "max_attempts" in message };
@@ -220,7 +302,8 @@ export class Recorder {
       this.#note(message.id, subscription, "succeeded", { result, result_error: result_error ?? null });
     else this.#note(message.id, subscription, "dead", { failures: 1, error: messageOf(error) });
     for (const [index, output] of ((settlement.outcome === "ack" && settlement.outputs) || []).entries()) {
-      await this.#recording(output.topic.name, output, job.outputCodecs[index] as DataCodec<unknown>, false);
+      const sent = await this.#send(output.topic.name, output, job.outputCodecs[index] as DataCodec<unknown>, false);
+      outputIds?.add(sent.id as string);
     }
     const outcome = settlement.outcome === "ack" ? "ack" : "nack";
     const task = job.task === undefined ? {} : { task: job.task };

@@ -1,0 +1,88 @@
+// Counts the jobs of a queue by task and state, from the broker's own counts wherever it keeps them.
+
+import type { Client } from "./client.js";
+import { taskOf } from "./content.js";
+import { subscriptionPath } from "./declare.js";
+import { type Counts, queryOf } from "./handle.js";
+import { checkListsJobs, homesOf, isMissingQueue, paged, type Place, rowsOf } from "./job-list.js";
+import { type ListedState, LIVE_STATES, type Selected, STATES } from "./job-selection.js";
+
+/** The unfinished and the dead jobs of one task. */
+export type TaskCounts = Omit<Counts, "succeeded" | "cancelled">;
+
+/** A part of the counts of a task. */
+type Tally = { task?: string | null | undefined } & Partial<Record<ListedState, number>>;
+
+/** @internal */
+export async function countJobs(place: Place, { tasks, states = STATES, limit }: Selected): Promise<number> {
+  if (limit === 0) return 0;
+  await checkListsJobs(homesOf(place));
+  const live: ListedState[] = LIVE_STATES.filter((state) => states.includes(state));
+  let total = 0;
+  for (const home of homesOf(place)) {
+    for await (const tally of tallies(place, home, live, tasks)) {
+      for (const state of live) total += tally[state] ?? 0;
+      if (total >= limit) return limit;
+    }
+    for (const state of states.filter((one) => !live.includes(one))) {
+      const rows = rowsOf(place, home, state, tasks);
+      while (!(await rows.next()).done) if (++total >= limit) return limit;
+    }
+  }
+  return total;
+}
+
+/** @internal */
+export async function countByTask(place: Place): Promise<Map<string, TaskCounts>> {
+  await checkListsJobs(homesOf(place));
+  const all = new Map<string, TaskCounts>();
+  for (const home of homesOf(place)) {
+    for await (const tally of tallies(place, home, LIVE_STATES, undefined)) {
+      const name = tally.task ?? "";
+      const counts = all.get(name) ?? { ready: 0, running: 0, delayed: 0, retrying: 0, unfinished: 0, dead: 0 };
+      for (const state of LIVE_STATES) counts[state] += tally[state] ?? 0;
+      counts.unfinished = counts.ready + counts.running + counts.delayed + counts.retrying;
+      if (counts.unfinished + counts.dead > 0) all.set(name, counts);
+    }
+  }
+  return all;
+}
+
+async function* tallies(place: Place, home: Client, states: readonly ListedState[], tasks: Selected["tasks"]) {
+  if (states.length === 0) return;
+  const isSelected = ({ task }: Tally) => tasks?.includes(task ?? "") ?? true;
+  const kept = home.recording ? undefined : await keptCounts(place, home);
+  if (!kept) {
+    for (const state of states) {
+      for await (const row of rowsOf(place, home, state, tasks)) yield { task: taskOf(row), [state]: 1 } as Tally;
+    }
+    return;
+  }
+  // The broker keeps no counts before a worker has registered. It counts a rescheduled job as retrying, and lists it as delayed.
+  const [own, isSplit] = [kept.filter(isSelected), states.includes("delayed") !== states.includes("retrying")];
+  if (kept.length > 0 && !(isSplit && own.some(({ retrying }) => retrying))) {
+    yield* own;
+    return;
+  }
+  const path = `${subscriptionPath(place.queue, place.subscription)}/tasks`;
+  for (const dead of new Set(states.map((state) => String(state === "dead")))) {
+    for await (const part of paged<Tally & { leased: number }>(home, path, { dead }, { field: "tasks" })) {
+      if (isSelected(part)) yield { ...part, running: part.leased };
+    }
+  }
+}
+
+/** Resolves with undefined if the subscription does not exist. */
+async function keptCounts({ queue, subscription }: Place, { connection }: Client): Promise<Tally[] | undefined> {
+  type Page = { tasks: Tally[]; total: number };
+  try {
+    for (const all: Tally[] = []; ;) {
+      const path = `/v1/tasks?${queryOf({ topic: queue, subscription, skip: String(all.length), limit: "200" })}`;
+      const { tasks, total } = await connection.json<Page>("GET", path, undefined, { expects: "tasks" });
+      if (all.push(...tasks) >= total || tasks.length === 0) return all;
+    }
+  } catch (error) {
+    if (isMissingQueue(error)) return undefined;
+    throw error;
+  }
+}

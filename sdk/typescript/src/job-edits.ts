@@ -1,0 +1,47 @@
+// The requests that change one job, and those that return or remove dead letters.
+
+import type { Client } from "./client.js";
+import { sleep } from "./clock.js";
+import type { Redrive } from "./dead-letters.js";
+
+/** @internal The broker's edits, and the two actions on a job's dead letter. */
+export interface JobEdit {
+  action: "cancel" | "reschedule" | "run_now" | "run_again" | "redrive" | "purge";
+  running?: boolean;
+  delay_ms?: number;
+}
+
+const POLL_MS = 100;
+
+/** @internal Edits a job of the subscription at `path`, and returns a result in the words of the broker's edits. */
+export async function editJob(home: Client, path: string, offset: number, edit: JobEdit): Promise<string | undefined> {
+  if (edit.action !== "redrive" && edit.action !== "purge") {
+    type Edited = { results: { result: string }[] };
+    const body = { ...edit, offsets: [offset] };
+    const options = { expects: "results", isIdempotent: edit.action !== "run_again" };
+    return (await home.connection.json<Edited>("POST", `${path}/messages/edit`, body, options)).results[0]?.result;
+  }
+  const findLetter = async () =>
+    (await home.request<{ dead_letter: number | null }>("GET", `${path}/messages/${offset}/explain`)).dead_letter;
+  const letter = await findLetter();
+  if (letter === null) return "not_found";
+  const selection = { offsets: [letter] };
+  if (edit.action === "purge") return (await purge(home, path, selection)) > 0 ? "changed" : "not_found";
+  if ((await redrive(home, path, selection)) > 0) return "changed";
+  return (await findLetter()) === letter ? "no_room" : "not_found";
+}
+
+/** @internal Resolves with the number of returned dead letters, which the broker knows only at the end. */
+export async function redrive(home: Client, path: string, selection: object): Promise<number> {
+  let progress = await home.request<Redrive>("POST", `${path}/dead/redrive`, selection);
+  while (!progress.finished) {
+    await sleep(POLL_MS);
+    progress = await home.request<Redrive>("GET", `/v1/redrives/${progress.job}`);
+  }
+  return progress.done;
+}
+
+/** @internal */
+export async function purge(home: Client, path: string, selection: { offsets: number[] }): Promise<number> {
+  return (await home.request<{ purged: number }>("POST", `${path}/dead/purge`, selection)).purged;
+}

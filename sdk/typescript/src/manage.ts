@@ -1,0 +1,128 @@
+// The calls with which a queue and a task list, count and remove their jobs and their run-time schedules.
+
+import { subscriptionPath } from "./declare.js";
+import { change } from "./homes.js";
+import { countByTask, countJobs, type TaskCounts } from "./job-counts.js";
+import { homesOf, isMissingQueue, listJobs, type Place } from "./job-list.js";
+import type { JobRecord } from "./job-record.js";
+import { clearHistory, removeDead } from "./job-removal.js";
+import { checkSelection, type JobSelection, select, type TaskSelection } from "./job-selection.js";
+import { getSchedule, listSchedules, removeSchedule, type ScheduleRecord } from "./run-time-schedules.js";
+
+export interface ListOptions extends JobSelection {
+  /** The number of jobs to leave out at the start. They are still read. */
+  skip?: number | undefined;
+}
+
+export interface RemoveOptions {
+  /** The other finished jobs go when the queue's history ends, or with `clearHistory`. */
+  state: "dead";
+  finishedBefore?: Date | undefined;
+  limit?: number | undefined;
+}
+
+/** These calls cover every home of the queue. Reading needs the scope `read`, and a change needs `admin`. */
+export abstract class ManagedJobs<T, Further = unknown> {
+  /** @internal */
+  abstract get place(): Place<T>;
+
+  /**
+   * Lists jobs, newest first. With `state`, it lists each state in turn: unfinished and dead jobs oldest first, and the
+   * others newest first. It fetches pages as you read.
+   */
+  jobs(selection?: ListOptions & Further): AsyncGenerator<JobRecord<T>, void> {
+    return listJobs(this.place, select("jobs", selection ?? {}, ["state", "skip", "limit"], this.place.task));
+  }
+
+  /** Counts the jobs that `jobs` would list. It reads those in the history one by one, so give it a `limit`. */
+  async countJobs(selection?: JobSelection & Further): Promise<number> {
+    return countJobs(this.place, select("countJobs", selection ?? {}, ["state", "limit"], this.place.task));
+  }
+
+  /** Removes dead jobs for good, and resolves with their number. */
+  async removeJobs(selection: RemoveOptions & Further): Promise<number> {
+    const selected = select("removeJobs", selection, ["state", "finishedBefore", "limit"], this.place.task);
+    if (selected.states?.join() !== "dead") {
+      const others = "other finished jobs go when the queue's history ends, or all at once with queue.clearHistory()";
+      throw new RangeError(`removeJobs needs state: "dead"; ${others}`);
+    }
+    const { finishedBefore } = selection;
+    if (finishedBefore !== undefined && Object.prototype.toString.call(finishedBefore) !== "[object Date]")
+      throw new TypeError(`finishedBefore must be a Date, not ${String(finishedBefore)}`);
+    return removeDead(this.place, selected, finishedBefore?.getTime() ?? Infinity);
+  }
+
+  /** Lists the schedules from `setSchedule` by name. The declared ones are not among them. */
+  schedules(...none: never[]): AsyncGenerator<ScheduleRecord<T>, void> {
+    checkSelection("schedules", none[0] ?? {}, []);
+    return listSchedules(this.place);
+  }
+
+  /** Resolves with a schedule from `setSchedule`, if it exists. */
+  getSchedule(name: string): Promise<ScheduleRecord<T> | undefined> {
+    return getSchedule(this.place, name);
+  }
+
+  /** Removes a schedule from `setSchedule`, and resolves with false if there was none. The jobs that it has sent stay. */
+  removeSchedule(name: string): Promise<boolean> {
+    return removeSchedule(this.place, name);
+  }
+}
+
+/** The calls that concern a whole queue. They refuse an argument, which could only be meant to narrow them. */
+export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
+  /** Resolves with the unfinished and dead jobs of each task that has any. Jobs without a task are under `""`. */
+  countsByTask(): Promise<Map<string, TaskCounts>> {
+    return countByTask(this.place);
+  }
+
+  /** Keeps all jobs from starting on any worker, until `resume`. Running jobs go on, and sends are accepted. */
+  pause(...none: never[]): Promise<void> {
+    return this.#control("pause", none);
+  }
+
+  /** Ends the queue's pause. That of a task stays. */
+  resume(...none: never[]): Promise<void> {
+    return this.#control("resume", none);
+  }
+
+  /** Resolves with true if the queue is paused on all its homes. */
+  async isPaused(): Promise<boolean> {
+    const { client, queue, subscription } = this.place;
+    if (client.recording) return client.recording.isPaused(queue);
+    const path = subscriptionPath(queue, subscription);
+    try {
+      const states = homesOf(this.place).map((home) => home.request<{ paused: boolean }>("GET", path));
+      return (await Promise.all(states)).every(({ paused }) => paused);
+    } catch (error) {
+      if (isMissingQueue(error)) return false;
+      throw error;
+    }
+  }
+
+  /** Forgets all finished jobs of all tasks, with their results, except the dead ones. */
+  async clearHistory(...none: never[]): Promise<void> {
+    checkSelection("clearHistory", none[0] ?? {}, []);
+    const { client, queue } = this.place;
+    if (client.recording) client.recording.clearHistory(queue);
+    else await change(homesOf(this.place), (home) => clearHistory(home, queue));
+  }
+
+  async #control(action: "pause" | "resume", given: unknown[]): Promise<void> {
+    checkSelection(`a queue's ${action}`, given[0] ?? {}, []);
+    const { client, queue, subscription, create } = this.place;
+    if (client.recording) {
+      client.recording.control({ topic: queue, paused: action === "pause" });
+      return;
+    }
+    const path = `${subscriptionPath(queue, subscription)}/${action}`;
+    await change(homesOf(this.place), async (home) => {
+      const post = () => home.connection.json("POST", path, {}, { expects: "done" });
+      await post().catch((error: unknown) => {
+        if (!isMissingQueue(error)) throw error;
+        // No worker has run yet, and the first must already find the pause.
+        return create(home).then(post);
+      });
+    });
+  }
+}

@@ -1,0 +1,179 @@
+// The schedules that a program creates while it runs.
+//
+// The broker knows each as QUEUE.run-time.NAME, so these calls never touch a declared schedule. A schedule stays on the
+// home that has it, because a second copy would double its jobs.
+
+import type { Client } from "./client.js";
+import { type ContentJson, taskOf } from "./content.js";
+import { ErrorCode, MillpondError, toMillpondError } from "./errors.js";
+import { homesOf, isMissingQueue, type Place } from "./job-list.js";
+import { contentOf, type JobRecord } from "./job-record.js";
+import { listAll } from "./pages.js";
+import type { SettingsJson } from "./settings.js";
+
+export interface ScheduleRecord<T = unknown> extends Pick<
+  JobRecord<T>,
+  "queue" | "cluster" | "task" | "data" | "payload" | "key" | "headers"
+> {
+  name: string;
+  cron: string | undefined;
+  timeZone: string | undefined;
+  /** The interval in milliseconds. */
+  every: number | undefined;
+  enabled: boolean;
+  missed: "latest" | "skip";
+  overlap: "allow" | "skip";
+  priority: number | undefined;
+  /** The next slot, unless the schedule is off. */
+  nextAt: Date | undefined;
+  lastJobId: string | undefined;
+}
+
+/** @internal */
+export interface ScheduleJson extends Pick<ScheduleRecord, "name" | "missed" | "overlap"> {
+  topic: string;
+  task?: string | null;
+  cron?: string | null;
+  time_zone?: string | null;
+  every_ms?: number | null;
+  paused?: boolean;
+  next_at?: string | null;
+  last_job?: { id: string } | null;
+  warnings?: string[];
+  message: ContentJson & { priority?: number | null };
+}
+
+const NAME_BYTES_MAX = 200;
+const TRIES_MAX = 5;
+/** An update keeps whatever it does not mention. */
+const DEFAULTS = { missed: "latest", overlap: "allow", key: "", priority: null };
+
+/** @internal */
+export async function setSchedule<T>(place: Place<T>, name: string, given: SettingsJson): Promise<ScheduleRecord<T>> {
+  const [stored, { client, queue: topic }] = [storedName(place, name), place];
+  const stated = Object.entries(given).filter(([, value]) => value !== undefined && value !== null);
+  const fields = { ...DEFAULTS, ...(!!given.cron && { time_zone: "UTC" }), ...Object.fromEntries(stated) };
+  const message = fields as unknown as ScheduleJson["message"];
+  for (let tries = 1; ; tries++) {
+    const copies = await copiesOf(place, stored);
+    if (copies.some(([, json]) => !isOwn(place, json))) {
+      const problem = `the schedule ${name} of the queue ${topic} belongs to another task; remove it, or choose another name`;
+      throw new MillpondError(problem, { class: "request_fatal" });
+    }
+    const [home, old] = copies[0] ?? [client];
+    if (home.recording) {
+      const every_ms = typeof given.every === "string" ? parseInt(given.every) : null;
+      const json = { paused: old?.paused, ...fields, name: stored, topic, every_ms, message } as ScheduleJson;
+      home.recording.schedules.set(stored, json);
+      return recordOf(place, home, json);
+    }
+    try {
+      const json = await (old ? call(home, "PATCH", stored, fields) : call(home, "PUT", stored, { ...fields, topic }));
+      // Two senders with different first homes may have created it at once. Every caller keeps the same copy.
+      for (const [other] of copies.slice(1)) await call(other, "DELETE", stored).catch(unlessMissing);
+      for (const warning of json.warnings ?? []) client.warn(`the schedule ${name}: ${warning}`);
+      return await recordOf(place, home, { ...json, message });
+    } catch (error) {
+      const { code } = toMillpondError(error);
+      if (tries === TRIES_MAX) throw error;
+      if (code === ErrorCode.UnknownTopic) await place.create(home);
+      else if (code !== ErrorCode.AlreadyExists && code !== ErrorCode.UnknownSchedule) throw error;
+    }
+  }
+}
+
+/** @internal */
+export async function getSchedule<T>(place: Place<T>, name: string): Promise<ScheduleRecord<T> | undefined> {
+  const copy = (await copiesOf(place, storedName(place, name))).find(([, json]) => isOwn(place, json));
+  return copy && recordOf(place, ...copy);
+}
+
+/** @internal */
+export async function removeSchedule(place: Place, name: string): Promise<boolean> {
+  const copies = (await copiesOf(place, storedName(place, name))).filter(([, json]) => isOwn(place, json));
+  for (const [home, json] of copies) {
+    if (home.recording) home.recording.schedules.delete(json.name);
+    else await call(home, "DELETE", json.name).catch(unlessMissing);
+  }
+  return copies.length > 0;
+}
+
+/** @internal */
+export async function* listSchedules<T>(place: Place<T>): AsyncGenerator<ScheduleRecord<T>, void> {
+  for (const home of homesOf(place)) {
+    const names = home.recording ? [...home.recording.schedules.keys()].sort() : namesOn(place, home);
+    for await (const name of names) {
+      // The broker's list leaves out each schedule's job.
+      const json = await read(home, name);
+      if (json && isOwn(place, json)) yield await recordOf(place, home, json);
+    }
+  }
+}
+
+/** @internal Checks a schedule's name, and returns the broker's. */
+export function storedName(place: Place, name: string): string {
+  const max = NAME_BYTES_MAX - prefixOf(place).length;
+  if (typeof name === "string" && /^[\w.-]+$/.test(name) && name.length <= max) return prefixOf(place) + name;
+  throw new TypeError(
+    `a schedule's name has 1 to ${max} letters, digits, '-', '_' and '.', unlike ${JSON.stringify(name)}`,
+  );
+}
+
+function prefixOf({ queue }: Place): string {
+  return `${queue}.run-time.`;
+}
+
+async function* namesOn(place: Place, { connection }: Client): AsyncGenerator<string, void> {
+  const query = new URLSearchParams({ topic: place.queue });
+  try {
+    for await (const { name, task } of listAll<ScheduleJson>(connection, "/v1/schedules", query)) {
+      if (name.startsWith(prefixOf(place)) && (!task || task === (place.task ?? task))) yield name;
+    }
+  } catch (error) {
+    if (!isMissingQueue(error)) throw error;
+  }
+}
+
+async function copiesOf(place: Place, stored: string): Promise<[Client, ScheduleJson][]> {
+  const copies: [Client, ScheduleJson][] = [];
+  for (const home of homesOf(place).sort((a, b) => (a.cluster < b.cluster ? -1 : 1))) {
+    const json = await read(home, stored);
+    if (json) copies.push([home, json]);
+  }
+  return copies;
+}
+
+async function read(home: Client, stored: string): Promise<ScheduleJson | undefined> {
+  return home.recording ? home.recording.schedules.get(stored) : call(home, "GET", stored).catch(unlessMissing);
+}
+
+function call({ connection }: Client, method: string, stored: string, body?: object): Promise<ScheduleJson> {
+  const expects = method === "DELETE" ? "deleted" : "name";
+  return connection.json(method, `/v1/schedules/${encodeURIComponent(stored)}`, body, { expects });
+}
+
+function unlessMissing(error: unknown): undefined {
+  if (toMillpondError(error).code !== ErrorCode.UnknownSchedule) throw error;
+}
+
+function isOwn({ queue, task }: Place, json: ScheduleJson): boolean {
+  return json.topic === queue && (task === undefined || taskOf(json.message) === task);
+}
+
+async function recordOf<T>(place: Place<T>, { cluster }: Client, json: ScheduleJson): Promise<ScheduleRecord<T>> {
+  return {
+    name: json.name.slice(prefixOf(place).length),
+    queue: place.queue,
+    cluster,
+    ...(await contentOf(json.message, place.codec)),
+    cron: json.cron ?? undefined,
+    timeZone: json.time_zone ?? undefined,
+    every: json.every_ms ?? undefined,
+    enabled: !json.paused,
+    missed: json.missed,
+    overlap: json.overlap,
+    priority: json.message.priority ?? undefined,
+    nextAt: json.next_at ? new Date(json.next_at) : undefined,
+    lastJobId: json.last_job?.id,
+  };
+}

@@ -1,0 +1,269 @@
+// Listing, changing and scheduling jobs from code. `test_sdk_manage.py` has the same for Python, and the tokens of both.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { Millpond } from "millpond";
+import { record, startBroker } from "millpond/testing";
+import { z } from "zod";
+
+import { collect, setUp, until } from "./support.js";
+
+const schema = z.object({ n: z.number() });
+
+/** @type {(jobs: AsyncIterable<import("millpond").JobRecord<any>>) => Promise<number[]>} */
+const numbers = async (jobs) => (await collect(jobs)).map(({ data }) => data.n);
+
+/**
+ * Declares a task whose jobs fail if their number is negative.
+ * @param {Millpond} app
+ * @param {string} name
+ */
+function doubling(app, name, settings = {}) {
+  const task = app.task(name, { schema, maxAttempts: 1, ...settings });
+  task.work(({ data }) => (data.n < 0 ? new Error(`bad ${data.n}`) : 2 * data.n));
+  return task;
+}
+
+test("listings, counts and handles agree on every state", async (t) => {
+  const { app, broker } = await setUp(t);
+  const [a, b, queue] = [doubling(app, 'a, "é"'), doubling(app, "b", { maxAttempts: 2 }), app.queue("tasks")];
+  assert.deepEqual([await numbers(queue.jobs()), await queue.countJobs()], [[], 0]);
+  const done = await a.send({ n: 1 }, { key: "k", headers: { tenant: "x" } });
+  await a.send({ n: 2 }, { delay: "1h" });
+  assert.deepEqual([await numbers(a.jobs({ state: "delayed" })), await a.countJobs()], [[2], 2]);
+  await (await b.send({ n: 3 })).cancel();
+  assert.equal(await a.countJobs({ state: "ready" }), 1);
+  await a.send({ n: -4 });
+  await b.send({ n: -5 });
+  await broker.drain(app);
+  await (await b.send({ n: 6 })).reschedule({ delay: "1h" });
+  await a.sendMany([{ n: 7 }, { n: 8 }]);
+  await app.request("POST", "/v1/topics/tasks/subscriptions/run/take", {});
+  for (const n of [9, 10]) await b.send({ n }, { coalesceKey: "c", debounce: "1m" });
+
+  const all = await collect(queue.jobs());
+  const expected = {
+    succeeded: [1],
+    delayed: [2, 6, 10],
+    cancelled: [3],
+    dead: [-4],
+    retrying: [-5],
+    running: [7],
+    ready: [8],
+    removed: [9],
+  };
+  for (const state of /** @type {(keyof typeof expected)[]} */ (Object.keys(expected))) {
+    assert.deepEqual(await numbers(queue.jobs({ state, task: [a.name, "b"] })), expected[state], state);
+    assert.equal(await queue.countJobs({ state }), expected[state].length, state);
+    for await (const job of queue.jobs({ state })) {
+      assert.deepEqual(
+        job,
+        all.find(({ id }) => id === job.id),
+      );
+      if (state !== "removed") assert.deepEqual(job, await queue.handle(job.id).record());
+    }
+  }
+  const job = await done.record();
+  assert.deepEqual(
+    [job?.id, job?.task, job?.result, job?.key, job?.headers],
+    [done.id, a.name, 2, "k", { tenant: "x" }],
+  );
+  assert.deepEqual(await numbers(a.jobs({ skip: 1, limit: 3 })), [7, -4, 2]);
+  assert.deepEqual(await numbers(queue.jobs({ state: ["dead", "delayed"], skip: 2 })), [6, 10]);
+  assert.deepEqual(
+    [await b.countJobs(), await b.countJobs({ limit: 2 }), await queue.countJobs({ task: [] })],
+    [5, 2, 0],
+  );
+  assert.equal((await queue.countsByTask()).get(a.name)?.unfinished, 3);
+  await app.task("b").send({ old: true });
+  const [unfit] = await collect(b.jobs({ limit: 1 }));
+  assert.deepEqual([unfit?.data, unfit?.payload], [undefined, '{"old":true}']);
+});
+
+test("a listing goes on over pages and large results", async (t) => {
+  const { app, broker } = await setUp(t);
+  const [task, all] = [app.task("a"), Array.from({ length: 230 }, (_, n) => n)];
+  task.work(() => "x".repeat(60_000));
+  await task.sendMany(
+    all.map((n) => ({ n })),
+    (_, n) => (n < 25 ? {} : { delay: "1h" }),
+  );
+  await broker.drain(app);
+  assert.deepEqual(await numbers(task.jobs({ state: "delayed" })), all.slice(25));
+  assert.deepEqual(await numbers(task.jobs()), all.reverse());
+});
+
+for (const kind of ["broker", "recorder"]) {
+  /** @param {import("node:test").TestContext} t */
+  const start = async (t) => {
+    const { app, broker, warnings } = await setUp(t);
+    const recorder = kind === "recorder" ? record(app, { throwErrors: false }) : undefined;
+    return { app, warnings, queue: app.queue("tasks"), run: () => recorder?.run() ?? broker.drain(app) };
+  };
+
+  test(`a handle moves, retries and removes its job on a ${kind}`, async (t) => {
+    const { app, queue, run } = await start(t);
+    const a = doubling(app, "a");
+    const [good, bad] = [await a.send({ n: 1 }), await a.send({ n: -1 })];
+    assert.equal(await good.reschedule({ at: new Date(Date.now() + 60_000) }), true);
+    assert.deepEqual(await numbers(a.jobs({ state: "delayed" })), [1]);
+    assert.deepEqual([await good.retry(), await good.runNow(), await good.runNow()], [false, true, true]);
+    await run();
+    assert.deepEqual([await good.retry(), await good.runNow(), await good.remove()], [false, false, false]);
+    assert.deepEqual(
+      [await good.retry({ succeeded: true }), await bad.retry(), await bad.retry()],
+      [true, true, false],
+    );
+    assert.equal(await a.countJobs({ state: "ready" }), 2);
+    await run();
+    await queue.clearHistory();
+    assert.deepEqual(
+      [await numbers(a.jobs()), await good.record(), (await bad.record())?.state],
+      [[-1], undefined, "dead"],
+    );
+    assert.equal(await bad.remove(), true);
+    await a.send({ n: 2 });
+    await run();
+    assert.deepEqual(await numbers(a.jobs()), [2]);
+    await assert.rejects(a.handle("none").retry(), { kind: "unknown" });
+  });
+
+  test(`only the selected dead jobs are removed on a ${kind}`, async (t) => {
+    const { app, queue, run } = await start(t);
+    for (const name of ["a", "b"]) await doubling(app, name).sendMany([{ n: -1 }, { n: -2 }]);
+    await run();
+    const state = "dead";
+    for (const wrong of [
+      { tasks: "a" },
+      { task: null },
+      { limit: NaN },
+      { finishedBefore: 5 },
+      { finishedBefore: new Date(NaN) },
+      { state: "succeeded" },
+    ])
+      await assert.rejects(queue.removeJobs({ state, .../** @type {object} */ (wrong) }), /TypeError|RangeError/);
+    await assert.rejects(queue.clearHistory(/** @type {never} */ ({ task: "a" })), TypeError);
+    for (const none of [{ task: [] }, { limit: 0 }, { finishedBefore: new Date(0) }])
+      assert.equal(await queue.removeJobs({ state, ...none }), 0);
+    assert.equal(await queue.removeJobs({ state, task: "b", finishedBefore: new Date(Date.now() + 60_000) }), 2);
+    assert.equal(await queue.removeJobs({ state, limit: 1 }), 1);
+    assert.deepEqual(
+      (await collect(queue.jobs())).map(({ task }) => task),
+      ["a"],
+    );
+  });
+
+  test(`a run-time schedule is replaced as a whole on a ${kind}`, async (t) => {
+    const { app, queue } = await start(t);
+    const [a, b] = [doubling(app, "a"), app.task("b")];
+    assert.deepEqual(await collect(queue.schedules()), []);
+    await a.setSchedule("s", {
+      cron: "0 3 * * *",
+      timeZone: "Asia/Tokyo",
+      data: { n: 1 },
+      key: "k",
+      priority: 9,
+      overlap: "skip",
+      enabled: false,
+    });
+    const set = await a.setSchedule("s", { cron: "0 4 * * *", data: { n: 2 } });
+    assert.deepEqual([set.timeZone, set.data, set.overlap, set.enabled], ["UTC", { n: 2 }, "allow", false]);
+    assert.deepEqual([await collect(queue.schedules()), await collect(b.schedules())], [[set], []]);
+    await assert.rejects(b.setSchedule("s", { every: "1m" }), /another task/);
+    await a.setSchedule("s", { every: "1m", data: { n: 3 }, enabled: true });
+    assert.equal((await a.getSchedule("s"))?.every, 60_000);
+    assert.deepEqual(
+      [await b.removeSchedule("s"), await a.removeSchedule("s"), await a.removeSchedule("s")],
+      [false, true, false],
+    );
+  });
+}
+
+test("a redrive never ignores a selection", async (t) => {
+  const { app, broker } = await setUp(t);
+  const a = doubling(app, "a");
+  await a.sendMany([-1, -2, -3].map((n) => ({ n })));
+  await broker.drain(app);
+  for (const wrong of /** @type {any[]} */ ([{ ids: ["x"] }, { limit: NaN }, { filter: () => false }, 1, []])) {
+    await assert.rejects(a.redrive(wrong));
+    await assert.rejects(app.topic("tasks").redrive("run", wrong));
+  }
+  assert.deepEqual([await a.redrive({ offsets: [] }), await a.redrive({ reason: "expired" })], [0, 0]);
+  assert.deepEqual([await a.redrive({ offsets: [0] }), await a.redrive({ errorContains: "bad -3" })], [1, 1]);
+  assert.deepEqual(await numbers(a.jobs({ state: "dead" })), [-2]);
+});
+
+test("a sender's late declaration warns, and its run-time schedule fires beside the declared one", async (t) => {
+  const { app, broker, warnings } = await setUp(t);
+  const a = doubling(app, "a");
+  a.schedule("early", { every: "1m", data: { n: 0 } });
+  await Promise.all([1, 2, 3].map((priority) => a.setSchedule("s", { every: "1m", data: { n: 1 }, priority })));
+  await app.request("PUT", "/v1/schedules/s", { topic: "tasks", every: "1d" });
+  a.schedule("late", { every: "1m", data: { n: 0 } });
+  await until(() => warnings.length);
+  assert.match(warnings.join("\n"), /^[^\n]*the schedule late is not created.*setSchedule$/);
+  await broker.drain(app, { advance: "90s" });
+  const [schedule, ...others] = await collect(app.queue("tasks").schedules());
+  assert.deepEqual([await a.handle(schedule?.lastJobId ?? "").result(0), others], [2, []]);
+});
+
+test("a send chooses a queue, which runs while the other is paused", async (t) => {
+  const { app, broker } = await setUp(t);
+  const [a, queue] = [doubling(app, "a", { otherQueues: [app.queue("urgent")] }), app.queue("tasks")];
+  assert.equal(await queue.isPaused(), false);
+  await queue.pause();
+  const [slow, fast] = [await a.send({ n: 1 }), await a.send({ n: 2 }, { queue: "urgent" })];
+  await assert.rejects(a.send({ n: 3 }, { queue: "other" }), /otherQueues/);
+  await broker.drain(app);
+  assert.deepEqual([await queue.isPaused(), (await slow.status()).state, await fast.result(0)], [true, "ready", 4]);
+  await queue.resume();
+  await broker.drain(app);
+  assert.equal(await slow.result(0), 2);
+});
+
+test("the calls cover every home, and a schedule stays on one", async (t) => {
+  const [old, next] = [await startBroker({ clock: "real" }), await startBroker({ clock: "real" })];
+  const app = new Millpond({ api: old.api, clusters: { next: { api: next.api } } });
+  t.after(() => Promise.all([app.close(), old.stop(), next.stop()]));
+  const queue = app.queue("tasks", { cluster: "next", alsoOn: ["default"] });
+  const [before, after] = [old.app().task("a"), queue.task("a")];
+  const first = await before.send({ n: 1 });
+  await before.setSchedule("s", { every: "1h" });
+  await after.send({ n: 2 });
+  assert.equal((await after.setSchedule("s", { every: "2h" })).cluster, "default");
+  await queue.pause();
+  await before.send({ n: 3 });
+  assert.deepEqual(
+    [await numbers(queue.jobs()), await numbers(queue.jobs({ state: "ready" }))],
+    [
+      [3, 2, 1],
+      [1, 2, 3],
+    ],
+  );
+  assert.deepEqual([await queue.countJobs(), await old.app().queue("tasks").isPaused()], [3, true]);
+  assert.equal(await queue.handle(first.id).reschedule({ delay: "1h" }), true);
+  assert.deepEqual([await queue.removeSchedule("s"), await before.getSchedule("s")], [true, undefined]);
+});
+
+test("an eager send runs its job and those that it sends, but no delayed one", async () => {
+  const app = new Millpond({ startWorkers: false, logger: { warn: () => undefined } });
+  const [a, parent] = [doubling(app, "a"), app.task("parent")];
+  parent.work(async (job) => {
+    job.sendOnAck(a, { n: 2 });
+    await parent.send({}, { delay: "1m" });
+    return (await a.send({ n: 1 })).result(0);
+  });
+  record(app, { eager: true });
+  assert.equal(await (await parent.send({})).result(0), 2);
+  assert.deepEqual(
+    [await numbers(a.jobs({ state: "succeeded" })), await parent.countJobs({ state: "delayed" })],
+    [[2, 1], 1],
+  );
+  const later = await a.send({ n: 3 }, { delay: "1h" });
+  await later.runNow();
+  const jobs = [later, ...(await a.sendMany([{ n: 4 }, { n: 5 }]))];
+  assert.deepEqual(await Promise.all(jobs.map((job) => job.result(0))), [6, 8, 10]);
+  await assert.rejects(a.send({ n: -1 }), /bad -1/);
+  record(app, { eager: true, throwErrors: false });
+  await assert.rejects((await a.send({ n: -1 })).result(0), { kind: "failed" });
+});

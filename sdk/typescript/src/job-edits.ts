@@ -1,4 +1,6 @@
 // The requests that change one job, and those that return or remove dead letters.
+//
+// Only a cancellation is repeated after a lost response. The late copy of any other request could undo a later call.
 
 import type { Client } from "./client.js";
 import { sleep } from "./clock.js";
@@ -18,7 +20,7 @@ export async function editJob(home: Client, path: string, offset: number, edit: 
   if (edit.action !== "redrive" && edit.action !== "purge") {
     type Edited = { results: { result: string }[] };
     const body = { ...edit, offsets: [offset] };
-    const options = { expects: "results", isIdempotent: edit.action !== "run_again" };
+    const options = { expects: "results", isIdempotent: edit.action === "cancel" };
     return (await home.connection.json<Edited>("POST", `${path}/messages/edit`, body, options)).results[0]?.result;
   }
   const findLetter = async () =>

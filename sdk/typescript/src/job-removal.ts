@@ -28,8 +28,8 @@ export async function removeDead(place: Place, { tasks, limit }: Selected, befor
 /** @internal Switches the history off, which deletes it, and on again. A concurrent call finds it off, and leaves it. */
 export async function clearHistory({ connection }: Client, queue: string): Promise<void> {
   type TopicJson = { config: { retention_ms: number | null }; rules?: { history_ms?: number | null } };
-  const call = (method: string, body?: object) => connection.json<TopicJson>(method, topicPath(queue), body);
-  const topic = await call("GET").catch((error: unknown) => {
+  const path = topicPath(queue);
+  const topic = await connection.json<TopicJson>("GET", path).catch((error: unknown) => {
     if (!isMissingQueue(error)) throw error;
   });
   if (!topic) return;
@@ -39,11 +39,13 @@ export async function clearHistory({ connection }: Client, queue: string): Promi
   }
   if (!topic.rules?.history_ms) return;
   const history = `${topic.rules.history_ms}ms`;
-  const failure = await call("PATCH", { history: "0ms" }).then(() => undefined, toMillpondError);
-  if (failure && failure.class !== "ambiguous") throw failure;
-  await call("PATCH", { history }).catch((cause: unknown) => {
+  try {
+    const off = connection.json("PATCH", path, { history: "0ms" }, { isIdempotent: false });
+    await off.finally(() => connection.json("PATCH", path, { history }));
+  } catch (cause) {
+    const error = toMillpondError(cause);
+    if (!error.isTemporary) throw cause;
     const problem = `the queue ${queue} may now keep no history; run \`millpond topic update ${queue} --history ${history}\``;
-    throw new MillpondError(problem, { ...detailsOf(toMillpondError(cause)), cause });
-  });
-  if (failure) throw failure;
+    throw new MillpondError(`${problem}: ${error.message}`, { ...detailsOf(error), cause });
+  }
 }

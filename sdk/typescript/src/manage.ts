@@ -115,14 +115,15 @@ export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
       client.recording.control({ topic: queue, paused: action === "pause" });
       return;
     }
-    const path = `${subscriptionPath(queue, subscription)}/${action}`;
+    const path = subscriptionPath(queue, subscription);
     await change(homesOf(this.place), async (home) => {
-      const post = () => home.connection.json("POST", path, {}, { expects: "done" });
-      await post().catch((error: unknown) => {
+      // The read also finds a member that responds. The change is sent once, as a late copy could undo the next.
+      await home.connection.json("GET", path, undefined, { expects: "paused" }).catch((error: unknown) => {
         if (!isMissingQueue(error)) throw error;
         // No worker has run yet, and the first must already find the pause.
-        return create(home).then(post);
+        return create(home);
       });
+      await home.connection.json("POST", `${path}/${action}`, {}, { expects: "done", isIdempotent: false });
     });
   }
 }

@@ -44,6 +44,7 @@ export interface ScheduleJson extends Pick<ScheduleRecord, "name" | "missed" | "
 }
 
 const NAME_BYTES_MAX = 200;
+const LAST_NAME = "z".repeat(NAME_BYTES_MAX);
 const TRIES_MAX = 5;
 /** An update keeps whatever it does not mention. */
 const DEFAULTS = { missed: "latest", overlap: "allow", key: "", priority: null };
@@ -68,9 +69,11 @@ export async function setSchedule<T>(place: Place<T>, name: string, given: Setti
       return recordOf(place, home, json);
     }
     try {
-      const json = await (old ? call(home, "PATCH", stored, fields) : call(home, "PUT", stored, { ...fields, topic }));
+      const json = await (old
+        ? call(place, home, "PATCH", stored, fields)
+        : call(place, home, "PUT", stored, { ...fields, topic }));
       // Two senders with different first homes may have created it at once. Every caller keeps the same copy.
-      for (const [other] of copies.slice(1)) await call(other, "DELETE", stored).catch(unlessMissing);
+      for (const [other] of copies.slice(1)) await call(place, other, "DELETE", stored).catch(unlessMissing);
       for (const warning of json.warnings ?? []) client.warn(`the schedule ${name}: ${warning}`);
       return await recordOf(place, home, { ...json, message });
     } catch (error) {
@@ -93,7 +96,7 @@ export async function removeSchedule(place: Place, name: string): Promise<boolea
   const copies = (await copiesOf(place, storedName(place, name))).filter(([, json]) => isOwn(place, json));
   for (const [home, json] of copies) {
     if (home.recording) home.recording.schedules.delete(json.name);
-    else await call(home, "DELETE", json.name).catch(unlessMissing);
+    else await call(place, home, "DELETE", json.name).catch(unlessMissing);
   }
   return copies.length > 0;
 }
@@ -104,7 +107,7 @@ export async function* listSchedules<T>(place: Place<T>): AsyncGenerator<Schedul
     const names = home.recording ? [...home.recording.schedules.keys()].sort() : namesOn(place, home);
     for await (const name of names) {
       // The broker's list leaves out each schedule's job.
-      const json = await read(home, name);
+      const json = await read(place, home, name);
       if (json && isOwn(place, json)) yield await recordOf(place, home, json);
     }
   }
@@ -123,8 +126,8 @@ function prefixOf({ queue }: Place): string {
   return `${queue}.run-time.`;
 }
 
-async function* namesOn(place: Place, { connection }: Client): AsyncGenerator<string, void> {
-  const query = new URLSearchParams({ topic: place.queue });
+async function* namesOn(place: Place, { connection }: Client, start = {}): AsyncGenerator<string, void> {
+  const query = new URLSearchParams({ topic: place.queue, ...start });
   try {
     for await (const { name, task } of listAll<ScheduleJson>(connection, "/v1/schedules", query)) {
       if (name.startsWith(prefixOf(place)) && (!task || task === (place.task ?? task))) yield name;
@@ -137,19 +140,29 @@ async function* namesOn(place: Place, { connection }: Client): AsyncGenerator<st
 async function copiesOf(place: Place, stored: string): Promise<[Client, ScheduleJson][]> {
   const copies: [Client, ScheduleJson][] = [];
   for (const home of homesOf(place).sort((a, b) => (a.cluster < b.cluster ? -1 : 1))) {
-    const json = await read(home, stored);
+    const json = await read(place, home, stored);
     if (json) copies.push([home, json]);
   }
   return copies;
 }
 
-async function read(home: Client, stored: string): Promise<ScheduleJson | undefined> {
-  return home.recording ? home.recording.schedules.get(stored) : call(home, "GET", stored).catch(unlessMissing);
+async function read(place: Place, home: Client, stored: string): Promise<ScheduleJson | undefined> {
+  return home.recording ? home.recording.schedules.get(stored) : call(place, home, "GET", stored).catch(unlessMissing);
 }
 
-function call({ connection }: Client, method: string, stored: string, body?: object): Promise<ScheduleJson> {
-  const expects = method === "DELETE" ? "deleted" : "name";
-  return connection.json(method, `/v1/schedules/${encodeURIComponent(stored)}`, body, { expects });
+/** A change is not repeated, because its late copy could undo a later one. */
+async function call(place: Place, home: Client, method: string, stored: string, body?: object): Promise<ScheduleJson> {
+  const options = { expects: method === "DELETE" ? "done" : "name", isIdempotent: method === "GET" };
+  try {
+    return await home.connection.json(method, `/v1/schedules/${encodeURIComponent(stored)}`, body, options);
+  } catch (cause) {
+    // The broker tells a scoped token that a missing schedule is forbidden. The list shows whether it really is.
+    if (toMillpondError(cause).status !== 403 || method === "PUT") throw cause;
+    if (method !== "GET" && (await read(place, home, stored))) throw cause;
+    await namesOn(place, home, { after: LAST_NAME }).next();
+    const details = { class: "request_fatal", code: ErrorCode.UnknownSchedule, cause } as const;
+    throw new MillpondError(`there is no schedule ${stored}`, details);
+  }
 }
 
 function unlessMissing(error: unknown): undefined {

@@ -7,6 +7,8 @@ from ._durations import Duration
 from ._errors import Error, Refused, SendError, SendManyError, Unavailable
 from ._handle import Handle, SentJob
 from ._job import Job, Signal, current_job
+from ._job_record import JobRecord
+from ._manage import ScheduleRecord, TaskCounts
 from ._messages import Message, SendOptions, Sent, TaskOptions
 from ._outcomes import Reject, Release, Retry, Stopped
 from ._settings import SubscriptionSettings, TopicSettings
@@ -28,6 +30,7 @@ __all__ = [
     "JobCancelled",
     "JobError",
     "JobFailed",
+    "JobRecord",
     "JobState",
     "JobStatus",
     "JobTimeout",
@@ -40,6 +43,7 @@ __all__ = [
     "Release",
     "ResultLost",
     "Retry",
+    "ScheduleRecord",
     "SendError",
     "SendManyError",
     "SendOptions",
@@ -50,6 +54,7 @@ __all__ = [
     "Stopped",
     "SubscriptionSettings",
     "Task",
+    "TaskCounts",
     "TaskOptions",
     "TaskSettings",
     "Topic",

@@ -30,13 +30,25 @@ class Redirect(NamedTuple):
 class Recording(Protocol):
     """Takes the sends of every application during a test without a broker."""
 
+    _schedules: dict[str, Fields]
+
     def _record(self, topic: str, fields: Fields, codec: Codec[Any], *, outbox: bool = False) -> Sent: ...
 
     def _summary(self, query: Fields) -> Fields: ...
 
-    def _cancel(self, id: str) -> str: ...
+    def _run_eagerly(self, ids: list[str]) -> None: ...
 
-    def _control(self, queue: str, task: str, change: Fields) -> None: ...
+    async def _arun_eagerly(self, ids: list[str]) -> None: ...
+
+    def _rows(self, topic: str) -> list[Fields]: ...
+
+    def _edit(self, id: str, edit: Fields) -> str: ...
+
+    def _clear_history(self, topic: str) -> None: ...
+
+    def _is_paused(self, queue: str) -> bool: ...
+
+    def _control(self, queue: str, task: str | None, change: Fields) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -57,6 +69,8 @@ class Client:
     def __init__(self, config: Config, trace_source: TraceSource | None, outbox: Outbox | None) -> None:
         self.cluster = config.cluster
         self.declared = Declared()
+        self.has_worker = False
+        """Whether a worker has read the declarations, so that it misses any further one."""
         self._outbox = outbox
         self._config = config
         self._trace_source = trace_source
@@ -84,6 +98,10 @@ class Client:
     @property
     def recording(self) -> Recording | None:
         return None if isinstance(redirect := Client.redirect, Redirect) else redirect
+
+    @property
+    def has_connected(self) -> bool:
+        return self._session is not None
 
     @property
     def transport(self) -> Transport:

@@ -96,6 +96,8 @@ class Clusters:
         for topic, homes in self._homes.copy().items():
             for client in homes.clients()[1:]:
                 declared[client.cluster].add_guest(topic, homes.first.declared)
+        for client in self._clients.values():
+            client.has_worker = True
         return declared
 
     def _check_orphans(self, topic: str, homes: Homes) -> None:

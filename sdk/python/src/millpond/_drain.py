@@ -46,7 +46,7 @@ class Source(Protocol):
 def drain(source: Source, name: str) -> None:
     """Runs the jobs in this thread. `name` is the calling method, for an error."""
     # The bridge costs a thread and an event loop, which is most of the time of a test without a broker.
-    if source.has_async and (bridge := django_bridge()) and not _has_running_loop():
+    if source.has_async and (bridge := django_bridge()) and not has_running_loop():
         bridge.async_to_sync(adrain)(source)
         return
     # Unlike its own `with`, this creates an event loop only when one is needed.
@@ -54,7 +54,7 @@ def drain(source: Source, name: str) -> None:
         for handler, message in source.jobs():
             if not handler.is_async:
                 result = _run_sync(handler, message)
-            elif _has_running_loop():
+            elif has_running_loop():
                 raise Error(f"{name} cannot run an async handler inside an event loop; await a{name} instead")
             else:
                 result = runner.run(
@@ -90,7 +90,7 @@ def _no_timeout() -> None:
     """Stands in for `Job.extend`, because a drain has no processing timeout."""
 
 
-def _has_running_loop() -> bool:
+def has_running_loop() -> bool:
     try:
         asyncio.get_running_loop()
     except RuntimeError:

@@ -1,4 +1,4 @@
-"""Follows one job by its ID or its key: its state, its cancellation and its result."""
+"""Follows one job by its ID or its key: its state, its changes and its result."""
 
 import asyncio
 import json
@@ -10,18 +10,21 @@ from concurrent import futures
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from copy import copy
+from datetime import datetime
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
 from urllib.parse import urlencode
 
 from ._client import Client
 from ._clock import now
-from ._codec import to_json
+from ._codec import Codec
 from ._crew import NoThread, blocks_greenlets
 from ._declare import SubscriptionSpec
-from ._durations import Duration, seconds
+from ._durations import Duration, delay_milliseconds, milliseconds_until, seconds
 from ._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
 from ._homes import Homes
 from ._http import RESPONSE_TIMEOUT_S, log, subscription_path
+from ._job_edits import edit_job
+from ._job_record import JobRecord, record_of
 from ._locate import locate_id, locate_key
 from ._messages import TASK_HEADER, Fields, Sent, stored_key
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
@@ -56,6 +59,8 @@ class Scope(NamedTuple):
     task: str | None = None
     """The task that a job's ID must belong to, until the job is known to be of no other."""
     homes: Homes | None = None
+    codec: Codec[Any] | None = None
+    """That of the task's arguments."""
 
     def unlocated(self) -> "Scope":
         """Returns the scope of a job that may have been sent to another cluster."""
@@ -73,7 +78,7 @@ def job_name(id: str | None, idempotency_key: str | None, task: str | None = Non
 class Handle(Generic[R]):
     """Refers to a job, and holds none of its state. Creating one does no I/O. It is safe to share between threads.
 
-    Its calls need the right to `read` the topic, and `cancel` also `admin`.
+    Its calls need the right to `read` the topic, and a change also `admin`.
     """
 
     def __init__(self, scope: Scope, name: Fields) -> None:
@@ -137,7 +142,7 @@ class Handle(Generic[R]):
                 raise self._error_of(summary)
             if summary["finished"]:
                 return bool(summary["state"] == "cancelled")
-            if (result := self._edit(summary, running)) in ("changed", "leased"):
+            if (result := self._edit(summary, action="cancel", running=running)) in ("changed", "leased"):
                 return result == "changed"
             summary = self._look_up({"id": summary["id"]})
             if result == "subscribed" and summary["subscription"] is None and not summary["finished"]:
@@ -148,6 +153,83 @@ class Handle(Generic[R]):
     async def acancel(self, *, running: bool = False) -> bool:
         """Is `cancel` for async code."""
         return await asyncio.to_thread(self.cancel, running=running)
+
+    def record(self) -> JobRecord | None:
+        """Returns the job as a listing gives it, or None if it is unknown or forgotten."""
+        if (summary := self._look_up())["state"] in ("unknown", "forgotten"):
+            return None
+        client, query = self._scope.client, {"topic": summary["topic"], "id": summary["id"]}
+        rows = (
+            [summary["message"]]
+            if client.recording
+            else _get(client, "/v1/messages", query, "messages", {})["messages"]
+        )
+        return record_of(rows[0], summary, summary["topic"], client.cluster, self._scope.codec) if rows else None
+
+    async def arecord(self) -> JobRecord | None:
+        """Is `record` for async code."""
+        return await asyncio.to_thread(self.record)
+
+    def retry(self, *, succeeded: bool = False) -> bool:
+        """Runs a dead, cancelled or removed job again, with the same ID and fresh attempts.
+
+        With `succeeded`, it also repeats one that has succeeded. Returns False if the job is in another state, or its
+        dead letter was removed.
+        """
+        if (summary := self._known())["state"] == "forgotten":
+            raise self._error_of(summary)
+        if not summary["finished"] or (summary["state"] == "succeeded" and not succeeded):
+            return False
+        result = self._edit(summary, action="redrive" if summary["state"] == "dead" else "run_again")
+        if result == "not_retained":
+            raise self._error_of(summary | {"state": "forgotten"})
+        if result == "no_room":
+            raise Unavailable(f"{self._label} was not retried, because its queue is full")
+        return result == "changed"
+
+    async def aretry(self, *, succeeded: bool = False) -> bool:
+        """Is `retry` for async code."""
+        return await asyncio.to_thread(self.retry, succeeded=succeeded)
+
+    def run_now(self) -> bool:
+        """Ends the job's delay or backoff. Returns False if it is running or finished."""
+        return self._move(action="run_now")
+
+    async def arun_now(self) -> bool:
+        """Is `run_now` for async code."""
+        return await asyncio.to_thread(self.run_now)
+
+    def reschedule(self, *, delay: Duration | None = None, at: datetime | None = None) -> bool:
+        """Gives a waiting job a new time, at most 366 days ahead. Returns False if it is running or finished."""
+        if delay is not None and at is None:
+            return self._move(action="reschedule", delay_ms=delay_milliseconds(delay, "delay"))
+        if at is not None and delay is None:
+            return self._move(action="reschedule", delay_ms=milliseconds_until(at))
+        raise TypeError("reschedule needs either delay or at")
+
+    async def areschedule(self, *, delay: Duration | None = None, at: datetime | None = None) -> bool:
+        """Is `reschedule` for async code."""
+        return await asyncio.to_thread(self.reschedule, delay=delay, at=at)
+
+    def remove(self) -> bool:
+        """Removes a dead job from the listings and the counts for good. Returns False if it has no dead letter."""
+        return (summary := self._known())["state"] == "dead" and self._edit(summary, action="purge") == "changed"
+
+    async def aremove(self) -> bool:
+        """Is `remove` for async code."""
+        return await asyncio.to_thread(self.remove)
+
+    def _known(self) -> Fields:
+        if (summary := self._look_up())["state"] == "unknown":
+            raise self._error_of(summary)
+        return summary
+
+    def _move(self, **edit: object) -> bool:
+        if (summary := self._known())["finished"]:
+            return False
+        if (result := self._edit(summary, **edit)) == "subscribed":
+            result = self._edit(summary | {"subscription": self._scope.subscription}, **edit)
+        return result in ("changed", "not_delayed")
 
     @property
     def _label(self) -> str:
@@ -332,19 +414,18 @@ class Handle(Generic[R]):
             return JobUnknown(text + reason, status)
         return JobTimeout(f"{self._label} is still {status.state}{reason}", status)
 
-    def _edit(self, summary: Fields, running: bool) -> str:
-        """Asks the broker to cancel a job, and returns the edit's result."""
+    def _edit(self, summary: Fields, **edit: object) -> str:
+        """Asks the broker to change a job, and returns the edit's result."""
         client = self._scope.client
         if recording := client.recording:
-            return recording._cancel(summary["id"])
+            return recording._edit(summary["id"], edit)
         if summary["subscription"] is None:
             if not self._scope.spec:
-                raise Error(f"{self._label} cannot be cancelled until its subscription exists; start a worker first")
+                verb = "cancelled" if edit["action"] == "cancel" else "changed"
+                raise Error(f"{self._label} cannot be {verb} until its subscription exists; start a worker first")
             self._scope.spec().declare(client.transport)
             return "subscribed"
-        path = f"{subscription_path(summary['topic'], summary['subscription'])}/messages/edit"
-        body = to_json({"action": "cancel", "offsets": [summary["offset"]], "running": running})
-        return str(client.transport.request("POST", path, body, expect="results").json()["results"][0]["result"])
+        return edit_job(client, subscription_path(summary["topic"], summary["subscription"]), summary["offset"], edit)
 
 
 class SentJob(Handle[R], Sent):

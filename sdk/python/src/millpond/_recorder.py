@@ -1,4 +1,4 @@
-"""Records the sends of a test without a broker, and runs them on request.
+"""Records the sends of a test without a broker, and runs them on request or, in eager mode, at once.
 
 It imitates no rule of the queue: nothing is delayed, retried, filtered, ordered by key or dropped as a repeat.
 """
@@ -7,7 +7,9 @@ import json
 import threading
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from contextvars import copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Self
@@ -16,9 +18,10 @@ from uuid import uuid4
 from ._app import App
 from ._client import Client
 from ._codec import Codec
-from ._drain import JOBS_MAX, Run, adrain, drain
+from ._drain import JOBS_MAX, Run, adrain, drain, has_running_loop
 from ._errors import Error
 from ._handler import Handler, Result
+from ._http import log
 from ._lifecycle import RunCoroutine
 from ._messages import PRIORITY_HEADER, TASK_HEADER, Content, Fields, Sent, header_list
 from ._outcomes import summarize
@@ -51,9 +54,17 @@ class Recorder:
     """A context manager inside which every `App` of this process records its sends, and contacts no broker.
 
     A send with `outbox` is recorded too. It does not use its connection, so a rollback does not undo it.
+
+    With `eager`, each send runs its job with that application's handlers before it returns, unless the job has a delay.
+    Without `raise_errors`, a job that fails is only logged and dead.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, eager: App | None = None, raise_errors: bool = True) -> None:
+        if not isinstance(eager, App | None):
+            raise TypeError("eager takes the application whose tasks run, as in Recorder(eager=app)")
+        self._eager, self._raises_errors = eager, raise_errors
+        self._warned: set[tuple[str, str]] = set()
+        self._schedules: dict[str, Fields] = {}
         self.sent: list[Recorded] = []
         """The messages so far, in order, whether or not they have run."""
         self.controls: list[dict[str, Any]] = []
@@ -68,11 +79,19 @@ class Recorder:
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def start(self) -> Self:
+        """Begins to record without a `with` statement, as for a development server."""
         self._cleanup.callback(setattr, Client, "redirect", Client.redirect)
         Client.redirect = self
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def stop(self) -> None:
+        """Lets the applications use their brokers again."""
         self._cleanup.close()
 
     def calls(self, task: Task[..., Any]) -> list[dict[str, Any]]:
@@ -80,9 +99,10 @@ class Recorder:
         return [one.data for one in self.sent if (one.topic, one.task) == (task.queue, task.name)]
 
     def clear(self) -> None:
-        """Forgets the controls and the messages so far, so they will not run."""
+        """Forgets the controls, the schedules and the messages so far, so they will not run."""
         with self._lock:
             self.controls.clear()
+            self._schedules.clear()
             self.sent.clear()
             self._waiting.clear()
             self._jobs.clear()
@@ -100,6 +120,39 @@ class Recorder:
         """Is `run` for async tests. Async handlers run on the test's event loop, and sync ones on another thread."""
         await adrain(source := _Jobs(self, app, max_jobs))
         return source.result()
+
+    def _run_eagerly(self, ids: list[str]) -> None:
+        if not self._eager:
+            return
+        source = _Jobs(self, self._eager, JOBS_MAX + len(ids), only := set(ids))
+        if has_running_loop():
+            # A sync send blocks the caller's event loop, so no job can run on that.
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(copy_context().run, drain, source, "send").result()
+        else:
+            drain(source, "send")
+        self._tidy(only)
+        source.result()
+
+    async def _arun_eagerly(self, ids: list[str]) -> None:
+        if self._eager:
+            await adrain(source := _Jobs(self, self._eager, JOBS_MAX + len(ids), only := set(ids)))
+            self._tidy(only)
+            source.result()
+
+    def _tidy(self, ids: set[str]) -> None:
+        """Reports the jobs that an eager run has left, and forgets the oldest, because a server may run for weeks."""
+        with self._lock:
+            left = [(topic, message) for topic, message in self._waiting if message["id"] in ids]
+            del self.sent[:-JOBS_MAX], self._waiting[:-JOBS_MAX]
+            while len(self._jobs) > JOBS_MAX:
+                self._forget(next(iter(self._jobs)))
+        for topic, message in left:
+            is_delayed = self._state(message["id"])["state"] == "delayed"
+            cause = "has a delay; call its run_now, or the recorder's run" if is_delayed else "has no handler here"
+            if (warning := (Content(message).task or topic, cause)) not in self._warned:
+                self._warned.add(warning)
+                log.warning("%s: the eager mode has not run a job that %s", *warning)
 
     def _record(self, topic: str, fields: Fields, codec: Codec[Any], *, outbox: bool = False) -> Sent:
         message = _as_taken(fields)
@@ -125,6 +178,7 @@ class Recorder:
             self.sent.append(recorded)
             self._waiting.append((topic, message))
             self._jobs[message["id"]] = topic, message
+            self._delay(message["id"], recorded.delay if self._eager else None)
         return Sent(message["offset"], False)._with_id(message["id"])
 
     def _summary(self, query: Fields) -> Fields:
@@ -142,15 +196,62 @@ class Recorder:
                 return {"id": message["id"], "topic": topic, "message": message, **state}
         return {"id": None, "state": "unknown", "finished": False, "reason": "the recorder has no such job"}
 
-    def _cancel(self, id: str) -> str:
+    def _rows(self, topic: str) -> list[Fields]:
+        """Returns a topic's messages, newest first."""
         with self._lock:
-            if self._jobs[id] not in self._waiting:
+            messages = [message for name, message in reversed(self._jobs.values()) if name == topic]
+        return [message | {"dead_at": self._state(message["id"]).get("finished_at")} for message in messages]
+
+    def _edit(self, id: str, edit: Fields) -> str:
+        with self._lock:
+            if not (job := self._jobs.get(id)) or (action := edit["action"]) == "purge":
+                self._forget(id)
+                return "changed" if job else "not_found"
+            if action in ("redrive", "run_again"):
+                if job in self._waiting:
+                    return "unfinished"
+                self._waiting.append(job)
+            elif job not in self._waiting:
                 return "leased"
-            self._waiting.remove(self._jobs[id])
-        self._note(id, None, "cancelled", outcome="cancelled")
+            if action == "cancel":
+                self._waiting.remove(job)
+                self._note(id, None, "cancelled", outcome="cancelled")
+                return "changed"
+            self._delay(id, timedelta(milliseconds=edit.get("delay_ms", 0)))
+        self._run_eagerly([id])
         return "changed"
 
-    def _control(self, queue: str, task: str, change: Fields) -> None:
+    def _delay(self, id: str, delay: timedelta | None) -> None:
+        self._states.pop(id, None)
+        if delay:
+            self._states[id] = {None: _NOT_RUN | {"state": "delayed", "due": (datetime.now(UTC) + delay).isoformat()}}
+
+    def _claim(self, job: tuple[str, Fields]) -> bool:
+        """Takes a waiting message, unless another thread has been faster."""
+        with self._lock:
+            if is_waiting := job in self._waiting:
+                self._waiting.remove(job)
+                self._delay(job[1]["id"], None)
+            return is_waiting
+
+    def _state(self, id: str) -> Fields:
+        return next(iter(self._states.get(id, {}).values()), _NOT_RUN)
+
+    def _forget(self, id: str) -> None:
+        self._jobs.pop(id, None)
+        self._states.pop(id, None)
+
+    def _clear_history(self, topic: str) -> None:
+        with self._lock:
+            for id, (name, _) in list(self._jobs.items()):
+                if name == topic and self._state(id)["state"] in ("succeeded", "cancelled"):
+                    self._forget(id)
+
+    def _is_paused(self, queue: str) -> bool:
+        own = (one for one in reversed(self.controls) if (one["topic"], one["task"]) == (queue, None))
+        return next((one["paused"] for one in own), False)
+
+    def _control(self, queue: str, task: str | None, change: Fields) -> None:
         self.controls.append({"topic": queue, "task": task, **change})
 
     def _note(self, id: str, subscription: str | None, state: str, **fields: object) -> None:
@@ -160,43 +261,56 @@ class Recorder:
 
 
 class _Jobs:
-    def __init__(self, recorder: Recorder, app: App, max_jobs: int) -> None:
+    def __init__(self, recorder: Recorder, app: App, max_jobs: int, only: set[str] | None = None) -> None:
+        """With `only`, it has the due jobs with these IDs, and adds those that they send with their acks."""
         if Client.redirect is not recorder:
             raise Error("the recorder is not active; use it in a with statement")
         self.has_async = any(one.has_async for one in app._handlers)
         self._recorder = recorder
         self._app = app
         self._max_jobs = max_jobs
+        self._only = only
+        self._count = 0
         self._runs: list[Run] = []
         self._error: BaseException | None = None
 
     def jobs(self) -> Iterator[tuple[Handler, Fields]]:
-        waiting, index = self._recorder._waiting, 0
         consumers = [(one, one.spec) for one in self._app._handlers]
-        while index < len(waiting):
-            topic, message = waiting[index]
+        for job in self._candidates():
+            topic, message = job
             chosen = [(one, spec) for one, spec in consumers if spec.topic.name == topic and one.serves(message)]
             if not chosen:
-                index += 1
                 continue
-            if len(self._runs) >= self._max_jobs:
+            if self._count >= self._max_jobs:
                 raise Error(f"messages are still waiting after {self._max_jobs} jobs; raise max_jobs if need be")
             if filtered := [spec for _, spec in chosen if spec.settings.get("filter")]:
                 raise Error(f"{filtered[0]} has a filter, which only a broker applies; test it with millpond_broker")
-            del waiting[index]
+            if not self._recorder._claim(job):
+                continue
             for consumer, spec in chosen:
                 delivery = dict(message)
                 if limits := (spec.tasks or {}).get(Content(message).task or ""):
                     delivery["last_attempt"] = message.get("max_attempts", limits.max_attempts) == 1
                 self._recorder._note(message["id"], spec.name, "running")
+                self._count += 1
                 yield consumer.select(delivery), delivery
-            if self._error:
+            if self._error and self._only is None:
                 return
+
+    def _candidates(self) -> Iterator[tuple[str, Fields]]:
+        """Yields each waiting message once, including those that arrive meanwhile."""
+        seen: set[str] = set()
+        while new := [job for job in self._recorder._waiting.copy() if job[1]["id"] not in seen]:
+            for job in new:
+                seen.add(id := job[1]["id"])
+                if self._only is None or (id in self._only and self._recorder._state(id)["state"] == "ready"):
+                    yield job
 
     def settle(self, handler: Handler, message: Fields, result: Result, run: RunCoroutine) -> None:
         spec, (outcome, error, job) = handler.spec, result
         if error or not job:
-            self._error = self._error or error
+            if self._recorder._raises_errors:
+                self._error = self._error or error
             text, stack = error and summarize(error), outcome.fields.get("stack")
             self._recorder._note(message["id"], spec.name, "dead", failures=1, error=text, stack=stack)
             return
@@ -204,7 +318,9 @@ class _Jobs:
         self._recorder._note(message["id"], spec.name, "succeeded", result=returned, result_error=problem)
         self._runs.append(Run(spec.topic.name, spec.name, message["offset"], 1, "ack", None, job.task, returned))
         for (topic, encoded), codec in zip(outcome.outputs, job._codecs, strict=True):
-            self._recorder._record(topic.name, json.loads(encoded), codec)
+            sent = self._recorder._record(topic.name, json.loads(encoded), codec)
+            if self._only is not None:
+                self._only.add(sent.id)
 
     def result(self) -> list[Run]:
         if self._error:

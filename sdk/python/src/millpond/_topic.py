@@ -6,7 +6,7 @@ from concurrent.futures import wait
 from typing import Any, Generic, TypeVar, Unpack, overload
 
 from ._batches import Outgoing, batches
-from ._client import Client
+from ._client import Recording
 from ._codec import Codec, to_json
 from ._dead_letters import DeadLetter, DeadLetterConditions, list_dead_letters
 from ._declare import SubscriptionSpec, TopicSpec, checked_concurrency
@@ -88,7 +88,7 @@ class Topic(Generic[T]):
             self.send_many([Message(data, **options)], outbox=outbox)
             return None
         if self._client.recording:
-            return self._submit(data, options).result.result()
+            return self.send_many([Message(data, **options)])[0]
         message = Outgoing(self._prepare(data, options)[1], self._task)
         self._client.publisher.send(self._spec, message)
         return message.result.result()
@@ -104,6 +104,8 @@ class Topic(Generic[T]):
         if outbox is not DIRECT:
             await self.asend_many([Message(data, **options)], outbox=outbox)
             return None
+        if self._client.recording:
+            return (await self.asend_many([Message(data, **options)]))[0]
         return await asyncio.wrap_future(self._submit(data, options).result)
 
     @overload
@@ -118,9 +120,12 @@ class Topic(Generic[T]):
         It is not atomic. If some messages fail, it raises `SendManyError`, which has the result of each. With `outbox`,
         as in `send`, one statement inserts all of them or none.
         """
+        if recording := self._client.recording:
+            sent = self._record(recording, messages, outbox, is_async=False)
+            recording._run_eagerly([one.id for one in sent])
+            return sent if outbox is DIRECT else None
         if outbox is not DIRECT:
-            if not self._record_rows(outbox, messages, is_async=False):
-                self._client.outbox.insert(outbox, self.name, self._prepare_all(messages))
+            self._client.outbox.insert(outbox, self.name, self._prepare_all(messages))
             return None
         outgoing = [Outgoing(fields, self._task) for fields in self._prepare_all(messages)]
         for batch in self._submit_in_batches(outgoing):
@@ -135,9 +140,12 @@ class Topic(Generic[T]):
 
     async def asend_many(self, messages: Iterable[T | Message[T]], *, outbox: Any = DIRECT) -> list[Sent] | None:
         """Is `send_many` for async code. If it is cancelled, some of the messages may still be stored."""
+        if recording := self._client.recording:
+            sent = self._record(recording, messages, outbox, is_async=True)
+            await recording._arun_eagerly([one.id for one in sent])
+            return sent if outbox is DIRECT else None
         if outbox is not DIRECT:
-            if not self._record_rows(outbox, messages, is_async=True):
-                await self._client.outbox.ainsert(outbox, self.name, self._prepare_all(messages))
+            await self._client.outbox.ainsert(outbox, self.name, self._prepare_all(messages))
             return None
         outgoing = [Outgoing(fields, self._task) for fields in self._prepare_all(messages)]
         for batch in self._submit_in_batches(outgoing):
@@ -187,11 +195,8 @@ class Topic(Generic[T]):
             return 0
         rate = f"{rate}/s" if isinstance(rate, int | float) else rate
         options = {"offsets": chosen, "reason": reason, "limit": limit, "rate": rate}
-        return int(self._redrive(self._homes.choose(cluster), subscription, options)["total"])
-
-    def _redrive(self, client: Client, subscription: str, options: Fields) -> Fields:
-        path = f"{subscription_path(self.name, subscription)}/dead/redrive"
-        return dict(client.transport.request("POST", path, to_json(options), repeatable=False).json())
+        path, home = f"{subscription_path(self.name, subscription)}/dead/redrive", self._homes.choose(cluster)
+        return int(home.transport.request("POST", path, to_json(options), repeatable=False).json()["total"])
 
     def _prepare(self, data: T, options: SendOptions) -> tuple[TopicSpec, Fields]:
         payload = self._codec.encode(data)
@@ -207,26 +212,17 @@ class Topic(Generic[T]):
 
     def _submit(self, data: T, options: SendOptions) -> Outgoing:
         message = Outgoing(self._prepare(data, options)[1], self._task)
-        self._publish([message])
+        self._client.publisher.submit(self._spec, [message])
         return message
 
-    def _publish(self, batch: list[Outgoing]) -> None:
-        if not (recording := self._client.recording):
-            return self._client.publisher.submit(self._spec, batch)
-        for message in batch:
-            if not message.has_own_key:
-                del message.fields["idempotency_key"]
-            message.result.set_result(recording._record(self.name, message.fields, self._codec))
-
-    def _record_rows(self, connection: Any, messages: Iterable[T | Message[T]], *, is_async: bool) -> bool:
-        """Returns whether a test's recorder has taken the messages in place of the outbox."""
-        if not (recording := self._client.recording):
-            return False
+    def _record(
+        self, recording: Recording, messages: Iterable[T | Message[T]], outbox: Any, *, is_async: bool
+    ) -> list[Sent]:
+        """Gives the messages to a test's recorder, in place of the broker or the outbox."""
         prepared = list(self._prepare_all(messages))
-        self._client.outbox.check(connection, self.name, prepared, is_async=is_async)
-        for fields in prepared:
-            recording._record(self.name, fields, self._codec, outbox=True)
-        return True
+        if outbox is not DIRECT:
+            self._client.outbox.check(outbox, self.name, prepared, is_async=is_async)
+        return [recording._record(self.name, fields, self._codec, outbox=outbox is not DIRECT) for fields in prepared]
 
     def _prepare_all(self, messages: Iterable[T | Message[T]]) -> Iterator[Fields]:
         if isinstance(messages, str | bytes | Mapping):
@@ -242,7 +238,7 @@ class Topic(Generic[T]):
                 for message in batch:
                     message.fail(outage)
                 continue
-            self._publish(batch)
+            self._client.publisher.submit(self._spec, batch)
             yield batch
             error = batch[-1].result.exception()
             if error and isinstance(error.__cause__, Unavailable):

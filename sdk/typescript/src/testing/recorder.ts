@@ -159,17 +159,18 @@ export class Recorder {
       if (only && (!only.has(message.id) || this.#jobs.get(message.id)?.fates.has(undefined))) return [];
       return [...registered].filter((runner) => serves(runner, topic, message));
     };
-    for (;;) {
+    for (let count = 0; ;) {
       await this.#last;
       // Other runs may have changed the list meanwhile.
       const index = this.#waiting.findIndex((one) => runnersOf(one).length > 0);
       const next = this.#waiting[index];
       if (!next) return runs;
       const runners = runnersOf(next);
-      if (runs.length >= maxJobs) {
+      if (count >= maxJobs) {
         throw new RangeError(`messages are still waiting after ${maxJobs} jobs; raise maxJobs if need be`);
       }
       runners.forEach(refuseFilter);
+      count += runners.length;
       this.#waiting.splice(index, 1);
       this.#jobs.get(next.message.id)?.fates.clear();
       const errors = [];

@@ -1,4 +1,4 @@
-// Listing, changing and scheduling jobs from code. `test_sdk_manage.py` has the same for Python, and the tokens of both.
+// Listing, changing and scheduling jobs from code. `test_sdk_manage.py` has the same for Python.
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
@@ -96,9 +96,13 @@ test("a listing goes on over pages and large results", async (t) => {
 for (const kind of ["broker", "recorder"]) {
   /** @param {import("node:test").TestContext} t */
   const start = async (t) => {
-    const { app, broker, warnings } = await setUp(t);
+    const { broker, app: admin } = await setUp(t);
+    const made = await admin.request("PUT", "/v1/tokens/own", { allow: ["admin:tasks"] });
+    const { token } = /** @type {{ token: string }} */ (made);
+    assert.ok(token);
+    const app = broker.app({ token, logger: { warn: () => undefined } });
     const recorder = kind === "recorder" ? record(app, { throwErrors: false }) : undefined;
-    return { app, warnings, queue: app.queue("tasks"), run: () => recorder?.run() ?? broker.drain(app) };
+    return { app, queue: app.queue("tasks"), run: () => recorder?.run() ?? broker.drain(app) };
   };
 
   test(`a handle moves, retries and removes its job on a ${kind}`, async (t) => {

@@ -7,11 +7,13 @@ from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
 from .._declare import checked_concurrency
 from .._durations import Duration, milliseconds, seconds
-from .._handle import Scope, count
+from .._handle import Handle, Scope, count, job_name
 from .._handler import Consumer, Hook, is_async_function, register
 from .._homes import Homes
 from .._job import Job
 from .._lifecycle import check_hook
+from .._manage import ManagedQueue
+from .._manage.selection import Place
 from .._settings import SubscriptionSettings, TopicSettings, to_body
 from .._status import Counts
 from .._topic import Topic
@@ -65,9 +67,11 @@ class TaskSettings(Timing, total=False):
     """Whether the broker keeps a return value other than None as the job's result. Default: True."""
     remote: bool
     """Whether another program runs the task. The function then only states the arguments."""
+    other_queues: Sequence["Queue"]
+    """The queues that a send may choose in place of the task's own. Workers serve the task there too."""
 
 
-class Queue:
+class Queue(ManagedQueue):
     """A topic whose jobs are run by tasks. Get one from `App.queue`."""
 
     def __init__(self, name: str, homes: Homes, consumers: list[Consumer], hooks: Sequence[Hook]) -> None:
@@ -92,6 +96,9 @@ class Queue:
             known = ", ".join(sorted(TaskSettings.__optional_keys__))
             raise TypeError(f"{min(unknown)!r} is not a setting of a task, which has {known}; see App.queue for others")
         limits = checked_limits(settings)
+        others = settings.get("other_queues", ())
+        if not isinstance(others, Sequence) or not all(isinstance(other, Queue) for other in others):
+            raise TypeError('other_queues must be a list of queues, such as [app.queue("urgent")]')
         if function is None:
             return lambda function: self.task(function, **settings)
         if not callable(function):
@@ -114,6 +121,8 @@ class Queue:
         given: Mapping[str, Any] = settings
         if timing := {key: given[key] for key in sorted(Timing.__optional_keys__) if given.get(key) is not None}:
             task.schedule(f"{self.name}.{name}", **timing)
+        shared = {key: given[key] for key in given.keys() - Timing.__optional_keys__ - {"other_queues"}}
+        task._twins = {one.name: one.task(function, **shared) for one in dict.fromkeys(others) if one is not self}
         return task
 
     def on_dead(self, hook: D) -> D:
@@ -136,6 +145,13 @@ class Queue:
     async def acounts(self) -> Counts:
         """Is `counts` for async code."""
         return await asyncio.to_thread(self.counts)
+
+    def handle(self, id: str) -> Handle[Any]:
+        """Returns the handle of a job of any of its tasks. Its result is plain JSON."""
+        return Handle(self._scope.unlocated(), job_name(id, None))
+
+    def _place(self) -> Place:
+        return Place(self._homes, self._router.spec)
 
     @property
     def _scope(self) -> Scope:

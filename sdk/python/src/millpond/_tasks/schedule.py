@@ -2,13 +2,20 @@
 
 import json
 import re
+import traceback
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict
 
+from .._client import Client
+from .._clock import now
 from .._codec import to_json
 from .._durations import Duration, milliseconds
+from .._http import log
 from .._messages import TASK_HEADER, UNSET_HEADER, Fields
 from .arguments import Arguments
+
+# A schedule that comes this long after its task is no part of the application's start.
+_LATE_S = 5.0
 
 
 class Timing(TypedDict, total=False):
@@ -30,6 +37,18 @@ class ScheduleSettings(Timing, total=False):
     headers: Mapping[str, str]
     key: str
     priority: int
+
+
+def warn_if_late(name: str, client: Client, task_created_at: float) -> None:
+    """Warns of a new declaration that no worker is likely to see, such as one in a web request or in a job."""
+    if client.recording or name in client.declared.schedules:
+        return
+    is_running = client.has_connected or now() - task_created_at >= _LATE_S
+    files = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(None))
+    # A sender may import a module late that its workers import at their start.
+    if client.has_worker or (is_running and "<frozen importlib._bootstrap>" not in files):
+        problem = "the schedule %s is not created, because a worker declares only those that it has at its start"
+        log.warning(f"{problem}; to create one at run time, call task.set_schedule", name)
 
 
 def to_schedule(

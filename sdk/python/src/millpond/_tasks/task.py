@@ -1,27 +1,29 @@
 """A task as its senders see it."""
 
-import json
-import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import update_wrapper
 from typing import Any, Generic, ParamSpec, TypeVar, Unpack, cast, overload
 
 from .._client import Client
+from .._clock import now
 from .._dead_letters import DeadLetter, DeadLetterConditions
 from .._handle import Handle, Scope, SentJob, job_name
 from .._job import current_job
+from .._job_edits import redrive
+from .._manage import ManagedJobs, ScheduleRecord
+from .._manage.schedules import set_schedule, stored_name
+from .._manage.selection import Place, task_filter
 from .._messages import TASK_HEADER, Message, SendOptions, TaskOptions
 from .._outbox import AsyncConnection, Connection
 from .._topic import DIRECT, Topic
 from .arguments import Arguments, Values
 from .controls import Controls
 from .router import SUBSCRIPTION, checked_attempts
-from .schedule import ScheduleSettings, to_schedule
+from .schedule import ScheduleSettings, to_schedule, warn_if_late
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-_POLL_S = 0.1
 
 
 class Sender(Generic[P, R]):
@@ -37,6 +39,7 @@ class Sender(Generic[P, R]):
         self._topic = topic
         self._arguments = arguments
         self._scope = scope
+        self._is_rerouted = False
         headers = {**(options.get("headers") or {}), TASK_HEADER: name}
         self._options = cast(SendOptions, {**options, "headers": headers})
 
@@ -54,6 +57,11 @@ class Sender(Generic[P, R]):
 
     def message(self, /, *args: P.args, **kwargs: P.kwargs) -> Message[Values]:
         """Returns a job with these arguments for `Task.send_many`, and does not send it."""
+        if self._is_rerouted:
+            raise TypeError("send_many sends to one queue; use task.in_queue(name).send_many instead of queue=")
+        return self._message(args, kwargs)
+
+    def _message(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Message[Values]:
         return Message(self._arguments.bind(args, kwargs), **self._options)
 
 
@@ -66,20 +74,22 @@ class OutboxSender(Generic[P]):
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Inserts a job with these arguments. The relay publishes it after the commit."""
-        self._sender._topic.send_many([self._sender.message(*args, **kwargs)], outbox=self._connection)
+        self._sender._topic.send_many([self._sender._message(args, kwargs)], outbox=self._connection)
 
     async def asend(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Is `send` for an async connection."""
-        await self._sender._topic.asend_many([self._sender.message(*args, **kwargs)], outbox=self._connection)
+        await self._sender._topic.asend_many([self._sender._message(args, kwargs)], outbox=self._connection)
 
 
-class Task(Sender[P, R], Controls):
+class Task(Sender[P, R], Controls, ManagedJobs):
     """A function that workers run. Get one from `App.task` or `Queue.task`. It is safe to share between threads."""
 
     def __init__(
         self, name: str, topic: Topic[Values], arguments: Arguments, function: Callable[P, R], scope: Scope
     ) -> None:
-        super().__init__(name, topic, arguments, scope, {})
+        super().__init__(name, topic, arguments, scope._replace(codec=arguments), {})
+        self._twins: dict[str, Task[P, R]] = {}
+        self._created_at = now()
         self.queue = topic.name
         self.function = function
         update_wrapper(self, function, updated=())
@@ -92,15 +102,28 @@ class Task(Sender[P, R], Controls):
         return self.function(*args, **kwargs)
 
     @overload
-    def options(self, **options: Unpack[TaskOptions]) -> Sender[P, R]: ...
+    def options(self, *, queue: str | None = None, **options: Unpack[TaskOptions]) -> Sender[P, R]: ...
 
     @overload
-    def options(self, *, outbox: Connection | AsyncConnection, **options: Unpack[TaskOptions]) -> OutboxSender[P]: ...
+    def options(
+        self, *, outbox: Connection | AsyncConnection, queue: str | None = None, **options: Unpack[TaskOptions]
+    ) -> OutboxSender[P]: ...
 
-    def options(self, *, outbox: Any = DIRECT, **options: Unpack[TaskOptions]) -> Sender[P, R] | OutboxSender[P]:
+    def options(
+        self, *, outbox: Any = DIRECT, queue: str | None = None, **options: Unpack[TaskOptions]
+    ) -> Sender[P, R] | OutboxSender[P]:
         """Returns a sender with these options, as in `task.options(delay=60).send(...)`. The task is not changed."""
-        sender: Sender[P, R] = Sender(self.name, self._topic, self._arguments, self._scope, options)
+        task = self if queue is None else self.in_queue(queue)
+        sender: Sender[P, R] = Sender(self.name, task._topic, task._arguments, task._scope, options)
+        sender._is_rerouted = task is not self
         return sender if outbox is DIRECT else OutboxSender(sender, outbox)
+
+    def in_queue(self, name: str) -> "Task[P, R]":
+        """Returns this task in one of its `other_queues`, where it has its own jobs, handles, pause and limits."""
+        if name != self.queue and name not in self._twins:
+            problem = f"no worker would run the task {self.name} in the queue {name!r}"
+            raise ValueError(f"{problem}; add that queue to the task's other_queues, and choose it by its name")
+        return self._twins.get(name, self)
 
     @overload
     def send_many(self, messages: Iterable[Message[Values]]) -> list[SentJob[R]]: ...
@@ -142,39 +165,65 @@ class Task(Sender[P, R], Controls):
     ) -> None:
         """Declares a schedule that sends this task with `arguments`, which are given by name. It does no I/O.
 
-        Call it at import. The application's workers create the schedule, and keep it as the code says.
+        Call it at import. The application's workers create the schedule, and keep it as the code says. At run time,
+        use `set_schedule`.
         """
         fields = to_schedule(name, self.name, self._arguments, arguments or {}, settings)
+        warn_if_late(name, self._topic._client, self._created_at)
         self._topic._client.declared.add_schedule(name.encode().decode(), fields | {"topic": self.queue})
+
+    def set_schedule(
+        self, name: str, *, arguments: Mapping[str, Any] | None = None, **settings: Unpack[ScheduleSettings]
+    ) -> ScheduleRecord:
+        """Creates or replaces a schedule now, from any process. It lasts until `remove_schedule`.
+
+        Its name is unique in the queue, and apart from those of declared schedules. Without `enabled`, a pause stays.
+        """
+        stored = stored_name(place := self._place(), name)
+        fields = to_schedule(name, self.name, self._arguments, arguments or {}, settings)
+        if settings.get("enabled") is None:
+            del fields["paused"]
+        return set_schedule(place, stored, fields)
+
+    async def aset_schedule(
+        self, name: str, *, arguments: Mapping[str, Any] | None = None, **settings: Unpack[ScheduleSettings]
+    ) -> ScheduleRecord:
+        """Is `set_schedule` for async code."""
+        return await asyncio.to_thread(lambda: self.set_schedule(name, arguments=arguments, **settings))
 
     def dead_letters(self, **conditions: Unpack[DeadLetterConditions]) -> Iterator[DeadLetter[Values]]:
         """Yields this task's dead letters, oldest first. Their `data` has the arguments by name."""
-        given = conditions.get("filter", ())
-        conditions["filter"] = [self._filter, *([given] if isinstance(given, str) else given)]
-        return self._topic.dead_letters(SUBSCRIPTION, **conditions)
+        return self._topic.dead_letters(SUBSCRIPTION, **self._narrowed(conditions))
 
-    def redrive(self, *, limit: int | None = None) -> int:
-        """Returns this task's dead letters to its queue, waits until that is done, and returns their number."""
+    def redrive(self, *, limit: int | None = None, **conditions: Unpack[DeadLetterConditions]) -> int:
+        """Returns this task's matching dead letters to its queue, waits until that is done, and gives their number."""
+        if unknown := conditions.keys() - DeadLetterConditions.__optional_keys__:
+            known = ", ".join(sorted(DeadLetterConditions.__optional_keys__))
+            raise TypeError(f"{min(unknown)!r} is not an option of redrive, which has {known} and limit")
+        conditions = self._narrowed(conditions)
         done = 0
 
         def redrive_on(client: Client) -> None:
             nonlocal done
             if done and done == limit:
                 return
-            selection = {"filter": [self._filter], "limit": None if limit is None else limit - done}
-            # The broker tests the filter in the background, so it knows the number only at the end.
-            progress = self._topic._redrive(client, SUBSCRIPTION, selection)
-            while not progress["finished"]:
-                threading.Event().wait(_POLL_S)
-                progress = client.transport.request("GET", f"/v1/redrives/{progress['job']}").json()
-            done += progress["done"]
+            selection = {**conditions, "limit": None if limit is None else limit - done}
+            done += redrive(client, self._place().spec.path, selection)
 
         self._topic._homes.gather(redrive_on)
         return done
 
-    @property
-    def _filter(self) -> str:
-        return f"{TASK_HEADER}=={json.dumps(self.name, ensure_ascii=False)}"
+    async def aredrive(self, *, limit: int | None = None, **conditions: Unpack[DeadLetterConditions]) -> int:
+        """Is `redrive` for async code."""
+        return await asyncio.to_thread(lambda: self.redrive(limit=limit, **conditions))
+
+    def _narrowed(self, conditions: DeadLetterConditions) -> DeadLetterConditions:
+        given = conditions.get("filter", ())
+        return {**conditions, "filter": [task_filter([self.name]), *([given] if isinstance(given, str) else given)]}
+
+    def _place(self) -> Place:
+        assert self._scope.spec, "a task's scope has its queue"
+        return Place(self._topic._homes, self._scope.spec(), self.name, self._arguments)
 
     def _own(self, message: Message[Values]) -> Message[Values]:
         if not isinstance(message, Message) or (message.options.get("headers") or {}).get(TASK_HEADER) != self.name:

@@ -1,0 +1,46 @@
+"""The requests that change one job, and those that return or remove dead letters.
+
+Only a cancellation is repeated after a lost response. The late copy of any other request could undo a later call.
+"""
+
+import threading
+from typing import Any
+
+from ._client import Client
+from ._codec import to_json
+from ._messages import Fields
+
+_POLL_S = 0.1
+
+
+def edit_job(home: Client, path: str, offset: int, edit: Fields) -> str:
+    """Edits a job of the subscription at `path`, or its dead letter. Returns a result as the broker's edits do."""
+    if (action := edit["action"]) not in ("redrive", "purge"):
+        url, body = f"{path}/messages/edit", to_json(edit | {"offsets": [offset]})
+        response = home.transport.request("POST", url, body, expect="results", repeatable=action == "cancel")
+        return str(response.json()["results"][0]["result"])
+
+    def find_letter() -> Any:
+        return home.transport.request("GET", f"{path}/messages/{offset}/explain", expect="state").json()["dead_letter"]
+
+    if (letter := find_letter()) is None:
+        return "not_found"
+    if action == "purge":
+        return "changed" if purge(home, path, [letter]) else "not_found"
+    if redrive(home, path, {"offsets": [letter]}):
+        return "changed"
+    return "no_room" if find_letter() == letter else "not_found"
+
+
+def redrive(home: Client, path: str, selection: Fields) -> int:
+    """Returns the number of returned dead letters, which the broker knows only at the end."""
+    progress = home.transport.request("POST", f"{path}/dead/redrive", to_json(selection), repeatable=False).json()
+    while not progress["finished"]:
+        threading.Event().wait(_POLL_S)
+        progress = home.transport.request("GET", f"/v1/redrives/{progress['job']}").json()
+    return int(progress["done"])
+
+
+def purge(home: Client, path: str, offsets: list[int]) -> int:
+    url, body = f"{path}/dead/purge", to_json({"offsets": offsets})
+    return int(home.transport.request("POST", url, body, expect="purged", repeatable=False).json()["purged"])

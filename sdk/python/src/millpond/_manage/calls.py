@@ -1,0 +1,178 @@
+"""The calls with which a queue and a task list, count and remove their jobs and their run-time schedules."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from datetime import datetime
+from itertools import islice
+from typing import Literal, TypeVar
+
+from .._client import Client
+from .._job_record import JobRecord
+from .counts import TaskCounts, count_by_task, count_jobs
+from .listing import get, list_jobs
+from .removal import clear_history, remove_dead
+from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule
+from .selection import Names, Place, States, select, unless_missing
+
+T = TypeVar("T")
+
+_ITEMS_PER_THREAD_CALL = 20
+
+
+class ManagedJobs:
+    """These calls cover every home of the queue. Reading needs the scope `read`, and a change needs `admin`.
+
+    `state`, and on a queue also `task`, take one name or several. An empty list selects nothing.
+    """
+
+    def jobs(
+        self, *, task: Names = None, state: States = None, skip: int = 0, limit: int | None = None
+    ) -> Iterator[JobRecord]:
+        """Yields jobs, newest first, and fetches them page by page.
+
+        With `state`, it lists each state in turn: unfinished and dead jobs oldest first, and the others newest first.
+        """
+        return list_jobs(place := self._place(), select(place, task, state, limit, skip))
+
+    def ajobs(
+        self, *, task: Names = None, state: States = None, skip: int = 0, limit: int | None = None
+    ) -> AsyncIterator[JobRecord]:
+        """Is `jobs` for `async for`."""
+        return _off_loop(self.jobs(task=task, state=state, skip=skip, limit=limit))
+
+    def count_jobs(self, *, task: Names = None, state: States = None, limit: int | None = None) -> int:
+        """Counts the jobs that `jobs` would list. It reads those in the history one by one, so give it a `limit`."""
+        return count_jobs(place := self._place(), select(place, task, state, limit))
+
+    async def acount_jobs(self, *, task: Names = None, state: States = None, limit: int | None = None) -> int:
+        """Is `count_jobs` for async code."""
+        return await asyncio.to_thread(self.count_jobs, task=task, state=state, limit=limit)
+
+    def remove_jobs(
+        self,
+        *,
+        state: Literal["dead"],
+        task: Names = None,
+        finished_before: datetime | None = None,
+        limit: int | None = None,
+    ) -> int:
+        """Removes dead jobs for good, and returns their number."""
+        selection = select(place := self._place(), task, state, limit)
+        if selection.states != ["dead"]:
+            others = "other finished jobs go when the queue's history ends, or all at once with queue.clear_history()"
+            raise ValueError(f'remove_jobs needs state="dead"; {others}')
+        if finished_before is not None and not (isinstance(finished_before, datetime) and finished_before.tzinfo):
+            raise TypeError(f"finished_before must be a datetime with a time zone, not {finished_before!r}")
+        return remove_dead(place, selection, finished_before)
+
+    async def aremove_jobs(
+        self,
+        *,
+        state: Literal["dead"],
+        task: Names = None,
+        finished_before: datetime | None = None,
+        limit: int | None = None,
+    ) -> int:
+        """Is `remove_jobs` for async code."""
+        return await asyncio.to_thread(
+            self.remove_jobs, state=state, task=task, finished_before=finished_before, limit=limit
+        )
+
+    def schedules(self) -> Iterator[ScheduleRecord]:
+        """Yields the schedules from `set_schedule` by name. The declared ones are not among them."""
+        return list_schedules(self._place())
+
+    def aschedules(self) -> AsyncIterator[ScheduleRecord]:
+        """Is `schedules` for `async for`."""
+        return _off_loop(self.schedules())
+
+    def get_schedule(self, name: str) -> ScheduleRecord | None:
+        """Returns a schedule from `set_schedule`, if it exists."""
+        return get_schedule(self._place(), name)
+
+    async def aget_schedule(self, name: str) -> ScheduleRecord | None:
+        """Is `get_schedule` for async code."""
+        return await asyncio.to_thread(self.get_schedule, name)
+
+    def remove_schedule(self, name: str) -> bool:
+        """Removes a schedule from `set_schedule`, and returns whether it existed. The jobs that it has sent stay."""
+        return remove_schedule(self._place(), name)
+
+    async def aremove_schedule(self, name: str) -> bool:
+        """Is `remove_schedule` for async code."""
+        return await asyncio.to_thread(self.remove_schedule, name)
+
+    def _place(self) -> Place:
+        raise NotImplementedError
+
+
+class ManagedQueue(ManagedJobs):
+    """The calls that concern a whole queue."""
+
+    def counts_by_task(self) -> dict[str, TaskCounts]:
+        """Returns the unfinished and dead jobs of each task that has any. Jobs without a task are under ""."""
+        return count_by_task(self._place())
+
+    async def acounts_by_task(self) -> dict[str, TaskCounts]:
+        """Is `counts_by_task` for async code."""
+        return await asyncio.to_thread(self.counts_by_task)
+
+    def pause(self) -> None:
+        """Keeps all jobs from starting on any worker, until `resume`. Running ones finish, and sends are accepted."""
+        self._control("pause")
+
+    async def apause(self) -> None:
+        """Is `pause` for async code."""
+        await asyncio.to_thread(self.pause)
+
+    def resume(self) -> None:
+        """Ends the queue's pause. That of a task stays."""
+        self._control("resume")
+
+    async def aresume(self) -> None:
+        """Is `resume` for async code."""
+        await asyncio.to_thread(self.resume)
+
+    def is_paused(self) -> bool:
+        """Returns whether the queue is paused on all its homes."""
+        if recording := (place := self._place()).homes.first.recording:
+            return recording._is_paused(place.queue)
+        with unless_missing():
+            return all(get(home, place.spec.path, {}, "paused")["paused"] for home in place.clients)
+        return False
+
+    async def ais_paused(self) -> bool:
+        """Is `is_paused` for async code."""
+        return await asyncio.to_thread(self.is_paused)
+
+    def clear_history(self) -> None:
+        """Forgets all finished jobs of all tasks, with their results, except the dead ones."""
+        if recording := (place := self._place()).homes.first.recording:
+            return recording._clear_history(place.queue)
+        place.homes.change(lambda home: clear_history(home, place.queue))
+
+    async def aclear_history(self) -> None:
+        """Is `clear_history` for async code."""
+        await asyncio.to_thread(self.clear_history)
+
+    def _control(self, action: Literal["pause", "resume"]) -> None:
+        if recording := (place := self._place()).homes.first.recording:
+            return recording._control(place.queue, None, {"paused": action == "pause"})
+
+        def control(home: Client) -> None:
+            # The read also finds a member that responds. The change is sent once, as a late copy could undo the next.
+            found = None
+            with unless_missing():
+                found = get(home, place.spec.path, {}, "paused")
+            if not found:
+                # No worker has run yet, and the first must already find the pause.
+                place.spec.declare(home.transport)
+            home.transport.request("POST", f"{place.spec.path}/{action}", b"{}", expect="done", repeatable=False)
+
+        place.homes.change(control)
+
+
+async def _off_loop(items: Iterator[T]) -> AsyncIterator[T]:
+    while some := await asyncio.to_thread(lambda: list(islice(items, _ITEMS_PER_THREAD_CALL))):
+        for item in some:
+            yield item

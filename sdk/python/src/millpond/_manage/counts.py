@@ -1,0 +1,83 @@
+"""Counts the jobs of a queue by task and state, from the broker's own counts wherever it keeps them."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, fields
+from itertools import islice
+
+from .._client import Client
+from .._messages import Content, Fields
+from .listing import check_lists_jobs, get, paged, rows_of
+from .selection import STATES, Place, Selection, Tasks, unless_missing
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCounts:
+    """The unfinished and the dead jobs of one task."""
+
+    ready: int = 0
+    running: int = 0
+    delayed: int = 0
+    retrying: int = 0
+    """Includes those that were released with a delay, or rescheduled."""
+    dead: int = 0
+
+    @property
+    def unfinished(self) -> int:
+        return self.ready + self.running + self.delayed + self.retrying
+
+
+_LIVE_STATES = frozenset(field.name for field in fields(TaskCounts))
+
+
+def count_jobs(place: Place, selection: Selection) -> int:
+    if not (limit := selection.limit):
+        return 0
+    check_lists_jobs(place)
+    states, total = frozenset(selection.states or STATES), 0
+    for home in place.clients:
+        for tally in _tallies(place, home, live := states & _LIVE_STATES, selection.tasks):
+            if (total := total + sum(tally.get(state, 0) for state in live)) >= limit:
+                return limit
+        for state in states - live:
+            total += sum(1 for _ in islice(rows_of(place, home, state, selection.tasks), limit - total))
+    return total
+
+
+def count_by_task(place: Place) -> dict[str, TaskCounts]:
+    check_lists_jobs(place)
+    tasks = defaultdict[str, Counter[str]](Counter)
+    for home in place.clients:
+        for tally in _tallies(place, home, _LIVE_STATES, None):
+            tasks[tally["task"] or ""].update({state: tally.get(state, 0) for state in _LIVE_STATES})
+    return {name: TaskCounts(**counts) for name, counts in tasks.items() if counts.total()}
+
+
+def _tallies(place: Place, home: Client, states: frozenset[str], tasks: Tasks) -> Iterator[Fields]:
+    """Yields parts of the counts, each with its task."""
+    if not states or home.recording or (kept := _kept_counts(place, home)) is None:
+        for state in states:
+            yield from ({"task": Content(row.fields).task, state: 1} for row in rows_of(place, home, state, tasks))
+        return
+    # The broker keeps no counts before a worker has registered. It counts a rescheduled job as retrying, and lists it
+    # as delayed.
+    own = [one for one in kept if tasks is None or one["task"] in tasks]
+    if kept and not (len(states & {"delayed", "retrying"}) == 1 and any(one["retrying"] for one in own)):
+        yield from own
+        return
+    for dead in {"true" if state == "dead" else "false" for state in states}:
+        for part in paged(home, f"{place.spec.path}/tasks", {"dead": dead}, "tasks"):
+            if tasks is None or part["task"] in tasks:
+                yield part | {"running": part["leased"]}
+
+
+def _kept_counts(place: Place, home: Client) -> list[Fields] | None:
+    """Returns None if the subscription does not exist."""
+    tasks: list[Fields] = []
+    with unless_missing():
+        while True:
+            page = get(home, "/v1/tasks", place.spec.address | {"skip": len(tasks), "limit": 200}, "tasks")
+            tasks += page["tasks"]
+            if not page["tasks"] or len(tasks) >= page["total"]:
+                return tasks
+    return None

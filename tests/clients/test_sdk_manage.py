@@ -72,7 +72,7 @@ def test_the_guides_examples_run_with_a_token_for_the_queue(secured, language):
 
 
 def token(broker, action):
-    return broker.run("token", "new", action, "--allow", f"{action}:tasks").stdout.strip()
+    return broker.cli("token", "new", f"{action}-tasks", "--allow", f"{action}:tasks")["token"]
 
 
 def test_each_call_works_with_the_token_that_the_guide_lists(secured):

@@ -103,6 +103,7 @@ def test_typed_values_survive_a_new_annotation_and_a_death(app, millpond_broker)
     assert [one.outcome for one in millpond_broker.drain(app) if one.task] == ["reject", "release"]
     [dead] = run.dead_letters()
     assert (dead.data, dead.error, seen) == ({"id": VALUES[0]}, repr(VALUES[0]), [{"id": str(VALUES[0])}])
+    assert [job.data for job in millpond.App().queue("tasks").jobs(state="dead")] == seen
     # A worker of 0.3.0 runs only objects.
     assert isinstance(json.loads(dead.payload), list)
     with pytest.raises(ValueError, match="declare the type"):

@@ -7,11 +7,14 @@ from typing import Any, ParamSpec, TypeVar, Unpack, overload
 
 from .._declare import checked_concurrency
 from .._durations import Duration, milliseconds, seconds
-from .._handle import Scope, count
+from .._handle import Handle, Scope, count, job_name
 from .._handler import Consumer, Hook, is_async_function, register
 from .._homes import Homes
+from .._http import log
 from .._job import Job
 from .._lifecycle import check_hook
+from .._manage import ManagedQueue
+from .._manage.selection import Place
 from .._settings import SubscriptionSettings, TopicSettings, to_body
 from .._status import Counts
 from .._topic import Topic
@@ -65,9 +68,11 @@ class TaskSettings(Timing, total=False):
     """Whether the broker keeps a return value other than None as the job's result. Default: True."""
     remote: bool
     """Whether another program runs the task. The function then only states the arguments."""
+    other_queues: Sequence["Queue"]
+    """The queues that a send may choose in place of the task's own. Workers serve the task there too."""
 
 
-class Queue:
+class Queue(ManagedQueue):
     """A topic whose jobs are run by tasks. Get one from `App.queue`."""
 
     def __init__(self, name: str, homes: Homes, consumers: list[Consumer], hooks: Sequence[Hook]) -> None:
@@ -75,7 +80,7 @@ class Queue:
         self._homes = homes
         self._consumers = consumers
         self._router = Router(homes.spec(name, {}), hooks)
-        self._has_dead_hook = False
+        self._has_dead_hook = self._has_remote_tasks = False
 
     def __repr__(self) -> str:
         return f"<Queue {self.name}>"
@@ -92,6 +97,9 @@ class Queue:
             known = ", ".join(sorted(TaskSettings.__optional_keys__))
             raise TypeError(f"{min(unknown)!r} is not a setting of a task, which has {known}; see App.queue for others")
         limits = checked_limits(settings)
+        others = settings.get("other_queues", ())
+        if not isinstance(others, Sequence) or not all(isinstance(other, Queue) for other in others):
+            raise TypeError('other_queues must be a list of queues, such as [app.queue("urgent")]')
         if function is None:
             return lambda function: self.task(function, **settings)
         if not callable(function):
@@ -102,18 +110,23 @@ class Queue:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("a task cannot be a generator function, because calling it would not run it")
         name = _checked_name(settings.get("name", getattr(function, "__name__", "")))
-        arguments = Arguments(function, name)
+        arguments = Arguments(function, name, is_remote=bool(settings.get("remote")))
         results = Results(function, is_kept=settings.get("keep_result", True))
         if not settings.get("remote"):
             if name in self._router.handlers:
                 raise ValueError(f"the queue {self.name} already has a task {name!r}; give one of them another name=")
             self._serve(name, arguments, _caller(function, arguments), limits, results)
+        else:
+            self._has_remote_tasks = True
+            _warn_of_worker_settings(name, settings)
         task = Task(
             name, self._topic(name, arguments), arguments, function, self._scope._replace(decode=results.decode)
         )
         given: Mapping[str, Any] = settings
         if timing := {key: given[key] for key in sorted(Timing.__optional_keys__) if given.get(key) is not None}:
-            task.schedule(f"{self.name}.{name}", **timing)
+            task._declare_schedule(f"{self.name}.{name}", {}, timing)
+        shared = {key: given[key] for key in given.keys() - Timing.__optional_keys__ - {"other_queues"}}
+        task._twins = {one.name: one.task(function, **shared) for one in dict.fromkeys(others) if one is not self}
         return task
 
     def on_dead(self, hook: D) -> D:
@@ -136,6 +149,13 @@ class Queue:
     async def acounts(self) -> Counts:
         """Is `counts` for async code."""
         return await asyncio.to_thread(self.counts)
+
+    def handle(self, id: str) -> Handle[Any]:
+        """Returns the handle of a job of any of its tasks. Its result is plain JSON."""
+        return Handle(self._scope.unlocated(), job_name(id, None))
+
+    def _place(self) -> Place:
+        return Place(self._homes, self._router.spec)
 
     @property
     def _scope(self) -> Scope:
@@ -199,6 +219,12 @@ def checked_limits(settings: Mapping[str, Any]) -> Limits:
     )
 
 
+def _warn_of_worker_settings(task: str, settings: Mapping[str, Any]) -> None:
+    names = settings.keys() - {"name", "remote", "keep_result", *Timing.__optional_keys__}
+    if ignored := ", ".join(sorted(name for name in names if settings[name] is not None)):
+        log.warning("the remote task %s ignores %s; only the program that runs a task can state that", task, ignored)
+
+
 def _checked_timeout_s(timeout: Duration | None) -> float | None:
     timeout_s = None if timeout is None else float(seconds(timeout, "processing_timeout"))
     if timeout_s is not None and not _TIMEOUT_S_MIN <= timeout_s <= _TIMEOUT_S_MAX:
@@ -240,7 +266,7 @@ def _checked_name(name: object) -> str:
 
 def _caller(function: Callable[..., Any], arguments: Arguments) -> Callable[[Job[Values]], Any]:
     def call(job: Job[Values]) -> Any:
-        bound = arguments.unbind(job.data)
+        bound = arguments.unbind(job.data, job)
         return function(*bound.args, **bound.kwargs)
 
     async def call_async(job: Job[Values]) -> Any:

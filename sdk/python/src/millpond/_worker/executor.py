@@ -13,9 +13,11 @@ from .._http import log
 from .._job import Signal, SignalReason
 from .._lifecycle import Lifecycle, run_on
 from .._messages import Fields
+from .._monitors import capture
 from .._outcomes import MAY_BE_EXCUSED, STOPPED, Outcome, describe, failure_level, nack, with_stack
 from .._tasks.router import Router
 from .job_threads import JobThreads, current_threads, track_threads
+from .main_thread import MainThread
 from .progress import ProgressRelay
 from .runner import Assignment, NewTasks, Report
 from .settled_calls import SettledCalls
@@ -46,6 +48,7 @@ class Executor:
         loop: asyncio.AbstractEventLoop,
         report: Callable[[Report], None],
         on_start: Callable[[int], None] = lambda number: None,
+        main_thread: MainThread | None = None,
     ) -> None:
         self.wants_confirmations = bool(lifecycle.settled)
         self._handlers = handlers
@@ -60,6 +63,7 @@ class Executor:
         self._context = contextvars.copy_context()
         self._runs: dict[int, _Run] = {}
         self._pool = Pool("handler")
+        self._sync_threads = main_thread or self._pool
         self._unconfirmed: dict[int, Future[str]] = {}
         self.settled_calls = SettledCalls(self._pool)
         if any(handler.has_async for handler in handlers):
@@ -75,7 +79,7 @@ class Executor:
             if run.handler.is_async:
                 for_loop.append(run)
             else:
-                self._pool.submit(partial(self._run_on_thread, run))
+                self._sync_threads.submit(partial(self._run_on_thread, run))
         if for_loop:
             self._loop.call_soon_threadsafe(self._start_tasks, for_loop)
 
@@ -95,6 +99,9 @@ class Executor:
 
     def confirm(self, number: int, outcome: str) -> None:
         self._unconfirmed.pop(number).set_result(outcome)
+
+    def report_death(self, text: str) -> None:
+        self._pool.submit(partial(self._context.copy().run, capture, text))
 
     def probe(self) -> None:
         runs = self._runs.copy().values()

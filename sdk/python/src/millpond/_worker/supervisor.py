@@ -111,7 +111,7 @@ class _Supervisor:
             return
         wanted = self._worker.dispatcher.processes_wanted() if self._worker else self._options.processes
         for _ in range(wanted - sum(not child.manifest for child in self._children)):
-            started = ChildProcess(self._target, self._log_level)
+            started = ChildProcess(self._target, self._options, self._log_level)
             self._children.add(started)
             threading.Thread(target=self._read, args=(started,), name="millpond child", daemon=True).start()
 
@@ -140,6 +140,8 @@ class _Supervisor:
         if not self._worker:
             options = replace(self._options, concurrency=self._options.concurrency or manifest.concurrency)
             self._handler_names = names
+            for warning in manifest.warnings:
+                log.warning("%s", warning)
             self._worker = Worker(manifest.configs, manifest.specs, manifest.declared, options)
         if names != self._handler_names:
             self._fail(Error(f"the handlers of {self._target} have changed; restart the worker"))

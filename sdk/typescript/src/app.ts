@@ -9,6 +9,7 @@ import { checkedToken, parseUrls } from "./connection.js";
 import type { TraceContext } from "./content.js";
 import type { DeclarationJson } from "./declaration.js";
 import type { Declaration } from "./declare.js";
+import type { WithoutDefaults } from "./defaults.js";
 import { connect, type ConnectionConfig } from "./node-transport.js";
 import { Queue, type QueueOptions, type Task } from "./queue.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
@@ -18,6 +19,7 @@ import { WorkerGroup } from "./worker/group.js";
 import { lookForStraySchedules, warnOfLimits } from "./worker/home-checks.js";
 import { cut } from "./worker/outcomes.js";
 import type { Identity, PoolConfig } from "./worker/protocol.js";
+import { type Caller, callerOf, remember, retireOlder } from "./worker/reload.js";
 import {
   type Around,
   checkHandler,
@@ -29,6 +31,8 @@ import {
 } from "./worker/runner.js";
 import { type Patterns, Selection } from "./worker/selection.js";
 import { stopOnSignal } from "./worker/signals.js";
+import { activeTrace, withSentryTrace } from "./worker/telemetry.js";
+import { lookForUnservedQueues, ScheduleWatch } from "./worker/unserved.js";
 import {
   checkConcurrency,
   idleWorker,
@@ -74,6 +78,8 @@ export interface MillpondOptions extends ClientOptions {
   around?: Around | undefined;
   /** Gets each job once the broker has recorded its outcome, with what the attempt threw. Its own errors are logged. */
   onSettled?: OnSettled | undefined;
+  /** With false, sends and jobs leave Sentry and OpenTelemetry alone. Default: true. */
+  telemetry?: boolean | undefined;
   /** With false, SIGTERM and SIGINT do not stop the workers, and the application must. Default: true. */
   stopOnSignal?: boolean | undefined;
   /** With false, `work` only registers its handler, for a test broker's `drain`. Default: true. */
@@ -95,6 +101,7 @@ const OPTION_NAMES: (keyof MillpondOptions)[] = [
   "onShutdown",
   "around",
   "onSettled",
+  "telemetry",
   "stopOnSignal",
   "startWorkers",
 ];
@@ -117,8 +124,9 @@ export class Millpond extends Client {
   readonly #workers = new Map<Worker, Runner>();
   /** The workers that `only` or `exclude` has left out. */
   readonly #idleWorkers = new Map<Worker, Runner>();
+  readonly #scheduleWatch = new ScheduleWatch();
   #startup: Promise<unknown> | undefined;
-  /** The functions that end the searches for stray schedules. */
+  /** The functions that end the searches for stray schedules and unserved queues. */
   #searches: (() => void)[] = [];
 
   constructor(options: MillpondOptions = {}) {
@@ -133,6 +141,9 @@ export class Millpond extends Client {
       this.#configs.set(cluster, connectionConfig(given, cluster, config.sendTimeoutMs));
     }
     for (const [cluster, { urls }] of this.#configs) this.clusters.urls.set(cluster, urls);
+    if (options.ca && config.urls.every((url) => url.startsWith("http:"))) {
+      this.warn("the option ca has no effect, because the URL in api does not start with https");
+    }
     this.#pool = { id: nextPoolId++, consumer, version: versionOf(options), concurrency };
     this.#selection = new Selection(options, this.logError);
     this.#options = options;
@@ -140,7 +151,10 @@ export class Millpond extends Client {
   }
 
   /** Returns a task of the queue `tasks`. Its data is an object, whose fields are the arguments of a task in Python. */
-  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): Task<T, R> {
+  task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings: TaskSettings<T, R, Input> = {},
+  ): Task<T, R, WithoutDefaults<T, Input>> {
     return this.queue(DEFAULT_QUEUE).task(name, settings);
   }
 
@@ -157,17 +171,18 @@ export class Millpond extends Client {
   }
 
   /** Returns a topic whose payloads are JSON, unless `format` is a codec. */
-  topic<T = unknown>(
+  topic<T = unknown, Input = unknown>(
     name: string,
-    format?: Format<T>,
+    format?: Format<T, Input>,
     { cluster, alsoOn, ...settings }: TopicOptions & Homes = {},
-  ): Topic<T> {
+  ): Topic<T, WithoutDefaults<T, Input>> {
     return new Topic(this, this.clusters.place(name, { cluster, alsoOn }), name, format, settings);
   }
 
   /** Stops the workers, waits for the sends in progress, and closes the connections. */
   override async close(): Promise<void> {
     await Promise.all([...this.#workers.keys(), ...this.#idleWorkers.keys()].map((worker) => worker.stop()));
+    await this.#scheduleWatch.report();
     await super.close();
   }
 
@@ -177,8 +192,32 @@ export class Millpond extends Client {
   }
 
   /** @internal */
+  override noteSchedule(home: Client, topic: string, name: string, isWithTask: boolean): void {
+    if (this.#workers.size === 0 && !this.registered && !this.recording)
+      this.#scheduleWatch.note(home, topic, name, isWithTask);
+  }
+
+  /** @internal */
   override traceContext(): TraceContext | undefined {
-    return super.traceContext() ?? runningJobTrace();
+    const { telemetry = true, traceContext } = this.#options;
+    if (!telemetry || traceContext) return super.traceContext() ?? runningJobTrace();
+    return withSentryTrace(activeTrace() ?? runningJobTrace());
+  }
+
+  /** @internal Starts a handler in place of its version before a hot reload. By default, `retire` stops its worker. */
+  replaceHandler(
+    caller: Caller,
+    { topic, subscription, task }: { topic: Declaration; subscription: string; task?: string },
+    start: () => { worker: ManagedWorker; retire?: () => void },
+  ): Worker {
+    // A handler that does not run can replace only one of its own client.
+    const isLive = !this.registered && this.#selection.choose(topic.name, subscription);
+    const owner = isLive ? this.clusters.urls.get(topic.cluster ?? DEFAULT_CLUSTER) : this.#pool.id;
+    const key = JSON.stringify([owner, topic.name, subscription, task]);
+    retireOlder(key, caller);
+    const { worker, retire = () => void worker.stop() } = start();
+    remember(key, { caller, retire }, worker.ended);
+    return worker;
   }
 
   /** @internal */
@@ -189,9 +228,10 @@ export class Millpond extends Client {
     route: RunnerConfig["route"],
     hooks: Pick<MillpondOptions, "around" | "onSettled"> = this.#options,
   ): ManagedWorker {
-    const [{ around, onSettled }, { warn, logError }] = [hooks, this];
+    const [{ around, onSettled }, { warn, warnOnce, logError }] = [hooks, this];
     this.clusters.checkOrder(topic.name, options.order);
-    const handler = { topic, subscription, options, route, around, onSettled, warn, logError };
+    const { telemetry = true } = this.#options;
+    const handler = { topic, subscription, options, route, around, onSettled, telemetry, warn, warnOnce, logError };
     const plan = planWorker(handler);
     const isChosen = this.#selection.choose(topic.name, subscription);
     if (this.registered) {
@@ -251,7 +291,7 @@ export class Millpond extends Client {
     }
   }
 
-  /** Passes a schedule that is added late to the workers that have started. */
+  /** Passes a schedule or a topic's setting that is added late to the workers that have started. */
   #redeclare(cluster: string): void {
     for (const [worker, { config }] of this.#workers) {
       const isOnCluster = (config.topic.cluster ?? DEFAULT_CLUSTER) === cluster;
@@ -259,11 +299,20 @@ export class Millpond extends Client {
     }
   }
 
+  #queuesWithoutWorker(): Queue[] {
+    const served = new Set([...this.#workers.values()].map(({ config }) => config.topic.name));
+    return [...this.#queues.values()].filter(({ name }) => !served.has(name));
+  }
+
   #supervise(plan: WorkerPlan): ManagedWorker {
     const { cluster = DEFAULT_CLUSTER } = plan.runner.config.topic;
     const pool = { ...this.#pool, cluster, connection: this.#configOf(cluster) };
     const { onStartup, onShutdown } = this.#options;
-    if (!this.#startup) this.#searches = this.clusters.candidates?.map(lookForStraySchedules) ?? [];
+    if (!this.#startup) {
+      this.#scheduleWatch.clear();
+      this.#searches = this.clusters.candidates?.map(lookForStraySchedules) ?? [];
+      this.#searches.push(lookForUnservedQueues(() => this.#queuesWithoutWorker()));
+    }
     const startup = (this.#startup ??= Promise.resolve()
       .then(onStartup)
       .then(() => this.#warnOfUndeclaredSchedules()));
@@ -301,12 +350,16 @@ export class Millpond extends Client {
   }
 }
 
-export class Topic<T> extends SendingTopic<T> {
+export class Topic<T, Short = never> extends SendingTopic<T, Short> {
   readonly #app: Millpond;
 
   /** @internal */
   constructor(app: Millpond, client: Client, name: string, format: Format<T> | undefined, settings: TopicOptions) {
-    super(client, { name, settings: settingsJson(settings), ...client.clusters.placement(name) }, codecOf(format));
+    super(
+      client,
+      { name, settings: settingsJson(settings), ...client.clusters.placement(name) },
+      codecOf(format, client.parser(name)),
+    );
     this.#app = app;
     for (const { declared } of client.clusters.homes(name)) declared.addTopic(this.declaration, client.warn);
   }
@@ -318,7 +371,9 @@ export class Topic<T> extends SendingTopic<T> {
     const [options, handler] = rest.length === 1 ? [{}, rest[0]] : rest;
     checkHandler(handler);
     const route = { codec: this.codec, handler: handler as Handler<unknown> };
-    return this.#app.startWorker(this.declaration, subscription, options, route);
+    return this.#app.replaceHandler(callerOf(this, "work"), { topic: this.declaration, subscription }, () => ({
+      worker: this.#app.startWorker(this.declaration, subscription, options, route),
+    }));
   }
 }
 

@@ -13,6 +13,8 @@ import type { Declaration } from "./declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "./duration.js";
 import type { Difference } from "./fidelity.js";
 import { Handle, type Lookup, type SummaryJson } from "./handle.js";
+import { warnOfOptions } from "./ignored.js";
+import { type Parse, parserOf } from "./integers.js";
 import type { EncodedMessage } from "./message.js";
 import { DEFAULT_TABLE, Outbox } from "./outbox.js";
 import { type KeyedMessage, Publisher, type SendResult } from "./publisher.js";
@@ -30,7 +32,7 @@ export interface ClientOptions {
   token?: string | undefined;
   /** How long a request that fails for a temporary reason is repeated. Default: 30 s. */
   sendTimeout?: Duration | undefined;
-  /** Returns the trace context for a new message. Default: that of the running job. */
+  /** Returns the trace context for a new message. Default: that of the active span, or of the running job. */
   traceContext?: (() => TraceContext | undefined) | undefined;
   /** Receives failed jobs, outages and differing settings. Default: `console`. */
   logger?: Logger | undefined;
@@ -38,6 +40,8 @@ export interface ClientOptions {
   outboxTable?: string | undefined;
   /** Refuses a value that would arrive in another form, such as a `Date` as text. Default: false, which only warns. */
   exactPayloads?: boolean | undefined;
+  /** Reads an integer beyond 2^53 in data, a result or progress as text. Default: false, which warns if one is rounded. */
+  largeIntegersAsText?: boolean | undefined;
 }
 
 /** @internal Takes a message in place of the broker or the outbox, during a test. */
@@ -58,13 +62,24 @@ export type Recording = RecordSend & {
 const METHODS = ["GET", "POST", "PUT", "PATCH", "DELETE"];
 const WARNED_SENDERS_MAX = 100;
 const WARNINGS_PER_SENDER_MAX = 5;
+const WARNED_CALLS_MAX = 1000;
 const SEND_TIMEOUT_MS = 30_000;
 /** Longer than the longest wait of a take. */
 const REQUEST_TIMEOUT_MS = 90_000;
 
 /** Refuses an unknown option, because a misspelled `api` would send messages to the default broker. */
 export function checkOptionNames<T extends ClientOptions>(options: T, further: (keyof T & string)[]): void {
-  const known = ["api", "token", "sendTimeout", "traceContext", "logger", "outboxTable", "exactPayloads", ...further];
+  const known = [
+    "api",
+    "token",
+    "sendTimeout",
+    "traceContext",
+    "logger",
+    "outboxTable",
+    "exactPayloads",
+    "largeIntegersAsText",
+    ...further,
+  ];
   const unknown = Object.keys(options).find((name) => !known.includes(name));
   if (unknown !== undefined) throw new TypeError(`${unknown} is not an option of a client; it has ${known.join(", ")}`);
 }
@@ -86,6 +101,7 @@ export class Client {
   readonly #connect: () => Connection;
   readonly #options: ClientOptions;
   readonly #sendWarnings = new Map<string, Set<string>>();
+  readonly #callWarnings = new Set<string>();
   readonly #publishers = new Map<string, Publisher>();
   readonly #levelChecks = new Map<string, Promise<void>>();
   #connection: Connection | undefined;
@@ -110,7 +126,9 @@ export class Client {
    * Calls any route of the HTTP API, and returns its JSON. Only a GET is repeated after an attempt whose outcome is
    * unknown.
    */
-  async request<T = unknown>(method: string, path: string, body?: unknown, { cluster }: Placement = {}): Promise<T> {
+  async request<T = unknown>(method: string, path: string, body?: unknown, options: Placement = {}): Promise<T> {
+    const { cluster } = options;
+    warnOfOptions(this.warnOnce, "request", options, ["cluster"]);
     if (!/^\/[!-~]*$/.test(path)) {
       throw new TypeError(`"${path}" is not a path such as /v1/topics; encode its parts with encodeURIComponent`);
     }
@@ -125,7 +143,9 @@ export class Client {
   }
 
   /** Returns the handle of a job of any queue or topic, on any cluster. A task's `handle` gives its result a type. */
-  handle(id: string, { subscription, cluster }: { subscription?: string } & Placement = {}): Handle {
+  handle(id: string, options: { subscription?: string } & Placement = {}): Handle {
+    const { subscription, cluster } = options;
+    warnOfOptions(this.warnOnce, "handle", options, ["subscription", "cluster"]);
     if (typeof id !== "string")
       throw new TypeError("this takes a job's ID; for a key, use its task's or topic's handle");
     const candidates = cluster === undefined ? this.clusters.candidates : undefined;
@@ -153,9 +173,14 @@ export class Client {
   /** @internal */
   get connection(): Connection {
     if (this.recording) throw new TypeError("this call needs a broker, but the client is recording; use startBroker");
-    this.#connection ??= this.#connect();
+    this.#connection ??= Object.assign(this.#connect(), { parseJobs: this.parser("a job's result or progress") });
     if (this.#isClosed) this.#connection.close();
     return this.#connection;
+  }
+
+  /** @internal */
+  get hasConnection(): boolean {
+    return this.#connection !== undefined;
   }
 
   /** @internal */
@@ -217,6 +242,11 @@ export class Client {
     return { payload, checked };
   }
 
+  /** @internal Returns the parser of the JSON that applications have written. `source` names it in a warning. */
+  parser(source: string, task?: string): Parse {
+    return parserOf(this.#options.largeIntegersAsText ?? false, (problem) => this.warnOfSend(source, task, problem));
+  }
+
   /** @internal Logs each warning about a topic's or a task's sends once. */
   warnOfSend(topic: string, task: string | undefined, message: string): void {
     const sender = task === undefined ? topic : `${topic}, task ${task}`;
@@ -242,6 +272,18 @@ export class Client {
     return check;
   }
 
+  /** @internal Notes that a schedule is declared on `home`. A client that can have workers may yet create it. */
+  noteSchedule(home: Client, topic: string, name: string, isWithTask: boolean): void {
+    if (this.#app !== this) this.#app.noteSchedule(home, topic, name, isWithTask);
+    else this.warnOfSchedule(name);
+  }
+
+  /** @internal */
+  warnOfSchedule(name: string): void {
+    const problem = `the schedule ${name} has no effect until a worker declares it, and this client runs none`;
+    this.warnOnce(`${problem}; to create a schedule at run time, call task.setSchedule`);
+  }
+
   /** @internal */
   traceContext(): TraceContext | undefined {
     if (this.#app !== this) return this.#app.traceContext();
@@ -252,6 +294,13 @@ export class Client {
   /** @internal */
   readonly warn = (message: string): void => {
     this.#log((logger) => logger.warn(`millpond: ${message}`));
+  };
+
+  /** @internal Warns of a mistake in a call that may be frequent. */
+  readonly warnOnce = (message: string): void => {
+    if (this.#callWarnings.has(message) || this.#callWarnings.size >= WARNED_CALLS_MAX) return;
+    this.#callWarnings.add(message);
+    this.warn(message);
   };
 
   /** @internal */

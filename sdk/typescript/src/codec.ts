@@ -1,8 +1,10 @@
 // Converts the values of a topic to payloads and back.
 
 import { type Data, toBytes, toText } from "./bytes.js";
+import type { HasInput } from "./defaults.js";
 import { messageOf } from "./errors.js";
 import { type Difference, difference } from "./fidelity.js";
+import type { Parse } from "./integers.js";
 
 /** A payload format. A message for which `decode` throws becomes a dead letter. */
 export interface Codec<T> {
@@ -23,7 +25,8 @@ interface Issue {
 }
 
 /** A schema or a function that validates parsed JSON, or a codec for another format. */
-export type Format<T> = StandardSchema<T> | ((json: unknown) => T | Promise<T>) | Codec<T>;
+export type Format<T, Input = unknown> =
+  (StandardSchema<T> & HasInput<Input>) | ((json: unknown) => T | Promise<T>) | Codec<T>;
 
 /** The issues that a Standard Schema has found, as opposed to an error that its code threw. */
 export class Mismatch extends TypeError {}
@@ -42,17 +45,17 @@ export interface DataCodec<T> {
   decode(payload: Data): T | Promise<T>;
 }
 
-export function codecOf<T>(format: Format<T> | undefined): DataCodec<T> {
-  if (format === undefined) return json((value) => value as T);
+export function codecOf<T>(format: Format<T> | undefined, parse: Parse = JSON.parse): DataCodec<T> {
+  if (format === undefined) return json(parse, (value) => value as T);
   // A schema comes first, because it may also be a function, or have methods named like a codec's.
   if ("~standard" in format) {
     const validate = (value: unknown) => {
       const result = format["~standard"].validate(value);
       return isPromise(result) ? result.then(validated) : validated(result);
     };
-    return { ...json(validate), schema: format };
+    return { ...json(parse, validate), schema: format };
   }
-  if (typeof format === "function") return json(format);
+  if (typeof format === "function") return json(parse, format);
   if (typeof format.encode !== "function" || typeof format.decode !== "function") {
     throw new TypeError("a topic's format must be a schema, a function, or an object with encode and decode");
   }
@@ -109,7 +112,7 @@ export function isPromise<T>(value: T | Promise<T>): value is Promise<T> {
   return typeof (value as { then?: unknown } | null | undefined)?.then === "function";
 }
 
-function json<T>(validate: (value: unknown) => T | Promise<T>): DataCodec<T> {
+function json<T>(parse: Parse, validate: (value: unknown) => T | Promise<T>): DataCodec<T> {
   // A schedule may have no payload. Its handler gets the first kind of nothing that the format accepts.
   const nothing = () =>
     orElse(
@@ -127,7 +130,7 @@ function json<T>(validate: (value: unknown) => T | Promise<T>): DataCodec<T> {
       if (encoded === undefined) throw new TypeError(`cannot send a value of type ${typeof value} as JSON`);
       return encoded;
     },
-    decode: (payload) => (payload.length === 0 ? nothing() : validate(JSON.parse(toText(payload)))),
+    decode: (payload) => (payload.length === 0 ? nothing() : validate(parse(toText(payload)))),
   };
 }
 

@@ -3,6 +3,7 @@
 import type { Data } from "./bytes.js";
 import { now, sleep } from "./clock.js";
 import { detailsOf, type ErrorClass, MillpondError, messageOf } from "./errors.js";
+import type { Parse } from "./integers.js";
 import { type Member, Members } from "./members.js";
 import { type HttpResponse, type Lane, NotSent, type Transport } from "./transport.js";
 
@@ -49,6 +50,7 @@ const BACKOFF_MS_MAX = 1000;
 /** The length to which a response that does not come from a broker is cut in an error. */
 const FOREIGN_TEXT_MAX = 200;
 const FOREIGN_PAGE_MAX = 8192;
+const JOB_ROUTES = /^\/v1\/messages\/state/;
 const MARKUP = /<head>.*?<\/head>|<[^<>]*>/gis;
 
 /** The errors that occur before any of the request is sent. */
@@ -59,6 +61,8 @@ export class Connection {
   readonly sendTimeoutMs: number;
   /** When a request last succeeded. */
   succeededAt = -Infinity;
+  /** Parses the responses that embed results and progress. */
+  parseJobs: Parse | undefined;
   readonly #members: Members;
   readonly #transport: Transport;
   #isClosed = false;
@@ -128,7 +132,8 @@ export class Connection {
       const response: CallResult = await this.#transport.send(api, call.path, request);
       if (response.status < 200 || response.status >= 300) return refusal(api, response);
       if (expects === undefined) return response;
-      const json = (response.json = parseObject(response.text));
+      const parse = JOB_ROUTES.test(call.path) ? this.parseJobs : undefined;
+      const json = (response.json = parseObject(response.text, parse));
       return expects in json ? response : foreignError(api, response);
     } catch (error) {
       return error instanceof MillpondError ? error : noResponse(api, error);
@@ -195,9 +200,9 @@ function foreignError(api: string, { status, text }: HttpResponse): MillpondErro
   return new MillpondError(problem, { status, class: classOfStatus(status) });
 }
 
-function parseObject(text: string): object {
+function parseObject(text: string, parse: Parse = JSON.parse): object {
   try {
-    return Object(JSON.parse(text)) as object;
+    return Object(parse(text)) as object;
   } catch {
     return {};
   }

@@ -69,7 +69,7 @@ const ATTEMPTS_UNLIMITED = 65_535;
 
 /** The topics and schedules of an application on one cluster. */
 export class Declared {
-  /** Is called when a schedule is added. */
+  /** Is called when a schedule or a setting of a topic is added. */
   onChange: ((topic: string) => void) | undefined;
   readonly #topics = new Map<string, SettingsJson>();
   readonly #schedules = new Map<string, DeclarationJson["schedules"][number]>();
@@ -83,7 +83,9 @@ export class Declared {
     if (!this.#topics.has(name) && this.#topics.size >= TOPICS_MAX) return;
     // The object stays the same, because the topic's publisher has it.
     const known = this.#topics.get(name) ?? {};
+    const isNew = Object.keys(settings).some((setting) => !(setting in known));
     this.#topics.set(name, Object.assign(known, { ...settings, ...known }));
+    if (isNew) this.onChange?.(name);
     for (const [setting, value] of Object.entries(settings)) {
       const [first, second] = [JSON.stringify(known[setting]), JSON.stringify(value)];
       if (first !== second) warn(`topic ${name}: the code states ${setting} as both ${first} and ${second}`);

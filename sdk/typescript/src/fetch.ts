@@ -4,6 +4,8 @@ import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./c
 import type { ClusterOptions as PortableClusterOptions, Homes } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, Connection, parseUrls } from "./connection.js";
+import type { WithoutDefaults } from "./defaults.js";
+import { warnOfOptions } from "./ignored.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
 import { DEFAULT_QUEUE, SendingQueue, type SendingTask, type TaskSettings } from "./task.js";
 import { SendingTopic } from "./topic.js";
@@ -42,12 +44,16 @@ export class Millpond extends Client {
   }
 
   /** Returns a task of the queue `tasks`. */
-  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): SendingTask<T, R> {
+  task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings: TaskSettings<T, R, Input> = {},
+  ): SendingTask<T, R, WithoutDefaults<T, Input>> {
     return this.queue(DEFAULT_QUEUE).task(name, settings);
   }
 
   /** Returns the queue of this name. Its topic follows the settings in `topic`. */
   queue(name: string, { topic, ...homes }: { topic?: TopicOptions } & Homes = {}): SendingQueue {
+    warnOfOptions(this.warnOnce, "a queue of millpond/fetch", homes, ["topic", "cluster", "alsoOn"]);
     const client = this.clusters.place(name, homes);
     const queue = this.#queues.get(name) ?? new SendingQueue(client, name);
     this.#queues.set(name, queue);
@@ -56,15 +62,15 @@ export class Millpond extends Client {
   }
 
   /** Returns a topic whose payloads are JSON, unless `format` is a codec. */
-  topic<T = unknown>(
+  topic<T = unknown, Input = unknown>(
     name: string,
-    format?: Format<T>,
+    format?: Format<T, Input>,
     { cluster, alsoOn, ...settings }: TopicOptions & Homes = {},
-  ): SendingTopic<T> {
+  ): SendingTopic<T, WithoutDefaults<T, Input>> {
     const client = this.clusters.place(name, { cluster, alsoOn });
     const declaration = { name, settings: settingsJson(settings), ...this.clusters.placement(name) };
     client.declared.addTopic(declaration, client.warn);
-    return new SendingTopic(client, declaration, codecOf(format));
+    return new SendingTopic(client, declaration, codecOf(format, client.parser(name)));
   }
 }
 

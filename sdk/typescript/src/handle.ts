@@ -8,6 +8,7 @@ import { subscriptionPath } from "./declare.js";
 import { type Duration, toMs } from "./duration.js";
 import { detailsOf, ErrorCode, MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { gather } from "./homes.js";
+import { warnOfOptions } from "./ignored.js";
 import { storedKey } from "./keys.js";
 import { locateId, locateKey } from "./locate.js";
 import type { SendResult } from "./publisher.js";
@@ -155,13 +156,13 @@ export class Handle<R = unknown> {
    * Resolves with the status once the job is finished, in whatever way. A job that is named by its key may also arrive
    * during the wait, for example from the outbox. Throws a `JobError` of the kind `timeout` or `unknown`.
    */
-  async wait(timeout: Duration, { signal }: WaitOptions = {}): Promise<JobStatus> {
-    return statusOf(await this.#wait(timeout, signal));
+  async wait(timeout: Duration, options: WaitOptions = {}): Promise<JobStatus> {
+    return statusOf(await this.#wait(timeout, options));
   }
 
   /** Waits like `wait`, and resolves with the handler's return value. Throws a `JobError` if there is none. */
-  async result(timeout: Duration, { signal }: WaitOptions = {}): Promise<R> {
-    const summary = await this.#wait(timeout, signal);
+  async result(timeout: Duration, options: WaitOptions = {}): Promise<R> {
+    const summary = await this.#wait(timeout, options);
     if (summary.state !== "succeeded") throw this.#errorOf(summary);
     const lost = (problem: string, options?: ErrorOptions) =>
       new JobError(`${this.#label} succeeded, but its result ${problem}`, "result_lost", statusOf(summary), options);
@@ -180,7 +181,9 @@ export class Handle<R = unknown> {
    * `running`, it also cancels a running job, whose signal is then aborted. Throws a `JobError` if there is no such job,
    * which one in the outbox also is.
    */
-  async cancel({ running = false }: { running?: boolean } = {}): Promise<boolean> {
+  async cancel(options: { running?: boolean } = {}): Promise<boolean> {
+    const { running = false } = options;
+    warnOfOptions(this.#scope.client.warnOnce, "cancel", options, ["running"]);
     let summary = await this.#lookUp(this.#name);
     if (summary.state === "forgotten") return false;
     for (let tries = 0; tries < CANCEL_TRIES_MAX; tries++) {
@@ -259,8 +262,9 @@ export class Handle<R = unknown> {
     return (topic === undefined ? candidates : client.clusters.homes(topic)).length > 1;
   }
 
-  async #wait(timeout: Duration, signal: AbortSignal | undefined): Promise<SummaryJson> {
-    const { client } = this.#scope;
+  async #wait(timeout: Duration, options: WaitOptions): Promise<SummaryJson> {
+    const [{ client }, { signal }] = [this.#scope, options];
+    warnOfOptions(client.warnOnce, "a wait", options, ["signal"]);
     if ((timeout as unknown) === undefined) throw new TypeError('a wait needs a timeout, as in result("30s")');
     const deadline = now() + toMs("timeout", timeout);
     let [name, failures, warnAt] = [this.#name, 0, now() + LONG_POLL_MS / 2];

@@ -2,7 +2,7 @@
 
 import { byteLength, type Data, toBase64, toBytes } from "./bytes.js";
 import { coalesceFields, type CoalesceOptions } from "./coalesce.js";
-import type { TraceContext } from "./content.js";
+import { SENTRY_TRACE_HEADER, type TraceContext, type TraceHeaders } from "./content.js";
 import { delayMsOf, type Duration, toMs } from "./duration.js";
 
 export interface SendOptions extends CoalesceOptions {
@@ -145,7 +145,7 @@ function queryOf(item: Record<string, unknown>, headers: HeaderJson[]): string {
  */
 export function headerEntries(
   { headers = {}, priority }: SendOptions,
-  trace: TraceContext | undefined,
+  trace: TraceHeaders | undefined,
 ): [string, Data][] {
   checkHeaderObject(headers);
   const entries: [string, Data][] = [];
@@ -157,6 +157,8 @@ export function headerEntries(
     entries.push(["traceparent", trace.traceparent]);
     if (trace.tracestate) entries.push(["tracestate", trace.tracestate]);
   }
+  const sentryTrace = trace?.[SENTRY_TRACE_HEADER];
+  if (sentryTrace && !(SENTRY_TRACE_HEADER in headers)) entries.push([SENTRY_TRACE_HEADER, sentryTrace]);
   return entries;
 }
 

@@ -13,6 +13,7 @@ export type {
   Redrive,
   RedriveOptions,
 } from "./dead-letters.js";
+export type { WithoutDefaults } from "./defaults.js";
 export type { Duration } from "./duration.js";
 export { type ErrorClass, MillpondError } from "./errors.js";
 export {

@@ -2,10 +2,12 @@
 
 import type { Millpond } from "./app.js";
 import type { Client } from "./client.js";
+import type { WithoutDefaults } from "./defaults.js";
 import { checkSettingNames, SUBSCRIPTION_NAMES, type TopicOptions } from "./settings.js";
 import { checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings, UNLIMITED } from "./task.js";
 import { DEAD_SUBSCRIPTION, type DeadJob, deadRoute } from "./worker/dead.js";
 import type { Job } from "./worker/job.js";
+import { type Caller, callerOf } from "./worker/reload.js";
 import { Router } from "./worker/router.js";
 import { checkHandler, type Handler } from "./worker/runner.js";
 import type { ManagedWorker, Worker, WorkOptions } from "./worker/worker.js";
@@ -47,7 +49,10 @@ export class Queue extends SendingQueue {
     this.#app = app;
   }
 
-  override task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): Task<T, R> {
+  override task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings: TaskSettings<T, R, Input> = {},
+  ): Task<T, R, WithoutDefaults<T, Input>> {
     return new Task(this, name, settings);
   }
 
@@ -57,12 +62,14 @@ export class Queue extends SendingQueue {
    */
   onDead(hook: (dead: DeadJob) => unknown): Worker {
     if (typeof hook !== "function") throw new TypeError("onDead takes a function");
-    if (this.#deadWorker?.isStopping === false)
-      throw new TypeError(`the queue ${this.name} already has an onDead hook`);
     this.#checkDeadHookFits(this.#options);
     const topic = { ...this.declaration, name: `${this.name}.${SUBSCRIPTION}.dead`, settings: {} };
-    // The other hooks do not see its runs, which are not jobs of the application.
-    return (this.#deadWorker = this.#app.startWorker(topic, DEAD_SUBSCRIPTION, {}, deadRoute(hook), {}));
+    return this.#app.replaceHandler(callerOf(this, "onDead"), { topic, subscription: DEAD_SUBSCRIPTION }, () => {
+      if (this.#deadWorker?.isStopping === false)
+        throw new TypeError(`the queue ${this.name} already has an onDead hook`);
+      // The other hooks do not see its runs, which are not jobs of the application.
+      return { worker: (this.#deadWorker = this.#app.startWorker(topic, DEAD_SUBSCRIPTION, {}, deadRoute(hook), {})) };
+    });
   }
 
   /** @internal */
@@ -96,7 +103,12 @@ export class Queue extends SendingQueue {
   }
 
   /** @internal Adds a handler to the queue's worker, and starts that if need be. */
-  serve<T>(task: Task<T>, handler: Handler<T>): Worker {
+  serve<T>(task: Task<T>, handler: Handler<T>, caller: Caller): Worker {
+    const address = { topic: this.declaration, subscription: SUBSCRIPTION, task: task.name };
+    return this.#app.replaceHandler(caller, address, () => this.#add(task, handler));
+  }
+
+  #add<T>(task: Task<T>, handler: Handler<T>): { worker: ManagedWorker; retire: () => void } {
     if (!this.#running || this.#running.worker.isStopping) {
       const { maxAttempts, ...options } = this.#options;
       const router = new Router(maxAttempts);
@@ -108,7 +120,13 @@ export class Queue extends SendingQueue {
       throw new TypeError(`the task ${task.name} of the queue ${this.name} already has a handler`);
     const { codec, resultCodec } = task;
     router.add(task.name, { codec, resultCodec, handler: handler as Handler<unknown> }, task.limits);
-    return worker;
+    // The new version of the handler may join the same worker.
+    const stopIfEmpty = () => (router.roster.tasks.length === 0 ? worker.stop() : undefined);
+    const retire = () => {
+      void Promise.resolve().then(stopIfEmpty);
+      router.remove(task.name);
+    };
+    return { worker, retire };
   }
 
   #checkDeadHookFits({ deadLetter }: WorkOptions): void {
@@ -117,7 +135,7 @@ export class Queue extends SendingQueue {
   }
 }
 
-export class Task<T, R = unknown> extends SendingTask<T, R> {
+export class Task<T, R = unknown, Short = never> extends SendingTask<T, R, Short> {
   readonly #queue: Queue;
 
   /** @internal */
@@ -129,6 +147,6 @@ export class Task<T, R = unknown> extends SendingTask<T, R> {
   /** Runs `handler` for each job of this task. Returns the worker of the queue, which all its tasks share. */
   work(handler: (job: Job<T>) => R | Promise<R>): Worker {
     checkHandler(handler);
-    return this.#queue.serve(this, handler);
+    return this.#queue.serve(this, handler, callerOf(this, "work"));
   }
 }

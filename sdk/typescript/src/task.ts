@@ -13,9 +13,12 @@ import { TASK_HEADER, type TraceContext } from "./content.js";
 import { type LimitOptions, limitsJson, type LimitsJson, sendControl, type TaskControl } from "./controls.js";
 import type { DeadLetter, DeadLetterConditions, Redrive } from "./dead-letters.js";
 import { type Declaration, declareSibling, declareTopic } from "./declare.js";
+import type { HasInput, WithoutDefaults } from "./defaults.js";
 import { type Duration, toMs } from "./duration.js";
 import { count, type Counts, Handle, type JobName, type Scope, SentJob } from "./handle.js";
 import { change, gather } from "./homes.js";
+import { PriorityCheck } from "./ignored.js";
+import type { Parse } from "./integers.js";
 import { checkHeaderObject, type SendOptions } from "./message.js";
 import { outagePredicate, type OutageTest } from "./outage.js";
 import type { OutboxOptions, OutboxTarget } from "./outbox.js";
@@ -31,9 +34,9 @@ import {
 import { type ManyOptions, type Output, SendingTopic } from "./topic.js";
 
 /** With `cron` or `every`, the task has a schedule named `QUEUE.TASK`. */
-export interface TaskSettings<T, R = unknown> extends Timing {
+export interface TaskSettings<T, R = unknown, Input = unknown> extends Timing {
   /** A schema or a function that validates the data. Without one, the type is only asserted. */
-  schema?: StandardSchema<T> | ((json: unknown) => T | Promise<T>) | undefined;
+  schema?: (StandardSchema<T> & HasInput<Input>) | ((json: unknown) => T | Promise<T>) | undefined;
   /** The same for the task's result, which is what its handler returns. */
   result?: StandardSchema<R> | ((json: unknown) => R | Promise<R>) | undefined;
   /** Whether the broker keeps a result. Default: true. */
@@ -106,6 +109,7 @@ const POLL_MS = 100;
 const [TIMEOUT_MS_MIN, TIMEOUT_MS_MAX] = [100, 12 * 3_600_000];
 const [BACKOFF_INITIAL_MS, BACKOFF_MAX_MS] = [1000, 600_000];
 const DELAY_MS_MAX = 30 * 86_400_000;
+const NOT_AN_OBJECT = "a task's data must be an object, such as { id: 7 } or {}";
 
 /** A topic whose jobs are run by tasks. */
 export class SendingQueue {
@@ -123,7 +127,10 @@ export class SendingQueue {
   }
 
   /** Returns a task of this queue. Its data is an object, whose fields are the arguments of a task in Python. */
-  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): SendingTask<T, R> {
+  task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings: TaskSettings<T, R, Input> = {},
+  ): SendingTask<T, R, WithoutDefaults<T, Input>> {
     return new SendingTask(this, name, settings);
   }
 
@@ -158,8 +165,8 @@ export class SendingQueue {
   }
 }
 
-/** A named kind of job. */
-export class SendingTask<T, R = unknown> {
+/** A named kind of job. `Short` is its data without the fields that its schema fills in. */
+export class SendingTask<T, R = unknown, Short = never> {
   readonly name: string;
   /** The name of its queue. */
   readonly queue: string;
@@ -174,6 +181,9 @@ export class SendingTask<T, R = unknown> {
   readonly #topic: SendingTopic<T>;
   readonly #scope: Scope<R>;
   readonly #subscribe: (home: Client) => Promise<void>;
+  readonly #priorityCheck = new PriorityCheck();
+  /** The code that has created it is still running. */
+  #isNew = true;
 
   /** @internal */
   constructor(queue: SendingQueue, name: string, settings: TaskSettings<T, R>) {
@@ -188,8 +198,10 @@ export class SendingTask<T, R = unknown> {
     }
     this.name = name;
     this.queue = queue.name;
-    this.codec = objectCodec(codecOf(settings.schema));
+    this.codec = objectCodec(codecOf(settings.schema, withoutTypes(queue.client.parser(queue.name, name))));
     this.resultCodec = settings.keepResult === false ? undefined : codecOf(settings.result);
+    if (!this.resultCodec && settings.result)
+      queue.client.warnOnce(`the task ${name} ignores result, because it has keepResult: false`);
     if (this.resultCodec?.isJson === false)
       throw new TypeError("a task's result is JSON, so its schema cannot be a codec");
     // The code has no limit that null could remove.
@@ -219,6 +231,7 @@ export class SendingTask<T, R = unknown> {
     };
     const { client, name: topic } = queue;
     this.#scope = { client, topic, subscription: SUBSCRIPTION, task: name, subscribe, decode };
+    void Promise.resolve().then(() => (this.#isNew = false));
     const { cron, timeZone, every, enabled } = settings;
     if ((cron ?? timeZone ?? every ?? enabled) !== undefined) {
       this.schedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled });
@@ -226,20 +239,27 @@ export class SendingTask<T, R = unknown> {
   }
 
   /** Declares a schedule that sends this task. The application's workers create it, and keep it as the code says. */
-  schedule(name: string, { data = {} as T, ...settings }: ScheduleSettings<T>): void {
+  schedule(name: string, settings: ScheduleSettings<Short>): void;
+  schedule(name: string, settings: ScheduleSettings<T>): void;
+  schedule(name: string, { data = {} as T, ...settings }: ScheduleSettings<T | Short>): void {
     const fields = scheduleJson(name, settings);
-    const { payload, checked } = this.#topic.payloadOf(data);
+    const { payload, checked } = this.#topic.payloadOf(data as T);
     checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
     const job = { payload: toText(payload), headers: { ...settings.headers, [TASK_HEADER]: this.name } };
     this.#client.declared.addSchedule({ ...fields, ...job, name, topic: this.queue });
+    if (settings.enabled !== false || !this.#isNew)
+      this.#client.noteSchedule(this.#client, this.queue, name, this.#isNew);
   }
 
+  /** Sends a job whose data leaves out fields with a default. */
+  send(data: Short, options: OutboxOptions & OutboxTarget): Promise<undefined>;
+  send(data: Short, options?: TaskOptions & { outbox?: never }): Promise<SentJob<R>>;
   /** Inserts a job into the outbox, in the transaction of the client `outbox`. The relay publishes it after the commit. */
   send(data: T, options: OutboxOptions & OutboxTarget): Promise<undefined>;
   /** Sends a job, and resolves with its handle once it is durable. */
   send(data: T, options?: TaskOptions & { outbox?: never }): Promise<SentJob<R>>;
-  async send(data: T, options: TaskOptions = {}): Promise<SentJob<R> | undefined> {
-    const sent = await this.#topic.send(data, this.#named(options));
+  async send(data: T | Short, options: TaskOptions = {}): Promise<SentJob<R> | undefined> {
+    const sent = await this.#topic.send(data as T, this.#named(options));
     if ("outbox" in options) return undefined;
     await this.checkOverrides(options);
     return new SentJob(this.#scope, sent);
@@ -250,19 +270,31 @@ export class SendingTask<T, R = unknown> {
   sendMany(values: Iterable<T>, options: ManyOptions<T, OutboxOptions>, target: OutboxTarget): Promise<undefined>;
   /** Sends jobs in order, in batches, like a topic's `sendMany`. */
   sendMany(values: Iterable<T>, options?: ManyOptions<T, TaskOptions & { outbox?: never }>): Promise<SentJob<R>[]>;
-  async sendMany(
-    values: Iterable<T>,
-    options: TaskOptions | ((value: T, index: number) => TaskOptions) = {},
+  /** Sends jobs whose data leaves out fields with a default. */
+  sendMany(values: Iterable<Short>, options: Omit<OutboxOptions, "idempotencyKey"> & OutboxTarget): Promise<undefined>;
+  sendMany(
+    values: Iterable<Short>,
+    options: ManyOptions<Short, OutboxOptions>,
+    target: OutboxTarget,
+  ): Promise<undefined>;
+  sendMany(
+    values: Iterable<Short>,
+    options?: ManyOptions<Short, TaskOptions & { outbox?: never }>,
+  ): Promise<SentJob<R>[]>;
+  async sendMany<V extends T>(
+    values: Iterable<V>,
+    options: TaskOptions | ((value: V, index: number) => TaskOptions) = {},
     target?: OutboxTarget,
   ): Promise<SentJob<R>[] | undefined> {
     let overriding: TaskOptions = {};
     const name = (one: TaskOptions) => {
       const named = this.#named(one);
-      if (overriddenOptions(named, this.limits)) overriding = named;
+      if (overriddenOptions(named, this.limits) || named.priority !== undefined)
+        overriding = { ...overriding, ...named };
       return named;
     };
     const named =
-      typeof options === "function" ? (value: T, index: number) => name(options(value, index)) : name(options);
+      typeof options === "function" ? (value: T, index: number) => name(options(value as V, index)) : name(options);
     if (target) return this.#topic.sendMany(values, named as OutboxOptions, target);
     const sent = await this.#topic.sendMany(values, named);
     if ("outbox" in named) return undefined;
@@ -327,8 +359,9 @@ export class SendingTask<T, R = unknown> {
     return this.#topic.output(data, this.#named(options), jobTrace);
   }
 
-  /** @internal Logs an error if the broker is too old for the options of a send. Never rejects. */
+  /** @internal Logs the options of a send that the broker or the queue does not apply. Never rejects. */
   checkOverrides(options: SendOptions): Promise<void> | undefined {
+    this.#priorityCheck.note(this.#client, this.queue, SUBSCRIPTION, options);
     const problem = overriddenOptions(options, this.limits);
     return problem === undefined ? undefined : this.#client.checkKnowsTasks(problem);
   }
@@ -396,11 +429,22 @@ function objectCodec<T>(codec: DataCodec<T>): DataCodec<T> {
   if (!codec.isJson) throw new TypeError("a task's data is JSON, so its schema cannot be a codec");
   const checked = (json: string) => {
     if (/^\s*\{/.test(json)) return json;
-    throw new TypeError("a task's data must be an object, such as { id: 7 } or {}");
+    throw new TypeError(NOT_AN_OBJECT);
   };
   return {
     ...codec,
     encode: (value) => checked(toText(codec.encode(value))),
-    decode: (payload) => codec.decode(checked(toText(payload) || "{}")),
+    decode: (payload) => codec.decode(toText(payload) || "{}"),
+  };
+}
+
+/** Python wraps data that has UUIDs, dates or decimals in an array with their types. Here they stay text. */
+function withoutTypes(parse: Parse): Parse {
+  return (json) => {
+    const value = parse(json);
+    const data: unknown =
+      Array.isArray(value) && value.length === 3 && value[0] === "millpond-typed" ? value[1] : value;
+    if (typeof data === "object" && data !== null && !Array.isArray(data)) return data;
+    throw new TypeError(NOT_AN_OBJECT);
   };
 }

@@ -14,6 +14,7 @@ import { TopicDeclarer } from "./declaration.js";
 import { type Declaration, subscriptionPath } from "./declare.js";
 import { MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { count, type Counts, Handle, type JobName } from "./handle.js";
+import { checkSelection, warnOfOptions } from "./ignored.js";
 import { newIdempotencyKey, storedKey } from "./keys.js";
 import { BATCH_MAX, type EncodedMessage, encodeMessage, type SendOptions } from "./message.js";
 import { encodeRow, type OutboxOptions, type OutboxTarget } from "./outbox.js";
@@ -43,7 +44,8 @@ export class SendManyError extends Error {
   }
 }
 
-export class SendingTopic<T> {
+/** `Short` is a value without the fields that its schema fills in. */
+export class SendingTopic<T, Short = never> {
   readonly name: string;
   /** @internal */
   readonly declaration: Declaration;
@@ -62,6 +64,9 @@ export class SendingTopic<T> {
     this.#task = task;
   }
 
+  /** Sends a value that leaves out fields with a default. */
+  send(value: Short, options: OutboxOptions & OutboxTarget): Promise<undefined>;
+  send(value: Short, options?: SendOptions & { outbox?: never }): Promise<SendResult>;
   /**
    * Inserts a message into the outbox, in the transaction of the client `outbox`, and does not contact the broker. The
    * relay publishes it after the commit.
@@ -69,11 +74,11 @@ export class SendingTopic<T> {
   send(value: T, options: OutboxOptions & OutboxTarget): Promise<undefined>;
   /** Publishes a message, and resolves once it is durable. It creates the topic if that is missing. */
   send(value: T, options?: SendOptions & { outbox?: never }): Promise<SendResult>;
-  async send(value: T, options: SendOptions & Partial<OutboxTarget> = {}): Promise<SendResult | undefined> {
+  async send(value: T | Short, options: SendOptions & Partial<OutboxTarget> = {}): Promise<SendResult | undefined> {
     // A client that is undefined by mistake must not make a send leave its transaction.
-    if (!("outbox" in options)) return this.#publish(this.#encode(value, options));
+    if (!("outbox" in options)) return this.#publish(this.#encode(value as T, options));
     const { outbox, ...rest } = options;
-    return this.#insert(outbox, [value], () => rest);
+    return this.#insert(outbox, [value as T], () => rest);
   }
 
   /** Inserts the values into the outbox in order, as `send` does. One statement inserts all of them or none. */
@@ -84,9 +89,20 @@ export class SendingTopic<T> {
    * a batch in which the broker was unavailable, and throws `SendManyError` if any message has failed.
    */
   sendMany(values: Iterable<T>, options?: ManyOptions<T, SendOptions & { outbox?: never }>): Promise<SendResult[]>;
-  async sendMany(
-    values: Iterable<T>,
-    options: (SendOptions & Partial<OutboxTarget>) | ((value: T, index: number) => SendOptions) = {},
+  /** Sends values that leave out fields with a default. */
+  sendMany(values: Iterable<Short>, options: Omit<OutboxOptions, "idempotencyKey"> & OutboxTarget): Promise<undefined>;
+  sendMany(
+    values: Iterable<Short>,
+    options: ManyOptions<Short, OutboxOptions>,
+    target: OutboxTarget,
+  ): Promise<undefined>;
+  sendMany(
+    values: Iterable<Short>,
+    options?: ManyOptions<Short, SendOptions & { outbox?: never }>,
+  ): Promise<SendResult[]>;
+  async sendMany<V extends T>(
+    values: Iterable<V>,
+    options: (SendOptions & Partial<OutboxTarget>) | ((value: V, index: number) => SendOptions) = {},
     target?: OutboxTarget,
   ): Promise<SendResult[] | undefined> {
     if (typeof values === "string") throw new TypeError("sendMany takes a list of values, not one string; use send");
@@ -108,7 +124,9 @@ export class SendingTopic<T> {
   }
 
   /** Returns the handle of a message. A key names the last one that had it. `subscription` is needed if there are several. */
-  handle(message: JobName, { subscription }: { subscription?: string } = {}): Handle {
+  handle(message: JobName, options: { subscription?: string } = {}): Handle {
+    const { subscription } = options;
+    warnOfOptions(this.#client.warnOnce, "a topic's handle", options, ["subscription"]);
     const { candidates } = this.#client.clusters;
     return new Handle({ client: this.#client, candidates, topic: this.name, subscription }, message);
   }
@@ -125,7 +143,9 @@ export class SendingTopic<T> {
   }
 
   /** Sends the dead letters of a subscription back to it. */
-  async redrive(subscription: string, { cluster, ...options }: RedriveOptions = {}): Promise<Redrive> {
+  async redrive(subscription: string, selection: RedriveOptions = {}): Promise<Redrive> {
+    checkSelection("redrive", selection);
+    const { cluster, ...options } = selection;
     const home = this.#client.clusters.choose(this.name, cluster);
     return home.request("POST", `${subscriptionPath(this.name, subscription)}/dead/redrive`, options);
   }
@@ -144,7 +164,10 @@ export class SendingTopic<T> {
     return recording?.(this.name, message, this.codec, false) ?? this.#client.publisher(this.declaration).send(message);
   }
 
-  async #publishAll(values: Iterable<T>, optionsOf: (value: T, index: number) => SendOptions): Promise<SendResult[]> {
+  async #publishAll<V extends T>(
+    values: Iterable<V>,
+    optionsOf: (value: V, index: number) => SendOptions,
+  ): Promise<SendResult[]> {
     const results: (SendResult | MillpondError)[] = [];
     let batch: Promise<SendResult | MillpondError>[] = [];
     let bytes = 0;
@@ -168,10 +191,10 @@ export class SendingTopic<T> {
     return results as SendResult[];
   }
 
-  async #insert(
+  async #insert<V extends T>(
     client: unknown,
-    values: Iterable<T>,
-    optionsOf: (value: T, index: number) => SendOptions,
+    values: Iterable<V>,
+    optionsOf: (value: V, index: number) => SendOptions,
   ): Promise<undefined> {
     if (this.#client.recording) return this.#recordRows(this.#client.recording, client, values, optionsOf);
     const trace = this.#client.traceContext();
@@ -181,11 +204,11 @@ export class SendingTopic<T> {
     });
   }
 
-  async #recordRows(
+  async #recordRows<V extends T>(
     recording: Recording,
     client: unknown,
-    values: Iterable<T>,
-    optionsOf: (value: T, index: number) => SendOptions,
+    values: Iterable<V>,
+    optionsOf: (value: V, index: number) => SendOptions,
   ): Promise<undefined> {
     this.#client.outbox.check(client);
     const trace = this.#client.traceContext();

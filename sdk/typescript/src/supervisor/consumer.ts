@@ -40,6 +40,8 @@ export interface Host {
   suspect: Lease | undefined;
   /** Returns the number of jobs that have started and not ended. */
   started(): number;
+  /** Returns how many more jobs the event loop can bear. */
+  room(): number;
   post(message: ToWorker): void;
   /** Does whatever has become possible. Every event ends with this. */
   advance(): void;
@@ -63,6 +65,8 @@ interface Abort {
   readonly tick: number;
   /** The worker has confirmed it, or the event loop has been found blocked. */
   isChecked?: boolean;
+  /** The job's signal is aborted. Until then, the worker may excuse a timeout. */
+  isConfirmed?: boolean;
   /** It timed out on an event loop that another job may have blocked. */
   isCauseUnknown?: boolean;
 }
@@ -282,6 +286,7 @@ export class Consumer implements Claimant, Holder, Served {
   end(id: number, settlement: Settlement): void {
     const job = this.#jobs.get(id);
     if (!job) return;
+    if (settlement.outcome === "nack") this.confirmAbort(id);
     this.#jobs.delete(id);
     if (job.hasSlot) this.#freeSlot();
     if (this.#config.reportsOutcomes || job.lease.awaitsVerdict) {
@@ -310,8 +315,19 @@ export class Consumer implements Claimant, Holder, Served {
   }
 
   confirmAbort(id: number): void {
-    const abort = this.#jobs.get(id)?.abort;
-    if (abort) abort.isChecked = true;
+    const job = this.#jobs.get(id);
+    if (!job?.abort || job.abort.isConfirmed) return;
+    job.abort.isChecked = job.abort.isConfirmed = true;
+    if (job.abort.reason !== "timeout") return;
+    this.log("warn", `offset ${job.lease.offset} has exceeded the processing timeout of ${job.timeoutMs} ms`);
+  }
+
+  /** Withdraws a timeout. */
+  excuse(id: number, remainingMs: number): void {
+    const job = this.#jobs.get(id);
+    if (job?.abort?.reason !== "timeout") return;
+    job.abort = undefined;
+    job.startedAt = performance.now() + remainingMs - job.timeoutMs;
   }
 
   onWaiting(task: string): void {
@@ -323,6 +339,7 @@ export class Consumer implements Claimant, Holder, Served {
     for (const [id, job] of this.#jobs) {
       if (job.lease !== lease) continue;
       if (id >= this.shared.cursor) this.#recall();
+      if (!job.abort?.isConfirmed) job.abort = undefined;
       this.#abort(id, job, "lease_lost");
       return;
     }
@@ -342,7 +359,6 @@ export class Consumer implements Claimant, Holder, Served {
       if (job.abort) {
         this.#checkAborted(id, job, job.abort, now);
       } else if (now - job.startedAt >= job.timeoutMs) {
-        this.log("warn", `offset ${job.lease.offset} has exceeded the processing timeout of ${job.timeoutMs} ms`);
         this.#abort(id, job, "timeout");
       }
     }
@@ -399,6 +415,10 @@ export class Consumer implements Claimant, Holder, Served {
     this.#host.post({ type: "log", worker: this.id, level, message: `${this.key}: ${message}` });
   }
 
+  logDeath(message: string): void {
+    this.#host.post({ type: "death", worker: this.id, message });
+  }
+
   async #register(): Promise<void> {
     if (this.#tasks.size === 0 || this.state !== "starting") return;
     this.#hasStated = true;
@@ -433,7 +453,7 @@ export class Consumer implements Claimant, Holder, Served {
     }
     const { abortTimeoutMs } = this.#config;
     const slotMs = abortTimeoutMs ?? (this.concurrency === undefined ? SHARED_SLOT_MS : ABORT_TIMEOUT_MS);
-    if (job.hasSlot && now - abort.at >= slotMs) {
+    if (job.hasSlot && abort.isConfirmed && now - abort.at >= slotMs) {
       this.log(
         "error",
         `the handler of offset ${job.lease.offset} has ignored job.signal for ${slotMs} ms; its slot is reused`,
@@ -447,7 +467,7 @@ export class Consumer implements Claimant, Holder, Served {
 
   /** Settles a job whose handler still runs, because JavaScript cannot end it. */
   #writeOff(id: number, job: Dispatched, { reason }: Abort): void {
-    this.#host.post({ type: "write_off", worker: this.id, id });
+    this.#host.post({ type: "write_off", worker: this.id, id, reason });
     this.end(id, settlementOfAbort(reason, job.timeoutMs));
   }
 

@@ -12,6 +12,7 @@ import { Pool } from "./pool.js";
 /** One for each client and cluster. */
 let pools: Pool[] = [];
 const consumers = new Map<number, Consumer>();
+let jobsMax = Infinity;
 /** The cell on which an exiting process waits. */
 let exitDone: Int32Array | undefined;
 
@@ -23,6 +24,10 @@ function allowExit(done: Int32Array): void {
 const host: Host = {
   isBlocked: false,
   suspect: undefined,
+  room() {
+    if (jobsMax === Infinity) return Infinity;
+    return [...consumers.values()].reduce((room, { busySlots }) => room - busySlots, jobsMax);
+  },
   started: () => [...consumers.values()].reduce((sum, consumer) => sum + consumer.started, 0),
   post(message) {
     if (message.type === "stopped") consumers.delete(message.worker);
@@ -74,6 +79,13 @@ parentPort?.on("message", (message: ToSupervisor) => {
     case "aborted":
       consumers.get(message.worker)?.confirmAbort(message.id);
       host.isBlocked = false;
+      break;
+    case "excused":
+      consumers.get(message.worker)?.excuse(message.id, message.remainingMs);
+      host.isBlocked = false;
+      break;
+    case "throttle":
+      jobsMax = message.jobsMax;
       break;
     case "exit":
       exitDone = message.done;

@@ -173,12 +173,17 @@ export class Pool implements TakerEvents {
   #offerRoom(): void {
     // A message that one subscription has finished may be gone before the topic's next subscription exists.
     const starting = new Set(this.#consumers.filter(({ state }) => state === "starting").map(({ topic }) => topic));
-    const isEligible = ({ consumer, count }: Claim) => consumer.mayTake(count) && !starting.has(consumer.topic);
+    const room = this.#host.room();
+    const isEligible = ({ consumer, count }: Claim) =>
+      room > 0 && consumer.mayTake(count) && !starting.has(consumer.topic);
     for (const [index, { total, counts, reserves, stalled }] of this.share.room().entries()) {
       const claims: Claim[] = counts.map(([consumer, count]) => ({ consumer, count }));
       const eligible = [...claims, ...reserves.flatMap(claimOnReserve)].filter(isEligible);
       const probes = () => stalled.flatMap(claimOnReserve).filter(isEligible);
-      this.#takers[index]?.offer({ total, claims: eligible, probes }, this.#host.suspect ? 0 : 1);
+      this.#takers[index]?.offer(
+        { total: Math.min(total, room), claims: eligible, probes },
+        this.#host.suspect ? 0 : 1,
+      );
     }
   }
 

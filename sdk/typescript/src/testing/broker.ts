@@ -3,6 +3,7 @@
 import { connectionConfig, Millpond, type MillpondOptions } from "../app.js";
 import { DEFAULT_CLUSTER } from "../clusters.js";
 import { type Duration, toMs } from "../duration.js";
+import { warnOfOptions } from "../ignored.js";
 import { drain, type DrainOptions, type JobRun } from "./drain.js";
 import { spawnBroker } from "./process.js";
 
@@ -17,7 +18,9 @@ export interface BrokerOptions {
  * Starts a broker with no data, which ends with this process at the latest. If MILLPOND_TEST_API is set and `binary` is
  * not, it uses the broker at that URL instead, with whatever data that has.
  */
-export async function startBroker({ binary, clock = "manual" }: BrokerOptions = {}): Promise<TestBroker> {
+export async function startBroker(options: BrokerOptions = {}): Promise<TestBroker> {
+  const { binary, clock = "manual" } = options;
+  warnOfOptions((text) => console.warn(`millpond: ${text}`), "startBroker", options, ["binary", "clock"]);
   const external = process.env.MILLPOND_TEST_API;
   if (external && binary === undefined) return new TestBroker({ api: external }, () => Promise.resolve());
   const broker = await spawnBroker(binary, clock === "manual" ? ["--manual-clock"] : []);
@@ -57,6 +60,7 @@ export class TestBroker {
     if (!app.registered) {
       throw new TypeError("this app's workers run by themselves; create it with broker.app(), or startWorkers: false");
     }
+    warnOfOptions(app.warnOnce, "drain", options, ["advance", "maxJobs"]);
     return drain(app.connection, app.identity, app.registered, options, (ms, untilReady) =>
       this.#advance(ms, untilReady),
     );

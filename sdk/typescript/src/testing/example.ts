@@ -46,7 +46,7 @@ export function exampleJob<T>(data: T, fields: Partial<Omit<Job<T>, "data" | "se
     progress: () => undefined,
     sendOnAck(topic, value, options = {}) {
       // Encoding the message refuses what a real job would refuse.
-      void topic.output(value, options, {});
+      void topic.output(value as never, options, {});
       const destination = "queue" in topic ? { topic: topic.queue, task: topic.name } : { topic: topic.name };
       sent.push({ ...destination, data: value, options });
     },

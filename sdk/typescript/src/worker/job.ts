@@ -11,7 +11,7 @@ import { BATCH_MAX, REQUEST_BYTES_MAX, type SendOptions } from "../message.js";
 import { toProgress } from "../reports.js";
 import type { SendingTask } from "../task.js";
 import type { Output, SendingTopic } from "../topic.js";
-import type { AbortReason, TakenMessageJson } from "./protocol.js";
+import type { AbortReason, Origin, TakenMessageJson } from "./protocol.js";
 
 export type { AbortReason };
 
@@ -47,7 +47,11 @@ export interface Job<T> extends Content {
    */
   progress(value: unknown): void;
   /** Publishes a message or sends a task's job atomically with this job's ack. An attempt that fails publishes nothing. */
-  sendOnAck<U>(topic: SendingTopic<U> | SendingTask<U>, value: NoInfer<U>, options?: SendOptions): void;
+  sendOnAck<U, Short = never>(
+    topic: SendingTopic<U, Short> | SendingTask<U, unknown, Short>,
+    value: NoInfer<U | Short>,
+    options?: SendOptions,
+  ): void;
 }
 
 /** A handler may report progress in a tight loop, so the supervisor is told at most this often. */
@@ -102,6 +106,12 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   onProgress: ((value: unknown) => void) | undefined;
   /** Logs the first progress that cannot be sent. */
   warn: ((message: string) => void) | undefined;
+  warnOnce: ((message: string) => void) | undefined;
+  origin: Origin | undefined;
+  /** Gives the job a chance to be excused before it times out. */
+  onOverdue: (() => void) | undefined;
+  /** Enters the job's scope of Sentry again, after its run. */
+  scope: { runInAsyncScope<R>(run: () => R): R } | undefined;
   #progress: { value: unknown; sentAt: number; isWaiting: boolean } | undefined;
   #deadline: number;
   readonly #json: TakenMessageJson;
@@ -123,7 +133,10 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     this.#json = json;
     this.timeoutMs = timeoutMs;
     this.#deadline = performance.now() + timeoutMs;
-    this.extend = () => {
+    this.extend = (duration?: unknown) => {
+      // As a listener, it gets other arguments.
+      if (typeof duration === "number" || typeof duration === "string")
+        this.warnOnce?.("job.extend ignores its argument, and restarts the processingTimeout");
       if (this.checkAborted()) return;
       this.#deadline = performance.now() + timeoutMs;
       onExtend();
@@ -138,6 +151,10 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     return this.isTask ? super.task : undefined;
   }
 
+  get remainingMs(): number {
+    return this.#deadline - performance.now();
+  }
+
   get publishedAt(): Date {
     return new Date(this.#json.published_at);
   }
@@ -148,15 +165,20 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
 
   /** Returns why the job is aborted, if it is. It reads the clock, because a handler that blocks gets no signal. */
   checkAborted(): JobAborted | undefined {
-    if (performance.now() >= this.#deadline) this.abort("timeout");
+    if (this.remainingMs <= 0) this.#timeOutUnlessExcused();
     return this.#controller?.signal.reason as JobAborted | undefined;
   }
 
+  /** Gives back time in which other code had the event loop. An aborted job stays aborted. */
+  excuse(ms: number): void {
+    this.#deadline = Math.min(this.#deadline + Math.max(ms, 0), performance.now() + this.timeoutMs);
+  }
+
   /** Not a method, so that a handler can destructure its job. */
-  readonly sendOnAck = <U>(topic: SendingTopic<U> | SendingTask<U>, value: U, options: SendOptions = {}): void => {
+  readonly sendOnAck: Job<T>["sendOnAck"] = (topic, value, options = {}): void => {
     if (!this.#outputs)
       throw new Error("sendOnAck was called after the handler had ended; await the code that calls it");
-    const [output, checked] = topic.output(value, options, this.traceContext);
+    const [output, checked] = topic.output(value as never, options, this.traceContext);
     if (
       this.cluster !== undefined &&
       output.topic.cluster !== this.cluster &&
@@ -177,6 +199,7 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   };
 
   readonly progress = (value: unknown): void => {
+    if (!this.#outputs) this.warnOnce?.("job.progress has no effect after the handler has ended");
     const state = (this.#progress ??= { value: undefined, sentAt: -Infinity, isWaiting: false });
     try {
       state.value = toProgress(value);
@@ -210,5 +233,10 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     const outputs = this.#outputs ?? [];
     this.#outputs = undefined;
     return outputs;
+  }
+
+  #timeOutUnlessExcused(): void {
+    this.onOverdue?.();
+    if (this.remainingMs <= 0) this.abort("timeout");
   }
 }

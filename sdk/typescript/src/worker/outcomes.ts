@@ -2,6 +2,7 @@
 
 import { type Duration, toDelayMs } from "../duration.js";
 import { messageOf } from "../errors.js";
+import { ignoredOptions } from "../ignored.js";
 import { OUTAGE_CODE } from "../outage.js";
 import { stackOf } from "../reports.js";
 import type { TaskLimits } from "../task.js";
@@ -9,6 +10,7 @@ import type { Settlement } from "./protocol.js";
 
 /** A shared symbol, unlike a class, is recognized when a program loads both the ES and the CommonJS build. */
 const SETTLEMENT = Symbol.for("millpond.settlement");
+const MISTAKE = Symbol.for("millpond.mistake");
 const DELAY_MS_MAX = 30 * 86_400_000;
 const CODE_MAX = 2 ** 32 - 1;
 /** The broker keeps 1,024 bytes of a reason. */
@@ -22,6 +24,7 @@ export class Reject extends Error {
   /** `code` is the application's own, by which dead letters can be selected. */
   constructor(reason: string, options: { code?: number; cause?: unknown } = {}) {
     super(reason, options);
+    noteMistake(this, reason, options, ["code", "cause"]);
     setSettlement(this, { outcome: "reject", reason: cut(this.message), code: checkedCode(options.code) });
   }
 }
@@ -33,6 +36,7 @@ export class Retry extends Error {
   /** `after` replaces the backoff. `code` can open the subscription's circuit breaker. */
   constructor(reason: string, options: { after?: Duration; code?: number; cause?: unknown } = {}) {
     super(reason, options);
+    noteMistake(this, reason, options, ["after", "code", "cause"]);
     const [code, delay_ms] = [checkedCode(options.code), delayMs(options.after)];
     setSettlement(this, { outcome: "nack", reason: cut(this.message), code, delay_ms });
   }
@@ -44,6 +48,7 @@ export class Release extends Error {
 
   constructor(options: { after?: Duration } = {}) {
     super("the handler released the message");
+    noteMistake(this, "", options, ["after"]);
     setSettlement(this, { outcome: "release", delay_ms: delayMs(options.after) });
   }
 }
@@ -87,6 +92,19 @@ export function describe(thrown: unknown): string {
   const { stack } = Object(thrown) as { stack?: unknown };
   const frames = typeof stack === "string" ? stack.split("\n").filter((line) => /^\s+at /.test(line)) : [];
   return [lines.join("\ncaused by "), ...frames].join("\n");
+}
+
+/** Returns the warning about the options with which an outcome was created, where no logger was at hand. */
+export function mistakeOf(thrown: unknown): string | undefined {
+  return (thrown as { [MISTAKE]?: string } | null | undefined)?.[MISTAKE];
+}
+
+function noteMistake(error: Error, reason: unknown, options: unknown, known: string[]): void {
+  const isMisplaced = !(reason instanceof Error) && known.some((name) => name in Object(reason));
+  const value = isMisplaced
+    ? `${error.name} ignores its options, because its first argument is the reason`
+    : ignoredOptions(error.name, options, known);
+  if (value) Object.defineProperty(error, MISTAKE, { value });
 }
 
 function setSettlement(error: Error, value: Settlement): void {

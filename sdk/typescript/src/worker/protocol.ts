@@ -136,16 +136,20 @@ export type WorkerCommand =
   | { type: "limit"; id: number; timeoutMs: number; afterFailure: AfterFailure | undefined }
   /** The response to an `abort`. It shows that the event loop is not blocked. */
   | { type: "aborted"; id: number }
+  /** The response instead, if the job has time left because others have blocked the event loop. */
+  | { type: "excused"; id: number; remainingMs: number }
   | { type: "stop"; drainTimeoutMs: number };
 
 export type WorkerEvent =
   | { type: "ready" }
   | { type: "abort"; id: number; reason: AbortReason }
   /** An aborted job has been settled without waiting any longer for its handler. */
-  | { type: "write_off"; id: number }
+  | { type: "write_off"; id: number; reason: AbortReason }
   /** `death` is the reason of a registered task's last attempt, if its job has died. */
   | { type: "settled"; id: number; outcome: Outcome; death: string | undefined }
   | { type: "log"; level: LogLevel; message: string }
+  /** A job has become a dead letter in a way that its worker could not foresee. */
+  | { type: "death"; message: string }
   | { type: "stopped"; error?: { message: string; details: ErrorDetails } | undefined };
 
 /** The job that has ended the process. */
@@ -163,7 +167,13 @@ export interface Exit {
   done: Int32Array;
 }
 
-export type ToSupervisor = Report | Exit | (WorkerCommand & { worker: number });
+/** Limits the jobs of the whole process while they block each other. */
+export interface Throttle {
+  type: "throttle";
+  jobsMax: number;
+}
+
+export type ToSupervisor = Report | Exit | Throttle | (WorkerCommand & { worker: number });
 
 /**
  * `response` is that of a take, as it has arrived. `dispatches` has a `Dispatch` for each of its subscriptions. Both are
@@ -232,5 +242,7 @@ export class SharedState {
 export interface Origin {
   readonly worker: number;
   readonly id: number;
+  /** How long it has had the event loop in the present window of the `LoopWatch`. */
+  ranMs: number;
   uncaught?: unknown;
 }

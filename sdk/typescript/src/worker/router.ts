@@ -25,9 +25,9 @@ export interface TaskRoute extends Route, Pick<TaskLimits, "timeoutMs" | "backof
 }
 
 export class Router {
-  /** Are called when a task is added. */
+  /** Are called when a task is added or removed. */
   readonly listeners: (() => void)[] = [];
-  readonly #policies: PolicyJson[] = [];
+  readonly #policies = new Map<string, PolicyJson>();
   #roster: Roster | undefined;
   readonly #routes = new Map<string, TaskRoute>();
   readonly #maxAttempts: number;
@@ -40,7 +40,7 @@ export class Router {
   add(name: string, route: Route, limits: TaskLimits): void {
     const { maxAttempts, backoff, isOutage, flow } = limits;
     this.#routes.set(name, { ...route, ...limits, name, maxAttempts: maxAttempts ?? this.#maxAttempts });
-    this.#policies.push({
+    this.#policies.set(name, {
       task: name,
       max_attempts: maxAttempts,
       backoff_initial_ms: backoff?.initialMs,
@@ -48,13 +48,18 @@ export class Router {
       breaker_codes: isOutage && [OUTAGE_CODE],
       ...flow,
     });
-    this.#roster = undefined;
-    for (const listener of this.listeners) listener();
+    this.#announce();
   }
 
-  /** Returns the same object until a task is added. */
+  remove(name: string): void {
+    this.#routes.delete(name);
+    this.#policies.delete(name);
+    this.#announce();
+  }
+
+  /** Returns the same object until the tasks change. */
   get roster(): Roster {
-    return (this.#roster ??= { max_attempts: this.#maxAttempts, tasks: [...this.#policies] });
+    return (this.#roster ??= { max_attempts: this.#maxAttempts, tasks: [...this.#policies.values()] });
   }
 
   /** Releases a job for 1 s, and for twice as long each further time. */
@@ -83,6 +88,11 @@ export class Router {
   mayWait(message: TakenMessageJson): boolean {
     if (message.damaged || !taskOf(message)) return false;
     return !this.find(message) || waits(message) < MISMATCH_WAITS_MAX;
+  }
+
+  #announce(): void {
+    this.#roster = undefined;
+    for (const listener of this.listeners) listener();
   }
 }
 

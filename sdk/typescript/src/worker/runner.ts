@@ -12,7 +12,7 @@ import { messageOf } from "../errors.js";
 import { type ResultFields, toResult } from "../reports.js";
 import type { TaskLimits } from "../task.js";
 import { type Job, RunningJob } from "./job.js";
-import { cut, describe, settlementOf, undecodable } from "./outcomes.js";
+import { cut, describe, mistakeOf, settlementOf, undecodable } from "./outcomes.js";
 import {
   ACK,
   type Outcome,
@@ -22,6 +22,7 @@ import {
   type Terms,
 } from "./protocol.js";
 import { Router } from "./router.js";
+import { hasTelemetry, inJobScope, reportDeath } from "./telemetry.js";
 
 /** The message is acked when the handler returns or its promise resolves. An `Error` that it returns counts as thrown. */
 export type Handler<T> = (job: Job<T>) => unknown;
@@ -48,7 +49,9 @@ export interface RunnerConfig {
   route: Route | Router;
   around: Around | undefined;
   onSettled: OnSettled | undefined;
+  telemetry: boolean;
   warn: Warn;
+  warnOnce: Warn;
   logError: (message: string, error?: unknown) => void;
 }
 
@@ -106,10 +109,21 @@ export class Runner {
   }
 
   /** Never rejects. */
-  async run(job: RunningJob<unknown>): Promise<JobResult> {
+  run(job: RunningJob<unknown>): Promise<JobResult> {
     job.cluster = this.config.topic.cluster;
     job.warn = this.warn;
+    job.warnOnce = this.config.warnOnce;
     job.isTask = this.config.route instanceof Router;
+    return this.config.telemetry && hasTelemetry() ? inJobScope(job, () => this.#run(job)) : this.#run(job);
+  }
+
+  /** Reports that a job becomes a dead letter. */
+  logDeath(message: string, error?: unknown): void {
+    if (this.config.telemetry) reportDeath(error ?? new Error(`${this.#name}: ${message}`));
+    this.config.logError(`${this.#name}: ${message}`, error);
+  }
+
+  async #run(job: RunningJob<unknown>): Promise<JobResult> {
     const found = this.#route(job);
     if ("settlement" in found) return found;
     let route = found;
@@ -143,7 +157,7 @@ export class Runner {
   /** Passes the broker's verdict to the log and the hook. `death` is the reason of a fatal nack. Never rejects. */
   async settled(job: RunningJob<unknown>, outcome: Outcome, death: string | undefined): Promise<void> {
     const { onSettled, logError } = this.config;
-    if (death !== undefined) this.#logDeath(job, job.error === undefined ? death : describe(job.error));
+    if (death !== undefined) this.#logLastFailure(job, job.error === undefined ? death : describe(job.error));
     else if (job.isRegistered && outcome === "nack") job.lastAttempt = false;
     try {
       // A job that was written off may not have thrown yet.
@@ -170,23 +184,23 @@ export class Runner {
 
   /** Returns the job's handler, or its result if none may run. */
   #route(job: RunningJob<unknown>): Route | JobResult {
-    const { route, logError } = this.config;
+    const { route } = this.config;
     if (job.json.damaged) return this.#unreadable(job, new Error("the stored message is corrupt"));
     if (!(route instanceof Router)) return route;
     const task = route.find(job.json);
     if (!task) return this.#unreadable(job, new Error(route.explainMiss(job.json)));
     const reason = job.isRegistered ? undefined : exhaustionOf(task, job.attempt);
     if (reason === undefined) return task;
-    logError(`${this.#name}: offset ${job.offset} becomes a dead letter: ${reason}`);
+    this.logDeath(`offset ${job.offset} becomes a dead letter: ${reason}`);
     return { settlement: { outcome: "reject", reason } };
   }
 
   #unreadable(job: RunningJob<unknown>, error: unknown, context = ""): JobResult {
-    const { route, logError } = this.config;
+    const { route } = this.config;
     if (route instanceof Router && route.mayWait(job.json)) {
       return { settlement: route.postpone(job.json, context + messageOf(error), this.warn), error };
     }
-    logError(`${this.#name}: offset ${job.offset} cannot be decoded: ${messageOf(error)}`, error);
+    this.logDeath(`offset ${job.offset} cannot be decoded: ${messageOf(error)}`, error);
     return { settlement: undecodable(messageOf(error)), error };
   }
 
@@ -196,11 +210,12 @@ export class Runner {
   }
 
   #failure(route: Route, job: RunningJob<unknown>, thrown: unknown): JobResult {
-    const aborted = job.checkAborted();
+    const [aborted, mistake] = [job.checkAborted(), mistakeOf(thrown)];
+    if (mistake) this.config.warnOnce(mistake);
     const error = (job.error = aborted ?? thrown);
     const settlement = aborted ? settlementOfAbort(aborted.reason, job.timeoutMs) : this.#settlementOf(route, job);
     if (settlement.outcome === "reject" || (settlement.outcome === "nack" && job.lastAttempt && !job.isRegistered)) {
-      this.#logDeath(job, describe(error));
+      this.#logLastFailure(job, describe(error));
     } else if (settlement.outcome === "nack" && !aborted) {
       this.warn(`${failureOf(job)}: ${describe(error)}`);
     }
@@ -216,8 +231,8 @@ export class Runner {
     }
   }
 
-  #logDeath(job: RunningJob<unknown>, reason: string): void {
-    this.config.logError(`${this.#name}: ${failureOf(job)}, so it becomes a dead letter: ${reason}`, job.error);
+  #logLastFailure(job: RunningJob<unknown>, reason: string): void {
+    this.logDeath(`${failureOf(job)}, so it becomes a dead letter: ${reason}`, job.error);
   }
 }
 

@@ -7,6 +7,8 @@ import { scheduler } from "node:timers/promises";
 import { Worker as Thread } from "node:worker_threads";
 
 import { ExitWatch } from "./exit.js";
+import type { RunningJob } from "./job.js";
+import { LoopWatch } from "./loop.js";
 import {
   ACK,
   type Culprit,
@@ -24,6 +26,7 @@ import {
 import { SUPERVISOR_SOURCE } from "./supervisor-source.js";
 
 export interface Attached {
+  readonly running: Iterable<RunningJob<unknown>>;
   /** Returns false if the job may no longer start. */
   startJob(id: number, message: TakenMessageJson, terms: Terms): boolean;
   receive(event: WorkerEvent): void;
@@ -45,6 +48,11 @@ export function supervisorThread(): SupervisorThread {
 }
 
 export class SupervisorThread {
+  readonly loop = new LoopWatch({
+    running: () => [...this.#workers.values()].flatMap(({ running }) => [...running]),
+    origin: () => this.#exitWatch?.origin.getStore(),
+    limit: (jobsMax) => this.post({ type: "throttle", jobsMax }),
+  });
   readonly #thread: Thread;
   readonly #workers = new Map<number, Attached>();
   readonly #waiting: [Dispatch, TakenJson][] = [];
@@ -74,13 +82,17 @@ export class SupervisorThread {
     if (this.#workers.size > 0) return;
     if (current === this) current = undefined;
     this.#exitWatch?.close();
+    this.loop.close();
     void this.#thread.terminate();
   }
 
-  /** Runs a job so that an exit of the process can be traced to it. */
+  /** Runs a job so that its time on the event loop, and an exit of the process, can be traced to it. */
   runAs<T>(origin: Origin, run: () => T): T {
     this.#exitWatch ??= new ExitWatch((...cause) => this.#onExit(...cause));
-    return this.#exitWatch.origin.run(origin, run);
+    this.loop.enter(origin);
+    const result = this.#exitWatch.origin.run(origin, run);
+    this.loop.leave();
+    return result;
   }
 
   post(message: ToSupervisor): void {

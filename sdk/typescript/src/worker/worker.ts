@@ -7,9 +7,11 @@ import type { DeclarationJson } from "../declaration.js";
 import type { Declaration } from "../declare.js";
 import { type Duration, TIMER_MS_MAX, toMs } from "../duration.js";
 import { MillpondError, toMillpondError } from "../errors.js";
+import { warnOfOptions } from "../ignored.js";
 import { settingsJson, type SubscriptionOptions } from "../settings.js";
 import type { RunningJob } from "./job.js";
 import {
+  type AbortReason,
   type Culprit,
   type Outcome,
   type PoolConfig,
@@ -185,11 +187,17 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     return this.#isStopping;
   }
 
+  get running(): Iterable<RunningJob<unknown>> {
+    return this.#running.values();
+  }
+
   get stats(): WorkerStats {
     return this.#shared.stats;
   }
 
-  stop({ drainTimeout = this.#plan.drainTimeoutMs }: { drainTimeout?: Duration } = {}): Promise<void> {
+  stop(options: { drainTimeout?: Duration } = {}): Promise<void> {
+    const { drainTimeout = this.#plan.drainTimeoutMs } = options;
+    warnOfOptions(this.#plan.runner.config.warnOnce, "stop", options, ["drainTimeout"]);
     this.#post({ type: "stop", drainTimeoutMs: toMs("drainTimeout", drainTimeout) });
     // The supervisor gives the waiting jobs back, so none may start while the request is on its way.
     this.#isStopping = true;
@@ -206,8 +214,12 @@ export class SupervisedWorker implements ManagedWorker, Attached {
   startJob(id: number, message: TakenMessageJson, terms: Terms): boolean {
     if (this.#isStopping || !this.#shared.start(id)) return false;
     const { runner } = this.#plan;
+    const { loop } = this.#supervisor;
+    loop.beforeStart();
     const job = runner.job(message, terms, () => this.#post({ type: "extend", id }));
     job.onProgress = (value) => this.#post({ type: "progress", id, value });
+    job.onOverdue = loop.update;
+    const origin = (job.origin = { worker: this.#id, id, ranMs: 0 });
     const { afterFailure } = job;
     // This precedes the handler, which may block the event loop or end the process.
     if (afterFailure || job.timeoutMs !== terms.timeoutMs)
@@ -215,8 +227,9 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     this.#running.set(id, job);
     if (runner.config.onSettled || (job.isRegistered && job.lastAttempt)) this.#unsettled.set(id, job);
     void this.#scope
-      .runInAsyncScope(() => this.#supervisor.runAs({ worker: this.#id, id }, () => runner.run(job)))
+      .runInAsyncScope(() => this.#supervisor.runAs(origin, () => runner.run(job)))
       .then(({ settlement }) => {
+        loop.beforeEnd();
         if (this.#running.delete(id)) this.#supervisor.report(this.#id, id, settlement);
       });
     return true;
@@ -229,10 +242,10 @@ export class SupervisedWorker implements ManagedWorker, Attached {
         this.#ready.resolve();
         break;
       case "abort":
-        this.#post({ type: "aborted", id: event.id });
-        this.#running.get(event.id)?.abort(event.reason);
+        this.#onAbort(event.id, event.reason);
         break;
       case "write_off":
+        this.#running.get(event.id)?.abort(event.reason);
         this.#running.get(event.id)?.writeOff?.();
         this.#running.delete(event.id);
         break;
@@ -241,6 +254,9 @@ export class SupervisedWorker implements ManagedWorker, Attached {
         break;
       case "log":
         this.#plan.runner.config[event.level === "error" ? "logError" : "warn"](event.message);
+        break;
+      case "death":
+        this.#scope.runInAsyncScope(() => this.#plan.runner.logDeath(event.message));
         break;
       case "stopped":
         void this.#end(event.error ? new MillpondError(event.error.message, event.error.details) : this.#startupError);
@@ -274,11 +290,25 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     });
   }
 
+  /** The supervisor does not know who has had the event loop, so a timeout is decided here. */
+  #onAbort(id: number, reason: AbortReason): void {
+    const job = this.#running.get(id);
+    // The report of a job that has ended is on its way, and serves as the response.
+    if (!job) return;
+    if (reason === "timeout" && !job.checkAborted()) {
+      this.#post({ type: "excused", id, remainingMs: job.remainingMs });
+    } else {
+      this.#post({ type: "aborted", id });
+      job.abort(reason);
+    }
+  }
+
   #onSettled(id: number, outcome: Outcome, death: string | undefined): void {
     const job = this.#unsettled.get(id);
     if (!job) return;
     this.#unsettled.delete(id);
-    const call = this.#scope.runInAsyncScope(() => this.#plan.runner.settled(job, outcome, death));
+    const scope: typeof job.scope = job.scope ?? this.#scope;
+    const call = scope.runInAsyncScope(() => this.#plan.runner.settled(job, outcome, death));
     this.#hookCalls.add(call);
     void call.then(() => this.#hookCalls.delete(call));
   }

@@ -1,0 +1,164 @@
+// Measures how long jobs keep each other from the event loop, which extends their timeouts and limits their number.
+//
+// Time is cut into windows. If several jobs run and the loop is mostly busy, each is excused for the busy time that was
+// not its own. A job's first, synchronous step is always measured. Its later steps need an async hook, which slows every
+// promise, so that is on only after such a window. Until then, all jobs get the benefit of the doubt.
+
+import { createHook } from "node:async_hooks";
+import { performance } from "node:perf_hooks";
+
+import { clearTimeout, setTimeout } from "../clock.js";
+import type { RunningJob } from "./job.js";
+import type { Origin } from "./protocol.js";
+
+export interface LoopHost {
+  running(): RunningJob<unknown>[];
+  /** Returns the job from which the running code descends. */
+  origin(): Origin | undefined;
+  /** Sets the number of jobs that the process may have. */
+  limit(jobsMax: number): void;
+}
+
+const WINDOW_MS = 100;
+/** A window that ends this late has had a block, which has also delayed the jobs that were waiting. */
+const LATE_MS = 30;
+/** Jobs that end at a shorter interval do not hold each other up, and would feel the hook. */
+const SHORT_JOB_MS = 2;
+/** How long the hook stays on after a busy window. */
+const MEASURE_MS = 10_000;
+/** The limit is halved when two jobs in turn have taken a step of this length. */
+const BLOCK_MS = 100;
+/** The limit is lifted once it has doubled beyond any concurrency. */
+const [JOBS_MIN, JOBS_MAX] = [2, 10_000];
+/** After this many windows in which no job has started or ended, one more may start, so long jobs lock no other out. */
+const STAGNANT_WINDOWS = 4;
+
+export class LoopWatch {
+  readonly #host: LoopHost;
+  #hook: ReturnType<typeof createHook> | undefined;
+  #measuresUntil = 0;
+  /** The job whose step is running, and those whose steps it has interrupted. */
+  #current: Origin | undefined;
+  readonly #outer: (Origin | undefined)[] = [];
+  #stepStart = 0;
+  /** Ends the window. There is none while no job runs. */
+  #timer: NodeJS.Timeout | undefined;
+  #windowStart = 0;
+  #busyBeforeMs = 0;
+  #ended = 0;
+  #stagnantWindows = 0;
+  #lastBlocker: Origin | undefined;
+  #isContended = false;
+  #jobsMax = Infinity;
+
+  constructor(host: LoopHost) {
+    this.#host = host;
+  }
+
+  /** Must be called before a job counts as running, so that it is not excused for an earlier block. */
+  beforeStart(): void {
+    if (this.#timer) this.#endWindowIfDue();
+    else this.#beginWindow();
+    this.#stagnantWindows = 0;
+  }
+
+  /** Must be called while the job still counts as running, so that the others are excused for its last step. */
+  beforeEnd(): void {
+    this.#ended++;
+    this.#stagnantWindows = 0;
+    this.#endWindowIfDue();
+  }
+
+  enter(origin: Origin | undefined): void {
+    this.#outer.push(this.#current);
+    if (origin !== this.#current) this.#switchTo(origin);
+  }
+
+  leave(): void {
+    const origin = this.#outer.pop();
+    if (origin !== this.#current) this.#switchTo(origin);
+  }
+
+  /** Brings the deadlines of all jobs up to date after a block. */
+  readonly update = (): void => this.#endWindowIfDue();
+
+  close(): void {
+    clearTimeout(this.#timer);
+    this.#timer = undefined;
+    this.#stopMeasuring();
+  }
+
+  #switchTo(next: Origin | undefined): void {
+    const [origin, now] = [this.#current, performance.now()];
+    if (origin) origin.ranMs += now - this.#stepStart;
+    if (origin && origin !== this.#lastBlocker && now - this.#stepStart >= BLOCK_MS) {
+      this.#isContended ||= this.#lastBlocker !== undefined;
+      this.#lastBlocker = origin;
+    }
+    this.#current = next;
+    this.#stepStart = now;
+  }
+
+  #beginWindow(): void {
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => {
+      if (this.#endWindow() === 0 && this.#jobsMax === Infinity && !this.#hook) this.close();
+    }, WINDOW_MS);
+    // A test's fake timer may be a number.
+    (this.#timer as Partial<NodeJS.Timeout>).unref?.();
+    [this.#windowStart, this.#busyBeforeMs, this.#ended] = [performance.now(), totalBusyMs(), 0];
+  }
+
+  #endWindowIfDue(): void {
+    if (this.#timer && performance.now() - this.#windowStart >= WINDOW_MS) this.#endWindow();
+  }
+
+  /** Returns the number of running jobs. */
+  #endWindow(): number {
+    this.#switchTo(this.#current);
+    const [jobs, now] = [this.#host.running(), performance.now()];
+    const [lengthMs, busyMs] = [now - this.#windowStart, totalBusyMs() - this.#busyBeforeMs];
+    const areJobsShort = this.#ended * SHORT_JOB_MS > lengthMs;
+    const isCrowded = jobs.length > 1 && busyMs > lengthMs / 2;
+    for (const job of jobs) {
+      const origin = job.origin as Origin;
+      // A job that only waits loses nothing while the loop turns, so it times out even in a busy worker.
+      if (isCrowded && (origin.ranMs > 0 || lengthMs >= WINDOW_MS + LATE_MS)) job.excuse(busyMs - origin.ranMs);
+      origin.ranMs = 0;
+    }
+    if (isCrowded && !areJobsShort) this.#measureUntil(now + MEASURE_MS);
+    else if (this.#hook && (areJobsShort || now >= this.#measuresUntil)) this.#stopMeasuring();
+    this.#adaptLimit(jobs.length);
+    this.#beginWindow();
+    return jobs.length;
+  }
+
+  #measureUntil(end: number): void {
+    this.#measuresUntil = end;
+    this.#hook ??= createHook({ before: () => this.enter(this.#host.origin()), after: () => this.leave() }).enable();
+  }
+
+  #stopMeasuring(): void {
+    this.#hook?.disable();
+    this.#hook = this.#current = this.#lastBlocker = undefined;
+    this.#outer.length = 0;
+  }
+
+  #adaptLimit(running: number): void {
+    const before = this.#jobsMax;
+    if (!this.#isContended) this.#jobsMax = 2 * before > JOBS_MAX ? Infinity : 2 * before;
+    else if (++this.#stagnantWindows > STAGNANT_WINDOWS) this.#jobsMax = running + 1;
+    else this.#jobsMax = Math.max(Math.min(before, running) >> 1, JOBS_MIN);
+    this.#isContended = false;
+    if (this.#jobsMax !== before) this.#host.limit(this.#jobsMax);
+  }
+}
+
+/** Returns how long the event loop has been busy. It stays 0 in a runtime that does not tell, so no job is excused there. */
+function totalBusyMs(): number {
+  try {
+    return performance.eventLoopUtilization().active;
+  } catch {
+    return 0;
+  }
+}

@@ -1,0 +1,79 @@
+// Recognizes a handler that a hot reload has registered again, and retires the old one.
+//
+// A second handler may also be intended, or a mistake. So it counts as a reload only if a file that leads to both calls
+// has changed, or if the same line runs again later in development, where a module is reloaded for a changed import.
+
+export interface Caller {
+  /** The file, line and column of the call. */
+  position: string;
+  /** The URL's query and the source's hash, for each file on the stack. */
+  versions: Map<string, string>;
+}
+
+export interface Registered {
+  caller: Caller;
+  retire(): void;
+}
+
+/** It is shared, because a bundler may reload the library too. */
+const REGISTRY = Symbol.for("millpond.handlers.1");
+const registry = ((globalThis as { [REGISTRY]?: Map<string, Set<Registered>> })[REGISTRY] ??= new Map<
+  string,
+  Set<Registered>
+>());
+
+/** Returns the code that has called a method. */
+export function callerOf<Name extends string>(
+  owner: Record<Name, (...args: never[]) => unknown>,
+  method: Name,
+): Caller {
+  const versions: Caller["versions"] = new Map();
+  let position = "";
+  for (const frame of framesAbove(owner[method])) {
+    const [file, query] = (frame.getScriptNameOrSourceURL?.() ?? "").split("?");
+    if (!file || file.startsWith("node:")) continue;
+    position ||= `${file}:${frame.getLineNumber?.()}:${frame.getColumnNumber?.()}`;
+    if (!versions.has(file)) versions.set(file, `${query} ${frame.getScriptHash?.()}`);
+  }
+  return { position, versions };
+}
+
+/** Retires the earlier versions of a handler. */
+export function retireOlder(key: string, caller: Caller): void {
+  for (const older of registry.get(key) ?? []) {
+    if (!isReload(older.caller, caller)) continue;
+    forget(key, older);
+    older.retire();
+  }
+}
+
+/** Remembers a handler until its worker has ended. Those that are registered together never replace each other. */
+export function remember(key: string, handler: Registered, ended: Promise<void>): void {
+  void Promise.resolve().then(async () => {
+    registry.set(key, (registry.get(key) ?? new Set<Registered>()).add(handler));
+    await ended;
+    forget(key, handler);
+  });
+}
+
+function forget(key: string, handler: Registered): void {
+  const handlers = registry.get(key);
+  if (handlers?.delete(handler) && handlers.size === 0) registry.delete(key);
+}
+
+function isReload(older: Caller, newer: Caller): boolean {
+  if (process.env.NODE_ENV === "development" && newer.position && older.position === newer.position) return true;
+  return [...newer.versions].some(([file, version]) => (older.versions.get(file) ?? version) !== version);
+}
+
+/** Other runtimes have fewer of these methods. */
+function framesAbove(method: (...args: never[]) => unknown): Partial<NodeJS.CallSite>[] {
+  const holder: { stack?: unknown } = {};
+  const formatter: unknown = Reflect.get(Error, "prepareStackTrace");
+  // Unlike an assignment, this does not throw if the intrinsics are frozen.
+  Reflect.set(Error, "prepareStackTrace", (_: Error, frames: NodeJS.CallSite[]) => frames);
+  Error.captureStackTrace(holder, method);
+  const { stack } = holder;
+  Reflect.set(Error, "prepareStackTrace", formatter);
+  return Array.isArray(stack) ? (stack as NodeJS.CallSite[]) : [];
+}

@@ -1,0 +1,102 @@
+// Warns of what an application declares and no worker carries out: a schedule, or a queue.
+//
+// Senders and workers share their declarations, so one that this process leaves alone may well be another's. The broker
+// is therefore asked first, and a failure to ask is no news.
+
+import type { Client } from "../client.js";
+import { clearTimeout, now, setTimeout } from "../clock.js";
+import { subscriptionPath } from "../declare.js";
+import { ErrorCode, toMillpondError } from "../errors.js";
+import type { Counts } from "../handle.js";
+import { listAll } from "../pages.js";
+import { SUBSCRIPTION } from "../task.js";
+
+/** The time that a process has to start its workers. */
+const START_MS = 10_000;
+/** The same after a schedule that is added to a running program. */
+const LATE_START_MS = 2000;
+const CALL = { retryMs: 0, timeoutMs: 1000 };
+
+/** The watches that have something to report before the process exits. They share one listener. */
+const pending = new Set<ScheduleWatch>();
+const reportAll = () => pending.forEach((watch) => void watch.report());
+
+interface Noted {
+  home: Client;
+  topic: string;
+  /** It is not among the declarations of the program's start, so no worker is likely to have it. */
+  isLate: boolean;
+}
+
+/** The schedules of a client that has no worker. */
+export class ScheduleWatch {
+  readonly #createdAt = now();
+  readonly #schedules = new Map<string, Noted>();
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  #dueAt = Infinity;
+
+  /** `isWithTask` says that the schedule is declared together with its task, as by a late import. */
+  note(home: Client, topic: string, name: string, isWithTask: boolean): void {
+    const isLate = !isWithTask && (home.hasConnection || now() - this.#createdAt > START_MS);
+    this.#schedules.set(name, { home, topic, isLate });
+    if (pending.size === 0) process.on("beforeExit", reportAll);
+    pending.add(this);
+    this.#dueAt = Math.min(this.#dueAt, now() + (isLate ? LATE_START_MS : START_MS));
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => void this.report(), Math.max(this.#dueAt - now(), 0));
+    (this.#timer as Partial<NodeJS.Timeout>).unref?.();
+  }
+
+  /** Forgets the schedules, as when a worker starts, which declares them. */
+  clear(): void {
+    clearTimeout(this.#timer);
+    this.#dueAt = Infinity;
+    this.#schedules.clear();
+    if (pending.delete(this) && pending.size === 0) process.off("beforeExit", reportAll);
+  }
+
+  /** Never rejects. */
+  async report(): Promise<void> {
+    const schedules = [...this.#schedules];
+    this.clear();
+    const existing = new Map<string, Set<string> | undefined>();
+    for (const [name, { home, topic, isLate }] of schedules) {
+      if (!isLate && !existing.has(topic)) existing.set(topic, await schedulesOf(home, topic));
+      if (isLate || existing.get(topic)?.has(name) === false) home.warnOfSchedule(name);
+    }
+  }
+}
+
+/** Warns of each queue that has jobs and no worker, once this process has had time to start. Returns a function that cancels that. */
+export function lookForUnservedQueues(queues: () => { client: Client; name: string }[]): () => void {
+  const look = async () => {
+    for (const { client, name } of queues()) {
+      if (!(await isUnserved(client, name).catch(() => false))) continue;
+      client.warn(`the queue ${name} has jobs, but no worker; call work for its tasks, or start its worker`);
+    }
+  };
+  const timer = setTimeout(() => void look(), START_MS);
+  (timer as Partial<NodeJS.Timeout>).unref?.();
+  return () => clearTimeout(timer);
+}
+
+async function isUnserved({ connection }: Client, topic: string): Promise<boolean> {
+  const get = <T>(path: string) => connection.json<T>("GET", path, undefined, CALL);
+  const { workers } = await get<{ workers: unknown[] }>(`/v1/workers?topic=${encodeURIComponent(topic)}`);
+  if (workers.length > 0) return false;
+  // A worker of 0.3.0 does not register, but has running jobs while any are ready.
+  const { ready, running } = await get<Counts>(`${subscriptionPath(topic, SUBSCRIPTION)}/counts`);
+  return ready > 0 && running === 0;
+}
+
+/** Returns undefined if the broker cannot be asked. */
+async function schedulesOf(home: Client, topic: string): Promise<Set<string> | undefined> {
+  const names = new Set<string>();
+  try {
+    const listed = listAll<{ name: string }>(home.connection, "/v1/schedules", new URLSearchParams({ topic }), CALL);
+    for await (const { name } of listed) names.add(name);
+  } catch (error) {
+    if (toMillpondError(error).code !== ErrorCode.UnknownTopic) return undefined;
+  }
+  return names;
+}

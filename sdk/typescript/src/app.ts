@@ -192,9 +192,8 @@ export class Millpond extends Client {
   }
 
   /** @internal */
-  override noteSchedule(home: Client, topic: string, name: string, isWithTask: boolean): void {
-    if (this.#workers.size === 0 && !this.registered && !this.recording)
-      this.#scheduleWatch.note(home, topic, name, isWithTask);
+  override noteSchedule(home: Client, topic: string, name: string): void {
+    if (this.#workers.size === 0 && !this.registered && !this.recording) this.#scheduleWatch.note(home, topic, name);
   }
 
   /** @internal */
@@ -209,7 +208,7 @@ export class Millpond extends Client {
     caller: Caller,
     { topic, subscription, task }: { topic: Declaration; subscription: string; task?: string },
     start: () => { worker: ManagedWorker; retire?: () => void },
-  ): Worker {
+  ): ManagedWorker {
     // A handler that does not run can replace only one of its own client.
     const isLive = !this.registered && this.#selection.choose(topic.name, subscription);
     const owner = isLive ? this.clusters.urls.get(topic.cluster ?? DEFAULT_CLUSTER) : this.#pool.id;

@@ -15,9 +15,12 @@ import type { Difference } from "./fidelity.js";
 import { Handle, type Lookup, type SummaryJson } from "./handle.js";
 import { warnOfOptions } from "./ignored.js";
 import { type Parse, parserOf } from "./integers.js";
+import type { JobEdit } from "./job-edits.js";
+import type { RowJson } from "./job-record.js";
 import type { EncodedMessage } from "./message.js";
 import { DEFAULT_TABLE, Outbox } from "./outbox.js";
 import { type KeyedMessage, Publisher, type SendResult } from "./publisher.js";
+import type { ScheduleJson } from "./run-time-schedules.js";
 import { Waits } from "./waits/waits.js";
 
 export interface Logger {
@@ -52,10 +55,15 @@ export type RecordSend = (
   outbox: boolean,
 ) => Promise<SendResult>;
 
-/** @internal It also stands in for the broker's routes that look a message up, cancel it, and control a task. */
+/** @internal It also stands in for the broker's routes that look up, list and edit jobs, and manage a queue. */
 export type Recording = RecordSend & {
   summary(lookup: Lookup): Promise<SummaryJson>;
-  cancel(id: string): string;
+  /** Returns a topic's messages, newest first. */
+  rows(topic: string): RowJson[];
+  edit(id: string, edit: JobEdit): Promise<string>;
+  clearHistory(topic: string): void;
+  isPaused(topic: string): boolean;
+  schedules: Map<string, ScheduleJson>;
   control(control: TaskControl): void;
 };
 
@@ -179,13 +187,13 @@ export class Client {
   }
 
   /** @internal */
-  get hasConnection(): boolean {
-    return this.#connection !== undefined;
+  get waits(): Waits {
+    return (this.#waits ??= new Waits(this.connection));
   }
 
   /** @internal */
-  get waits(): Waits {
-    return (this.#waits ??= new Waits(this.connection));
+  get hasConnected(): boolean {
+    return this.#connection !== undefined;
   }
 
   /** @internal */
@@ -273,15 +281,15 @@ export class Client {
   }
 
   /** @internal Notes that a schedule is declared on `home`. A client that can have workers may yet create it. */
-  noteSchedule(home: Client, topic: string, name: string, isWithTask: boolean): void {
-    if (this.#app !== this) this.#app.noteSchedule(home, topic, name, isWithTask);
+  noteSchedule(home: Client, topic: string, name: string): void {
+    if (this.#app !== this) this.#app.noteSchedule(home, topic, name);
     else this.warnOfSchedule(name);
   }
 
   /** @internal */
   warnOfSchedule(name: string): void {
-    const problem = `the schedule ${name} has no effect until a worker declares it, and this client runs none`;
-    this.warnOnce(`${problem}; to create a schedule at run time, call task.setSchedule`);
+    const problem = `the schedule ${name} is not created, because only workers declare schedules and this process runs none`;
+    this.warnOnce(`${problem}; to create one at run time, await task.setSchedule`);
   }
 
   /** @internal */

@@ -66,6 +66,16 @@ export function codecOf<T>(format: Format<T> | undefined, parse: Parse = JSON.pa
   };
 }
 
+/** Returns the codec for the jobs of any task. */
+export function untypedCodec(parse: Parse): DataCodec<unknown> {
+  return json(parse, withoutTypes);
+}
+
+/** Python wraps a task's data that has UUIDs, dates or decimals in an array with their types. Here they stay text. */
+export function withoutTypes(value: unknown): unknown {
+  return Array.isArray(value) && value.length === 3 && value[0] === "millpond-typed" ? value[1] : value;
+}
+
 /**
  * Decodes a value's payload as a worker would, and throws if that fails or content is lost. With `isStrict`, it also
  * throws for a degraded value. Returns a promise only if the format is asynchronous.

@@ -1,4 +1,4 @@
-// Finds options that have no effect. Released programs pass some, so they get a warning, unless they select many jobs.
+// Finds options that have no effect. Released programs pass some, so they get a warning.
 
 import type { Client } from "./client.js";
 import { now } from "./clock.js";
@@ -24,18 +24,6 @@ export function ignoredOptions(call: string, options: unknown, known: readonly s
 export function warnOfOptions(warn: Warn, call: string, options: unknown, known: readonly string[]): void {
   const problem = ignoredOptions(call, options, known);
   if (problem) warn(problem);
-}
-
-/** Refuses a selection that would reach the broker as none, which means all jobs. The broker refuses unknown names. */
-export function checkSelection(call: string, selection: unknown): void {
-  if (tagOf(selection) !== "[object Object]") throw new TypeError(`${call} takes an object, such as { limit: 10 }`);
-  for (const [name, value] of Object.entries(selection as object)) {
-    const isLost = typeof value === "number" ? !Number.isFinite(value) : typeof value === "function";
-    if (!isLost || (name === "limit" && value === Infinity)) continue;
-    throw new TypeError(
-      `${call} cannot select by ${name}, because it is ${typeof value === "number" ? value : "a function"}`,
-    );
-  }
 }
 
 /** Asks the broker whether a queue applies priorities, because its workers or an operator may have switched them on. */

@@ -6,6 +6,7 @@ import type { WithoutDefaults } from "./defaults.js";
 import { checkSettingNames, SUBSCRIPTION_NAMES, type TopicOptions } from "./settings.js";
 import { checkedAttempts, SendingQueue, SendingTask, SUBSCRIPTION, type TaskSettings, UNLIMITED } from "./task.js";
 import { DEAD_SUBSCRIPTION, type DeadJob, deadRoute } from "./worker/dead.js";
+import { WorkerGroup } from "./worker/group.js";
 import type { Job } from "./worker/job.js";
 import { type Caller, callerOf } from "./worker/reload.js";
 import { Router } from "./worker/router.js";
@@ -103,7 +104,7 @@ export class Queue extends SendingQueue {
   }
 
   /** @internal Adds a handler to the queue's worker, and starts that if need be. */
-  serve<T>(task: Task<T>, handler: Handler<T>, caller: Caller): Worker {
+  serve<T>(task: Task<T>, handler: Handler<T>, caller: Caller): ManagedWorker {
     const address = { topic: this.declaration, subscription: SUBSCRIPTION, task: task.name };
     return this.#app.replaceHandler(caller, address, () => this.#add(task, handler));
   }
@@ -147,6 +148,10 @@ export class Task<T, R = unknown, Short = never> extends SendingTask<T, R, Short
   /** Runs `handler` for each job of this task. Returns the worker of the queue, which all its tasks share. */
   work(handler: (job: Job<T>) => R | Promise<R>): Worker {
     checkHandler(handler);
-    return this.#queue.serve(this, handler, callerOf(this, "work"));
+    const caller = callerOf(this, "work");
+    const worker = this.#queue.serve(this, handler, caller);
+    const others = this.twins.map((twin) => twin.#queue.serve(twin, handler, caller));
+    if (others.length === 0) return worker;
+    return new WorkerGroup([worker, ...others]);
   }
 }

@@ -26,8 +26,10 @@ const LATE_MS = 30;
 const SHORT_JOB_MS = 2;
 /** How long the hook stays on after a busy window. */
 const MEASURE_MS = 10_000;
-/** The limit is halved when two jobs in turn have taken a step of this length. */
+/** The limit is at least halved when two jobs in turn have taken a step of this length. */
 const BLOCK_MS = 100;
+/** It then leaves as many jobs as can each take a step in this time. */
+const TURN_MS = 500;
 /** The limit is lifted once it has doubled beyond any concurrency. */
 const [JOBS_MIN, JOBS_MAX] = [2, 10_000];
 /** After this many windows in which no job has started or ended, one more may start, so long jobs lock no other out. */
@@ -126,9 +128,10 @@ export class LoopWatch {
       if (isCrowded && (origin.ranMs > 0 || lengthMs >= WINDOW_MS + LATE_MS)) job.excuse(busyMs - origin.ranMs);
       origin.ranMs = 0;
     }
+    this.#isContended ||= isCrowded && !this.#hook && lengthMs > TURN_MS;
     if (isCrowded && !areJobsShort) this.#measureUntil(now + MEASURE_MS);
     else if (this.#hook && (areJobsShort || now >= this.#measuresUntil)) this.#stopMeasuring();
-    this.#adaptLimit(jobs.length);
+    this.#adaptLimit(jobs.length, Math.min(TURN_MS / lengthMs, 0.5));
     this.#beginWindow();
     return jobs.length;
   }
@@ -144,11 +147,11 @@ export class LoopWatch {
     this.#outer.length = 0;
   }
 
-  #adaptLimit(running: number): void {
+  #adaptLimit(running: number, factor: number): void {
     const before = this.#jobsMax;
     if (!this.#isContended) this.#jobsMax = 2 * before > JOBS_MAX ? Infinity : 2 * before;
     else if (++this.#stagnantWindows > STAGNANT_WINDOWS) this.#jobsMax = running + 1;
-    else this.#jobsMax = Math.max(Math.min(before, running) >> 1, JOBS_MIN);
+    else this.#jobsMax = Math.max(Math.floor(Math.min(before, running) * factor), JOBS_MIN);
     this.#isContended = false;
     if (this.#jobsMax !== before) this.#host.limit(this.#jobsMax);
   }

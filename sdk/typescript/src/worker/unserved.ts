@@ -4,7 +4,7 @@
 // is therefore asked first, and a failure to ask is no news.
 
 import type { Client } from "../client.js";
-import { clearTimeout, now, setTimeout } from "../clock.js";
+import { clearTimeout, setTimeout } from "../clock.js";
 import { subscriptionPath } from "../declare.js";
 import { ErrorCode, toMillpondError } from "../errors.js";
 import type { Counts } from "../handle.js";
@@ -13,44 +13,29 @@ import { SUBSCRIPTION } from "../task.js";
 
 /** The time that a process has to start its workers. */
 const START_MS = 10_000;
-/** The same after a schedule that is added to a running program. */
-const LATE_START_MS = 2000;
 const CALL = { retryMs: 0, timeoutMs: 1000 };
 
 /** The watches that have something to report before the process exits. They share one listener. */
 const pending = new Set<ScheduleWatch>();
 const reportAll = () => pending.forEach((watch) => void watch.report());
 
-interface Noted {
-  home: Client;
-  topic: string;
-  /** It is not among the declarations of the program's start, so no worker is likely to have it. */
-  isLate: boolean;
-}
-
 /** The schedules of a client that has no worker. */
 export class ScheduleWatch {
-  readonly #createdAt = now();
-  readonly #schedules = new Map<string, Noted>();
+  readonly #schedules = new Map<string, { home: Client; topic: string }>();
   #timer: ReturnType<typeof setTimeout> | undefined;
-  #dueAt = Infinity;
 
-  /** `isWithTask` says that the schedule is declared together with its task, as by a late import. */
-  note(home: Client, topic: string, name: string, isWithTask: boolean): void {
-    const isLate = !isWithTask && (home.hasConnection || now() - this.#createdAt > START_MS);
-    this.#schedules.set(name, { home, topic, isLate });
+  note(home: Client, topic: string, name: string): void {
+    this.#schedules.set(name, { home, topic });
     if (pending.size === 0) process.on("beforeExit", reportAll);
     pending.add(this);
-    this.#dueAt = Math.min(this.#dueAt, now() + (isLate ? LATE_START_MS : START_MS));
     clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => void this.report(), Math.max(this.#dueAt - now(), 0));
+    this.#timer = setTimeout(() => void this.report(), START_MS);
     (this.#timer as Partial<NodeJS.Timeout>).unref?.();
   }
 
   /** Forgets the schedules, as when a worker starts, which declares them. */
   clear(): void {
     clearTimeout(this.#timer);
-    this.#dueAt = Infinity;
     this.#schedules.clear();
     if (pending.delete(this) && pending.size === 0) process.off("beforeExit", reportAll);
   }
@@ -60,9 +45,9 @@ export class ScheduleWatch {
     const schedules = [...this.#schedules];
     this.clear();
     const existing = new Map<string, Set<string> | undefined>();
-    for (const [name, { home, topic, isLate }] of schedules) {
-      if (!isLate && !existing.has(topic)) existing.set(topic, await schedulesOf(home, topic));
-      if (isLate || existing.get(topic)?.has(name) === false) home.warnOfSchedule(name);
+    for (const [name, { home, topic }] of schedules) {
+      if (!existing.has(topic)) existing.set(topic, await schedulesOf(home, topic));
+      if (existing.get(topic)?.has(name) === false) home.warnOfSchedule(name);
     }
   }
 }

@@ -1,0 +1,52 @@
+// Jobs that compute, and so keep each other from the event loop.
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { block, setUp, until } from "./support.js";
+
+/** @type {(worker: import("millpond").Worker) => number} */
+const settled = ({ stats }) => stats.acked + stats.nacked + stats.lost;
+
+for (const steps of [1, 100]) {
+  test(`jobs that compute in ${steps} steps do not use up each other's time`, async (t) => {
+    const { app, warnings } = await setUp(t, "real");
+    const render = app.task("render", { processingTimeout: "4s", maxAttempts: 1 });
+    await render.sendMany(Array(16).fill({}));
+    const worker = render.work(async () => {
+      await sleep(200);
+      for (let step = 0; step < steps; step++) await sleep(0, block(400 / steps));
+    });
+    await until(() => settled(worker) === 16);
+    assert.deepEqual([worker.stats.acked, warnings], [16, []]);
+  });
+}
+
+test("jobs that compute or wait for ever still time out, and are not acked when they return", async (t) => {
+  const { orders } = await setUp(t, "real");
+  await orders.sendMany([150, 150, 0]);
+  const worker = orders.work("billing", { processingTimeout: 500, maxAttempts: 1 }, async ({ data, signal }) => {
+    while (!signal.aborted) await sleep(1, block(Number(data)));
+  });
+  await until(() => settled(worker) >= 3);
+  assert.equal(worker.stats.acked, 0);
+});
+
+test("a worker takes fewer jobs while they block each other, and all again afterwards", async (t) => {
+  const { orders } = await setUp(t, "real");
+  await orders.sendMany(Array(40).fill("compute"));
+  let [running, waiting] = [0, 0];
+  /** @type {number[]} */
+  const beside = [];
+  const worker = orders.work("billing", async ({ data }) => {
+    if (data === "wait") return ++waiting && until(() => waiting === 16);
+    beside.push(running++);
+    await sleep(20);
+    await sleep(1, block(110));
+    running--;
+  });
+  await until(() => worker.stats.acked === 40);
+  assert.ok(beside.slice(16, 32).filter((count) => count < 8).length > 8, String(beside));
+  await orders.sendMany(Array(16).fill("wait"));
+  await until(() => worker.stats.acked === 56);
+});

@@ -58,7 +58,10 @@ function rows(names, { both, differ = [both, both], bullmq, millpond }) {
   const name = `queue-${queues++}`;
   test(`BullMQ: ${names.join(" | ")}`, { timeout: 90_000 }, async (t) => {
     const [queue, app] = [new Queue(name, { connection }), new Millpond({ logger: { warn() {} } })];
-    const [opened, runs] = [[queue, app], [new Runs(), new Runs()]];
+    const [opened, runs] = [
+      [queue, app],
+      [new Runs(), new Runs()],
+    ];
     const keep = (closable) => opened.unshift(closable) && closable;
     t.after(async () => {
       for (const one of runs) one.open();
@@ -75,19 +78,27 @@ function rows(names, { both, differ = [both, both], bullmq, millpond }) {
   });
 }
 
-rows(["new Queue(name, { connection })", "queue.add(jobName, data), addBulk", "new Worker(name, handler)", "concurrency, 1 by default"], {
-  differ: [1, 16],
-  async bullmq({ queue, work, runs }) {
-    await queue.addBulk(bulk(20));
-    work(runs.hold);
-    return (await runs.settle(1)).length;
+rows(
+  [
+    "new Queue(name, { connection })",
+    "queue.add(jobName, data), addBulk",
+    "new Worker(name, handler)",
+    "concurrency, 1 by default",
+  ],
+  {
+    differ: [1, 16],
+    async bullmq({ queue, work, runs }) {
+      await queue.addBulk(bulk(20));
+      work(runs.hold);
+      return (await runs.settle(1)).length;
+    },
+    async millpond({ task, runs }) {
+      await task.sendMany(numbered(20));
+      task.work(runs.hold);
+      return (await runs.settle(16)).length;
+    },
   },
-  async millpond({ task, runs }) {
-    await task.sendMany(numbered(20));
-    task.work(runs.hold);
-    return (await runs.settle(16)).length;
-  },
-});
+);
 
 rows(["concurrency: 16"], {
   differ: [16, 14],
@@ -148,7 +159,9 @@ rows(["job.name", "job.attemptsMade", "UnrecoverableError", "job.moveToDelayed a
   async millpond({ task }) {
     const [seen, sent] = [[], await task.send({})];
     task.work((job) => {
-      throw [new Error(), new Release({ after: 100 }), new Reject("no")][seen.push(`${job.task} ${job.attempt - 1}`) - 1];
+      throw [new Error(), new Release({ after: 100 }), new Reject("no")][
+        seen.push(`${job.task} ${job.attempt - 1}`) - 1
+      ];
     });
     await sent.wait("30s");
     return seen;
@@ -176,7 +189,10 @@ rows(["delay", "job.promote, job.changeDelay"], {
 });
 
 rows(["priority: jobs without one first, then lower first"], {
-  differ: [[undefined, 1, 9], [9, undefined, 1]],
+  differ: [
+    [undefined, 1, 9],
+    [9, undefined, 1],
+  ],
   async bullmq({ add, work, runs }) {
     for (const priority of [1, 9, undefined]) await add(priority, { priority });
     work(runs.note);
@@ -252,13 +268,25 @@ function repeats(name, options, ours, expected) {
 }
 
 const UNIQUE = { idempotencyKey: "a", unique: true };
-repeats("jobId with removeOnComplete and removeOnFail", { jobId: "a", removeOnComplete: true }, UNIQUE, { both: [1, 5] });
+repeats("jobId with removeOnComplete and removeOnFail", { jobId: "a", removeOnComplete: true }, UNIQUE, {
+  both: [1, 5],
+});
 repeats("deduplication: { id }", { deduplication: { id: "a" } }, UNIQUE, { both: [1, 5] });
 repeats("the same with ttl", { deduplication: { id: "a", ttl: 3_600_000 } }, { idempotencyKey: "a" }, { both: [1] });
 const DEBOUNCE = { delay: 700, deduplication: { id: "a", ttl: 700, extend: true, replace: true } };
 repeats("the same with extend and replace", DEBOUNCE, { coalesceKey: "a", debounce: 700 }, { both: [2, 4, 5] });
 const KEEP_LAST = { deduplication: { id: "a", keepLastIfActive: true } };
-repeats("the same with keepLastIfActive", KEEP_LAST, { coalesceKey: "a" }, { differ: [[1, 4, 5], [1, 3, 5]] });
+repeats(
+  "the same with keepLastIfActive",
+  KEEP_LAST,
+  { coalesceKey: "a" },
+  {
+    differ: [
+      [1, 4, 5],
+      [1, 3, 5],
+    ],
+  },
+);
 
 rows(["limiter"], {
   differ: [5, 1],
@@ -307,7 +335,10 @@ rows(["lockDuration, stalled jobs"], {
 });
 
 rows(["upsertJobScheduler", "getJobSchedulers, removeJobScheduler"], {
-  differ: [[[1], 2, ["a"], []], [[], 2, ["a"], []]],
+  differ: [
+    [[1], 2, ["a"], []],
+    [[], 2, ["a"], []],
+  ],
   async bullmq({ queue, work, runs }) {
     const names = async () => (await queue.getJobSchedulers()).map(({ key }) => key);
     work(runs.note);
@@ -356,7 +387,10 @@ rows(["a scheduler's pattern, in the local zone"], {
 
 // The job has two attempts, and is retried twice.
 rows(["getFailed, retryJobs, job.retry", "queue.clean"], {
-  differ: [[4, 1], [6, 1]],
+  differ: [
+    [4, 1],
+    [6, 1],
+  ],
   async bullmq({ queue, add, work, runs }) {
     const [job, death] = [await add(1, { attempts: 2 }), () => until(async () => (await queue.getFailed()).length)];
     work(runs.fail);
@@ -376,7 +410,10 @@ rows(["removeOnComplete"], {
   differ: ["unknown", "forgotten"],
   async bullmq({ add, work }) {
     const job = await add(1, { removeOnComplete: true });
-    await once(work(() => {}), "completed");
+    await once(
+      work(() => {}),
+      "completed",
+    );
     return job.getState();
   },
   async millpond({ declare }) {
@@ -405,7 +442,10 @@ rows(["worker.close(), which waits for ever"], {
 });
 
 rows(['worker.on("completed") and "failed"'], {
-  differ: [["failed", "completed"], ["nack", "ack"]],
+  differ: [
+    ["failed", "completed"],
+    ["nack", "ack"],
+  ],
   async bullmq({ add, work }) {
     const [seen, worker] = [[], work((job) => job.attemptsMade || fail())];
     for (const event of ["completed", "failed"]) worker.on(event, () => seen.push(event));
@@ -423,7 +463,10 @@ rows(['worker.on("completed") and "failed"'], {
 });
 
 rows(["queue.getJob(id), getState, waitUntilFinished", "job.updateProgress"], {
-  differ: [[7, 50], [7, undefined]],
+  differ: [
+    [7, 50],
+    [7, undefined],
+  ],
   async bullmq({ queue, add, work, keep, runs }) {
     const [job, events] = [await add(1), keep(new QueueEvents(queue.name, { connection }))];
     const progress = async () => (await queue.getJob(job.id)).progress;

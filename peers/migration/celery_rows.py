@@ -99,7 +99,9 @@ def waiting_jobs(a: str, b: str) -> None:
 
 @rows("worker_max_memory_per_child, in KiB")
 def memory(a: str, b: str) -> None:
-    with workers("-Q side -c 1 --max-memory-per-child 1024", "--only side --concurrency 1 --max-memory-per-process 1MiB"):
+    with workers(
+        "-Q side -c 1 --max-memory-per-child 1024", "--only side --concurrency 1 --max-memory-per-process 1MiB"
+    ):
         for count in [1, 2]:
             old.mark.apply_async([a], queue="side")
             new.mark.options(queue="side").send(b)

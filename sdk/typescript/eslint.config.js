@@ -13,4 +13,9 @@ export default [
       "@typescript-eslint/restrict-template-expressions": ["error", { allowNumber: true }],
     },
   },
+  {
+    // With `T | Short` in one signature, an application's generic code would infer the looser type for a job's data.
+    files: ["src/task.ts", "src/topic.ts"],
+    rules: { "@typescript-eslint/unified-signatures": "off" },
+  },
 ];

@@ -31,7 +31,7 @@ import {
 } from "./worker/runner.js";
 import { type Patterns, Selection } from "./worker/selection.js";
 import { stopOnSignal } from "./worker/signals.js";
-import { activeTrace, withSentryTrace } from "./worker/telemetry.js";
+import { activeTrace, guarded, hasTelemetry, withSentryTrace } from "./worker/telemetry.js";
 import { lookForUnservedQueues, ScheduleWatch } from "./worker/unserved.js";
 import {
   checkConcurrency,
@@ -199,8 +199,9 @@ export class Millpond extends Client {
   /** @internal */
   override traceContext(): TraceContext | undefined {
     const { telemetry = true, traceContext } = this.#options;
-    if (!telemetry || traceContext) return super.traceContext() ?? runningJobTrace();
-    return withSentryTrace(activeTrace() ?? runningJobTrace());
+    const known = super.traceContext() ?? runningJobTrace();
+    if (!telemetry || !hasTelemetry()) return known;
+    return guarded(this.warnOnce, () => withSentryTrace(traceContext ? known : (activeTrace() ?? known))) ?? known;
   }
 
   /** @internal Starts a handler in place of its version before a hot reload. By default, `retire` stops its worker. */
@@ -213,7 +214,8 @@ export class Millpond extends Client {
     const isLive = !this.registered && this.#selection.choose(topic.name, subscription);
     const owner = isLive ? this.clusters.urls.get(topic.cluster ?? DEFAULT_CLUSTER) : this.#pool.id;
     const key = JSON.stringify([owner, topic.name, subscription, task]);
-    retireOlder(key, caller);
+    if (retireOlder(key, caller))
+      this.warn(`${topic.name}/${task ?? subscription}: a reloaded handler replaces the old one`);
     const { worker, retire = () => void worker.stop() } = start();
     remember(key, { caller, retire }, worker.ended);
     return worker;

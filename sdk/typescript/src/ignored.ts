@@ -9,7 +9,7 @@ interface SubscriptionJson {
   rules?: { priorities?: boolean | null };
 }
 
-const [CHECK_TIMEOUT_MS, RECHECK_MS] = [1000, 60_000];
+const [CHECK_TIMEOUT_MS, RECHECK_MS] = [10_000, 60_000];
 
 /** Returns a warning if `options` is no object, or has an option that `call` does not know. */
 export function ignoredOptions(call: string, options: unknown, known: readonly string[]): string | undefined {

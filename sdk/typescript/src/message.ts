@@ -158,8 +158,14 @@ export function headerEntries(
     if (trace.tracestate) entries.push(["tracestate", trace.tracestate]);
   }
   const sentryTrace = trace?.[SENTRY_TRACE_HEADER];
-  if (sentryTrace && !(SENTRY_TRACE_HEADER in headers)) entries.push([SENTRY_TRACE_HEADER, sentryTrace]);
+  if (sentryTrace && !(SENTRY_TRACE_HEADER in headers) && hasRoom(entries))
+    entries.push([SENTRY_TRACE_HEADER, sentryTrace]);
   return entries;
+}
+
+/** Returns true if the headers are far below the broker's 256 and 64 KiB, even at three bytes for each character. */
+function hasRoom(entries: [string, Data][]): boolean {
+  return entries.length < 240 && entries.flat().join("").length < 20_000;
 }
 
 export function checkHeaderObject(headers: unknown): void {

@@ -322,10 +322,10 @@ export class Consumer implements Claimant, Holder, Served {
     this.log("warn", `offset ${job.lease.offset} has exceeded the processing timeout of ${job.timeoutMs} ms`);
   }
 
-  /** Withdraws a timeout. */
+  /** Moves a job's deadline, and withdraws its timeout. */
   excuse(id: number, remainingMs: number): void {
     const job = this.#jobs.get(id);
-    if (job?.abort?.reason !== "timeout") return;
+    if (!job || (job.abort && job.abort.reason !== "timeout")) return;
     job.abort = undefined;
     job.startedAt = performance.now() + remainingMs - job.timeoutMs;
   }
@@ -339,7 +339,7 @@ export class Consumer implements Claimant, Holder, Served {
     for (const [id, job] of this.#jobs) {
       if (job.lease !== lease) continue;
       if (id >= this.shared.cursor) this.#recall();
-      if (!job.abort?.isConfirmed) job.abort = undefined;
+      if (job.abort?.reason === "timeout" && !job.abort.isConfirmed) job.abort = undefined;
       this.#abort(id, job, "lease_lost");
       return;
     }
@@ -415,8 +415,8 @@ export class Consumer implements Claimant, Holder, Served {
     this.#host.post({ type: "log", worker: this.id, level, message: `${this.key}: ${message}` });
   }
 
-  logDeath(message: string): void {
-    this.#host.post({ type: "death", worker: this.id, message });
+  logDeath(offset: number, message: string): void {
+    this.#host.post({ type: "death", worker: this.id, offset, message });
   }
 
   async #register(): Promise<void> {

@@ -20,7 +20,7 @@ export interface Holder extends Address {
   log(level: LogLevel, message: string): void;
   /** The broker has refused to renew a lease that has no settlement yet. */
   onLost(lease: Lease): void;
-  logDeath(message: string): void;
+  logDeath(offset: number, message: string): void;
 }
 
 export interface Lease {
@@ -275,7 +275,10 @@ export class Leases {
     const isLogged = item.outcome === "reject" || (item.outcome === "nack" && lease.isLastAttempt);
     if (result?.state === "dead" && !isLogged && !lease.isLost) {
       const reason = "reason" in item ? `: ${item.reason}` : "";
-      lease.holder.logDeath(`offset ${lease.offset} has reached a limit and becomes a dead letter${reason}`);
+      lease.holder.logDeath(
+        lease.offset,
+        `offset ${lease.offset} has reached a limit and becomes a dead letter${reason}`,
+      );
     }
     const isDead = result?.state === "dead" || !this.#link.reportsDeaths;
     if (lease.awaitsVerdict && item.outcome === "nack" && isDead) this.#remove(lease, "reject", item.reason);
@@ -307,7 +310,7 @@ export class Leases {
       this.#enqueue(lease, result);
       const isLast = lease.isLastAttempt || lease.afterFailure?.isLastOfTask;
       if (result.outcome === "nack" && isLast && !lease.awaitsVerdict) {
-        holder.logDeath(`offset ${offset} becomes a dead letter: ${result.reason}`);
+        holder.logDeath(offset, `offset ${offset} becomes a dead letter: ${result.reason}`);
       }
     }
     this.#events.onProgress();

@@ -54,6 +54,10 @@ export interface Job<T> extends Content {
   ): void;
 }
 
+export interface JobScope {
+  runInAsyncScope<R>(run: () => R): R;
+}
+
 /** A handler may report progress in a tight loop, so the supervisor is told at most this often. */
 const PROGRESS_PAUSE_MS = 200;
 
@@ -111,7 +115,7 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   /** Gives the job a chance to be excused before it times out. */
   onOverdue: (() => void) | undefined;
   /** Enters the job's scope of Sentry again, after its run. */
-  scope: { runInAsyncScope<R>(run: () => R): R } | undefined;
+  scope: JobScope | undefined;
   #progress: { value: unknown; sentAt: number; isWaiting: boolean } | undefined;
   #deadline: number;
   readonly #json: TakenMessageJson;
@@ -139,6 +143,7 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
         this.warnOnce?.("job.extend ignores its argument, and restarts the processingTimeout");
       if (this.checkAborted()) return;
       this.#deadline = performance.now() + timeoutMs;
+      if (this.origin) this.origin.excuses = undefined;
       onExtend();
     };
   }
@@ -169,9 +174,11 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
     return this.#controller?.signal.reason as JobAborted | undefined;
   }
 
-  /** Gives back time in which other code had the event loop. An aborted job stays aborted. */
-  excuse(ms: number): void {
-    this.#deadline = Math.min(this.#deadline + Math.max(ms, 0), performance.now() + this.timeoutMs);
+  /** Moves the deadline, for time in which other code had the event loop, and returns by how much. */
+  excuse(ms: number): number {
+    const moved = this.#controller?.signal.aborted ? 0 : Math.min(ms, this.timeoutMs - this.remainingMs);
+    this.#deadline += moved;
+    return moved;
   }
 
   /** Not a method, so that a handler can destructure its job. */

@@ -3,9 +3,13 @@
 // Time is cut into windows. If several jobs run and the loop is mostly busy, each is excused for the busy time that was
 // not its own. A job's first, synchronous step is always measured. Its later steps need an async hook, which slows every
 // promise, so that is on only after such a window. Until then, all jobs get the benefit of the doubt.
+//
+// A job that takes no step for several turns of the loop was not waiting for it. It loses its excuse, so a job that hangs
+// times out beside any backlog.
 
 import { createHook } from "node:async_hooks";
 import { performance } from "node:perf_hooks";
+import { scheduler } from "node:timers/promises";
 
 import { clearTimeout, setTimeout } from "../clock.js";
 import type { RunningJob } from "./job.js";
@@ -17,6 +21,8 @@ export interface LoopHost {
   origin(): Origin | undefined;
   /** Sets the number of jobs that the process may have. */
   limit(jobsMax: number): void;
+  /** Tells the supervisor of ended jobs and new deadlines, because its messages are not read during a long turn. */
+  announce(jobs: RunningJob<unknown>[]): void;
 }
 
 const WINDOW_MS = 100;
@@ -34,6 +40,11 @@ const TURN_MS = 500;
 const [JOBS_MIN, JOBS_MAX] = [2, 10_000];
 /** After this many windows in which no job has started or ended, one more may start, so long jobs lock no other out. */
 const STAGNANT_WINDOWS = 4;
+/** An excuse lapses after one to two periods of this many turns. */
+const PERIOD_TURNS = 4;
+const ANNOUNCE_MS = 500;
+/** How long the limit stays while the worker has no job, as during a slow take. */
+const HOLD_MS = 5000;
 
 export class LoopWatch {
   readonly #host: LoopHost;
@@ -52,6 +63,10 @@ export class LoopWatch {
   #lastBlocker: Origin | undefined;
   #isContended = false;
   #jobsMax = Infinity;
+  #holdsUntil = 0;
+  #announcedAt = 0;
+  #turns = 0;
+  #turn: Promise<void> | undefined;
 
   constructor(host: LoopHost) {
     this.#host = host;
@@ -122,12 +137,8 @@ export class LoopWatch {
     const [lengthMs, busyMs] = [now - this.#windowStart, totalBusyMs() - this.#busyBeforeMs];
     const areJobsShort = this.#ended * SHORT_JOB_MS > lengthMs;
     const isCrowded = jobs.length > 1 && busyMs > lengthMs / 2;
-    for (const job of jobs) {
-      const origin = job.origin as Origin;
-      // A job that only waits loses nothing while the loop turns, so it times out even in a busy worker.
-      if (isCrowded && (origin.ranMs > 0 || lengthMs >= WINDOW_MS + LATE_MS)) job.excuse(busyMs - origin.ranMs);
-      origin.ranMs = 0;
-    }
+    if (isCrowded) this.#excuse(jobs, busyMs, lengthMs >= WINDOW_MS + LATE_MS);
+    for (const job of jobs) confirm(job.origin as Origin);
     this.#isContended ||= isCrowded && !this.#hook && lengthMs > TURN_MS;
     if (isCrowded && !areJobsShort) this.#measureUntil(now + MEASURE_MS);
     else if (this.#hook && (areJobsShort || now >= this.#measuresUntil)) this.#stopMeasuring();
@@ -136,9 +147,39 @@ export class LoopWatch {
     return jobs.length;
   }
 
+  #excuse(jobs: RunningJob<unknown>[], busyMs: number, isLate: boolean): void {
+    const isNewPeriod = this.#turns >= PERIOD_TURNS;
+    if (isNewPeriod) this.#turns = 0;
+    this.#turn ??= scheduler.yield().then(() => {
+      this.#turns++;
+      this.#turn = undefined;
+    });
+    for (const job of jobs) {
+      const origin = job.origin as Origin;
+      const excuses = (origin.excuses ??= { recentMs: 0, olderMs: 0 });
+      if (isNewPeriod && origin.ranMs === 0) {
+        job.excuse(-excuses.olderMs);
+        [excuses.olderMs, excuses.recentMs] = [excuses.recentMs, 0];
+      }
+      if (isLate || origin.ranMs > 0) excuses.recentMs += job.excuse(Math.max(busyMs - origin.ranMs, 0));
+    }
+    if (performance.now() < this.#announcedAt + ANNOUNCE_MS || !isLate) return;
+    this.#announcedAt = performance.now();
+    this.#host.announce(jobs);
+  }
+
+  #afterStep(): void {
+    this.leave();
+    // The window's timer cannot fire between the steps of one turn.
+    if (this.#stepStart - this.#windowStart >= TURN_MS) this.#endWindow();
+  }
+
   #measureUntil(end: number): void {
     this.#measuresUntil = end;
-    this.#hook ??= createHook({ before: () => this.enter(this.#host.origin()), after: () => this.leave() }).enable();
+    this.#hook ??= createHook({
+      before: () => this.enter(this.#host.origin()),
+      after: () => this.#afterStep(),
+    }).enable();
   }
 
   #stopMeasuring(): void {
@@ -149,12 +190,19 @@ export class LoopWatch {
 
   #adaptLimit(running: number, factor: number): void {
     const before = this.#jobsMax;
+    if (this.#isContended) this.#holdsUntil = performance.now() + HOLD_MS;
+    else if (running === 0 && this.#ended <= before && performance.now() < this.#holdsUntil) return;
     if (!this.#isContended) this.#jobsMax = 2 * before > JOBS_MAX ? Infinity : 2 * before;
     else if (++this.#stagnantWindows > STAGNANT_WINDOWS) this.#jobsMax = running + 1;
     else this.#jobsMax = Math.max(Math.floor(Math.min(before, running) * factor), JOBS_MIN);
     this.#isContended = false;
     if (this.#jobsMax !== before) this.#host.limit(this.#jobsMax);
   }
+}
+
+/** Makes the excuses of a job that has taken a step final. */
+function confirm(origin: Origin): void {
+  if (origin.ranMs > 0) [origin.ranMs, origin.excuses] = [0, undefined];
 }
 
 /** Returns how long the event loop has been busy. It stays 0 in a runtime that does not tell, so no job is excused there. */

@@ -136,7 +136,7 @@ export type WorkerCommand =
   | { type: "limit"; id: number; timeoutMs: number; afterFailure: AfterFailure | undefined }
   /** The response to an `abort`. It shows that the event loop is not blocked. */
   | { type: "aborted"; id: number }
-  /** The response instead, if the job has time left because others have blocked the event loop. */
+  /** The job has time left, because others have blocked the event loop. It also answers an `abort`. */
   | { type: "excused"; id: number; remainingMs: number }
   | { type: "stop"; drainTimeoutMs: number };
 
@@ -149,7 +149,7 @@ export type WorkerEvent =
   | { type: "settled"; id: number; outcome: Outcome; death: string | undefined }
   | { type: "log"; level: LogLevel; message: string }
   /** A job has become a dead letter in a way that its worker could not foresee. */
-  | { type: "death"; message: string }
+  | { type: "death"; offset: number; message: string }
   | { type: "stopped"; error?: { message: string; details: ErrorDetails } | undefined };
 
 /** The job that has ended the process. */
@@ -244,5 +244,7 @@ export interface Origin {
   readonly id: number;
   /** How long it has had the event loop in the present window of the `LoopWatch`. */
   ranMs: number;
+  /** The time that it has been given back since its last step. */
+  excuses?: { recentMs: number; olderMs: number } | undefined;
   uncaught?: unknown;
 }

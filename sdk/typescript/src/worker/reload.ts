@@ -4,7 +4,7 @@
 // has changed, or if the same line runs again later in development, where a module is reloaded for a changed import.
 
 export interface Caller {
-  /** The file, line and column of the call. */
+  /** The file, line and column of each call, up to the first from unnamed code, such as a module's top level. */
   position: string;
   /** The URL's query and the source's hash, for each file on the stack. */
   versions: Map<string, string>;
@@ -28,23 +28,26 @@ export function callerOf<Name extends string>(
   method: Name,
 ): Caller {
   const versions: Caller["versions"] = new Map();
-  let position = "";
+  let [position, isComplete] = ["", false];
   for (const frame of framesAbove(owner[method])) {
     const [file, query] = (frame.getScriptNameOrSourceURL?.() ?? "").split("?");
     if (!file || file.startsWith("node:")) continue;
-    position ||= `${file}:${frame.getLineNumber?.()}:${frame.getColumnNumber?.()}`;
+    if (!isComplete) position += `${file}:${frame.getLineNumber?.()}:${frame.getColumnNumber?.()} `;
+    // webpack runs a module with `eval`.
+    isComplete ||= (frame.getFunctionName?.() || "eval") === "eval";
     if (!versions.has(file)) versions.set(file, `${query} ${frame.getScriptHash?.()}`);
   }
   return { position, versions };
 }
 
-/** Retires the earlier versions of a handler. */
-export function retireOlder(key: string, caller: Caller): void {
-  for (const older of registry.get(key) ?? []) {
-    if (!isReload(older.caller, caller)) continue;
+/** Retires the earlier versions of a handler, and returns true if there were any. */
+export function retireOlder(key: string, caller: Caller): boolean {
+  const replaced = [...(registry.get(key) ?? [])].filter((older) => isReload(older.caller, caller));
+  for (const older of replaced) {
     forget(key, older);
     older.retire();
   }
+  return replaced.length > 0;
 }
 
 /** Remembers a handler until its worker has ended. Those that are registered together never replace each other. */
@@ -62,6 +65,7 @@ function forget(key: string, handler: Registered): void {
 }
 
 function isReload(older: Caller, newer: Caller): boolean {
+  if (process.env.NODE_ENV === "production") return false;
   if (process.env.NODE_ENV === "development" && newer.position && older.position === newer.position) return true;
   return [...newer.versions].some(([file, version]) => (older.versions.get(file) ?? version) !== version);
 }

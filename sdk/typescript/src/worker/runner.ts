@@ -4,7 +4,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 
 import { toText } from "../bytes.js";
 import { now } from "../clock.js";
-import { type DataCodec, isPromise, Mismatch } from "../codec.js";
+import { type DataCodec, isPromise, Mismatch, withoutTypes } from "../codec.js";
 import { afterFailureOf, exhaustionOf } from "../compat.js";
 import { payloadOf, type TraceContext } from "../content.js";
 import type { Declaration, Warn } from "../declare.js";
@@ -22,7 +22,7 @@ import {
   type Terms,
 } from "./protocol.js";
 import { Router } from "./router.js";
-import { hasTelemetry, inJobScope, reportDeath } from "./telemetry.js";
+import { guarded, hasTelemetry, inJobScope, reportDeath } from "./telemetry.js";
 
 /** The message is acked when the handler returns or its promise resolves. An `Error` that it returns counts as thrown. */
 export type Handler<T> = (job: Job<T>) => unknown;
@@ -114,12 +114,16 @@ export class Runner {
     job.warn = this.warn;
     job.warnOnce = this.config.warnOnce;
     job.isTask = this.config.route instanceof Router;
-    return this.config.telemetry && hasTelemetry() ? inJobScope(job, () => this.#run(job)) : this.#run(job);
+    if (!this.config.telemetry || !hasTelemetry()) return this.#run(job);
+    let running: Promise<JobResult> | undefined;
+    const runOnce = () => (running ??= this.#run(job));
+    return guarded(this.config.warnOnce, () => inJobScope(job, runOnce)) ?? runOnce();
   }
 
   /** Reports that a job becomes a dead letter. */
   logDeath(message: string, error?: unknown): void {
-    if (this.config.telemetry) reportDeath(error ?? new Error(`${this.#name}: ${message}`));
+    if (this.config.telemetry)
+      guarded(this.config.warnOnce, () => reportDeath(error ?? new Error(`${this.#name}: ${message}`)));
     this.config.logError(`${this.#name}: ${message}`, error);
   }
 
@@ -243,8 +247,8 @@ function failureOf({ attempt, offset, task }: RunningJob<unknown>): string {
 /** Returns a task's data as plain JSON, or undefined if the payload is no object. */
 function objectIn(message: TakenMessageJson): unknown {
   try {
-    const json = toText(payloadOf(message)) || "{}";
-    return /^\s*\{/.test(json) ? JSON.parse(json) : undefined;
+    const data = withoutTypes(JSON.parse(toText(payloadOf(message)) || "{}"));
+    return typeof data === "object" && !Array.isArray(data) ? data : undefined;
   } catch {
     return undefined;
   }

@@ -5,6 +5,7 @@
 import { AsyncResource } from "node:async_hooks";
 
 import { SENTRY_TRACE_HEADER, type TraceContext, type TraceHeaders } from "../content.js";
+import { messageOf } from "../errors.js";
 import type { RunningJob } from "./job.js";
 
 type Carrier = Record<string, string | undefined>;
@@ -47,6 +48,16 @@ const globals = globalThis as {
   [OPEN_TELEMETRY]?: OpenTelemetry;
   __SENTRY__?: { version?: string } & Record<string, { acs?: Sentry } | undefined>;
 };
+
+/** Keeps a faulty propagator, or a version with another structure, from failing a send or a job. */
+export function guarded<T>(warn: (message: string) => void, use: () => T): T | undefined {
+  try {
+    return use();
+  } catch (error) {
+    warn(`cannot use Sentry or OpenTelemetry: ${messageOf(error)}; to leave them alone, pass telemetry: false`);
+    return undefined;
+  }
+}
 
 /** Returns the context of OpenTelemetry's active span. */
 export function activeTrace(): TraceContext | undefined {
@@ -103,13 +114,8 @@ function inSendersTrace<T>({ traceContext }: RunningJob<unknown>, run: () => T):
 
 function activeSentry(): Sentry | undefined {
   const carrier = globals.__SENTRY__;
-  try {
-    const sentry = carrier?.[carrier.version ?? ""]?.acs;
-    return sentry?.getCurrentScope().getClient()?.getDsn() ? sentry : undefined;
-  } catch {
-    // A version with another structure must not stop sends and jobs.
-    return undefined;
-  }
+  const sentry = carrier?.[carrier.version ?? ""]?.acs;
+  return sentry?.getCurrentScope().getClient()?.getDsn() ? sentry : undefined;
 }
 
 function sentryTraceOf(scope: SentryScope): string {

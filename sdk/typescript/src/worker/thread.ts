@@ -52,6 +52,13 @@ export class SupervisorThread {
     running: () => [...this.#workers.values()].flatMap(({ running }) => [...running]),
     origin: () => this.#exitWatch?.origin.getStore(),
     limit: (jobsMax) => this.post({ type: "throttle", jobsMax }),
+    announce: (jobs) => {
+      this.#flush();
+      for (const { origin, remainingMs } of jobs) {
+        if (origin && remainingMs > 0)
+          this.post({ type: "excused", worker: origin.worker, id: origin.id, remainingMs });
+      }
+    },
   });
   readonly #thread: Thread;
   readonly #workers = new Map<number, Attached>();

@@ -1,7 +1,7 @@
 // Warns of what an application declares and no worker carries out: a schedule, or a queue.
 //
 // Senders and workers share their declarations, so one that this process leaves alone may well be another's. The broker
-// is therefore asked first, and a failure to ask is no news.
+// is therefore asked first, and nothing is reported if that fails.
 
 import type { Client } from "../client.js";
 import { clearTimeout, setTimeout } from "../clock.js";
@@ -13,7 +13,9 @@ import { SUBSCRIPTION } from "../task.js";
 
 /** The time that a process has to start its workers. */
 const START_MS = 10_000;
-const CALL = { retryMs: 0, timeoutMs: 1000 };
+const REPEAT_MS = 60_000;
+const CALL = { retryMs: 0, timeoutMs: 10_000 };
+const CALL_AT_END = { retryMs: 0, timeoutMs: 1000 };
 
 /** The watches that have something to report before the process exits. They share one listener. */
 const pending = new Set<ScheduleWatch>();
@@ -28,41 +30,54 @@ export class ScheduleWatch {
     this.#schedules.set(name, { home, topic });
     if (pending.size === 0) process.on("beforeExit", reportAll);
     pending.add(this);
-    clearTimeout(this.#timer);
-    this.#timer = setTimeout(() => void this.report(), START_MS);
-    (this.#timer as Partial<NodeJS.Timeout>).unref?.();
+    this.#timer ??= later(() => this.report(CALL), START_MS);
   }
 
   /** Forgets the schedules, as when a worker starts, which declares them. */
   clear(): void {
     clearTimeout(this.#timer);
+    this.#timer = undefined;
     this.#schedules.clear();
     if (pending.delete(this) && pending.size === 0) process.off("beforeExit", reportAll);
   }
 
   /** Never rejects. */
-  async report(): Promise<void> {
+  async report(call = CALL_AT_END): Promise<void> {
     const schedules = [...this.#schedules];
     this.clear();
     const existing = new Map<string, Set<string> | undefined>();
     for (const [name, { home, topic }] of schedules) {
-      if (!existing.has(topic)) existing.set(topic, await schedulesOf(home, topic));
+      if (!existing.has(topic)) existing.set(topic, await schedulesOf(home, topic, call));
       if (existing.get(topic)?.has(name) === false) home.warnOfSchedule(name);
     }
   }
 }
 
-/** Warns of each queue that has jobs and no worker, once this process has had time to start. Returns a function that cancels that. */
+/** Warns of each queue that has jobs and no worker. Returns a function that ends the search. */
 export function lookForUnservedQueues(queues: () => { client: Client; name: string }[]): () => void {
+  const concluded = new Set<string>();
   const look = async () => {
-    for (const { client, name } of queues()) {
-      if (!(await isUnserved(client, name).catch(() => false))) continue;
-      client.warn(`the queue ${name} has jobs, but no worker; call work for its tasks, or start its worker`);
+    timer = later(look, REPEAT_MS);
+    for (const { client, name } of queues().filter(({ name }) => !concluded.has(name))) {
+      try {
+        if (!(await isUnserved(client, name))) continue;
+        client.warnOnce(`the queue ${name} has jobs, but no worker; call work for its tasks, or start its worker`);
+        concluded.add(name);
+      } catch (thrown) {
+        const error = toMillpondError(thrown);
+        if (!error.isTemporary && error.code !== ErrorCode.UnknownTopic) concluded.add(name);
+      }
     }
   };
-  const timer = setTimeout(() => void look(), START_MS);
-  (timer as Partial<NodeJS.Timeout>).unref?.();
+  let timer = later(look, START_MS);
   return () => clearTimeout(timer);
+}
+
+function later(run: () => Promise<void>, ms: number): ReturnType<typeof setTimeout> {
+  const timer = setTimeout(() => void run(), ms);
+  // A test's fake timer may be a number.
+  (timer as Partial<NodeJS.Timeout>).unref?.();
+  return timer;
 }
 
 async function isUnserved({ connection }: Client, topic: string): Promise<boolean> {
@@ -75,10 +90,10 @@ async function isUnserved({ connection }: Client, topic: string): Promise<boolea
 }
 
 /** Returns undefined if the broker cannot be asked. */
-async function schedulesOf(home: Client, topic: string): Promise<Set<string> | undefined> {
+async function schedulesOf(home: Client, topic: string, call: typeof CALL): Promise<Set<string> | undefined> {
   const names = new Set<string>();
   try {
-    const listed = listAll<{ name: string }>(home.connection, "/v1/schedules", new URLSearchParams({ topic }), CALL);
+    const listed = listAll<{ name: string }>(home.connection, "/v1/schedules", new URLSearchParams({ topic }), call);
     for await (const { name } of listed) names.add(name);
   } catch (error) {
     if (toMillpondError(error).code !== ErrorCode.UnknownTopic) return undefined;

@@ -9,9 +9,10 @@ import { type Duration, TIMER_MS_MAX, toMs } from "../duration.js";
 import { MillpondError, toMillpondError } from "../errors.js";
 import { warnOfOptions } from "../ignored.js";
 import { settingsJson, type SubscriptionOptions } from "../settings.js";
-import type { RunningJob } from "./job.js";
+import type { JobScope, RunningJob } from "./job.js";
 import {
   type AbortReason,
+  ACK,
   type Culprit,
   type Outcome,
   type PoolConfig,
@@ -80,6 +81,7 @@ const CONCURRENCY_MAX = 10_000;
 const DRAIN_TIMEOUT_MS = 25_000;
 /** How long a drained worker waits for the calls of `onSettled`. */
 const HOOKS_WAIT_MS = 5000;
+const RECENT_SCOPES_MAX = 256;
 
 export function checkConcurrency(concurrency: number | undefined): void {
   if (
@@ -143,6 +145,8 @@ export class SupervisedWorker implements ManagedWorker, Attached {
   /** The jobs whose outcome `onSettled` or the log has yet to get, and the hook's calls in progress. */
   readonly #unsettled = new Map<number, RunningJob<unknown>>();
   readonly #hookCalls = new Set<Promise<void>>();
+  /** By offset, for a death that only the broker's response shows. */
+  readonly #recentScopes = new Map<number, JobScope>();
   #startupError: MillpondError | undefined;
   #hasStarted = false;
   #isStopping = false;
@@ -230,6 +234,7 @@ export class SupervisedWorker implements ManagedWorker, Attached {
       .runInAsyncScope(() => this.#supervisor.runAs(origin, () => runner.run(job)))
       .then(({ settlement }) => {
         loop.beforeEnd();
+        if (job.scope && settlement !== ACK) this.#keepScope(job.offset, job.scope);
         if (this.#running.delete(id)) this.#supervisor.report(this.#id, id, settlement);
       });
     return true;
@@ -256,7 +261,9 @@ export class SupervisedWorker implements ManagedWorker, Attached {
         this.#plan.runner.config[event.level === "error" ? "logError" : "warn"](event.message);
         break;
       case "death":
-        this.#scope.runInAsyncScope(() => this.#plan.runner.logDeath(event.message));
+        this.#scopeOf(this.#recentScopes.get(event.offset)).runInAsyncScope(() =>
+          this.#plan.runner.logDeath(event.message),
+        );
         break;
       case "stopped":
         void this.#end(event.error ? new MillpondError(event.error.message, event.error.details) : this.#startupError);
@@ -307,10 +314,19 @@ export class SupervisedWorker implements ManagedWorker, Attached {
     const job = this.#unsettled.get(id);
     if (!job) return;
     this.#unsettled.delete(id);
-    const scope: typeof job.scope = job.scope ?? this.#scope;
-    const call = scope.runInAsyncScope(() => this.#plan.runner.settled(job, outcome, death));
+    const call = this.#scopeOf(job.scope).runInAsyncScope(() => this.#plan.runner.settled(job, outcome, death));
     this.#hookCalls.add(call);
     void call.then(() => this.#hookCalls.delete(call));
+  }
+
+  #scopeOf(own: JobScope | undefined): JobScope {
+    return own ?? this.#scope;
+  }
+
+  #keepScope(offset: number, scope: JobScope): void {
+    this.#recentScopes.delete(offset);
+    const [oldest = offset] = this.#recentScopes.set(offset, scope).keys();
+    if (this.#recentScopes.size > RECENT_SCOPES_MAX) this.#recentScopes.delete(oldest);
   }
 
   async #awaitHookCalls(): Promise<void> {

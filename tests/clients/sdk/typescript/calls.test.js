@@ -71,12 +71,11 @@ test("a declaration that no worker carries out is reported, and a late one of a 
   const script = broker.app({ startWorkers: true, logger });
   script.task("shared", { every: "1h" }).schedule("own", { every: "1h" });
   const named = () => new Set(warnings.flatMap((text) => /the (schedule|queue) \S+/.exec(text)?.[0] ?? []));
-  await script.close();
-  new Edge({ api: broker.api, logger }).task("edge", { every: "1h" });
+  new Edge({ api: broker.api, logger }).task("shared", { every: "1h" }).schedule("edge", { every: "1h" });
   app.queue("tasks", { topic: { maxMessages: 77 } });
   await until(async () => Object(await app.request("GET", "/v1/topics/tasks")).config.max_messages === 77);
   await until(() => named().size >= 3);
-  assert.deepEqual(named(), new Set(["the schedule own", "the schedule tasks.edge", "the queue videos"]));
+  assert.deepEqual(named(), new Set(["the schedule own", "the schedule edge", "the queue videos"]));
 });
 
 for (const change of ["its source", "its client and its source", "only an import"]) {
@@ -105,3 +104,18 @@ for (const change of ["its source", "its client and its source", "only an import
     await Promise.all(old.filter((worker) => !fresh.includes(worker)).map(({ done }) => done));
   });
 }
+
+test("a second handler is no reload in production, without a change, or from another line", async (t) => {
+  const { app } = await setUp(t);
+  t.after(() => delete process.env.NODE_ENV);
+  const load = (/** @type {string} */ name, version = 0) =>
+    runInThisContext(`(task) => task.work(() => {}) // ${version}`, { filename: "jobs.js" })(app.task(name));
+  for (const [version, mode] of ["test", "production"].entries()) {
+    await load((process.env.NODE_ENV = mode)).ready;
+    assert.throws(() => load(mode, version), /already has a handler/);
+  }
+  process.env.NODE_ENV = "development";
+  const wrapper = () => app.task("wrapped").work(() => {});
+  await wrapper().ready;
+  assert.throws(() => wrapper(), /already has a handler/);
+});

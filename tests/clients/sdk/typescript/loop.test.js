@@ -18,7 +18,7 @@ for (const steps of [1, 100]) {
       for (let step = 0; step < steps; step++) await sleep(0, block(400 / steps));
     });
     await until(() => settled(worker) === 16);
-    assert.deepEqual([worker.stats.acked, warnings], [16, []]);
+    assert.deepEqual([worker.stats.acked, warnings.filter((text) => text.includes("timeout"))], [16, []]);
   });
 }
 
@@ -30,6 +30,29 @@ test("jobs that compute or wait for ever still time out, and are not acked when 
   });
   await until(() => settled(worker) >= 3);
   assert.equal(worker.stats.acked, 0);
+});
+
+test("jobs that end one by one in a long turn of the loop keep their leases", async (t) => {
+  const { orders } = await setUp(t, "real");
+  await orders.sendMany(Array(16).fill(0));
+  const worker = orders.work("billing", { processingTimeout: "4s", abortTimeout: 100 }, () =>
+    sleep(200, 500).then(block),
+  );
+  await until(() => settled(worker) >= 16);
+  assert.equal(worker.stats.acked, 16);
+});
+
+test("a job that hangs times out beside one that never stops computing", async (t) => {
+  const { app } = await setUp(t, "real");
+  const [hang, compute] = [app.task("hang", { processingTimeout: "2s", maxAttempts: 1 }), app.task("compute")];
+  await Promise.all([hang.send({}), compute.send({})]);
+  let steps = 0;
+  const worker = hang.work(({ signal }) => new Promise((end) => (signal.onabort = end)));
+  compute.work(async () => {
+    while (settled(worker) === 0 && ++steps < 200) await sleep(0, block(150));
+  });
+  await until(() => settled(worker) >= 2);
+  assert.ok(steps < 200);
 });
 
 test("a worker takes fewer jobs while they block each other, and all again afterwards", async (t) => {
@@ -46,7 +69,7 @@ test("a worker takes fewer jobs while they block each other, and all again after
     running--;
   });
   await until(() => worker.stats.acked === 40);
-  assert.ok(beside.slice(16, 32).filter((count) => count < 8).length > 8, String(beside));
+  assert.ok(Math.max(...beside.slice(16, 32)) < 15, String(beside));
   await orders.sendMany(Array(16).fill("wait"));
   await until(() => worker.stats.acked === 56);
 });

@@ -212,7 +212,8 @@ class Dispatcher:
                     job.probed_at, job.is_held_up = math.inf, job.is_held_up and job.signal is not None
                 elif not job.signal:
                     job.deadline = now() + job.lease.processing_timeout_s
-            self._placement.check_memory(load)
+            if any(isinstance(report, Outcome) for _, report in reports):
+                self._placement.check_memory(load)
             self._advance()
 
     def leases_renewed(self) -> None:

@@ -61,7 +61,11 @@ def workers(of_celery: str, of_millpond: str) -> Iterator[tuple[Process, Process
         start(f"celery -A with_celery worker --without-mingle --without-gossip -n {uuid4()} {of_celery}") as theirs,
         start(f"millpond work with_millpond:app {of_millpond}") as ours,
     ):
-        yield theirs, ours
+        try:
+            yield theirs, ours
+        except AssertionError:
+            print(theirs.error("has run"), ours.error("has run"), sep="\n")
+            raise
 
 
 @rows("Celery(broker=...)", "task.delay(a, b), apply_async", "AsyncResult(id), .state, .get()", "app.send_task")

@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { block, setUp, until } from "./support.js";
 
 /** @type {(worker: import("millpond").Worker) => number} */
-const settled = ({ stats }) => stats.acked + stats.nacked + stats.lost;
+const settled = ({ stats }) => stats.acked + stats.nacked + stats.rejected + stats.lost;
 
 for (const steps of [1, 100]) {
   test(`jobs that compute in ${steps} steps do not use up each other's time`, async (t) => {

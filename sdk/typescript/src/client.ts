@@ -281,10 +281,9 @@ export class Client {
   }
 
   /** @internal Notes that a schedule is declared on `home`. A client that can have workers may yet create it. */
-  noteSchedule(home: Client, topic: string, name: string, source: "call" | "setting"): void {
-    if (this.#app !== this) this.#app.noteSchedule(home, topic, name, source);
-    // A task's settings are likely to be shared with its worker.
-    else if (source === "call") this.warnOfSchedule(name);
+  noteSchedule(home: Client, topic: string, name: string): void {
+    if (this.#app !== this) this.#app.noteSchedule(home, topic, name);
+    else this.warnOfSchedule(name);
   }
 
   /** @internal */

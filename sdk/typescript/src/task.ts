@@ -271,7 +271,7 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
     const others = checkedQueues(otherQueues).filter((other) => other !== queue);
     this.twins = others.map((other) => other.task(name, shared as TaskSettings<object>) as unknown as this);
     if ((cron ?? timeZone ?? every ?? enabled) !== undefined) {
-      this.#declareSchedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled }, "setting");
+      this.#declareSchedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled });
     }
   }
 
@@ -282,7 +282,8 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   schedule(name: string, settings: ScheduleSettings<T>): void;
   schedule(name: string, settings: ScheduleSettings<Short>): void;
   schedule(name: string, settings: ScheduleSettings<T | Short>): void {
-    this.#declareSchedule(name, settings, "call");
+    this.#declareSchedule(name, settings);
+    if (settings.enabled !== false) this.#client.noteSchedule(this.#client, this.queue, name);
     const client = this.#client;
     if (client.recording || (!client.hasConnected && now() - this.#createdAt < LATE_MS)) return;
     // The next statement may yet start a worker.
@@ -317,11 +318,10 @@ export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
     return this.#place;
   }
 
-  #declareSchedule(name: string, settings: ScheduleSettings<T | Short>, source: "call" | "setting"): void {
+  #declareSchedule(name: string, settings: ScheduleSettings<T | Short>): void {
     const [fields, checked] = this.#scheduleFields(name, settings);
     checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
     this.#client.declared.addSchedule({ ...fields, name, topic: this.queue });
-    if (settings.enabled !== false) this.#client.noteSchedule(this.#client, this.queue, name, source);
   }
 
   #scheduleFields(name: string, { data = {} as T, ...settings }: ScheduleSettings<T | Short>) {

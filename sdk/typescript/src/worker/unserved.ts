@@ -43,7 +43,8 @@ export class ScheduleWatch {
 
   /** Never rejects. */
   async report(call = CALL_AT_END): Promise<void> {
-    const schedules = [...this.#schedules];
+    // A program that has also sent jobs is an ordinary sender, which may be deployed before its workers.
+    const schedules = [...this.#schedules].filter(([, { home }]) => !home.hasConnected);
     this.clear();
     const existing = new Map<string, Set<string> | undefined>();
     for (const [name, { home, topic }] of schedules) {

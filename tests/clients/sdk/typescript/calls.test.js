@@ -67,9 +67,11 @@ test("a declaration that no worker carries out is reported, and a late one of a 
   const logger = { warn: (/** @type {string} */ text) => warnings.push(text) };
   await app.queue("videos").task("encode").send({});
   app.queue("unused");
-  await app.task("shared", { every: "1h" }).work(() => {}).ready;
+  app.task("shared").schedule("known", { every: "1h" });
+  await app.task("shared").work(() => {}).ready;
   const script = broker.app({ startWorkers: true, logger });
-  script.task("shared", { every: "1h" }).schedule("own", { every: "1h" });
+  const ofScript = script.task("shared");
+  for (const name of ["known", "own"]) ofScript.schedule(name, { every: "1h" });
   const named = () => new Set(warnings.flatMap((text) => /the (schedule|queue) \S+/.exec(text)?.[0] ?? []));
   new Edge({ api: broker.api, logger }).task("shared", { every: "1h" }).schedule("edge", { every: "1h" });
   app.queue("tasks", { topic: { maxMessages: 77 } });

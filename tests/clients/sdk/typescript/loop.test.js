@@ -69,7 +69,7 @@ test("a worker takes fewer jobs while they block each other, and all again after
     running--;
   });
   await until(() => worker.stats.acked === 40);
-  assert.ok(Math.max(...beside.slice(16, 32)) < 15, String(beside));
+  assert.ok(beside.slice(16).filter((count) => count < 4).length > 12, String(beside));
   await orders.sendMany(Array(16).fill("wait"));
   await until(() => worker.stats.acked === 56);
 });

@@ -91,14 +91,13 @@ def test_each_call_works_with_the_token_that_the_guide_lists(secured):
     assert (seen.count_jobs(), seen.counts_by_task()) == (5, {"a": millpond.TaskCounts(dead=4)})
     assert seen.handle(jobs[4].id).record() == next(seen.jobs())
     assert seen.is_paused() and list(seen.schedules()) == [seen.get_schedule("s")]
-    changes = [seen.resume, seen.clear_history, partial(seen.remove_jobs, state="dead"), seen.handle(jobs[0].id).retry]
+    changes = [seen.resume, partial(seen.remove_jobs, state="dead"), seen.handle(jobs[0].id).retry]
     for change in [*changes, partial(seen.remove_schedule, "s")]:
         with pytest.raises(millpond.Refused, match="admin"):
             change()
 
     assert jobs[0].retry() and jobs[4].retry() and jobs[1].remove() and a.remove_schedule("s")
     assert (a.redrive(limit=1), a.remove_jobs(state="dead")) == (1, 1)
-    queue.clear_history()
     queue.resume()
     assert numbers(seen.jobs()) == [4, 2, 0]
 
@@ -124,7 +123,8 @@ def test_listings_counts_and_handles_agree_on_every_state(app, millpond_broker):
         jobs = list(queue.jobs(state=state, task=[a.name, "b"]))
         assert (numbers(jobs), queue.count_jobs(state=state)) == (wanted, len(wanted)), state
         assert all(job in everything for job in jobs)
-        assert state == "removed" or jobs == [queue.handle(job.id).record() for job in jobs]
+        # The handle of a replaced job follows it to the newest.
+        assert [queue.handle(job.id).record() for job in jobs] == (everything[:1] if state == "removed" else jobs)
     job = done.record()
     assert (job.id, job.task, job.result, job.key, job.headers) == (done.id, a.name, 2, "k", {"tenant": "x"})
     assert numbers(a.jobs(skip=1, limit=3)) == [7, -4, 2]
@@ -170,11 +170,7 @@ def test_a_handle_moves_retries_and_removes_its_job(app, run):
     assert [good.retry(succeeded=True), bad.retry(), bad.retry()] == [True, True, False]
     assert a.count_jobs(state="ready") == 2
     run()
-    app.queue("tasks").clear_history()
-    assert (numbers(a.jobs()), good.record(), bad.remove()) == ([-1], None, True)
-    a.send(2)
-    run()
-    assert numbers(a.jobs()) == [2]
+    assert (bad.remove(), numbers(a.jobs())) == (True, [1])
     with pytest.raises(millpond.JobUnknown):
         a.handle("none").retry()
 
@@ -212,7 +208,9 @@ def test_a_late_declaration_warns_and_a_run_time_schedule_fires(app, millpond_br
     a.set_schedule("s", every=60, arguments={"n": 1})
     app.request("PUT", "/v1/schedules/s", {"topic": "tasks", "every": "1d"})
     a.schedule("late", every=60, arguments={"n": 0})
-    assert [text.partition(",")[0] for text in caplog.messages] == ["the schedule late is not created"]
+    assert [text.partition(",")[0] for text in caplog.messages if "set_schedule" in text] == [
+        "the schedule late is not created"
+    ]
     millpond_broker.drain(app, advance=90)
     assert [a.handle(one.last_job_id).result(0) for one in app.queue("tasks").schedules()] == [2]
 
@@ -220,16 +218,20 @@ def test_a_late_declaration_warns_and_a_run_time_schedule_fires(app, millpond_br
 def test_a_send_chooses_a_queue_which_runs_while_the_other_is_paused(app, millpond_broker):
     a, queue = doubling(app, "a", other_queues=[app.queue("urgent")]), app.queue("tasks")
     queue.pause()
+    assert a.handle(a.options(queue="urgent").send(0).id).cancel()
     slow, fast = a.send(1), a.options(queue="urgent").send(2)
     with pytest.raises(ValueError, match="other_queues"):
         a.options(queue="other")
     with pytest.raises(TypeError, match="in_queue"):
         a.options(queue="urgent").message(3)
     millpond_broker.drain(app)
-    assert (slow.status().state, a.in_queue("urgent").handle(fast.id).result(0)) == ("ready", 4)
+    assert (slow.status().state, a.handle(fast.id).result(0)) == ("ready", 4)
     queue.resume()
     millpond_broker.drain(app)
     assert slow.result(0) == 2
+    a.pause()
+    a.in_queue("urgent").send(3)
+    assert millpond_broker.drain(app) == []
 
 
 def test_the_async_calls_pass_their_selections_on(app, millpond_broker):
@@ -238,6 +240,8 @@ def test_the_async_calls_pass_their_selections_on(app, millpond_broker):
     async def main():
         jobs = await a.asend_many(a.message(-n) for n in range(1, 7))
         await millpond_broker.adrain(app)
+        with pytest.raises(TypeError, match="every dead letter"):
+            await a.aredrive(error_contains=None)
         assert await a.aredrive(error_contains="bad -6") == await queue.aremove_jobs(state="dead", limit=1) == 1
         assert await jobs[1].aremove() and await jobs[2].aretry() and await jobs[2].areschedule(delay=60)
         assert (await jobs[2].arecord()).due and await jobs[2].arun_now()
@@ -248,8 +252,7 @@ def test_the_async_calls_pass_their_selections_on(app, millpond_broker):
         await queue.apause()
         assert await a.aremove_schedule("s") and await queue.ais_paused()
         await queue.aresume()
-        await queue.aclear_history()
-        assert not await queue.ais_paused() and not await jobs[0].arecord()
+        assert not await queue.ais_paused()
 
     asyncio.run(main())
 
@@ -303,3 +306,13 @@ def test_an_eager_async_task_runs_on_the_loop_of_its_async_sender(app):
 
     with testing.Recorder(eager=app):
         asyncio.run(main())
+
+
+def test_an_endless_chain_of_eager_sends_ends(app, caplog):
+    @app.task
+    async def again():
+        await again.asend()
+
+    caplog.set_level("CRITICAL", "millpond")
+    with testing.Recorder(eager=app), pytest.raises(millpond.Error, match="nested 50 deep"):
+        again.send()

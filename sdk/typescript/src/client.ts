@@ -57,7 +57,6 @@ export type Recording = RecordSend & {
   /** Returns a topic's messages, newest first. */
   rows(topic: string): RowJson[];
   edit(id: string, edit: JobEdit): Promise<string>;
-  clearHistory(topic: string): void;
   isPaused(topic: string): boolean;
   schedules: Map<string, ScheduleJson>;
   control(control: TaskControl): void;

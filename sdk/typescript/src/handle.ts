@@ -124,7 +124,7 @@ export interface Scope<R> {
   /** The codec of the task's data. */
   codec?: DataCodec<unknown>;
   /** Creates the subscription. */
-  subscribe?: (home: Client) => Promise<void>;
+  subscribe?: (home: Client, topic: string) => Promise<void>;
 }
 
 /** Many proxies end a request after 30 s. */
@@ -248,6 +248,8 @@ export class Handle<R = unknown> {
   /** Removes a dead job from the listings and the counts for good. Resolves with false if it has no dead letter. */
   async remove(): Promise<boolean> {
     const summary = await this.#known();
+    if (!summary.finished)
+      this.#scope.client.warn(`${this.#label} was not removed, because it is unfinished; cancel it`);
     return summary.state === "dead" && (await this.#edit(summary, { action: "purge" })) === "changed";
   }
 
@@ -394,7 +396,7 @@ export class Handle<R = unknown> {
       const verb = edit.action === "cancel" ? "cancelled" : "changed";
       const problem = `${this.#label} cannot be ${verb} until its subscription exists; start a worker first`;
       if (!subscribe) throw new MillpondError(problem, { class: "request_fatal" });
-      return subscribe(client).then(() => "subscribed");
+      return subscribe(client, topic ?? "").then(() => "subscribed");
     }
     return editJob(client, subscriptionPath(topic, subscription), offset as number, edit);
   }

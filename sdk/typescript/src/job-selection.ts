@@ -28,7 +28,7 @@ export interface Selected {
 export const LIVE_STATES = ["running", "ready", "retrying", "delayed", "dead"] as const;
 export const STATES: readonly ListedState[] = [...LIVE_STATES, "succeeded", "cancelled", "removed"];
 
-/** @internal Refuses anything but an object of known conditions that JSON can carry. */
+/** @internal Refuses anything but an object of known conditions that JSON can carry. Without `known`, null means absent. */
 export function checkSelection(call: string, given: unknown, known?: readonly string[]): void {
   if (Object.prototype.toString.call(given) !== "[object Object]") {
     throw new TypeError(`${call} takes ${known?.length === 0 ? "no argument" : "an object of options"}`);
@@ -39,8 +39,9 @@ export function checkSelection(call: string, given: unknown, known?: readonly st
       throw new TypeError(`${name} is not an option of ${call}, which has ${known.join(", ") || "none"}`);
     }
     // JSON would drop it or make it null, which the broker takes for an absent condition.
-    const isLost = value !== null && JSON.stringify([value]) === "[null]" && !(name === "limit" && value === Infinity);
-    if (isLost && name !== "rate") throw new TypeError(`the option ${name} of ${call} has no valid value`);
+    const meansNoLimit = name === "rate" || (name === "limit" && (value === null || value === Infinity));
+    if (JSON.stringify([value]) === "[null]" && !meansNoLimit && (known || value !== null))
+      throw new TypeError(`the option ${name} of ${call} has no valid value; to do without it, leave it out`);
   }
 }
 

@@ -5,7 +5,7 @@ import { change } from "./homes.js";
 import { countByTask, countJobs, type TaskCounts } from "./job-counts.js";
 import { homesOf, isMissingQueue, listJobs, type Place } from "./job-list.js";
 import type { JobRecord } from "./job-record.js";
-import { clearHistory, removeDead } from "./job-removal.js";
+import { removeDead } from "./job-removal.js";
 import { checkSelection, type JobSelection, select, type TaskSelection } from "./job-selection.js";
 import { getSchedule, listSchedules, removeSchedule, type ScheduleRecord } from "./run-time-schedules.js";
 
@@ -15,7 +15,7 @@ export interface ListOptions extends JobSelection {
 }
 
 export interface RemoveOptions {
-  /** The other finished jobs go when the queue's history ends, or with `clearHistory`. */
+  /** The other finished jobs go when the queue's history ends. */
   state: "dead";
   finishedBefore?: Date | undefined;
   limit?: number | undefined;
@@ -43,7 +43,7 @@ export abstract class ManagedJobs<T, Further = unknown> {
   async removeJobs(selection: RemoveOptions & Further): Promise<number> {
     const selected = select("removeJobs", selection, ["state", "finishedBefore", "limit"], this.place.task);
     if (selected.states?.join() !== "dead") {
-      const others = "other finished jobs go when the queue's history ends, or all at once with queue.clearHistory()";
+      const others = "other finished jobs go when the queue's history ends, which its topic's setting history decides";
       throw new RangeError(`removeJobs needs state: "dead"; ${others}`);
     }
     const { finishedBefore } = selection;
@@ -54,7 +54,7 @@ export abstract class ManagedJobs<T, Further = unknown> {
 
   /** Lists the schedules from `setSchedule` by name. The declared ones are not among them. */
   schedules(...none: never[]): AsyncGenerator<ScheduleRecord<T>, void> {
-    checkSelection("schedules", none[0] ?? {}, []);
+    refuseArguments("schedules", none);
     return listSchedules(this.place);
   }
 
@@ -72,7 +72,8 @@ export abstract class ManagedJobs<T, Further = unknown> {
 /** The calls that concern a whole queue. They refuse an argument, which could only be meant to narrow them. */
 export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
   /** Resolves with the unfinished and dead jobs of each task that has any. Jobs without a task are under `""`. */
-  countsByTask(): Promise<Map<string, TaskCounts>> {
+  async countsByTask(...none: never[]): Promise<Map<string, TaskCounts>> {
+    refuseArguments("countsByTask", none);
     return countByTask(this.place);
   }
 
@@ -100,16 +101,8 @@ export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
     }
   }
 
-  /** Forgets all finished jobs of all tasks, with their results, except the dead ones. */
-  async clearHistory(...none: never[]): Promise<void> {
-    checkSelection("clearHistory", none[0] ?? {}, []);
-    const { client, queue } = this.place;
-    if (client.recording) client.recording.clearHistory(queue);
-    else await change(homesOf(this.place), (home) => clearHistory(home, queue));
-  }
-
   async #control(action: "pause" | "resume", given: unknown[]): Promise<void> {
-    checkSelection(`a queue's ${action}`, given[0] ?? {}, []);
+    refuseArguments(`a queue's ${action}`, given);
     const { client, queue, subscription, create } = this.place;
     if (client.recording) {
       client.recording.control({ topic: queue, paused: action === "pause" });
@@ -126,4 +119,8 @@ export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
       await home.connection.json("POST", `${path}/${action}`, {}, { expects: "done", isIdempotent: false });
     });
   }
+}
+
+function refuseArguments(call: string, [first = {}]: unknown[]): void {
+  checkSelection(call, first, []);
 }

@@ -40,6 +40,8 @@ export class Queue extends SendingQueue {
   readonly #app: Millpond;
   readonly #options: WorkOptions = {};
   #running: { router: Router; worker: ManagedWorker } | undefined;
+  /** @internal Tasks with the same other queues share a worker, so that its failure is reported once. */
+  readonly groups = new Map<string, WorkerGroup>();
   #deadWorker: ManagedWorker | undefined;
 
   /** @internal */
@@ -133,6 +135,10 @@ export class Task<T, R = unknown> extends SendingTask<T, R> {
     const worker = this.#queue.serve(this, handler);
     const others = this.twins.map((twin) => twin.#queue.serve(twin, handler));
     if (others.length === 0) return worker;
-    return new WorkerGroup([worker, ...others]);
+    const names = this.twins.map(({ queue }) => queue).join();
+    let group = this.#queue.groups.get(names);
+    if (!group || group.isStopping)
+      this.#queue.groups.set(names, (group = new WorkerGroup([worker, ...others], "all")));
+    return group;
   }
 }

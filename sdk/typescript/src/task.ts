@@ -115,7 +115,7 @@ const SETTING_NAMES: readonly string[] = [
 const LIMIT_NAMES: readonly string[] = ["rate", "burst", "maxInFlight"] satisfies (keyof LimitOptions)[];
 /** The name is also part of each idempotency key, which has at most 200 bytes. */
 const NAME_BYTES_MAX = 128;
-const REDRIVE_NAMES = "reason code errorContains filter search offsets limit rate target cluster".split(" ");
+const REDRIVE_NAMES = "reason code error errorContains filter search offsets limit rate target cluster".split(" ");
 /** A schedule that comes this long after its task is no part of a module's declarations. */
 const LATE_MS = 5000;
 /** The broker renews no lease beyond 12 hours. */
@@ -259,6 +259,8 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
     const { cron, timeZone, every, enabled, otherQueues = [], ...shared } = settings;
     const others = checkedQueues(otherQueues).filter((other) => other !== queue);
     this.twins = others.map((other) => other.task(name, shared as TaskSettings<object>) as unknown as this);
+    if (others.length > 0 && flow.some(([, limit]) => limit !== undefined))
+      client.warn(`each queue of the task ${name} applies its rate and maxInFlight separately`);
     if ((cron ?? timeZone ?? every ?? enabled) !== undefined) {
       this.#declareSchedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled });
     }
@@ -281,7 +283,7 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
 
   /**
    * Creates or replaces a schedule now, from any process. It lasts until `removeSchedule`. Its name is unique in the queue,
-   * and apart from those of declared schedules. Without `enabled`, a paused schedule stays paused.
+   * and separate from those of declared schedules. Without `enabled`, a paused schedule stays paused.
    */
   async setSchedule(name: string, settings: ScheduleSettings<T>): Promise<ScheduleRecord<T>> {
     storedName(this.#place, name);
@@ -290,7 +292,7 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
     return setSchedule(this.#place, name, settings.enabled === undefined ? { ...fields, paused: undefined } : fields);
   }
 
-  /** Returns this task in one of its `otherQueues`, where it has its own jobs, handles, pause and limits. */
+  /** Returns this task in one of its `otherQueues`, for the calls that concern one queue, such as `jobs`. */
   inQueue(name: string): this {
     const found = [this, ...this.twins].find(({ queue }) => queue === name);
     if (found) return found;
@@ -380,7 +382,11 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
 
   /** Returns the handle of a job. A key names the last job of this task that had it, and another task's job is unknown. */
   handle(job: JobName): Handle<R> {
-    return new Handle({ ...this.#scope, candidates: this.#client.clusters.candidates }, job);
+    const scope = { ...this.#scope, candidates: this.#client.clusters.candidates };
+    if (this.twins.length === 0 || "idempotencyKey" in Object(job)) return new Handle(scope, job);
+    // An ID names its queue.
+    const subscribe = (home: Client, topic: string) => this.inQueue(topic).#place.create(home);
+    return new Handle({ ...scope, topic: undefined, subscribe }, job);
   }
 
   /** Lists this task's dead letters, oldest first. */
@@ -420,6 +426,10 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
   }
 
   async #control(fields: Omit<TaskControl, "topic" | "task">): Promise<void> {
+    await Promise.all([this, ...this.twins].map((task) => task.#controlOwnQueue(fields)));
+  }
+
+  async #controlOwnQueue(fields: Omit<TaskControl, "topic" | "task">): Promise<void> {
     const [client, control] = [this.#client, { topic: this.queue, task: this.name, ...fields }];
     if (client.recording) {
       client.recording.control(control);
@@ -435,6 +445,7 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
   }
 
   #named(options: SendOptions): SendOptions {
+    if ("queue" in options) throw new TypeError("only send has the option queue; here, use task.inQueue(name)");
     checkHeaderObject(options.headers);
     return { ...options, headers: { ...options.headers, [TASK_HEADER]: this.name } };
   }

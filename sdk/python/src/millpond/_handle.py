@@ -61,6 +61,8 @@ class Scope(NamedTuple):
     homes: Homes | None = None
     codec: Codec[Any] | None = None
     """That of the task's arguments."""
+    queues: "dict[str, Scope] | None" = None
+    """In place of `topic`, the scope in each queue of a task that has several."""
 
     def unlocated(self) -> "Scope":
         """Returns the scope of a job that may have been sent to another cluster."""
@@ -213,7 +215,9 @@ class Handle(Generic[R]):
 
     def remove(self) -> bool:
         """Removes a dead job from the listings and the counts for good. Returns False if it has no dead letter."""
-        return (summary := self._known())["state"] == "dead" and self._edit(summary, action="purge") == "changed"
+        if not (summary := self._known())["finished"]:
+            log.warning("%s was not removed, because it is unfinished; cancel it", self._label)
+        return summary["state"] == "dead" and self._edit(summary, action="purge") == "changed"
 
     async def aremove(self) -> bool:
         """Is `remove` for async code."""
@@ -272,7 +276,7 @@ class Handle(Generic[R]):
         if (scope := self._scope).task is None:
             return False
         condition = f"{TASK_HEADER}!=={json.dumps(scope.task, ensure_ascii=False)}"
-        query = {"topic": scope.topic, "id": self._name["id"], "filter": condition}
+        query = {"id": self._name["id"], "filter": condition} | ({"topic": scope.topic} if scope.topic else {})
         try:
             if _get(scope.client, "/v1/messages", query, "messages", options)["messages"]:
                 return True
@@ -420,10 +424,10 @@ class Handle(Generic[R]):
         if recording := client.recording:
             return recording._edit(summary["id"], edit)
         if summary["subscription"] is None:
-            if not self._scope.spec:
+            if not (spec := (self._scope.queues or {}).get(summary["topic"], self._scope).spec):
                 verb = "cancelled" if edit["action"] == "cancel" else "changed"
                 raise Error(f"{self._label} cannot be {verb} until its subscription exists; start a worker first")
-            self._scope.spec().declare(client.transport)
+            spec().declare(client.transport)
             return "subscribed"
         return edit_job(client, subscription_path(summary["topic"], summary["subscription"]), summary["offset"], edit)
 

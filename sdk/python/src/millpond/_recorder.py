@@ -8,8 +8,8 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from contextvars import copy_context
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Self
@@ -27,6 +27,8 @@ from ._messages import PRIORITY_HEADER, TASK_HEADER, Content, Fields, Sent, head
 from ._outcomes import summarize
 from ._tasks import Task
 
+_DEPTH_MAX = 50
+_eager_depth = ContextVar("eager_depth", default=0)
 _NOT_RUN = {"state": "ready", "finished": False, "reason": "a recorder runs jobs only when the test calls its run"}
 
 
@@ -56,13 +58,14 @@ class Recorder:
     A send with `outbox` is recorded too. It does not use its connection, so a rollback does not undo it.
 
     With `eager`, each send runs its job with that application's handlers before it returns, unless the job has a delay.
-    Without `raise_errors`, a job that fails is only logged and dead.
+    Without `raise_errors`, a job that fails is logged and becomes dead.
     """
 
     def __init__(self, *, eager: App | None = None, raise_errors: bool = True) -> None:
         if not isinstance(eager, App | None):
             raise TypeError("eager takes the application whose tasks run, as in Recorder(eager=app)")
         self._eager, self._raises_errors = eager, raise_errors
+        self._eager_runs = 0
         self._warned: set[tuple[str, str]] = set()
         self._schedules: dict[str, Fields] = {}
         self.sent: list[Recorded] = []
@@ -124,29 +127,42 @@ class Recorder:
     def _run_eagerly(self, ids: list[str]) -> None:
         if not self._eager:
             return
-        source = _Jobs(self, self._eager, JOBS_MAX + len(ids), only := set(ids))
-        if has_running_loop():
+        with self._eager_run(self._eager, ids) as source:
+            if not has_running_loop():
+                return drain(source, "send")
             # A sync send blocks the caller's event loop, so no job can run on that.
             with ThreadPoolExecutor(1) as pool:
                 pool.submit(copy_context().run, drain, source, "send").result()
-        else:
-            drain(source, "send")
-        self._tidy(only)
-        source.result()
 
     async def _arun_eagerly(self, ids: list[str]) -> None:
         if self._eager:
-            await adrain(source := _Jobs(self, self._eager, JOBS_MAX + len(ids), only := set(ids)))
+            with self._eager_run(self._eager, ids) as source:
+                await adrain(source)
+
+    @contextmanager
+    def _eager_run(self, app: App, ids: list[str]) -> Iterator["_Jobs"]:
+        if (depth := _eager_depth.get()) >= _DEPTH_MAX:
+            raise Error(f"eager sends are nested {_DEPTH_MAX} deep; for a chain, use send_on_ack")
+        source = _Jobs(self, app, JOBS_MAX + len(ids), only := set(ids))
+        with self._lock:
+            self._eager_runs += 1
+        _eager_depth.set(depth + 1)
+        try:
+            yield source
+        finally:
+            _eager_depth.set(depth)
             self._tidy(only)
-            source.result()
+        source.result()
 
     def _tidy(self, ids: set[str]) -> None:
         """Reports the jobs that an eager run has left, and forgets the oldest, because a server may run for weeks."""
         with self._lock:
             left = [(topic, message) for topic, message in self._waiting if message["id"] in ids]
-            del self.sent[:-JOBS_MAX], self._waiting[:-JOBS_MAX]
-            while len(self._jobs) > JOBS_MAX:
-                self._forget(next(iter(self._jobs)))
+            self._eager_runs -= 1
+            if not self._eager_runs:
+                del self.sent[:-JOBS_MAX], self._waiting[:-JOBS_MAX]
+                while len(self._jobs) > JOBS_MAX:
+                    self._forget(next(iter(self._jobs)))
         for topic, message in left:
             is_delayed = self._state(message["id"])["state"] == "delayed"
             cause = "has a delay; call its run_now, or the recorder's run" if is_delayed else "has no handler here"
@@ -240,12 +256,6 @@ class Recorder:
     def _forget(self, id: str) -> None:
         self._jobs.pop(id, None)
         self._states.pop(id, None)
-
-    def _clear_history(self, topic: str) -> None:
-        with self._lock:
-            for id, (name, _) in list(self._jobs.items()):
-                if name == topic and self._state(id)["state"] in ("succeeded", "cancelled"):
-                    self._forget(id)
 
     def _is_paused(self, queue: str) -> bool:
         own = (one for one in reversed(self.controls) if (one["topic"], one["task"]) == (queue, None))

@@ -2,6 +2,8 @@
 //
 // It imitates no rule of the queue: nothing is delayed, retried, paused, filtered, ordered by key or dropped as a repeat.
 
+import { AsyncLocalStorage } from "node:async_hooks";
+
 import type { Millpond } from "../app.js";
 import { toText } from "../bytes.js";
 import type { Client, Recording, RecordSend } from "../client.js";
@@ -44,7 +46,7 @@ export interface Recorded {
 export interface RecorderOptions {
   /** Runs each job before its send resolves, unless it has a delay. The client needs `startWorkers: false`. */
   eager?: boolean | undefined;
-  /** With false, an eager job that fails is only logged and dead, and its send succeeds. Default: true. */
+  /** With false, an eager job that fails is logged and becomes dead, and its send succeeds. Default: true. */
   throwErrors?: boolean | undefined;
 }
 
@@ -66,6 +68,10 @@ interface KnownJob {
   message: TakenMessageJson;
   fates: Map<string | undefined, Fate>;
 }
+
+const DEPTH_MAX = 50;
+/** The number of eager jobs whose sends have led to the running one. */
+const eagerDepth = new AsyncLocalStorage<number>();
 
 const NOT_RUN: Fate = {
   state: "ready",
@@ -94,7 +100,7 @@ export class Recorder {
   /** By ID. A fate under no subscription holds for all. */
   readonly #jobs = new Map<string, KnownJob>();
   readonly #options: RecorderOptions;
-  /** The eager runs in progress. A job that sends another waits for it, so an endless chain piles them up. */
+  /** The eager runs in progress. */
   #eagerRuns = 0;
   readonly #send: RecordSend = (topic, message, codec, outbox) => {
     const sent = this.#last.then(() => this.#add(topic, message, codec, outbox));
@@ -110,10 +116,6 @@ export class Recorder {
     summary: (lookup: Lookup) => this.#last.then(() => this.#summary(lookup)),
     rows: (topic: string) => this.#jobsOf(topic).map(([message, fate]) => ({ ...message, dead_at: fate?.finished_at })),
     edit: (id: string, edit: JobEdit) => this.#edit(id, edit),
-    clearHistory: (topic: string) => {
-      for (const [{ id }, fate] of this.#jobsOf(topic))
-        if (fate?.finished && fate.state !== "dead") this.#jobs.delete(id);
-    },
     isPaused: (topic: string) => !!this.controls.findLast((one) => one.topic === topic && !one.task)?.paused,
     schedules: new Map(),
     control: (control: TaskControl) => void this.controls.push(control),
@@ -189,11 +191,15 @@ export class Recorder {
   }
 
   async #runEagerly(id: string): Promise<void> {
-    if (this.#eagerRuns >= JOBS_MAX)
-      throw new RangeError(`${JOBS_MAX} eager jobs are running; do they send each other without end?`);
-    const only = new Set([id]);
+    const [only, depth] = [new Set([id]), eagerDepth.getStore() ?? 0];
+    if (depth >= DEPTH_MAX)
+      throw new RangeError(`eager sends are nested ${DEPTH_MAX} deep; for a chain, use sendOnAck`);
     this.#eagerRuns++;
-    await this.#run(JOBS_MAX, only).finally(() => this.#eagerRuns--);
+    await eagerDepth.run(depth + 1, () => this.#run(JOBS_MAX, only)).finally(() => this.#tidy(only));
+  }
+
+  /** Reports the jobs that an eager run has left, and forgets the oldest, because a server may run for weeks. */
+  #tidy(only: Set<string>): void {
     for (const { topic, message } of this.#waiting.filter((one) => only.has(one.message.id))) {
       const job = this.#jobs.get(message.id);
       const cause = job?.fates.size
@@ -201,7 +207,7 @@ export class Recorder {
         : "has no handler in this client";
       this.#app.warnOfSend(topic, job?.task, `the eager mode has not run a job that ${cause}`);
     }
-    // A development server may run for weeks.
+    if (--this.#eagerRuns > 0) return;
     for (const list of [this.sent, this.#waiting]) list.splice(0, list.length - JOBS_MAX);
     for (const oldest of this.#jobs.keys()) {
       if (this.#jobs.size <= JOBS_MAX) break;

@@ -1,4 +1,4 @@
-// Presents the workers of one handler, one for each home of its topic, as a single worker.
+// Presents the workers of one handler, one for each home of its topic or each queue of its task, as a single worker.
 
 import type { Duration } from "../duration.js";
 import { SharedState, type WorkerStats } from "./protocol.js";
@@ -8,9 +8,11 @@ export class WorkerGroup implements ManagedWorker {
   readonly done: Promise<void>;
   readonly ended: Promise<void>;
   readonly #members: readonly ManagedWorker[];
+  readonly #awaited: "first" | "all";
   #ready: Promise<void> | undefined;
 
-  constructor(members: readonly ManagedWorker[]) {
+  constructor(members: readonly ManagedWorker[], awaited: "first" | "all" = "first") {
+    this.#awaited = awaited;
     this.#members = members;
     // A worker outlasts its cluster's outage or refusal, so an error that ends one concerns them all.
     for (const { done } of members) done.catch(() => this.stop());
@@ -20,7 +22,11 @@ export class WorkerGroup implements ManagedWorker {
 
   /** A home that is down must not hold up the start of the application. */
   get ready(): Promise<void> {
-    return (this.#ready ??= Promise.race(this.#members.map(({ ready }) => ready)).catch((error: unknown) => {
+    const wait = async () => {
+      const members = this.#members.map(({ ready }) => ready);
+      await (this.#awaited === "all" ? Promise.all(members) : Promise.race(members));
+    };
+    return (this.#ready ??= wait().catch((error: unknown) => {
       // The application gets the error here, so `done` must not end the process with it.
       this.done.catch(() => undefined);
       throw error;

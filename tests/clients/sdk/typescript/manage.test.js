@@ -120,15 +120,10 @@ for (const kind of ["broker", "recorder"]) {
     );
     assert.equal(await a.countJobs({ state: "ready" }), 2);
     await run();
-    await queue.clearHistory();
     assert.deepEqual(
-      [await numbers(a.jobs()), await good.record(), (await bad.record())?.state],
-      [[-1], undefined, "dead"],
+      [(await bad.record())?.state, await bad.remove(), await numbers(queue.jobs())],
+      ["dead", true, [1]],
     );
-    assert.equal(await bad.remove(), true);
-    await a.send({ n: 2 });
-    await run();
-    assert.deepEqual(await numbers(a.jobs()), [2]);
     await assert.rejects(a.handle("none").retry(), { kind: "unknown" });
   });
 
@@ -146,7 +141,7 @@ for (const kind of ["broker", "recorder"]) {
       { state: "succeeded" },
     ])
       await assert.rejects(queue.removeJobs({ state, .../** @type {object} */ (wrong) }), /TypeError|RangeError/);
-    await assert.rejects(queue.clearHistory(/** @type {never} */ ({ task: "a" })), TypeError);
+    await assert.rejects(queue.pause(/** @type {never} */ ({ task: "a" })), TypeError);
     for (const none of [{ task: [] }, { limit: 0 }, { finishedBefore: new Date(0) }])
       assert.equal(await queue.removeJobs({ state, ...none }), 0);
     assert.equal(await queue.removeJobs({ state, task: "b", finishedBefore: new Date(Date.now() + 60_000) }), 2);
@@ -192,6 +187,7 @@ test("a redrive never ignores a selection", async (t) => {
     await assert.rejects(a.redrive(wrong));
     await assert.rejects(app.topic("tasks").redrive("run", wrong));
   }
+  await assert.rejects(a.redrive(/** @type {any} */ ({ errorContains: null })), TypeError);
   assert.deepEqual([await a.redrive({ offsets: [] }), await a.redrive({ reason: "expired" })], [0, 0]);
   assert.deepEqual([await a.redrive({ offsets: [0] }), await a.redrive({ errorContains: "bad -3" })], [1, 1]);
   assert.deepEqual(await numbers(a.jobs({ state: "dead" })), [-2]);
@@ -216,13 +212,30 @@ test("a send chooses a queue, which runs while the other is paused", async (t) =
   const [a, queue] = [doubling(app, "a", { otherQueues: [app.queue("urgent")] }), app.queue("tasks")];
   assert.equal(await queue.isPaused(), false);
   await queue.pause();
+  assert.equal(await a.handle((await a.send({ n: 0 }, { queue: "urgent" })).id).cancel(), true);
   const [slow, fast] = [await a.send({ n: 1 }), await a.send({ n: 2 }, { queue: "urgent" })];
   await assert.rejects(a.send({ n: 3 }, { queue: "other" }), /otherQueues/);
   await broker.drain(app);
-  assert.deepEqual([await queue.isPaused(), (await slow.status()).state, await fast.result(0)], [true, "ready", 4]);
+  assert.deepEqual(
+    [await queue.isPaused(), (await slow.status()).state, await a.handle(fast.id).result(0)],
+    [true, "ready", 4],
+  );
   await queue.resume();
   await broker.drain(app);
   assert.equal(await slow.result(0), 2);
+  await a.pause();
+  await a.inQueue("urgent").sendMany([{ n: 3 }]);
+  assert.deepEqual(await broker.drain(app), []);
+});
+
+test("tasks with other queues share one worker, which serves them all", async (t) => {
+  const { app } = await setUp(t, "real");
+  const settings = { otherQueues: [app.queue("urgent")] };
+  const [a, b] = [app.task("a", settings), app.task("b", settings)];
+  const [worker, same] = [a.work(({ topic }) => topic), b.work(() => undefined)];
+  assert.equal(worker, same);
+  await worker.ready;
+  for (const queue of ["tasks", "urgent"]) assert.equal(await (await a.send({}, { queue })).result("1m"), queue);
 });
 
 test("the calls cover every home, and a schedule stays on one", async (t) => {
@@ -268,6 +281,9 @@ test("an eager send runs its job and those that it sends, but no delayed one", a
   const jobs = [later, ...(await a.sendMany([{ n: 4 }, { n: 5 }]))];
   assert.deepEqual(await Promise.all(jobs.map((job) => job.result(0))), [6, 8, 10]);
   await assert.rejects(a.send({ n: -1 }), /bad -1/);
+  const again = app.task("again");
+  again.work(() => again.send({}));
+  await assert.rejects(again.send({}), /nested 50 deep/);
   record(app, { eager: true, throwErrors: false });
   await assert.rejects((await a.send({ n: -1 })).result(0), { kind: "failed" });
 });

@@ -10,7 +10,7 @@ from .._client import Client
 from .._job_record import JobRecord
 from .counts import TaskCounts, count_by_task, count_jobs
 from .listing import get, list_jobs
-from .removal import clear_history, remove_dead
+from .removal import remove_dead
 from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule
 from .selection import Names, Place, States, select, unless_missing
 
@@ -59,7 +59,7 @@ class ManagedJobs:
         """Removes dead jobs for good, and returns their number."""
         selection = select(place := self._place(), task, state, limit)
         if selection.states != ["dead"]:
-            others = "other finished jobs go when the queue's history ends, or all at once with queue.clear_history()"
+            others = "other finished jobs go when the queue's history ends, which its topic's setting history decides"
             raise ValueError(f'remove_jobs needs state="dead"; {others}')
         if finished_before is not None and not (isinstance(finished_before, datetime) and finished_before.tzinfo):
             raise TypeError(f"finished_before must be a datetime with a time zone, not {finished_before!r}")
@@ -144,16 +144,6 @@ class ManagedQueue(ManagedJobs):
     async def ais_paused(self) -> bool:
         """Is `is_paused` for async code."""
         return await asyncio.to_thread(self.is_paused)
-
-    def clear_history(self) -> None:
-        """Forgets all finished jobs of all tasks, with their results, except the dead ones."""
-        if recording := (place := self._place()).homes.first.recording:
-            return recording._clear_history(place.queue)
-        place.homes.change(lambda home: clear_history(home, place.queue))
-
-    async def aclear_history(self) -> None:
-        """Is `clear_history` for async code."""
-        await asyncio.to_thread(self.clear_history)
 
     def _control(self, action: Literal["pause", "resume"]) -> None:
         if recording := (place := self._place()).homes.first.recording:

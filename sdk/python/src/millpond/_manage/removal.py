@@ -1,15 +1,11 @@
-"""Removes finished jobs: dead ones by a selection, and the others only all together."""
+"""Removes the selected dead jobs."""
 
 from datetime import datetime
 from itertools import islice
 
-from .._client import Client
-from .._codec import to_json
-from .._errors import Error, Unavailable
-from .._http import topic_path
 from .._job_edits import purge
-from .listing import PAGE_MAX, get, rows_of
-from .selection import Place, Selection, unless_missing
+from .listing import PAGE_MAX, rows_of
+from .selection import Place, Selection
 
 
 def remove_dead(place: Place, selection: Selection, before: datetime | None) -> int:
@@ -24,22 +20,3 @@ def remove_dead(place: Place, selection: Selection, before: datetime | None) -> 
         while offsets := [one["offset"] for one in islice(chosen, PAGE_MAX)]:
             removed += purge(home, place.spec.path, offsets)
     return removed
-
-
-def clear_history(home: Client, queue: str) -> None:
-    """Switches the history off, which deletes it, and on again. A concurrent call finds it off, and leaves it."""
-    with unless_missing():
-        topic = get(home, path := topic_path(queue), {}, "config")
-        if topic["config"]["retention_ms"] != 0:
-            raise Error(f"the queue {queue} has a retention, which keeps its finished jobs; shorten that instead")
-        if not (history_ms := topic.get("rules", {}).get("history_ms")):
-            return
-        try:
-            try:
-                home.transport.request("PATCH", path, to_json({"history": "0ms"}), repeatable=False)
-            finally:
-                home.transport.request("PATCH", path, to_json({"history": f"{history_ms}ms"}))
-        except Unavailable as error:
-            command = f"millpond topic update {queue} --history {history_ms}ms"
-            error.args = (f"the queue {queue} may now keep no history; run `{command}`: {error}",)
-            raise

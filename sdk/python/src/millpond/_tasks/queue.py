@@ -10,6 +10,7 @@ from .._durations import Duration, milliseconds, seconds
 from .._handle import Handle, Scope, count, job_name
 from .._handler import Consumer, Hook, is_async_function, register
 from .._homes import Homes
+from .._http import log
 from .._job import Job
 from .._lifecycle import check_hook
 from .._manage import ManagedQueue
@@ -123,6 +124,8 @@ class Queue(ManagedQueue):
             task.schedule(f"{self.name}.{name}", **timing)
         shared = {key: given[key] for key in given.keys() - Timing.__optional_keys__ - {"other_queues"}}
         task._twins = {one.name: one.task(function, **shared) for one in dict.fromkeys(others) if one is not self}
+        if task._twins and (given.get("rate") or given.get("max_in_flight")):
+            log.warning("each queue of the task %s applies its rate and max_in_flight separately", name)
         return task
 
     def on_dead(self, hook: D) -> D:

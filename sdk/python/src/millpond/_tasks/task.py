@@ -14,7 +14,7 @@ from .._job_edits import redrive
 from .._manage import ManagedJobs, ScheduleRecord
 from .._manage.schedules import set_schedule, stored_name
 from .._manage.selection import Place, task_filter
-from .._messages import TASK_HEADER, Message, SendOptions, TaskOptions
+from .._messages import TASK_HEADER, Fields, Message, SendOptions, TaskOptions
 from .._outbox import AsyncConnection, Connection
 from .._topic import DIRECT, Topic
 from .arguments import Arguments, Values
@@ -119,7 +119,7 @@ class Task(Sender[P, R], Controls, ManagedJobs):
         return sender if outbox is DIRECT else OutboxSender(sender, outbox)
 
     def in_queue(self, name: str) -> "Task[P, R]":
-        """Returns this task in one of its `other_queues`, where it has its own jobs, handles, pause and limits."""
+        """Returns this task in one of its `other_queues`, for the calls that concern one queue, such as `jobs`."""
         if name != self.queue and name not in self._twins:
             problem = f"no worker would run the task {self.name} in the queue {name!r}"
             raise ValueError(f"{problem}; add that queue to the task's other_queues, and choose it by its name")
@@ -158,6 +158,10 @@ class Task(Sender[P, R], Controls, ManagedJobs):
         """
         # A stored key includes its task.
         scope = self._scope if id is None else self._scope._replace(task=self.name)
+        if id is not None and self._twins:
+            # An ID names its queue.
+            queues = {name: twin._scope for name, twin in self._twins.items()}
+            scope = scope.unlocated()._replace(topic=None, homes=None, queues=queues)
         return Handle(scope.unlocated(), job_name(id, idempotency_key, self.name))
 
     def schedule(
@@ -177,7 +181,7 @@ class Task(Sender[P, R], Controls, ManagedJobs):
     ) -> ScheduleRecord:
         """Creates or replaces a schedule now, from any process. It lasts until `remove_schedule`.
 
-        Its name is unique in the queue, and apart from those of declared schedules. Without `enabled`, a pause stays.
+        Its name is unique in the queue, and separate from declared schedules. Without `enabled`, a pause stays.
         """
         stored = stored_name(place := self._place(), name)
         fields = to_schedule(name, self.name, self._arguments, arguments or {}, settings)
@@ -200,6 +204,8 @@ class Task(Sender[P, R], Controls, ManagedJobs):
         if unknown := conditions.keys() - DeadLetterConditions.__optional_keys__:
             known = ", ".join(sorted(DeadLetterConditions.__optional_keys__))
             raise TypeError(f"{min(unknown)!r} is not an option of redrive, which has {known} and limit")
+        if empty := [name for name, value in conditions.items() if value is None]:
+            raise TypeError(f"{empty[0]} is None, which would select every dead letter; to do that, leave it out")
         conditions = self._narrowed(conditions)
         done = 0
 
@@ -216,6 +222,11 @@ class Task(Sender[P, R], Controls, ManagedJobs):
     async def aredrive(self, *, limit: int | None = None, **conditions: Unpack[DeadLetterConditions]) -> int:
         """Is `redrive` for async code."""
         return await asyncio.to_thread(lambda: self.redrive(limit=limit, **conditions))
+
+    def _control(self, change: Fields) -> None:
+        super()._control(change)
+        for twin in self._twins.values():
+            twin._control(change)
 
     def _narrowed(self, conditions: DeadLetterConditions) -> DeadLetterConditions:
         given = conditions.get("filter", ())

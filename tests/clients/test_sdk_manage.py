@@ -96,7 +96,8 @@ def test_each_call_works_with_the_token_that_the_guide_lists(secured):
         with pytest.raises(millpond.Refused, match="admin"):
             change()
 
-    assert jobs[0].retry() and jobs[4].retry() and jobs[1].remove() and a.remove_schedule("s")
+    assert jobs[0].retry() and jobs[4].retry() and jobs[1].remove()
+    assert a.pause_schedule("s") and a.resume_schedule("s") and a.remove_schedule("s")
     assert (a.redrive(limit=1), a.remove_jobs(state="dead")) == (1, 1)
     queue.resume()
     assert numbers(seen.jobs()) == [4, 2, 0]
@@ -104,7 +105,7 @@ def test_each_call_works_with_the_token_that_the_guide_lists(secured):
 
 def test_listings_counts_and_handles_agree_on_every_state(app, millpond_broker):
     a, b, queue = doubling(app, 'a, "é"'), doubling(app, "b", max_attempts=2), app.queue("tasks")
-    done = a.options(key="k", headers={"tenant": "x"}).send(1)
+    done = a.options(key="k", idempotency_key="i", headers={"tenant": "x"}).send(1)
     a.options(delay=3600).send(2)
     assert (numbers(a.jobs(state="delayed")), a.count_jobs()) == ([2], 2)
     b.send(3).cancel()
@@ -126,6 +127,7 @@ def test_listings_counts_and_handles_agree_on_every_state(app, millpond_broker):
         # The handle of a replaced job follows it to the newest.
         assert [queue.handle(job.id).record() for job in jobs] == (everything[:1] if state == "removed" else jobs)
     job = done.record()
+    assert job.idempotency_key == "i"
     assert (job.id, job.task, job.result, job.key, job.headers) == (done.id, a.name, 2, "k", {"tenant": "x"})
     assert numbers(a.jobs(skip=1, limit=3)) == [7, -4, 2]
     assert numbers(queue.jobs(state=["dead", "delayed"], skip=2)) == [6, 10]
@@ -199,6 +201,8 @@ def test_a_run_time_schedule_is_replaced_as_a_whole(app, run):
         b.set_schedule("s", every=60, arguments={"n": 1})
     a.set_schedule("s", every=60, arguments={"n": 3}, enabled=True)
     assert a.get_schedule("s").every == timedelta(minutes=1)
+    assert a.pause_schedule("s") and not b.resume_schedule("s") and not a.get_schedule("s").enabled
+    assert a.resume_schedule("s") and a.get_schedule("s").enabled
     assert [b.remove_schedule("s"), a.remove_schedule("s"), a.remove_schedule("s")] == [False, True, False]
 
 

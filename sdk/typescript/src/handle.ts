@@ -15,6 +15,7 @@ import { checkSelection } from "./job-selection.js";
 import { storedKey } from "./keys.js";
 import { locateId, locateKey } from "./locate.js";
 import type { SendResult } from "./publisher.js";
+import { withOwnSignal } from "./shared-signal.js";
 
 /** `removed` means expired, purged, filtered or skipped. A `forgotten` job is finished, but its history is gone. */
 export type JobState =
@@ -136,6 +137,9 @@ const MALFORMED = 48;
 const ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
 const TOO_OLD = "handles and counts need a broker that is newer than version 0.2.0; upgrade it";
 
+/** An outage concerns all waits of a client, and one of them reports it. */
+const nextWarningAt = new WeakMap<Client, number>();
+
 /**
  * Refers to a job, and holds none of its state. Creating one does no I/O. Its calls need the right to `read` the topic,
  * and a change also `admin`.
@@ -162,12 +166,12 @@ export class Handle<R = unknown> {
    * during the wait, for example from the outbox. Throws a `JobError` of the kind `timeout` or `unknown`.
    */
   async wait(timeout: Duration, { signal }: WaitOptions = {}): Promise<JobStatus> {
-    return statusOf(await this.#wait(timeout, signal));
+    return statusOf(await withOwnSignal(signal, (own) => this.#wait(timeout, own)));
   }
 
   /** Waits like `wait`, and resolves with the handler's return value. Throws a `JobError` if there is none. */
   async result(timeout: Duration, { signal }: WaitOptions = {}): Promise<R> {
-    const summary = await this.#wait(timeout, signal);
+    const summary = await withOwnSignal(signal, (own) => this.#wait(timeout, own));
     if (summary.state !== "succeeded") throw this.#errorOf(summary);
     const lost = (problem: string, options?: ErrorOptions) =>
       new JobError(`${this.#label} succeeded, but its result ${problem}`, "result_lost", statusOf(summary), options);
@@ -354,7 +358,10 @@ export class Handle<R = unknown> {
         [problem, failures] = [mayArrive ? "it has not arrived" : undefined, 0];
       }
       if (problem && warnAt <= now() && now() < deadline) {
-        client.warn(`still waiting for ${this.#label}: ${problem}`);
+        if (now() >= (nextWarningAt.get(client) ?? 0)) {
+          nextWarningAt.set(client, now() + LONG_POLL_MS / 2);
+          client.warn(`still waiting for ${this.#label}: ${problem}`);
+        }
         warnAt = deadline;
       }
     }

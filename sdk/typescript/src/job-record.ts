@@ -16,6 +16,8 @@ export interface JobRecord<T = unknown> extends JobStatus {
   /** The stored text of `data`. */
   payload: string;
   key: string | undefined;
+  /** The key that the sender gave, or else a random one. */
+  idempotencyKey: string | undefined;
   headers: Record<string, string>;
   /** Undefined only if the stored job is corrupt. */
   sentAt: Date | undefined;
@@ -43,6 +45,7 @@ export async function recordOf<T>(
     id: status.id ?? row.id,
     queue,
     cluster,
+    idempotencyKey: new ReceivedContent(row).idempotencyKey,
     sentAt: row.published_at ? new Date(row.published_at) : undefined,
     result: summary.result ?? undefined,
   };

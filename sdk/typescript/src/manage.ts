@@ -7,7 +7,13 @@ import { homesOf, isMissingQueue, listJobs, type Place } from "./job-list.js";
 import type { JobRecord } from "./job-record.js";
 import { removeDead } from "./job-removal.js";
 import { checkSelection, type JobSelection, select, type TaskSelection } from "./job-selection.js";
-import { getSchedule, listSchedules, removeSchedule, type ScheduleRecord } from "./run-time-schedules.js";
+import {
+  getSchedule,
+  listSchedules,
+  removeSchedule,
+  type ScheduleRecord,
+  switchSchedule,
+} from "./run-time-schedules.js";
 
 export interface ListOptions extends JobSelection {
   /** The number of jobs to leave out at the start. They are still read. */
@@ -61,6 +67,16 @@ export abstract class ManagedJobs<T, Further = unknown> {
   /** Resolves with a schedule from `setSchedule`, if it exists. */
   getSchedule(name: string): Promise<ScheduleRecord<T> | undefined> {
     return getSchedule(this.place, name);
+  }
+
+  /** Drops the slots of a schedule from `setSchedule`. Resolves with false if there is none. */
+  pauseSchedule(name: string): Promise<boolean> {
+    return switchSchedule(this.place, name, { paused: true });
+  }
+
+  /** Lets it go on with its next slot. Resolves with false if there is none. */
+  resumeSchedule(name: string): Promise<boolean> {
+    return switchSchedule(this.place, name, { paused: false });
   }
 
   /** Removes a schedule from `setSchedule`, and resolves with false if there was none. The jobs that it has sent stay. */

@@ -102,6 +102,16 @@ export async function removeSchedule(place: Place, name: string): Promise<boolea
 }
 
 /** @internal */
+export async function switchSchedule(place: Place, name: string, change: { paused: boolean }): Promise<boolean> {
+  const copies = (await copiesOf(place, storedName(place, name))).filter(([, json]) => isOwn(place, json));
+  for (const [home, json] of copies) {
+    if (home.recording) Object.assign(json, change);
+    else await call(place, home, "PATCH", json.name, change);
+  }
+  return copies.length > 0;
+}
+
+/** @internal */
 export async function* listSchedules<T>(place: Place<T>): AsyncGenerator<ScheduleRecord<T>, void> {
   for (const home of homesOf(place)) {
     const names = home.recording ? [...home.recording.schedules.keys()].sort() : namesOn(place, home);

@@ -24,6 +24,8 @@ class JobRecord(JobStatus):
     payload: str
     """The stored text of `data`."""
     key: str | None
+    idempotency_key: str | None
+    """The key that the sender gave, or else a random one."""
     headers: dict[str, str]
     sent_at: datetime | None
     """None only if the stored job is corrupt."""
@@ -39,6 +41,7 @@ def record_of(row: Fields, summary: Fields, queue: str, cluster: str, codec: Cod
         **content_of(row, codec),
         queue=queue,
         cluster=cluster,
+        idempotency_key=Content(row).idempotency_key,
         sent_at=datetime.fromisoformat(row["published_at"]) if row["published_at"] else None,
         result=summary.get("result"),
     )

@@ -37,6 +37,8 @@ export interface Lease {
   isLost: boolean;
   /** Every renewal repeats it, because a broker forgets it in a restart. */
   progress?: unknown;
+  /** The number of renewals that have carried progress. */
+  reports?: number;
   /** `death` is the reason of a nack whose verdict is awaited, if the job has died. */
   onEnd?: (outcome: Outcome, death?: string) => void;
 }
@@ -72,6 +74,8 @@ const SETTLEMENTS_MAX = 500;
 /** A batch ends at this size of results and stacks. Many proxies refuse 1 MiB. */
 const REPORT_BYTES_MAX = 512 << 10;
 const PROGRESS_INTERVAL_MS = 1000;
+/** A job's first reports do not wait for that interval, so that a short job shows progress too. */
+const PROMPT_REPORTS = 2;
 /** The number of ack-and-publish requests in flight. Each needs a connection. */
 const PUBLISHES_MAX = 64;
 const REFUSALS_MAX = 3;
@@ -134,9 +138,11 @@ export class Leases {
   setProgress(lease: Lease, value: unknown): void {
     if (lease.state !== "open") return;
     const now = performance.now();
-    if (this.#progressAt <= now) this.#progressAt = Math.max(now, this.#progressAt + PROGRESS_INTERVAL_MS);
+    const isPrompt = (lease.reports ?? 0) < PROMPT_REPORTS;
+    if (this.#progressAt <= now)
+      this.#progressAt = isPrompt ? now : Math.max(now, this.#progressAt + PROGRESS_INTERVAL_MS);
     lease.progress = value;
-    lease.renewAt = Math.min(lease.renewAt, this.#progressAt);
+    lease.renewAt = Math.min(lease.renewAt, isPrompt ? now : this.#progressAt);
   }
 
   /** Stops renewing a lease, so that it runs out. */
@@ -210,6 +216,7 @@ export class Leases {
     for (const [index, lease] of leases.entries()) {
       const error = outcome instanceof Error ? outcome : failureOf(outcome[index]);
       lease.renewAt = now + lease.leaseMs / RENEWALS_PER_LEASE;
+      if (sent[index] !== undefined) lease.reports = (lease.reports ?? 0) + 1;
       // A firewall may take progress for an attack. The renewal matters more.
       if (outcome instanceof Error ? mayConcernBody(outcome) : outcome[index]?.mayConcernBody)
         lease.progress = undefined;

@@ -1,5 +1,6 @@
 // Listing, changing and scheduling jobs from code. `test_sdk_manage.py` has the same for Python.
 import assert from "node:assert/strict";
+import { getEventListeners } from "node:events";
 import { test } from "node:test";
 
 import { Millpond } from "millpond";
@@ -28,7 +29,7 @@ test("listings, counts and handles agree on every state", async (t) => {
   const { app, broker } = await setUp(t);
   const [a, b, queue] = [doubling(app, 'a, "é"'), doubling(app, "b", { maxAttempts: 2 }), app.queue("tasks")];
   assert.deepEqual([await numbers(queue.jobs()), await queue.countJobs()], [[], 0]);
-  const done = await a.send({ n: 1 }, { key: "k", headers: { tenant: "x" } });
+  const done = await a.send({ n: 1 }, { key: "k", idempotencyKey: "i", headers: { tenant: "x" } });
   await a.send({ n: 2 }, { delay: "1h" });
   assert.deepEqual([await numbers(a.jobs({ state: "delayed" })), await a.countJobs()], [[2], 2]);
   await (await b.send({ n: 3 })).cancel();
@@ -64,6 +65,7 @@ test("listings, counts and handles agree on every state", async (t) => {
     }
   }
   const job = await done.record();
+  assert.equal(job?.idempotencyKey, "i");
   assert.deepEqual(
     [job?.id, job?.task, job?.result, job?.key, job?.headers],
     [done.id, a.name, 2, "k", { tenant: "x" }],
@@ -172,11 +174,27 @@ for (const kind of ["broker", "recorder"]) {
     await a.setSchedule("s", { every: "1m", data: { n: 3 }, enabled: true });
     assert.equal((await a.getSchedule("s"))?.every, 60_000);
     assert.deepEqual(
+      [await a.pauseSchedule("s"), await b.resumeSchedule("s"), (await a.getSchedule("s"))?.enabled],
+      [true, false, false],
+    );
+    assert.deepEqual([await a.resumeSchedule("s"), (await a.getSchedule("s"))?.enabled], [true, true]);
+    assert.deepEqual(
       [await b.removeSchedule("s"), await a.removeSchedule("s"), await a.removeSchedule("s")],
       [false, true, false],
     );
   });
 }
+
+test("waits that share a signal give it one listener", async (t) => {
+  const { app } = await setUp(t);
+  const [job, controller] = [await app.task("a").send({}), new AbortController()];
+  const { signal } = controller;
+  const waits = Array.from({ length: 30 }, () => assert.rejects(job.wait("1m", { signal }), /enough/));
+  assert.equal(getEventListeners(signal, "abort").length, 1);
+  controller.abort(new Error("enough"));
+  await Promise.all(waits);
+  assert.equal(getEventListeners(signal, "abort").length, 0);
+});
 
 test("a redrive never ignores a selection", async (t) => {
   const { app, broker } = await setUp(t);

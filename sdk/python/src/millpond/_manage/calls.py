@@ -11,7 +11,7 @@ from .._job_record import JobRecord
 from .counts import TaskCounts, count_by_task, count_jobs
 from .listing import get, list_jobs
 from .removal import remove_dead
-from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule
+from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule, switch_schedule
 from .selection import Names, Place, States, select, unless_missing
 
 T = TypeVar("T")
@@ -93,6 +93,22 @@ class ManagedJobs:
     async def aget_schedule(self, name: str) -> ScheduleRecord | None:
         """Is `get_schedule` for async code."""
         return await asyncio.to_thread(self.get_schedule, name)
+
+    def pause_schedule(self, name: str) -> bool:
+        """Drops the slots of a schedule from `set_schedule`, and returns whether it exists."""
+        return switch_schedule(self._place(), name, paused=True)
+
+    async def apause_schedule(self, name: str) -> bool:
+        """Is `pause_schedule` for async code."""
+        return await asyncio.to_thread(self.pause_schedule, name)
+
+    def resume_schedule(self, name: str) -> bool:
+        """Lets a paused schedule go on with its next slot, and returns whether it exists."""
+        return switch_schedule(self._place(), name, paused=False)
+
+    async def aresume_schedule(self, name: str) -> bool:
+        """Is `resume_schedule` for async code."""
+        return await asyncio.to_thread(self.resume_schedule, name)
 
     def remove_schedule(self, name: str) -> bool:
         """Removes a schedule from `set_schedule`, and returns whether it existed. The jobs that it has sent stay."""

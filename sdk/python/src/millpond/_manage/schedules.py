@@ -78,6 +78,16 @@ def remove_schedule(place: Place, name: str) -> bool:
     return bool(homes)
 
 
+def switch_schedule(place: Place, name: str, *, paused: bool) -> bool:
+    copies = [(home, found) for home, found in _copies(place, stored_name(place, name)) if _is_own(place, found)]
+    for home, found in copies:
+        if home.recording:
+            found["paused"] = paused
+        else:
+            _call(place, home, "PATCH", found["name"], to_json({"paused": paused}))
+    return bool(copies)
+
+
 def list_schedules(place: Place) -> Iterator[ScheduleRecord]:
     for home in place.clients:
         for name in sorted(home.recording._schedules) if home.recording else _names_on(place, home):

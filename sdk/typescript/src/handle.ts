@@ -16,6 +16,7 @@ import { checkSelection } from "./job-selection.js";
 import { storedKey } from "./keys.js";
 import { locateId, locateKey } from "./locate.js";
 import type { SendResult } from "./publisher.js";
+import { withOwnSignal } from "./shared-signal.js";
 
 /** `removed` means expired, purged, filtered or skipped. A `forgotten` job is finished, but its history is gone. */
 export type JobState =
@@ -125,7 +126,7 @@ export interface Scope<R> {
   /** The codec of the task's data. */
   codec?: DataCodec<unknown>;
   /** Creates the subscription. */
-  subscribe?: (home: Client) => Promise<void>;
+  subscribe?: (home: Client, topic: string) => Promise<void>;
 }
 
 /** Many proxies end a request after 30 s. */
@@ -136,6 +137,9 @@ const CANCEL_TRIES_MAX = 8;
 const MALFORMED = 48;
 const ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
 const TOO_OLD = "handles and counts need a broker that is newer than version 0.2.0; upgrade it";
+
+/** An outage concerns all waits of a client, and one of them reports it. */
+const nextWarningAt = new WeakMap<Client, number>();
 
 /**
  * Refers to a job, and holds none of its state. Creating one does no I/O. Its calls need the right to `read` the topic,
@@ -163,12 +167,12 @@ export class Handle<R = unknown> {
    * during the wait, for example from the outbox. Throws a `JobError` of the kind `timeout` or `unknown`.
    */
   async wait(timeout: Duration, options: WaitOptions = {}): Promise<JobStatus> {
-    return statusOf(await this.#wait(timeout, options));
+    return statusOf(await withOwnSignal(options.signal, (own) => this.#wait(timeout, own, options)));
   }
 
   /** Waits like `wait`, and resolves with the handler's return value. Throws a `JobError` if there is none. */
   async result(timeout: Duration, options: WaitOptions = {}): Promise<R> {
-    const summary = await this.#wait(timeout, options);
+    const summary = await withOwnSignal(options.signal, (own) => this.#wait(timeout, own, options));
     if (summary.state !== "succeeded") throw this.#errorOf(summary);
     const lost = (problem: string, options?: ErrorOptions) =>
       new JobError(`${this.#label} succeeded, but its result ${problem}`, "result_lost", statusOf(summary), options);
@@ -254,6 +258,8 @@ export class Handle<R = unknown> {
   /** Removes a dead job from the listings and the counts for good. Resolves with false if it has no dead letter. */
   async remove(): Promise<boolean> {
     const summary = await this.#known();
+    if (!summary.finished)
+      this.#scope.client.warn(`${this.#label} was not removed, because it is unfinished; cancel it`);
     return summary.state === "dead" && (await this.#edit(summary, { action: "purge" })) === "changed";
   }
 
@@ -332,8 +338,8 @@ export class Handle<R = unknown> {
     return (topic === undefined ? candidates : client.clusters.homes(topic)).length > 1;
   }
 
-  async #wait(timeout: Duration, options: WaitOptions): Promise<SummaryJson> {
-    const [{ client }, { signal }] = [this.#scope, options];
+  async #wait(timeout: Duration, signal: AbortSignal | undefined, options: WaitOptions): Promise<SummaryJson> {
+    const { client } = this.#scope;
     warnOfOptions(client.warnOnce, "a wait", options, ["signal"]);
     if ((timeout as unknown) === undefined) throw new TypeError('a wait needs a timeout, as in result("30s")');
     const deadline = now() + toMs("timeout", timeout);
@@ -359,7 +365,10 @@ export class Handle<R = unknown> {
         [problem, failures] = [mayArrive ? "it has not arrived" : undefined, 0];
       }
       if (problem && warnAt <= now() && now() < deadline) {
-        client.warn(`still waiting for ${this.#label}: ${problem}`);
+        if (now() >= (nextWarningAt.get(client) ?? 0)) {
+          nextWarningAt.set(client, now() + LONG_POLL_MS / 2);
+          client.warn(`still waiting for ${this.#label}: ${problem}`);
+        }
         warnAt = deadline;
       }
     }
@@ -401,7 +410,7 @@ export class Handle<R = unknown> {
       const verb = edit.action === "cancel" ? "cancelled" : "changed";
       const problem = `${this.#label} cannot be ${verb} until its subscription exists; start a worker first`;
       if (!subscribe) throw new MillpondError(problem, { class: "request_fatal" });
-      return subscribe(client).then(() => "subscribed");
+      return subscribe(client, topic ?? "").then(() => "subscribed");
     }
     return editJob(client, subscriptionPath(topic, subscription), offset as number, edit);
   }

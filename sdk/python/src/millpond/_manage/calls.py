@@ -10,8 +10,8 @@ from .._client import Client
 from .._job_record import JobRecord
 from .counts import TaskCounts, count_by_task, count_jobs
 from .listing import get, list_jobs
-from .removal import clear_history, remove_dead
-from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule
+from .removal import remove_dead
+from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule, switch_schedule
 from .selection import Names, Place, States, select, unless_missing
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ class ManagedJobs:
         """Removes dead jobs for good, and returns their number."""
         selection = select(place := self._place(), task, state, limit)
         if selection.states != ["dead"]:
-            others = "other finished jobs go when the queue's history ends, or all at once with queue.clear_history()"
+            others = "other finished jobs go when the queue's history ends, which its topic's setting history decides"
             raise ValueError(f'remove_jobs needs state="dead"; {others}')
         if finished_before is not None and not (isinstance(finished_before, datetime) and finished_before.tzinfo):
             raise TypeError(f"finished_before must be a datetime with a time zone, not {finished_before!r}")
@@ -93,6 +93,22 @@ class ManagedJobs:
     async def aget_schedule(self, name: str) -> ScheduleRecord | None:
         """Is `get_schedule` for async code."""
         return await asyncio.to_thread(self.get_schedule, name)
+
+    def pause_schedule(self, name: str) -> bool:
+        """Drops the slots of a schedule from `set_schedule`, and returns whether it exists."""
+        return switch_schedule(self._place(), name, paused=True)
+
+    async def apause_schedule(self, name: str) -> bool:
+        """Is `pause_schedule` for async code."""
+        return await asyncio.to_thread(self.pause_schedule, name)
+
+    def resume_schedule(self, name: str) -> bool:
+        """Lets a paused schedule go on with its next slot, and returns whether it exists."""
+        return switch_schedule(self._place(), name, paused=False)
+
+    async def aresume_schedule(self, name: str) -> bool:
+        """Is `resume_schedule` for async code."""
+        return await asyncio.to_thread(self.resume_schedule, name)
 
     def remove_schedule(self, name: str) -> bool:
         """Removes a schedule from `set_schedule`, and returns whether it existed. The jobs that it has sent stay."""
@@ -144,16 +160,6 @@ class ManagedQueue(ManagedJobs):
     async def ais_paused(self) -> bool:
         """Is `is_paused` for async code."""
         return await asyncio.to_thread(self.is_paused)
-
-    def clear_history(self) -> None:
-        """Forgets all finished jobs of all tasks, with their results, except the dead ones."""
-        if recording := (place := self._place()).homes.first.recording:
-            return recording._clear_history(place.queue)
-        place.homes.change(lambda home: clear_history(home, place.queue))
-
-    async def aclear_history(self) -> None:
-        """Is `clear_history` for async code."""
-        await asyncio.to_thread(self.clear_history)
 
     def _control(self, action: Literal["pause", "resume"]) -> None:
         if recording := (place := self._place()).homes.first.recording:

@@ -66,7 +66,7 @@ export class LoopWatch {
   #holdsUntil = 0;
   #announcedAt = 0;
   #turns = 0;
-  #turn: Promise<void> | undefined;
+  #awaitsTurn = false;
 
   constructor(host: LoopHost) {
     this.#host = host;
@@ -150,10 +150,7 @@ export class LoopWatch {
   #excuse(jobs: RunningJob<unknown>[], busyMs: number, isLate: boolean): void {
     const isNewPeriod = this.#turns >= PERIOD_TURNS;
     if (isNewPeriod) this.#turns = 0;
-    this.#turn ??= scheduler.yield().then(() => {
-      this.#turns++;
-      this.#turn = undefined;
-    });
+    if (!this.#awaitsTurn) void this.#countTurn();
     for (const job of jobs) {
       const origin = job.origin as Origin;
       const excuses = (origin.excuses ??= { recentMs: 0, olderMs: 0 });
@@ -166,6 +163,13 @@ export class LoopWatch {
     if (performance.now() < this.#announcedAt + ANNOUNCE_MS || !isLate) return;
     this.#announcedAt = performance.now();
     this.#host.announce(jobs);
+  }
+
+  async #countTurn(): Promise<void> {
+    this.#awaitsTurn = true;
+    await scheduler.yield();
+    this.#awaitsTurn = false;
+    this.#turns++;
   }
 
   #afterStep(): void {

@@ -2,19 +2,21 @@
 
 import type { Client } from "./client.js";
 import { now, sleep } from "./clock.js";
-import type { DataCodec } from "./codec.js";
+import { type DataCodec, untypedCodec } from "./codec.js";
 import { ATTEMPT_TIMEOUT_MS, backoffMs, type Call } from "./connection.js";
 import { TASK_HEADER } from "./content.js";
 import { subscriptionPath } from "./declare.js";
 import { delayMsOf, type Duration, toMs } from "./duration.js";
 import { detailsOf, ErrorCode, MillpondError, messageOf, toMillpondError } from "./errors.js";
 import { gather } from "./homes.js";
+import { warnOfOptions } from "./ignored.js";
 import { editJob, type JobEdit } from "./job-edits.js";
 import { type JobRecord, recordOf, type RowJson } from "./job-record.js";
 import { checkSelection } from "./job-selection.js";
 import { storedKey } from "./keys.js";
 import { locateId, locateKey } from "./locate.js";
 import type { SendResult } from "./publisher.js";
+import { withOwnSignal } from "./shared-signal.js";
 
 /** `removed` means expired, purged, filtered or skipped. A `forgotten` job is finished, but its history is gone. */
 export type JobState =
@@ -124,7 +126,7 @@ export interface Scope<R> {
   /** The codec of the task's data. */
   codec?: DataCodec<unknown>;
   /** Creates the subscription. */
-  subscribe?: (home: Client) => Promise<void>;
+  subscribe?: (home: Client, topic: string) => Promise<void>;
 }
 
 /** Many proxies end a request after 30 s. */
@@ -135,6 +137,9 @@ const CANCEL_TRIES_MAX = 8;
 const MALFORMED = 48;
 const ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
 const TOO_OLD = "handles and counts need a broker that is newer than version 0.2.0; upgrade it";
+
+/** An outage concerns all waits of a client, and one of them reports it. */
+const nextWarningAt = new WeakMap<Client, number>();
 
 /**
  * Refers to a job, and holds none of its state. Creating one does no I/O. Its calls need the right to `read` the topic,
@@ -161,13 +166,13 @@ export class Handle<R = unknown> {
    * Resolves with the status once the job is finished, in whatever way. A job that is named by its key may also arrive
    * during the wait, for example from the outbox. Throws a `JobError` of the kind `timeout` or `unknown`.
    */
-  async wait(timeout: Duration, { signal }: WaitOptions = {}): Promise<JobStatus> {
-    return statusOf(await this.#wait(timeout, signal));
+  async wait(timeout: Duration, options: WaitOptions = {}): Promise<JobStatus> {
+    return statusOf(await withOwnSignal(options.signal, (own) => this.#wait(timeout, own, options)));
   }
 
   /** Waits like `wait`, and resolves with the handler's return value. Throws a `JobError` if there is none. */
-  async result(timeout: Duration, { signal }: WaitOptions = {}): Promise<R> {
-    const summary = await this.#wait(timeout, signal);
+  async result(timeout: Duration, options: WaitOptions = {}): Promise<R> {
+    const summary = await withOwnSignal(options.signal, (own) => this.#wait(timeout, own, options));
     if (summary.state !== "succeeded") throw this.#errorOf(summary);
     const lost = (problem: string, options?: ErrorOptions) =>
       new JobError(`${this.#label} succeeded, but its result ${problem}`, "result_lost", statusOf(summary), options);
@@ -186,7 +191,9 @@ export class Handle<R = unknown> {
    * `running`, it also cancels a running job, whose signal is then aborted. Throws a `JobError` if there is no such job,
    * which one in the outbox also is.
    */
-  async cancel({ running = false }: { running?: boolean } = {}): Promise<boolean> {
+  async cancel(options: { running?: boolean } = {}): Promise<boolean> {
+    const { running = false } = options;
+    warnOfOptions(this.#scope.client.warnOnce, "cancel", options, ["running"]);
     let summary = await this.#lookUp(this.#name);
     if (summary.state === "forgotten") return false;
     for (let tries = 0; tries < CANCEL_TRIES_MAX; tries++) {
@@ -208,7 +215,10 @@ export class Handle<R = unknown> {
   /** Resolves with the job as a listing gives it, or with undefined if it is unknown or forgotten. */
   async record(): Promise<JobRecord | undefined> {
     const summary = await this.#lookUp(this.#name);
-    const [{ id, topic, state }, { client, codec }] = [summary, this.#scope];
+    const [{ id, topic, state }, { client, codec = untypedCodec(client.parser("a job's data")) }] = [
+      summary,
+      this.#scope,
+    ];
     if (!id || !topic || state === "unknown" || state === "forgotten") return undefined;
     const path = `/v1/messages?${queryOf({ topic, id })}`;
     const [row] =
@@ -248,6 +258,8 @@ export class Handle<R = unknown> {
   /** Removes a dead job from the listings and the counts for good. Resolves with false if it has no dead letter. */
   async remove(): Promise<boolean> {
     const summary = await this.#known();
+    if (!summary.finished)
+      this.#scope.client.warn(`${this.#label} was not removed, because it is unfinished; cancel it`);
     return summary.state === "dead" && (await this.#edit(summary, { action: "purge" })) === "changed";
   }
 
@@ -326,8 +338,9 @@ export class Handle<R = unknown> {
     return (topic === undefined ? candidates : client.clusters.homes(topic)).length > 1;
   }
 
-  async #wait(timeout: Duration, signal: AbortSignal | undefined): Promise<SummaryJson> {
+  async #wait(timeout: Duration, signal: AbortSignal | undefined, options: WaitOptions): Promise<SummaryJson> {
     const { client } = this.#scope;
+    warnOfOptions(client.warnOnce, "a wait", options, ["signal"]);
     if ((timeout as unknown) === undefined) throw new TypeError('a wait needs a timeout, as in result("30s")');
     const deadline = now() + toMs("timeout", timeout);
     let [name, failures, warnAt] = [this.#name, 0, now() + LONG_POLL_MS / 2];
@@ -352,7 +365,10 @@ export class Handle<R = unknown> {
         [problem, failures] = [mayArrive ? "it has not arrived" : undefined, 0];
       }
       if (problem && warnAt <= now() && now() < deadline) {
-        client.warn(`still waiting for ${this.#label}: ${problem}`);
+        if (now() >= (nextWarningAt.get(client) ?? 0)) {
+          nextWarningAt.set(client, now() + LONG_POLL_MS / 2);
+          client.warn(`still waiting for ${this.#label}: ${problem}`);
+        }
         warnAt = deadline;
       }
     }
@@ -394,7 +410,7 @@ export class Handle<R = unknown> {
       const verb = edit.action === "cancel" ? "cancelled" : "changed";
       const problem = `${this.#label} cannot be ${verb} until its subscription exists; start a worker first`;
       if (!subscribe) throw new MillpondError(problem, { class: "request_fatal" });
-      return subscribe(client).then(() => "subscribed");
+      return subscribe(client, topic ?? "").then(() => "subscribed");
     }
     return editJob(client, subscriptionPath(topic, subscription), offset as number, edit);
   }

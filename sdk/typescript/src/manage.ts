@@ -5,9 +5,15 @@ import { change } from "./homes.js";
 import { countByTask, countJobs, type TaskCounts } from "./job-counts.js";
 import { homesOf, isMissingQueue, listJobs, type Place } from "./job-list.js";
 import type { JobRecord } from "./job-record.js";
-import { clearHistory, removeDead } from "./job-removal.js";
+import { removeDead } from "./job-removal.js";
 import { checkSelection, type JobSelection, select, type TaskSelection } from "./job-selection.js";
-import { getSchedule, listSchedules, removeSchedule, type ScheduleRecord } from "./run-time-schedules.js";
+import {
+  getSchedule,
+  listSchedules,
+  removeSchedule,
+  type ScheduleRecord,
+  switchSchedule,
+} from "./run-time-schedules.js";
 
 export interface ListOptions extends JobSelection {
   /** The number of jobs to leave out at the start. They are still read. */
@@ -15,7 +21,7 @@ export interface ListOptions extends JobSelection {
 }
 
 export interface RemoveOptions {
-  /** The other finished jobs go when the queue's history ends, or with `clearHistory`. */
+  /** The other finished jobs go when the queue's history ends. */
   state: "dead";
   finishedBefore?: Date | undefined;
   limit?: number | undefined;
@@ -43,7 +49,7 @@ export abstract class ManagedJobs<T, Further = unknown> {
   async removeJobs(selection: RemoveOptions & Further): Promise<number> {
     const selected = select("removeJobs", selection, ["state", "finishedBefore", "limit"], this.place.task);
     if (selected.states?.join() !== "dead") {
-      const others = "other finished jobs go when the queue's history ends, or all at once with queue.clearHistory()";
+      const others = "other finished jobs go when the queue's history ends, which its topic's setting history decides";
       throw new RangeError(`removeJobs needs state: "dead"; ${others}`);
     }
     const { finishedBefore } = selection;
@@ -54,13 +60,23 @@ export abstract class ManagedJobs<T, Further = unknown> {
 
   /** Lists the schedules from `setSchedule` by name. The declared ones are not among them. */
   schedules(...none: never[]): AsyncGenerator<ScheduleRecord<T>, void> {
-    checkSelection("schedules", none[0] ?? {}, []);
+    refuseArguments("schedules", none);
     return listSchedules(this.place);
   }
 
   /** Resolves with a schedule from `setSchedule`, if it exists. */
   getSchedule(name: string): Promise<ScheduleRecord<T> | undefined> {
     return getSchedule(this.place, name);
+  }
+
+  /** Drops the slots of a schedule from `setSchedule`. Resolves with false if there is none. */
+  pauseSchedule(name: string): Promise<boolean> {
+    return switchSchedule(this.place, name, { paused: true });
+  }
+
+  /** Lets it go on with its next slot. Resolves with false if there is none. */
+  resumeSchedule(name: string): Promise<boolean> {
+    return switchSchedule(this.place, name, { paused: false });
   }
 
   /** Removes a schedule from `setSchedule`, and resolves with false if there was none. The jobs that it has sent stay. */
@@ -72,7 +88,8 @@ export abstract class ManagedJobs<T, Further = unknown> {
 /** The calls that concern a whole queue. They refuse an argument, which could only be meant to narrow them. */
 export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
   /** Resolves with the unfinished and dead jobs of each task that has any. Jobs without a task are under `""`. */
-  countsByTask(): Promise<Map<string, TaskCounts>> {
+  async countsByTask(...none: never[]): Promise<Map<string, TaskCounts>> {
+    refuseArguments("countsByTask", none);
     return countByTask(this.place);
   }
 
@@ -100,16 +117,8 @@ export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
     }
   }
 
-  /** Forgets all finished jobs of all tasks, with their results, except the dead ones. */
-  async clearHistory(...none: never[]): Promise<void> {
-    checkSelection("clearHistory", none[0] ?? {}, []);
-    const { client, queue } = this.place;
-    if (client.recording) client.recording.clearHistory(queue);
-    else await change(homesOf(this.place), (home) => clearHistory(home, queue));
-  }
-
   async #control(action: "pause" | "resume", given: unknown[]): Promise<void> {
-    checkSelection(`a queue's ${action}`, given[0] ?? {}, []);
+    refuseArguments(`a queue's ${action}`, given);
     const { client, queue, subscription, create } = this.place;
     if (client.recording) {
       client.recording.control({ topic: queue, paused: action === "pause" });
@@ -126,4 +135,8 @@ export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
       await home.connection.json("POST", `${path}/${action}`, {}, { expects: "done", isIdempotent: false });
     });
   }
+}
+
+function refuseArguments(call: string, [first = {}]: unknown[]): void {
+  checkSelection(call, first, []);
 }

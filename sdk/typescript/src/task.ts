@@ -7,15 +7,18 @@
 import { toBytes, toText } from "./bytes.js";
 import type { Client } from "./client.js";
 import { now, setTimeout } from "./clock.js";
-import { codecOf, type DataCodec, type StandardSchema } from "./codec.js";
+import { codecOf, type DataCodec, type StandardSchema, untypedCodec, withoutTypes } from "./codec.js";
 import { overriddenOptions } from "./compat.js";
 import { TASK_HEADER, type TraceContext } from "./content.js";
 import { type LimitOptions, limitsJson, type LimitsJson, sendControl, type TaskControl } from "./controls.js";
 import type { DeadLetter, DeadLetterConditions, RedriveOptions } from "./dead-letters.js";
 import { type Declaration, declareSibling, declareTopic, subscriptionPath } from "./declare.js";
+import type { HasInput, WithoutDefaults } from "./defaults.js";
 import { type Duration, toMs } from "./duration.js";
 import { count, type Counts, Handle, type JobName, type Scope, SentJob } from "./handle.js";
 import { change, gather } from "./homes.js";
+import { PriorityCheck } from "./ignored.js";
+import type { Parse } from "./integers.js";
 import { redrive } from "./job-edits.js";
 import type { Place } from "./job-list.js";
 import { checkSelection, taskFilter } from "./job-selection.js";
@@ -37,9 +40,9 @@ import {
 import { type ManyOptions, type Output, SendingTopic } from "./topic.js";
 
 /** With `cron` or `every`, the task has a schedule named `QUEUE.TASK`. */
-export interface TaskSettings<T, R = unknown> extends Timing {
+export interface TaskSettings<T, R = unknown, Input = unknown> extends Timing {
   /** A schema or a function that validates the data. Without one, the type is only asserted. */
-  schema?: StandardSchema<T> | ((json: unknown) => T | Promise<T>) | undefined;
+  schema?: (StandardSchema<T> & HasInput<Input>) | ((json: unknown) => T | Promise<T>) | undefined;
   /** The same for the task's result, which is what its handler returns. */
   result?: StandardSchema<R> | ((json: unknown) => R | Promise<R>) | undefined;
   /** Whether the broker keeps a result. Default: true. */
@@ -115,13 +118,14 @@ const SETTING_NAMES: readonly string[] = [
 const LIMIT_NAMES: readonly string[] = ["rate", "burst", "maxInFlight"] satisfies (keyof LimitOptions)[];
 /** The name is also part of each idempotency key, which has at most 200 bytes. */
 const NAME_BYTES_MAX = 128;
-const REDRIVE_NAMES = "reason code errorContains filter search offsets limit rate target cluster".split(" ");
+const REDRIVE_NAMES = "reason code error errorContains filter search offsets limit rate target cluster".split(" ");
 /** A schedule that comes this long after its task is no part of a module's declarations. */
 const LATE_MS = 5000;
 /** The broker renews no lease beyond 12 hours. */
 const [TIMEOUT_MS_MIN, TIMEOUT_MS_MAX] = [100, 12 * 3_600_000];
 const [BACKOFF_INITIAL_MS, BACKOFF_MAX_MS] = [1000, 600_000];
 const DELAY_MS_MAX = 30 * 86_400_000;
+const NOT_AN_OBJECT = "a task's data must be an object, such as { id: 7 } or {}";
 
 /** A topic whose jobs are run by tasks. */
 export class SendingQueue extends ManagedQueue {
@@ -140,7 +144,10 @@ export class SendingQueue extends ManagedQueue {
   }
 
   /** Returns a task of this queue. Its data is an object, whose fields are the arguments of a task in Python. */
-  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): SendingTask<T, R> {
+  task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings: TaskSettings<T, R, Input> = {},
+  ): SendingTask<T, R, WithoutDefaults<T, Input>> {
     return new SendingTask(this, name, settings);
   }
 
@@ -163,7 +170,8 @@ export class SendingQueue extends ManagedQueue {
       await declareTopic(home.connection, this.client.declared.merged(this.declaration), home.warn);
       await this.subscribe(home);
     };
-    return { client: this.client, queue: this.name, subscription: SUBSCRIPTION, create };
+    const codec = untypedCodec(this.client.parser(this.name));
+    return { client: this.client, queue: this.name, subscription: SUBSCRIPTION, create, codec };
   }
 
   /** @internal Creates the subscription before any worker has, so that a job can be cancelled in it. */
@@ -192,8 +200,8 @@ export class SendingQueue extends ManagedQueue {
   }
 }
 
-/** A named kind of job. */
-export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
+/** A named kind of job. `Short` is its data without the fields that its schema fills in. */
+export class SendingTask<T, R = unknown, Short = never> extends ManagedJobs<T> {
   readonly name: string;
   /** The name of its queue. */
   readonly queue: string;
@@ -207,6 +215,7 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
   readonly #place: Place<T>;
   readonly #topic: SendingTopic<T>;
   readonly #scope: Scope<R>;
+  readonly #priorityCheck = new PriorityCheck();
   readonly #createdAt = now();
   /** @internal The same task in each of its other queues. */
   readonly twins: this[];
@@ -225,8 +234,10 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
     }
     this.name = name;
     this.queue = queue.name;
-    this.codec = objectCodec(codecOf(settings.schema));
+    this.codec = objectCodec(codecOf(settings.schema, objectParser(queue.client.parser(queue.name, name))));
     this.resultCodec = settings.keepResult === false ? undefined : codecOf(settings.result);
+    if (!this.resultCodec && settings.result)
+      queue.client.warnOnce(`the task ${name} ignores result, because it has keepResult: false`);
     if (this.resultCodec?.isJson === false)
       throw new TypeError("a task's result is JSON, so its schema cannot be a codec");
     // The code has no limit that null could remove.
@@ -259,6 +270,8 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
     const { cron, timeZone, every, enabled, otherQueues = [], ...shared } = settings;
     const others = checkedQueues(otherQueues).filter((other) => other !== queue);
     this.twins = others.map((other) => other.task(name, shared as TaskSettings<object>) as unknown as this);
+    if (others.length > 0 && flow.some(([, limit]) => limit !== undefined))
+      client.warn(`each queue of the task ${name} applies its rate and maxInFlight separately`);
     if ((cron ?? timeZone ?? every ?? enabled) !== undefined) {
       this.#declareSchedule(`${queue.name}.${name}`, { cron, timeZone, every, enabled });
     }
@@ -268,29 +281,33 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
    * Declares a schedule that sends this task. Call it beside the task: the application's workers create the schedule, and
    * keep it as the code says. Elsewhere, use `setSchedule`.
    */
-  schedule(name: string, settings: ScheduleSettings<T>): void {
+  schedule(name: string, settings: ScheduleSettings<T>): void;
+  schedule(name: string, settings: ScheduleSettings<Short>): void;
+  schedule(name: string, settings: ScheduleSettings<T | Short>): void {
     this.#declareSchedule(name, settings);
+    if (settings.enabled !== false) this.#client.noteSchedule(this.#client, this.queue, name);
     const client = this.#client;
     if (client.recording || (!client.hasConnected && now() - this.#createdAt < LATE_MS)) return;
     // The next statement may yet start a worker.
     setTimeout(() => {
-      const problem = `the schedule ${name} is not created, because only workers declare schedules and this process runs none`;
-      if (!client.declared.onChange) client.warn(`${problem}; to create one at run time, await task.setSchedule`);
+      if (!client.declared.onChange) client.warnOfSchedule(name);
     }, 0);
   }
 
   /**
    * Creates or replaces a schedule now, from any process. It lasts until `removeSchedule`. Its name is unique in the queue,
-   * and apart from those of declared schedules. Without `enabled`, a paused schedule stays paused.
+   * and separate from those of declared schedules. Without `enabled`, a paused schedule stays paused.
    */
-  async setSchedule(name: string, settings: ScheduleSettings<T>): Promise<ScheduleRecord<T>> {
+  setSchedule(name: string, settings: ScheduleSettings<T>): Promise<ScheduleRecord<T>>;
+  setSchedule(name: string, settings: ScheduleSettings<Short>): Promise<ScheduleRecord<T>>;
+  async setSchedule(name: string, settings: ScheduleSettings<T | Short>): Promise<ScheduleRecord<T>> {
     storedName(this.#place, name);
     const [fields, checked] = this.#scheduleFields(name, settings);
     await checked;
     return setSchedule(this.#place, name, settings.enabled === undefined ? { ...fields, paused: undefined } : fields);
   }
 
-  /** Returns this task in one of its `otherQueues`, where it has its own jobs, handles, pause and limits. */
+  /** Returns this task in one of its `otherQueues`, for the calls that concern one queue, such as `jobs`. */
   inQueue(name: string): this {
     const found = [this, ...this.twins].find(({ queue }) => queue === name);
     if (found) return found;
@@ -303,29 +320,32 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
     return this.#place;
   }
 
-  #declareSchedule(name: string, settings: ScheduleSettings<T>): void {
+  #declareSchedule(name: string, settings: ScheduleSettings<T | Short>): void {
     const [fields, checked] = this.#scheduleFields(name, settings);
     checked?.catch((error: unknown) => this.#client.logError(`the data of the schedule ${name} is invalid`, error));
     this.#client.declared.addSchedule({ ...fields, name, topic: this.queue });
   }
 
-  #scheduleFields(name: string, { data = {} as T, ...settings }: ScheduleSettings<T>) {
+  #scheduleFields(name: string, { data = {} as T, ...settings }: ScheduleSettings<T | Short>) {
     const fields = scheduleJson(name, settings);
-    const { payload, checked } = this.#topic.payloadOf(data);
+    const { payload, checked } = this.#topic.payloadOf(data as T);
     const job = { payload: toText(payload), headers: { ...settings.headers, [TASK_HEADER]: this.name } };
     return [{ ...fields, ...job }, checked] as const;
   }
 
+  /** Sends a job whose data leaves out fields with a default. */
+  send(data: Short, options: OutboxOptions & OutboxTarget & QueueChoice): Promise<undefined>;
+  send(data: Short, options?: TaskOptions & QueueChoice & { outbox?: never }): Promise<SentJob<R>>;
   /** Inserts a job into the outbox, in the transaction of the client `outbox`. The relay publishes it after the commit. */
   send(data: T, options: OutboxOptions & OutboxTarget & QueueChoice): Promise<undefined>;
   /** Sends a job, and resolves with its handle once it is durable. */
   send(data: T, options?: TaskOptions & QueueChoice & { outbox?: never }): Promise<SentJob<R>>;
-  async send(data: T, options: TaskOptions & QueueChoice = {}): Promise<SentJob<R> | undefined> {
+  async send(data: T | Short, options: TaskOptions & QueueChoice = {}): Promise<SentJob<R> | undefined> {
     if ("queue" in options) {
       const { queue = this.queue, ...rest } = options;
-      return this.inQueue(queue).send(data, rest);
+      return this.inQueue(queue).send(data as T, rest);
     }
-    const sent = await this.#topic.send(data, this.#named(options));
+    const sent = await this.#topic.send(data as T, this.#named(options));
     if ("outbox" in options) return undefined;
     await this.checkOverrides(options);
     return new SentJob(this.#scope, sent);
@@ -336,19 +356,31 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
   sendMany(values: Iterable<T>, options: ManyOptions<T, OutboxOptions>, target: OutboxTarget): Promise<undefined>;
   /** Sends jobs in order, in batches, like a topic's `sendMany`. */
   sendMany(values: Iterable<T>, options?: ManyOptions<T, TaskOptions & { outbox?: never }>): Promise<SentJob<R>[]>;
-  async sendMany(
-    values: Iterable<T>,
-    options: TaskOptions | ((value: T, index: number) => TaskOptions) = {},
+  /** Sends jobs whose data leaves out fields with a default. */
+  sendMany(values: Iterable<Short>, options: Omit<OutboxOptions, "idempotencyKey"> & OutboxTarget): Promise<undefined>;
+  sendMany(
+    values: Iterable<Short>,
+    options: ManyOptions<Short, OutboxOptions>,
+    target: OutboxTarget,
+  ): Promise<undefined>;
+  sendMany(
+    values: Iterable<Short>,
+    options?: ManyOptions<Short, TaskOptions & { outbox?: never }>,
+  ): Promise<SentJob<R>[]>;
+  async sendMany<V extends T>(
+    values: Iterable<V>,
+    options: TaskOptions | ((value: V, index: number) => TaskOptions) = {},
     target?: OutboxTarget,
   ): Promise<SentJob<R>[] | undefined> {
     let overriding: TaskOptions = {};
     const name = (one: TaskOptions) => {
       const named = this.#named(one);
-      if (overriddenOptions(named, this.limits)) overriding = named;
+      if (overriddenOptions(named, this.limits) || named.priority !== undefined)
+        overriding = { ...overriding, ...named };
       return named;
     };
     const named =
-      typeof options === "function" ? (value: T, index: number) => name(options(value, index)) : name(options);
+      typeof options === "function" ? (value: T, index: number) => name(options(value as V, index)) : name(options);
     if (target) return this.#topic.sendMany(values, named as OutboxOptions, target);
     const sent = await this.#topic.sendMany(values, named);
     if ("outbox" in named) return undefined;
@@ -380,7 +412,11 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
 
   /** Returns the handle of a job. A key names the last job of this task that had it, and another task's job is unknown. */
   handle(job: JobName): Handle<R> {
-    return new Handle({ ...this.#scope, candidates: this.#client.clusters.candidates }, job);
+    const scope = { ...this.#scope, candidates: this.#client.clusters.candidates };
+    if (this.twins.length === 0 || "idempotencyKey" in Object(job)) return new Handle(scope, job);
+    // An ID names its queue.
+    const subscribe = (home: Client, topic: string) => this.inQueue(topic).#place.create(home);
+    return new Handle({ ...scope, topic: undefined, subscribe }, job);
   }
 
   /** Lists this task's dead letters, oldest first. */
@@ -413,13 +449,18 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
     return this.#topic.output(data, this.#named(options), jobTrace);
   }
 
-  /** @internal Logs an error if the broker is too old for the options of a send. Never rejects. */
+  /** @internal Logs the options of a send that the broker or the queue does not apply. Never rejects. */
   checkOverrides(options: SendOptions): Promise<void> | undefined {
+    this.#priorityCheck.note(this.#client, this.queue, SUBSCRIPTION, options);
     const problem = overriddenOptions(options, this.limits);
     return problem === undefined ? undefined : this.#client.checkKnowsTasks(problem);
   }
 
   async #control(fields: Omit<TaskControl, "topic" | "task">): Promise<void> {
+    await Promise.all([this, ...this.twins].map((task) => task.#controlOwnQueue(fields)));
+  }
+
+  async #controlOwnQueue(fields: Omit<TaskControl, "topic" | "task">): Promise<void> {
     const [client, control] = [this.#client, { topic: this.queue, task: this.name, ...fields }];
     if (client.recording) {
       client.recording.control(control);
@@ -435,6 +476,7 @@ export class SendingTask<T, R = unknown> extends ManagedJobs<T> {
   }
 
   #named(options: SendOptions): SendOptions {
+    if ("queue" in options) throw new TypeError("only send has the option queue; here, use task.inQueue(name)");
     checkHeaderObject(options.headers);
     return { ...options, headers: { ...options.headers, [TASK_HEADER]: this.name } };
   }
@@ -484,11 +526,19 @@ function objectCodec<T>(codec: DataCodec<T>): DataCodec<T> {
   if (!codec.isJson) throw new TypeError("a task's data is JSON, so its schema cannot be a codec");
   const checked = (json: string) => {
     if (/^\s*\{/.test(json)) return json;
-    throw new TypeError("a task's data must be an object, such as { id: 7 } or {}");
+    throw new TypeError(NOT_AN_OBJECT);
   };
   return {
     ...codec,
     encode: (value) => checked(toText(codec.encode(value))),
-    decode: (payload) => codec.decode(checked(toText(payload) || "{}")),
+    decode: (payload) => codec.decode(toText(payload) || "{}"),
+  };
+}
+
+function objectParser(parse: Parse): Parse {
+  return (json) => {
+    const data = withoutTypes(parse(json));
+    if (typeof data === "object" && data !== null && !Array.isArray(data)) return data;
+    throw new TypeError(NOT_AN_OBJECT);
   };
 }

@@ -1,10 +1,13 @@
 """The Python library's connections: shared requests, their limits, silent members, interruptions and upgrades."""
 
 import asyncio
+import functools
+import http.client
 import json
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import millpond
 import pytest
@@ -220,6 +223,69 @@ def test_a_request_goes_on_while_no_member_answers_a_probe(broker, proxy, reques
         wait_until(lambda: len(probes.held) >= 5)
         gate.open()
         assert sent.result().offset == 0 and not other.bodies("batch")
+
+
+def test_a_pause_avoids_a_silent_member_and_is_never_resent(broker, proxy):
+    gate = Gate()
+    proxy.faults = {"whoami": [gate] * 100, "control": [gate]}
+    try:
+        millpond.App([proxy.url, broker.url], send_timeout=100).task(name="greet")(lambda: None).pause()
+        assert not proxy.bodies("control"), "the member would apply it when it thaws"
+    finally:
+        gate.open()
+    proxy.faults = {"control": [lose_response]}
+    with pytest.raises(millpond.Unavailable) as caught:
+        millpond.App(proxy.url).task(name="greet")(lambda: None).resume()
+    assert caught.value.ambiguous and len(proxy.bodies("control")) == 1
+
+
+@pytest.mark.parametrize("homes", [("default", "frozen"), ("frozen", "default")])
+def test_waits_on_a_frozen_home_hold_up_no_result_from_another(broker, proxy, monkeypatch, homes):
+    monkeypatch.setitem(millpond._http.Transport.request.__kwdefaults__, "timeout_s", 100)  # No held request times out.
+    api, gate = with_history(broker), Gate()
+    id = millpond.App(broker.url).topic("orders").send(7).id
+    finish(api, 1)
+    app = millpond.App(broker.url, clusters={"frozen": {"api": proxy.url}})
+    orders, proxy.faults["state"] = app.topic("orders", cluster=homes[0], also_on=homes[1:]), [gate] * 100
+
+    async def main():
+        handles = [orders.handle(f"ffffffff{id[8:]}"), orders.handle(idempotency_key="elsewhere")] * 10
+        stuck = [asyncio.create_task(handle.aresult(3600)) for handle in handles]
+        await asyncio.to_thread(wait_until, lambda: gate.held)
+        assert await orders.handle(id).aresult(30) == 7
+        assert not any(task.done() for task in stuck)
+
+    try:
+        asyncio.run(main())
+    finally:
+        gate.open()
+
+
+def test_a_tracer_of_http_client_sees_the_requests_and_can_add_a_header(secured, monkeypatch, opened):
+    Api(secured).with_billing()
+    orders, paths = millpond.App(secured.url, token="").topic("orders"), []
+
+    @functools.wraps(original := http.client.HTTPConnection.putrequest)
+    def traced(connection, method, path, **options):
+        paths.append(path)
+        original(connection, method, path, **options)
+        connection.putheader("Authorization", f"Bearer {secured.token}")
+
+    with monkeypatch.context() as patches:
+        patches.setattr(http.client.HTTPConnection, "putrequest", traced)
+        assert [orders.send(number).offset for number in range(5)] == list(range(5))
+    assert f"{ORDERS}/messages/batch" in paths and len(opened) < 5
+
+
+def test_a_mock_of_http_client_can_respond_and_fail_without_a_connection(broker, opened):
+    response = mock.Mock(status=200, headers=http.client.HTTPMessage())
+    response.read.return_value = b'{"messages": [{"offset": 7, "duplicate": false}]}'
+    orders = millpond.App(broker.url).topic("orders")
+    with mock.patch("http.client.HTTPConnection") as kind:
+        kind().getresponse.side_effect = [ConnectionResetError(), response]
+        assert orders.send(0).offset == 7 and not opened
+    with mock.patch("millpond._members.exchange_patched", side_effect=AssertionError("the patch has ended")):
+        assert orders.send(0).offset == 0
 
 
 INTERRUPTED = """

@@ -78,6 +78,15 @@ export class Connection {
     return JSON.parse(isLines ? `[${text.split("\n").filter(Boolean).join()}]` : text) as T;
   }
 
+  /**
+   * Makes a change that a later one may reverse, such as a pause. A frozen member applies its copy when it thaws, so the
+   * request is never repeated after a lost response. A read goes first, and finds a member that responds.
+   */
+  async change<T>(method: string, path: string, body?: unknown, options: Partial<Call> = {}): Promise<T> {
+    await this.call({ method: "GET", path: "/v1/whoami", expects: "allow" });
+    return this.json(method, path, body, { timeoutMs: ATTEMPT_TIMEOUT_MS, ...options, isIdempotent: false });
+  }
+
   /** Returns a successful response, or throws a `MillpondError`. */
   async call(call: Call): Promise<CallResult> {
     const { retryMs = this.sendTimeoutMs, isIdempotent = true } = call;
@@ -94,6 +103,8 @@ export class Connection {
         if (result.isMemberSlow) this.#members.leaveSlow(member);
         return result;
       }
+      // The member is not at fault for a request that its caller has ended.
+      if (call.signal?.aborted) throw result;
       if (result.status === 401 && this.#transport.reloadToken?.()) continue;
 
       // Backpressure comes from the leader, so another member would only pass it on.

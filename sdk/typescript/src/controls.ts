@@ -62,7 +62,8 @@ export async function sendControl(
   create: () => Promise<void>,
 ): Promise<void> {
   const path = `${subscriptionPath(topic, subscription)}/tasks/control`;
-  const post = () => connection.json("POST", path, { task, paused, reset, ...limitsJson(limits) }, { expects: "task" });
+  const post = () =>
+    connection.change("POST", path, { task, paused, reset, ...limitsJson(limits) }, { expects: "task" });
   try {
     await post();
   } catch (error) {

@@ -4,10 +4,12 @@ import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./c
 import type { ClusterOptions as PortableClusterOptions, Homes } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, Connection, parseUrls } from "./connection.js";
+import { fetchLanes } from "./http/fetch.js";
+import type { Lanes } from "./http/lanes.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
 import { DEFAULT_QUEUE, SendingQueue, type SendingTask, type TaskSettings } from "./task.js";
 import { SendingTopic } from "./topic.js";
-import { contentTypeOf, type HttpRequest, SLOW_MEMBER_HEADER, type Transport } from "./transport.js";
+import type { Transport } from "./transport.js";
 
 export * from "./portable.js";
 
@@ -78,41 +80,9 @@ function splitUrls(api: ClusterOptions["api"]): string[] {
 
 function fetchTransport(options: MillpondOptions): Transport {
   const token = options.token ? checkedToken(options.token, "the option token") : undefined;
+  const lanes: Record<string, Lanes> = {};
   return {
     token: () => token,
-    async send(api, path, request) {
-      const { method, body, watch } = request;
-      const headers: Record<string, string> = {};
-      if (body !== undefined) headers["content-type"] = contentTypeOf(body);
-      if (request.token) headers.authorization = `Bearer ${request.token}`;
-      const [signal, release] = signalOf(request);
-      try {
-        const response = await (options.fetch ?? fetch)(api + path, {
-          method,
-          headers,
-          body,
-          redirect: "manual",
-          signal,
-        });
-        watch?.onProgress();
-        const [contentType, link] = ["content-type", "link"].map((name) => response.headers.get(name) ?? undefined);
-        const isMemberSlow = response.headers.has(SLOW_MEMBER_HEADER);
-        return { status: response.status, text: await response.text(), contentType, link, isMemberSlow };
-      } finally {
-        release?.();
-      }
-    },
+    send: (api, path, request) => (lanes[api] ??= fetchLanes(api, options.fetch)).send(path, request),
   };
-}
-
-/** Returns one signal for everything that ends a request early. Not every runtime has `AbortSignal.any`. */
-function signalOf({ timeoutMs, signal, watch }: HttpRequest): [AbortSignal, release?: () => void] {
-  const timeout = AbortSignal.timeout(Math.ceil(timeoutMs));
-  if (!signal && !watch) return [timeout];
-  const [controller, sources] = [new AbortController(), signal ? [timeout, signal] : [timeout]];
-  const abort = () => controller.abort(timeout.reason);
-  for (const source of sources) source.addEventListener("abort", abort);
-  if (signal?.aborted) abort();
-  if (watch) watch.abandon = (reason) => controller.abort(reason);
-  return [controller.signal, () => sources.forEach((source) => source.removeEventListener("abort", abort))];
 }

@@ -32,7 +32,7 @@ class NodeTransport implements Transport {
   }
 
   send(api: string, path: string, request: HttpRequest): Promise<HttpResponse> {
-    return this.#endpoint(api).send(path, request);
+    return this.#endpoint(api).lanes.send(path, request);
   }
 
   token(): string | undefined {

@@ -59,6 +59,13 @@ export class NotSent extends Error {
 
 export const SLOW_MEMBER_HEADER = "millpond-slow-member";
 
+export function headersOf({ body, token }: HttpRequest): Record<string, string> {
+  const headers: Record<string, string> = {};
+  if (body !== undefined) headers["content-type"] = contentTypeOf(body);
+  if (token) headers.authorization = `Bearer ${token}`;
+  return headers;
+}
+
 export function contentTypeOf(body: Data): string {
   return typeof body === "string" ? "application/json" : "application/octet-stream";
 }

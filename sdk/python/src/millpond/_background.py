@@ -1,9 +1,10 @@
 """Runs a request to one cluster while its caller also waits for others.
 
 Each cluster has its own few threads, so one that hangs holds up no other. A caller cancels the calls that it no longer
-needs, so at most one waits for each calling thread. Unlike an executor's, these threads do not delay an exit.
+needs, so at most one waits for each caller. Unlike an executor's, these threads do not delay an exit.
 """
 
+import math
 import os
 import threading
 from collections.abc import Callable
@@ -12,20 +13,31 @@ from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from ._client import Client
+from ._clock import now
 from ._crew import NoThread
 
 T = TypeVar("T")
 
-_THREADS_PER_CLUSTER_MAX = 4
+_THREADS_PER_CLUSTER_MAX = 8
 
 
 def submit(client: Client, call: Callable[[], T]) -> Future[T]:
+    return _pool_of(client).submit(call)
+
+
+def succeeded_at(client: Client) -> float:
+    """Returns when a call last succeeded, which distinguishes a long queue from a silent cluster."""
+    return _pool_of(client).succeeded_at
+
+
+def _pool_of(client: Client) -> "_Pool":
     # A forked process has none of its parent's threads.
-    return _pools.setdefault(client, {}).setdefault(os.getpid(), _Pool()).submit(call)
+    return _pools.setdefault(client, {}).setdefault(os.getpid(), _Pool())
 
 
 class _Pool:
     def __init__(self) -> None:
+        self.succeeded_at = -math.inf
         self._lock = threading.Lock()
         self._waiting: dict[Future[Any], Callable[[], Any]] = {}
         self._threads = 0
@@ -57,6 +69,7 @@ class _Pool:
             if future.set_running_or_notify_cancel():
                 try:
                     future.set_result(call())
+                    self.succeeded_at = now()
                 except Exception as error:
                     future.set_exception(error)
 

@@ -3,14 +3,13 @@
 import asyncio
 import json
 import re
-import threading
 import time
-from collections.abc import Callable, Coroutine, Generator, Iterator
-from concurrent import futures
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from copy import copy
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, overload
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar, overload
 from urllib.parse import urlencode
 
 from ._client import Client
@@ -22,19 +21,18 @@ from ._durations import Duration, seconds
 from ._errors import UNKNOWN_TOPIC, Error, Refused, Unavailable
 from ._homes import Homes
 from ._http import RESPONSE_TIMEOUT_S, log, subscription_path
-from ._locate import locate_id, locate_key
+from ._locate import call_on, locate_id, locate_key, search_id, search_key
 from ._messages import TASK_HEADER, Fields, Sent, stored_key
 from ._status import Counts, JobCancelled, JobError, JobFailed, JobStatus, JobTimeout, JobUnknown, ResultLost
+from ._steps import Steps, block, suspend
 from ._waits import Wait, Waits, is_over
 
 R = TypeVar("R")
 V = TypeVar("V")
 
-_Steps: TypeAlias = Generator[tuple[Future[Fields], float], None, Fields]
-"""A wait, for sync and async code. It yields a future and a time, and goes on when either has come."""
-
 _WARNING_S = 10.0
 _NOT_ARRIVED = "it has not arrived"
+_NOWHERE = "none of the application's clusters has a job with this ID"
 _LAST_LOOK_S, _SILENCE_S_MAX = 2.0, 3.5
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.05, 1.0
 _CANCEL_TRIES_MAX = 8
@@ -100,7 +98,7 @@ class Handle(Generic[R]):
 
     async def await_finished(self, timeout: Duration) -> JobStatus:
         """Is `wait` for async code. Cancelling it does not cancel the job."""
-        return JobStatus._of(await _suspend(self._wait(timeout)))
+        return JobStatus._of(await suspend(self._wait(timeout)))
 
     @overload
     def result(self: "Handle[Coroutine[Any, Any, V]]", timeout: Duration) -> V: ...
@@ -120,7 +118,7 @@ class Handle(Generic[R]):
 
     async def aresult(self, timeout: Duration) -> Any:
         """Is `result` for async code. Cancelling it does not cancel the job."""
-        return self._result_of(await _suspend(self._wait(timeout)))
+        return self._result_of(await suspend(self._wait(timeout)))
 
     def cancel(self, *, running: bool = False) -> bool:
         """Returns True if the job is now cancelled, and False if it has ended otherwise or is left running.
@@ -165,7 +163,10 @@ class Handle(Generic[R]):
         if "id" in query and not _ID.fullmatch(query["id"]):
             return _unknown("that is not the ID of a job")
         if not self._locate(query, options):
-            return _unknown("none of the application's clusters has a job with this ID")
+            return _unknown(_NOWHERE)
+        return self._ask_cluster(query, options)
+
+    def _ask_cluster(self, query: Fields, options: Fields) -> Fields:
         if self._is_foreign(options):
             return _unknown(f"it is no job of the task {self._scope.task}")
         return _get(self._scope.client, "/v1/messages/state", query, "state", options)
@@ -174,16 +175,15 @@ class Handle(Generic[R]):
         """Finds the job's cluster. Returns False if none has its ID. A missing key may yet reach the first home."""
         if not (scope := self._scope).candidates:
             return True
-        query = {parameter: value for parameter, value in query.items() if parameter != "wait"}
-
-        def has_job(client: Client, limits: Fields) -> bool:
-            return _get(client, "/v1/messages/state", query, "state", limits)["id"] is not None
-
+        has_job = partial(_has_job, {parameter: value for parameter, value in query.items() if parameter != "wait"})
         homes, is_id = scope.homes.clients() if scope.homes else scope.candidates, "id" in query
         found = locate_id(homes, scope.candidates, has_job, options) if is_id else locate_key(homes, has_job, options)
+        return self._note_cluster(found) or not is_id
+
+    def _note_cluster(self, found: Client | None) -> bool:
         if found and self._scope.candidates:
             self._scope = self._scope._replace(client=found, candidates=())
-        return bool(found) or not is_id
+        return bool(found)
 
     def _is_foreign(self, options: Fields) -> bool:
         """The broker tests the job's header, so the payload of one of this task is not sent."""
@@ -205,7 +205,7 @@ class Handle(Generic[R]):
         deadline = now() + seconds(timeout, "timeout")
         if self._scope.client.recording or not blocks_greenlets():
             with suppress(NoThread):
-                return _block(self._wait(timeout))
+                return block(self._wait(timeout))
         return self._finished(self._poll(deadline))
 
     def _poll(self, deadline: float) -> Fields:
@@ -228,7 +228,7 @@ class Handle(Generic[R]):
                 warn_at = deadline
         return self._look_up(wait.query, deadline=now() + _LAST_LOOK_S)
 
-    def _wait(self, timeout: Duration) -> _Steps:
+    def _wait(self, timeout: Duration) -> Steps[Fields]:
         deadline = now() + seconds(timeout, "timeout")
         # Nothing happens to a recorded job until the test runs it, and a malformed ID needs no request.
         if self._scope.client.recording or ("id" in self._name and not _ID.fullmatch(self._name["id"] or "")):
@@ -237,24 +237,20 @@ class Handle(Generic[R]):
             summary = (yield from self._search(deadline)) or (yield from self._follow(deadline))
         return self._finished(summary)
 
-    def _search(self, deadline: float) -> _Steps:
+    def _search(self, deadline: float) -> Steps[Fields]:
         """Ends when the job's cluster and task are known. Returns a summary only if that has ended the wait."""
         warn_at, pause_s = now() + _WARNING_S, _PAUSE_S_MIN
         while self._scope.candidates or self._scope.task:
-            waits = self._scope.client.waits
-            if now() >= deadline:
-                look = waits.search(lambda: self._look_up(deadline=now() + _LAST_LOOK_S))
-                return (yield from self._last_look(waits, look))
-            look = waits.search(lambda: self._look_up(retry=False, deadline=deadline + _LAST_LOOK_S))
+            is_last, ends_at = now() >= deadline, max(now(), deadline) + _LAST_LOOK_S
             try:
-                yield look.summary, deadline
-                if look.summary.done() and is_over(self._name, summary := look.summary.result()):
+                summary = yield from self._search_once({"retry": is_last, "deadline": ends_at})
+                if is_last or is_over(self._name, summary):
                     return summary
                 problem = _NOT_ARRIVED
             except Unavailable as error:
+                if is_last or now() >= ends_at:
+                    raise
                 problem = str(error)
-            finally:
-                look.summary.cancel()
             if self._scope.candidates or self._scope.task:
                 if warn_at <= now() < deadline:
                     log.warning("still waiting for %s: %s", self._label, problem)
@@ -263,11 +259,25 @@ class Handle(Generic[R]):
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
         return {}
 
-    def _follow(self, deadline: float) -> _Steps:
+    def _search_once(self, options: Fields) -> Steps[Fields]:
+        """Is `_look_up`, with each request on a thread of its cluster, so that a frozen one holds up no other."""
+        scope, query = self._scope, self._query
+        if scope.candidates:
+            homes, has_job = scope.homes.clients() if scope.homes else scope.candidates, partial(_has_job, query)
+            if "id" not in query:
+                self._note_cluster((yield from search_key(homes, has_job, options)))
+            elif not self._note_cluster((yield from search_id(homes, scope.candidates, has_job, options))):
+                return _unknown(_NOWHERE)
+        return (yield from call_on(self._scope.client, partial(self._ask_cluster, query, options), options["deadline"]))
+
+    @property
+    def _query(self) -> Fields:
+        place = {"topic": self._scope.topic, "subscription": self._scope.subscription}
+        return {name: value for name, value in place.items() if value is not None} | self._name
+
+    def _follow(self, deadline: float) -> Steps[Fields]:
         """Returns the summary once the wait is over, or at the deadline."""
-        client, topic, subscription = self._scope[:3]
-        place = {"topic": topic, "subscription": subscription}
-        waits, query = client.waits, {name: value for name, value in place.items() if value is not None} | self._name
+        waits, query = self._scope.client.waits, self._query
         if now() < deadline:
             wait, warn_at = waits.add(query, deadline), now() + _WARNING_S
             try:
@@ -285,7 +295,7 @@ class Handle(Generic[R]):
             query = wait.query
         return (yield from self._last_look(waits, waits.add(query, None)))
 
-    def _last_look(self, waits: Waits, look: Wait) -> _Steps:
+    def _last_look(self, waits: Waits, look: Wait) -> Steps[Fields]:
         """Gives the broker a little time, and more while it answers the looks of other waits."""
         started_at = now()
         try:
@@ -361,39 +371,8 @@ def count(homes: Homes, topic: str, subscription: str) -> Counts:
         return Counts._of(homes.gather(lambda client: client.transport.request("GET", path, expect="ready").json()))
 
 
-def _block(steps: _Steps) -> Fields:
-    with closing(steps):
-        while True:
-            try:
-                future, until = next(steps)
-            except StopIteration as end:
-                return dict(end.value)
-            futures.wait([future], min(max(until - now(), 0), threading.TIMEOUT_MAX))
-
-
-async def _suspend(steps: _Steps) -> Fields:
-    loop, woken, watched = asyncio.get_running_loop(), asyncio.Event(), None
-
-    def wake(future: Future[Fields]) -> None:
-        with suppress(RuntimeError):  # The loop may have been closed.
-            if not future.cancelled():
-                loop.call_soon_threadsafe(woken.set)
-
-    with closing(steps):
-        while True:
-            try:
-                future, until = next(steps)
-            except StopIteration as end:
-                return dict(end.value)
-            if future is not watched:
-                (watched := future).add_done_callback(wake)
-            while not future.done() and (left_s := until - now()) > 0:
-                timer = loop.call_later(left_s, woken.set)
-                try:
-                    await woken.wait()
-                finally:
-                    timer.cancel()
-                woken.clear()
+def _has_job(query: Fields, client: Client, options: Fields) -> bool:
+    return _get(client, "/v1/messages/state", query, "state", options)["id"] is not None
 
 
 def _get(client: Client, path: str, query: Fields, expect: str, options: Fields) -> Fields:

@@ -146,6 +146,19 @@ class Transport:
                 raise problem
             now = _clock.now()
 
+    def change(self, method: str, path: str, body: bytes | None = None, *, expect: str | None = None) -> Response:
+        """Makes a change that a later one may reverse, such as a pause.
+
+        A frozen member applies its copy when it thaws, so the request is never repeated after a lost response. A read
+        goes first, and finds a member that responds.
+        """
+        try:
+            self.request("GET", "/v1/whoami", expect="allow")
+        except (Refused, Unavailable) as error:
+            error.ambiguous = False
+            raise
+        return self.request(method, path, body, repeatable=False, expect=expect)
+
     def close(self) -> None:
         """Closes the idle connections. The transport stays usable."""
         for member in self._members.all:

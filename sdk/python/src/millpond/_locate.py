@@ -6,17 +6,20 @@ because the topic may have moved, but they cannot make a lookup fail.
 
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, wait
+from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
-from ._background import submit
+from ._background import submit, succeeded_at
 from ._client import Client
 from ._clock import now
 from ._crew import NoThread, blocks_greenlets
 from ._errors import Error, Unavailable
 from ._messages import Fields
+from ._steps import Steps, block
+
+T = TypeVar("T")
 
 HasJob: TypeAlias = Callable[[Client, Fields], bool]
 """Asks one cluster, with these options for the request."""
@@ -37,7 +40,7 @@ def locate_id(homes: Sequence[Client], candidates: Sequence[Client], has_job: Ha
     """Returns as soon as any cluster has the job."""
     if not blocks_greenlets():
         with suppress(NoThread):
-            return _at_once(homes, candidates, has_job, options)
+            return block(search_id(homes, candidates, has_job, options))
     return _in_turn(homes, candidates, has_job, options)
 
 
@@ -59,7 +62,18 @@ def _in_turn(homes: Sequence[Client], candidates: Sequence[Client], has_job: Has
     return None
 
 
-def _at_once(homes: Sequence[Client], candidates: Sequence[Client], has_job: HasJob, options: Fields) -> Client | None:
+def search_key(homes: Sequence[Client], has_job: HasJob, options: Fields) -> Steps[Client | None]:
+    """Is `locate_key` as steps."""
+    for home in homes:
+        if len(homes) == 1 or (yield from call_on(home, partial(has_job, home, options), options["deadline"])):
+            return home
+    return None
+
+
+def search_id(
+    homes: Sequence[Client], candidates: Sequence[Client], has_job: HasJob, options: Fields
+) -> Steps[Client | None]:
+    """Is `locate_id` as steps."""
     stop, calls = threading.Event(), dict[Client, Future[bool]]()
     deadline = options.get("deadline") or now() + homes[0].config.send_timeout_s
 
@@ -69,15 +83,17 @@ def _at_once(homes: Sequence[Client], candidates: Sequence[Client], has_job: Has
 
     try:
         ask(homes, {"deadline": deadline})
-        if found := _first_hit(calls, homes, now() + _HEAD_START_S):
+        head_start_end = now() + _HEAD_START_S
+        if found := (yield from _first_hit(calls, homes, lambda _: head_start_end)):
             return found
         others, others_end = [one for one in candidates if one not in homes], now() + _OTHERS_TIMEOUT_S
-        ask(others, {"deadline": others_end, "retry": False})
-        if found := _first_hit(calls, homes, deadline + _OVERRUN_S) or _first_hit(calls, others, others_end):
-            return found
+        ask(others, {"deadline": None, "timeout_s": _OTHERS_TIMEOUT_S, "retry": False})
+        for awaited, until in ((homes, deadline + _OVERRUN_S), (others, others_end)):
+            if found := (yield from _first_hit(calls, awaited, partial(_extended, until))):
+                return found
         for home in homes:
             if not calls[home].done():
-                raise Unavailable(f"the cluster {home.cluster} has not said in time whether it has the job")
+                raise _silence(home)
             if calls[home].result():
                 return home
         return None
@@ -87,13 +103,46 @@ def _at_once(homes: Sequence[Client], candidates: Sequence[Client], has_job: Has
             call.cancel()
 
 
-def _first_hit(calls: dict[Client, Future[bool]], awaited: Sequence[Client], until: float) -> Client | None:
-    """Returns any cluster that has the job, or None once the `awaited` ones have responded or the time has passed."""
+def call_on(client: Client, call: Callable[[], T], deadline: float) -> Steps[T]:
+    """Runs `call` on one of the cluster's threads."""
+    future = submit(client, call)
+    try:
+        while not future.done():
+            if now() >= (until := _extended(deadline + _OVERRUN_S, client)):
+                raise _silence(client)
+            yield future, until
+        return future.result()
+    finally:
+        future.cancel()
+
+
+def _first_hit(
+    calls: dict[Client, Future[bool]], awaited: Sequence[Client], until: Callable[[Client], float]
+) -> Steps[Client | None]:
+    """Returns any cluster that has the job, or None once the `awaited` ones have responded or their time has passed."""
     while True:
         pending = {client: call for client, call in calls.items() if not call.done()}
         for client, call in calls.items():
             if client not in pending and not call.exception() and call.result():
                 return client
-        if pending.keys().isdisjoint(awaited) or now() >= until:
+        ends = [until(client) for client in awaited if client in pending]
+        if not ends or now() >= max(ends):
             return None
-        wait(pending.values(), max(until - now(), 0), FIRST_COMPLETED)
+        changed = Future[object]()
+        for call in pending.values():
+            call.add_done_callback(partial(_set_once, changed))
+        yield changed, max(ends)
+
+
+def _extended(until: float, client: Client) -> float:
+    """Gives a call more time while its cluster responds to those before it."""
+    return max(until, succeeded_at(client) + _OTHERS_TIMEOUT_S)
+
+
+def _set_once(future: Future[object], result: object) -> None:
+    with suppress(InvalidStateError):
+        future.set_result(result)
+
+
+def _silence(client: Client) -> Unavailable:
+    return Unavailable(f"the cluster {client.cluster} has not said in time whether it has the job")

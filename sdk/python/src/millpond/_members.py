@@ -11,12 +11,14 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from http.client import HTTPException
 
 from ._clock import now
 from ._config import Config, Endpoint, variable
 from ._connection import Connection, Patience, is_interruption
 from ._errors import Error, Unavailable
+from ._patched import exchange_patched, is_patched
 from ._wire import Received, host_header, write_request
 
 _CONNECT_TIMEOUT_S = 3.0
@@ -54,7 +56,24 @@ class Member:
 
     def exchange(self, method: str, path: str, body: bytes | None, token: str | None, patience: Patience) -> Received:
         """Returns a response with any status, or raises `Unavailable`."""
-        request = write_request(method, self._host, self._endpoint.prefix + path, token, body)
+        path = self._endpoint.prefix + path
+        request = write_request(method, self._host, path, token, body)
+        if not is_patched(self._endpoint):
+            return self._send(method, body, patience, request)
+        try:
+            send = partial(self._send, method, body, patience)
+            return exchange_patched(self._endpoint, self._tls, method, path, token, body, send)
+        except (OSError, HTTPException) as cause:
+            if is_interruption(cause):
+                raise
+            raise self._lost(cause) from cause
+
+    def close(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._idle.pop()[0].close()
+
+    def _send(self, method: str, body: bytes | None, patience: Patience, request: bytes) -> Received:
         timeout_s, check = patience
         connection = self._reuse() or self._connect(Patience(min(timeout_s, _CONNECT_TIMEOUT_S), check))
         try:
@@ -65,12 +84,7 @@ class Member:
             connection.reset()
             if not isinstance(cause, OSError | HTTPException) or is_interruption(cause):
                 raise
-            # The idle connections probably lead to the same dead process.
-            self.close()
-            self.disconnected_at = now()
-            error = Unavailable(f"no response from {self.url}: {cause!r}")
-            error.ambiguous = True
-            raise error from cause
+            raise self._lost(cause) from cause
         time = now()
         if received.status < 500:
             self.responded_at = time
@@ -80,10 +94,13 @@ class Member:
             self._idle.append((connection, time))
         return received
 
-    def close(self) -> None:
-        with suppress(IndexError):
-            while True:
-                self._idle.pop()[0].close()
+    def _lost(self, cause: Exception) -> Unavailable:
+        # The idle connections probably lead to the same dead process.
+        self.close()
+        self.disconnected_at = now()
+        error = Unavailable(f"no response from {self.url}: {cause!r}")
+        error.ambiguous = True
+        return error
 
     def _reuse(self) -> Connection | None:
         while True:

@@ -8,8 +8,6 @@ import heapq
 import itertools
 import math
 import threading
-from collections import deque
-from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from copy import copy
@@ -28,7 +26,6 @@ from ._messages import Fields
 _PATH = "/v1/messages/state"
 _POLLS_MAX = 8
 _POLLS_BEFORE_MERGING = 3
-_SEARCHES_MAX = 8
 _JOBS_MAX = 1_000
 _LONG_POLL_S = 20.0  # Many proxies end a request after 30 s.
 _SHORT_POLL_S = 0.1
@@ -88,30 +85,12 @@ class Waits:
         self._waits: list[tuple[float, int, Wait]] = []
         self._polls: set[_Poll] = set()
         self._pollers = Crew("wait", _POLLS_MAX, self._lock, self._due_at, self._claim)
-        self._searches = searches = deque[Work]()
-        self._searchers = Crew("wait", _SEARCHES_MAX, self._lock, lambda: 0 if searches else math.inf, searches.popleft)
 
     def add(self, query: Fields, deadline: float | None) -> Wait:
         wait = Wait(query, deadline)
         with self._lock:
             self._pollers.wake()
             self._queue(wait, now())
-        return wait
-
-    def search(self, look_up: Callable[[], Fields]) -> Wait:
-        """Runs a look-up that cannot share a request, on one of a few threads."""
-        wait = Wait({}, None)
-
-        def run() -> None:
-            try:
-                if not wait.summary.done():
-                    self._note_summary(wait, look_up())
-            except Exception as error:
-                _fail(wait, error)
-
-        with self._lock:
-            self._searchers.wake()
-            self._searches.append(run)
         return wait
 
     def _queue(self, wait: Wait, due_at: float) -> None:

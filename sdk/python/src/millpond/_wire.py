@@ -59,7 +59,7 @@ def read_response(method: str, receive: Callable[[], bytes]) -> Received:
     response.begin()
     ends_with_rest = source.size == len(first) and response.length == len(source.unread) == len(rest)
     body = response.read()
-    headers = {name.lower(): response.getheader(name, "") for name in response.headers}
+    headers = headers_of(response)
     # The next request would take any surplus, or what follows an interim response, for its own response.
     is_last = response.will_close or bool(source.unread) or response.status < 200
     if separator and ends_with_rest and not response.chunked and not is_last:
@@ -67,6 +67,10 @@ def read_response(method: str, receive: Callable[[], bytes]) -> Received:
             _known_heads.clear()
         _known_heads[key] = response.status, headers
     return Received(response.status, headers, body, is_last)
+
+
+def headers_of(response: HTTPResponse) -> dict[str, str]:
+    return {name.lower(): ", ".join(response.headers.get_all(name, ())) for name in response.headers}
 
 
 class _Source:

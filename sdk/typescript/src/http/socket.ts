@@ -6,26 +6,21 @@
 import type { OnReadOpts, Socket } from "node:net";
 
 import { toBytes } from "../bytes.js";
-import { type HttpRequest, type HttpResponse, NotSent } from "../transport.js";
+import { type HttpResponse, NotSent } from "../transport.js";
+import type { Exchange } from "./lanes.js";
 import { ResponseParser } from "./parser.js";
-
-export interface Exchange {
-  readonly head: string;
-  readonly request: HttpRequest;
-  /** Is called once. The socket is then closed, or free for the next request. */
-  end(outcome: HttpResponse | Error): void;
-}
 
 export interface SocketOwner {
   /** Opens a socket, and calls `onReady` once its peer is verified. */
   dial(onread: OnReadOpts | undefined, onReady: () => void): Socket;
   /** Is called once, also if the handshake fails. */
   onHandshakeEnd(): void;
+  onIdle(socket: KeptSocket): void;
   onClose(socket: KeptSocket): void;
 }
 
 /** How long an unused connection is kept. The broker closes one after 75 s. */
-const IDLE_MS = 50_000;
+export const IDLE_MS = 50_000;
 /** A connection is closed this long before the time that its server has announced. */
 const IDLE_MARGIN_MS = 1000;
 const TICK_MS = 1000;
@@ -39,6 +34,7 @@ export class KeptSocket {
   readonly #owner: SocketOwner;
   readonly #socket: Socket;
   #exchange: Exchange | undefined;
+  #head = "";
   #parser = new ResponseParser();
   #isUploading = false;
   #tickMs = 0;
@@ -63,9 +59,10 @@ export class KeptSocket {
       .on("close", () => this.close());
   }
 
-  start(exchange: Exchange): void {
+  start(head: string, exchange: Exchange): void {
     const tickMs = Math.ceil(Math.min(exchange.request.timeoutMs / 2, TICK_MS));
     this.#exchange = exchange;
+    this.#head = head;
     this.#silentMs = 0;
     // Each read and write restarts the timer.
     if (tickMs !== this.#tickMs) this.#socket.setTimeout((this.#tickMs = tickMs));
@@ -94,13 +91,13 @@ export class KeptSocket {
     this.#owner.onHandshakeEnd();
   }
 
-  #write({ head, request: { body = "" } }: Exchange): void {
+  #write({ request: { body = "" } }: Exchange): void {
     this.#socket.ref();
     if (typeof body === "string" && body.length <= PIECE_BYTES) {
-      this.#socket.write(`${head}content-length: ${Buffer.byteLength(body)}\r\n\r\n${body}`);
+      this.#socket.write(`${this.#head}content-length: ${Buffer.byteLength(body)}\r\n\r\n${body}`);
     } else {
       const bytes = toBytes(body);
-      this.#socket.write(`${head}content-length: ${bytes.length}\r\n\r\n`);
+      this.#socket.write(`${this.#head}content-length: ${bytes.length}\r\n\r\n`);
       this.#upload(bytes);
     }
   }
@@ -136,6 +133,7 @@ export class KeptSocket {
     this.#exchange = undefined;
     this.#parser = new ResponseParser();
     this.#socket.unref();
+    this.#owner.onIdle(this);
     exchange.end(response);
   }
 

@@ -1,6 +1,6 @@
 // Shared requests, the limits on sockets, frozen members and upgrades, through a proxy in front of a real broker.
 import assert from "node:assert/strict";
-import { once } from "node:events";
+import { once, setMaxListeners } from "node:events";
 import { createServer, request } from "node:http";
 import { text } from "node:stream/consumers";
 import { describe, test } from "node:test";
@@ -136,20 +136,51 @@ for (const [name, fault] of Object.entries(FIRST_SHARED_PUBLISH)) {
   });
 }
 
-test("an application's hanging requests are limited, and hold up no send", async (t) => {
-  const { broker } = await setUp(t);
-  let isHeld = true;
-  const released = until(() => !isHeld);
-  const proxy = await startProxy(t, broker, (route, forward) =>
-    route === "GET /slow" ? released.then(() => [200, "7"]) : forward(),
-  );
-  const client = broker.app({ api: proxy.api });
-  const requests = range(200).map(() => client.request("GET", "/slow"));
-  await until(() => proxy.bodies("GET /slow").length >= 64);
-  await client.topic("orders").send(1);
-  assert.equal(proxy.bodies("GET /slow").length, 64);
-  isHeld = false;
-  assert.deepEqual(await Promise.all(requests), Array(200).fill(7));
+for (const [name, Client] of Object.entries({ sockets: Millpond, fetch: Edge })) {
+  test(`an application's hanging requests are limited, and hold up no send, with ${name}`, async (t) => {
+    const { broker } = await setUp(t);
+    let isHeld = true;
+    const released = until(() => !isHeld);
+    const proxy = await startProxy(t, broker, (route, forward) =>
+      route === "GET /slow" ? released.then(() => [200, "7"]) : forward(),
+    );
+    const client = new Client({ api: proxy.api });
+    const requests = range(200).map(() => client.request("GET", "/slow"));
+    await until(() => proxy.bodies("GET /slow").length >= 64);
+    t.after(() => (isHeld = false));
+    await client.topic("orders").send(1);
+    assert.equal(proxy.bodies("GET /slow").length, 64);
+    isHeld = false;
+    assert.deepEqual(await Promise.all(requests), Array(200).fill(7));
+  });
+}
+
+test("waits on a frozen home hold up no result from another", async (t) => {
+  const { broker, app } = await setUp(t, "real");
+  const [frozen, stop] = [await startProxy(t, broker, () => NEVER), new AbortController()];
+  app.task("five").work(() => 5);
+  const { id } = await app.task("five").send({});
+  const client = new Millpond({ api: broker.api, clusters: { frozen: { api: frozen.api } }, logger: { warn() {} } });
+  const five = client.queue("tasks", { cluster: "frozen", alsoOn: ["default"] }).task("five");
+  setMaxListeners(0, stop.signal);
+  const stuck = range(70).map(() => five.handle(`ffffffff${id.slice(8)}`).wait("5m", stop));
+  await until(() => frozen.bodies("GET /v1/messages/state").length >= 64);
+  assert.equal(await five.handle(id).result("1m"), 5);
+  stop.abort();
+  await Promise.all(stuck.map((wait) => assert.rejects(wait, { name: "AbortError" })));
+  await client.close();
+});
+
+test("an aborted wait does not make the client leave its member", async (t) => {
+  const first = await startProxy(t, { api: "" }, (route) => (route.endsWith("/state") ? NEVER : [200, "1"]));
+  const second = await startProxy(t, { api: "" }, (route) => (route.endsWith("/whoami") ? NEVER : [200, "2"]));
+  const [client, stop] = [new Millpond({ api: [first.api, second.api] }), new AbortController()];
+  const wait = client.handle(crypto.randomUUID()).wait("5m", stop);
+  await until(() => first.bodies("GET /v1/messages/state").length > 0);
+  stop.abort();
+  await assert.rejects(wait, { name: "AbortError" });
+  await new Promise(setImmediate);
+  assert.equal(await client.request("GET", "/member"), 1);
 });
 
 describe("over time", { concurrency: true }, () => {
@@ -179,6 +210,17 @@ describe("over time", { concurrency: true }, () => {
       },
     );
   }
+
+  test("a pause avoids a frozen member, and is never resent", async (t) => {
+    const { broker } = await setUp(t);
+    const control = "POST /v1/topics/tasks/subscriptions/run/tasks/control";
+    const frozen = await startProxy(t, broker, () => NEVER);
+    await new Millpond({ api: [frozen.api, broker.api], sendTimeout: "5m" }).task("greet").pause();
+    assert.deepEqual(frozen.bodies(control), []);
+    const lossy = await startProxy(t, broker, (route, forward) => (route === control ? [504, ""] : forward()));
+    await assert.rejects(new Millpond({ api: lossy.api }).task("greet").resume(), { class: "ambiguous" });
+    assert.equal(lossy.bodies(control).length, 1);
+  });
 
   for (const name of ["responds to its probes", "is no worse than the others"]) {
     test(`a slow request stays with a member that ${name}`, async (t) => {

@@ -1,10 +1,13 @@
 // The library's HTTP client: its parser against that of `node:http`, its limits, and its reuse of sockets.
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { subscribe, unsubscribe } from "node:diagnostics_channel";
 import { once } from "node:events";
-import { request } from "node:http";
+import http, { request } from "node:http";
 import { createServer } from "node:net";
 import { Duplex } from "node:stream";
 import { test } from "node:test";
+import * as tls from "node:tls";
 
 import { Millpond } from "millpond";
 
@@ -213,4 +216,39 @@ test("few handshakes run at once, and closing the client fails the requests behi
   await app.close();
   await Promise.all(requests);
   assert.equal(sockets.length, 8);
+});
+
+test("a tool that patches node:http or listens to it sees the requests, for as long as it is active", async (t) => {
+  const { app, sockets } = await serve(t, (socket) => socket.write(SEVEN));
+  const ends = t.mock.method(http.OutgoingMessage.prototype, "end");
+  const send = async () => assert.equal(await app.request("POST", "/"), 7);
+  await send();
+  const patch = t.mock.method(http, "request");
+  await send();
+  patch.mock.restore();
+  const listener = t.mock.fn();
+  subscribe("http.client.request.start", listener);
+  await send();
+  unsubscribe("http.client.request.start", listener);
+  await send();
+  assert.deepEqual([...[patch, listener, ends].map(({ mock }) => mock.callCount()), sockets.length], [1, 1, 2, 2]);
+});
+
+test("a TLS session is resumed, unless its server was refused", async (t) => {
+  const command = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -keyout - -addext";
+  for (const address of ["127.0.0.1", "127.0.0.2"]) {
+    const pem = String(execFileSync("openssl", `${command} subjectAltName=IP:${address}`.split(" "), { stdio: "pipe" }));
+    for (const maxVersion of /** @type {const} */ (["TLSv1.2", "TLSv1.3"])) {
+      const server = tls.createServer({ key: pem, cert: pem, maxVersion }, (socket) =>
+        socket.once("data", () => socket.end(`${OK}\r\n${socket.isSessionReused()}`)).on("error", () => {}),
+      );
+      await once(server.listen(0, "127.0.0.1"), "listening");
+      t.after(() => server.close());
+      const app = new Millpond({ api: `https://127.0.0.1:${Object(server.address()).port}`, ca: pem });
+      for (const isResumed of [false, true, true]) {
+        if (address === "127.0.0.1") assert.equal(await app.request("POST", "/"), isResumed);
+        else await assert.rejects(app.request("POST", "/"), /does not match/);
+      }
+    }
+  }
 });

@@ -108,7 +108,7 @@ class Controls:
         path = f"{spec.path}/tasks/control"
         body = to_json({"task": self.name} | {name: "none" if one is None else one for name, one in change.items()})
         try:
-            client.transport.request("POST", path, body)
+            client.transport.change("POST", path, body)
         except Refused as error:
             if (error.status, error.code) == (404, _MALFORMED):
                 raise Refused(f"this broker cannot pause or limit a task; {UPGRADE}", 404, error.code) from error
@@ -116,7 +116,7 @@ class Controls:
                 raise
             # No worker has run yet, and the first must already find the control in force.
             spec.declare(client.transport)
-            client.transport.request("POST", path, body)
+            client.transport.change("POST", path, body)
 
 
 def checked_pace(rate: object, burst: object, max_in_flight: object) -> Fields:

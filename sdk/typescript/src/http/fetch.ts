@@ -1,0 +1,33 @@
+// Sends the requests to one URL with `fetch`. Limiting those in flight also limits its sockets.
+
+import { headersOf, type HttpRequest, type HttpResponse, SLOW_MEMBER_HEADER } from "../transport.js";
+import { Lanes } from "./lanes.js";
+
+export function fetchLanes(api: string, customFetch: typeof fetch | undefined): Lanes {
+  return new Lanes({
+    start({ path, request, end }) {
+      const [controller, timeout] = [new AbortController(), AbortSignal.timeout(Math.ceil(request.timeoutMs))];
+      // Not every runtime has `AbortSignal.any`.
+      const abort = () => controller.abort(timeout.reason);
+      timeout.addEventListener("abort", abort);
+      exchange(customFetch ?? fetch, api + path, request, controller.signal)
+        .finally(() => timeout.removeEventListener("abort", abort))
+        .then(end, (error: unknown) => end(error as Error));
+      return { close: (reason) => controller.abort(reason) };
+    },
+  });
+}
+
+async function exchange(
+  send: typeof fetch,
+  url: string,
+  request: HttpRequest,
+  signal: AbortSignal,
+): Promise<HttpResponse> {
+  const { method, body, watch } = request;
+  const response = await send(url, { method, headers: headersOf(request), body, redirect: "manual", signal });
+  watch?.onProgress();
+  const [contentType, link] = ["content-type", "link"].map((name) => response.headers.get(name) ?? undefined);
+  const isMemberSlow = response.headers.has(SLOW_MEMBER_HEADER);
+  return { status: response.status, text: await response.text(), contentType, link, isMemberSlow };
+}

@@ -1,0 +1,76 @@
+// Sends requests with `node:http` while a tool such as nock or a tracer has patched that module, or listens to it.
+
+import { channel } from "node:diagnostics_channel";
+import http from "node:http";
+import https from "node:https";
+import { urlToHttpOptions } from "node:url";
+
+import { headersOf, type HttpResponse, SLOW_MEMBER_HEADER, type Watch } from "../transport.js";
+import type { Exchange, Started } from "./lanes.js";
+import { BODY_BYTES_MAX } from "./parser.js";
+import { IDLE_MS } from "./socket.js";
+
+const CHANNELS = ["request.created", "request.start", "response.finish"].map((name) => channel(`http.client.${name}`));
+/**
+ * A patch may be older than this module, and may copy the function's name, so the test is on the source. A runtime whose
+ * own function fails it only loses speed.
+ */
+const OWN_SOURCE = /^function request\([^]*return (new |ReflectConstruct\()\w*ClientRequest\b[^}]*\}$/;
+
+export class PatchedClient {
+  readonly #url: URL;
+  readonly #ca: string | undefined;
+  readonly #module: typeof http | typeof https;
+  #agent: http.Agent | undefined;
+  #examined: unknown;
+  #isPatched = false;
+
+  constructor(url: URL, ca: string | undefined) {
+    this.#url = url;
+    this.#ca = ca;
+    this.#module = url.protocol === "https:" ? https : http;
+  }
+
+  get isNeeded(): boolean {
+    const { request } = this.#module;
+    if (request !== this.#examined) {
+      this.#examined = request;
+      this.#isPatched = !OWN_SOURCE.test(Function.prototype.toString.call(request));
+    }
+    return this.#isPatched || CHANNELS.some((one) => one.hasSubscribers);
+  }
+
+  start(path: string, { request, end }: Exchange): Started {
+    const [{ method, body, timeoutMs, watch }, { hostname, port }] = [request, urlToHttpOptions(this.#url)];
+    const agent = (this.#agent ??= new this.#module.Agent({ keepAlive: true, timeout: IDLE_MS, ca: this.#ca }));
+    const headers = { ...headersOf(request), "content-length": String(Buffer.byteLength(body ?? "")) };
+    const sent = this.#module.request({ hostname, port, agent, method, headers, path, timeout: timeoutMs });
+    new Promise<HttpResponse>((resolve, reject) => {
+      sent.on("timeout", () => sent.destroy(new Error(`the connection was silent for ${Math.round(timeoutMs)} ms`)));
+      sent.on("error", reject).on("response", (response) => resolve(read(response, watch)));
+      sent.end(body);
+    }).then(end, (error: unknown) => end(error as Error));
+    return { close: (reason) => sent.destroy(reason) };
+  }
+
+  close(): void {
+    this.#agent?.destroy();
+  }
+}
+
+function read(response: http.IncomingMessage, watch: Watch | undefined): Promise<HttpResponse> {
+  return new Promise((resolve, reject) => {
+    const { headers, statusCode: status = 0 } = response;
+    const chunks: Buffer[] = [];
+    let bytes = 0;
+    response.on("error", reject).on("data", (chunk: Buffer) => {
+      watch?.onProgress();
+      if ((bytes += chunk.length) <= BODY_BYTES_MAX) chunks.push(chunk);
+      else response.destroy(new Error(`the response has a body of more than ${BODY_BYTES_MAX} bytes`));
+    });
+    response.on("end", () => {
+      const [text, contentType, link] = [Buffer.concat(chunks).toString(), headers["content-type"], headers.link];
+      resolve({ status, text, contentType, link: link?.toString(), isMemberSlow: SLOW_MEMBER_HEADER in headers });
+    });
+  });
+}

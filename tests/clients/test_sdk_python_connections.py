@@ -4,6 +4,7 @@ import asyncio
 import functools
 import http.client
 import json
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -286,6 +287,11 @@ def test_a_mock_of_http_client_can_respond_and_fail_without_a_connection(broker,
         assert orders.send(0).offset == 7 and not opened
     with mock.patch("millpond._members.exchange_patched", side_effect=AssertionError("the patch has ended")):
         assert orders.send(0).offset == 0
+
+
+def test_mock_sockets_are_left_to_http_client(broker, opened):
+    with mock.patch("socket.socket", type("Mock", (socket.socket,), {"__module__": "httpretty.core"})):
+        assert millpond.App(broker.url).topic("orders").send(0).offset == 0 and not opened
 
 
 INTERRUPTED = """

@@ -62,7 +62,7 @@ class Member:
             return self._send(method, body, patience, request)
         try:
             send = partial(self._send, method, body, patience)
-            return exchange_patched(self._endpoint, self._tls, method, path, token, body, send)
+            return exchange_patched(self._endpoint, self._tls, method, path, token, body, patience.timeout_s, send)
         except (OSError, HTTPException) as cause:
             if is_interruption(cause):
                 raise

@@ -6,6 +6,7 @@ connections, with their limits and probes, and a response from the tool needs no
 
 import http.client
 import io
+import socket
 import ssl
 from collections.abc import Callable
 from contextlib import closing
@@ -24,7 +25,12 @@ def is_patched(endpoint: Endpoint) -> bool:
     for method in (kind.request, kind.putrequest, kind.getresponse):
         if type(method) is not FunctionType or method.__globals__ is not _STANDARD_GLOBALS:
             return True
-    return False
+    return _has_mock_sockets()
+
+
+def _has_mock_sockets() -> bool:
+    """These imitate only as much of a socket as `http.client` uses, so that must connect by itself."""
+    return socket.socket.__module__.startswith(("httpretty", "mocket"))
 
 
 def exchange_patched(
@@ -34,14 +40,20 @@ def exchange_patched(
     path: str,
     token: str | None,
     body: bytes | None,
+    timeout_s: float,
     send: Callable[[bytes], Received],
 ) -> Received:
     """`send` takes the bytes of a request to the broker."""
     host, port = endpoint.host, endpoint.port
-    connection = http.client.HTTPSConnection(host, port, context=tls) if tls else http.client.HTTPConnection(host, port)
+    connection = (
+        http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
+        if tls
+        else http.client.HTTPConnection(host, port, timeout=timeout_s)
+    )
     headers = {"Content-Type": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
     with closing(connection):
-        connection.sock = _Socket(send)
+        if not _has_mock_sockets():
+            connection.sock = _Socket(send)
         connection.request(method, path, body, headers)
         response = connection.getresponse()
         return Received(response.status, headers_of(response), response.read(), False)

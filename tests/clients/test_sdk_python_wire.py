@@ -102,12 +102,13 @@ def test_an_endless_response_is_refused(monkeypatch, start, repeated, problem):
         read(itertools.chain([start + repeated], itertools.repeat(repeated)))
 
 
-def test_a_known_head_is_not_parsed_again_and_has_its_own_body():
+def test_a_known_head_is_not_parsed_again_and_has_its_own_body(monkeypatch):
+    monkeypatch.setattr("millpond._wire._known_heads", {})
     head = OK + b"Content-Length: 2\r\n\r\n"
     assert [read(blocks).body for blocks in ([head + b"ab"], [head + b"c", b"d"])] == [b"ab", b"cd"]
     assert read([head], "HEAD").body == b"" and read([head, b"ef"]).body == b"ef"
-    headers = read([head + b"gh"]).headers
-    assert (again := read([head + b"ij"])).body == b"ij" and again.headers is headers
+    monkeypatch.setattr("millpond._wire.HTTPResponse", None)
+    assert read([head.replace(b": 2", b": 3") + b"g", b"hi"]) == (200, {"content-length": "3"}, b"ghi", False)
 
 
 def test_a_request_names_its_host_and_keeps_text_out_of_its_headers():

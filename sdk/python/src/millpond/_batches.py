@@ -1,7 +1,8 @@
 """Messages on their way to the broker, and the limits of a request that publishes them."""
 
 from collections.abc import Iterable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from urllib.parse import urlencode
 
 from ._codec import to_json
@@ -16,7 +17,7 @@ _BATCH_BYTES_MAX = 4 << 20
 class Outgoing:
     """A message on its way to the broker."""
 
-    __slots__ = ("ambiguous", "deadline", "encoded", "fields", "has_own_key", "result", "task", "values")
+    __slots__ = ("_future", "ambiguous", "deadline", "encoded", "fields", "has_own_key", "outcome", "task", "values")
 
     def __init__(self, fields: Fields, task: str | None) -> None:
         self.has_own_key = "idempotency_key" in fields
@@ -29,19 +30,47 @@ class Outgoing:
         self.values = 1 + len(fields) + 3 * len(fields.get("header_list", ()))
         self.ambiguous = False
         self.deadline = 0.0
-        self.result: Future[Sent] = Future()
+        self.outcome: Sent | Exception | None = None
+        self._future: Future[Sent] | None = None
+
+    @property
+    def result(self) -> Future[Sent]:
+        """The outcome as a future, for the sender only. It is costly, and most sends end without needing one."""
+        if self._future is None:
+            # This and `finish` each write before they read, so at least one of them resolves the future.
+            self._future = Future()
+            if self.outcome is not None:
+                self.finish(self.outcome)
+        return self._future
+
+    def sent(self) -> Sent:
+        """Waits for the outcome, and raises it if it is an error."""
+        return self.outcome if isinstance(self.outcome, Sent) else self.result.result()
+
+    def start(self) -> bool:
+        """Returns false if the sender has withdrawn the message."""
+        return self._future is None or self._future.set_running_or_notify_cancel()
+
+    def finish(self, outcome: Sent | Exception) -> None:
+        self.outcome = outcome
+        if self._future is not None:
+            with suppress(InvalidStateError):
+                if isinstance(outcome, Sent):
+                    self._future.set_result(outcome)
+                else:
+                    self._future.set_exception(outcome)
 
     def succeed(self, entry: Fields) -> None:
         # A repeat of a generated key can only be the publisher's own resend.
         may_coalesce = "coalesce_key" in self.fields and "debounce" not in self.fields
         sent = Sent(entry["offset"], entry["duplicate"] and (self.has_own_key or may_coalesce))
-        self.result.set_result(sent._with_id(entry.get("id")))
+        self.finish(sent._with_id(entry.get("id")))
 
     def fail(self, cause: Refused | Unavailable) -> None:
         key = self.fields["idempotency_key"]
         if self.task:
             key = key.removesuffix(f"@{self.task}")
-        self.result.set_exception(SendError(cause, ambiguous=self.ambiguous, idempotency_key=key))
+        self.finish(SendError(cause, ambiguous=self.ambiguous, idempotency_key=key))
 
 
 def batches(messages: Iterable[Outgoing]) -> Iterator[list[Outgoing]]:

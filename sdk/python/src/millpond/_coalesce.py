@@ -15,7 +15,7 @@ _DEFAULT_MAX_FACTOR = 10
 
 def coalesce_fields(options: Mapping[str, Any]) -> dict[str, str]:
     """Returns these options of a message as fields of the HTTP API."""
-    key, quiet, longest = (options.get(name) for name in COALESCE_OPTIONS)
+    key, quiet, longest = map(options.get, COALESCE_OPTIONS)
     if quiet is None and longest is not None:
         raise ValueError("debounce_max needs debounce")
     if key is None:

@@ -56,7 +56,7 @@ class _Backlog:
         """Returns the first of `started`, or an empty list if all messages have been withdrawn."""
         while self.queue and not self.started:
             taken = [self.queue.popleft() for _ in next(batches(self.queue))]
-            if batch := [message for message in taken if message.result.set_running_or_notify_cancel()]:
+            if batch := [message for message in taken if message.start()]:
                 self.started.append(batch)
         return self.started[0] if self.started else []
 
@@ -66,7 +66,7 @@ class _Backlog:
             left = ([message for message in batch if message.deadline > time] for batch in self.started)
             self.started = list(filter(None, left))
         while self.queue and self.queue[0].deadline <= time:
-            if (message := self.queue.popleft()).result.set_running_or_notify_cancel():
+            if (message := self.queue.popleft()).start():
                 expired.append(message)
         return expired
 
@@ -179,8 +179,8 @@ class Publisher:
         except Exception as error:
             for part in parts:
                 for message in part.batch:
-                    if not message.result.done():
-                        message.result.set_exception(error)
+                    if message.outcome is None:
+                        message.finish(error)
         with self._lock:
             for part in parts:
                 part.backlog.is_busy = False
@@ -189,7 +189,7 @@ class Publisher:
     def _put_back(self, part: _Part) -> bool:
         """Moves a topic behind the others, or forgets it. Returns whether it has messages."""
         backlog = part.backlog
-        if left := [message for message in part.batch if not message.result.done()]:
+        if left := [message for message in part.batch if message.outcome is None]:
             backlog.started.insert(0, left)
         has_messages = bool(backlog.started or backlog.queue)
         self._backlogs.pop(backlog.topic.name, None)

@@ -91,7 +91,7 @@ class Topic(Generic[T]):
             return self._submit(data, options).result.result()
         message = Outgoing(self._prepare(data, options)[1], self._task)
         self._client.publisher.send(self._spec, message)
-        return message.result.result()
+        return message.sent()
 
     @overload
     async def asend(self, data: T, **options: Unpack[SendOptions]) -> Sent: ...
@@ -124,7 +124,10 @@ class Topic(Generic[T]):
             return None
         outgoing = [Outgoing(fields, self._task) for fields in self._prepare_all(messages)]
         for batch in self._submit_in_batches(outgoing):
-            wait([message.result for message in batch])
+            # The last usually ends after the others.
+            for message in reversed(batch):
+                if message.outcome is None:
+                    wait([message.result])
         return _results(outgoing)
 
     @overload
@@ -216,7 +219,7 @@ class Topic(Generic[T]):
         for message in batch:
             if not message.has_own_key:
                 del message.fields["idempotency_key"]
-            message.result.set_result(recording._record(self.name, message.fields, self._codec))
+            message.finish(recording._record(self.name, message.fields, self._codec))
 
     def _record_rows(self, connection: Any, messages: Iterable[T | Message[T]], *, is_async: bool) -> bool:
         """Returns whether a test's recorder has taken the messages in place of the outbox."""
@@ -252,8 +255,7 @@ class Topic(Generic[T]):
 def _results(messages: list[Outgoing]) -> list[Sent]:
     results: list[Sent | SendError] = []
     for message in messages:
-        error = message.result.exception()
-        results.append(error if isinstance(error, SendError) else message.result.result())
+        results.append(message.outcome if isinstance(message.outcome, SendError) else message.sent())
     sent = [result for result in results if isinstance(result, Sent)]
     if len(sent) < len(results):
         raise SendManyError(results)

@@ -1,7 +1,7 @@
 """Writes HTTP/1.1 requests and reads responses. It does no I/O of its own.
 
 `http.client` parses the responses, which is a large part of a send's cost. Within one second most responses have the
-same head, byte for byte, so its verdict on a head is remembered.
+same head apart from their length, so its verdict on a head is remembered.
 """
 
 import re
@@ -13,10 +13,12 @@ from ._config import Endpoint
 
 RESPONSE_BYTES_MAX = 1 << 30
 _KNOWN_HEADS_MAX = 32
+_CUT_OFF = "the connection was closed before the end of the response"
 _VISIBLE = re.compile("[!-~]+")
+_LENGTH = re.compile(rb"\r\n[Cc]ontent-[Ll]ength: (\d{1,9})(?=\r\n|\Z)")
 
-_known_heads: dict[tuple[str, bytes, int], tuple[int, Mapping[str, str]]] = {}
-"""The status and the headers of responses that arrived in one piece, by method, head and size of the body."""
+_known_heads: dict[tuple[str, bytes, bytes], tuple[int, Mapping[str, str]]] = {}
+"""The status and the headers of responses, by the method and the parts of the head around its `_LENGTH`."""
 
 
 class Received(NamedTuple):
@@ -51,18 +53,27 @@ def write_request(method: str, host: str, path: str, token: str | None, body: by
 def read_response(method: str, receive: Callable[[], bytes]) -> Received:
     """Raises `HTTPException` for a bad response. `receive` returns the connection's next bytes, or none at its end."""
     head, separator, rest = (first := receive()).partition(b"\r\n\r\n")
-    key = method, head, len(rest)
-    if separator and (known := _known_heads.get(key)):
-        return Received(*known, rest, False)
+    stated = _LENGTH.search(head) if separator else None
+    key = (method, head[: stated.start()], head[stated.end() :]) if stated else None
+    if stated and key and (known := _known_heads.get(key)):
+        body, has_surplus = _read_body(int(stated[1]), rest, receive)
+        return Received(known[0], {**known[1], "content-length": stated[1].decode()}, body, has_surplus)
     source = _Source(first, receive)
     response = HTTPResponse(cast(Any, source), method=method)
     response.begin()
-    ends_with_rest = source.size == len(first) and response.length == len(source.unread) == len(rest)
+    # The verdict holds for any length if this head ends where it seems to, and that header frames the body.
+    is_typical = (
+        source.size - len(source.unread) == len(first) - len(rest)
+        and head.lower().count(b"content-length") == 1
+        and response.length
+        and stated
+        and response.getheader("content-length") == stated[1].decode()
+    )
     body = response.read()
     headers = headers_of(response)
     # The next request would take any surplus, or what follows an interim response, for its own response.
     is_last = response.will_close or bool(source.unread) or response.status < 200
-    if separator and ends_with_rest and not response.chunked and not is_last:
+    if key and is_typical and not is_last:
         if len(_known_heads) >= _KNOWN_HEADS_MAX:
             _known_heads.clear()
         _known_heads[key] = response.status, headers
@@ -71,6 +82,16 @@ def read_response(method: str, receive: Callable[[], bytes]) -> Received:
 
 def headers_of(response: HTTPResponse) -> dict[str, str]:
     return {name.lower(): ", ".join(response.headers.get_all(name, ())) for name in response.headers}
+
+
+def _read_body(size: int, first: bytes, receive: Callable[[], bytes]) -> tuple[bytes, bool]:
+    """Returns the body, and whether more has arrived."""
+    if len(first) == size:
+        return first, False
+    source = _Source(first, receive)
+    if len(body := source.read(size)) < size:
+        raise HTTPException(_CUT_OFF)
+    return body, bool(source.unread)
 
 
 class _Source:
@@ -87,7 +108,7 @@ class _Source:
     def readline(self, size_max: int) -> bytes:
         while (end := self.unread.find(b"\n", 0, size_max)) < 0 and len(self.unread) < size_max:
             if not self._fill():
-                raise HTTPException("the connection was closed before the end of the response")
+                raise HTTPException(_CUT_OFF)
         return self.read(size_max if end < 0 else end + 1)
 
     def read(self, size: int | None = None) -> bytes:

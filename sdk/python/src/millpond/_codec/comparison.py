@@ -17,6 +17,8 @@ from .models import is_model, is_pydantic
 Path: TypeAlias = tuple[str | int, ...]
 """The names and indexes that lead to a part of a value."""
 
+_SCALARS = frozenset([str, int, float, bool, NoneType])
+
 
 class Difference(NamedTuple):
     path: Path
@@ -30,7 +32,9 @@ class Difference(NamedTuple):
 def difference(sent: Any, received: Any) -> Difference | None:
     """Returns the first difference, such as "data.id would arrive as str, not int"."""
     kind = type(sent)
-    if kind in (str, int, float, bool, NoneType) and sent == received:
+    if kind in _SCALARS and sent == received:
+        return None
+    if kind is dict is type(received) and _SCALARS.issuperset(map(type, sent.values())) and sent == received:
         return None
     if (fields := _fields(sent)) is not None:
         if kind is type(received) or _generic_origin(kind) is _generic_origin(type(received)):

@@ -53,6 +53,8 @@ class Writer:
         kind = type(value)
         if value is None or kind in _SCALARS:
             return value
+        if kind is dict:
+            return {key if type(key) is str else self._key(key): self.plain(item) for key, item in value.items()}
         if is_model(kind):
             return self._tag(kind, json.loads(dump_model(value, self._naming)))
         if isinstance(value, Enum):

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from typing import Any, TypeAlias
 
 from .._codec import Codec, Reader
+from .plain_calls import PlainCalls
 
 Values: TypeAlias = dict[str, Any]
 """The arguments of one call, by name."""
@@ -30,6 +31,9 @@ class Arguments(Codec[Values]):
         self._signature = inspect.signature(function)
         parameters = self._signature.parameters.values()
         self._named = {one.name: one for one in parameters if one.kind is not one.VAR_KEYWORD}
+        self._names_by_count: dict[int, tuple[str, ...]] = {}
+        """The names that earlier calls without keywords have bound, because `Signature.bind` is slow."""
+        self._plain_calls = PlainCalls()
         self._rest = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
         self._codec_with = lru_cache(_CODECS_MAX)(self._build_codec)
         # A type that is defined further down in the module is looked up at the first use instead.
@@ -38,7 +42,11 @@ class Arguments(Codec[Values]):
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Values:
         """Names the arguments of a call. Raises `TypeError` if the function would not accept them."""
+        if not kwargs and (names := self._names_by_count.get(len(args))):
+            return dict(zip(names, args, strict=True))
         values = dict(self._signature.bind(*args, **kwargs).arguments)
+        if not kwargs and all(self._named[name].kind is not Parameter.VAR_POSITIONAL for name in values):
+            self._names_by_count[len(args)] = tuple(values)
         further = values.pop(self._rest, {}) if self._rest else {}
         if clashes := further.keys() & self._named.keys():
             raise TypeError(f"the keyword argument {min(clashes)!r} has the name of a positional parameter")
@@ -58,7 +66,11 @@ class Arguments(Codec[Values]):
     def encode(self, data: Values) -> bytes:
         codec = self._codec_for(data)
         try:
-            return codec.encode(data)
+            if not (payload := self._plain_calls.encode(data)):
+                payload = codec.encode(data)
+                if not self._rest:
+                    self._plain_calls.note(data, self._hints)
+            return payload
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError
             raise kind(f"the task {self._task} cannot be sent: {error}") from error

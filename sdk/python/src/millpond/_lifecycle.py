@@ -8,10 +8,12 @@ from typing import Any, TypeAlias
 from ._errors import Error
 from ._http import log
 from ._job import Job
+from ._monitors import monitored
 from ._outcomes import summarize
 
 LifecycleHook: TypeAlias = Callable[[], object]
 SettledHook: TypeAlias = Callable[[Job[Any], str, BaseException | None], object]
+RunSync: TypeAlias = Callable[[LifecycleHook], Awaitable[object]]
 RunCoroutine: TypeAlias = Callable[[Coroutine[Any, Any, None]], object]
 
 
@@ -21,19 +23,19 @@ class Lifecycle:
         self.shutdown: list[LifecycleHook] = []
         self.settled: list[SettledHook] = []
 
-    async def start(self) -> None:
+    async def start(self, run_sync: RunSync = asyncio.to_thread) -> None:
         """Runs the startup hooks in order. Raises `Error` at the first that fails."""
         for hook in self.startup:
             try:
-                await _call(hook)
+                await _call(hook, run_sync)
             except Exception as error:
                 raise Error(f"the startup hook {_name(hook)} failed: {summarize(error)}") from error
 
-    async def stop(self) -> None:
+    async def stop(self, run_sync: RunSync = asyncio.to_thread) -> None:
         """Runs all shutdown hooks, the last one first."""
         for hook in reversed(self.shutdown):
             try:
-                await _call(hook)
+                await _call(hook, run_sync)
             except Exception:
                 log.exception("the shutdown hook %s failed", _name(hook))
 
@@ -42,8 +44,9 @@ class Lifecycle:
         job._note_settled(outcome)
         for hook in self.settled:
             try:
-                if inspect.isawaitable(result := hook(job, outcome, error)):
-                    run(_wait_for(result))
+                with monitored(job.topic, job._fields):
+                    if inspect.isawaitable(result := hook(job, outcome, error)):
+                        run(_wait_for(result))
             except Exception:
                 log.exception("the hook %s failed for %r", _name(hook), job)
 
@@ -59,9 +62,9 @@ def check_hook(hook: Callable[..., object]) -> None:
         raise TypeError(f"this hook must be a function without yield, but got {hook!r}")
 
 
-async def _call(hook: LifecycleHook) -> None:
+async def _call(hook: LifecycleHook, run_sync: RunSync) -> None:
     # A sync hook runs outside the event loop, like a sync handler, so it may block or use Django's models.
-    result = hook() if inspect.iscoroutinefunction(hook) else await asyncio.to_thread(hook)
+    result = hook() if inspect.iscoroutinefunction(hook) else await run_sync(hook)
     if inspect.isawaitable(result):
         await result
 

@@ -1,9 +1,9 @@
 """Follows each job from its take to its settlement.
 
-    running --timeout, lost lease or end of the drain--> signalled --grace--> stuck
+    running --timeout, lost lease or end of the drain--> signalled --grace--> stuck --> interrupted
 
 A signalled job keeps its lease until its handler has stopped, so that its retry cannot overlap it. If that takes too
-long, the handler is interrupted and the lease is settled anyway. A stuck job holds no slot.
+long, the handler is interrupted, and after a time to clean up the lease is settled anyway. A stuck job holds no slot.
 
 Every public method takes the lock, and none but `wait_for_slots` and `accept` blocks.
 """
@@ -19,7 +19,8 @@ from typing import Literal
 from .._clock import now
 from .._http import log
 from .._job import TAKEN_FROM, SignalReason
-from .._outcomes import GIVE_BACK, RELEASE, STOPPED, Outcome, failure_level, nack
+from .._monitors import log_error
+from .._outcomes import GIVE_BACK, RELEASE, STOPPED, Outcome, nack
 from .attempt import Attempt
 from .budget import STUCK_MAX, Budget, Subscription
 from .histories import crash_reason
@@ -31,7 +32,8 @@ from .runner import NewTasks, Process, Progress, Report, Runner
 from .shares import Share
 from .threads import Threads
 
-SHUTDOWN_GRACE_S = 3.0
+_SHUTDOWN_INTERRUPT_S = 3.0
+SHUTDOWN_GRACE_S = _SHUTDOWN_INTERRUPT_S + 1.0
 _STOP_GRACE_S = 5.0
 _LEASE_KEPT_S_MIN = 30.0  # Or one more processing timeout, if that is longer.
 _LINGER_S = 0.002
@@ -100,10 +102,14 @@ class Dispatcher:
                 if job.number not in started:
                     self._finish(job, GIVE_BACK)
                 elif job.signal:
+                    job.lease.is_abandoned = True
                     self._finish(job, STOPPED)
                 elif len(started) == 1 and load.state != "ending":
                     reason = crash_reason(cause)
-                    log.log(failure_level(job.lease.message), "%s failed: %s", job.lease, reason)
+                    if job.lease.message["last_attempt"]:
+                        job.lease.is_abandoned = not log_error("%s failed: %s", job.lease, reason)
+                    else:
+                        log.warning("%s failed: %s", job.lease, reason)
                     self._remember(job, "crashes")
                     self._finish(job, nack(reason))
                 elif load.state == "ending" or self._placement.is_stopping:
@@ -231,6 +237,8 @@ class Dispatcher:
     def enforce_deadlines(self) -> None:
         with self._changed:
             time = now()
+            # A process that is due to be killed goes first, so that no retry overlaps its jobs.
+            self._placement.advance()
             for load, job in self._jobs():
                 if job.deadline <= time and job.signal:
                     self._mark_stuck(load, job)
@@ -238,12 +246,15 @@ class Dispatcher:
                     log.warning("%s: %s", job.lease, _timeout_reason(job))
                     job.is_held_up |= not load.runner.has_started(job.number)
                     _signal(load, job, "timeout")
+                if job.interrupt_at <= time:
+                    load.interrupt(job)
                 if job.lease_ends_at <= time and not job.is_settled:
-                    load.runner.interrupt(job.number)
                     load.uncount(job)
+                    job.lease.is_abandoned = True
                     self._settle(job, STOPPED)
             for share in self._contested:
                 share.expire()
+            self._report_deaths()
             self._placement.probe()
             self._advance()
 
@@ -261,6 +272,7 @@ class Dispatcher:
                 if not job.signal:
                     log.warning("%s is still running at the end of the drain, so it is released", job.lease)
                     _signal(load, job, "shutdown")
+                job.interrupt_at = min(job.interrupt_at, now() + _SHUTDOWN_INTERRUPT_S)
                 job.lease_ends_at = min(job.lease_ends_at, now() + SHUTDOWN_GRACE_S)
 
     def processes_wanted(self) -> int:
@@ -275,6 +287,12 @@ class Dispatcher:
 
     def _leases_of(self, lease: Lease) -> Leases:
         return self.leases[lease.subscription.spec.topic.cluster]
+
+    def _report_deaths(self) -> None:
+        load = next((one for one in self._placement.in_state("open") if not one.is_impaired or not one.process), None)
+        for leases in self.leases.values():
+            while load and leases.unreported_deaths:
+                load.runner.report_death(leases.unreported_deaths.popleft())
 
     def _add_tasks(self, index: int, report: NewTasks) -> None:
         for one in itertools.chain(*(budget.subscriptions for budget in self._budgets)):
@@ -436,7 +454,7 @@ def _is_full(demand: Demand, taken: list[Lease]) -> bool:
 def _signal(load: Load, job: Attempt, reason: SignalReason) -> None:
     job.signal, job.deadline = reason, now() + _STOP_GRACE_S
     timeout_s = job.lease.processing_timeout_s if reason == "timeout" else 0
-    job.lease_ends_at = now() + max(_LEASE_KEPT_S_MIN, timeout_s)
+    job.interrupt_at = now() + max(_LEASE_KEPT_S_MIN, timeout_s)
     load.runner.signal(job.number, reason)
 
 

@@ -23,7 +23,6 @@ from functools import cache
 from types import ModuleType
 from typing import Any
 from weakref import WeakSet
-from zoneinfo import ZoneInfo
 
 from ._http import log
 
@@ -58,6 +57,8 @@ def project_time_zone() -> str | None:
     """Returns Django's `TIME_ZONE`, if it differs from UTC in winter or in summer."""
     if not _uses_django() or not (name := sys.modules["django.conf"].settings.TIME_ZONE):
         return None
+    from zoneinfo import ZoneInfo  # Only Django's workers should pay for its memory.
+
     with suppress(LookupError, ValueError):
         if not any(datetime(datetime.now().year, month, 1, tzinfo=ZoneInfo(name)).utcoffset() for month in (1, 7)):
             return None

@@ -211,8 +211,10 @@ class Content:
 
     def _all_headers(self) -> dict[str, str]:
         if listed := self._fields.get("header_list"):
-            return {header["name"]: _as_text(read_bytes(header, "value")) for header in listed}
+            return {header["name"]: header.get("value") or _as_text(read_bytes(header, "value")) for header in listed}
         by_name = self._fields.get("headers") or {}
+        if "_base64" not in "".join(by_name):
+            return dict(by_name)
         names = (name.removesuffix("_base64") for name in by_name)
         return {name: _as_text(read_bytes(by_name, name)) for name in names}
 

@@ -42,7 +42,7 @@ class Arguments(Codec[Values]):
         self._named = {one.name: one for one in parameters if one.kind is not one.VAR_KEYWORD}
         self._names_by_count: dict[int, tuple[str, ...]] = {}
         """The names that earlier calls without keywords have bound, because `Signature.bind` is slow."""
-        self._plain_calls = PlainCalls()
+        self._plain_sends, self._plain_jobs = PlainCalls(), PlainCalls()
         self._rest = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
         self._codec_with = lru_cache(_CODECS_MAX)(self._build_codec)
         self._positional = [one for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
@@ -82,10 +82,10 @@ class Arguments(Codec[Values]):
     def encode(self, data: Values) -> bytes:
         codec = self._codec_for(data)
         try:
-            if not (payload := self._plain_calls.encode(data)):
+            if not (payload := self._plain_sends.encode(data)):
                 payload = codec.encode(data)
                 if not self._rest:
-                    self._plain_calls.note(data, self._hints)
+                    self._plain_sends.note(data, self._hints)
             return payload
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError
@@ -96,7 +96,12 @@ class Arguments(Codec[Values]):
         payload = payload or b"{}"
         if not isinstance(fields := typed_values.load(payload), dict):
             raise ValueError(f"the payload must be a JSON object of arguments, not {type(fields).__name__}")
-        return self._codec_for(fields).decode(payload, unset)
+        if self._plain_jobs.knows(fields):
+            return fields
+        data = self._codec_for(fields).decode(payload, unset)
+        if not self._rest and list(data) == list(fields):
+            self._plain_jobs.note(fields, self._hints)
+        return data
 
     def unset_header(self, data: Values, payload: bytes) -> str | None:
         return self._codec_for(data).unset_header(data, payload)

@@ -1,6 +1,6 @@
-"""Spares the usual call, whose arguments are plain scalars, from decoding its payload to prove that it arrives equal.
+"""Spares the usual call, whose arguments are plain scalars, from the codec's checks and conversions.
 
-If every parameter has no type or exactly that of its scalar, the proof depends only on the names and the types.
+If every parameter has no type or exactly that of its scalar, their outcome depends only on the names and the types.
 """
 
 from collections.abc import Mapping
@@ -17,9 +17,12 @@ class PlainCalls:
     def __init__(self) -> None:
         self._shapes: set[tuple[object, ...]] = set()
 
+    def knows(self, values: dict[str, Any]) -> bool:
+        """Returns whether a noted call had the same names and types."""
+        return _shape(values) in self._shapes
+
     def encode(self, values: dict[str, Any]) -> bytes | None:
-        """Returns the payload if an earlier call had the same names and types."""
-        if _shape(values) not in self._shapes:
+        if not self.knows(values):
             return None
         # Two halves of a surrogate pair would arrive as one character.
         return None if b"\\ud" in (payload := to_json(values)) else payload

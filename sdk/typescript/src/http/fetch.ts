@@ -6,14 +6,15 @@ import { Lanes } from "./lanes.js";
 export function fetchLanes(api: string, customFetch: typeof fetch | undefined): Lanes {
   return new Lanes({
     start({ path, request, end }) {
-      const [controller, timeout] = [new AbortController(), AbortSignal.timeout(Math.ceil(request.timeoutMs))];
-      // Not every runtime has `AbortSignal.any`.
-      const abort = () => controller.abort(timeout.reason);
+      const timeout = AbortSignal.timeout(Math.ceil(request.timeoutMs));
+      // Only these end a request early. Not every runtime has `AbortSignal.any`.
+      const controller = (request.signal ?? request.watch) && new AbortController();
+      const abort = () => controller?.abort(timeout.reason);
       timeout.addEventListener("abort", abort);
-      exchange(customFetch ?? fetch, api + path, request, controller.signal)
+      exchange(customFetch ?? fetch, api + path, request, controller?.signal ?? timeout)
         .finally(() => timeout.removeEventListener("abort", abort))
         .then(end, (error: unknown) => end(error as Error));
-      return { close: (reason) => controller.abort(reason) };
+      return { close: (reason) => controller?.abort(reason) };
     },
   });
 }

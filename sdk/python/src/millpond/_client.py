@@ -32,13 +32,25 @@ class Redirect(NamedTuple):
 class Recording(Protocol):
     """Takes the sends of every application during a test without a broker."""
 
+    _schedules: dict[str, Fields]
+
     def _record(self, topic: str, fields: Fields, codec: Codec[Any], *, outbox: bool = False) -> Sent: ...
 
     def _summary(self, query: Fields) -> Fields: ...
 
-    def _cancel(self, id: str) -> str: ...
+    def _run_eagerly(self, ids: list[str]) -> None: ...
 
-    def _control(self, queue: str, task: str, change: Fields) -> None: ...
+    async def _arun_eagerly(self, ids: list[str]) -> None: ...
+
+    def _rows(self, topic: str) -> list[Fields]: ...
+
+    def _edit(self, id: str, edit: Fields) -> str: ...
+
+    def _clear_history(self, topic: str) -> None: ...
+
+    def _is_paused(self, queue: str) -> bool: ...
+
+    def _control(self, queue: str, task: str | None, change: Fields) -> None: ...
 
 
 @dataclass(frozen=True)
@@ -89,6 +101,10 @@ class Client:
         return None if isinstance(redirect := Client.redirect, Redirect) else redirect
 
     @property
+    def has_connected(self) -> bool:
+        return self._session is not None
+
+    @property
     def transport(self) -> Transport:
         return self._current().transport
 
@@ -101,9 +117,8 @@ class Client:
         return self._current().waits
 
     def note_schedule(self, name: str, task_module: str) -> None:
-        # In a test, no declared schedule fires anyway.
-        if Client.redirect is None:
-            self.unapplied.add(name, task_module, has_connected=self._session is not None)
+        if not self.recording:
+            self.unapplied.add(name, task_module, has_connected=self.has_connected)
 
     def trace_headers(self) -> Mapping[str, str]:
         """Returns the trace context for a new message: the caller's, or else that of the running job."""

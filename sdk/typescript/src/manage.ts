@@ -123,7 +123,7 @@ export abstract class ManagedQueue extends ManagedJobs<unknown, TaskSelection> {
         // No worker has run yet, and the first must already find the pause.
         return create(home);
       });
-      await home.connection.json("POST", `${path}/${action}`, {}, { expects: "done", isIdempotent: false });
+      await home.connection.change("POST", `${path}/${action}`, {}, { expects: "done" });
     });
   }
 }

@@ -167,7 +167,7 @@ class ManagedQueue(ManagedJobs):
             if not found:
                 # No worker has run yet, and the first must already find the pause.
                 place.spec.declare(home.transport)
-            home.transport.request("POST", f"{place.spec.path}/{action}", b"{}", expect="done", repeatable=False)
+            home.transport.change("POST", f"{place.spec.path}/{action}", b"{}", expect="done")
 
         place.homes.change(control)
 

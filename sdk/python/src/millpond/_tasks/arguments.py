@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from .._codec import Codec, Reader, typed_values
 from .._messages import KEYWORDS_HEADER, Content, KeywordCall
+from .plain_calls import PlainCalls
 from .signatures import annotated_signature, unevaluated_signature
 
 Values: TypeAlias = dict[str, Any]
@@ -41,6 +42,9 @@ class Arguments(Codec[Values]):
         self._carries_types = not is_remote
         parameters = self._signature.parameters.values()
         self._named = {one.name: one for one in parameters if one.kind is not one.VAR_KEYWORD}
+        self._names_by_count: dict[int, tuple[str, ...]] = {}
+        """The names that earlier calls without keywords have bound, because `Signature.bind` is slow."""
+        self._plain_sends, self._plain_jobs = PlainCalls(), PlainCalls()
         self._rest = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
         self._codec_with = lru_cache(_CODECS_MAX)(self._build_codec)
         self._positional = [one for one in parameters if one.kind <= one.POSITIONAL_OR_KEYWORD]
@@ -49,7 +53,11 @@ class Arguments(Codec[Values]):
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Values:
         """Names the arguments of a call. Raises `TypeError` if the function would not accept them."""
+        if not kwargs and (names := self._names_by_count.get(len(args))):
+            return dict(zip(names, args, strict=True))
         values = dict(self._signature.bind(*args, **kwargs).arguments)
+        if not kwargs and all(self._named[name].kind is not Parameter.VAR_POSITIONAL for name in values):
+            self._names_by_count[len(args)] = tuple(values)
         further = values.pop(self._rest, {}) if self._rest else {}
         if clashes := further.keys() & self._named.keys():
             raise TypeError(f"the keyword argument {min(clashes)!r} has the name of a positional parameter")
@@ -82,7 +90,11 @@ class Arguments(Codec[Values]):
     def encode(self, data: Values) -> bytes:
         codec = self._codec_for(data)
         try:
-            return codec.encode(data)
+            if not (payload := self._plain_sends.encode(data)):
+                payload = codec.encode(data)
+                if not self._rest:
+                    self._plain_sends.note(data, self._hints)
+            return payload
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError
             raise kind(f"the task {self._task} cannot be sent: {error}") from error
@@ -92,7 +104,12 @@ class Arguments(Codec[Values]):
         payload = payload or b"{}"
         if not isinstance(fields := typed_values.load(payload), dict):
             raise ValueError(f"the payload must be a JSON object of arguments, not {type(fields).__name__}")
-        return self._codec_for(fields).decode(payload, unset)
+        if self._plain_jobs.knows(fields):
+            return fields
+        data = self._codec_for(fields).decode(payload, unset)
+        if not self._rest and list(data) == list(fields):
+            self._plain_jobs.note(fields, self._hints)
+        return data
 
     def unset_header(self, data: Values, payload: bytes) -> str | None:
         return self._codec_for(data).unset_header(data, payload)

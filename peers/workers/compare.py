@@ -14,7 +14,7 @@ from measure import drain, rate
 from per_request import measure_per_request
 from recovery import Recovery, measure_recovery
 from scaling import measure_scaling
-from systems import System, python_pair, typescript_pair
+from systems import System, celery_pair, python_pair, typescript_pair
 
 JOBS, PER_REQUEST_JOBS, MEMORY_JOBS, CLUSTER_JOBS = 20_000, 50_000, 1_000_000, 200_000
 QUICK_JOBS, PER_REQUEST_JOBS_MIN = 8_000, 1_000
@@ -60,6 +60,11 @@ def main() -> int:
         report, text = measure_application(binary, appendfsync, options)
     elif options.per_request:
         report, text = measure_per_request(binary, options.jobs, options.rounds, options.directory)
+    elif options.celery:
+        comparisons = [
+            compare(celery_pair(binary), one, options, APPLICATION_KINDS) for one in options.python_concurrency
+        ]
+        report, text = {"comparisons": [asdict(one) for one in comparisons]}, comparison_table(comparisons)
     elif options.clusters:
         report, text = measure_scaling(binary, options)
     elif options.memory:
@@ -81,6 +86,7 @@ def parse_options() -> argparse.Namespace:
     mode = parser.add_mutually_exclusive_group().add_argument
     mode("--application", action="store_true", help="measure 50 kinds of job, a killed worker and idle workers instead")
     mode("--per-request", action="store_true", help="measure one job per request, beside Redis streams and BullMQ")
+    mode("--celery", action="store_true", help="measure one Celery application on Millpond and on synced Redis instead")
     mode("--memory", action="store_true", help="measure the memory of Millpond's workers instead")
     mode("--clusters", action="store_true", help="measure one cluster and three under a CPU quota instead; needs root")
     text = "each broker's percentage of a core, for --clusters (default: 5)"

@@ -1,11 +1,11 @@
-"""The four systems: how each starts its server, publishes and works, and how many jobs its server still holds."""
+"""The systems: how each starts its server, publishes and works, and how many jobs its server still holds."""
 
 import json
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -74,6 +74,20 @@ def python_pair(binary: Path, appendfsync: str) -> tuple[System, System]:
     )
 
 
+def celery_pair(binary: Path) -> tuple[System, System]:
+    """Returns one Celery application on Millpond, and on a Redis that syncs as Millpond does."""
+
+    @contextmanager
+    def serve(directory: Path, _kinds: int) -> Iterator[Server]:
+        with _millpond(binary, directory, 0, "celery") as server:
+            yield replace(server, url=server.url.replace("http:", "millpond:"))
+
+    native, peer = python_pair(binary, "always")
+    work = ["millpond.celery" if word == "celery" else word for word in peer.work]
+    name = f"Celery {version('celery')} on Millpond"
+    return System(name, native.durability, serve, peer.publish, work, job_share=2 * peer.job_share), peer
+
+
 def typescript_pair(binary: Path, appendfsync: str) -> tuple[System, System]:
     """Returns Millpond's TypeScript worker and BullMQ, each in one process."""
 
@@ -109,13 +123,16 @@ def _millpond_system(name: str, binary: Path, programs: Programs) -> System:
 
 
 @contextmanager
-def _millpond(binary: Path, directory: Path, kinds: int) -> Iterator[Server]:
+def _millpond(binary: Path, directory: Path, kinds: int, queue: str | None = None) -> Iterator[Server]:
     with broker(binary, directory) as server:
 
         def totals() -> Any:
             return server.call("GET", "/v1/overview?limit=1")["totals"]
 
         create_kinds(server, kinds)
+        if queue:
+            server.call("PUT", f"/v1/topics/{queue}", {"history": "1d"})
+            server.call("PUT", f"/v1/topics/{queue}/subscriptions/run", {"priorities": True, "task_order": "auto"})
         # The broker closes idle connections, and publishing may take long.
         server.http.close()
         yield Server(

@@ -10,7 +10,7 @@ import pytest
 from harness import Broker
 from promises.service import DOWN, OK, REJECTED, Service, failure
 from promises.shop import LEASE_S, Shop
-from promises.ways import WAYS
+from promises.ways import VARIANTS, WAYS
 from push_support import allowing
 
 HOUR_S = 3600
@@ -20,7 +20,7 @@ MOMENT_S = 0.1
 @pytest.fixture(params=WAYS)
 def shop(request, receiver, programs):
     broker = Broker(programs.directory / "broker", args=allowing(receiver.origin))
-    way, service = WAYS[request.param](broker, programs), Service(receiver)
+    way, service = (WAYS | VARIANTS)[request.param](broker, programs), Service(receiver)
     # A manual clock gives a pushed job a lease of 12 hours, which would hide what a crash does to the real one.
     if not (way.runs_in_broker and request.node.get_closest_marker("kills_running_jobs")):
         broker.args.append("--manual-clock")
@@ -106,6 +106,8 @@ def test_retries_follow_the_stated_backoff_or_the_chosen_wait_and_never_come_ear
     assert attempts(shop, "job") == [1, 2, 3, 4, 5, 6]
 
 
+# Celery's `apply_async` has no such options.
+@pytest.mark.parametrize("shop", [way for way in WAYS if way != "celery"], indirect=True)
 def test_a_send_can_choose_its_attempts_and_its_backoff(shop):
     shop.start(max_attempts=3, backoff_initial=1, backoff_max=100)
     shop.service.script = lambda run: failure()
@@ -146,7 +148,8 @@ def test_a_job_keeps_its_counters_and_due_time_through_restarts_and_dies_exactly
     assert attempts(shop, "job") == [1, 2, 3]
     assert [run.is_last_attempt for run in shop.service.runs()] in ([False, False, True], [None] * 3)
     [dead] = shop.dead_letters()
-    assert (dead["reason"], dead["attempts"]) == ("max_attempts", 3) and "declined in attempt 3" in dead["error"]
+    assert (dead["reason"], dead["attempts"]) == (shop.way.reason_when_exhausted, 3)
+    assert "declined in attempt 3" in dead["error"]
     ledger = shop.api.ok("GET", shop.path)["ledger"]
     assert (ledger["dead_lettered"], ledger["unfinished"]) == (1, 0)
 
@@ -175,7 +178,7 @@ def test_a_job_that_always_times_out_dies_after_its_attempts(shop):
     shop.service.script = lambda run: overrun
     shop.send("job")
     shop.advance_until(shop.dead_letters, within_s=120, step_s=15)
-    assert [(dead["reason"], dead["attempts"]) for dead in shop.dead_letters()] == [("max_attempts", 2)]
+    assert [(dead["reason"], dead["attempts"]) for dead in shop.dead_letters()] == [(shop.way.reason_when_exhausted, 2)]
 
 
 # Push delivery has no worker, and the end of the broker is never a job's fault.
@@ -275,6 +278,8 @@ def test_a_flood_holds_up_no_other_kind(shop):
     assert shop.service.runs_before(other) < 100
 
 
+# With one job per process, no slot is reserved.
+@pytest.mark.parametrize("shop", ["celery_threads" if way == "celery" else way for way in WAYS], indirect=True)
 def test_slow_jobs_leave_a_slot_for_other_kinds(shop):
     shop.start()
     shop.service.script = lambda run: shop.service.hold

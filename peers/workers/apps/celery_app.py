@@ -4,6 +4,9 @@ import os
 
 from celery import Celery
 
+if os.environ["SERVER_URL"].startswith("millpond:"):
+    import millpond.celery  # noqa: F401
+
 app = Celery("celery_app", broker=os.environ["SERVER_URL"])
 app.conf.worker_concurrency = int(os.environ["CONCURRENCY"])
 # As in Millpond, a job is acknowledged after it has run, and no result is stored.

@@ -43,6 +43,8 @@ class Way(ABC):
     """Whether the broker's end also ends the running jobs."""
     one_failure_is_an_outage = False
     """Whether a single job with the error of an outage opens the breaker."""
+    reason_when_exhausted = "max_attempts"
+    """The reason of a dead letter whose job has raised an error in each attempt."""
 
     def __init__(self, broker: Broker, programs: Programs) -> None:
         self.broker, self.programs = broker, programs
@@ -157,6 +159,17 @@ class Task(Handler):
         return ["breaker_open" if kind == "outage" else kind for kind in kinds]
 
 
+class CeleryTask(Task):
+    """A Celery task that retries itself, beside 49 others."""
+
+    # Celery has called the failure callbacks, so the broker must not excuse the attempt.
+    reason_when_exhausted = "rejected"
+
+    def __init__(self, pool: Sequence[str], broker: Broker, programs: Programs) -> None:
+        work = [sys.executable, "-m", "millpond.celery", "-A", "celery_worker", "worker", *pool]
+        super().__init__(Language(work, [sys.executable, _HERE / "celery_worker.py"], dict), broker, programs)
+
+
 class Push(Way):
     """A subscription that pushes to the service, beside another that does."""
 
@@ -185,5 +198,8 @@ WAYS: dict[str, Callable[[Broker, Programs], Way]] = {
     "python_task": partial(Task, PYTHON),
     "typescript_handler": partial(Handler, TYPESCRIPT),
     "typescript_task": partial(Task, TYPESCRIPT),
+    "celery": partial(CeleryTask, ["--concurrency", "4"]),
     "push": Push,
 }
+VARIANTS = {"celery_threads": partial(CeleryTask, ["--pool", "threads", "--concurrency", "16"])}
+"""Further ways, for the promises that their columns do not make."""

@@ -11,7 +11,7 @@ from ._codec import to_json
 from ._config import DEFAULT_CLUSTER
 from ._errors import UNKNOWN_TOPIC, Refused, Unavailable
 from ._http import Transport, log, subscription_path, topic_path
-from ._messages import Fields
+from ._messages import Content, Fields
 
 _ALREADY_EXISTS = 42
 HISTORY_DEFAULT, HISTORY_DEFAULT_MS = "1d", 86_400_000
@@ -72,6 +72,12 @@ class TaskLimits(NamedTuple):
     has_outages: bool
     pace: Fields
     """Any of `rate`, `burst` and `max_in_flight`."""
+    timeout_header: str | None = None
+    """The header in which a job may state its own timeout, in milliseconds."""
+
+    def timeout_s_of(self, message: Fields) -> float | None:
+        own = Content(message).headers.get(self.timeout_header) if self.timeout_header else None
+        return int(own) / 1000 if own and re.fullmatch("[0-9]{1,8}", own) else self.timeout_s
 
 
 class SubscriptionSpec(NamedTuple):

@@ -12,6 +12,7 @@ from .._clock import now
 from .._job import SignalReason
 from . import child
 from .channel import Channel
+from .forker import Forker, SystemProcess
 from .options import Options
 from .runner import Assignment
 from .start_marks import StartMarks
@@ -21,14 +22,17 @@ _SHUTDOWN_HOOKS_WAIT_S = 10.0
 
 
 class ChildProcess:
-    def __init__(self, target: str, options: Options, log_level: str) -> None:
+    def __init__(self, target: str, options: Options, log_level: str, forker: Forker | None) -> None:
         # A forked child would inherit locks that this process's threads hold.
         context = multiprocessing.get_context("spawn")
         own_end, child_end = context.Pipe()
-        self._marks = StartMarks()
+        self._marks = StartMarks(is_shared=not forker)
         arguments = child_end, self._marks, target, options, log_level, os.getpid()
-        self._process = context.Process(target=child.run, args=arguments)
-        self._process.start()
+        if forker:
+            self._process: SystemProcess = forker.fork(child_end)
+        else:
+            self._process = spawned = context.Process(target=child.run, args=arguments)
+            spawned.start()
         child_end.close()
         self.pid = self._process.pid
         self.channel = Channel(own_end)

@@ -62,7 +62,7 @@ class Registration:
             apply_limits(limits, message)
         elif message["last_attempt"]:
             message[MAY_BE_EXCUSED] = True
-        return name, limits.timeout_s
+        return name, limits.timeout_s_of(message)
 
 
 class Registrar:

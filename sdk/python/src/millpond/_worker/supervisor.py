@@ -1,6 +1,6 @@
 """Runs a worker in this process and its handlers in child processes, and starts the children that it needs.
 
-This process runs none of the application's code. Only the main thread starts and reaps children.
+Without a `Forker`, this process runs none of the application's code. Only the main thread starts and reaps children.
 """
 
 import itertools
@@ -17,6 +17,7 @@ from .._errors import Error
 from .._http import log
 from .child import Manifest
 from .child_process import ChildProcess
+from .forker import Forker
 from .options import Options
 from .reload import Sources
 from .runner import Report
@@ -26,13 +27,15 @@ from .worker import TICK_S, Worker
 _RESTART_PAUSE_S = 1.0
 
 
-def supervise(target: str, options: Options, log_level: str, sources: Sources | None) -> None:
+def supervise(
+    target: str, options: Options, log_level: str, sources: Sources | None, forker: Forker | None = None
+) -> None:
     """Returns after a signal and the drain. Raises `Error` if the worker cannot go on.
 
     With `sources`, each change starts a new worker, and a worker that fails waits for the next change.
     """
     signalled: list[bool] = []
-    supervisor = _Supervisor(target, options, log_level, sources)
+    supervisor = _Supervisor(target, options, log_level, sources, forker)
 
     def on_signal() -> None:
         signalled.append(True)
@@ -48,11 +51,13 @@ def supervise(target: str, options: Options, log_level: str, sources: Sources | 
                 log.error("%s; waiting for a file to change", error)
                 while not (signalled or supervisor.is_outdated or sources.changed_file()):
                     threading.Event().wait(TICK_S)
-            supervisor = _Supervisor(target, options, log_level, sources)
+            supervisor = _Supervisor(target, options, log_level, sources, forker)
 
 
 class _Supervisor:
-    def __init__(self, target: str, options: Options, log_level: str, sources: Sources | None) -> None:
+    def __init__(
+        self, target: str, options: Options, log_level: str, sources: Sources | None, forker: Forker | None
+    ) -> None:
         self.events: SimpleQueue[Callable[[], None]] = SimpleQueue()
         """Calls for the main thread. A signal handler may add to it."""
         self.is_outdated = False
@@ -60,6 +65,7 @@ class _Supervisor:
         self._options = options
         self._log_level = log_level
         self._sources = sources
+        self._forker = forker
         self._children: set[ChildProcess] = set()
         self._ended: list[ChildProcess] = []
         self._starts_paused_until = 0.0
@@ -94,6 +100,8 @@ class _Supervisor:
         self._stop()
 
     def _stop(self) -> None:
+        if self._forker and not self._is_cancelled:
+            self._forker.on_stop()
         self._is_cancelled = True
         if self._worker:
             self._worker.stop()
@@ -111,7 +119,7 @@ class _Supervisor:
             return
         wanted = self._worker.dispatcher.processes_wanted() if self._worker else self._options.processes
         for _ in range(wanted - sum(not child.manifest for child in self._children)):
-            started = ChildProcess(self._target, self._options, self._log_level)
+            started = ChildProcess(self._target, self._options, self._log_level, self._forker)
             self._children.add(started)
             threading.Thread(target=self._read, args=(started,), name="millpond child", daemon=True).start()
 
@@ -141,6 +149,8 @@ class _Supervisor:
             options = replace(self._options, concurrency=self._options.concurrency or manifest.concurrency)
             self._handler_names = names
             self._worker = Worker(manifest.configs, manifest.specs, manifest.declared, options)
+            if self._forker:
+                self.events.put(self._forker.on_ready)
         if names != self._handler_names:
             self._fail(Error(f"the handlers of {self._target} have changed; restart the worker"))
         self._worker.dispatcher.add_runner(ready, ready)

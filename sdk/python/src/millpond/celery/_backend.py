@@ -1,0 +1,109 @@
+"""The result backend `millpond://`.
+
+Celery's states belong to an ID, which may have several jobs or none, as for a later step of a chain that has failed. So
+they are kept in a topic of their own. A job's progress and result in the console are copies.
+"""
+
+import json
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from celery import states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import TimeoutError
+from kombu.utils import json as typed_json
+from kombu.utils.encoding import ensure_bytes
+
+from .._clock import now
+from .._errors import SendError, Unavailable
+from .._job import running_job
+from .._messages import Fields
+from .._reports import PROGRESS_BYTES_MAX, checked
+from ._broker import Broker, Unsupported, urls_in
+from ._envelope import ID_HEADER
+from ._store import Store
+
+_FIRST_PAUSE_S = 0.005
+_STORES_MAX = 32
+
+
+class Backend(KeyValueStoreBackend):
+    supports_autoexpire = supports_native_join = supports_result_compression = True
+
+    @property
+    def store(self) -> Store:
+        conf = self.app.conf
+        # Without an address of its own, it uses the broker's.
+        urls = urls_in(conf.broker_write_url) if self.url in (None, "millpond://") else urls_in(self.url)
+        return _store(Broker.at(urls or ["millpond://"], conf.broker_transport_options), self.expires, os.getpid())
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.store.read([ensure_bytes(key)])[0]
+
+    def mget(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        return self.store.read(keys)
+
+    def set(self, key: bytes, value: str | bytes) -> None:
+        self.store.write(ensure_bytes(key), ensure_bytes(value))
+
+    def delete(self, key: bytes) -> None:
+        self.set(key, b"")
+
+    def add_to_chord(self, chord_id: str, result: object) -> None:
+        raise Unsupported("the result backend millpond:// has no add_to_chord; use Task.replace, or Redis for results")
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        return isinstance(exc, Unavailable) or (isinstance(exc, SendError) and exc.retriable)
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        interval: float | None = 0.5,
+        on_message: Callable[[Fields], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        callback: object = None,
+        propagate: bool = True,
+        **_: object,
+    ) -> Any:
+        """Polls often at first, so that a short job does not cost a whole `interval`."""
+        started_at, pause_s, seen = now(), _FIRST_PAUSE_S, None
+        while True:
+            meta = self.get_task_meta(result.id)
+            if on_message and meta["status"] != states.PENDING and seen != (seen := repr(meta)):
+                on_message(meta)
+            if meta["status"] in states.READY_STATES:
+                result._maybe_set_cache(meta)
+                return result.maybe_throw(propagate=propagate, callback=callback)
+            if on_interval:
+                on_interval()
+            if (left_s := pause_s if timeout is None else started_at + timeout - now()) <= 0:
+                raise TimeoutError("The operation timed out.")
+            time.sleep(min(pause_s, left_s))
+            pause_s = min(1.5 * pause_s, interval or 0.5)
+
+    def _store_result(self, task_id: str, result: Any, state: str, *arguments: Any, **options: Any) -> Any:
+        if state not in states.READY_STATES and (job := running_job.get()) and job.headers.get(ID_HEADER) == task_id:
+            job.progress(for_console({"state": state, "meta": result}, PROGRESS_BYTES_MAX) or {"state": state})
+        return super()._store_result(task_id, result, state, *arguments, **options)
+
+    def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
+        is_progress = state not in (*states.READY_STATES, states.RETRY)
+        (self.store.write_paced if is_progress else self.store.write)(key, ensure_bytes(value))
+
+
+def for_console(value: object, bytes_max: int) -> Any:
+    """Returns the JSON form of a value, or None if it has none of this size."""
+    with suppress(TypeError, ValueError, RecursionError):
+        return checked(json.loads(typed_json.dumps(value)), bytes_max)
+    return None
+
+
+@lru_cache(_STORES_MAX)
+def _store(broker: Broker, life_s: float | None, _pid: int) -> Store:
+    """Celery has a backend for each thread. Those of one process share their unwritten progress."""
+    return Store(broker, life_s)

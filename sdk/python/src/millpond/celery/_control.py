@@ -1,0 +1,152 @@
+"""Carries out Celery's remote control commands in the caller's process, with requests to the broker."""
+
+import signal
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from celery import platforms, states
+from celery.backends.base import DisabledBackend
+from celery.utils.functional import maybe_list
+from kombu.matcher import match
+
+from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
+from .._http import subscription_path
+from .._messages import TASK_HEADER, Content, Fields
+from .._tasks.router import SUBSCRIPTION
+from . import _revocations
+from ._broker import Broker, Unsupported
+from ._envelope import ID_HEADER, REVOKED_TASK
+
+SIGNAL_HEADER = "celery-signal"
+"""Says of a revoked job that it was running, and gives the signal that was asked for."""
+
+_POLL_S = 0.05
+_REPLACEMENTS = {
+    "active": "`millpond task running` or GET /v1/running",
+    "reserved": "`millpond message list QUEUE run --state ready`",
+    "scheduled": "`millpond message list QUEUE run --state delayed`",
+    "registered": "`millpond task list` or GET /v1/tasks",
+    "query_task": "`millpond message find --key ID`",
+    "revoked": "`millpond peek celery.revoked`",
+    "rate_limit": "`millpond task limit NAME --rate RATE`",
+    "time_limit": "the task's time_limit in the code",
+    "cancel_consumer": "`millpond subscription pause QUEUE run`",
+    "add_consumer": "`millpond subscription resume QUEUE run`, or a worker with -Q",
+    **dict.fromkeys(["stats", "active_queues"], "`millpond task workers` or GET /v1/workers"),
+    **dict.fromkeys(["shutdown", "pool_restart"], "SIGTERM and your service manager"),
+    **dict.fromkeys(["pool_grow", "pool_shrink", "autoscale"], "--concurrency, or more workers"),
+}
+
+
+def execute(app: Any, broker: Broker, command: Fields) -> list[Fields]:
+    """Returns a reply in the name of each live worker, if the command asks for replies."""
+    arguments: Fields = command.get("arguments") or {}
+    signum = int(platforms.signals.signum(arguments.get("signal") or "TERM")) if arguments.get("terminate") else None
+    match method := command.get("method"):
+        case "ping":
+            reply = "pong"
+        case "revoke" | "terminate":
+            if method == "terminate":
+                signum = int(platforms.signals.signum(arguments["signal"]))
+            ids = [str(id) for id in maybe_list(arguments["task_id"]) or ()]
+            _revoke(app, broker, ids, signum)
+            reply = f"tasks {ids} flagged as revoked"
+        case "revoke_by_stamped_headers":
+            stamps = arguments["headers"]
+            stamps = stamps if isinstance(stamps, dict) else dict(stamp.split("=", 1) for stamp in stamps)
+            _revocations.add(broker, _revocations.marks_of((), stamps), signum)
+            reply = f"headers {stamps} flagged as revoked" + ("" if signum else ", but not terminated")
+        case "hello" | None:
+            # The greeting and the replies of Celery's own worker, which is draining another broker.
+            return []
+        case _:
+            replacement = _REPLACEMENTS.get(method, "Millpond's console or `millpond task list`")
+            raise Unsupported(f"Millpond's workers have no remote control command {method!r}; use {replacement}")
+    names = sorted(set(_workers(broker))) if command.get("ticket") else []
+    return [{name: {"ok": reply}} for name in names if _is_addressed(name, command)]
+
+
+def count_ready(broker: Broker, queue: str) -> int:
+    try:
+        return broker.queue(broker.topic_name(queue)).counts(SUBSCRIPTION).ready
+    except Refused as error:
+        if error.code != UNKNOWN_TOPIC:
+            raise
+        return 0
+
+
+def purge(broker: Broker, queue: str) -> int:
+    """Cancels the jobs that are not running, and returns their number."""
+    topic = broker.topic_name(queue)
+    try:
+        action = broker.post(f"{subscription_path(topic, SUBSCRIPTION)}/messages/jobs", {"action": "cancel"})
+    except Refused as error:
+        if error.code == UNKNOWN_SUBSCRIPTION:
+            _subscribe(broker, topic)
+            return purge(broker, queue)
+        if error.code != UNKNOWN_TOPIC:
+            raise
+        return 0
+    while action["state"] == "running":
+        time.sleep(_POLL_S)
+        action = broker.get(f"/v1/jobs/{action['job']}")
+    return int(action["changed"])
+
+
+def _revoke(app: Any, broker: Broker, ids: list[str], signum: int | None) -> None:
+    _revocations.add(broker, _revocations.marks_of(ids, {}), signum)
+    for id in ids:
+        results = [_cancel(broker, job, signum) for job in list(_unfinished_jobs(broker, id))]
+        if "leased" in results or isinstance(app.backend, DisabledBackend):
+            continue
+        if app.backend.get_state(id) in (states.PENDING, states.RETRY):
+            app.backend.mark_as_revoked(id, "revoked")
+
+
+def _unfinished_jobs(broker: Broker, id: str) -> Iterator[Fields]:
+    query: Fields = {"key": id}
+    while True:
+        page = broker.get("/v1/messages", query)
+        for job in page["messages"]:
+            is_ours = job["topic"].startswith(broker.prefix) and Content(job).headers.get(ID_HEADER) == id
+            is_finished = job["subscriptions"] and all(one["outcome"] for one in job["subscriptions"])
+            if is_ours and not is_finished and not job["topic"].endswith(f".{SUBSCRIPTION}.dead"):
+                yield job
+        if page["next"] is None:
+            return
+        query["from"] = page["next"]
+
+
+def _cancel(broker: Broker, job: Fields, signum: int | None) -> str:
+    """Returns the edit's result. A worker announces the revocation, because the job's chord and receivers need that."""
+    if not job["subscriptions"]:
+        _subscribe(broker, job["topic"])
+    path = f"{subscription_path(job['topic'], SUBSCRIPTION)}/messages/edit"
+    edit, headers = {"action": "cancel", "offsets": [job["offset"]]}, {TASK_HEADER: REVOKED_TASK}
+    result: str = broker.post(path, edit)["results"][0]["result"]
+    # SIGUSR1 only raises SoftTimeLimitExceeded in the job.
+    if result == "leased" and signum not in (None, signal.SIGUSR1):
+        result = broker.post(path, edit | {"running": True})["results"][0]["result"]
+        headers[SIGNAL_HEADER] = str(signum)
+    if result == "changed":
+        broker.queue(job["topic"]).send(Content(job).payload, headers=headers, priority=9)
+    return result
+
+
+def _subscribe(broker: Broker, topic: str) -> None:
+    """Creates a queue that no worker has served yet."""
+    broker.app.queue(topic)._router.spec.declare(broker.app._client.transport)
+
+
+def _workers(broker: Broker) -> Iterator[str]:
+    skip = 0
+    while workers := broker.get("/v1/workers", {"task": REVOKED_TASK, "skip": skip})["workers"]:
+        yield from (worker["name"] for worker in workers if worker["topic"].startswith(broker.prefix))
+        skip += len(workers)
+
+
+def _is_addressed(name: str, command: Fields) -> bool:
+    if command.get("destination"):
+        return name in command["destination"]
+    return not command.get("pattern") or bool(match(name, command["pattern"], command.get("matcher")))

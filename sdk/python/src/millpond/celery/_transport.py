@@ -1,0 +1,191 @@
+"""The kombu transport. It publishes jobs and answers control commands, and consumes nothing from the broker.
+
+Exchanges exist only in the sender, which routes by the bindings in the application's `task_queues`.
+"""
+
+import json
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cached_property
+from typing import Any
+
+from celery import signals
+from celery.utils.saferepr import saferepr
+from kombu.common import maybe_declare
+from kombu.exceptions import OperationalError
+from kombu.serialization import loads
+from kombu.transport import virtual
+from kombu.utils.encoding import ensure_bytes
+
+from .._clock import now
+from .._config import VERSION
+from .._errors import Error, Refused, SendError, Unavailable
+from .._messages import Fields
+from . import _control
+from ._broker import WORKER_COMMAND, Broker, Unsupported, application_of, urls_in
+from ._envelope import Envelope, Send, priority_of
+from ._retries import running
+
+_MAILBOX = ".pidbox"
+_CONNECT_TIMEOUT_S = 4.0
+
+
+class _ThreadState(threading.local):
+    def __init__(self) -> None:
+        self.sending: tuple[object, Any] = None, None
+        """The headers and the body of the task that is being sent, before it is serialized."""
+        self.replies: deque[Fields] = deque()
+        """The replies to the last control command, which Celery may read through another connection."""
+
+
+_thread = _ThreadState()
+
+
+def _note_send(headers: Fields, body: Any, **_: object) -> None:
+    _thread.sending = headers, body
+
+
+signals.before_task_publish.connect(_note_send)
+
+
+class Channel(virtual.Channel):
+    from_transport_options = ()
+
+    def basic_publish(self, message: Fields, exchange: str, routing_key: str, **_: object) -> None:
+        with _as_operational():
+            if "task" in message["headers"]:
+                self._publish_task(message, exchange, routing_key)
+            elif exchange.endswith(_MAILBOX):
+                self._answer(message)
+            elif exchange != self.connection.app.conf.event_exchange:
+                raise Unsupported("Millpond carries only tasks of task_protocol 2; for other messages, use App.topic")
+
+    def basic_consume(self, queue: str, *arguments: Any, **options: Any) -> None:
+        if not (queue.endswith(_MAILBOX) and ".reply." in queue):
+            self._get(queue)
+        super().basic_consume(queue, *arguments, **options)
+
+    def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
+        """Counts the jobs only if `passive`, because a sender need not have the right to."""
+        declared = super().queue_declare(queue, **options)
+        if maximum := (options.get("arguments") or {}).get("x-max-priority"):
+            self.connection.priority_maxima[queue] = int(maximum)
+        if not passive:
+            return declared
+        with _as_operational():
+            return declared._replace(message_count=_control.count_ready(self.connection.broker, declared.queue))
+
+    def _get(self, queue: str, timeout: float | None = None) -> None:
+        raise Unsupported(
+            f"kombu cannot consume {queue} from Millpond. Start workers with `{WORKER_COMMAND}`, replace the result "
+            "backend rpc:// with millpond://, and use Millpond's console in place of Flower and `celery events`"
+        )
+
+    def _purge(self, queue: str) -> int:
+        with _as_operational():
+            return 0 if queue.endswith(_MAILBOX) else _control.purge(self.connection.broker, queue)
+
+    def _publish_task(self, message: Fields, exchange: str, routing_key: str) -> None:
+        app, broker, job = self.connection.app, self.connection.broker, running.get()
+        headers, body = message["headers"], ensure_bytes(message["body"])
+        properties = message["properties"] | {"delivery_info": {"exchange": exchange, "routing_key": routing_key}}
+        is_masked = _is_masked(app, headers)
+        envelope = Envelope(headers, properties, body, message["content-type"], message["content-encoding"], is_masked)
+        for queue in self._route(exchange, routing_key):
+            priority = priority_of(properties.get("priority"), self.connection.rabbitmq_max(queue))
+            own = properties.get("millpond") or {}
+            send = Send(broker.topic_name(queue), envelope, priority, envelope.due_at(app.timezone), own)
+            if not (job and job.holds_back(broker, send)):
+                broker.queue(send.topic).send(envelope.encode(), **send.options())
+
+    def _route(self, exchange: str, routing_key: str) -> list[str]:
+        if not exchange:
+            return [routing_key]
+        for queue in list(self.connection.app.amqp.queues.values()):
+            maybe_declare(queue, self)
+        if (kind := self.state.exchanges.get(exchange, {}).get("type", "direct")) not in ("direct", "topic"):
+            raise Unsupported(f"{exchange} is a {kind} exchange; use App.topic, with a subscription for each recipient")
+        if not (queues := sorted(self._lookup(exchange, routing_key))):
+            raise Error(f"no queue in task_queues is bound to the exchange {exchange} with the key {routing_key!r}")
+        return queues
+
+    def _answer(self, message: Fields) -> None:
+        # This process has just serialized the command.
+        kind = message["content-type"]
+        command = loads(message["body"], kind, message["content-encoding"], accept=[kind])
+        _thread.replies.clear()
+        for reply in _control.execute(self.connection.app, self.connection.broker, command):
+            fields = self.prepare_message(json.dumps(reply), 0, "application/json", "utf-8")
+            self._inplace_augment_message(fields, "", "")
+            _thread.replies.append(fields)
+
+    def message_to_python(self, raw_message: Any) -> Any:
+        reply = super().message_to_python(raw_message)
+        # Decoding it now spares the application from having JSON in `accept_content`.
+        reply.decode()
+        return reply
+
+
+class Transport(virtual.Transport):
+    Channel = Channel
+    can_parse_url = True
+    driver_type = driver_name = "millpond"
+    connection_errors = (*virtual.Transport.connection_errors, Unavailable)
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self.priority_maxima: dict[str, int] = {}
+        self._urls = urls_in(list(dict.fromkeys(client.alt or [client.hostname])))
+
+    @cached_property
+    def app(self) -> Any:
+        return application_of(self._urls)
+
+    @property
+    def broker(self) -> Broker:
+        return Broker.at(self._urls, self.client.transport_options)
+
+    def driver_version(self) -> str:
+        return VERSION
+
+    def establish_connection(self) -> Any:
+        """Contacts the broker, because health checks rely on that."""
+        if not self.broker.app._client.recording:
+            try:
+                self.broker.get("/v1/whoami", deadline=now() + (self.client.connect_timeout or _CONNECT_TIMEOUT_S))
+            except Refused as error:
+                raise OperationalError(str(error)) from error
+        return super().establish_connection()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        if not (_thread.replies and self._callbacks):
+            raise TimeoutError
+        self._deliver(_thread.replies.popleft(), next(iter(self._callbacks)))
+
+    def rabbitmq_max(self, queue: str) -> int | None:
+        """Returns a queue's highest priority, or None if its priorities are those of Redis."""
+        order, maximum = self.client.transport_options.get("priorities"), self.priority_maxima.get(queue)
+        if order not in (None, "redis", "rabbitmq"):
+            raise ValueError(f'the transport option priorities must be "redis" or "rabbitmq", not {order!r}')
+        return None if order == "redis" else maximum or (9 if order else None)
+
+
+def _is_masked(app: Any, headers: Fields) -> bool:
+    """Returns whether the application has replaced Celery's text for the arguments. In doubt, it has."""
+    (noted, body), _thread.sending = _thread.sending, (None, None)
+    if noted is not headers:
+        return True
+    levels = app.conf.get("task_repr_maxlevels", 3)
+    args, kwargs = saferepr(body[0], app.amqp.argsrepr_maxsize, levels), headers.get("kwargsrepr")
+    return bool(headers.get("argsrepr") != args or kwargs != saferepr(body[1], app.amqp.kwargsrepr_maxsize, levels))
+
+
+@contextmanager
+def _as_operational() -> Iterator[None]:
+    """Raises the error that applications catch. Kombu does not retry it, which could store a job twice."""
+    try:
+        yield
+    except (SendError, Refused, Unavailable) as error:
+        raise OperationalError(str(error)) from error

@@ -1,0 +1,187 @@
+"""Stands in for Celery's worker: applies its options, sends its signals in their order, and runs the supervisor."""
+
+import logging
+import multiprocessing.util
+import os
+import sys
+from contextlib import ExitStack
+from typing import Any
+
+import billiard
+from celery import _state, platforms, signals
+from celery.app import trace
+from celery.backends.rpc import RPCBackend
+from celery.beat import EmbeddedService
+from celery.utils.nodenames import worker_direct
+
+from .._app import App
+from .._declare import CONCURRENCY_MAX
+from .._errors import Error
+from .._http import log
+from .._worker import child
+from .._worker.channel import Pipe
+from .._worker.options import Options
+from .._worker.start_marks import StartMarks
+from .._worker.supervisor import supervise
+from . import _control
+from ._broker import Broker, Unsupported, urls_in
+from ._node import Node
+from ._notices import notices
+from ._queues import build
+from ._template import Forked, Template
+
+_PROCESSES_MAX = 1_024
+# Celery fails a job that cannot store its result or send its successor, so a worker waits longer than a web server.
+_PATIENCE = {"send_timeout": 600, "fail_fast": False}
+
+app: App
+"""The application that the children load. They inherit it."""
+
+
+class Worker:
+    """Celery's command `worker` creates it with its options, and calls `start`."""
+
+    exitcode = 0
+
+    def __init__(self, celery: Any, flags: set[str], /, **options: Any) -> None:
+        if not (urls := urls_in(celery.conf.broker_read_url)):
+            raise Error("the broker's URL does not start with millpond://; for another broker, run `celery worker`")
+        self._pool = options["pool"].__module__.removeprefix("celery.concurrency.")
+        if self._pool not in ("prefork", "solo", "thread"):
+            raise Unsupported(f"Millpond has no pool {self._pool}; for many jobs in one process, use --pool threads")
+        Broker.overrides = _PATIENCE
+        self._celery, self._flags, self._given = celery, flags, options
+        self._node = Node(celery, Broker.at(urls, celery.conf.broker_transport_options), options)
+
+    def start(self) -> None:
+        global app
+        node = self._node
+        self._load()
+        try:
+            app, served = build(node)
+        except (TypeError, ValueError) as error:
+            raise Error(f"the transport option queues is invalid: {error}") from error
+        app.on_startup(self._start_process)
+        app.on_shutdown(self._end_process)
+        self._options = self._options_for(served)
+        for notice in notices(node, self._flags, has_threads=self._pool == "thread"):
+            self._tell(f"warning: {notice}")
+        with ExitStack() as stack:
+            if pidfile := self._given.get("pidfile"):
+                stack.callback(platforms.create_pidlock(pidfile).release)
+            if self._given.get("beat"):
+                self._start_beat(stack)
+            self._template = Template(self._run_child, lambda: signals.worker_before_create_process.send(sender=node))
+            stack.callback(signals.worker_shutdown.send, sender=node)
+            stack.callback(self._template.close)
+            for queue in self._celery.amqp.queues.consume_from if self._given.get("purge") else ():
+                self._tell(f"purged {_control.purge(node.broker, queue)} jobs from {queue}")
+            supervise(self._celery.main or "the application", self._options, "", None, self)
+
+    def fork(self, pipe: Pipe) -> Forked:
+        return self._template.fork(pipe)
+
+    def on_ready(self) -> None:
+        node = self._node
+        signals.worker_ready.send(sender=node)
+        if not self._given.get("quiet"):
+            queues = ", ".join(self._celery.amqp.queues.consume_from)
+            self._tell(f"{node.hostname} ready. Queues: {queues}. Concurrency: {node.concurrency} ({self._pool}).")
+
+    def on_stop(self) -> None:
+        signals.worker_shutting_down.send(sender=self._node.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+
+    def _load(self) -> None:
+        celery, node, given = self._celery, self._node, self._given
+        celery.loader.init_worker()
+        trace.setup_worker_optimizations(celery, node.hostname)
+        signals.celeryd_init.send(sender=node.hostname, instance=node, conf=celery.conf, options=given)
+        platforms.check_privileges(celery.conf.accept_content)
+        if isinstance(celery.backend, RPCBackend):
+            raise Unsupported("the result backend rpc:// needs RabbitMQ; set result_backend to millpond://")
+        if celery.conf.task_protocol != 2:
+            raise Unsupported("Millpond needs task_protocol 2, which is the default")
+        self._select_queues()
+        for module in given.get("include") or ():
+            celery.loader.import_task_module(module)
+        node.concurrency = self._concurrency()
+        signals.worker_init.send(sender=node)
+        self._set_up_logging()
+        signals.celeryd_after_setup.send(sender=node.hostname, instance=node, conf=celery.conf)
+
+    def _select_queues(self) -> None:
+        queues = self._celery.amqp.queues
+        try:
+            queues.select(self._given.get("queues"))
+            queues.deselect(self._given.get("exclude_queues"))
+        except KeyError as error:
+            raise Error(f"the queue {error} is not in task_queues, and task_create_missing_queues is off") from None
+        if self._celery.conf.worker_direct:
+            queues.select_add(worker_direct(self._node.hostname))
+
+    def _concurrency(self) -> int:
+        stated = max(self._given.get("autoscale") or [0]) or self._setting("concurrency")
+        concurrency = int(stated) if stated and stated != "auto" else os.cpu_count() or 1
+        if not 1 <= concurrency <= (maximum := CONCURRENCY_MAX if self._pool == "thread" else _PROCESSES_MAX):
+            raise Error(f"the concurrency must be from 1 to {maximum}, not {concurrency}")
+        return 1 if self._pool == "solo" else concurrency
+
+    def _options_for(self, served: list[str]) -> Options:
+        has_threads, concurrency = self._pool == "thread", self._node.concurrency
+        return Options(
+            drain_timeout_s=self._given["drain_timeout"],
+            concurrency=concurrency,
+            only=served,
+            is_supervised=True,
+            processes=1 if has_threads else concurrency,
+            one_job_per_process=not has_threads,
+            jobs_per_process_max=int(self._setting("max_tasks_per_child") or 0) or None,
+            memory_bytes_max=1024 * int(self._setting("max_memory_per_child") or 0) or None,
+        )
+
+    def _setting(self, name: str) -> Any:
+        return self._given.get(name) or self._celery.conf.get(f"worker_{name}")
+
+    def _set_up_logging(self) -> None:
+        conf, given = self._celery.conf, self._given
+        redirection = conf.worker_redirect_stdouts, conf.worker_redirect_stdouts_level
+        colorize = False if given.get("no_color") else None
+        self._celery.log.setup(given["loglevel"], given["logfile"], *redirection, colorize, self._node.hostname)
+        # By default Django's `LOGGING` disables the loggers that exist already.
+        log.disabled = False
+
+    def _tell(self, text: str) -> None:
+        """Bypasses the application's logging, as Celery's banner does."""
+        print(text, file=sys.__stderr__, flush=True)
+
+    def _start_beat(self, stack: ExitStack) -> None:
+        scheduler = self._given.get("scheduler") or self._celery.conf.beat_scheduler
+        beat = EmbeddedService(
+            self._celery, schedule_filename=self._given["schedule_filename"], scheduler_cls=scheduler
+        )
+        beat.start()
+        stack.callback(beat.terminate)
+
+    def _run_child(self, pipe: Pipe, parent_pid: int, index: int) -> None:
+        billiard.current_process().index = index
+        billiard.current_process().name = multiprocessing.current_process().name = f"ForkPoolWorker-{index + 1}"
+        # Celery, kombu and the result backends drop their inherited connections in these hooks.
+        multiprocessing.util._run_after_forkers()  # type: ignore[attr-defined]
+        if "%i" in (self._given["logfile"] or "").lower():
+            self._celery.log.already_setup = False
+            self._set_up_logging()
+        # This keeps the child from adding a handler to the application's.
+        if not logging.root.handlers and logging.lastResort:
+            logging.root.addHandler(logging.lastResort)
+        child.run(pipe, StartMarks(is_shared=False), __name__, self._options, "WARNING", parent_pid)
+
+    def _start_process(self) -> None:
+        _state._set_task_join_will_block(True)
+        self._celery.loader.init_worker_process()
+        signals.worker_process_init.send(sender=self._node.hostname)
+
+    def _end_process(self) -> None:
+        signals.worker_process_shutdown.send(sender=self._node.hostname, pid=os.getpid(), exitcode=0)
+        # A forked process runs no `atexit` hook, and Sentry's own remedy is in Celery's pool.
+        if sentry := sys.modules.get("sentry_sdk"):
+            sentry.flush()

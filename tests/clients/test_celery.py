@@ -1,0 +1,430 @@
+"""Celery applications on Millpond, as docs/use/celery.md describes them. `.ci/celery` adds older versions and volume."""
+
+import json
+import os
+import sys
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
+from uuid import uuid4
+
+import millpond
+import pytest
+from celery import chord, group
+from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import TimeoutError as ResultTimeout
+from kombu.exceptions import ContentDisallowed, OperationalError
+from millpond.celery import Unsupported
+
+import celery_jobs
+from harness import REPOSITORY, Broker, wait_until
+from http_support import Api
+from sdk_support import Programs, blocks, environment, stored
+
+WAIT_S = 60
+RUN = "/v1/topics/celery/subscriptions/run"
+
+DJANGO_SETTINGS = """
+import json, os, sentry_sdk
+from sentry_sdk.integrations.celery import CeleryIntegration
+
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": None}}
+
+def show(event, hint):
+    found = {"id": event["tags"]["celery_task_id"], "error": event["exception"]["values"][-1]["type"]}
+    os.write(1, json.dumps({"event": "sentry", **found}).encode() + b"\\n")
+
+integrations = {"integrations": [CeleryIntegration()], "auto_enabling_integrations": False}
+sentry_sdk.init(dsn="http://key@127.0.0.1:1/1", before_send=show, send_client_reports=False, **integrations)
+"""
+DJANGO_TASKS = """
+from celery import shared_task
+from django.db import OperationalError, connection
+
+@shared_task(autoretry_for=[OperationalError], max_retries=1, default_retry_delay=0)
+def query():
+    connection.cursor().execute("SELECT * FROM missing")
+"""
+
+
+class Site:
+    """An application, with a sender in this process."""
+
+    def __init__(self, broker, programs, token="", prefix="", **settings):
+        self.broker, self.programs, self.api = broker, programs, Api(broker)
+        self.settings = {"broker_url": f"millpond://:{token}@{broker.api}/{prefix}", **settings}
+        self.app = celery_jobs.create(**self.settings)
+
+    def __getattr__(self, name):
+        return self.app.tasks[name]
+
+    def command(self, *arguments, module="millpond.celery"):
+        path = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
+        variables = {"CONF": json.dumps(self.settings), "PYTHONPATH": path, "C_FORCE_ROOT": "1"}
+        return self.programs.start([sys.executable, "-m", module, "-A", "celery_jobs", *arguments], variables)
+
+    def work(self, *arguments):
+        self.worker = self.command("worker", "-c", "1", *arguments)
+        self.worker.wait_for("signal", kind="worker_ready")
+        return self.worker
+
+    def jobs(self, result):
+        """Returns the jobs with a Celery ID, oldest first."""
+        return self.api.ok("GET", f"/v1/messages?topic=celery&key={result.id}")["messages"][::-1]
+
+    def explained(self, result):
+        return [self.api.ok("GET", f"{RUN}/messages/{job['offset']}/explain") for job in self.jobs(result)]
+
+    def ended(self, result):
+        """Waits for the end of those jobs, and returns their explanations."""
+
+        def probe():
+            found = self.explained(result)
+            return all(one["outcome"] for one in found) and found
+
+        return wait_until(probe)
+
+    def starts(self, result):
+        return [event["retries"] for event in self.worker.events("start", id=result.id)]
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    programs = Programs(tmp_path_factory.mktemp("celery"))
+    broker = Broker(programs.directory / "broker")
+    try:
+        broker.start()
+        site = Site(broker, programs)
+        site.work("-c", "2", "-n", "one@here")
+        yield site
+    finally:
+        for program in programs.started:
+            program.kill()
+        broker.kill()
+
+
+@pytest.fixture
+def site(shared):
+    """A running application that several tests share."""
+    start = len(shared.worker.log)
+    yield shared
+    print(shared.worker.log[start:])
+
+
+def fails(result, kind):
+    with pytest.raises(kind):
+        result.get(WAIT_S)
+    return True
+
+
+# Jobs
+
+
+def test_a_job_has_its_name_its_id_and_readable_arguments_which_arrive_equal(site):
+    values = {"when": datetime(2030, 1, 2, tzinfo=UTC), "price": Decimal("1.10"), "big": 2**70, "odd": "\udc80"}
+    assert (result := site.echo.delay("Zoë", (1, 2), **values)).get(WAIT_S) == [["Zoë", [1, 2]], values]
+    [job] = site.jobs(result)
+    assert job["task"] == "echo" and job["payload"].startswith('{"args":["Zoë",[1,2]],"kwargs":{"when":')
+    assert site.ended(site.add.delay(2, 3))[0]["result"] == 5
+    assert site.echo.apply_async([7], compression="gzip").get(WAIT_S) == [[7], {}]
+    is_on_main_thread, headers = site.describe.apply_async(headers={"at": values["when"]}).get(WAIT_S)
+    assert is_on_main_thread and headers["at"] == values["when"]
+
+
+def test_masked_arguments_stay_masked_through_a_retry(site):
+    result = site.flaky.apply_async([["change", "secret"]], argsrepr="(***)")
+    assert result.get(WAIT_S) == [1, "changed"]
+    payloads = [job["payload"] for job in site.jobs(result)]
+    assert [json.loads(one)["args"] for one in payloads] == ["(***)"] * 2 and "secret" not in str(payloads)
+
+
+def test_an_id_does_not_deduplicate(site):
+    result = site.add.delay(1)
+    site.add.apply_async([2], task_id=result.id)
+    assert [job["result"] for job in site.ended(result)] == [1, 2]
+    assert site.replaced.delay().get(WAIT_S) == 3
+
+
+def test_any_program_can_send_a_job_and_a_malformed_one_dies(site):
+    def send(payload):
+        sent = millpond.App(site.broker.url).topic("celery").send(payload, headers={"millpond-task": "add"})
+        return site.app.AsyncResult(sent.id)
+
+    assert send({"args": [1, 2]}).get(WAIT_S) == 3
+    assert fails(send({"numbers": [1, 2]}), ValueError) and fails(send({"args": "12"}), ValueError)
+
+
+def test_nothing_is_unpickled_unless_the_application_allows_it(site, programs, tmp_path):
+    class Directory:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "unpickled"),)
+
+    assert fails(result := site.echo.apply_async([Directory()], serializer="pickle"), ContentDisallowed)
+    assert site.ended(result)[0]["dead_reason"] == "undecodable" and not (tmp_path / "unpickled").exists()
+
+    formats = {"accept_content": ["pickle"], "task_serializer": "pickle", "result_serializer": "pickle"}
+    trusting = Site(site.broker, programs, prefix="trusting", **formats)
+    trusting.work()
+    assert trusting.echo.delay({b"\xff"}).get(WAIT_S) == [({b"\xff"},), {}]
+    assert len(trusting.app.control.ping()) == 1
+
+
+def test_routing_follows_the_bindings_and_loses_no_job_silently(site):
+    assert site.add.apply_async([1], exchange="news", routing_key="feed.sport").get(WAIT_S) == 1
+    assert site.api.ok("GET", "/v1/topics/feeds_all")["next_offset"] == 1
+    with pytest.raises(millpond.Error, match="no queue in task_queues is bound"):
+        site.add.apply_async([1], exchange="news", routing_key="weather")
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, [9, 9, 6, 0, 0]),
+        ({"task_queue_max_priority": 10}, [0, 0, 3, 8, 9]),
+        ({"broker_transport_options": {"priorities": "rabbitmq"}}, [0, 0, 3, 9, 9]),
+    ],
+)
+def test_priorities_run_in_the_direction_of_the_old_broker(site, programs, settings, expected):
+    sender = Site(site.broker, programs, prefix=(prefix := uuid4().hex), **settings)
+    for priority in (None, 0, 3, 9, 10):
+        sender.add.apply_async(priority=priority)
+    assert [int(job["headers"]["mp-priority"]) for job in stored(site.api, f"{prefix}.celery")] == expected
+    with sender.app.connection() as connection:
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 5
+    assert sender.app.control.purge() == 5
+
+
+# Failures
+
+
+def test_a_failure_is_not_retried_and_its_dead_letter_can_be_redriven(site, tmp_path):
+    assert fails(result := site.read.delay(str(tmp_path / "file")), FileNotFoundError)
+    [job] = site.ended(result)
+    assert job["outcome"] == "dead" and "in read" in job["stacks"][0]["text"] and site.starts(result) == [0]
+    (tmp_path / "file").write_text("repaired")
+    site.broker.cli("dead-letters", "redrive", "celery", "run", "--all", "--filter", f"celery-id={result.id}")
+    wait_until(lambda: site.app.AsyncResult(result.id).result == "repaired")
+    assert len(site.worker.events("failure", id=result.id)) == 1
+
+
+def test_retries_keep_their_count_and_their_changes(site, tmp_path):
+    assert fails(plain := site.flaky.delay(["fail"] * 3), KeyError) and site.starts(plain) == [0, 1, 2]
+    assert [[one["error"][:11] for one in job["history"]] for job in site.ended(plain)] == [
+        ["KeyError: 0", "KeyError: 1", "KeyError: 2"]
+    ]
+    assert site.flaky.delay(["fail", "change", "end"]).get(WAIT_S) == [2, "changed"]
+    assert site.flaky.delay(["fail"] * 7 + ["end"], max_retries=7).get(WAIT_S) == [7, ""]
+    crashing = site.flaky.delay(["fail", str(tmp_path / "crashed")])
+    assert crashing.get(WAIT_S) == [1, ""] and site.starts(crashing) == [0, 1, 1]
+
+
+@pytest.mark.parametrize("how", ["crash", "exit"])
+def test_a_job_that_dies_outside_celery_fails_its_result_and_its_chain(site, how):
+    result = (site.misbehave.si(how) | site.add.si(1)).delay()
+    assert fails(result, WorkerLostError) and site.ended(result.parent)[0]["outcome"] == "dead"
+    assert [one["error"] for one in site.worker.wait_for("failure", id=result.parent.id)] == ["WorkerLostError"]
+
+
+def test_a_rejected_job_is_a_dead_letter(site):
+    assert site.ended(site.misbehave.delay("reject"))[0]["dead_reason"] == "rejected"
+
+
+def test_an_outage_fires_no_failure_callback_until_its_job_dies(site, tmp_path):
+    survivor, victim = (site.dependent.delay(str(tmp_path / name)) for name in ("service", "never"))
+    site.worker.wait_for("start", 2, id=survivor.id)
+    wait_until(lambda: survivor.state == victim.state == "RETRY")
+    edit = {"action": "dead_letter", "offsets": [site.jobs(victim)[0]["offset"]]}
+    wait_until(lambda: site.api.ok("POST", f"{RUN}/messages/edit", edit)["changed"])
+    site.worker.wait_for("failure", id=victim.id)
+    (tmp_path / "service").touch()
+    site.broker.cli("task", "resume", "dependent", "--queue", "celery")
+    assert survivor.get(WAIT_S) == "" and not site.worker.events("failure", id=survivor.id)
+    assert victim.state == "FAILURE"
+
+
+def test_time_limits_raise_and_then_end_the_job_without_a_retry(site, tmp_path):
+    stubborn, never = site.stubborn.apply_async(time_limit=2), [str(tmp_path / "never")]
+    assert site.hold.apply_async(never, soft_time_limit=2).get(WAIT_S) == "soft"
+    for result in (site.hold.apply_async(never, time_limit=2), stubborn):
+        assert fails(result, TimeLimitExceeded) and site.ended(result)[0]["outcome"] == "dead"
+        assert site.starts(result) == [0]
+
+
+@pytest.mark.parametrize("reruns", [True, False])
+def test_a_killed_workers_job_runs_again_unless_that_is_turned_off(site, programs, tmp_path, reruns):
+    options = {"rerun_lost_jobs": reruns, "queues": {"celery": {"lease": 4}}}
+    own = Site(site.broker, programs, prefix=uuid4().hex, broker_transport_options=options)
+    result = own.hold.delay(str(tmp_path / "go"))
+    [start] = own.work().wait_for("start")
+    own.worker.process.kill()
+    wait_until(lambda: not Path(f"/proc/{start['pid']}/cwd").exists())
+    (tmp_path / "go").touch()
+    own.work()
+    assert result.get(WAIT_S) == "released" if reruns else fails(result, WorkerLostError)
+    assert own.starts(result) == [0] * reruns
+
+
+# Revocation
+
+
+def test_a_waiting_job_an_unsent_one_and_an_expired_one_are_revoked(site):
+    waiting = site.add.apply_async(countdown=timedelta(days=90).total_seconds())
+    unsent = site.app.AsyncResult(str(uuid4()))
+    site.app.control.revoke([waiting.id, unsent.id])
+    site.add.apply_async(task_id=unsent.id)
+    site.app.control.revoke_by_stamped_headers({"import": "7"})
+    (stamped := site.add.si()).stamp(**{"import": "7"})
+    for result in (waiting, unsent, stamped.delay(), site.add.apply_async(countdown=3600, expires=0.1)):
+        site.worker.wait_for("signal", kind="task_revoked", id=result.id, terminated=False)
+        assert fails(result, TaskRevokedError) and not site.starts(result)
+    assert site.ended(waiting)[0]["outcome"] == "cancelled"
+
+
+def test_a_running_job_is_stopped_only_by_terminate(site, tmp_path):
+    def revoked(name, **options):
+        result = site.hold.delay(str(tmp_path / name))
+        site.worker.wait_for("holding", id=result.id)
+        result.revoke(**options)
+        return result
+
+    spared, terminated = revoked("go"), revoked("never", terminate=True)
+    assert fails(terminated, TaskRevokedError)
+    assert revoked("never", terminate=True, signal="SIGUSR1").get(WAIT_S) == "soft"
+    (tmp_path / "go").touch()
+    assert spared.get(WAIT_S) == "released" and site.starts(terminated) == [0]
+
+
+# Results
+
+
+def test_chains_groups_and_chords_work(site):
+    add = site.add
+    assert (add.s(1) | group(add.s(1), add.s(2)) | add.s(10)).delay().get(WAIT_S) == 15
+    (results := group(add.s(number) for number in range(3)).delay()).save()
+    assert site.app.GroupResult.restore(results.id, app=site.app).get(WAIT_S) == [0, 1, 2]
+    assert fails(chord([add.s(1), add.s("x")], add.s()).delay(), (ChordError, TypeError))
+
+
+def test_the_last_of_many_updates_is_the_state_and_the_jobs_progress(site, tmp_path):
+    result = site.hold.delay(str(tmp_path / "go"), steps=40)
+    wait_until(lambda: (result.state, result.info) == ("PROGRESS", {"done": 40}))
+    progress = {"state": "PROGRESS", "meta": {"done": 40}}
+    wait_until(lambda: site.explained(result)[0].get("progress") == progress)
+    with pytest.raises(ResultTimeout):
+        result.get(0.05)
+    (tmp_path / "go").touch()
+    assert result.get(WAIT_S) == "released"
+    result.forget()
+    assert site.app.AsyncResult(result.id).state == "PENDING"
+
+
+def test_a_result_outlasts_a_crash_until_it_expires(start_broker, programs):
+    own = Site(start_broker(args=["--manual-clock"]), programs, result_expires=3 * 86400)
+    own.app.backend.mark_as_retry("7", KeyError())
+    own.app.backend.mark_as_done("7", large := "x" * 200_000)
+    own.api.ok("POST", "/v1/clock/advance", {"by": "71h"})
+    own.broker.kill()
+    own.broker.start()
+    assert own.app.AsyncResult("7").get(WAIT_S) == large
+    own.api.ok("POST", "/v1/clock/advance", {"by": "73h"})
+    wait_until(lambda: own.app.AsyncResult("7").state == "PENDING")
+
+
+# Operation
+
+
+def test_ping_knows_the_live_workers_and_other_commands_name_their_replacement(site):
+    wait_until(lambda: site.app.control.inspect(["one@here"]).ping() == {"one@here": {"ok": "pong"}})
+    assert site.command("inspect", "ping", "-d", "other@here").wait() != 0
+    with pytest.raises(Unsupported, match="millpond task running"):
+        site.app.control.inspect().active()
+    with pytest.raises(Unsupported, match="millpond task limit"):
+        site.app.control.rate_limit("add", "1/s")
+    old = site.command("worker", "--pool", "solo", module="celery")
+    assert old.wait() != 0 and "python -m millpond.celery" in old.log
+
+
+def test_a_worker_names_unused_settings_sends_its_signals_runs_beat_and_drains(site, programs, tmp_path):
+    settings = {"worker_prefetch_multiplier": 1, "broker_transport_options": {"visibility_timeout": 5}}
+    settings["beat_schedule"] = {"often": {"task": "add", "schedule": 1, "options": {"task_id": "beat"}}}
+    own = Site(site.broker, programs, prefix="whole", **settings)
+    worker = own.work("-E", "--beat", "--max-tasks-per-child", "1")
+    named = [line.partition(" has no effect")[0] for line in worker.log.splitlines() if line.startswith("warning: ")]
+    unused = ["--task-events", "the setting worker_prefetch_multiplier", "the transport option visibility_timeout"]
+    assert named == [f"warning: {one}" for one in unused]
+    assert len({start["pid"] for start in worker.wait_for("start", 2, id="beat")[:2]}) == 2
+
+    result = own.hold.delay(str(tmp_path / "go"))
+    worker.wait_for("holding")
+    worker.process.terminate()
+    worker.wait_for("signal", kind="worker_shutting_down")
+    (tmp_path / "go").touch()
+    assert worker.wait() == 0 and result.get(WAIT_S) == "released"
+    names = [event["kind"] for event in worker.events("signal")]
+    once = ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_ready", "worker_shutting_down"]
+    assert [name for name in names if "process" not in name] == [*once, "worker_shutdown"]
+    assert min(names.count("worker_process_init"), names.count("worker_process_shutdown")) >= 3
+
+
+def test_the_scopes_in_the_guide_suffice_and_a_failed_send_raises_kombus_error(secured, programs):
+    def with_scopes(*scopes):
+        token = Api(secured).ok("PUT", f"/v1/tokens/{uuid4().hex}", {"allow": scopes})["token"]
+        return Site(secured, programs, token, "shop", broker_transport_options={"send_timeout": 5})
+
+    admin, web = with_scopes("admin:shop.*"), with_scopes("publish:shop.*", "read:shop.*")
+    admin.work()
+    wait_until(web.app.control.ping)
+    assert web.add.delay(1, 2).get(WAIT_S) == 3 and fails(web.misbehave.delay("exit"), WorkerLostError)
+    admin.app.control.revoke((later := web.add.apply_async(countdown=600)).id)
+    assert fails(later, TaskRevokedError)
+    with pytest.raises(OperationalError, match="publish"):
+        with_scopes("read:shop.*").add.delay()
+    secured.kill()
+    with pytest.raises(OperationalError):
+        web.add.delay()
+    with pytest.raises(OperationalError), web.app.connection(connect_timeout=0.1) as connection:
+        connection.ensure_connection(max_retries=1, interval_start=0)
+
+
+def test_the_guides_application_runs_with_django_and_sentry(site, programs, tmp_path):
+    source = blocks("docs/use/celery.md", "python")[0].replace("127.0.0.1:7480", f"{site.broker.api}/guide")
+    (tmp_path / "proj.py").write_text(source)
+    (tmp_path / "settings.py").write_text(DJANGO_SETTINGS)
+    (tmp_path / "reports.py").write_text(DJANGO_TASKS)
+    variables = {"DJANGO_SETTINGS_MODULE": "settings"}
+    command = [sys.executable, "-m", "millpond.celery", "-A", "proj", "worker", "-c", "1", "-I", "reports"]
+    worker = programs.start(command, variables)
+    script = "import proj, reports; failed = reports.query.delay(); failed.get(60, propagate=False); "
+    script += "print(failed.id, proj.add.delay(2, 3).get(60))"
+    sender = programs.start([sys.executable, "-c", "import settings; " + script], variables)
+    assert sender.wait() == 0 and worker.stop() == 0
+    id, total = sender.output.split()
+    assert total == "5" and worker.events("sentry") == [{"event": "sentry", "id": id, "error": "OperationalError"}]
+    # Sentry's headers do not make its retry another job.
+    assert len(site.api.ok("GET", f"/v1/messages?topic=guide.celery&key={id}")["messages"]) == 1
+
+
+def test_one_command_starts_the_example(broker, programs):
+    example = programs.start([REPOSITORY / "examples/celery-shop/run"], environment(broker))
+    try:
+        wait_until(lambda: "mailed a receipt for 650 cents" in example.output, WAIT_S)
+    finally:
+        assert example.stop() == 0
+
+
+@pytest.mark.skipif("CELERY_SOAK_JOBS" not in os.environ, reason="it takes minutes")
+@pytest.mark.timeout(1800)
+def test_every_result_arrives_through_kills_of_the_worker_and_the_broker(broker, programs):
+    own, count = Site(broker, programs), int(os.environ["CELERY_SOAK_JOBS"])
+    results = group(own.flaky.s(["fail", "end"], str(number)) for number in range(count)).delay()
+    for fifth in range(1, 5):
+        own.work("-c", "4", "--max-tasks-per-child", "200").wait_for("start")
+        left = count - count * fifth / 5
+        wait_until(lambda left=left: own.api.ok("GET", f"{RUN}/activity")["backlog"] < left, 600)
+        if fifth % 2:
+            broker.kill()
+            broker.start()
+        own.worker.kill()
+    own.work("-c", "4")
+    assert results.get(600, interval=5) == [[1, str(number)] for number in range(count)]
+    assert not own.api.ok("GET", f"{RUN}/dead")

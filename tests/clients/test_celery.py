@@ -1,4 +1,4 @@
-"""Celery applications on Millpond, as docs/use/celery.md describes them. `.ci/celery` adds older versions and volume."""
+"""Celery applications on Millpond, as docs/use/celery.md describes them. `.ci/celery` adds the oldest Celery."""
 
 import json
 import os
@@ -122,7 +122,8 @@ def fails(result, kind):
 
 def test_a_job_has_its_name_its_id_and_readable_arguments_which_arrive_equal(site):
     values = {"when": datetime(2030, 1, 2, tzinfo=UTC), "price": Decimal("1.10"), "big": 2**70, "odd": "\udc80"}
-    assert (result := site.echo.delay("Zoë", (1, 2), **values)).get(WAIT_S) == [["Zoë", [1, 2]], values]
+    result = site.echo.delay("Zoë", (1, 2), **values)
+    assert result.get(WAIT_S) == [["Zoë", [1, 2]], values]
     [job] = site.jobs(result)
     assert job["task"] == "echo" and job["payload"].startswith('{"args":["Zoë",[1,2]],"kwargs":{"when":')
     assert site.ended(site.add.delay(2, 3))[0]["result"] == 5
@@ -198,7 +199,8 @@ def test_priorities_run_in_the_direction_of_the_old_broker(site, programs, setti
 
 
 def test_a_failure_is_not_retried_and_its_dead_letter_can_be_redriven(site, tmp_path):
-    assert fails(result := site.read.delay(str(tmp_path / "file")), FileNotFoundError)
+    result = site.read.delay(str(tmp_path / "file"))
+    assert fails(result, FileNotFoundError)
     [job] = site.ended(result)
     assert job["outcome"] == "dead" and "in read" in job["stacks"][0]["text"] and site.starts(result) == [0]
     (tmp_path / "file").write_text("repaired")

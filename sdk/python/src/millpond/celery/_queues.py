@@ -33,7 +33,8 @@ def build(node: Node) -> tuple[App, list[str]]:
     The other queues are declared too, so that the broker reports jobs that no worker takes.
     """
     celery, broker = node.app, node.broker
-    app, served = App(**broker.arguments | {"send_timeout": 30}, consumer=node.hostname), []
+    connection = {name: value for name, value in broker.arguments.items() if name not in broker.overrides}
+    app, served = App(**connection, consumer=node.hostname), []
     limits = {str(name): _limits_of(node, task) for name, task in celery.tasks.items()}
     settings = celery.conf.broker_transport_options.get("queues", {})
     consumed = [name for name, queue in celery.amqp.queues.consume_from.items() if not is_broadcast(queue)]
@@ -115,7 +116,7 @@ def _limits_of(node: Node, task: Any) -> Limits:
             "max_in_flight": getattr(task, "max_in_flight", None),
             "rate": rate,
             # Celery spaces jobs evenly.
-            "burst": rate and getattr(task, "burst", 1),
+            "burst": getattr(task, "burst", 1) if rate else None,
         }
         return checked_limits(settings)
     except (TypeError, ValueError) as error:

@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -85,6 +86,14 @@ def create(**settings: Any) -> Any:
         if how == "crash":
             os.kill(os.getpid(), signal.SIGKILL)
         raise Reject("no") if how == "reject" else SystemExit(3)
+
+    @task(bind=True)
+    def careless(self: Any) -> None:
+        with suppress(BaseException):
+            emit("holding", id=self.request.id)
+            while True:
+                self.update_state(state="PROGRESS")
+                time.sleep(0.2)
 
     @task
     def stubborn() -> None:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import sys
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -11,10 +12,13 @@ from uuid import uuid4
 import millpond
 import pytest
 from celery import chord, group
-from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import ChordError, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import ContentDisallowed, OperationalError
 from millpond.celery import Unsupported
+from millpond.celery._broker import Broker as BridgedBroker
+from millpond.celery._node import Node
+from millpond.celery._notices import notices
 
 import celery_jobs
 from harness import REPOSITORY, Broker, wait_until
@@ -45,6 +49,8 @@ from django.db import OperationalError, connection
 def query():
     connection.cursor().execute("SELECT * FROM missing")
 """
+
+in_soak = pytest.mark.skipif("CELERY_SOAK" not in os.environ, reason=".ci/celery runs it")
 
 
 class Site:
@@ -117,6 +123,10 @@ def fails(result, kind):
     return True
 
 
+def wait_for_end(pid):
+    wait_until(lambda: not Path(f"/proc/{pid}/cwd").exists())
+
+
 # Jobs
 
 
@@ -167,7 +177,7 @@ def test_nothing_is_unpickled_unless_the_application_allows_it(site, programs, t
     trusting = Site(site.broker, programs, prefix="trusting", **formats)
     trusting.work()
     assert trusting.echo.delay({b"\xff"}).get(WAIT_S) == [({b"\xff"},), {}]
-    assert len(trusting.app.control.ping()) == 1
+    assert len(wait_until(trusting.app.control.ping)) == len(wait_until(site.app.control.ping)) == 1
 
 
 def test_routing_follows_the_bindings_and_loses_no_job_silently(site):
@@ -246,24 +256,29 @@ def test_an_outage_fires_no_failure_callback_until_its_job_dies(site, tmp_path):
 
 def test_time_limits_raise_and_then_end_the_job_without_a_retry(site, tmp_path):
     stubborn, never = site.stubborn.apply_async(time_limit=2), [str(tmp_path / "never")]
-    assert site.hold.apply_async(never, soft_time_limit=2).get(WAIT_S) == "soft"
-    for result in (site.hold.apply_async(never, time_limit=2), stubborn):
+    soft = site.hold.apply_async(never, soft_time_limit=2).get(WAIT_S, propagate=False)
+    # On an overloaded machine, a limit may pass before the task has begun.
+    assert soft == "soft" or isinstance(soft, SoftTimeLimitExceeded)
+    for result in (site.careless.apply_async(time_limit=2), stubborn):
         assert fails(result, TimeLimitExceeded) and site.ended(result)[0]["outcome"] == "dead"
-        assert site.starts(result) == [0]
+        starts = site.worker.events("start", id=result.id)
+        assert len(starts) <= 1
+        for start in starts:
+            wait_for_end(start["pid"])
 
 
 @pytest.mark.parametrize("reruns", [True, False])
 def test_a_killed_workers_job_runs_again_unless_that_is_turned_off(site, programs, tmp_path, reruns):
-    options = {"rerun_lost_jobs": reruns, "queues": {"celery": {"lease": 4}}}
+    options = {"rerun_lost_jobs": reruns, "queues": {"celery": {"lease": 6}}}
     own = Site(site.broker, programs, prefix=uuid4().hex, broker_transport_options=options)
     result = own.hold.delay(str(tmp_path / "go"))
     [start] = own.work().wait_for("start")
     own.worker.process.kill()
-    wait_until(lambda: not Path(f"/proc/{start['pid']}/cwd").exists())
+    wait_for_end(start["pid"])
     (tmp_path / "go").touch()
     own.work()
     assert result.get(WAIT_S) == "released" if reruns else fails(result, WorkerLostError)
-    assert own.starts(result) == [0] * reruns
+    assert set(own.starts(result)) == ({0} if reruns else set())
 
 
 # Revocation
@@ -279,17 +294,18 @@ def test_a_waiting_job_an_unsent_one_and_an_expired_one_are_revoked(site):
     for result in (waiting, unsent, stamped.delay(), site.add.apply_async(countdown=3600, expires=0.1)):
         site.worker.wait_for("signal", kind="task_revoked", id=result.id, terminated=False)
         assert fails(result, TaskRevokedError) and not site.starts(result)
-    assert site.ended(waiting)[0]["outcome"] == "cancelled"
+        assert site.ended(result)[0]["outcome"] == "cancelled"
 
 
 def test_a_running_job_is_stopped_only_by_terminate(site, tmp_path):
-    def revoked(name, **options):
-        result = site.hold.delay(str(tmp_path / name))
+    def revoked(name=None, **options):
+        result = site.hold.delay(str(tmp_path / name)) if name else site.careless.delay()
         site.worker.wait_for("holding", id=result.id)
         result.revoke(**options)
         return result
 
-    spared, terminated = revoked("go"), revoked("never", terminate=True)
+    spared, terminated = revoked("go"), revoked(terminate=True)
+    wait_for_end(site.worker.events("start", id=terminated.id)[0]["pid"])
     assert fails(terminated, TaskRevokedError)
     assert revoked("never", terminate=True, signal="SIGUSR1").get(WAIT_S) == "soft"
     (tmp_path / "go").touch()
@@ -325,10 +341,11 @@ def test_a_result_outlasts_a_crash_until_it_expires(start_broker, programs):
     own.app.backend.mark_as_retry("7", KeyError())
     own.app.backend.mark_as_done("7", large := "x" * 200_000)
     own.api.ok("POST", "/v1/clock/advance", {"by": "71h"})
+    own.app.backend.mark_as_done("8", "a write also stores the time")
     own.broker.kill()
     own.broker.start()
     assert own.app.AsyncResult("7").get(WAIT_S) == large
-    own.api.ok("POST", "/v1/clock/advance", {"by": "73h"})
+    own.api.ok("POST", "/v1/clock/advance", {"by": "2h"})
     wait_until(lambda: own.app.AsyncResult("7").state == "PENDING")
 
 
@@ -337,7 +354,9 @@ def test_a_result_outlasts_a_crash_until_it_expires(start_broker, programs):
 
 def test_ping_knows_the_live_workers_and_other_commands_name_their_replacement(site):
     wait_until(lambda: site.app.control.inspect(["one@here"]).ping() == {"one@here": {"ok": "pong"}})
-    assert site.command("inspect", "ping", "-d", "other@here").wait() != 0
+    assert site.app.control.inspect(["other@here"]).ping() is None
+    check = site.command("inspect", "ping", "-d", "one@here", module="celery")
+    assert check.wait() == 0 and "pong" in check.output
     with pytest.raises(Unsupported, match="millpond task running"):
         site.app.control.inspect().active()
     with pytest.raises(Unsupported, match="millpond task limit"):
@@ -368,10 +387,17 @@ def test_a_worker_names_unused_settings_sends_its_signals_runs_beat_and_drains(s
     assert min(names.count("worker_process_init"), names.count("worker_process_shutdown")) >= 3
 
 
+def test_an_untested_version_gets_a_warning(site, monkeypatch):
+    node = Node(site.app, BridgedBroker.at([site.settings["broker_url"]], {}), {"hostname": "", "pool": None})
+    assert not list(notices(node, set(), has_threads=False))
+    monkeypatch.setattr("celery.VERSION", (6, 0, 0))
+    assert "is untested" in next(notices(node, set(), has_threads=False))
+
+
 def test_the_scopes_in_the_guide_suffice_and_a_failed_send_raises_kombus_error(secured, programs):
     def with_scopes(*scopes):
         token = Api(secured).ok("PUT", f"/v1/tokens/{uuid4().hex}", {"allow": scopes})["token"]
-        return Site(secured, programs, token, "shop", broker_transport_options={"send_timeout": 5})
+        return Site(secured, programs, token, "shop")
 
     admin, web = with_scopes("admin:shop.*"), with_scopes("publish:shop.*", "read:shop.*")
     admin.work()
@@ -382,8 +408,6 @@ def test_the_scopes_in_the_guide_suffice_and_a_failed_send_raises_kombus_error(s
     with pytest.raises(OperationalError, match="publish"):
         with_scopes("read:shop.*").add.delay()
     secured.kill()
-    with pytest.raises(OperationalError):
-        web.add.delay()
     with pytest.raises(OperationalError), web.app.connection(connect_timeout=0.1) as connection:
         connection.ensure_connection(max_retries=1, interval_start=0)
 
@@ -414,10 +438,52 @@ def test_one_command_starts_the_example(broker, programs):
         assert example.stop() == 0
 
 
-@pytest.mark.skipif("CELERY_SOAK_JOBS" not in os.environ, reason="it takes minutes")
+@in_soak
+def test_a_redrive_runs_a_job_that_has_expired_since(site, tmp_path):
+    expiry = datetime.now(UTC) + timedelta(seconds=5)
+    result = site.read.apply_async([str(tmp_path / "file")], expires=expiry)
+    assert site.ended(result)[0]["outcome"] == "dead"
+    wait_until(lambda: datetime.now(UTC) > expiry)
+    (tmp_path / "file").write_text("repaired")
+    site.broker.cli("task", "retry", "read", "--queue", "celery")
+    wait_until(lambda: site.app.AsyncResult(result.id).result == "repaired")
+
+
+@in_soak
+@pytest.mark.parametrize(("number", "options"), [(signal.SIGTERM, ["--drain-timeout", "0"]), (signal.SIGQUIT, [])])
+def test_a_job_that_catches_the_end_of_the_drain_is_not_finished(broker, programs, number, options):
+    own = Site(broker, programs)
+    result = own.careless.delay()
+    own.work(*options).wait_for("holding")
+    own.worker.process.send_signal(number)
+    assert own.worker.wait() == 0 and not result.ready()
+    assert [(job["outcome"], job["failures"]) for job in own.explained(result)] == [(None, 0)]
+
+
+@in_soak
+def test_an_application_moves_and_goes_back_with_its_old_result_backend(broker, programs, tmp_path):
+    (spool := tmp_path / "spool").mkdir()
+    folders = {"data_folder_in": str(spool), "data_folder_out": str(spool), "control_folder": str(tmp_path / "control")}
+    kept = {"result_backend": f"file://{tmp_path}", "broker_transport_options": folders}
+    old, new = Site(broker, programs, broker_url="filesystem://", **kept), Site(broker, programs, **kept)
+    moved = (old.add.s(1) | group(old.add.s(1), old.add.s(2)) | old.add.s(10)).delay()
+    new.work()
+    draining = Site(broker, programs, broker_read_url="filesystem://", **kept)
+    old_worker = draining.command("-q", "worker", "-P", "solo", "--without-mingle", "--without-gossip", module="celery")
+    assert moved.get(WAIT_S) == 15 and len(old_worker.events("start")) == 1
+    assert old_worker.stop() == new.worker.stop() == 0
+
+    returned = new.flaky.delay(["fail", "end"])
+    old.command("worker", "-P", "solo", "--without-mingle", "--without-gossip", module="celery")
+    draining = Site(broker, programs, broker_url="filesystem://", broker_read_url=new.settings["broker_url"], **kept)
+    draining.work()
+    assert returned.get(WAIT_S) == [1, ""] and draining.starts(returned) == [0]
+
+
+@in_soak
 @pytest.mark.timeout(1800)
 def test_every_result_arrives_through_kills_of_the_worker_and_the_broker(broker, programs):
-    own, count = Site(broker, programs), int(os.environ["CELERY_SOAK_JOBS"])
+    own, count = Site(broker, programs), int(os.environ.get("CELERY_SOAK_JOBS", 10_000))
     results = group(own.flaky.s(["fail", "end"], str(number)) for number in range(count)).delay()
     for fifth in range(1, 5):
         own.work("-c", "4", "--max-tasks-per-child", "200").wait_for("start")

@@ -3,6 +3,7 @@
 The promises are those of the README and of docs/start/guarantees.md, in the terms of the guides that they link to.
 """
 
+import os
 import time
 
 import pytest
@@ -15,10 +16,14 @@ from push_support import allowing
 
 HOUR_S = 3600
 MOMENT_S = 0.1
+# The promises that depend most on the bridge's own code. `.ci/celery` runs its whole column.
+CELERY_IN_GATE = ("test_retries_follow", "test_an_outage_costs_no_job", "test_a_rate_limit")
 
 
 @pytest.fixture(params=WAYS)
 def shop(request, receiver, programs):
+    if "celery" in request.param and not ("CELERY_SOAK" in os.environ or request.node.name.startswith(CELERY_IN_GATE)):
+        pytest.skip(".ci/celery runs it")
     broker = Broker(programs.directory / "broker", args=allowing(receiver.origin))
     way, service = (WAYS | VARIANTS)[request.param](broker, programs), Service(receiver)
     # A manual clock gives a pushed job a lease of 12 hours, which would hide what a crash does to the real one.

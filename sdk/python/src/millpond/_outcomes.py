@@ -30,6 +30,8 @@ class Outcome(NamedTuple):
 
     fields: Fields
     outputs: tuple[tuple[TopicSpec, bytes], ...] = ()
+    retires_process: bool = False
+    """Whether the job was interrupted, and so may have left a lock held or a program running."""
 
 
 ACK = Outcome({"outcome": "ack"})

@@ -210,6 +210,8 @@ class Dispatcher:
                 elif isinstance(report, Outcome):
                     del load.jobs[number]
                     load.stuck -= job.is_stuck
+                    if report.retires_process:
+                        load.jobs_left = 0
                     load.uncount(job)
                     self._finish(job, report)
                 elif isinstance(report, Progress):

@@ -100,11 +100,11 @@ class _Supervisor:
         self._stop()
 
     def _stop(self) -> None:
-        if self._forker and not self._is_cancelled:
-            self._forker.on_stop()
-        self._is_cancelled = True
+        was_cancelled, self._is_cancelled = self._is_cancelled, True
         if self._worker:
             self._worker.stop()
+        if self._forker and not was_cancelled:
+            self._forker.on_stop()
 
     def _fail(self, error: Error) -> None:
         self._error = self._error or error

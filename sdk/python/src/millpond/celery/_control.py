@@ -16,7 +16,7 @@ from .._messages import TASK_HEADER, Content, Fields
 from .._tasks.router import SUBSCRIPTION
 from . import _revocations
 from ._broker import Broker, Unsupported
-from ._envelope import ID_HEADER, REVOKED_TASK
+from ._envelope import ID_HEADER, PREFIX_HEADER, REVOKED_TASK
 
 SIGNAL_HEADER = "celery-signal"
 """Says of a revoked job that it was running, and gives the signal that was asked for."""
@@ -79,8 +79,9 @@ def count_ready(broker: Broker, queue: str) -> int:
 def purge(broker: Broker, queue: str) -> int:
     """Cancels the jobs that are not running, and returns their number."""
     topic = broker.topic_name(queue)
+    selection = {"action": "cancel", "filter": [f"{TASK_HEADER}!={broker.prefix}{REVOKED_TASK}"]}
     try:
-        action = broker.post(f"{subscription_path(topic, SUBSCRIPTION)}/messages/jobs", {"action": "cancel"})
+        action = broker.post(f"{subscription_path(topic, SUBSCRIPTION)}/messages/jobs", selection)
     except Refused as error:
         if error.code == UNKNOWN_SUBSCRIPTION:
             _subscribe(broker, topic)
@@ -97,20 +98,23 @@ def purge(broker: Broker, queue: str) -> int:
 def _revoke(app: Any, broker: Broker, ids: list[str], signum: int | None) -> None:
     _revocations.add(broker, _revocations.marks_of(ids, {}), signum)
     for id in ids:
-        results = [_cancel(broker, job, signum) for job in list(_unfinished_jobs(broker, id))]
+        results = [_cancel(broker, job, signum) for job in list(_jobs_of(broker, id))]
         if "leased" in results or isinstance(app.backend, DisabledBackend):
             continue
         if app.backend.get_state(id) in (states.PENDING, states.RETRY):
             app.backend.mark_as_revoked(id, "revoked")
 
 
-def _unfinished_jobs(broker: Broker, id: str) -> Iterator[Fields]:
+def _jobs_of(broker: Broker, id: str) -> Iterator[Fields]:
+    """Yields the unfinished jobs, and the cancelled ones, which an earlier call may have failed to announce."""
     query: Fields = {"key": id}
     while True:
         page = broker.get("/v1/messages", query)
         for job in page["messages"]:
-            is_ours = job["topic"].startswith(broker.prefix) and Content(job).headers.get(ID_HEADER) == id
-            is_finished = job["subscriptions"] and all(one["outcome"] for one in job["subscriptions"])
+            headers = Content(job).headers
+            is_ours = (headers.get(ID_HEADER), headers.get(PREFIX_HEADER, "")) == (id, broker.prefix)
+            queues = [one for one in job["subscriptions"] if one["subscription"] == SUBSCRIPTION]
+            is_finished = any(one["outcome"] not in (None, "cancelled") for one in queues)
             if is_ours and not is_finished and not job["topic"].endswith(f".{SUBSCRIPTION}.dead"):
                 yield job
         if page["next"] is None:
@@ -123,14 +127,15 @@ def _cancel(broker: Broker, job: Fields, signum: int | None) -> str:
     if not job["subscriptions"]:
         _subscribe(broker, job["topic"])
     path = f"{subscription_path(job['topic'], SUBSCRIPTION)}/messages/edit"
-    edit, headers = {"action": "cancel", "offsets": [job["offset"]]}, {TASK_HEADER: REVOKED_TASK}
+    edit, headers = {"action": "cancel", "offsets": [job["offset"]]}, {TASK_HEADER: broker.prefix + REVOKED_TASK}
     result: str = broker.post(path, edit)["results"][0]["result"]
     # SIGUSR1 only raises SoftTimeLimitExceeded in the job.
     if result == "leased" and signum not in (None, signal.SIGUSR1):
         result = broker.post(path, edit | {"running": True})["results"][0]["result"]
         headers[SIGNAL_HEADER] = str(signum)
-    if result == "changed":
-        broker.queue(job["topic"]).send(Content(job).payload, headers=headers, priority=9)
+    place = {"id": job["id"], "subscription": SUBSCRIPTION}
+    if result == "changed" or broker.get("/v1/messages/state", place)["state"] == "cancelled":
+        broker.queue(job["topic"]).send(Content(job).payload, headers=headers, priority=9, idempotency_key=job["id"])
     return result
 
 
@@ -141,8 +146,8 @@ def _subscribe(broker: Broker, topic: str) -> None:
 
 def _workers(broker: Broker) -> Iterator[str]:
     skip = 0
-    while workers := broker.get("/v1/workers", {"task": REVOKED_TASK, "skip": skip})["workers"]:
-        yield from (worker["name"] for worker in workers if worker["topic"].startswith(broker.prefix))
+    while workers := broker.get("/v1/workers", {"task": broker.prefix + REVOKED_TASK, "skip": skip})["workers"]:
+        yield from (worker["name"] for worker in workers)
         skip += len(workers)
 
 

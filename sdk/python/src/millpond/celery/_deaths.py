@@ -20,7 +20,7 @@ _DEPLOYMENT_WAIT_S = 30
 
 def announce_revoked(node: Node, queue: str, job: Job[bytes]) -> None:
     """Runs the task `REVOKED_TASK`."""
-    envelope = Envelope.decode(job.payload, "", job.id, queue)
+    envelope = Envelope.decode(job.payload, "", job.id, queue, node.accepted())
     if envelope.headers["task"] in node.app.tasks:
         signum = int(job.headers.get(SIGNAL_HEADER, 0)) or None
         node.request(envelope)._announce_revoked("terminated" if signum else "revoked", bool(signum), signum, False)
@@ -28,12 +28,12 @@ def announce_revoked(node: Node, queue: str, job: Job[bytes]) -> None:
 
 def announce_dead(node: Node, queue: str, dead: DeadJob) -> None:
     """Gets each dead letter, such as that of a job that kept killing its process or outlasted `breaker_max`."""
-    if dead.code == FAILURE_CODE or not dead.task or dead.task == REVOKED_TASK:
+    if dead.code == FAILURE_CODE or not dead.task or dead.task == node.broker.prefix + REVOKED_TASK:
         return
     if dead.task not in node.app.tasks:
         raise Release(after=_DEPLOYMENT_WAIT_S)
     try:
-        request = node.request(Envelope.decode(dead.payload, dead.task, dead.id, queue))
+        request = node.request(Envelope.decode(dead.payload, dead.task, dead.id, queue, node.accepted()))
     except Exception as error:
         node.app.tasks[dead.task].backend.mark_as_failure(dead.headers.get(ID_HEADER, dead.id), error)
         return

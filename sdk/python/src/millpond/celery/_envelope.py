@@ -4,24 +4,27 @@
 
 Arguments in JSON are stored as they are, so that an operator can read, search and edit them. If they are masked,
 compressed or in another format, `args` and `kwargs` are only Celery's text for logs, and `celery.body` has the bytes in
-base64. A job without `celery`, as from a schedule, gets defaults. Nothing here runs a serializer of the application.
+base64. A job without `celery`, as from a schedule, gets defaults.
 """
 
 import base64
 import json
+from collections.abc import Container
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, tzinfo
 from typing import Any
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu.exceptions import ContentDisallowed
 from kombu.utils import json as typed_json
 
 from .._messages import TASK_HEADER, Fields, SendOptions, stored_key
 
 ID_HEADER = "celery-id"
+PREFIX_HEADER = "celery-prefix"
 TIMEOUT_HEADER = "celery-timeout-ms"
 REVOKED_TASK = "celery.revoked"
-"""The task that announces the revocation of the job in its payload."""
+"""The task that announces the revocation of the job in its payload. Its name gets the prefix of the topics."""
 LEASE_S_MAX = 12 * 3600
 
 _JSON = "application/json"
@@ -42,12 +45,14 @@ class Envelope:
     is_masked: bool = False
 
     @classmethod
-    def decode(cls, payload: bytes, task: str, id: str, queue: str) -> "Envelope":
-        """Raises if the payload has another form. The other arguments are defaults."""
+    def decode(cls, payload: bytes, task: str, id: str, queue: str, accepted: Container[str] | None) -> "Envelope":
+        """Raises if the payload has another form, or a format that is not `accepted`. The rest are defaults."""
         fields = json.loads(payload or b"{}")
         if not isinstance(fields, dict) or fields.keys() - {"args", "kwargs", "celery"}:
             raise ValueError('the payload of a Celery task must have the form {"args": [...], "kwargs": {...}}')
         own, args, kwargs = fields.get("celery", {}), fields.get("args", []), fields.get("kwargs", {})
+        if accepted is not None and (kind := own.get("content_type", _JSON)) not in accepted:
+            raise ContentDisallowed(f"the job's format {kind!r} is not in accept_content")
         metadata = [own.get("headers", {}), own.get("properties", {})]
         headers, properties = typed_json.loads(json.dumps(metadata)) if b'"__type__"' in payload else metadata
         headers = {"task": task, "id": id, "retries": 0, **headers}
@@ -94,13 +99,15 @@ class Send:
     own: Fields = field(default_factory=dict)
     """The option `millpond` of `apply_async`."""
 
-    def options(self) -> SendOptions:
+    def options(self, prefix: str) -> SendOptions:
         if unknown := self.own.keys() - _OWN_OPTIONS:
             raise TypeError(f"the option millpond has no {min(unknown)!r}, only {', '.join(_OWN_OPTIONS)}")
         given = self.envelope.headers
         task, id = given["task"], str(given["id"])
         headers = {name: given[name] for name in _TRACE_HEADERS if isinstance(given.get(name), str)}
         headers |= {**self.own.get("headers", {}), TASK_HEADER: task, ID_HEADER: id}
+        if prefix:
+            headers[PREFIX_HEADER] = prefix
         if limit_s := (given.get("timelimit") or [None])[0]:
             headers[TIMEOUT_HEADER] = str(round(1000 * backstop_s(limit_s)))
         claim = self.own.get("idempotency_key")

@@ -33,20 +33,20 @@ class Node:
         self.revocations = Revocations(broker)
         self.watch = Watch(self.revocations)
         self.tracer = cache(self._build_tracer)
-        self._accepted = cache(lambda: prepare_accept_content(app.conf.accept_content))
+        self.accepted = cache(lambda: prepare_accept_content(app.conf.accept_content))
         self._request_class = cache(symbol_by_name)
         self._setting = cache(lambda name: options.get(name) or app.conf.get(f"task_{name}"))
 
     def request(self, envelope: Envelope) -> Any:
-        """Deserializes a job. Raises before that unless `accept_content` has its format."""
+        """Deserializes a job."""
         message = Message(
             envelope.body,
-            content_type=envelope.content_type or "unknown",
+            content_type=envelope.content_type,
             content_encoding=envelope.content_encoding,
             delivery_info=envelope.properties["delivery_info"],
             properties=envelope.properties,
             headers=envelope.headers,
-            accept=self._accepted(),
+            accept=self.accepted(),
         )
         task = self.app.tasks[envelope.headers["task"]]
         request = self._request_class(task.Request)(message, app=self.app, hostname=self.hostname, task=task)
@@ -61,6 +61,7 @@ class Node:
     def _build_tracer(self, name: str) -> Callable[..., Any]:
         """Runs at a task's first job. Sentry has wrapped `build_tracer` by then, wherever it is set up."""
         app = self.app
+        app.tasks[name].run = self.watch.guarded(app.tasks[name])
         tracer: Callable[..., Any] = trace.build_tracer(
             name, app.tasks[name], app.loader, self.hostname, Info=_Info, app=app
         )

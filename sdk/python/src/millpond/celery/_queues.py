@@ -65,7 +65,7 @@ def is_broadcast(queue: Any) -> bool:
 
 
 class _CeleryHandler(_TaskHandler):
-    """Its function returns a job's `Run`. Celery logs failures, and a task that finishes despite a signal counts."""
+    """Its function returns a job's `Run`. It leaves the logging and the monitoring of failures to Celery."""
 
     @property
     def limits(self) -> TaskLimits:
@@ -93,7 +93,7 @@ class _CeleryHandler(_TaskHandler):
 def _add_tasks(node: Node, queue: str, router: Router, limits: Mapping[str, Limits]) -> None:
     def prepare(job: Job[bytes]) -> Run:
         task = job.task or ""
-        envelope = Envelope.decode(job.data, task, job.id, queue)
+        envelope = Envelope.decode(job.data, task, job.id, queue, node.accepted())
         # An operator may have given a dead letter another task.
         envelope.headers["task"] = task
         return Run(node, job, envelope)
@@ -101,7 +101,9 @@ def _add_tasks(node: Node, queue: str, router: Router, limits: Mapping[str, Limi
     codec: Any = Codec(bytes)
     for name, stated in limits.items():
         router.handlers[name] = _CeleryHandler(router, name, stated, None, router._address, codec, prepare, ())
-    router.add(REVOKED_TASK, codec, partial(announce_revoked, node, queue), checked_limits({}), None)
+    router.add(
+        node.broker.prefix + REVOKED_TASK, codec, partial(announce_revoked, node, queue), checked_limits({}), None
+    )
 
 
 def _limits_of(node: Node, task: Any) -> Limits:

@@ -76,9 +76,8 @@ class Revocations:
         try:
             while self._read_page():
                 pass
-        except Unavailable as error:
-            log.debug("cannot read the revocations: %s", error)
-        except Refused as error:
+            self._has_warned = False
+        except (Refused, Unavailable) as error:
             if error.code != UNKNOWN_TOPIC and not self._has_warned:
                 self._has_warned = True
                 log.warning("cannot read the revocations, so a revoked job may run: %s", error)

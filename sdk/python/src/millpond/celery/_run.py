@@ -2,7 +2,8 @@
 
 | the task | the job |
 |---|---|
-| returns, raises `Ignore`, has expired or was revoked | is acked |
+| returns, or raises `Ignore` | is acked |
+| has expired or was revoked | is cancelled |
 | retries | is nacked, or is acked with a new job; see `_retries.py` |
 | fails with an error of `outage_for` | is nacked with the code of an outage |
 | fails otherwise, or exceeds its hard time limit | is rejected with `FAILURE_CODE` |
@@ -13,7 +14,7 @@ import logging
 import os
 import time
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from celery import signals, states
@@ -23,11 +24,22 @@ from celery.worker import state as worker_state
 from celery.worker import strategy
 from celery.worker.request import Request
 
-from .._errors import Error
+from .._errors import Error, Refused
 from .._http import log, subscription_path
 from .._job import Job
 from .._messages import Fields
-from .._outcomes import ACK, IS_UNREGISTERED, OUTAGE_CODE, RELEASE, Outcome, describe, nack, reject, with_stack
+from .._outcomes import (
+    ACK,
+    GIVE_BACK,
+    IS_UNREGISTERED,
+    OUTAGE_CODE,
+    RELEASE,
+    Outcome,
+    describe,
+    nack,
+    reject,
+    with_stack,
+)
 from .._reports import RESULT_BYTES_MAX
 from ._backend import Backend, for_console
 from ._envelope import LEASE_S_MAX, Envelope
@@ -43,6 +55,7 @@ class Run:
     def __init__(self, node: Node, job: Job[bytes], envelope: Envelope) -> None:
         """Raises if the job cannot be deserialized."""
         self._node, self._job, self._envelope = node, job, envelope
+        self._messages_path = f"{subscription_path(job.topic, job.subscription)}/messages"
         self._crashes = self._earlier_crashes()
         self._has_lost_worker = job.deliveries > job.attempt
         envelope.headers["retries"] += job.attempt - 1 - len(self._crashes)
@@ -59,42 +72,57 @@ class Run:
         try:
             outcome = self._trace()
         except HardTimeLimit as error:
-            return self._time_out(error)
+            return self._time_out(error)._replace(retires_process=True)
         except Terminated:
-            # Unless the job is cancelled, its next delivery announces the revocation.
-            return RELEASE
+            # Its own updates may have replaced that state. Unless it is cancelled, its next delivery does the rest.
+            self._task.backend.mark_as_revoked(self._request.id, "terminated", store_result=self._request.store_errors)
+            return RELEASE._replace(retires_process=True)
         finally:
             worker_state.task_ready(self._request)
         return self._with_retries(outcome)
 
+    @cached_property
+    def _explanation(self) -> Fields:
+        """The job's past, or nothing if that cannot be read."""
+        try:
+            return dict(self._node.broker.get(f"{self._messages_path}/{self._job.offset}/explain"))
+        except Error as error:
+            log.warning("cannot read the history of %r: %s", self._job, error)
+            return {}
+
     def _earlier_crashes(self) -> list[Fields]:
         """Returns the failed attempts that Celery has not seen. The broker keeps the last ten."""
-        if (job := self._job).attempt == 1:
+        if (attempt := self._job.attempt) == 1:
             return []
-        path = f"{subscription_path(job.topic, job.subscription)}/messages/{job.offset}/explain"
-        try:
-            history = self._node.broker.get(path)["history"]
-        except Error as error:
-            log.warning("%r counts all its attempts as retries, because its history cannot be read: %s", job, error)
-            return []
-        return [failure for failure in history[1 - job.attempt :] if failure["code"] not in (RETRY_CODE, OUTAGE_CODE)]
+        # In doubt, the last one was a crash.
+        history = self._explanation.get("history", [{"code": 0, "error": ""}])
+        return [failure for failure in history[1 - attempt :] if failure["code"] not in (RETRY_CODE, OUTAGE_CODE)]
 
     def _refusal(self) -> Outcome | None:
         """Returns the outcome of a job that must not run."""
         request = self._request
-        has_expired = bool(request.expires and request.expires < datetime.now(UTC))
-        if has_expired or self._node.revocations.find(self._envelope.headers, self._job.published_at.timestamp()):
-            reason = "expired" if has_expired else "revoked"
-            log.info("discarding the %s task %s", reason, request.humaninfo())
-            request._announce_revoked(reason, False, None, has_expired)
-            # The broker would take an ack for the end of an outage.
-            return reject(f"TaskRevokedError: {reason}", code=FAILURE_CODE) if outage_classes(self._task) else ACK
+        if self._node.revocations.find(self._envelope.headers, self._job.published_at.timestamp()):
+            return self._discard("revoked")
+        # An operator who redrives an expired job wants it to run.
+        if request.expires and request.expires < datetime.now(UTC) and not self._explanation.get("redrives"):
+            return self._discard("expired")
         if any(crash["error"].startswith(TIMEOUT_REASON) for crash in self._crashes):
             return self._time_out(None)
         if (self._crashes or self._has_lost_worker) and not self._may_rerun():
             report_failure(request, error := WorkerLostError("its worker was lost, and rerun_lost_jobs is off"))
             return _final(error)
         return None
+
+    def _discard(self, reason: str) -> Outcome:
+        """Cancels the job. An ack would count as a success, and so end an outage."""
+        log.info("discarding the %s task %s", reason, self._request.humaninfo())
+        self._request._announce_revoked(reason, False, None, reason == "expired")
+        edit = {"action": "cancel", "offsets": [self._job.offset], "running": True}
+        try:
+            self._node.broker.post(f"{self._messages_path}/edit", edit)
+        except Refused:
+            return ACK
+        return GIVE_BACK
 
     def _may_rerun(self) -> bool:
         task = self._task
@@ -172,7 +200,7 @@ class Run:
         for retry in self._running.retries:
             topic = self._node.broker.queue(retry.topic)
             send: Any = partial(self._job.send_on_ack, topic) if outcome.fields["outcome"] == "ack" else topic.send
-            send(retry.envelope.encode(), **retry.options())
+            send(retry.envelope.encode(), **retry.options(self._node.broker.prefix))
         return outcome._replace(outputs=tuple(self._job._prepared)) if outcome.fields["outcome"] == "ack" else outcome
 
 

@@ -98,7 +98,7 @@ class Channel(virtual.Channel):
             own = properties.get("millpond") or {}
             send = Send(broker.topic_name(queue), envelope, priority, envelope.due_at(app.timezone), own)
             if not (job and job.holds_back(broker, send)):
-                broker.queue(send.topic).send(envelope.encode(), **send.options())
+                broker.queue(send.topic).send(envelope.encode(), **send.options(broker.prefix))
 
     def _route(self, exchange: str, routing_key: str) -> list[str]:
         if not exchange:

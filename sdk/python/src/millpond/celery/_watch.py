@@ -6,19 +6,25 @@ timeout or loses its lease, and its process is then killed.
 
 import math
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import TypeVar
+from dataclasses import dataclass, field
+from functools import wraps
+from typing import Any, TypeVar
 
 from celery.exceptions import SoftTimeLimitExceeded
 
 from .._clock import now
+from .._job import running_job
 from .._messages import Fields
 from ._revocations import POLL_S, Revocations
 
 R = TypeVar("R")
+
+# A job that has run for this long asks the broker at its end whether it was terminated.
+_LAST_LOOK_AFTER_S = 0.25
 
 
 class HardTimeLimit(BaseException):
@@ -29,11 +35,17 @@ class Terminated(BaseException):
     """The job was revoked with `terminate`."""
 
 
+class Signalled(BaseException):
+    """The worker has told the job to stop."""
+
+
 @dataclass(eq=False)
 class _Watched:
     headers: Fields
     soft_at: float
     hard_at: float
+    started_at: float = field(default_factory=now)
+    ended_by: type[BaseException] | None = None
     is_revoked: bool = False
     pending: type[BaseException] | None = None
 
@@ -61,6 +73,34 @@ class Watch:
             return call()
         finally:
             self._job = None
+
+    def guarded(self, task: Any) -> Callable[..., object]:
+        """Wraps the task's body, so that Celery stores no result for a job that has caught its interruption."""
+        body = task.run
+
+        @wraps(body)
+        def run(*args: object, **kwargs: object) -> object:
+            try:
+                return body(*args, **kwargs)
+            finally:
+                if not (task.request.called_directly or task.request.is_eager):
+                    self._raise_if_ended()
+
+        return run
+
+    def _raise_if_ended(self) -> None:
+        if (job := self._job) and isinstance(sys.exception(), HardTimeLimit | Terminated):
+            return
+        if job and not job.ended_by and now() >= job.started_at + _LAST_LOOK_AFTER_S:
+            # The body is over, so it can no longer handle its soft limit.
+            job.soft_at = math.inf
+            found = self._revocations.find(job.headers, time.time())
+            if found and found.signal not in (None, signal.SIGUSR1):
+                job.ended_by = Terminated
+        if job and job.ended_by:
+            raise job.ended_by
+        if (current := running_job.get()) and current.signal.is_set():
+            raise Signalled
 
     def _on_signal(self, *_: object) -> None:
         # The exception belongs to the job, so a late signal cannot hit the next one.
@@ -91,4 +131,6 @@ class Watch:
 
 def _raise_in(job: _Watched, kind: type[BaseException]) -> None:
     job.pending = kind
+    if kind is not SoftTimeLimitExceeded:
+        job.ended_by = kind
     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)

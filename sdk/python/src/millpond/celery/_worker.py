@@ -3,7 +3,9 @@
 import logging
 import multiprocessing.util
 import os
+import signal
 import sys
+import threading
 from contextlib import ExitStack
 from typing import Any
 
@@ -31,6 +33,7 @@ from ._queues import build
 from ._template import Forked, Template
 
 _PROCESSES_MAX = 1_024
+_SECOND_SIGNAL_S = 1.0
 # Celery fails a job that cannot store its result or send its successor, so a worker waits longer than a web server.
 _PATIENCE = {"send_timeout": 600, "fail_fast": False}
 
@@ -76,6 +79,7 @@ class Worker:
             stack.callback(self._template.close)
             for queue in self._celery.amqp.queues.consume_from if self._given.get("purge") else ():
                 self._tell(f"purged {_control.purge(node.broker, queue)} jobs from {queue}")
+            signal.signal(signal.SIGQUIT, _shut_down_cold)
             supervise(self._celery.main or "the application", self._options, "", None, self)
 
     def fork(self, pipe: Pipe) -> Forked:
@@ -129,10 +133,12 @@ class Worker:
     def _options_for(self, served: list[str]) -> Options:
         has_threads, concurrency = self._pool == "thread", self._node.concurrency
         return Options(
-            drain_timeout_s=self._given["drain_timeout"],
+            drain_timeout_s=0 if os.environ.get("REMAP_SIGTERM") == "SIGQUIT" else self._given["drain_timeout"],
             concurrency=concurrency,
             only=served,
             is_supervised=True,
+            # Celery has run Django's.
+            skips_checks=True,
             processes=1 if has_threads else concurrency,
             one_job_per_process=not has_threads,
             jobs_per_process_max=int(self._setting("max_tasks_per_child") or 0) or None,
@@ -159,6 +165,7 @@ class Worker:
         beat = EmbeddedService(
             self._celery, schedule_filename=self._given["schedule_filename"], scheduler_cls=scheduler
         )
+        signals.beat_embedded_init.connect(_end_with_parent)
         beat.start()
         stack.callback(beat.terminate)
 
@@ -173,7 +180,7 @@ class Worker:
         # This keeps the child from adding a handler to the application's.
         if not logging.root.handlers and logging.lastResort:
             logging.root.addHandler(logging.lastResort)
-        child.run(pipe, StartMarks(is_shared=False), __name__, self._options, "WARNING", parent_pid)
+        child.run(pipe, StartMarks(is_shared=False), __name__, self._options, "INFO", parent_pid)
 
     def _start_process(self) -> None:
         _state._set_task_join_will_block(True)
@@ -185,3 +192,22 @@ class Worker:
         # A forked process runs no `atexit` hook, and Sentry's own remedy is in Celery's pool.
         if sentry := sys.modules.get("sentry_sdk"):
             sentry.flush()
+
+
+def _end_with_parent(**_: object) -> None:
+    """Otherwise the beat of a killed worker would live on, and double every schedule."""
+    platforms.set_pdeathsig("SIGKILL")
+
+
+def _shut_down_cold(*_: object) -> None:
+    """The first SIGTERM starts the drain, and the second ends it."""
+
+    def hurry() -> None:
+        # The supervisor may have ended, and removed its handler.
+        if callable(signal.getsignal(signal.SIGTERM)):
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    hurry()
+    timer = threading.Timer(_SECOND_SIGNAL_S, hurry)
+    timer.daemon = True
+    timer.start()

@@ -174,7 +174,7 @@ def test_nothing_is_unpickled_unless_the_application_allows_it(site, programs, t
     assert site.ended(result)[0]["dead_reason"] == "undecodable" and not (tmp_path / "unpickled").exists()
 
     formats = {"accept_content": ["pickle"], "task_serializer": "pickle", "result_serializer": "pickle"}
-    trusting = Site(site.broker, programs, prefix="trusting", **formats)
+    trusting = Site(site.broker, programs, prefix="trusting", result_expires=None, **formats)
     trusting.work()
     assert trusting.echo.delay({b"\xff"}).get(WAIT_S) == [({b"\xff"},), {}]
     assert len(wait_until(trusting.app.control.ping)) == len(wait_until(site.app.control.ping)) == 1
@@ -338,6 +338,10 @@ def test_the_last_of_many_updates_is_the_state_and_the_jobs_progress(site, tmp_p
 
 def test_a_result_outlasts_a_crash_until_it_expires(start_broker, programs):
     own = Site(start_broker(args=["--manual-clock"]), programs, result_expires=3 * 86400)
+    own.work()
+    wait_until(own.app.control.ping)
+    own.worker.kill()
+    own.app.control.revoke("6")
     own.app.backend.mark_as_retry("7", KeyError())
     own.app.backend.mark_as_done("7", large := "x" * 200_000)
     own.api.ok("POST", "/v1/clock/advance", {"by": "71h"})
@@ -345,6 +349,7 @@ def test_a_result_outlasts_a_crash_until_it_expires(start_broker, programs):
     own.broker.kill()
     own.broker.start()
     assert own.app.AsyncResult("7").get(WAIT_S) == large
+    assert "unclaimed" not in own.broker.run("doctor").stdout
     own.api.ok("POST", "/v1/clock/advance", {"by": "2h"})
     wait_until(lambda: own.app.AsyncResult("7").state == "PENDING")
 

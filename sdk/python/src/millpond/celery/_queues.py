@@ -18,13 +18,16 @@ from .._outcomes import STOPPED, describe, reject, with_stack
 from .._tasks.dead import DeadHandler
 from .._tasks.queue import checked_limits
 from .._tasks.router import Limits, Router, _TaskHandler
+from .._topic import Topic
 from . import _revocations
 from ._backend import Backend
 from ._deaths import announce_dead, announce_revoked
 from ._envelope import REVOKED_TASK, TIMEOUT_HEADER, Envelope, backstop_s
 from ._node import Node, outage_classes
-from ._retries import attempts_of
+from ._retries import FAILURE_CODE, attempts_of
 from ._run import Run
+
+_UNREPORTED = {"filter": [f"mp-dead-error-code!={FAILURE_CODE}"]}
 
 
 def build(node: Node) -> tuple[App, list[str]]:
@@ -47,16 +50,16 @@ def build(node: Node) -> tuple[App, list[str]]:
         register(app._handlers, router)
         if name in consumed:
             deaths = DeadHandler(router.topic, partial(announce_dead, node, name))
-            deaths.spec = deaths.spec._replace(name="celery")
+            deaths.spec = deaths.spec._replace(name="celery", settings=_UNREPORTED)
             register(app._handlers, deaths)
             served += [str(router.spec), str(deaths.spec)]
         if given.get("dead_letter"):
             raise Error(f"the queue {name} cannot have dead_letter, because workers read the default dead-letter topic")
     if not served:
         raise Error("this worker has no queue to serve; check -Q and -X")
-    _revocations.declare(app, broker)
+    _keep_unread(_revocations.declare(app, broker))
     if isinstance(celery.backend, Backend) and celery.backend.store.broker is broker:
-        celery.backend.store.declare(app)
+        _keep_unread(celery.backend.store.declare(app))
     return app, served
 
 
@@ -88,6 +91,12 @@ class _CeleryHandler(_TaskHandler):
                 return Result(STOPPED, error, job)
             log.error("%r has ended outside Celery's handling, so it becomes a dead letter", job, exc_info=error)
             return Result(with_stack(reject(describe(error)), error), error, job)
+
+
+def _keep_unread(topic: Topic[Any]) -> None:
+    """Adds a subscription that excludes everything. Otherwise the broker would report the messages as unclaimed."""
+    description = "Finishes each message at once. Celery reads them within the topic's retention."
+    topic.handler("keep", filter=["celery-never"], description=description)(lambda job: None)
 
 
 def _add_tasks(node: Node, queue: str, router: Router, limits: Mapping[str, Limits]) -> None:

@@ -1,4 +1,4 @@
-"""Keeps values under keys in a topic that has no subscription.
+"""Keeps values under keys in a topic that nothing consumes.
 
 The broker has an index from an idempotency key to its last message, but takes a second message with that key for a
 repeat during the topic's window. So each key has several slots. A write takes any that is free, and the value is the
@@ -24,6 +24,7 @@ _SLOTS, _WINDOW_S = 8, 1
 _LOOKUPS_MAX = 1_000
 _PAUSE_S, _BUSY_S_MAX = 0.1, 30.0
 _PACE_S = 0.25
+_LIFE_S_MAX = 3650 * 86_400
 
 
 @dataclass
@@ -37,13 +38,13 @@ class _Paced:
 class Store:
     def __init__(self, broker: Broker, life_s: float | None) -> None:
         self.broker = broker
-        self._life_s = life_s and max(life_s, _WINDOW_S)
+        self._life_s = min(max(life_s or _LIFE_S_MAX, _WINDOW_S), _LIFE_S_MAX)
         self._topic = self.declare(broker.app)
         self._turns = itertools.count()
         self._paced: dict[bytes, _Paced] = {}
 
     def declare(self, app: App) -> Topic[bytes]:
-        limits: Fields = {"ttl": self._life_s, "retention": self._life_s} if self._life_s else {}
+        limits: Fields = {"ttl": self._life_s, "retention": self._life_s}
         return app.topic(self.broker.topic_name("celery.results"), bytes, idempotency_window=_WINDOW_S, **limits)
 
     def read(self, keys: Sequence[bytes]) -> list[bytes | None]:

@@ -49,4 +49,4 @@ class UnappliedSchedules:
 
 def _warn(name: str) -> None:
     remedy = "use task.set_schedule, or declare it at import in a module that the workers load"
-    log.warning("the schedule %s is not created by this process, which runs no worker; %s", name, remedy)
+    log.warning("the schedule %s is not created, because this process runs no worker; %s", name, remedy)

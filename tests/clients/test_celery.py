@@ -4,6 +4,8 @@ import json
 import os
 import signal
 import sys
+import threading
+import time
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -413,18 +415,32 @@ def test_the_scopes_in_the_guide_suffice_and_a_failed_send_raises_kombus_error(s
     with pytest.raises(OperationalError, match="publish"):
         with_scopes("read:shop.*").add.delay()
     secured.kill()
+    started_at = time.monotonic()
+    with pytest.raises(OperationalError):
+        web.add.apply_async(retry=False)
+    with pytest.raises(OperationalError):
+        web.app.control.ping()
+    assert time.monotonic() - started_at < 25, "the send timeout is 30 s"
     with pytest.raises(OperationalError), web.app.connection(connect_timeout=0.1) as connection:
         connection.ensure_connection(max_retries=1, interval_start=0)
+    # A send on a new connection is not bound by the connection's timeout.
+    (restart := threading.Timer(3, secured.start)).start()
+    try:
+        with web.app.connection(connect_timeout=0.1) as connection:
+            result = web.add.apply_async([7], connection=connection)
+    finally:
+        restart.join()
+    assert result.get(WAIT_S) == 7
 
 
-def test_the_guides_application_runs_with_django_and_sentry(site, programs, tmp_path):
+def test_the_guides_application_runs_from_code_with_django_and_sentry(site, programs, tmp_path):
     source = blocks("docs/use/celery.md", "python")[0].replace("127.0.0.1:7480", f"{site.broker.api}/guide")
     (tmp_path / "proj.py").write_text(source)
     (tmp_path / "settings.py").write_text(DJANGO_SETTINGS)
     (tmp_path / "reports.py").write_text(DJANGO_TASKS)
     variables = {"DJANGO_SETTINGS_MODULE": "settings"}
-    command = [sys.executable, "-m", "millpond.celery", "-A", "proj", "worker", "-c", "1", "-I", "reports"]
-    worker = programs.start(command, variables)
+    start = "from proj import *; millpond.celery.use_worker(app); app.worker_main('worker -c 1 -I reports'.split())"
+    worker = programs.start([sys.executable, "-c", start], variables)
     script = "import proj, reports; failed = reports.query.delay(); failed.get(60, propagate=False); "
     script += "print(failed.id, proj.add.delay(2, 3).get(60))"
     sender = programs.start([sys.executable, "-c", "import settings; " + script], variables)

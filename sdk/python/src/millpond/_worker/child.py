@@ -21,7 +21,7 @@ from .._lifecycle import RunSync
 from .channel import Channel, Pipe
 from .executor import Executor
 from .green_threads import require_real_threads
-from .main_thread import MainThread
+from .main_thread import MainThread, SyncMainThread
 from .options import Options
 from .process_group import lead_new_group
 from .review import Review
@@ -64,7 +64,7 @@ def run(pipe: Pipe, marks: StartMarks, target: str, options: Options, log_level:
             configure_logging(log_level)
             # By default `dictConfig` disables the loggers that exist already, and here this one always does.
             log.disabled = False
-            main = MainThread(runner.get_loop())
+            main = (MainThread if options.uses_loop else SyncMainThread)(runner.get_loop())
             with app._review() as review:
                 serving = _serve(app, review, pipe, marks, main if options.one_job_per_process else None)
                 main.complete(runner.get_loop().create_task(serving, context=context))

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from queue import SimpleQueue
 
 from .job_threads import allow_waking_main_thread
 from .threads import Call, Pool
@@ -42,7 +43,7 @@ class MainThread:
 
     async def run(self, call: Call) -> object:
         """Is `asyncio.to_thread` for the main thread, unless a stuck job occupies that."""
-        if threading.current_thread() is not threading.main_thread():
+        if self._is_occupied():
             return await asyncio.to_thread(call)
         future, context = Future[object](), contextvars.copy_context()
 
@@ -54,6 +55,9 @@ class MainThread:
 
         self.submit(resolve)
         return await asyncio.wrap_future(future)
+
+    def _is_occupied(self) -> bool:
+        return threading.current_thread() is not threading.main_thread()
 
     def _run_beside_loop(self, call: Callable[[], Call | None]) -> None:
         has_returned, is_loop_free = threading.Event(), threading.Event()
@@ -95,3 +99,31 @@ class MainThread:
         # A late call must not stop the loop while asyncio shuts it down.
         if self._is_driving:
             self._loop.stop()
+
+
+class SyncMainThread(MainThread):
+    """Leaves the loop on another thread, for an application that never uses it. That saves each job two handovers."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(loop)
+        self._queue: SimpleQueue[Callable[[], Call | None] | None] = SimpleQueue()
+        self._is_in_call = False
+
+    def complete(self, task: asyncio.Task[None]) -> None:
+        task.add_done_callback(lambda _: self._queue.put(None))
+        self._run_beside_loop(self._run_calls)
+        task.result()
+
+    def submit(self, call: Callable[[], Call | None]) -> None:
+        self._queue.put(call)
+
+    def _is_occupied(self) -> bool:
+        return self._is_in_call
+
+    def _run_calls(self) -> None:
+        while call := self._queue.get():
+            self._is_in_call = True
+            afterwards = call()
+            self._is_in_call = False
+            if afterwards:
+                afterwards()

@@ -22,6 +22,8 @@ class Options:
     one_job_per_process: bool = False
     jobs_per_process_max: int | None = None
     memory_bytes_max: int | None = None
+    uses_loop: bool = True
+    """Whether the application can have anything on the worker's event loop."""
     skips_checks: bool = False
     """Whether the management command has Django's `--skip-checks`."""
 

@@ -4,15 +4,31 @@ Celery sends through a kombu transport, and `python -m millpond.celery worker` r
 worker. Each Celery task is a Millpond task, and each Celery queue a queue of tasks.
 """
 
+from typing import Any
+
 try:
     from celery.app.backends import BACKEND_ALIASES
     from kombu.transport import TRANSPORT_ALIASES
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(f"{error}; install millpond[celery]", name=error.name) from None
 
-from ._broker import SCHEMES, Unsupported
+from ._broker import SCHEMES, Unsupported, urls_in
 
-__all__ = ["Unsupported"]
+__all__ = ["Unsupported", "use_worker"]
 
 TRANSPORT_ALIASES.update(dict.fromkeys(SCHEMES, f"{__name__}._transport:Transport"))
 BACKEND_ALIASES.update(dict.fromkeys(SCHEMES, f"{__name__}._backend:Backend"))
+
+
+def use_worker(app: Any) -> None:
+    """Makes `celery worker`, `app.start` and `app.worker_main` run Millpond's worker, if the broker is Millpond."""
+
+    def create(**options: Any) -> Any:
+        if not urls_in(app.conf.broker_read_url):
+            return app.subclass_with_self("celery.apps.worker:Worker")(**options)
+        # A sender has no need for the worker's modules.
+        from ._worker import Worker
+
+        return Worker(app, **options)
+
+    app.Worker = create

@@ -7,7 +7,6 @@ from typing import Any
 import click
 from celery.bin.celery import celery
 from celery.bin.worker import worker
-from click.core import ParameterSource
 
 from .._errors import Error
 from ._broker import Unsupported
@@ -31,10 +30,8 @@ def main() -> int:
 def _work(original: Any, /, **options: Any) -> None:
     if options.get("detach"):
         _refuse_daemon()
-    context = click.get_current_context()
-    flags = {name for name in options if context.get_parameter_source(name) != ParameterSource.DEFAULT}
-    app = context.obj.app
-    app.Worker = partial(Worker, app, flags)
+    app = click.get_current_context().obj.app
+    app.Worker = partial(Worker, app)
     original(**options)
 
 

@@ -10,6 +10,7 @@ from celery.backends.base import DisabledBackend
 from celery.utils.functional import maybe_list
 from kombu.matcher import match
 
+from .._clock import now
 from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
 from .._http import subscription_path
 from .._messages import TASK_HEADER, Content, Fields
@@ -21,7 +22,7 @@ from ._envelope import ID_HEADER, PREFIX_HEADER, REVOKED_TASK
 SIGNAL_HEADER = "celery-signal"
 """Says of a revoked job that it was running, and gives the signal that was asked for."""
 
-_POLL_S = 0.05
+_POLL_S, _PING_S = 0.05, 5.0
 _REPLACEMENTS = {
     "active": "`millpond task running` or GET /v1/running",
     "reserved": "`millpond message list QUEUE run --state ready`",
@@ -145,8 +146,10 @@ def _subscribe(broker: Broker, topic: str) -> None:
 
 
 def _workers(broker: Broker) -> Iterator[str]:
-    skip = 0
-    while workers := broker.get("/v1/workers", {"task": broker.prefix + REVOKED_TASK, "skip": skip})["workers"]:
+    skip, deadline = 0, now() + _PING_S
+    while workers := broker.get("/v1/workers", {"task": broker.prefix + REVOKED_TASK, "skip": skip}, deadline=deadline)[
+        "workers"
+    ]:
         yield from (worker["name"] for worker in workers)
         skip += len(workers)
 

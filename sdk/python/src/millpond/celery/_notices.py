@@ -38,7 +38,7 @@ _SETTINGS: list[tuple[str, str | None]] = [
     ("worker_*soft_shutdown*", "use --drain-timeout"),
     ("worker_state_db", _REVOCATIONS),
     ("worker_* control_*", _NO_INTERNALS),
-    ("task_publish_retry*", _RESENDS),
+    ("task_publish_retry_policy", _RESENDS),
     ("task_acks_on_*", _DEAD_LETTERS),
     ("task_default_delivery_mode task_*_queue_type", _DURABLE),
 ]

@@ -3,6 +3,7 @@
 Exchanges exist only in the sender, which routes by the bindings in the application's `task_queues`.
 """
 
+import inspect
 import json
 import threading
 from collections import deque
@@ -29,7 +30,7 @@ from ._envelope import Envelope, Send, priority_of
 from ._retries import running
 
 _MAILBOX = ".pidbox"
-_CONNECT_TIMEOUT_S = 4.0
+_CONNECT_TIMEOUT_S, _NO_RETRY_TIMEOUT_S = 4.0, 2.0
 
 
 class _ThreadState(threading.local):
@@ -79,8 +80,9 @@ class Channel(virtual.Channel):
 
     def _get(self, queue: str, timeout: float | None = None) -> None:
         raise Unsupported(
-            f"kombu cannot consume {queue} from Millpond. Start workers with `{WORKER_COMMAND}`, replace the result "
-            "backend rpc:// with millpond://, and use Millpond's console in place of Flower and `celery events`"
+            f"kombu cannot consume {queue} from Millpond. Start workers with `{WORKER_COMMAND}`, or call "
+            "millpond.celery.use_worker(app) first. Replace the result backend rpc:// with millpond://, and Flower "
+            "and `celery events` with Millpond's console"
         )
 
     def _purge(self, queue: str) -> int:
@@ -88,7 +90,7 @@ class Channel(virtual.Channel):
             return 0 if queue.endswith(_MAILBOX) else _control.purge(self.connection.broker, queue)
 
     def _publish_task(self, message: Fields, exchange: str, routing_key: str) -> None:
-        app, broker, job = self.connection.app, self.connection.broker, running.get()
+        app, broker, job = self.connection.app, self.connection.broker_for_send(), running.get()
         headers, body = message["headers"], ensure_bytes(message["body"])
         properties = message["properties"] | {"delivery_info": {"exchange": exchange, "routing_key": routing_key}}
         is_masked = _is_masked(app, headers)
@@ -147,12 +149,16 @@ class Transport(virtual.Transport):
     def broker(self) -> Broker:
         return Broker.at(self._urls, self.client.transport_options)
 
+    def broker_for_send(self) -> Broker:
+        brief = {} if _wants_retry() else {"send_timeout": _NO_RETRY_TIMEOUT_S}
+        return Broker.at(self._urls, {**self.client.transport_options, **brief})
+
     def driver_version(self) -> str:
         return VERSION
 
     def establish_connection(self) -> Any:
-        """Contacts the broker, because health checks rely on that."""
-        if not self.broker.app._client.recording:
+        """Contacts the broker only for an explicit call, as in a health check. A send has its own timeout."""
+        if _caller_in("kombu.connection", "connect", "ensure_connection") and not self.broker.app._client.recording:
             try:
                 self.broker.get("/v1/whoami", deadline=now() + (self.client.connect_timeout or _CONNECT_TIMEOUT_S))
             except Refused as error:
@@ -170,6 +176,19 @@ class Transport(virtual.Transport):
         if order not in (None, "redis", "rabbitmq"):
             raise ValueError(f'the transport option priorities must be "redis" or "rabbitmq", not {order!r}')
         return None if order == "redis" else maximum or (9 if order else None)
+
+
+def _caller_in(module: str, *functions: str) -> Fields | None:
+    """Returns the variables of the nearest such call on the stack. Kombu tells a transport too little of its caller."""
+    frame = inspect.currentframe()
+    while frame and not (frame.f_code.co_name in functions and frame.f_globals.get("__name__") == module):
+        frame = frame.f_back
+    return frame.f_locals if frame else None
+
+
+def _wants_retry() -> bool:
+    given = _caller_in("kombu.messaging", "publish") or {}
+    return bool(given.get("retry", True)) and (given.get("retry_policy") or {}).get("max_retries") != 0
 
 
 def _is_masked(app: Any, headers: Fields) -> bool:

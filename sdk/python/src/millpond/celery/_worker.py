@@ -10,11 +10,14 @@ from contextlib import ExitStack
 from typing import Any
 
 import billiard
+import click
 from celery import _state, platforms, signals
 from celery.app import trace
 from celery.backends.rpc import RPCBackend
 from celery.beat import EmbeddedService
-from celery.utils.nodenames import worker_direct
+from celery.concurrency import get_implementation
+from celery.utils.nodenames import default_nodename, worker_direct
+from click.core import ParameterSource
 
 from .._app import App
 from .._declare import CONCURRENCY_MAX
@@ -27,6 +30,7 @@ from .._worker.start_marks import StartMarks
 from .._worker.supervisor import supervise
 from . import _control
 from ._broker import Broker, Unsupported, urls_in
+from ._envelope import LEASE_S_MAX
 from ._node import Node
 from ._notices import notices
 from ._queues import build
@@ -46,9 +50,13 @@ class Worker:
 
     exitcode = 0
 
-    def __init__(self, celery: Any, flags: set[str], /, **options: Any) -> None:
+    def __init__(self, celery: Any, /, **options: Any) -> None:
         if not (urls := urls_in(celery.conf.broker_read_url)):
             raise Error("the broker's URL does not start with millpond://; for another broker, run `celery worker`")
+        flags = _stated(options)
+        options = {"loglevel": "WARNING", "logfile": None, "drain_timeout": LEASE_S_MAX, **options}
+        options["hostname"] = default_nodename(options.get("hostname"))
+        options["pool"] = get_implementation(options.get("pool_cls") or options.get("pool") or celery.conf.worker_pool)
         self._pool = options["pool"].__module__.removeprefix("celery.concurrency.")
         if self._pool not in ("prefork", "solo", "thread"):
             raise Unsupported(f"Millpond has no pool {self._pool}; for many jobs in one process, use --pool threads")
@@ -137,6 +145,7 @@ class Worker:
             concurrency=concurrency,
             only=served,
             is_supervised=True,
+            uses_loop=False,
             # Celery has run Django's.
             skips_checks=True,
             processes=1 if has_threads else concurrency,
@@ -163,7 +172,7 @@ class Worker:
     def _start_beat(self, stack: ExitStack) -> None:
         scheduler = self._given.get("scheduler") or self._celery.conf.beat_scheduler
         beat = EmbeddedService(
-            self._celery, schedule_filename=self._given["schedule_filename"], scheduler_cls=scheduler
+            self._celery, schedule_filename=self._given.get("schedule_filename"), scheduler_cls=scheduler
         )
         signals.beat_embedded_init.connect(_end_with_parent)
         beat.start()
@@ -192,6 +201,12 @@ class Worker:
         # A forked process runs no `atexit` hook, and Sentry's own remedy is in Celery's pool.
         if sentry := sys.modules.get("sentry_sdk"):
             sentry.flush()
+
+
+def _stated(options: dict[str, Any]) -> set[str]:
+    """Returns the names of the options that are not defaults of the command line."""
+    context = click.get_current_context(silent=True)
+    return {name for name in options if not context or context.get_parameter_source(name) != ParameterSource.DEFAULT}
 
 
 def _end_with_parent(**_: object) -> None:

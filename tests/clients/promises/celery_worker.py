@@ -6,7 +6,7 @@ from typing import Any
 
 import millpond.celery
 from celery import Celery
-from worker import SETUP, call_service
+from worker import SETUP, call_service  # type: ignore[import-not-found]
 
 app = Celery(broker="millpond://", task_default_queue="tasks")
 app.conf.broker_transport_options = {"queues": {"tasks": SETUP["rules"]}}

@@ -3,6 +3,7 @@
 import type { Data } from "./bytes.js";
 import { now, sleep } from "./clock.js";
 import { detailsOf, type ErrorClass, MillpondError, messageOf } from "./errors.js";
+import type { Parse } from "./integers.js";
 import { type Member, Members } from "./members.js";
 import { type HttpResponse, type Lane, NotSent, type Transport } from "./transport.js";
 
@@ -49,6 +50,7 @@ const BACKOFF_MS_MAX = 1000;
 /** The length to which a response that does not come from a broker is cut in an error. */
 const FOREIGN_TEXT_MAX = 200;
 const FOREIGN_PAGE_MAX = 8192;
+const JOB_ROUTES = /^\/v1\/messages\/state/;
 const MARKUP = /<head>.*?<\/head>|<[^<>]*>/gis;
 
 /** The errors that occur before any of the request is sent. */
@@ -59,6 +61,8 @@ export class Connection {
   readonly sendTimeoutMs: number;
   /** When a request last succeeded. */
   succeededAt = -Infinity;
+  /** Parses the responses that embed results and progress. */
+  parseJobs: Parse | undefined;
   readonly #members: Members;
   readonly #transport: Transport;
   #isClosed = false;
@@ -78,6 +82,15 @@ export class Connection {
     return JSON.parse(isLines ? `[${text.split("\n").filter(Boolean).join()}]` : text) as T;
   }
 
+  /**
+   * Makes a change that a later one may reverse, such as a pause. A frozen member applies its copy when it thaws, so the
+   * request is never repeated after a lost response. A read goes first, and finds a member that responds.
+   */
+  async change<T>(method: string, path: string, body?: unknown, options: Partial<Call> = {}): Promise<T> {
+    await this.call({ method: "GET", path: "/v1/whoami", expects: "allow" });
+    return this.json(method, path, body, { timeoutMs: ATTEMPT_TIMEOUT_MS, ...options, isIdempotent: false });
+  }
+
   /** Returns a successful response, or throws a `MillpondError`. */
   async call(call: Call): Promise<CallResult> {
     const { retryMs = this.sendTimeoutMs, isIdempotent = true } = call;
@@ -94,6 +107,8 @@ export class Connection {
         if (result.isMemberSlow) this.#members.leaveSlow(member);
         return result;
       }
+      // The member is not at fault for a request that its caller has ended.
+      if (call.signal?.aborted) throw result;
       if (result.status === 401 && this.#transport.reloadToken?.()) continue;
 
       // Backpressure comes from the leader, so another member would only pass it on.
@@ -128,7 +143,8 @@ export class Connection {
       const response: CallResult = await this.#transport.send(api, call.path, request);
       if (response.status < 200 || response.status >= 300) return refusal(api, response);
       if (expects === undefined) return response;
-      const json = (response.json = parseObject(response.text));
+      const parse = JOB_ROUTES.test(call.path) ? this.parseJobs : undefined;
+      const json = (response.json = parseObject(response.text, parse));
       return expects in json ? response : foreignError(api, response);
     } catch (error) {
       return error instanceof MillpondError ? error : noResponse(api, error);
@@ -195,9 +211,9 @@ function foreignError(api: string, { status, text }: HttpResponse): MillpondErro
   return new MillpondError(problem, { status, class: classOfStatus(status) });
 }
 
-function parseObject(text: string): object {
+function parseObject(text: string, parse: Parse = JSON.parse): object {
   try {
-    return Object(JSON.parse(text)) as object;
+    return Object(parse(text)) as object;
   } catch {
     return {};
   }

@@ -4,10 +4,14 @@ import { checkOptionNames, Client, type ClientOptions, sendTimeoutMs } from "./c
 import type { ClusterOptions as PortableClusterOptions, Homes } from "./clusters.js";
 import { codecOf, type Format } from "./codec.js";
 import { checkedToken, Connection, parseUrls } from "./connection.js";
+import type { WithoutDefaults } from "./defaults.js";
+import { fetchLanes } from "./http/fetch.js";
+import type { Lanes } from "./http/lanes.js";
+import { warnOfOptions } from "./ignored.js";
 import { settingsJson, type TopicOptions } from "./settings.js";
 import { DEFAULT_QUEUE, SendingQueue, type SendingTask, type TaskSettings } from "./task.js";
 import { SendingTopic } from "./topic.js";
-import { contentTypeOf, type HttpRequest, SLOW_MEMBER_HEADER, type Transport } from "./transport.js";
+import type { Transport } from "./transport.js";
 
 export * from "./portable.js";
 
@@ -42,12 +46,16 @@ export class Millpond extends Client {
   }
 
   /** Returns a task of the queue `tasks`. */
-  task<T extends object = object, R = unknown>(name: string, settings: TaskSettings<T, R> = {}): SendingTask<T, R> {
+  task<T extends object = object, R = unknown, Input = unknown>(
+    name: string,
+    settings: TaskSettings<T, R, Input> = {},
+  ): SendingTask<T, R, WithoutDefaults<T, Input>> {
     return this.queue(DEFAULT_QUEUE).task(name, settings);
   }
 
   /** Returns the queue of this name. Its topic follows the settings in `topic`. */
   queue(name: string, { topic, ...homes }: { topic?: TopicOptions } & Homes = {}): SendingQueue {
+    warnOfOptions(this.warnOnce, "a queue of millpond/fetch", homes, ["topic", "cluster", "alsoOn"]);
     const client = this.clusters.place(name, homes);
     const queue = this.#queues.get(name) ?? new SendingQueue(client, name);
     this.#queues.set(name, queue);
@@ -56,15 +64,15 @@ export class Millpond extends Client {
   }
 
   /** Returns a topic whose payloads are JSON, unless `format` is a codec. */
-  topic<T = unknown>(
+  topic<T = unknown, Input = unknown>(
     name: string,
-    format?: Format<T>,
+    format?: Format<T, Input>,
     { cluster, alsoOn, ...settings }: TopicOptions & Homes = {},
-  ): SendingTopic<T> {
+  ): SendingTopic<T, WithoutDefaults<T, Input>> {
     const client = this.clusters.place(name, { cluster, alsoOn });
     const declaration = { name, settings: settingsJson(settings), ...this.clusters.placement(name) };
     client.declared.addTopic(declaration, client.warn);
-    return new SendingTopic(client, declaration, codecOf(format));
+    return new SendingTopic(client, declaration, codecOf(format, client.parser(name)));
   }
 }
 
@@ -78,41 +86,9 @@ function splitUrls(api: ClusterOptions["api"]): string[] {
 
 function fetchTransport(options: MillpondOptions): Transport {
   const token = options.token ? checkedToken(options.token, "the option token") : undefined;
+  const lanes: Record<string, Lanes> = {};
   return {
     token: () => token,
-    async send(api, path, request) {
-      const { method, body, watch } = request;
-      const headers: Record<string, string> = {};
-      if (body !== undefined) headers["content-type"] = contentTypeOf(body);
-      if (request.token) headers.authorization = `Bearer ${request.token}`;
-      const [signal, release] = signalOf(request);
-      try {
-        const response = await (options.fetch ?? fetch)(api + path, {
-          method,
-          headers,
-          body,
-          redirect: "manual",
-          signal,
-        });
-        watch?.onProgress();
-        const [contentType, link] = ["content-type", "link"].map((name) => response.headers.get(name) ?? undefined);
-        const isMemberSlow = response.headers.has(SLOW_MEMBER_HEADER);
-        return { status: response.status, text: await response.text(), contentType, link, isMemberSlow };
-      } finally {
-        release?.();
-      }
-    },
+    send: (api, path, request) => (lanes[api] ??= fetchLanes(api, options.fetch)).send(path, request),
   };
-}
-
-/** Returns one signal for everything that ends a request early. Not every runtime has `AbortSignal.any`. */
-function signalOf({ timeoutMs, signal, watch }: HttpRequest): [AbortSignal, release?: () => void] {
-  const timeout = AbortSignal.timeout(Math.ceil(timeoutMs));
-  if (!signal && !watch) return [timeout];
-  const [controller, sources] = [new AbortController(), signal ? [timeout, signal] : [timeout]];
-  const abort = () => controller.abort(timeout.reason);
-  for (const source of sources) source.addEventListener("abort", abort);
-  if (signal?.aborted) abort();
-  if (watch) watch.abandon = (reason) => controller.abort(reason);
-  return [controller.signal, () => sources.forEach((source) => source.removeEventListener("abort", abort))];
 }

@@ -11,6 +11,7 @@ import { type ContentJson, payloadOf, ReceivedContent, TASK_HEADER } from "../co
 import type { TaskControl } from "../controls.js";
 import { messageOf } from "../errors.js";
 import type { Lookup, SummaryJson } from "../handle.js";
+import { warnOfOptions } from "../ignored.js";
 import type { JobEdit } from "../job-edits.js";
 import { checkSelection } from "../job-selection.js";
 import { type EncodedMessage, PRIORITY_HEADER } from "../message.js";
@@ -145,8 +146,9 @@ export class Recorder {
    * Runs each message for which the client has a handler once, in order, including those that the handlers send. It
    * throws the first error of a handler or a schema. That message does not run again.
    */
-  async run({ maxJobs = JOBS_MAX }: { maxJobs?: number } = {}): Promise<JobRun[]> {
-    return this.#run(maxJobs);
+  async run(options: { maxJobs?: number } = {}): Promise<JobRun[]> {
+    warnOfOptions(this.#app.warnOnce, "a recorder's run", options, ["maxJobs"]);
+    return this.#run(options.maxJobs ?? JOBS_MAX);
   }
 
   /** With `only`, it runs the due jobs with these IDs, and adds those that they send with their acks. */

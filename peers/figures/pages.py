@@ -55,7 +55,7 @@ def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[P
         "batches": side_by_side(batches),
         "latency": side_by_side(latency),
         "clusters": side_by_side(clusters),
-        "headlines": table(["workload", "Millpond", "the best peer that also syncs"], headlines),
+        "headlines": table(["workload", "Millpond", "a peer that also syncs"], headlines),
         **_ahead(compared),
         **_context(context, measured),
         **_application(reports["requests"], reports["workers"]),
@@ -103,12 +103,17 @@ def _context(context: Context, measured: Mapping[str, Any]) -> dict[str, str]:
     remarks = []
     if stolen := math.ceil(max(part["stolen_percent"] for part in measured.values())):
         remarks.append(f"The host withheld up to {stolen}% of the CPU time during a part of the run.")
+    gaps = []
     for part in PARTS:
         subject = "a cluster" if part.name == "clusters" else "a single server"
-        remarks += comparisons.gaps(measured[part.name]["report"], part.peers, subject)
+        gaps += comparisons.gaps(measured[part.name]["report"], part.peers, subject)
     machine = "a virtual machine" if context.is_virtual else "a machine"
     values = {name: str(value) for name, value in asdict(context).items()}
-    return values | {"machine": machine, "remarks": "".join(f"\n- {remark}" for remark in remarks)}
+    return values | {
+        "machine": machine,
+        "remarks": "".join(f"\n- {remark}" for remark in remarks + gaps),
+        "gaps": "".join(f"\n{gap}" for gap in gaps),
+    }
 
 
 def _application(requests: Any, workers: Any) -> dict[str, str]:

@@ -127,6 +127,22 @@ def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
     assert "| PostgreSQL 1.2.3 | yes | failed | 200 (100-400) | 200 (100-400) |" in rows(page, "Batches")
 
 
+def test_the_readme_names_the_profile_and_a_missing_peer_and_calls_none_the_best() -> None:
+    results = measured()
+    [section] = pages.README_SECTION.findall(render(results)[pages.README])
+    assert "best" not in section
+    assert "the `dist` profile" in section
+    assert "NATS was not measured as a single server.\nNATS was not measured as a cluster." in section
+
+    nats = servers({("nats", "strict"): 600})
+    for part in ("servers", "clusters"):
+        results[part]["report"]["results"] += nats["results"]
+        results[part]["report"]["versions"] |= nats["versions"]
+    [section] = pages.README_SECTION.findall(render(results)[pages.README])
+    assert "not measured" not in section
+    assert "| every job fails once, jobs a second | 1,000 | 600 (NATS 1.2.3 JetStream) |" in section
+
+
 def test_only_the_figures_of_the_readme_change() -> None:
     before, after = (ROOT / pages.README).read_text(), render(measured())[pages.README]
     assert "| one job per request, server CPU per job in µs | 100 | 200 (Redis streams) |" in after

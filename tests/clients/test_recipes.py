@@ -1,12 +1,17 @@
 """The recipes that use tasks, with a real broker."""
 
 import json
+import os
+import re
+import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
+from unittest import mock
 
 import pytest
 
-from harness import wait_until
+from harness import REPOSITORY, wait_until
 from http_support import Api
 from sdk_support import blocks, environment, stored
 
@@ -50,6 +55,48 @@ def test_a_cancelled_reminder_does_not_run_and_the_nightly_job_does(broker, prog
     broker.cli("schedule", "run-now", "nightly")
     wait_until(lambda: "cleaning up for 2" in worker.output, 60)
     assert "reminding of 8" not in worker.output
+
+
+@pytest.fixture
+def recipes(millpond_broker):
+    """The page's module, on a broker with a manual clock. A test adds the functions that the page leaves out."""
+    module = ModuleType("recipes")
+    exec("".join(one for one in blocks(PAGE, "python") if one != EXAMPLE.read_text()), vars(module))
+    return module
+
+
+def test_changes_are_debounced_and_a_backfill_repeats_only_its_failed_page(recipes, millpond_broker, capsys):
+    recipes.fill_page = mock.Mock(side_effect=[100, OSError(), 200, None])
+    recipes.backfill.send(0)
+    for product in (7, 7, 8, 7):
+        recipes.product_changed(product)
+    millpond_broker.drain(recipes.app, advance=29)
+    assert [call.args for call in recipes.fill_page.mock_calls] == [(0,), (100,), (100,), (200,)]
+    assert capsys.readouterr().out == ""
+    millpond_broker.drain(recipes.app, advance=2)
+    assert sorted(capsys.readouterr().out.splitlines()) == ["reindexing 7", "reindexing 8"]
+
+
+def test_a_small_tenant_does_not_wait_for_a_large_one(recipes, millpond_broker, capsys):
+    for tenant in ["large"] * 5 + ["small"]:
+        recipes.export(tenant, "sales")
+    assert len(millpond_broker.drain(recipes.app)) == 6
+    assert "rendering sales for small" in capsys.readouterr().out.splitlines()[:3]
+
+
+def test_each_response_of_the_api_has_its_stated_cost_and_the_commands_retry_the_dead(recipes, millpond_broker):
+    for status, attempts in {429: [1, 1], 503: [1, 1], 500: [1, 2], 422: [1]}.items():
+        recipes.post_to_crm = mock.Mock(side_effect=[status, 200])
+        job = recipes.sync_contact.send(7)
+        assert [run.attempt for run in millpond_broker.drain(recipes.app, advance=61)] == attempts
+        assert job.status().state == ("dead" if status == 422 else "succeeded")
+
+    commands = re.findall(r"^    millpond (.*sync_contact.*)", (REPOSITORY / PAGE).read_text(), re.MULTILINE)
+    binary = [os.environ["MILLPOND_BINARY"], "--server", millpond_broker.url]
+    groups, retried, _ = (subprocess.check_output(binary + one.split(), text=True, timeout=60) for one in commands)
+    assert "the CRM refuses" in groups and "redrove 1 of 1" in retried
+    millpond_broker.drain(recipes.app, advance=1)
+    assert job.status().state == "succeeded"
 
 
 def test_the_recipe_for_batches_is_the_example():

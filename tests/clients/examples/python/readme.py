@@ -1,8 +1,12 @@
+from pathlib import Path
+
 import millpond
 
 app = millpond.App()
 
 
-@app.task(max_attempts=5)
+@app.task(max_attempts=3, outage_for=ConnectionError)
 def charge(order: int) -> None:
-    print("charging order", order)  # an exception is retried with backoff
+    if Path("bank-is-down").exists():  # stands in for a call to the bank
+        raise ConnectionError("the bank is down")
+    print("charging order", order)

@@ -41,7 +41,10 @@ def test_the_readmes_task_survives_more_failures_than_it_has_attempts(start_brok
     api = Api(broker)
     (tmp_path / "shop.py").write_text(blocks("README.md", "python")[0])
     page = (REPOSITORY / "README.md").read_text().replace("http://127.0.0.1:7480", broker.url)
-    [commands], [repair] = re.findall(r"^    touch .*\n(?:    .*\n)+", page, re.MULTILINE), re.findall("`(rm .*?)`", page)
+    [commands], [repair] = (
+        re.findall(r"^    touch .*\n(?:    .*\n)+", page, re.MULTILINE),
+        re.findall("`(rm .*?)`", page),
+    )
     worker = shell(commands, environment(broker))
     wait_until(lambda: "the bank is down" in worker.log, 60)
 

@@ -291,7 +291,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "A schedule of {{ $labels.job }} cannot publish its message."
-          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/use/schedules.md#missed-and-overlapping-slots'
+          runbook_url: '{{ or $externalLabels.millpond_docs "file:///usr/share/doc/millpond/docs" }}/use/schedules.md#missed-and-overlapping-occurrences'
 
       - alert: MillpondMessagesDropped
         expr: |

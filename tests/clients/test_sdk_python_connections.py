@@ -419,3 +419,14 @@ def test_a_declaration_is_repeated_as_a_digest_until_the_broker_forgets_that(bro
 
     work_during(app, check)
     assert "declar" not in caplog.text
+
+
+def test_a_function_may_replace_the_connection_class(broker, monkeypatch):
+    made, original = [], http.client.HTTPConnection
+
+    def connect(*args, **kwargs):
+        made.append(args)
+        return original(*args, **kwargs)
+
+    monkeypatch.setattr(http.client, "HTTPConnection", connect)
+    assert millpond.App(broker.url).topic("orders").send(1).offset == 0 and made

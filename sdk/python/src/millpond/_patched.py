@@ -22,7 +22,8 @@ _STANDARD_GLOBALS = vars(http.client)
 def is_patched(endpoint: Endpoint) -> bool:
     """Tests where the methods are defined, since a patch may precede this import and copy every name."""
     kind = http.client.HTTPSConnection if endpoint.is_tls else http.client.HTTPConnection
-    for method in (kind.request, kind.putrequest, kind.getresponse):
+    for name in ("request", "putrequest", "getresponse"):
+        method = getattr(kind, name, None)  # A function may have replaced the class.
         if type(method) is not FunctionType or method.__globals__ is not _STANDARD_GLOBALS:
             return True
     return _has_mock_sockets()

@@ -1,9 +1,9 @@
 // Follows one job by its ID or its key: its state, its changes and its result.
 
 import type { Client } from "./client.js";
-import { now, sleep } from "./clock.js";
+import { now } from "./clock.js";
 import { type DataCodec, untypedCodec } from "./codec.js";
-import { ATTEMPT_TIMEOUT_MS, backoffMs, type Call } from "./connection.js";
+import { ATTEMPT_TIMEOUT_MS, type Call } from "./connection.js";
 import { TASK_HEADER } from "./content.js";
 import { subscriptionPath } from "./declare.js";
 import { delayMsOf, type Duration, toMs } from "./duration.js";
@@ -355,7 +355,7 @@ export class Handle<R = unknown> {
       if (summary instanceof MillpondError) {
         if (!summary.isTemporary) throw summary;
         problem = summary.message;
-        await unlessAborted(sleep(Math.max(0, Math.min(backoffMs(++failures), deadline - now()))), signal);
+        await unlessAborted(client.waits.pause(++failures, deadline), signal);
       } else {
         const mayArrive = summary.id === null && name.id === undefined;
         const isHopeless = summary.state === "unknown" && !mayArrive;

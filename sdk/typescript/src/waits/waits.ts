@@ -3,8 +3,15 @@
 // A wait gets a long poll of its own if one is free, or else a place in a shared one. If there is neither, it looks its
 // job up at intervals, so that jobs that do not finish cannot hide those that do.
 
-import { clearTimeout, now, setTimeout } from "../clock.js";
-import { ATTEMPT_TIMEOUT_MS, type Call, type Connection, lacksRoute, ROUTE_RETRY_MS } from "../connection.js";
+import { clearTimeout, now, setTimeout, sleep } from "../clock.js";
+import {
+  ATTEMPT_TIMEOUT_MS,
+  backoffMs,
+  type Call,
+  type Connection,
+  lacksRoute,
+  ROUTE_RETRY_MS,
+} from "../connection.js";
 import { toMs } from "../duration.js";
 import type { Lookup, SummaryJson } from "../handle.js";
 import { WaitList } from "./list.js";
@@ -15,6 +22,8 @@ const [OWN_POLLS_MAX, OLDER_OWN_POLLS_MAX] = [1, 32];
 const LISTS_MAX = 16;
 /** The interval of a wait without a long poll grows with the number of waits, which limits the rate of lookups. */
 const [INTERVAL_MS_MIN, INTERVAL_MS_PER_WAIT, OLDER_INTERVAL_MS_PER_WAIT] = [100, 0.1, 2];
+/** So does the pause after a failure, or their retries would occupy the event loop throughout an outage. */
+const [PAUSE_MS_PER_WAIT, PAUSE_MS_MAX] = [0.4, 2000];
 
 /** @internal */
 export class Waits {
@@ -23,6 +32,7 @@ export class Waits {
   /** The lookups without a wait, and the timeout of each. */
   readonly #looks = new Map<Question, number>();
   #count = 0;
+  #paused = 0;
   #ownPolls = 0;
   #isLooking = false;
   #shareAt = -Infinity;
@@ -69,6 +79,13 @@ export class Waits {
     } finally {
       this.#count--;
     }
+  }
+
+  /** Pauses a wait after a failed request. */
+  async pause(failures: number, deadline: number): Promise<void> {
+    const crowdMs = Math.min((this.#count + ++this.#paused) * PAUSE_MS_PER_WAIT, PAUSE_MS_MAX);
+    await sleep(Math.max(0, Math.min(Math.max(backoffMs(failures), crowdMs), deadline - now())));
+    this.#paused--;
   }
 
   get #canShare(): boolean {

@@ -141,8 +141,11 @@ export class Millpond extends Client {
       this.#configs.set(cluster, connectionConfig(given, cluster, config.sendTimeoutMs));
     }
     for (const [cluster, { urls }] of this.#configs) this.clusters.urls.set(cluster, urls);
-    if (options.ca && config.urls.every((url) => url.startsWith("http:"))) {
-      this.warn("the option ca has no effect, because the URL in api does not start with https");
+    for (const [cluster, { urls }] of this.#configs) {
+      // The variable is exempt, because it also serves commands over QUIC.
+      const { ca } = cluster === DEFAULT_CLUSTER ? options : (options.clusters?.[cluster] ?? {});
+      if (ca && urls.length > 0 && urls.every((url) => url.startsWith("http:")))
+        this.warn(`the option ca has no effect, because no URL of the cluster ${cluster} starts with https`);
     }
     this.#pool = { id: nextPoolId++, consumer, version: versionOf(options), concurrency };
     this.#selection = new Selection(options, this.logError);

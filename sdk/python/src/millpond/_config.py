@@ -75,7 +75,7 @@ class Config:
             api=self._urls(),
             token=token or "",
             token_file=token_file and os.path.abspath(token_file),
-            ca=os.path.abspath(ca_file) if ca_file else "system",
+            ca=os.path.abspath(ca_file) if ca_file and (self.ca or self._uses_tls()) else "system",
             version=self.app_version(),
         )
 
@@ -116,6 +116,13 @@ class Config:
         """Returns the file of the trusted certificates, or None for those of the system."""
         ca = os.fspath(self.ca or self._from_environment("CA") or "system")
         return None if ca == "system" else ca
+
+    def ignores_ca(self) -> bool:
+        """Returns whether the argument names a CA that no URL uses. The variable also serves commands over QUIC."""
+        return bool(self.ca and self.ca_file()) and not self._uses_tls()
+
+    def _uses_tls(self) -> bool:
+        return any(url.lower().startswith("https:") for url in self._urls())
 
     def _token_source(self) -> tuple[str | None, str | os.PathLike[str] | None]:
         if self.token is None and self.token_file is None:

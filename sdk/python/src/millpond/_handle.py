@@ -310,7 +310,7 @@ class Handle(Generic[R]):
                 wait.problem = error
                 time.sleep(min(wait.next_pause_s(), max(deadline - now(), 0)))
             if warn_at <= now() < deadline and (wait.problem or wait.is_missing):
-                log.warning("still waiting for %s: %s", self._label, wait.problem or _NOT_ARRIVED)
+                self._warn_of_delay(wait.problem or _NOT_ARRIVED)
                 warn_at = deadline
         return self._look_up(wait.query, deadline=now() + _LAST_LOOK_S)
 
@@ -339,7 +339,7 @@ class Handle(Generic[R]):
                 problem = str(error)
             if self._scope.candidates or self._scope.task:
                 if warn_at <= now() < deadline:
-                    log.warning("still waiting for %s: %s", self._label, problem)
+                    self._warn_of_delay(problem)
                     warn_at = deadline
                 yield Future(), min(now() + pause_s, deadline)
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
@@ -371,7 +371,7 @@ class Handle(Generic[R]):
                     if now() >= warn_at:
                         warn_at = now() + _WARNING_S
                         if problem := wait.problem or (wait.is_missing and _NOT_ARRIVED):
-                            log.warning("still waiting for %s: %s", self._label, problem)
+                            self._warn_of_delay(problem)
                             warn_at = deadline
                     yield wait.summary, min(warn_at, deadline)
                     if wait.summary.done():
@@ -380,6 +380,10 @@ class Handle(Generic[R]):
                 wait.summary.cancel()
             query = wait.query
         return (yield from self._last_look(waits, waits.add(query, None)))
+
+    def _warn_of_delay(self, problem: object) -> None:
+        if self._scope.client.waits.claim_warning(_WARNING_S):
+            log.warning("still waiting for %s: %s", self._label, problem)
 
     def _last_look(self, waits: Waits, look: Wait) -> Steps[Fields]:
         """Gives the broker a little time, and more while it answers the looks of other waits."""

@@ -74,6 +74,8 @@ class Transport:
         self._members = Members(config)
         self._calls = threading.Semaphore(_CALLS_MAX)
         self._token = config.read_token()
+        if config.ignores_ca():
+            _warn_of_unused_ca(config.cluster)
 
     @property
     def disconnected_at(self) -> float:
@@ -278,3 +280,9 @@ def _parse(body: bytes) -> Any:
         return json.loads(body.decode())
     except ValueError:
         return None
+
+
+@lru_cache
+def _warn_of_unused_ca(cluster: str) -> None:
+    """Warns once in each process."""
+    log.warning("ca has no effect, because no URL of the cluster %s starts with https", cluster)

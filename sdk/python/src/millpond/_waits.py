@@ -79,6 +79,7 @@ class Waits:
         self._transport = transport
         self._shared = SharedRoute(transport, _PATH, "results")
         self._lock = threading.Lock()
+        self._warned_at = -math.inf
         self._sequence = itertools.count(1)
         # Heaps, by the time of the next request.
         self._looks: list[tuple[float, int, Wait]] = []
@@ -92,6 +93,13 @@ class Waits:
             self._pollers.wake()
             self._queue(wait, now())
         return wait
+
+    def claim_warning(self, interval_s: float) -> bool:
+        """Returns true once in each interval, because an outage delays all waits together."""
+        with self._lock:
+            if is_due := now() >= self._warned_at + interval_s:
+                self._warned_at = now()
+        return is_due
 
     def _queue(self, wait: Wait, due_at: float) -> None:
         heapq.heappush(self._looks if wait.deadline is None else self._waits, (due_at, next(self._sequence), wait))

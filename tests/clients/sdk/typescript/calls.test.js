@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { runInThisContext } from "node:vm";
 
-import { Release, Retry } from "millpond";
+import { Millpond, Release, Retry } from "millpond";
 import { Millpond as Edge } from "millpond/fetch";
 
 import { collect, setUp, until } from "./support.js";
@@ -120,4 +120,12 @@ test("a second handler is no reload in production, without a change, or from ano
   const wrapper = () => app.task("wrapped").work(() => {});
   await wrapper().ready;
   assert.throws(() => wrapper(), /already has a handler/);
+});
+
+test("a ca without TLS gets a warning, for each cluster", () => {
+  const named = /** @type {unknown[]} */ ([]);
+  const [plain, secure] = ["http", "https"].map((scheme) => ({ api: `${scheme}://127.0.0.1:1`, ca: "ca.pem" }));
+  const warn = (/** @type {string} */ text) => named.push(/ca has no effect.* cluster (\w+)/.exec(text)?.[1]);
+  new Millpond({ ...plain, clusters: { eu: plain, us: secure }, logger: { warn } });
+  assert.deepEqual(named, ["default", "eu"]);
 });

@@ -90,6 +90,8 @@ const OUTAGE_MS = 5000;
 const UNSETTLED_PER_SLOT_MAX = 2;
 /** After this many attempts that end the process, the backoff applies. Its first waits are too short for other jobs. */
 const SPACED_CRASHES = 2;
+/** An application may add its tasks in turn, so one counts as missing once none has been added for this long. */
+const TASKS_QUIET_MS = 5000;
 const REFUSAL_PAUSE_MS = 5000;
 const OUTAGE_PAUSE_MS = 500;
 /** How long the start and the end of a worker wait for the broker to learn of them. */
@@ -119,6 +121,7 @@ export class Consumer implements Claimant, Holder, Served {
   readonly #jobs = new Map<number, Dispatched>();
   readonly #waitWarnings = new WaitWarnings();
   #tasks = new Set<string>();
+  #tasksChangedAt = -Infinity;
   #turns: Turns | undefined;
   #hasStated = false;
   #nextId = 0;
@@ -206,6 +209,7 @@ export class Consumer implements Claimant, Holder, Served {
 
   setTasks(roster: Roster): void {
     this.roster = roster;
+    this.#tasksChangedAt = performance.now();
     this.#tasks = new Set(roster.tasks.map(({ task }) => task));
     if (this.#hasStated && (this.state === "starting" || this.state === "running"))
       void this.#link.heartbeat.state(this);
@@ -331,6 +335,7 @@ export class Consumer implements Claimant, Holder, Served {
   }
 
   onWaiting(task: string): void {
+    if (performance.now() < this.#tasksChangedAt + TASKS_QUIET_MS) return;
     if (this.#tasks.has(task) || !this.#waitWarnings.isDue(task)) return;
     this.log("warn", `a job waits for a deployment: ${explainMissingTask(task)}`);
   }

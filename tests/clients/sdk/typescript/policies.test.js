@@ -238,6 +238,7 @@ test("a worker registers before its first take, adds a later task at once, and l
   const { app, admin, proxy, bodies, warnings } = await behindProxy(t, "current", { version: "1.4.2" });
   const workers = async () => (await get(admin, "/v1/workers")).workers;
   await admin.task("missing").send({});
+  const startedAt = performance.now();
   const worker = app.task("first").work(() => {});
   await worker.ready;
   await until(() => bodies("/v1/take").length);
@@ -248,6 +249,7 @@ test("a worker registers before its first take, adds a later task at once, and l
   assert.deepEqual([shown.name, shown.version, shown.slots], [consumer, "1.4.2", 16]);
   assert.match(shown.library, /^typescript \d+\.\d+\.\d+/);
   await until(() => /waits for a deployment: this worker has no task "missing"/.test(warnings.join()));
+  assert.ok(performance.now() - startedAt >= 5000, "an application has time to add its tasks in turn");
 
   const count = bodies("/v1/workers").length;
   for (const name of ["missing", "third"]) app.task(name).work(() => {});

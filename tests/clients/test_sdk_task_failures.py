@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from itertools import pairwise
 from pathlib import Path
+from uuid import UUID
 
 import millpond
 import pytest
@@ -172,3 +173,33 @@ def test_mistakes_are_refused(app):
     for text, mistake in mistakes:
         with pytest.raises((TypeError, ValueError), match=text):
             mistake()
+
+
+def test_on_dead_gets_the_arguments_with_their_types(app, millpond_broker):
+    seen, id = [], UUID(int=7)
+    app.queue("tasks").on_dead(lambda dead: seen.append(dead.data))
+
+    @app.task
+    def fail(typed: UUID, untyped):
+        raise millpond.Reject("no")
+
+    fail.send(id, [id])
+    millpond_broker.drain(app)
+    app.request("POST", "/v1/topics/tasks/messages", ["millpond-typed", {"id": str(id)}, {"id": "uuid"}])
+    millpond_broker.drain(app)
+    app.request("POST", "/v1/topics/tasks/messages", ["millpond-typed", {}, {"id": "uuid"}])
+    millpond_broker.drain(app)
+    assert seen == [{"typed": id, "untyped": [id]}, {"id": id}, None]
+
+
+def test_each_last_attempt_is_logged_once(app, millpond_broker, caplog):
+    errors = [ConnectionError("excused"), ValueError("fatal")]
+
+    @app.task(max_attempts=1, outage_for=(ConnectionError,))
+    def fail():
+        raise errors.pop(0)
+
+    fail.send()
+    millpond_broker.drain(app, advance=60)
+    logged = [(record.levelname, str(record.exc_info[1])) for record in caplog.records if record.exc_info]
+    assert logged == [("WARNING", "excused"), ("ERROR", "fatal")]

@@ -316,6 +316,8 @@ export class Client {
     this.#log((logger) => {
       if (!logger.error) logger.warn(text);
       else if (error === undefined) logger.error(text);
+      // The text already shows a thrown string.
+      else if (logger === console && typeof error === "string" && text.endsWith(error)) console.error(text);
       // The error itself has the stack. The console would read a percent sign in the text as a placeholder for it.
       else if (logger === console) console.error("%s", text.split("\n")[0], error);
       else logger.error(text, error);

@@ -1,6 +1,6 @@
 // Converts the values of a topic to payloads and back.
 
-import { type Data, toBytes, toText } from "./bytes.js";
+import { type Data, toBytes, toLossyText, toText } from "./bytes.js";
 import type { HasInput } from "./defaults.js";
 import { messageOf } from "./errors.js";
 import { type Difference, difference } from "./fidelity.js";
@@ -71,9 +71,25 @@ export function untypedCodec(parse: Parse): DataCodec<unknown> {
   return json(parse, withoutTypes);
 }
 
+const TYPED_LABEL = "millpond-typed";
+
 /** Python wraps a task's data that has UUIDs, dates or decimals in an array with their types. Here they stay text. */
 export function withoutTypes(value: unknown): unknown {
-  return Array.isArray(value) && value.length === 3 && value[0] === "millpond-typed" ? value[1] : value;
+  return Array.isArray(value) && value.length === 3 && value[0] === TYPED_LABEL ? value[1] : value;
+}
+
+/** Is `withoutTypes` for a payload. It cuts the data out, because parsing would round large integers. */
+export function payloadWithoutTypes(payload: Uint8Array): Uint8Array {
+  const start = `["${TYPED_LABEL}",`;
+  if (toLossyText(payload.subarray(0, start.length)) !== start) return payload;
+  const rest = toLossyText(payload.subarray(start.length));
+  let [depth, isInString] = [0, false];
+  for (const { 0: token, index } of rest.matchAll(/\\.|["{}]/g)) {
+    if (token === '"') isInString = !isInString;
+    else if (!isInString && token === "{") depth++;
+    else if (!isInString && token === "}" && --depth === 0) return toBytes(rest.slice(0, index + 1));
+  }
+  return payload;
 }
 
 /**

@@ -198,8 +198,7 @@ class Handler:
             if not is_outage and not self._retries(error):
                 log_death("%r failed with an error outside retry_for, so it becomes a dead letter", job, error=error)
                 return Result(with_stack(reject(describe(error)), error), error, job)
-            if not job._dies_of_failure:
-                log.warning("%r failed", job, exc_info=error)
+            job._if_failure_is_survived(partial(log.warning, "%r failed", job, exc_info=error))
             _log_if_fatal(job, "%r failed, so it becomes a dead letter", error)
             has_code = is_outage and IS_UNREGISTERED not in job._fields
             outcome = nack(describe(error), code=OUTAGE_CODE) if has_code else nack(describe(error))

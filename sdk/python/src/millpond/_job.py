@@ -85,6 +85,7 @@ class Job(Content, Generic[T]):
         "_is_task",
         "_on_death",
         "_on_progress",
+        "_on_survival",
         "_prepared",
         "data",
         "last_progress",
@@ -114,6 +115,7 @@ class Job(Content, Generic[T]):
         """What the application's code raised while it built a task's arguments. `data` is then their JSON."""
         self._on_progress: Callable[[Any], None] | None = None
         self._on_death: list[Callable[[], None]] = []
+        self._on_survival: Callable[[], None] | None = None
         self._has_ended = self._has_warned = False
         self._fields = fields
         self._extend = extend
@@ -232,7 +234,16 @@ class Job(Content, Generic[T]):
         elif self.last_attempt:
             self._on_death.append(partial(copy_context().run, call))
 
+    def _if_failure_is_survived(self, call: Callable[[], None]) -> None:
+        """Calls `call` in the cases in which `_if_failure_is_fatal` does not."""
+        if not self.last_attempt:
+            call()
+        elif not self._dies_of_failure:
+            self._on_survival = partial(copy_context().run, call)
+
     def _note_settled(self, outcome: str) -> None:
+        if self._on_survival and outcome != "reject":
+            self._on_survival()
         if outcome == "reject":
             for call in self._on_death:
                 call()

@@ -3,7 +3,7 @@
 // The hook has a subscription of the dead-letter topic, so it also learns of the jobs whose end no worker saw. An ack
 // there would remove the dead letter. A reject finishes it for that subscription alone, and changes nothing in it.
 
-import { bytes, codecOf } from "../codec.js";
+import { bytes, codecOf, payloadWithoutTypes } from "../codec.js";
 import { type Content, TASK_HEADER } from "../content.js";
 import type { DeadReason } from "../dead-letters.js";
 import type { Job } from "./job.js";
@@ -30,7 +30,8 @@ export function deadRoute(hook: (dead: DeadJob) => unknown): Route {
 }
 
 function deadJob(job: Job<unknown>): DeadJob {
-  const { id, payload, key, keyBytes, headers, headerList, idempotencyKey, traceContext } = job;
+  const { id, key, keyBytes, headers, headerList, idempotencyKey, traceContext } = job;
+  const payload = payloadWithoutTypes(job.payload);
   const content = { payload, key, keyBytes, headers, headerList, idempotencyKey, traceContext };
   return {
     ...content,

@@ -107,6 +107,8 @@ export class RunningJob<T> extends ReceivedContent implements Job<T> {
   writeOff: (() => void) | undefined;
   /** What the handler returned. */
   returned: unknown;
+  /** The failure of a last attempt, which is logged unless the broker reports a death. */
+  warningIfAlive: string | undefined;
   onProgress: ((value: unknown) => void) | undefined;
   /** Logs the first progress that cannot be sent. */
   warn: ((message: string) => void) | undefined;

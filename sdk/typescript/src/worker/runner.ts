@@ -163,6 +163,7 @@ export class Runner {
     const { onSettled, logError } = this.config;
     if (death !== undefined) this.#logLastFailure(job, job.error === undefined ? death : describe(job.error));
     else if (job.isRegistered && outcome === "nack") job.lastAttempt = false;
+    if (death === undefined && job.warningIfAlive) this.warn(job.warningIfAlive);
     try {
       // A job that was written off may not have thrown yet.
       if (job.isDecoded)
@@ -221,7 +222,9 @@ export class Runner {
     if (settlement.outcome === "reject" || (settlement.outcome === "nack" && job.lastAttempt && !job.isRegistered)) {
       this.#logLastFailure(job, describe(error));
     } else if (settlement.outcome === "nack" && !aborted) {
-      this.warn(`${failureOf(job)}: ${describe(error)}`);
+      const warning = `${failureOf(job)}: ${describe(error)}`;
+      if (job.lastAttempt) job.warningIfAlive = warning;
+      else this.warn(warning);
     }
     return { settlement, error };
   }

@@ -1,8 +1,9 @@
 // How a task fails, and what hooks learn of it. test_sdk_task_failures.py is the twin.
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { format } from "node:util";
 
-import { Millpond, Reject, Retry } from "millpond";
+import { Millpond, Reject, Retry, text } from "millpond";
 import { z } from "zod";
 
 import { collect, setUp } from "./support.js";
@@ -94,4 +95,29 @@ test("mistakes are refused", () => {
   assert.throws(() => app.queue("tasks").onDead(() => {}), /already has an onDead/);
   assert.throws(() => app.queue("tasks", { deadLetter: "graves" }), /default dead-letter topic/);
   assert.throws(() => app.queue("other", { deadLetter: "graves" }).onDead(() => {}), /default dead-letter topic/);
+});
+
+test("onDead gets the exact data of a Python job without its types", async (t) => {
+  const { broker, app } = await setUp(t);
+  const seen = /** @type {string[]} */ ([]);
+  app.task("fail").work(() => new Reject("no"));
+  app.queue("tasks").onDead(({ payload }) => seen.push(Buffer.from(payload).toString()));
+  await broker.drain(app);
+  const data = String.raw`{"id":9007199254740993,"more":{"text":"é\"}\\"},"day":"2030-01-02"}`;
+  for (const payload of [`["millpond-typed",${data},{"day":"date"}]`, data])
+    await app.topic("tasks", text).send(payload, { headers: { "millpond-task": "fail" } });
+  await broker.drain(app);
+  assert.deepEqual(seen, [data, data]);
+});
+
+test("the console shows the failure of each last attempt once", async (t) => {
+  const { broker, app } = await setUp(t, "manual", { logger: console });
+  const logs = [t.mock.method(console, "warn", () => {}), t.mock.method(console, "error", () => {})];
+  const errors = [new RangeError("excused"), "boom"];
+  const fail = app.task("fail", { maxAttempts: 1, outageFor: [RangeError] });
+  fail.work(() => Promise.reject(errors.shift()));
+  await fail.send({});
+  await broker.drain(app, { advance: "1m" });
+  const shown = logs.map(({ mock }) => mock.calls.flatMap((call) => format(...call.arguments).match(/excused|boom/g)));
+  assert.deepEqual(shown, [["excused"], ["boom"]]);
 });

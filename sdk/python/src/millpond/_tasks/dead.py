@@ -4,7 +4,9 @@ The hook has a subscription of the dead-letter topic, so it also learns of the j
 there would remove the dead letter. A reject finishes it for that subscription alone, and changes nothing in it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cached_property
 from typing import Any, TypeAlias
 
 from .._codec import Codec, typed_values
@@ -21,6 +23,7 @@ class DeadJob(Content):
 
     def __init__(self, fields: Fields) -> None:
         super().__init__(fields)
+        self._tasks: Mapping[str, Handler] = {}
         headers = self.headers
         self.id: str = fields["id"]
         self.reason = headers.get("mp-dead-reason", "")
@@ -33,6 +36,20 @@ class DeadJob(Content):
     def payload(self) -> bytes:
         return typed_values.without_types(super().payload)
 
+    @cached_property
+    def data(self) -> Any:
+        """The arguments by name, as the task gets them.
+
+        If they fit no task of this worker, no annotation is applied. It is None if the payload is unreadable.
+        """
+        stored = super().payload
+        # A validator may raise anything, and that may be why the job has died.
+        with suppress(Exception):
+            return self._tasks[self.task or ""]._codec.decode(stored, self._unset_header)
+        with suppress(ValueError, RecursionError):
+            return typed_values.load(stored or b"{}")
+        return None
+
     def __repr__(self) -> str:
         return f"<DeadJob {self.id}, task {self.task}, {self.reason}: {self.error!r}>"
 
@@ -43,11 +60,13 @@ DeadHook: TypeAlias = Callable[[DeadJob], object]
 class DeadHandler(Handler):
     """The other hooks do not see its runs, which are not jobs of the application."""
 
-    def __init__(self, queue: TopicSpec, hook: DeadHook) -> None:
+    def __init__(self, queue: TopicSpec, hook: DeadHook, tasks: Mapping[str, Handler] | None = None) -> None:
         def call(job: Job[bytes]) -> object:
             # This makes `send_on_ack` raise, because there will be no ack.
             running_job.set(None)
-            return hook(DeadJob(job._fields))
+            dead = DeadJob(job._fields)
+            dead._tasks = tasks or {}
+            return hook(dead)
 
         topic = TopicSpec(f"{queue.name}.{SUBSCRIPTION}.dead", {}, queue.cluster, queue.also_on)
         super().__init__(SubscriptionSpec(topic, "on_dead", {}, None), Codec(bytes), call, ())

@@ -140,7 +140,7 @@ class Queue(ManagedQueue):
         if self._has_dead_hook:
             raise ValueError(f"the queue {self.name} already has an on_dead hook")
         self._check_dead_hook_fits(self._router.settings)
-        register(self._consumers, DeadHandler(self._router.topic, hook))
+        register(self._consumers, DeadHandler(self._router.topic, hook, self._router.handlers))
         self._has_dead_hook = True
         return hook
 

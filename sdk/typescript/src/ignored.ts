@@ -15,6 +15,7 @@ const [CHECK_TIMEOUT_MS, RECHECK_MS] = [10_000, 60_000];
 export function ignoredOptions(call: string, options: unknown, known: readonly string[]): string | undefined {
   if (options === undefined) return undefined;
   const remedy = `it takes { ${known.join(", ")} }`;
+  if (tagOf(options) === "[object AbortController]" && known.includes("signal")) return undefined;
   if (tagOf(options) !== "[object Object]") return `${call} ignores its options, because ${remedy}`;
   const given = Object.entries(options as object).filter(([, value]) => value !== undefined);
   const unknown = given.map(([name]) => name).filter((name) => !known.includes(name));

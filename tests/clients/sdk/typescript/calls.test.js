@@ -46,6 +46,8 @@ test("an option that has no effect is reported once, and the call goes on", asyn
   const job = await flaky.send({}, { priority: 9 });
   await until(() => warnings.join().includes("priority"));
   assert.ok((await job.cancel(Object({ force: true }))) && (await job.cancel(Object({ force: true }))));
+  await job.wait("1m", new AbortController());
+  assert.doesNotMatch(warnings.join(), /wait ignores/);
   await job.wait("1m", Object(new AbortController().signal));
   assert.deepEqual(
     warnings.flatMap((text) => /\S+ ignores (its )?\w+/.exec(text)?.[0] ?? []),

@@ -110,6 +110,8 @@ def create(**settings: Any) -> Any:
 
 def _report_signal(signal: Any, request: Any = None, terminated: bool = False, **_: object) -> None:
     emit("signal", kind=signal.name, id=request and request.id, terminated=terminated)
+    while Path(f"block-{signal.name}").exists():
+        time.sleep(0.05)
 
 
 if "CONF" in os.environ:

@@ -207,6 +207,12 @@ def test_priorities_run_in_the_direction_of_the_old_broker(site, programs, setti
     assert sender.app.control.purge() == 5
 
 
+def test_a_purge_that_is_cancelled_raises(site, monkeypatch):
+    monkeypatch.setattr(BridgedBroker, "post", lambda *_: {"job": 7, "state": "cancelled", "changed": 2})
+    with pytest.raises(millpond.Error, match="cancelled after 2 jobs"):
+        site.app.control.purge()
+
+
 # Failures
 
 
@@ -237,6 +243,7 @@ def test_a_job_that_dies_outside_celery_fails_its_result_and_its_chain(site, how
     result = (site.misbehave.si(how) | site.add.si(1)).delay()
     assert fails(result, WorkerLostError) and site.ended(result.parent)[0]["outcome"] == "dead"
     assert [one["error"] for one in site.worker.wait_for("failure", id=result.parent.id)] == ["WorkerLostError"]
+    assert f"'misbehave[{result.parent.id}]'" in site.worker.log
 
 
 def test_a_rejected_job_is_a_dead_letter(site):
@@ -283,6 +290,29 @@ def test_a_killed_workers_job_runs_again_unless_that_is_turned_off(site, program
     assert set(own.starts(result)) == ({0} if reruns else set())
 
 
+def test_a_job_that_has_never_started_is_not_lost(broker, programs, tmp_path):
+    own = Site(broker, programs, broker_transport_options={"rerun_lost_jobs": False})
+    own.add.delay()
+    own.app.control.purge()  # This creates the queue.
+    released = own.read.delay(str(tmp_path / "file"))
+    taken = own.api.ok("POST", f"{RUN}/take", {"wait": "20s"})["messages"]
+    own.api.ok("POST", f"{RUN}/settle", [{"receipt": job["receipt"], "outcome": "release"} for job in taken])
+    assert own.explained(released)[0]["deliveries"] == 1
+    own.work()
+    assert fails(released, FileNotFoundError) and own.ended(released)
+    (tmp_path / "file").write_text("repaired")
+    broker.cli("task", "retry", "read", "--queue", "celery")
+    wait_until(lambda: own.explained(released)[0].get("result") == "repaired")
+
+    os.kill(pid := own.worker.events("start")[0]["pid"], signal.SIGSTOP)
+    try:
+        unread = own.add.delay(1, 2)
+        wait_until(lambda: own.explained(unread)[0]["state"] == "leased")
+    finally:
+        os.kill(pid, signal.SIGKILL)
+    assert unread.get(WAIT_S) == 3 and own.ended(unread)[0]["failures"] == 0
+
+
 # Revocation
 
 
@@ -322,7 +352,9 @@ def test_chains_groups_and_chords_work(site):
     assert (add.s(1) | group(add.s(1), add.s(2)) | add.s(10)).delay().get(WAIT_S) == 15
     (results := group(add.s(number) for number in range(3)).delay()).save()
     assert site.app.GroupResult.restore(results.id, app=site.app).get(WAIT_S) == [0, 1, 2]
-    assert fails(chord([add.s(1), add.s("x")], add.s()).delay(), (ChordError, TypeError))
+    failed = chord([add.s(1), add.s("x").set(task_id="culprit")], add.s()).delay()
+    with pytest.raises(ChordError, match="Dependency culprit raised TypeError"):
+        site.app.AsyncResult(failed.id).get(WAIT_S)
 
 
 def test_the_last_of_many_updates_is_the_state_and_the_jobs_progress(site, tmp_path):
@@ -392,6 +424,23 @@ def test_a_worker_names_unused_settings_sends_its_signals_runs_beat_and_drains(s
     once = ["celeryd_init", "worker_init", "celeryd_after_setup", "worker_ready", "worker_shutting_down"]
     assert [name for name in names if "process" not in name] == [*once, "worker_shutdown"]
     assert min(names.count("worker_process_init"), names.count("worker_process_shutdown")) >= 3
+
+
+def test_sighup_drains_and_restarts_a_worker_whose_receivers_block(site, programs, tmp_path):
+    own = Site(site.broker, programs, prefix=uuid4().hex)
+    (tmp_path / "block-worker_ready").touch()
+    (blocker := tmp_path / "block-worker_shutting_down").touch()
+    worker = own.work("--max-tasks-per-child", "1")
+    assert own.add.delay(1).get(WAIT_S) == 1
+    result = own.hold.delay(str(tmp_path / "go"))
+    worker.wait_for("holding")
+    os.killpg(worker.process.pid, signal.SIGHUP)
+    worker.wait_for("signal", kind="worker_shutting_down")
+    (tmp_path / "go").touch()
+    assert result.get(WAIT_S) == "released" and not worker.events("signal", kind="worker_shutdown")
+    blocker.unlink()
+    worker.wait_for("signal", 2, kind="worker_ready")
+    assert own.add.delay(2).get(WAIT_S) == 2 and worker.stop() == 0
 
 
 def test_an_untested_version_gets_a_warning(site, monkeypatch):

@@ -26,7 +26,7 @@ class ChildProcess:
         # A forked child would inherit locks that this process's threads hold.
         context = multiprocessing.get_context("spawn")
         own_end, child_end = context.Pipe()
-        self._marks = StartMarks(is_shared=not forker)
+        self._marks = forker.marks if forker else StartMarks()
         arguments = child_end, self._marks, target, options, log_level, os.getpid()
         if forker:
             self._process: SystemProcess = forker.fork(child_end)

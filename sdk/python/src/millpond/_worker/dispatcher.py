@@ -66,6 +66,7 @@ class Demand:
 class Dispatcher:
     def __init__(self, options: Options, budgets: list[Budget], routes: Mapping[str, Routes], threads: Threads) -> None:
         self._budgets = budgets
+        self._label_of = options.label_of
         self._changed = threading.Condition(threading.Lock())
         self._placement = Placement(options, lambda lease: self._leases_of(lease).renew_soon())
         self._numbers = itertools.count()
@@ -105,13 +106,10 @@ class Dispatcher:
                     job.lease.is_abandoned = True
                     self._finish(job, STOPPED)
                 elif len(started) == 1 and load.state != "ending":
-                    reason = crash_reason(cause)
-                    if job.lease.message["last_attempt"]:
-                        job.lease.is_abandoned = not log_error("%s failed: %s", job.lease, reason)
-                    else:
-                        log.warning("%s failed: %s", job.lease, reason)
+                    # The process may have been dying already, so a job that it never started is excused once.
+                    is_blamed = runner.has_started(job.number) or self._is_culprit(job.lease)
                     self._remember(job, "crashes")
-                    self._finish(job, nack(reason))
+                    self._finish(job, _blame(job.lease, cause) if is_blamed else GIVE_BACK)
                 elif load.state == "ending" or self._placement.is_stopping:
                     self._finish(job, RELEASE)
                 else:
@@ -184,6 +182,7 @@ class Dispatcher:
                 admitted[owner] -= 1
                 if owner.spec.topic.also_on:
                     lease.message[TAKEN_FROM] = share.cluster
+                lease.label_of = self._label_of
                 job = Attempt(next(self._numbers), lease, owner in demand.for_reserve)
                 owner.add_running(lease.task, 1)
                 if not job.uses_reserve:
@@ -454,6 +453,15 @@ def _is_full(demand: Demand, taken: list[Lease]) -> bool:
     """Returns whether a take has reached one of its limits, so that more messages are probably ready."""
     counts = Counter(lease.subscription for lease in taken)
     return len(taken) >= demand.total or any(count >= demand.counts[one] for one, count in counts.items())
+
+
+def _blame(lease: Lease, cause: str) -> Outcome:
+    reason = crash_reason(cause)
+    if lease.message["last_attempt"]:
+        lease.is_abandoned = not log_error("%s failed: %s", lease, reason)
+    else:
+        log.warning("%s failed: %s", lease, reason)
+    return nack(reason)
 
 
 def _signal(load: Load, job: Attempt, reason: SignalReason) -> None:

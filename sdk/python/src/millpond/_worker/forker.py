@@ -3,6 +3,7 @@
 from typing import Protocol
 
 from .channel import Pipe
+from .start_marks import StartMarks
 
 
 class SystemProcess(Protocol):
@@ -20,11 +21,15 @@ class SystemProcess(Protocol):
 
 
 class Forker(Protocol):
-    """Is called on the supervisor's main thread."""
+    """Is called on the supervisor's main thread, which it must not block."""
+
+    marks: StartMarks
+    """All children inherit the same ones, which is safe because no two jobs have the same number."""
 
     def fork(self, pipe: Pipe) -> SystemProcess:
         """Starts a process that calls `child.run` with a copy of `pipe`."""
 
     def on_ready(self) -> None: ...
 
-    def on_stop(self) -> None: ...
+    def on_stop(self) -> None:
+        """Is called for each request to stop."""

@@ -60,9 +60,11 @@ class Lease:
     """Every renewal repeats it, because a broker forgets it in a restart."""
     on_end: Callable[[str], None] | None = None
     """Gets the outcome that the broker has recorded, or "lost"."""
+    label_of: Callable[[Fields], str] | None = None
 
     def __str__(self) -> str:
-        return f"{self.subscription.spec}: offset {self.message['offset']}"
+        label = f" {self.label_of(self.message)}" if self.label_of else ""
+        return f"{self.subscription.spec}: offset {self.message['offset']}{label}"
 
 
 class Settlement(NamedTuple):

@@ -1,11 +1,12 @@
 """The settings of one worker."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from .._declare import SubscriptionSpec
 from .._errors import Error
+from .._messages import Fields
 
 DRAIN_TIMEOUT_S = 25.0  # With the grace after it, this fits in the 30 s that Kubernetes allows by default.
 
@@ -26,6 +27,8 @@ class Options:
     """Whether the application can have anything on the worker's event loop."""
     skips_checks: bool = False
     """Whether the management command has Django's `--skip-checks`."""
+    label_of: Callable[[Fields], str] | None = None
+    """Returns a framework's own name for a message, which the log adds to its offset."""
 
     def choose(self, specs: Sequence[SubscriptionSpec]) -> list[int]:
         """Returns the indices of the handlers to run. Raises `Error` if there is none, or if a pattern is mistaken."""

@@ -12,11 +12,11 @@ _NO_JOB = -1
 
 
 class StartMarks:
-    def __init__(self, *, is_shared: bool = True) -> None:
+    def __init__(self) -> None:
         self._pending: ctypes.Array[ctypes.c_int64] | None = None
         # Some sandboxes have no shared memory.
         with suppress(OSError):
-            self._pending = RawArray(ctypes.c_int64, _SLOTS) if is_shared else None
+            self._pending = RawArray(ctypes.c_int64, _SLOTS)
 
     def mark_sent(self, number: int) -> None:
         if self._pending:

@@ -100,10 +100,10 @@ class _Supervisor:
         self._stop()
 
     def _stop(self) -> None:
-        was_cancelled, self._is_cancelled = self._is_cancelled, True
+        self._is_cancelled = True
         if self._worker:
             self._worker.stop()
-        if self._forker and not was_cancelled:
+        if self._forker:
             self._forker.on_stop()
 
     def _fail(self, error: Error) -> None:

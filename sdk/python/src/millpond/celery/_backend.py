@@ -7,7 +7,7 @@ they are kept in a topic of their own. A job's progress and result in the consol
 import json
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
@@ -33,6 +33,7 @@ _STORES_MAX = 32
 
 class Backend(KeyValueStoreBackend):
     supports_autoexpire = supports_native_join = supports_result_compression = True
+    _last_joined: str | None = None
 
     @property
     def store(self) -> Store:
@@ -52,6 +53,15 @@ class Backend(KeyValueStoreBackend):
 
     def delete(self, key: bytes) -> None:
         self.set(key, b"")
+
+    def get_many(self, *arguments: Any, **options: Any) -> Iterator[tuple[str, Fields]]:
+        for id, meta in super().get_many(*arguments, **options):
+            self._last_joined = id
+            yield id, meta
+
+    def is_cached(self, task_id: str) -> bool:
+        """A chord's error names the failed member only if that is cached, and by default Celery caches nothing."""
+        return task_id == self._last_joined or bool(super().is_cached(task_id))
 
     def add_to_chord(self, chord_id: str, result: object) -> None:
         raise Unsupported("the result backend millpond:// has no add_to_chord; use Task.replace, or Redis for results")

@@ -11,7 +11,7 @@ from celery.utils.functional import maybe_list
 from kombu.matcher import match
 
 from .._clock import now
-from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Refused
+from .._errors import UNKNOWN_SUBSCRIPTION, UNKNOWN_TOPIC, Error, Refused
 from .._http import subscription_path
 from .._messages import TASK_HEADER, Content, Fields
 from .._tasks.router import SUBSCRIPTION
@@ -93,6 +93,8 @@ def purge(broker: Broker, queue: str) -> int:
     while action["state"] == "running":
         time.sleep(_POLL_S)
         action = broker.get(f"/v1/jobs/{action['job']}")
+    if action["state"] != "finished":
+        raise Error(f"the purge of {queue} was {action['state']} after {action['changed']} jobs, so others may be left")
     return int(action["changed"])
 
 

@@ -18,7 +18,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from kombu.exceptions import ContentDisallowed
 from kombu.utils import json as typed_json
 
-from .._messages import TASK_HEADER, Fields, SendOptions, stored_key
+from .._messages import TASK_HEADER, Content, Fields, SendOptions, stored_key
 
 ID_HEADER = "celery-id"
 PREFIX_HEADER = "celery-prefix"
@@ -118,6 +118,12 @@ class Send:
             "at": self.due_at,
             "idempotency_key": None if claim is None else stored_key(claim, task),
         }
+
+
+def label_of(message: Fields) -> str:
+    """Returns a job's task and Celery ID, quoted for the log."""
+    content = Content(message)
+    return repr(f"{content.task}[{content.headers.get(ID_HEADER, message['id'])}]")
 
 
 def backstop_s(time_limit_s: float | None) -> float:

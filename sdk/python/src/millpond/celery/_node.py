@@ -37,6 +37,10 @@ class Node:
         self._request_class = cache(symbol_by_name)
         self._setting = cache(lambda name: options.get(name) or app.conf.get(f"task_{name}"))
 
+    @property
+    def reruns_lost_jobs(self) -> bool:
+        return bool(self.app.conf.broker_transport_options.get("rerun_lost_jobs", True))
+
     def request(self, envelope: Envelope) -> Any:
         """Deserializes a job."""
         message = Message(

@@ -19,10 +19,10 @@ from .._tasks.dead import DeadHandler
 from .._tasks.queue import checked_limits
 from .._tasks.router import Limits, Router, _TaskHandler
 from .._topic import Topic
-from . import _revocations
+from . import _revocations, _starts
 from ._backend import Backend
 from ._deaths import announce_dead, announce_revoked
-from ._envelope import REVOKED_TASK, TIMEOUT_HEADER, Envelope, backstop_s
+from ._envelope import REVOKED_TASK, TIMEOUT_HEADER, Envelope, backstop_s, label_of
 from ._node import Node, outage_classes
 from ._retries import FAILURE_CODE, attempts_of
 from ._run import Run
@@ -58,6 +58,8 @@ def build(node: Node) -> tuple[App, list[str]]:
     if not served:
         raise Error("this worker has no queue to serve; check -Q and -X")
     _keep_unread(_revocations.declare(app, broker))
+    if not node.reruns_lost_jobs:
+        _keep_unread(_starts.declare(app, broker))
     if isinstance(celery.backend, Backend) and celery.backend.store.broker is broker:
         _keep_unread(celery.backend.store.declare(app))
     return app, served
@@ -82,14 +84,17 @@ class _CeleryHandler(_TaskHandler):
         try:
             run = self._function(job)
         except Exception as error:
-            log.error("%r cannot be deserialized, so it becomes a dead letter", job, exc_info=error)
+            log.error(
+                "%r %s cannot be deserialized, so it becomes a dead letter", job, label_of(message), exc_info=error
+            )
             return Result(reject(describe(error), kind="undecodable"), error)
         try:
             return Result(run.outcome(), None, job)
         except BaseException as error:
             if signal.is_set():
                 return Result(STOPPED, error, job)
-            log.error("%r has ended outside Celery's handling, so it becomes a dead letter", job, exc_info=error)
+            text = "%r %s has ended outside Celery's handling, so it becomes a dead letter"
+            log.error(text, job, label_of(message), exc_info=error)
             return Result(with_stack(reject(describe(error)), error), error, job)
 
 

@@ -14,7 +14,7 @@ import logging
 import os
 import time
 from datetime import UTC, datetime
-from functools import cached_property, partial
+from functools import partial
 from typing import Any
 
 from celery import signals, states
@@ -41,6 +41,7 @@ from .._outcomes import (
     with_stack,
 )
 from .._reports import RESULT_BYTES_MAX
+from . import _starts
 from ._backend import Backend, for_console
 from ._envelope import LEASE_S_MAX, Envelope
 from ._node import Node, is_outage, outage_classes, report_failure
@@ -49,6 +50,7 @@ from ._watch import HardTimeLimit, Terminated
 
 TIMEOUT_REASON = "the handler exceeded the processing timeout"
 _NACK_DELAY_S_MAX = 30 * 24 * 3600
+_POSTPONE = Outcome(RELEASE.fields | {"delay_ms": 30_000})
 
 
 class Run:
@@ -57,9 +59,9 @@ class Run:
         self._node, self._job, self._envelope = node, job, envelope
         self._messages_path = f"{subscription_path(job.topic, job.subscription)}/messages"
         self._crashes = self._earlier_crashes()
-        self._has_lost_worker = job.deliveries > job.attempt
+        self._is_redelivered = job.deliveries > job.attempt
         envelope.headers["retries"] += job.attempt - 1 - len(self._crashes)
-        envelope.properties["delivery_info"]["redelivered"] = self._has_lost_worker or bool(self._crashes)
+        envelope.properties["delivery_info"]["redelivered"] = self._is_redelivered or bool(self._crashes)
         self._request = request = node.request(envelope)
         self._task = request.task
         self._running = Running(node.broker, envelope)
@@ -81,9 +83,8 @@ class Run:
             worker_state.task_ready(self._request)
         return self._with_retries(outcome)
 
-    @cached_property
-    def _explanation(self) -> Fields:
-        """The job's past, or nothing if that cannot be read."""
+    def _explain(self) -> Fields:
+        """Returns the job's past, or nothing if that cannot be read."""
         try:
             return dict(self._node.broker.get(f"{self._messages_path}/{self._job.offset}/explain"))
         except Error as error:
@@ -95,7 +96,7 @@ class Run:
         if (attempt := self._job.attempt) == 1:
             return []
         # In doubt, the last one was a crash.
-        history = self._explanation.get("history", [{"code": 0, "error": ""}])
+        history = self._explain().get("history", [{"code": 0, "error": ""}])
         return [failure for failure in history[1 - attempt :] if failure["code"] not in (RETRY_CODE, OUTAGE_CODE)]
 
     def _refusal(self) -> Outcome | None:
@@ -104,14 +105,32 @@ class Run:
         if self._node.revocations.find(self._envelope.headers, self._job.published_at.timestamp()):
             return self._discard("revoked")
         # An operator who redrives an expired job wants it to run.
-        if request.expires and request.expires < datetime.now(UTC) and not self._explanation.get("redrives"):
+        if request.expires and request.expires < datetime.now(UTC) and not self._explain().get("redrives"):
             return self._discard("expired")
         if any(crash["error"].startswith(TIMEOUT_REASON) for crash in self._crashes):
             return self._time_out(None)
-        if (self._crashes or self._has_lost_worker) and not self._may_rerun():
-            report_failure(request, error := WorkerLostError("its worker was lost, and rerun_lost_jobs is off"))
-            return _final(error)
+        if self._may_rerun():
+            return None
+        return self._fail_as_lost() if self._crashes else self._claim_start()
+
+    def _claim_start(self) -> Outcome | None:
+        """Returns None if this delivery is the first to start its attempt."""
+        job = self._job
+        try:
+            was_recorded = _starts.record(self._node.broker, job)
+        except Error as error:
+            log.warning("cannot record the start of %s, so it waits: %s", self._request.humaninfo(), error)
+            return _POSTPONE
+        # This lease may have run out meanwhile, so that a later delivery has made the record.
+        if was_recorded and self._explain().get("deliveries") != job.deliveries:
+            return _POSTPONE
+        if self._is_redelivered and (was_recorded or _starts.may_have_expired(job)):
+            return self._fail_as_lost()
         return None
+
+    def _fail_as_lost(self) -> Outcome:
+        report_failure(self._request, error := WorkerLostError("its worker was lost, and rerun_lost_jobs is off"))
+        return _final(error)
 
     def _discard(self, reason: str) -> Outcome:
         """Cancels the job. An ack would count as a success, and so end an outage."""
@@ -126,7 +145,7 @@ class Run:
 
     def _may_rerun(self) -> bool:
         task = self._task
-        if self._node.app.conf.broker_transport_options.get("rerun_lost_jobs", True) or outage_classes(task):
+        if self._node.reruns_lost_jobs or outage_classes(task):
             return True
         wants_rerun = task.acks_late and (task.reject_on_worker_lost or not self._crashes)
         return bool(wants_rerun or getattr(task, "retry_on_worker_lost", False))

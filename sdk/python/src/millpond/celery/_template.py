@@ -36,7 +36,7 @@ class Template:
         self._requests, theirs = socket.socketpair()
         # A collection would touch every object, and so copy the shared pages.
         gc.freeze()
-        _flush()
+        flush_output()
         self._pid = os.fork()
         if self._pid == 0:
             self._requests.close()
@@ -99,7 +99,7 @@ class _Server:
         os.set_blocking(self._wake, False)
         signal.set_wakeup_fd(self._wake)
         # The supervisor leads the drain.
-        for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             signal.signal(number, lambda *_: None)
         while True:
             ready = wait([self._requests, self._woken])
@@ -115,7 +115,7 @@ class _Server:
         taken = {index for _, index in self._children.values()}
         index = next(index for index in itertools.count() if index not in taken)
         self._before_fork()
-        _flush()
+        flush_output()
         pid = os.fork()
         self._children[pid] = status, index
         if pid == 0:
@@ -154,11 +154,11 @@ def _exit_after(call: Callable[[], None]) -> NoReturn:
     except BaseException:
         traceback.print_exc()
     finally:
-        _flush()
+        flush_output()
         os._exit(code)
 
 
-def _flush() -> None:
+def flush_output() -> None:
     for stream in filter(None, (sys.__stdout__, sys.__stderr__)):
         with suppress(Exception):
             stream.flush()

@@ -1,5 +1,6 @@
 """Stands in for Celery's worker: applies its options, sends its signals in their order, and runs the supervisor."""
 
+import atexit
 import logging
 import multiprocessing.util
 import os
@@ -30,11 +31,11 @@ from .._worker.start_marks import StartMarks
 from .._worker.supervisor import supervise
 from . import _control
 from ._broker import Broker, Unsupported, urls_in
-from ._envelope import LEASE_S_MAX
+from ._envelope import LEASE_S_MAX, label_of
 from ._node import Node
 from ._notices import notices
 from ._queues import build
-from ._template import Forked, Template
+from ._template import Forked, Template, flush_output
 
 _PROCESSES_MAX = 1_024
 _SECOND_SIGNAL_S = 1.0
@@ -48,7 +49,7 @@ app: App
 class Worker:
     """Celery's command `worker` creates it with its options, and calls `start`."""
 
-    exitcode = 0
+    exitcode: object = 0
 
     def __init__(self, celery: Any, /, **options: Any) -> None:
         if not (urls := urls_in(celery.conf.broker_read_url)):
@@ -63,6 +64,11 @@ class Worker:
         Broker.overrides = _PATIENCE
         self._celery, self._flags, self._given = celery, flags, options
         self._node = Node(celery, Broker.at(urls, celery.conf.broker_transport_options), options)
+        self.marks = StartMarks()
+        self._stop_requests = 0
+        self._wants_restart = False
+        self._has_terminal = os.isatty(1)
+        self._shutting_down: threading.Thread | None = None
 
     def start(self) -> None:
         global app
@@ -88,20 +94,49 @@ class Worker:
             for queue in self._celery.amqp.queues.consume_from if self._given.get("purge") else ():
                 self._tell(f"purged {_control.purge(node.broker, queue)} jobs from {queue}")
             signal.signal(signal.SIGQUIT, _shut_down_cold)
+            if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
+                signal.signal(signal.SIGHUP, self._on_hangup)
             supervise(self._celery.main or "the application", self._options, "", None, self)
+            if self._shutting_down:
+                self._shutting_down.join()
+        if self._wants_restart and self._stop_requests == 1:
+            atexit.register(_restart)
 
     def fork(self, pipe: Pipe) -> Forked:
         return self._template.fork(pipe)
 
     def on_ready(self) -> None:
         node = self._node
-        signals.worker_ready.send(sender=node)
+        self._send_on_thread(signals.worker_ready, sender=node)
         if not self._given.get("quiet"):
             queues = ", ".join(self._celery.amqp.queues.consume_from)
             self._tell(f"{node.hostname} ready. Queues: {queues}. Concurrency: {node.concurrency} ({self._pool}).")
 
     def on_stop(self) -> None:
-        signals.worker_shutting_down.send(sender=self._node.hostname, sig="SIGTERM", how="Warm", exitcode=0)
+        self._stop_requests += 1
+        self._shutting_down = self._shutting_down or self._send_on_thread(
+            signals.worker_shutting_down, sender=self._node.hostname, sig="SIGTERM", how="Warm", exitcode=0
+        )
+
+    def _on_hangup(self, *_: object) -> None:
+        """As in Celery, the worker restarts, unless the signal may mean that its terminal has closed."""
+        if not (self._stop_requests or self._wants_restart):
+            self._wants_restart = _request_stop() and not self._has_terminal
+
+    def _send_on_thread(self, event: Any, **arguments: object) -> threading.Thread:
+        """A receiver may block, as when it waits for a result, or may end the worker."""
+
+        def send() -> None:
+            try:
+                event.send(**arguments)
+            except SystemExit as error:
+                self.exitcode = error.code
+                if not self._stop_requests:
+                    _request_stop()
+
+        thread = threading.Thread(target=send, name=f"millpond {event.name}", daemon=True)
+        thread.start()
+        return thread
 
     def _load(self) -> None:
         celery, node, given = self._celery, self._node, self._given
@@ -148,6 +183,7 @@ class Worker:
             uses_loop=False,
             # Celery has run Django's.
             skips_checks=True,
+            label_of=label_of,
             processes=1 if has_threads else concurrency,
             one_job_per_process=not has_threads,
             jobs_per_process_max=int(self._setting("max_tasks_per_child") or 0) or None,
@@ -189,7 +225,7 @@ class Worker:
         # This keeps the child from adding a handler to the application's.
         if not logging.root.handlers and logging.lastResort:
             logging.root.addHandler(logging.lastResort)
-        child.run(pipe, StartMarks(is_shared=False), __name__, self._options, "INFO", parent_pid)
+        child.run(pipe, self.marks, __name__, self._options, "INFO", parent_pid)
 
     def _start_process(self) -> None:
         _state._set_task_join_will_block(True)
@@ -216,13 +252,19 @@ def _end_with_parent(**_: object) -> None:
 
 def _shut_down_cold(*_: object) -> None:
     """The first SIGTERM starts the drain, and the second ends it."""
-
-    def hurry() -> None:
-        # The supervisor may have ended, and removed its handler.
-        if callable(signal.getsignal(signal.SIGTERM)):
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    hurry()
-    timer = threading.Timer(_SECOND_SIGNAL_S, hurry)
+    _request_stop()
+    timer = threading.Timer(_SECOND_SIGNAL_S, _request_stop)
     timer.daemon = True
     timer.start()
+
+
+def _request_stop() -> bool:
+    """Returns false if the supervisor is not running, and so has no handler."""
+    if is_running := callable(signal.getsignal(signal.SIGTERM)):
+        os.kill(os.getpid(), signal.SIGTERM)
+    return is_running
+
+
+def _restart() -> None:
+    flush_output()
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])

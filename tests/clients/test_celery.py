@@ -104,6 +104,8 @@ def shared(tmp_path_factory):
         broker.start()
         site = Site(broker, programs)
         site.work("-c", "2", "-n", "one@here")
+        # The worker registers only after it has declared its queues.
+        wait_until(site.app.control.ping, WAIT_S)
         yield site
     finally:
         for program in programs.started:
@@ -430,7 +432,12 @@ def test_sighup_drains_and_restarts_a_worker_whose_receivers_block(site, program
     own = Site(site.broker, programs, prefix=uuid4().hex)
     (tmp_path / "block-worker_ready").touch()
     (blocker := tmp_path / "block-worker_shutting_down").touch()
-    worker = own.work("--max-tasks-per-child", "1")
+    # Under nohup, the worker would inherit an ignored signal.
+    previous = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    try:
+        worker = own.work("--max-tasks-per-child", "1")
+    finally:
+        signal.signal(signal.SIGHUP, previous)
     assert own.add.delay(1).get(WAIT_S) == 1
     result = own.hold.delay(str(tmp_path / "go"))
     worker.wait_for("holding")
@@ -441,6 +448,14 @@ def test_sighup_drains_and_restarts_a_worker_whose_receivers_block(site, program
     blocker.unlink()
     worker.wait_for("signal", 2, kind="worker_ready")
     assert own.add.delay(2).get(WAIT_S) == 2 and worker.stop() == 0
+
+
+def test_sigquit_ends_a_worker_whose_last_receiver_blocks(site, programs, tmp_path):
+    (tmp_path / "block-worker_shutting_down").touch()
+    worker = Site(site.broker, programs, prefix=uuid4().hex).work()
+    worker.process.send_signal(signal.SIGQUIT)
+    worker.wait_for("signal", kind="worker_shutdown")
+    assert worker.process.wait(WAIT_S) == 0
 
 
 def test_an_untested_version_gets_a_warning(site, monkeypatch):

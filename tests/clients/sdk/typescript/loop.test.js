@@ -57,7 +57,7 @@ test("a job that hangs times out beside one that never stops computing", async (
 
 test("a worker takes fewer jobs while they block each other, and all again afterwards", async (t) => {
   const { orders } = await setUp(t, "real");
-  await orders.sendMany(Array(40).fill("compute"));
+  await orders.sendMany(Array(64).fill("compute"));
   let [running, waiting] = [0, 0];
   /** @type {number[]} */
   const beside = [];
@@ -68,8 +68,8 @@ test("a worker takes fewer jobs while they block each other, and all again after
     await sleep(1, block(110));
     running--;
   });
-  await until(() => worker.stats.acked === 40);
-  assert.ok(beside.slice(16).filter((count) => count < 4).length > 12, String(beside));
+  await until(() => worker.stats.acked === 64);
+  assert.ok(beside.slice(16).filter((count) => count < 4).length > 24, String(beside));
   await orders.sendMany(Array(16).fill("wait"));
-  await until(() => worker.stats.acked === 56);
+  await until(() => worker.stats.acked === 80);
 });

@@ -66,7 +66,7 @@ class Worker:
         self._node = Node(celery, Broker.at(urls, celery.conf.broker_transport_options), options)
         self.marks = StartMarks()
         self._stop_requests = 0
-        self._wants_restart = False
+        self._wants_restart = self._is_cold = False
         self._has_terminal = os.isatty(1)
         self._shutting_down: threading.Thread | None = None
 
@@ -93,13 +93,12 @@ class Worker:
             stack.callback(self._template.close)
             for queue in self._celery.amqp.queues.consume_from if self._given.get("purge") else ():
                 self._tell(f"purged {_control.purge(node.broker, queue)} jobs from {queue}")
-            signal.signal(signal.SIGQUIT, _shut_down_cold)
+            signal.signal(signal.SIGQUIT, self._on_quit)
             if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:
                 signal.signal(signal.SIGHUP, self._on_hangup)
             supervise(self._celery.main or "the application", self._options, "", None, self)
-            if self._shutting_down:
-                self._shutting_down.join()
-        if self._wants_restart and self._stop_requests == 1:
+            self._wait_for_receivers()
+        if self._wants_restart and self._stop_requests == 1 and not self._is_cold:
             atexit.register(_restart)
 
     def fork(self, pipe: Pipe) -> Forked:
@@ -117,6 +116,17 @@ class Worker:
         self._shutting_down = self._shutting_down or self._send_on_thread(
             signals.worker_shutting_down, sender=self._node.hostname, sig="SIGTERM", how="Warm", exitcode=0
         )
+
+    def _wait_for_receivers(self) -> None:
+        """After SIGQUIT, those of `worker_shutting_down` get only a second more."""
+        while self._shutting_down and self._shutting_down.is_alive():
+            self._shutting_down.join(1)
+            if self._is_cold:
+                return
+
+    def _on_quit(self, *_: object) -> None:
+        self._is_cold = True
+        _shut_down_cold()
 
     def _on_hangup(self, *_: object) -> None:
         """As in Celery, the worker restarts, unless the signal may mean that its terminal has closed."""
@@ -250,7 +260,7 @@ def _end_with_parent(**_: object) -> None:
     platforms.set_pdeathsig("SIGKILL")
 
 
-def _shut_down_cold(*_: object) -> None:
+def _shut_down_cold() -> None:
     """The first SIGTERM starts the drain, and the second ends it."""
     _request_stop()
     timer = threading.Timer(_SECOND_SIGNAL_S, _request_stop)

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::book::{Account, Custody};
 use crate::features::KEYS;
 use crate::jobs::count;
-use crate::user::{Messages, User};
+use crate::user::User;
 
 #[derive(Deserialize)]
 struct Page {
@@ -92,12 +92,16 @@ fn possible_states(account: &Account, offset: u64) -> &'static [&'static str] {
 /// Checks the topic's delayed messages, and returns them.
 pub async fn check_delayed(user: &mut User) -> Result<Vec<u64>> {
     let topic = user.read_topic().await?;
-    let page: Messages<Value> = user.api.get(&format!("{}/delayed", user.topic)).await?;
-    let listed: Vec<u64> = page
-        .messages
-        .iter()
-        .map(|it| count(it, "offset"))
-        .collect::<Result<_>>()?;
+    let (mut listed, mut next) = (Vec::new(), Some(0));
+    // A busy broker may end a page early.
+    while let Some(from) = next {
+        let path = format!("{}/delayed?from={from}", user.topic);
+        let page: Value = user.api.get(&path).await?;
+        for message in page["messages"].as_array().into_iter().flatten() {
+            listed.push(count(message, "offset")?);
+        }
+        next = page["next"].as_u64();
+    }
     ensure!(
         topic["delayed"] == listed.len(),
         "the topic counts other delayed messages than it lists: {listed:?}, but {topic}"

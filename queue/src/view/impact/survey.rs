@@ -65,7 +65,7 @@ pub(super) struct Facts {
     pub due_later: OffsetSet,
     /// Each subscription's messages that do not die of their age: the redriven ones, and those that a newer job replaces.
     pub spared: BTreeMap<SubscriptionId, OffsetSet>,
-    /// What the shorter lifetime does to the redriven ones.
+    /// The effect of the shorter lifetime on the redriven ones.
     pub of_redriven: Affected,
     /// The other retries, and the delayed messages, that are not due within the shorter lifetime.
     pub due_too_late: OffsetSet,

@@ -32,8 +32,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::commands::stopping::until_stopped;
 use crate::commands::{
-    Command, RequestCommand, apply, backup, bench, chaos, cluster, completions, dead_letters, demo,
-    doctor, export, job, log, man, message, outbox, peek, receive, schedule, send, serve, stats,
+    Command, RequestCommand, apply, backup, bench, bulk, chaos, cluster, completions, dead_letters,
+    demo, doctor, export, log, man, message, outbox, peek, receive, schedule, send, serve, stats,
     status, subscription, task, token, topic,
 };
 use crate::failure::Failure;
@@ -159,7 +159,7 @@ async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Fa
         RequestCommand::Task(command) => task::run(command, &client, global).await,
         RequestCommand::DeadLetters(command) => dead_letters::run(command, &client, format).await,
         RequestCommand::Message(command) => message::run(command, &client, format).await,
-        RequestCommand::Job(command) => job::run(command, &client, format).await,
+        RequestCommand::Job(command) => bulk::run(command, &client, format).await,
         RequestCommand::Schedule(command) => schedule::run(command, &client, format).await,
         RequestCommand::Peek(args) => peek::run(&args, &client, format).await,
         RequestCommand::Token(command) => token::run(command, &client, format).await,

@@ -3,6 +3,7 @@
 pub mod apply;
 pub mod backup;
 pub mod bench;
+pub mod bulk;
 pub mod chaos;
 pub mod cluster;
 pub mod completions;
@@ -13,7 +14,6 @@ pub mod demo;
 pub mod doctor;
 pub mod export;
 pub mod help;
-pub mod job;
 pub mod log;
 pub mod man;
 pub mod message;
@@ -108,7 +108,7 @@ pub enum RequestCommand {
     Message(message::MessageCommand),
     /// Follow and stop the jobs that change many messages or dead letters.
     #[command(subcommand)]
-    Job(job::JobCommand),
+    Job(bulk::JobCommand),
     /// Publish messages at the times of a cron expression, or at an interval.
     #[command(subcommand)]
     Schedule(schedule::ScheduleCommand),

@@ -1,8 +1,8 @@
 //! `millpond dead-letters`: inspects, exports, redrives and purges the dead letters of a subscription.
 
-mod jobs;
 mod named;
 mod redrive;
+mod redrives;
 mod resend;
 mod search;
 
@@ -161,7 +161,7 @@ pub async fn run(
             subscription,
             limit,
         } => {
-            jobs::list(
+            redrives::list(
                 client,
                 topic.as_deref(),
                 subscription.as_deref(),

@@ -1,6 +1,6 @@
 //! `millpond demo`: runs a temporary broker or cluster on loopback, with a workload that keeps failing in typical ways.
 
-mod shop;
+mod topics;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -103,7 +103,7 @@ async fn on_cluster(
 async fn show(global: &GlobalArgs, api: &str, directory: &Path) -> Result<(), Failure> {
     let client = connect::connect(global).await?;
     let viewer = read_only_token(&client).await?;
-    let _running = shop::open(&client, global.output).await?;
+    let _running = topics::open(&client, global.output).await?;
     let (server, console) = (&global.server, format!("{api}/"));
     let ca = global.ca.as_deref().unwrap_or(Path::new(""));
     let token = global.token.as_deref().unwrap_or_default();
@@ -112,7 +112,7 @@ async fn show(global: &GlobalArgs, api: &str, directory: &Path) -> Result<(), Fa
             "console": console,
             "token": token,
             "read_only_token": viewer,
-            "key": shop::RETRIED_ORDER,
+            "key": topics::RETRIED_ORDER,
             "server": server,
             "ca": ca.display().to_string(),
             "data": directory.display().to_string(),
@@ -127,9 +127,9 @@ async fn show(global: &GlobalArgs, api: &str, directory: &Path) -> Result<(), Fa
              To use the command line or a library, run this in another shell:\n  \
              export MILLPOND_SERVER={server} MILLPOND_API={api} MILLPOND_CA={} MILLPOND_TOKEN={token}\n  millpond message find --key {key}\n  millpond status\n\n\
              Ctrl-C stops the demo and deletes its data.",
-            shop::TOUR,
+            topics::TOUR,
             text::shell_word(ca),
-            key = shop::RETRIED_ORDER,
+            key = topics::RETRIED_ORDER,
         ))?;
     }
     std::future::pending().await

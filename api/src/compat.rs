@@ -1,5 +1,5 @@
 //! Released types that Millpond itself no longer uses, kept so that older programs still compile. They cannot grow, so
-//! `json/attention.rs` has their successors.
+//! `json/broker/attention.rs` has their successors.
 
 use serde::Serialize;
 

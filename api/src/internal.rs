@@ -1,20 +1,19 @@
 //! The types and rules that only the broker and the command line use. Anything here may change in any release.
 
 pub use crate::__http_routes as http_routes;
-pub use crate::json::attention::{
+pub use crate::json::broker::attention::{
     Failing, Overview, Problem, ProblemOfTask, SubscriptionActivity, SubscriptionRow,
 };
-pub use crate::json::declared::{
-    DeclarationResult, Notice, NoticeKind, SubscriptionReport, attempts_warning,
-};
-pub use crate::json::jobs::{Edited, Job, JobStart, ListedRedrive, Redrive};
-pub use crate::json::keys::{KeyWithRate, KeysWithRates};
-pub use crate::json::ledger::FullLedger;
-pub use crate::json::listings::{
+pub use crate::json::broker::space::StatusWithSpace;
+pub use crate::json::manage::jobs::{Edited, Job, JobStart, ListedRedrive, Redrive};
+pub use crate::json::manage::listings::{
     DeadLetter, FinishedMessage, FinishedPage, FoundMessage, FoundPage, ListedMessage, MessagePage,
 };
-pub use crate::json::published::{BatchResult, BatchResults, Published, PublishedBatch};
-pub use crate::json::reports::FullExplanation;
+pub use crate::json::messages::published::{BatchResult, BatchResults, Published, PublishedBatch};
+pub use crate::json::messages::reports::FullExplanation;
+pub use crate::json::messages::summary::{
+    Counts, LookupResult, LookupResults, MessageSummary, SummaryState,
+};
 pub use crate::json::request::batches::{NewBatch, NewBatches};
 pub use crate::json::request::coalesce::{CoalesceOptions, NewMessage, Output};
 pub use crate::json::request::declare::Declare;
@@ -33,14 +32,17 @@ pub use crate::json::request::tasks::{MissingHandler, TaskQuery};
 pub use crate::json::request::worker::{
     SubscriptionName, SubscriptionTake, WorkerSettle, WorkerTake,
 };
-pub use crate::json::scheduled_jobs::{Schedule, ScheduledJob};
-pub use crate::json::space::StatusWithSpace;
-pub use crate::json::summary::{Counts, LookupResult, LookupResults, MessageSummary, SummaryState};
-pub use crate::json::task_status::{
+pub use crate::json::resources::declared::{
+    DeclarationResult, Notice, NoticeKind, SubscriptionReport, attempts_warning,
+};
+pub use crate::json::resources::keys::{KeyWithRate, KeysWithRates};
+pub use crate::json::resources::ledger::FullLedger;
+pub use crate::json::resources::scheduled_jobs::{Schedule, ScheduledJob};
+pub use crate::json::tasks::counts::{TaskCount, TaskCounts, WaitingTask};
+pub use crate::json::tasks::status::{
     RunningJob, RunningPage, TaskPage, TaskStatus, WorkerPage, WorkerStatus,
 };
-pub use crate::json::tasks::{TaskCount, TaskCounts, WaitingTask};
-pub use crate::json::worker::{
+pub use crate::json::tasks::worker::{
     QueueRegistration, SubscriptionTaken, WorkerRegistration, WorkerTaken,
 };
 pub use crate::settings::change::{doubts, round_rates};

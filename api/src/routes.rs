@@ -55,7 +55,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "takeMany": "Lease the messages of many subscriptions, and settle others"
             .about("A lease that runs out counts as a failed attempt only for a suspect. Two in a row make their message one.")
             .body::<request::worker::WorkerTake>()
-            .response::<worker::WorkerTaken>(200, "The leases and settlements are durable. Each subscription fails on its own.");
+            .response::<tasks::worker::WorkerTaken>(200, "The leases and settlements are durable. Each subscription fails on its own.");
         POST "/workers" [] body => registration::register,
             "registerWorker": "State a worker's tasks and their policies, or show that it is alive"
             .about("It makes each subscription a queue of tasks. A worker is alive for 10 s after its last request.")
@@ -136,7 +136,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "showMessageState": "Show the state of one message" .ok::<MessageStatus>();
         GET "/topics/{topic}/subscriptions/{subscription}/messages/{offset}/explain" [] => subscriptions::explain,
             "explainMessage": "Show a message's failures, and its outcome or why it is waiting"
-            .ok::<reports::FullExplanation>();
+            .ok::<internal::FullExplanation>();
         GET "/topics/{topic}/subscriptions/{subscription}/finished" [outcome, task, before, limit] => finished::list,
             "listFinished": "List the finished messages that the topic retains, newest first"
             .about("A page may be short or empty although more follow.")

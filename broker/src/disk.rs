@@ -40,7 +40,7 @@ use rustix::fs::statvfs;
 use self::reserve_file::{ReserveMaker, remove};
 use crate::config::DiskConfig;
 use crate::shard::GROUP_BYTES_TARGET;
-use crate::shard::account::{DirectorySizes, DiskReading};
+use crate::shard::maintain::account::{DirectorySizes, DiskReading};
 
 /// How full the disk is. Each level includes the restrictions of the previous ones.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -72,11 +72,11 @@ pub mod internal {
     pub use crate::shard::admin::declared::{
         DeclaredPart, Name as DeclaredName, observe as observe_declared,
     };
-    pub use crate::shard::applying::{LoggedRecord, Position, RecordStep, current_record};
-    pub use crate::shard::clock_steps::ClockStep;
-    pub use crate::shard::cut::{Tail, TailRecords};
-    pub use crate::shard::direct::{settle_with_report, submit};
-    pub use crate::shard::subject::Subject;
+    pub use crate::shard::records::applying::{LoggedRecord, Position, RecordStep, current_record};
+    pub use crate::shard::records::subject::Subject;
+    pub use crate::shard::recovery::cut::{Tail, TailRecords};
+    pub use crate::shard::requests::direct::{settle_with_report, submit};
+    pub use crate::shard::time::clock_steps::ClockStep;
 
     pub mod command {
         pub use crate::shard::admin::command::*;

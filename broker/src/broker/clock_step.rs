@@ -1,7 +1,7 @@
 //! Decides at startup whether the time may have stepped, and remembers that in the file `clock-step`.
 //!
 //! The file holds the time that is known to have passed, in decimal microseconds. The anchor cannot keep that, because
-//! every start replaces it. `shard/clock_steps.rs` has the rules for a step.
+//! every start replaces it. `shard/time/clock_steps.rs` has the rules for a step.
 
 use std::io;
 use std::path::{Path, PathBuf};

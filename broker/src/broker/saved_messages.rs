@@ -12,8 +12,8 @@ use millpond_protocol::MessageView;
 use millpond_protocol::call::{RUN_NOW_HEADER, SCHEDULE_HEADER};
 use serde_json::Value;
 
-use crate::shard::applying::Position;
-use crate::shard::undo::Undo;
+use crate::shard::records::applying::Position;
+use crate::shard::recovery::undo::Undo;
 
 /// The directory for the messages that are to be sent again, with a file for each topic.
 const MESSAGES_DIRECTORY: &str = "messages";

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::shard::account::DirectorySizes;
+use crate::shard::maintain::account::DirectorySizes;
 
 /// The most entries that are counted outside the log. The directory may be shared with other programs.
 const OTHER_ENTRIES_MAX: usize = 2_000;

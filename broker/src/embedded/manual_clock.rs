@@ -7,7 +7,7 @@ use millpond_protocol::Timestamp;
 
 use super::EmbeddedBroker;
 use crate::config::Config;
-use crate::shard::manual_time::{Handlers, TimeStep};
+use crate::shard::time::manual_time::{Handlers, TimeStep};
 use crate::start_error::StartError;
 
 /// The real time for which [`EmbeddedBroker::run_for`] waits for consumers at each step.

@@ -34,9 +34,9 @@ use crate::runner::tokens::{TokenMirror, TokenTable};
 use crate::runner::view::ShardView;
 use crate::runner::waiters::Waiters;
 use crate::shard::admin::Submission;
-use crate::shard::exchange::{Exchange, Respond};
 use crate::shard::io::{Input, Output, StreamId};
 use crate::shard::operation::AckAndPublish;
+use crate::shard::requests::exchange::{Exchange, Respond};
 use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Outbox, Shard};
 use crate::trace::Recorder;
 

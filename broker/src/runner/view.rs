@@ -12,9 +12,9 @@ use millpond_wal::storage::Storage;
 use crate::clock::Clock;
 use crate::cluster_state::HistoryLimits;
 use crate::finding::Finding;
-use crate::shard::account::DiskReading;
-use crate::shard::manual_time::{Handlers, TimeStep};
-use crate::shard::registration::{Standing, WorkerQueue};
+use crate::shard::maintain::account::DiskReading;
+use crate::shard::requests::registration::{Standing, WorkerQueue};
+use crate::shard::time::manual_time::{Handlers, TimeStep};
 use crate::shard::{Shard, lanes};
 
 /// The access to the shard that a query gets between rounds.

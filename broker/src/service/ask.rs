@@ -12,9 +12,9 @@ use crate::cluster_state::Serving;
 use crate::memory::Permit;
 use crate::runner::thread::{Message, Question};
 use crate::shard::admin::Submission;
-use crate::shard::exchange::{Exchange, Exchanged};
 use crate::shard::io::{Input, Output, StreamId};
 use crate::shard::operation::{AckAndPublish, Done, Operation};
+use crate::shard::requests::exchange::{Exchange, Exchanged};
 
 /// One request to the shard, within one period of serving.
 pub(super) struct Ask<'a> {

@@ -11,7 +11,7 @@ use super::admin::command::{ShowSubscription, Target};
 use super::ask::stopped;
 use super::auth::{Action, Caller};
 use crate::runner::view::ShardView;
-use crate::shard::manual_time::{Handlers, TimeStep};
+use crate::shard::time::manual_time::{Handlers, TimeStep};
 
 const POLL: Duration = Duration::from_millis(1);
 /// How long time stands still for push requests. After an endpoint has taken longer, that call waits for none again.

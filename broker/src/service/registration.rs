@@ -9,8 +9,8 @@ use super::admin::command::StateTasks;
 use super::ask::{Ask, stopped};
 use super::auth::{Action, Caller};
 use super::{Context, admin};
-use crate::shard::registration::Standing;
-pub(crate) use crate::shard::registration::{Advice, Presence, WorkerQueue};
+use crate::shard::requests::registration::Standing;
+pub(crate) use crate::shard::requests::registration::{Advice, Presence, WorkerQueue};
 
 /// The wait between a worker's heartbeats. It stays alive if two are lost.
 pub(crate) const HEARTBEAT_MS: u64 = WORKER_ALIVE_MS * 3 / 10;

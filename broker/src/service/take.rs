@@ -32,11 +32,11 @@ use super::handover::Pass;
 use super::message_id::MessageId;
 use crate::cluster_state::Serving;
 use crate::memory::Permit;
-pub(crate) use crate::shard::exchange::{Budget, Want};
-use crate::shard::exchange::{Exchange, Exchanged};
 use crate::shard::io::Input;
 use crate::shard::operation::{Leased, Operation};
 pub use crate::shard::operation::{NotSettled, TakeOptions, Target};
+pub(crate) use crate::shard::requests::exchange::{Budget, Want};
+use crate::shard::requests::exchange::{Exchange, Exchanged};
 
 /// The memory for one more subscription of a waiting take, apart from its names.
 const WANT_BYTES: usize = 320;

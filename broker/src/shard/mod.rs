@@ -11,63 +11,32 @@
 //! The shard knows nothing of sockets or threads and never sleeps. Its caller, `runner::thread` or the simulator,
 //! decides when each step runs.
 //!
-//! - `input` turns inputs into records, and `respond` turns their outcomes into responses.
-//! - `group` collects the records, `commit` makes them durable and applies them, and `sleep` times the next round.
-//! - `attach` connects consumer sessions to their streams.
+//! - `io` and `operation` define the inputs and outputs.
+//! - `requests` turns inputs into records, and `respond` turns their outcomes into responses.
 //! - `admin` runs administrative commands, and fires schedules.
-//! - `operate` serves clients that keep no session.
-//! - `ack_and_publish` logs acks that publish.
-//! - `lanes` gives the sorter its work.
-//! - `propose` dispatches deliveries and runs timers.
-//! - `open` recovers the shard at startup, and `maintain` plans snapshots and space reclamation.
-//! - `applying` and `subject` name the record that is being applied, and `cut` serves the way out of a bad one.
-//! - `account` counts the disk space, and `history` gives up the history of finished messages when space is short.
-//! - `clock_steps` keeps the log after a step of the time, and `undo` plans the way back.
-//! - `digest` hashes the state, which the members of a cluster compare.
-//! - `work` bounds a group by the work of applying it.
+//! - `propose` dispatches deliveries and runs timers, and `lanes` gives the sorter its work.
+//! - `rounds` collects the records, makes them durable and applies them. `records` looks into a single one.
+//! - `recovery` starts the shard from its log or a backup, and `time` handles jumps of the clock.
+//! - `replication` makes the shard a member of a cluster.
+//! - `maintain` counts the disk space, and plans snapshots and space reclamation.
 //! - `tables` lets the queue read the pages of its tables from the snapshots.
-//! - `direct` gives tests the inputs that otherwise come from the service layer.
 
-pub(crate) mod account;
-mod ack_and_publish;
 pub(crate) mod admin;
-pub(crate) mod applying;
-mod attach;
-mod backup;
-pub(crate) mod clock_steps;
-mod commit;
-pub(crate) mod cut;
-mod digest;
-pub(crate) mod direct;
-mod drops;
-pub(crate) mod exchange;
-mod group;
-mod history;
-mod identity;
-mod input;
 pub mod io;
 pub(crate) mod lanes;
-mod maintain;
-pub(crate) mod manual_time;
-pub mod member;
-mod messages;
-mod open;
-mod operate;
+pub(crate) mod maintain;
 pub mod operation;
 mod propose;
-pub(crate) mod registration;
-pub mod replica;
-pub(crate) mod reports;
+pub(crate) mod records;
+pub(crate) mod recovery;
+mod replication;
+pub(crate) mod requests;
 mod respond;
-mod round;
-mod sleep;
-pub(crate) mod subject;
+mod rounds;
 mod tables;
-mod takes;
 #[cfg(test)]
 mod tests;
-pub(crate) mod undo;
-mod work;
+pub(crate) mod time;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -78,21 +47,26 @@ use millpond_wal::{Group, Log};
 
 use self::admin::counting::Counting;
 use self::admin::jobs::JobWaiters;
-use self::attach::{Attachment, Resumes};
-pub use self::commit::CONFIRM_AFTER_US;
-use self::group::Pending;
-pub use self::group::{
+use self::io::{AppendedBatch, Output, StreamId};
+use self::maintain::history;
+pub use self::maintain::{Job, JobResult};
+pub(crate) use self::records::messages::{RecordMessages, skip_messages};
+pub use self::recovery::open::{OpenShardError, Recovered, ShardOptions};
+pub use self::replication::member::found::create_member_log;
+pub use self::replication::{member, replica};
+use self::requests::attach::{Attachment, Resumes};
+use self::requests::{ack_and_publish, input, takes};
+use self::respond::Origin;
+pub use self::rounds::commit::CONFIRM_AFTER_US;
+use self::rounds::group::Pending;
+pub use self::rounds::group::{
     GROUP_BYTES_TARGET, GROUP_OFFSETS_MAX, GROUP_RECORDS_MAX, LEASE_COMMIT_US, PUBLISH_COMMIT_US,
 };
-pub use self::member::found::create_member_log;
+pub(crate) use self::rounds::round::Round;
+use self::rounds::work;
+pub(crate) use self::rounds::work::GROUP_WORK_MAX;
+use self::time::clock_steps;
 use crate::clock::{ANCHOR_BYTES, Clock, Timestamper};
-use crate::shard::io::{AppendedBatch, Output, StreamId};
-pub use crate::shard::maintain::{Job, JobResult};
-pub(crate) use crate::shard::messages::{RecordMessages, skip_messages};
-pub use crate::shard::open::{OpenShardError, Recovered, ShardOptions};
-use crate::shard::respond::Origin;
-pub(crate) use crate::shard::round::Round;
-pub(crate) use crate::shard::work::GROUP_WORK_MAX;
 
 #[doc(hidden)]
 pub use crate::compat::shard_aliases::*;

@@ -11,9 +11,9 @@ use millpond_wal::storage::Storage;
 
 use super::admin::PendingCommand;
 use super::io::{AppendedBatch, Output, StreamId};
-use super::messages::RecordMessages;
-use super::operate::Then;
 use super::propose::HeldDeliveries;
+use super::records::messages::RecordMessages;
+use super::requests::operate::Then;
 use super::{Outbox, PendingSeek, Shard};
 use crate::clock::Clock;
 

@@ -42,9 +42,10 @@ use millpond_wal::storage::Storage as _;
 use parking_lot::Mutex;
 
 use super::admin::command::{self, AnyReply, Target, Typed};
-use super::commit::DISK_FULL_RETRY_US;
 use super::io::Input;
-use super::sleep::STALL_US;
+use super::requests::direct;
+use super::rounds::commit::DISK_FULL_RETRY_US;
+use super::rounds::sleep::STALL_US;
 use super::*;
 use crate::bodies::Bodies;
 use crate::clock::ManualClock;

@@ -23,8 +23,8 @@ use crate::service::ask::Ask;
 use crate::service::take::bodies::{self, Place};
 use crate::service::take::{TAKE_BYTES_MAX, Taken, TakenMessage, give_back, wait_for_leases};
 use crate::service::warnings::Warnings;
-use crate::shard::exchange::Exchange;
 use crate::shard::operation::{Leased, TakeOptions};
+use crate::shard::requests::exchange::Exchange;
 
 /// How long a take waits for messages. A consumer that is silent for a minute is no longer listed.
 const WAIT_MS: u64 = 30_000;

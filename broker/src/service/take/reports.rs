@@ -11,7 +11,7 @@ use millpond_queue::internal::Report;
 
 use super::receipt::Receipts;
 use crate::service::Context;
-use crate::shard::reports::Reports;
+use crate::shard::requests::reports::Reports;
 
 /// Reports of up to this size take no more of the tables' memory than a few settlements do.
 const SMALL_BYTES_MAX: usize = 8 << 10;

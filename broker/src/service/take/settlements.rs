@@ -14,9 +14,9 @@ use crate::service::Context;
 use crate::service::ask::{Ask, outcome_unknown, unexpected};
 use crate::service::auth::{Action, Caller};
 use crate::service::waiting_tasks::Report;
-use crate::shard::exchange::{Exchange, Items, Settled};
 use crate::shard::operation::{Done, NotSettled, Operation, Target};
-use crate::shard::registration::Unrunnable;
+use crate::shard::requests::exchange::{Exchange, Items, Settled};
+use crate::shard::requests::registration::Unrunnable;
 
 /// A settlement with its subscription and its receipt, or the reason why it is malformed.
 pub type SettleItem = Result<(Target, String, Settlement), WireError>;

@@ -18,8 +18,8 @@ use super::properties::properties;
 use super::{PendingCommand, Plan, Planned, dead_letters, messages, unexpected};
 use crate::clock::Clock;
 use crate::shard::io::StreamId;
-use crate::shard::operate::{disk_full, done};
 use crate::shard::operation::Done;
+use crate::shard::requests::operate::{disk_full, done};
 use crate::shard::{Outbox, Shard};
 
 properties! {

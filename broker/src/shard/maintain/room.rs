@@ -22,7 +22,7 @@ use super::reclaim::measure;
 use crate::clock::Clock;
 use crate::cluster_state::HistoryLimits;
 use crate::finding::{Finding, Kind};
-use crate::shard::account::{Account, COPY_MARGIN_BYTES, DiskReading, Savings, Size};
+use crate::shard::maintain::account::{Account, COPY_MARGIN_BYTES, DiskReading, Savings, Size};
 use crate::shard::{Shard, tables};
 
 /// The capacity counts as lasting once it has been no higher for one or two of these periods, in microseconds.

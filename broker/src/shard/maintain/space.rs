@@ -14,7 +14,7 @@ use millpond_wal::internal::{PACKED_FILE_BYTES, PackOutcome};
 use millpond_wal::storage::BLOCK_BYTES;
 use millpond_wal::{LogStats, SegmentId, SegmentInfo};
 
-use crate::shard::account::Savings;
+use crate::shard::maintain::account::Savings;
 
 /// A segment that has lost anything is measured exactly after this time, whatever the estimate says, in microseconds.
 /// The estimate uses averages, so it misses a few large messages that die among many small ones. The time doubles with

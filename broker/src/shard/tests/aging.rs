@@ -199,7 +199,7 @@ const ACK: Settle = |stream, session, offset| ack(stream, session, offset, true)
 /// A preview and its command, or two listings, would otherwise differ by the luck of the real time between them.
 #[test]
 fn under_a_manual_clock_finished_messages_are_reclaimed_only_when_it_is_moved() {
-    use crate::shard::manual_time::{Handlers, TimeStep};
+    use crate::shard::time::manual_time::{Handlers, TimeStep};
 
     let mut rig = Rig::new();
     rig.shard.timestamper.stop();

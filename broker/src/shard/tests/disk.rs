@@ -8,10 +8,10 @@ use millpond_wal::storage::StorageFile as _;
 
 use super::*;
 use crate::finding::Kind;
-use crate::shard::account::{COPY_MARGIN_BYTES, DirectorySizes, DiskReading};
-use crate::shard::member::{Addresses, ClusterId, EntryId, MemberId, MemberState};
+use crate::shard::maintain::account::{COPY_MARGIN_BYTES, DirectorySizes, DiskReading};
 use crate::shard::operation::{Operation, TakeOptions};
-use crate::shard::replica::{Entry, Proposal};
+use crate::shard::replication::member::{Addresses, ClusterId, EntryId, MemberId, MemberState};
+use crate::shard::replication::replica::{Entry, Proposal};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;

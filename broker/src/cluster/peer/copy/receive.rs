@@ -16,7 +16,7 @@ use super::{Activity, CHUNK_BYTES, unless_stalled, write_step};
 use crate::cluster::peer::messages::{CopyOffer, CopyStep};
 use crate::copy_state::CopyState;
 use crate::disk::space_of;
-use crate::shard::account::COPY_MARGIN_BYTES;
+use crate::shard::maintain::account::COPY_MARGIN_BYTES;
 
 /// The receiver syncs after this many bytes, so that no single sync holds up the disk for long.
 const SYNC_BYTES: u64 = 16 * CHUNK_BYTES;

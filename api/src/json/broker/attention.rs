@@ -1,0 +1,156 @@
+//! The summaries that say which subscriptions need attention. They replace the types of the same names in `compat.rs`,
+//! whose list of problems cannot grow.
+
+use millpond_protocol::call;
+use serde::Serialize;
+
+use crate::json::resources::ledger::FullLedger;
+use crate::json::tasks::counts::WaitingTask;
+use crate::json::{
+    Breaker, Broker, Counters, Lanes, Session, Subscription, Taker, Time, Totals, Word,
+};
+
+/// A broker's totals, what needs attention, and a page of subscriptions.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Overview<'a> {
+    #[serde(flatten)]
+    pub broker: Broker<'a>,
+    pub totals: Totals,
+    /// The 20 subscriptions with the most urgent problems.
+    pub attention: Vec<SubscriptionRow<'a>>,
+    pub attention_total: usize,
+    pub subscriptions: Vec<SubscriptionRow<'a>>,
+    /// The number of subscriptions that match `search`.
+    pub matches: usize,
+}
+
+/// A subscription and its recent activity.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct SubscriptionRow<'a> {
+    #[serde(flatten)]
+    pub subscription: Subscription<'a>,
+    /// Why it or one of its tasks needs attention, most urgent first. A dead letter is new for an hour.
+    pub problems: &'a [Problem],
+    pub counters: Counters,
+    /// When the last message of the dead-letter topic died, if it is still there and came from here.
+    pub last_dead_at: Option<Time>,
+    /// Whether a consumer is connected, or an HTTP or SQS client has been at work within the last minute.
+    pub consumed: bool,
+    /// When an HTTP or SQS client last took messages.
+    pub last_take_at: Option<Time>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Breaker<'a>"))]
+    pub breaker: Option<Breaker<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Failing"))]
+    pub failing: Option<Failing>,
+    /// Up to 100 tasks that wait for a handler. Empty unless the token may read or consume the topic.
+    pub waiting_tasks: Vec<WaitingTask<'a>>,
+    /// The 100 most urgent problems of its tasks. Empty unless the token may read or consume the topic.
+    pub task_problems: Vec<ProblemOfTask<'a>>,
+    /// Whether `breaker` only sums up the breakers of its tasks, each of which holds no other task's jobs.
+    pub breaks_by_task: bool,
+}
+
+/// A problem of one of a subscription's tasks.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct ProblemOfTask<'a> {
+    /// Null for the jobs that name no task, and for those of any task beyond the limit on names.
+    pub task: Option<&'a str>,
+    pub kind: Word<call::TaskProblemKind>,
+    /// A clause about the task, such as `is paused`. It may quote a worker's text.
+    pub text: &'a str,
+    pub since: Option<Time>,
+}
+
+/// A problem of a subscription, or of one of its tasks.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct QueueProblem<'a> {
+    /// One of a subscription's `problems`, or `task_` and the kind of a task's problem.
+    code: &'a str,
+    topic: &'a str,
+    subscription: &'a str,
+    /// Null also for jobs without a task's name, and unless the token may read or consume the topic.
+    task: Option<&'a str>,
+    /// A sentence that names the subscription and the task. It may quote a worker's text.
+    text: &'a str,
+    since: Option<Time>,
+}
+
+impl<'a> From<&'a call::QueueProblem> for QueueProblem<'a> {
+    fn from(problem: &'a call::QueueProblem) -> Self {
+        Self {
+            code: &problem.code,
+            topic: &problem.topic,
+            subscription: &problem.subscription,
+            task: problem.task.as_deref(),
+            text: &problem.text,
+            since: problem.since.map(Time),
+        }
+    }
+}
+
+/// A series of failed attempts without an ack.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Failing {
+    pub attempts: u64,
+    pub since: Time,
+}
+
+/// A reason for an operator to look at a subscription, from the most urgent to the least. `failing` means that all
+/// recent attempts have failed. `stalled` means that deliveries are held back for another reason, which the subscription
+/// names. `no_handler` means that jobs wait for a worker that can run their task. A task's `outage` counts as
+/// `breaker_open`, and its other problems under their own names.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum Problem {
+    BreakerOpen,
+    Failing,
+    NewDeadLetters,
+    NoConsumers,
+    NoHandler,
+    Paused,
+    Stalled,
+    DeadLetters,
+}
+
+impl Problem {
+    /// Returns the name used in JSON and in metrics.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::BreakerOpen => "breaker_open",
+            Self::Failing => "failing",
+            Self::NewDeadLetters => "new_dead_letters",
+            Self::NoConsumers => "no_consumers",
+            Self::NoHandler => "no_handler",
+            Self::Paused => "paused",
+            Self::Stalled => "stalled",
+            Self::DeadLetters => "dead_letters",
+        }
+    }
+}
+
+/// A subscription with its counters, problems and consumers.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct SubscriptionActivity<'a> {
+    #[serde(flatten)]
+    pub row: SubscriptionRow<'a>,
+    pub now: Time,
+    /// The first 100 QUIC consumers.
+    pub sessions: Vec<Session<'a>>,
+    /// The first 100 HTTP and SQS consumers that hold messages, or have given their name within a minute.
+    pub takers: Vec<Taker<'a>>,
+    /// Null in a cluster at feature level 1.
+    pub ledger: Option<FullLedger>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "Lanes<'a>"))]
+    pub lanes: Option<Lanes<'a>>,
+}

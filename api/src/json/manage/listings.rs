@@ -1,0 +1,164 @@
+//! The listings of messages, with the ID and the task of each. They extend the released types of the same names.
+
+use millpond_protocol::call::{self, task_of};
+use serde::Serialize;
+
+use crate::json::NoHistory;
+
+/// The ID and the task of a message.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Identity<'a> {
+    /// The UUID that its publish returned. It stays the same through retries, as a dead letter and after a redrive.
+    #[cfg_attr(feature = "openapi", schemars(with = "String"))]
+    id: Option<&'a str>,
+    /// The value of the header `millpond-task`. Null if there is none.
+    task: Option<&'a str>,
+}
+
+/// An unfinished message.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct ListedMessage<'a> {
+    #[serde(flatten)]
+    pub common: crate::json::ListedMessage<'a>,
+    #[serde(flatten)]
+    identity: Identity<'a>,
+}
+
+/// A page of unfinished messages.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct MessagePage<'a> {
+    pub messages: Vec<ListedMessage<'a>>,
+    /// Pass this as `from` to continue. Null at the end.
+    pub next: Option<u64>,
+}
+
+/// A finished message.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct FinishedMessage<'a> {
+    #[serde(flatten)]
+    pub common: crate::json::FinishedMessage<'a>,
+    #[serde(flatten)]
+    identity: Identity<'a>,
+}
+
+/// A page of finished messages, by falling offset.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct FinishedPage<'a> {
+    pub messages: Vec<FinishedMessage<'a>>,
+    /// Pass this as `before` to continue. Null at the end.
+    next: Option<u64>,
+    /// Null if the subscription keeps a history.
+    no_history: Option<NoHistory<'a>>,
+}
+
+/// A stored message, finished or not.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct FoundMessage<'a> {
+    #[serde(flatten)]
+    pub common: crate::json::FoundMessage<'a>,
+    #[serde(flatten)]
+    identity: Identity<'a>,
+}
+
+/// A page of a search.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct FoundPage<'a> {
+    /// Newest first.
+    pub messages: Vec<FoundMessage<'a>>,
+    /// Pass this as `from` to continue. Null at the end.
+    next: Option<&'a str>,
+    /// The number of messages that were examined for this page.
+    examined: u64,
+    /// About how many are still to be examined.
+    remaining: u64,
+    /// Present if conditions of the filter may not mean what they appear to say.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
+}
+
+/// A dead-lettered message and its failures.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct DeadLetter<'a> {
+    #[serde(flatten)]
+    pub common: crate::json::DeadLetter<'a>,
+    #[serde(flatten)]
+    identity: Identity<'a>,
+}
+
+impl<'a> Identity<'a> {
+    /// An older broker reports no IDs, for which the command line prints null.
+    fn new(id: &'a str, message: &'a [u8]) -> Self {
+        Self {
+            id: Some(id).filter(|id| !id.is_empty()),
+            task: task_of(message),
+        }
+    }
+}
+
+impl<'a> From<&'a call::ListedMessage> for ListedMessage<'a> {
+    fn from(message: &'a call::ListedMessage) -> Self {
+        Self {
+            common: message.into(),
+            identity: Identity::new(&message.id, &message.message),
+        }
+    }
+}
+
+impl<'a> From<&'a call::FinishedMessage> for FinishedMessage<'a> {
+    fn from(message: &'a call::FinishedMessage) -> Self {
+        Self {
+            common: message.into(),
+            identity: Identity::new(&message.id, &message.message),
+        }
+    }
+}
+
+impl<'a> From<&'a call::FinishedPage> for FinishedPage<'a> {
+    fn from(page: &'a call::FinishedPage) -> Self {
+        Self {
+            messages: page.messages.iter().map(FinishedMessage::from).collect(),
+            next: page.next.map(|offset| offset.0),
+            no_history: page.no_history.as_ref().map(NoHistory::from),
+        }
+    }
+}
+
+impl<'a> From<&'a call::FoundMessage> for FoundMessage<'a> {
+    fn from(message: &'a call::FoundMessage) -> Self {
+        Self {
+            common: message.into(),
+            identity: Identity::new(&message.id, &message.message),
+        }
+    }
+}
+
+impl<'a> FoundPage<'a> {
+    #[must_use]
+    pub fn new(page: &'a call::FoundPage, warnings: Vec<String>) -> Self {
+        Self {
+            messages: page.messages.iter().map(FoundMessage::from).collect(),
+            next: page.next.as_deref(),
+            examined: page.examined,
+            remaining: page.remaining,
+            warnings,
+        }
+    }
+}
+
+impl<'a> DeadLetter<'a> {
+    #[must_use]
+    pub fn new(details: &'a call::DeadLetterDetails, id: &'a str) -> Self {
+        Self {
+            common: details.into(),
+            identity: Identity::new(id, &details.letter.message),
+        }
+    }
+}

@@ -1,0 +1,8 @@
+//! Messages from their publish to their end: contents, deliveries, states, results and history.
+
+pub(super) mod content;
+pub(super) mod delivery;
+pub(super) mod history;
+pub(crate) mod published;
+pub(crate) mod reports;
+pub(crate) mod summary;

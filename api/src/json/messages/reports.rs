@@ -1,0 +1,91 @@
+//! The explanation of a message, with what its handlers have reported: result, progress and stack traces.
+
+use millpond_protocol::call;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::json::request::text::is_json;
+use crate::json::{Explanation, Time, value};
+
+/// A message's failures, and its outcome or why it is waiting. Result, progress and stacks need the `read` right.
+#[derive(Serialize)]
+#[cfg_attr(
+    feature = "openapi",
+    derive(schemars::JsonSchema),
+    schemars(rename = "Explanation")
+)]
+pub struct FullExplanation<'a> {
+    #[serde(flatten)]
+    pub explanation: Explanation<'a>,
+    /// The UUID that its publish returned. Null if the state is `gone`.
+    pub id: Option<&'a str>,
+    /// The value of the header `millpond-task`. Null if there is none, or if the message is no longer stored.
+    pub task: Option<&'a str>,
+    /// The result that came with the ack which finished it last. Null if there is none.
+    pub result: Value,
+    /// Why an acknowledged message has no result to show, although it may have had one.
+    pub result_error: Option<&'a str>,
+    /// The progress that came with the latest renewal of its current lease. Null if there is none.
+    pub progress: Value,
+    /// The stack traces of its latest failures, oldest first.
+    pub stacks: Vec<Stack<'a>>,
+    /// The time since the take of its current lease, or from the take to an ack that had a result.
+    pub duration_ms: Option<u64>,
+    /// If a newer message with its coalesce key has replaced it, the offset of the one that runs in its place.
+    pub replaced_by: Option<u64>,
+}
+
+/// A stack trace that came with one or more failures.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Stack<'a> {
+    /// At most 16 KiB.
+    pub text: &'a str,
+    /// The `at` of those failures.
+    pub failed_at: Vec<Time>,
+}
+
+impl FullExplanation<'_> {
+    /// Returns an explanation as one line of JSON. Result and progress stay as they were written, because a parsed value
+    /// would lose the order of its fields and the digits of large numbers.
+    #[must_use]
+    pub fn text(explanation: &call::Explanation) -> String {
+        let stacks = explanation.stacks.iter().map(|stack| Stack {
+            text: &stack.text,
+            failed_at: stack.failed_at.iter().copied().map(Time).collect(),
+        });
+        let full = FullExplanation {
+            explanation: explanation.into(),
+            id: explanation.id.as_deref(),
+            task: explanation.task.as_deref(),
+            result: Value::Null,
+            result_error: explanation.result_error.as_deref(),
+            progress: Value::Null,
+            stacks: stacks.collect(),
+            duration_ms: explanation.duration_ms,
+            replaced_by: explanation.replaced_by.map(|offset| offset.0),
+        };
+        Self::insert_reports(value(&full).to_string(), explanation)
+    }
+
+    /// Sets the fields `result` and `progress` of an object, in which they are null and sorted by name.
+    #[must_use]
+    pub fn insert_reports(mut text: String, explanation: &call::Explanation) -> String {
+        // Within a string these quotes would be escaped, so only the field itself matches. The later field goes first,
+        // because the inserted text may contain anything.
+        for (name, json) in [
+            ("result", &explanation.result),
+            ("progress", &explanation.progress),
+        ] {
+            if let Some(json) = json.as_deref().filter(|json| is_json(json)) {
+                let json = json.replace(['\n', '\r'], " ");
+                text = text.replacen(
+                    &format!("\"{name}\":null"),
+                    &format!("\"{name}\":{json}"),
+                    1,
+                );
+            }
+        }
+        text
+    }
+}

@@ -1,0 +1,11 @@
+//! Topics, subscriptions and schedules, and the results of changing or declaring them.
+
+pub(super) mod changes;
+pub(crate) mod declared;
+pub(crate) mod keys;
+pub(crate) mod ledger;
+pub(super) mod push;
+pub(crate) mod scheduled_jobs;
+pub(super) mod schedules;
+pub(super) mod subscriptions;
+pub(super) mod topics;

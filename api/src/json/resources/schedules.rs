@@ -1,0 +1,98 @@
+//! Schedules.
+
+use millpond_protocol::call::{self, MissedSlots, Overlap, ScheduleDetails};
+use serde::Serialize;
+
+use crate::json::{Content, Time, Word};
+
+/// A schedule and its figures.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Schedule<'a> {
+    pub name: &'a str,
+    pub topic: &'a str,
+    pub cron: Option<&'a str>,
+    pub time_zone: Option<&'a str>,
+    pub every_ms: Option<u64>,
+    pub missed: Word<MissedSlots>,
+    pub overlap: Word<Overlap>,
+    pub paused: bool,
+    /// Why the due slot cannot be published.
+    pub blocked: Option<&'a str>,
+    /// The parts of the cron expression or its zone that do not do what they appear to say.
+    pub warnings: Vec<String>,
+    pub created_at: Time,
+    /// Null in a pause.
+    pub next_at: Option<Time>,
+    /// Up to five slots from `next_at` on. Empty in a list.
+    pub upcoming: Vec<Time>,
+    /// The slot that fired last.
+    pub last_slot: Option<Time>,
+    pub last_offset: Option<u64>,
+    pub fired: u64,
+    pub dropped: DroppedSlots,
+    pub message_bytes: u64,
+    /// Only a GET of the schedule itself has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "ScheduledMessage<'a>"))]
+    pub message: Option<ScheduledMessage<'a>>,
+}
+
+/// The slots that published nothing, by cause.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct DroppedSlots {
+    pub missed: u64,
+    pub overlap: u64,
+    pub paused: u64,
+}
+
+/// The message that a schedule publishes.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct ScheduledMessage<'a> {
+    pub priority: Option<u32>,
+    #[serde(flatten)]
+    pub content: Content<'a>,
+}
+
+impl<'a> From<&'a ScheduleDetails> for Schedule<'a> {
+    fn from(details: &'a ScheduleDetails) -> Self {
+        Self {
+            name: &details.name,
+            topic: &details.topic,
+            cron: details.cron.as_deref(),
+            time_zone: details.time_zone.as_deref(),
+            every_ms: details.every_ms,
+            missed: Word(details.missed),
+            overlap: Word(details.overlap),
+            paused: details.paused,
+            blocked: details.blocked.as_deref(),
+            warnings: details.warnings(),
+            created_at: Time(details.created_at),
+            next_at: details.next_at.map(Time),
+            upcoming: details.upcoming.iter().copied().map(Time).collect(),
+            last_slot: details.last_slot.map(Time),
+            last_offset: details.last_offset.map(|offset| offset.0),
+            fired: details.fired,
+            dropped: DroppedSlots {
+                missed: details.dropped_missed,
+                overlap: details.dropped_overlap,
+                paused: details.dropped_paused,
+            },
+            message_bytes: details.message_bytes,
+            message: details.message.as_ref().map(ScheduledMessage::from),
+        }
+    }
+}
+
+impl<'a> From<&'a call::ScheduledMessage> for ScheduledMessage<'a> {
+    fn from(message: &'a call::ScheduledMessage) -> Self {
+        let headers = message.headers.iter();
+        let headers = headers.map(|(name, value)| (&name[..], &value[..]));
+        Self {
+            priority: message.priority,
+            content: Content::new(&message.key, headers.collect(), &message.payload),
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! The shard's part in backups: capturing its log, and taking over a restored one.
+
+use std::io;
+
+use millpond_protocol::Timestamp;
+use millpond_queue::internal::Record;
+use millpond_wal::CaptureJob;
+use millpond_wal::storage::Storage;
+
+use crate::clock::Clock;
+use crate::shard::respond::Origin;
+use crate::shard::{Fatal, Outbox, Shard};
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Pins the files that restore the applied state, and returns them with the time up to which it is complete.
+    pub fn capture(&mut self) -> (io::Result<CaptureJob<S>>, Timestamp) {
+        // The leader may have committed later entries.
+        let time = match self.is_follower() {
+            true => self.queue.last_timestamp(),
+            false => self.now(),
+        };
+        // A member's log counts its own restarts, and its queue the cluster's epochs. A single broker needs the greater.
+        (self.log.capture(self.queue.recovery_epoch()), time)
+    }
+
+    /// Logs that this is a restored copy. Both snapshots then cover every entry of the original.
+    pub fn mark_restored(&mut self) -> Result<(), Fatal> {
+        self.snapshot_now(self.log.durable())?;
+        self.push(&Record::Restored, Origin::Own);
+        self.commit(&mut Outbox::default())?;
+        self.snapshot_now(self.log.durable())
+    }
+}

@@ -1,0 +1,27 @@
+//! Draws the identity that each start, each leader and an upgrade give to the messages that follow.
+
+use millpond_queue::internal::{Identity, Level, Record};
+use millpond_wal::storage::Storage;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
+
+use crate::clock::Clock;
+use crate::shard::Shard;
+use crate::shard::respond::Origin;
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Logs a new identity, if the queue has identities at `level`.
+    pub(in crate::shard) fn push_identity(&mut self, level: u32) {
+        if level >= Level::Tasks.number() {
+            let record = self.new_identity();
+            self.push(&record, Origin::Own);
+        }
+    }
+
+    /// Returns the record of a new identity. The time tells apart those of one process.
+    pub(in crate::shard) fn new_identity(&mut self) -> Record<'static> {
+        let now = self.timestamper.now().max(self.queue.last_timestamp());
+        let random = xxh3_128_with_seed(&self.random_seed, now.0);
+        let identity = Identity::of(&random.to_be_bytes());
+        self.queue.identity_record(identity)
+    }
+}

@@ -1,0 +1,11 @@
+//! Starts a shard from its log, or from an earlier state of it.
+//!
+//! `open` recovers the shard at startup, and `identity` keeps the IDs of the messages that follow apart from earlier
+//! ones. `cut` removes a bad record, `undo` plans the way back from a step of the clock, and `backup` captures a log or
+//! takes over a restored one.
+
+pub(super) mod backup;
+pub(crate) mod cut;
+pub(super) mod identity;
+pub(super) mod open;
+pub(crate) mod undo;

@@ -1,0 +1,180 @@
+//! Logs the `Digest` records as a leader, and hashes their slices of the state in any role.
+//!
+//! The slices follow each other in *passes* over the whole state. A record normally joins a group that is committed
+//! anyway. It gets an entry of its own only rarely, and never once a whole pass has seen no other record, so an idle
+//! cluster's log does not grow. `cluster/repair/divergence.rs` compares the hashes.
+
+use std::collections::VecDeque;
+
+use millpond_protocol::Timestamp;
+use millpond_queue::internal::{DigestPosition, DigestRecord, Level, Record, RecordId};
+use millpond_wal::storage::Storage;
+
+use crate::clock::Clock;
+use crate::cluster_state::agreement::{Digests, SliceDigest};
+use crate::shard::Shard;
+use crate::shard::records::applying;
+use crate::shard::respond::Origin;
+
+/// The size of a slice, in short rows.
+const SLICE_COST_MAX: u32 = 2_048;
+/// The least time between two slices, if the second joins a group of other records.
+const INTERVAL_US: u64 = 250_000;
+/// A slower machine pauses this many times as long as the last slice took, so that hashing takes 1% of its time.
+const PAUSE_FACTOR: u64 = 100;
+/// The least time before a slice gets an entry of its own.
+const ALONE_INTERVAL_US: u64 = 30_000_000;
+/// After a restart of any member, this many such entries follow at the shorter interval.
+const PROMPT_SLICES: u32 = 64;
+const PROMPT_INTERVAL_US: u64 = 1_000_000;
+/// The number of hashes that are kept, which is at least 16 s of them.
+const KEPT: usize = 64;
+/// A member that is catching up skips older slices. The others would forget their hashes before they could be compared.
+const AGE_MAX_US: u64 = 10_000_000;
+
+/// The progress of the passes. Followers track it too, so that a new leader continues the pass.
+pub(in crate::shard) struct Passes {
+    next: DigestPosition,
+    /// Whether the current or last pass may have missed a change.
+    is_outdated: bool,
+    logged_us: u64,
+    pause_us: u64,
+    prompt_slices: u32,
+    recent: VecDeque<SliceDigest>,
+    spent_us: u64,
+}
+
+impl Default for Passes {
+    fn default() -> Self {
+        Self {
+            next: DigestPosition::START,
+            is_outdated: true,
+            logged_us: 0,
+            pause_us: 0,
+            prompt_slices: PROMPT_SLICES,
+            recent: VecDeque::new(),
+            spent_us: 0,
+        }
+    }
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Keeps this member from logging and from hashing slices.
+    pub(crate) fn disable_digests(&mut self) {
+        if let Some(replica) = &mut self.replica {
+            replica.passes = None;
+        }
+    }
+
+    /// Makes a leader begin another pass soon, although the state may not have changed.
+    pub(crate) fn repeat_digests(&mut self) {
+        if let Some(passes) = self.passes() {
+            (passes.is_outdated, passes.prompt_slices) = (true, PROMPT_SLICES);
+        }
+    }
+
+    /// Returns this member's latest digests.
+    pub(crate) fn digests(&mut self) -> Digests {
+        let applied = self.log.applied().0;
+        let digests = self.passes().map(|passes| Digests {
+            applied,
+            recent: passes.recent.iter().copied().collect(),
+            spent_us: passes.spent_us,
+        });
+        digests.unwrap_or_default()
+    }
+
+    /// Ends a group that is about to be proposed with the next slice, if that is due.
+    pub(in crate::shard) fn add_digest_to_group(&mut self) {
+        if let Some(record) = self.next_slice(INTERVAL_US) {
+            self.put(&record, Origin::Own);
+        }
+    }
+
+    /// Logs the next slice without other records, if a pass is needed and has waited long enough for some.
+    pub(in crate::shard) fn log_digest_alone(&mut self) {
+        let is_possible = self.pending.is_empty() && !self.admission.disk_low;
+        let Some(passes) = self.passes().filter(|_| is_possible) else {
+            return;
+        };
+        if passes.next == DigestPosition::START && !passes.is_outdated {
+            return;
+        }
+        let prompt_slices = passes.prompt_slices;
+        let interval_us = match prompt_slices {
+            0 => ALONE_INTERVAL_US,
+            _ => PROMPT_INTERVAL_US,
+        };
+        if let Some(record) = self.next_slice(interval_us) {
+            self.push_unawaited(&record);
+            if let Some(passes) = self.passes() {
+                passes.prompt_slices = prompt_slices.saturating_sub(1);
+            }
+        }
+    }
+
+    /// Takes note of a record that has just been applied, and hashes the slice that it may name.
+    pub(in crate::shard) fn digest_after(
+        &mut self,
+        place: RecordId,
+        at: Timestamp,
+        record: &Record<'_>,
+    ) {
+        let replica = self.replica.as_mut();
+        let Some(passes) = replica.and_then(|replica| replica.passes.as_mut()) else {
+            return;
+        };
+        let Record::Digest(slice) = record else {
+            passes.is_outdated = true;
+            return;
+        };
+        if self.timestamper.now().0.saturating_sub(at.0) > AGE_MAX_US {
+            (passes.next, passes.is_outdated) = (slice.from, true);
+            return;
+        }
+        let began_us = self.timestamper.clock().boottime_us();
+        let digest = applying::digest(&self.queue, slice);
+        let ended_us = self.timestamper.clock().boottime_us();
+        let took_us = ended_us.saturating_sub(began_us);
+        passes.spent_us += took_us;
+        passes.pause_us = (PAUSE_FACTOR * took_us).min(ALONE_INTERVAL_US);
+        // Rows that could not be read look absent. The shard stops over that in this round.
+        if self.queue.table_fault().is_some() {
+            return;
+        }
+        let is_first = slice.from == DigestPosition::START;
+        passes.is_outdated &= !is_first;
+        passes.next = digest.next.unwrap_or(DigestPosition::START);
+        if passes.recent.len() == KEPT {
+            passes.recent.pop_front();
+        }
+        passes.recent.push_back(SliceDigest {
+            entry: place.index.0,
+            at,
+            hash: digest.hash,
+            is_first,
+            is_last: digest.next.is_none(),
+        });
+    }
+
+    /// Returns the record of the next slice, if this member may log one and has logged none for `interval_us`.
+    fn next_slice(&mut self, interval_us: u64) -> Option<Record<'static>> {
+        let may_log = self.serving_epoch().is_some()
+            && self.queue.has_level(Level::Causes)
+            && !self.admission.draining;
+        let now_us = self.timestamper.clock().boottime_us();
+        let passes = self.passes().filter(|_| may_log)?;
+        if now_us.saturating_sub(passes.logged_us) < interval_us.max(passes.pause_us) {
+            return None;
+        }
+        passes.logged_us = now_us;
+        Some(Record::Digest(Box::new(DigestRecord {
+            from: passes.next,
+            cost_max: SLICE_COST_MAX,
+        })))
+    }
+
+    fn passes(&mut self) -> Option<&mut Passes> {
+        self.replica.as_mut()?.passes.as_mut()
+    }
+}

@@ -1,0 +1,153 @@
+//! Logs the requests that acknowledge a message and publish others.
+//!
+//! A request joins the open group only if it is certain to succeed, so that a replay after lost entries gives its
+//! outputs the same offsets. The group must therefore hold nothing but publishes and the requests of other messages.
+//! Otherwise the request is deferred: the group is committed at once, and the request goes to the front of the next
+//! one.
+
+use std::collections::BTreeSet;
+
+use millpond_protocol::ack_and_publish::AckAndPublishResult;
+use millpond_protocol::control::MessageState;
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, WireError};
+use millpond_queue::internal::{LeaseKind, PublishingAck, Record, Report};
+use millpond_wal::storage::Storage;
+
+use super::input::read_only;
+use super::operate::{Then, disk_full, done};
+use crate::clock::Clock;
+use crate::shard::admin::{subscriptions, topics};
+use crate::shard::io::StreamId;
+use crate::shard::operation::{AckAndPublish, Done, Holder};
+use crate::shard::respond::Origin;
+use crate::shard::{Outbox, Shard};
+
+/// A request that waits for the next group, with the result of its ack.
+pub(in crate::shard) type Deferred = (StreamId, Box<AckAndPublish>, Option<Report>);
+
+/// The records of the open group that decide whether a request may join it.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct GroupAcks {
+    /// The messages that its requests finish.
+    finishing: BTreeSet<(SubscriptionId, Offset)>,
+    /// It has a record that is neither a publish nor a request.
+    has_other_records: bool,
+}
+
+impl GroupAcks {
+    /// Notes a record that joins the group.
+    pub fn note(&mut self, record: &Record<'_>) {
+        match record {
+            Record::Admitted(_) | Record::Append(_) | Record::Keyed(_) | Record::Reports(_) => {}
+            Record::Step(request) => {
+                self.finishing
+                    .insert((request.ack.subscription, request.ack.lease.offset));
+            }
+            _ => self.has_other_records = true,
+        }
+    }
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Handles a request like an input. `report` is the result of its ack.
+    pub(crate) fn ack_and_publish(
+        &mut self,
+        stream: StreamId,
+        request: Box<AckAndPublish>,
+        report: Option<Report>,
+        out: &mut Outbox<S>,
+    ) {
+        if !self.is_follower() {
+            let responses = out.replies.len();
+            self.try_ack_and_publish((stream, request, report), out);
+            self.note_local_responses(responses, out);
+        }
+    }
+
+    fn try_ack_and_publish(&mut self, (stream, request, report): Deferred, out: &mut Outbox<S>) {
+        let started = if self.admission.read_only {
+            Err(read_only())
+        } else if self.is_blocked_on_disk() {
+            Err(disk_full())
+        } else {
+            self.start_ack_and_publish(stream, request, report)
+        };
+        out.replies
+            .extend(started.transpose().map(|result| (stream, done(result))));
+    }
+
+    /// Returns `None` if the result comes later.
+    pub(in crate::shard) fn start_ack_and_publish(
+        &mut self,
+        stream: StreamId,
+        request: Box<AckAndPublish>,
+        report: Option<Report>,
+    ) -> Result<Option<Done>, WireError> {
+        let subscription = subscriptions::id(&self.queue, &request.target)?;
+        let group = &self.group_acks;
+        if group.has_other_records
+            || group
+                .finishing
+                .contains(&(subscription, request.lease.offset))
+            || self.is_group_full()
+        {
+            self.deferred_acks.push((stream, request, report));
+            self.awaited = true;
+            return Ok(None);
+        }
+        let (holder, is_open) = match request.holder {
+            Holder::Take(id) if id == subscription => (LeaseKind::Native.holder(), true),
+            Holder::Take(_) => {
+                return Err(WireError::new(
+                    ErrorCode::Malformed,
+                    "this is not a receipt of this subscription",
+                ));
+            }
+            Holder::Session(resume) => match self.queue.is_token_of(resume.session, resume.token) {
+                Some(false) => {
+                    return Err(WireError::new(
+                        ErrorCode::SessionEnded,
+                        "the session's token is wrong",
+                    ));
+                }
+                is_valid => (resume.session, is_valid.is_some()),
+            },
+        };
+        let ack = PublishingAck {
+            subscription,
+            holder,
+            lease: request.lease,
+        };
+        let now = self.timestamper.now();
+        let count = request.topics.iter().map(|(_, count)| count).sum();
+        // A session that has ended can learn the result of an earlier request, but cannot make a new one.
+        let ended = (!is_open).then_some(AckAndPublishResult::LeaseLost {
+            state: MessageState::Ready,
+            may_be_forgotten: false,
+        });
+        if let Some(result) = self.queue.known_ack_result(ack, count, now).or(ended) {
+            return Ok(Some(Done::Step(result)));
+        }
+        self.refuse_writes().map_or(Ok(()), Err)?;
+        let topics = request
+            .topics
+            .iter()
+            .map(|(name, count)| Ok((topics::id(&self.queue, name)?, *count)));
+        let topics = topics.collect::<Result<Vec<_>, WireError>>()?;
+        let finishing = &self.group_acks.finishing;
+        let record =
+            self.queue
+                .admit_ack_and_publish(ack, &topics, &request.messages, finishing, now)?;
+        let report = report.map(|report| (subscription, ack.lease, report));
+        self.push_reports(subscription, &mut Vec::from_iter(report));
+        self.push(&record, Origin::Operation(stream, Then::Report));
+        Ok(None)
+    }
+
+    /// Starts the requests that waited for the group which has just been applied.
+    pub(in crate::shard) fn start_deferred_acks(&mut self, out: &mut Outbox<S>) {
+        for deferred in std::mem::take(&mut self.deferred_acks) {
+            self.try_ack_and_publish(deferred, out);
+        }
+    }
+}

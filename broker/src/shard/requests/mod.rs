@@ -1,0 +1,17 @@
+//! Turns the requests of producers, consumers and workers into records in the open group.
+//!
+//! - `input` receives every input, and `attach` connects consumer sessions to their streams.
+//! - `operate` serves clients that keep no session, and `ack_and_publish` logs acks that publish.
+//! - `takes` follows each `exchange` of settlements for messages, and `reports` logs its results and stack traces.
+//! - `registration` logs what workers state about their tasks.
+//! - `direct` gives tests the inputs that otherwise come from the service layer.
+
+pub(super) mod ack_and_publish;
+pub(super) mod attach;
+pub(crate) mod direct;
+pub(crate) mod exchange;
+pub(super) mod input;
+pub(super) mod operate;
+pub(crate) mod registration;
+pub(crate) mod reports;
+pub(super) mod takes;

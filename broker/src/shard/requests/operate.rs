@@ -1,0 +1,245 @@
+//! Carries out appends and [operations](crate::shard::operation): turns them into records, and their outcomes into results.
+
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId, WireError};
+use millpond_queue::internal::{Outcome, PublishRecord, Refusal, Requester, Settlement};
+use millpond_wal::storage::Storage;
+
+use super::exchange::{Exchange, Exchanged, Items};
+use super::input::read_only;
+use crate::clock::Clock;
+use crate::shard::admin::{subscriptions, topics};
+use crate::shard::io::{Output, StreamId};
+use crate::shard::operation::{Done, NotSettled, Operation, Stored, Target};
+use crate::shard::respond::Origin;
+use crate::shard::{Outbox, Shard};
+
+/// The way in which the outcome of an operation's record becomes its result.
+#[derive(Debug)]
+pub(in crate::shard) enum Then {
+    Report,
+    Take(SubscriptionId),
+    /// For each settlement of the request, whether it is in the record.
+    Settle(Vec<bool>),
+    /// Like `Settle`, for the settlements with this index in an exchange.
+    Exchange(usize, Vec<bool>),
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    pub(in crate::shard) fn append(
+        &mut self,
+        stream: StreamId,
+        topic: &str,
+        count: u32,
+        messages: &[u8],
+        out: &mut Outbox<S>,
+    ) {
+        let admitted = self.refuse_writes().map_or(Ok(()), Err).and_then(|()| {
+            let publish =
+                PublishRecord::without_producer(topics::id(&self.queue, topic)?, count, messages);
+            match publish.has_keys() {
+                true => self.queue.admit_keyed(publish, self.timestamper.now()),
+                false => self.queue.admit_append(publish),
+            }
+        });
+        match admitted {
+            Ok(record) => self.push(&record, Origin::Operation(stream, Then::Report)),
+            Err(error) => out.replies.push((stream, done(Err(error)))),
+        }
+    }
+
+    pub(in crate::shard) fn operate(
+        &mut self,
+        stream: StreamId,
+        operation: Operation,
+        out: &mut Outbox<S>,
+    ) {
+        if let Some(result) = self.start_operation(stream, operation, out).transpose() {
+            out.replies.push((stream, done(result)));
+        }
+    }
+
+    /// Returns `None` if the result comes later.
+    fn start_operation(
+        &mut self,
+        stream: StreamId,
+        operation: Operation,
+        out: &mut Outbox<S>,
+    ) -> Result<Option<Done>, WireError> {
+        match operation {
+            Operation::AwaitJob if self.needs_job_driver() => {
+                return Ok(Some(Done::Nothing));
+            }
+            Operation::AwaitJob => self.job_waiters.driver = Some(stream),
+            // The dispatch that ends this round responds if there is work already.
+            Operation::AwaitUnsorted => self.idle_sorter = Some(stream),
+            Operation::CreateQueue(..)
+            | Operation::CreateQueueWithRules(..)
+            | Operation::UpdateQueue(..)
+            | Operation::ShareFairly(..)
+            | Operation::DeleteQueue(_)
+            | Operation::ClearClaims(_)
+            | Operation::DescribeQueue(_)
+            | Operation::ListQueues { .. }
+            | Operation::StartMove { .. }
+            | Operation::CancelMove(..)
+            | Operation::ListMoves(_) => self.released_operation(stream, operation, out),
+            _ if self.admission.read_only => return Err(read_only()),
+            // Otherwise these would wait in the blocked group, and fill it until the inbox stops.
+            _ if self.is_blocked_on_disk() && !is_give_back(&operation) => return Err(disk_full()),
+            Operation::Take(target, options) => self.start_take(
+                stream,
+                Exchange::take(Requester::default(), target, options),
+                out,
+            ),
+            Operation::TakeAs(by, target, options) => {
+                self.start_take(stream, Exchange::take(by, target, options), out)
+            }
+            Operation::Settle(target, items) => {
+                self.settle_taken(stream, Requester::default(), &target, items, Then::Settle)?
+            }
+            Operation::SettleAs(by, target, items) => {
+                self.settle_taken(stream, by, &target, items, Then::Settle)?
+            }
+            Operation::Step(request) => return self.start_ack_and_publish(stream, request, None),
+            Operation::JobStep { job, offsets, next } => {
+                let record = self
+                    .queue
+                    .step_record(job, &offsets, next, self.timestamper.now())?;
+                self.push(&record, Origin::Operation(stream, Then::Report));
+            }
+            Operation::Sort(step) => {
+                let mut records = step.finish().peekable();
+                while let Some(record) = records.next() {
+                    let origin = match records.peek() {
+                        Some(_) => Origin::Own,
+                        None => Origin::Operation(stream, Then::Report),
+                    };
+                    self.push(&record, origin);
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn start_take(&mut self, stream: StreamId, take: Exchange, out: &mut Outbox<S>) {
+        let respond = |result: Result<Exchanged, _>| {
+            done(result.and_then(Exchanged::into_leased).map(Done::Taken))
+        };
+        self.start_exchange(stream, take, Box::new(respond), out);
+    }
+
+    /// Logs settlements. `then` is told which of them are in the record.
+    pub(in crate::shard) fn settle_taken(
+        &mut self,
+        stream: StreamId,
+        by: Requester,
+        target: &Target,
+        items: Items,
+        then: impl FnOnce(Vec<bool>) -> Then,
+    ) -> Result<(), WireError> {
+        let subscription = subscriptions::id(&self.queue, target)?;
+        let is_logged = items.iter().map(|(id, ..)| *id == subscription).collect();
+        let own = items.into_iter().filter(|(id, ..)| *id == subscription);
+        let own = own.map(|(_, lease, settlement)| (lease, settlement));
+        let (own, now) = (Vec::from_iter(own), self.timestamper.now());
+        self.group_offsets += own.len() as u64;
+        let record = self.queue.named_settlements(subscription, by, own, now);
+        self.push(&record, Origin::Operation(stream, then(is_logged)));
+        Ok(())
+    }
+
+    /// Sends the result of an operation whose record has been applied.
+    pub(in crate::shard) fn finish_operation(
+        &mut self,
+        stream: StreamId,
+        then: Then,
+        outcome: Outcome,
+        out: &mut Outbox<S>,
+    ) {
+        let result = match (then, outcome) {
+            (Then::Take(id), Outcome::Error(error)) => {
+                return self.taken(stream, id, Err(error), out);
+            }
+            (Then::Take(id), Outcome::Taken(taken)) => {
+                return self.taken(stream, id, Ok(taken), out);
+            }
+            (Then::Exchange(index, _), Outcome::Error(error)) => {
+                return self.exchange_settled(stream, index, Err(error), out);
+            }
+            (Then::Exchange(index, is_logged), Outcome::Settled { refused, .. }) => {
+                return self.exchange_settled(stream, index, Ok(results(is_logged, refused)), out);
+            }
+            (_, Outcome::Error(error)) => Err(error),
+            (Then::Settle(is_logged), Outcome::Settled { refused, .. }) => {
+                Ok(Done::Settled(results(is_logged, refused)))
+            }
+            (
+                _,
+                Outcome::Published {
+                    appended: Some(run),
+                    ..
+                },
+            ) => {
+                let offsets = (run.base.0..).take(run.count as usize);
+                let messages = offsets.map(|offset| Stored {
+                    offset: Offset(offset),
+                    is_repeat: false,
+                });
+                Ok(self.appended(run.topic, messages.collect()))
+            }
+            (_, Outcome::Keyed { topic, rows, .. }) => {
+                Ok(self.appended(topic, Stored::all(&rows).collect()))
+            }
+            (_, Outcome::Step { result, .. }) => Ok(Done::Step(result)),
+            _ => Ok(Done::Nothing),
+        };
+        out.replies.push((stream, done(result)));
+    }
+
+    fn appended(&self, topic: TopicId, messages: Vec<Stored>) -> Done {
+        let mut maker = self.queue.id_maker();
+        let ids = messages.iter().map(|it| maker.id((topic, it.offset)));
+        Done::Appended {
+            topic,
+            ids: ids.collect(),
+            messages,
+            at: self.queue.last_timestamp(),
+        }
+    }
+}
+
+/// Returns the result of each settlement of a request.
+fn results(is_logged: Vec<bool>, refused: Vec<Refusal>) -> Vec<Result<(), NotSettled>> {
+    let mut refused = refused.into_iter().peekable();
+    let mut ordinals = 0..;
+    let results = is_logged.into_iter().map(|is_logged| {
+        let ordinal = is_logged
+            .then(|| ordinals.next())
+            .ok_or(NotSettled::InvalidReceipt)?;
+        match refused.next_if(|refusal| Some(refusal.ordinal) == ordinal) {
+            None => Ok(()),
+            Some(refusal) if refusal.code == ErrorCode::LeaseLost => {
+                Err(NotSettled::LeaseLost(refusal.state))
+            }
+            Some(_) => Err(NotSettled::TooLong),
+        }
+    });
+    results.collect()
+}
+
+/// Returns whether an operation only undoes a take that no client has learned of. There is at most one for each take.
+fn is_give_back(operation: &Operation) -> bool {
+    let Operation::Settle(_, items) = operation else {
+        return false;
+    };
+    matches!(items.first(), Some((.., Settlement::GiveBack)))
+}
+
+pub(in crate::shard) fn disk_full() -> WireError {
+    let text = "the broker's disk is full, so nothing can be stored; free space, then try again";
+    WireError::new(ErrorCode::DiskLow, text).retry_after(super::input::DISK_RETRY_MS)
+}
+
+pub(in crate::shard) fn done(result: Result<Done, WireError>) -> Output {
+    Output::Done(Box::new(result))
+}

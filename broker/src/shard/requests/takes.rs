@@ -1,0 +1,421 @@
+//! Follows each take, and the settlements that it carries, from its arrival to its response.
+//!
+//! A take responds once it no longer waits in the queue and all its records have been applied.
+
+use std::collections::BTreeMap;
+
+use millpond_protocol::control::LeaseName;
+use millpond_protocol::{ErrorCode, Offset, SubscriptionId, Timestamp, TopicId, WireError};
+use millpond_queue::internal::{
+    Record, Settlement, TakePart, TakenMessage, Taker, TaskChoice, WorkerTake,
+};
+use millpond_wal::storage::Storage;
+
+use super::exchange::{Budget, Exchange, Exchanged, Respond, Settled, Want};
+use super::input::read_only;
+use super::operate::{Then, disk_full};
+use crate::clock::Clock;
+use crate::planted::{self, Bug};
+use crate::shard::admin::messages::body_ref;
+use crate::shard::admin::{subscriptions, topics};
+use crate::shard::io::{BodyRef, Output, StreamId};
+use crate::shard::operation::{Leased, Target};
+use crate::shard::respond::Origin;
+use crate::shard::{Outbox, Shard};
+
+/// The takes that have no response yet. A take's id is that of its stream.
+#[derive(Default)]
+pub(in crate::shard) struct Takes {
+    open: BTreeMap<StreamId, OpenTake>,
+    /// In a cluster, the responses to takes that found nothing. They are sent once leadership has been confirmed.
+    pub unconfirmed: Vec<(StreamId, Output)>,
+}
+
+struct OpenTake {
+    sources: Vec<Source>,
+    budget: Option<Budget>,
+    choices: BTreeMap<SubscriptionId, TaskChoice>,
+    consumer: Option<String>,
+    is_waiting: bool,
+    /// It must not wait again, even if its records lease nothing.
+    is_over: bool,
+    /// The number of its records that have not been applied.
+    records: usize,
+    /// For each subscription's settlements, those that may dead-letter their message, with their indexes.
+    endings: Vec<Vec<(usize, SubscriptionId, Offset)>>,
+    result: Exchanged,
+    respond: Respond,
+}
+
+/// A subscription from which a take may get messages.
+struct Source {
+    target: Target,
+    topic: TopicId,
+    part: TakePart,
+    /// The take is a library's that has not registered, and so applies its tasks' limits itself.
+    counts_attempts: bool,
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Handles an exchange, like an input.
+    pub(crate) fn exchange(
+        &mut self,
+        stream: StreamId,
+        exchange: Exchange,
+        respond: Respond,
+        out: &mut Outbox<S>,
+    ) {
+        if self.is_follower() {
+            return;
+        }
+        let responses = out.replies.len();
+        if self.admission.read_only {
+            out.replies.push((stream, respond(Err(read_only()))));
+        } else if self.is_blocked_on_disk() {
+            out.replies.push((stream, respond(Err(disk_full()))));
+        } else {
+            self.start_exchange(stream, exchange, respond, out);
+        }
+        self.note_local_responses(responses, out);
+    }
+
+    pub(in crate::shard) fn start_exchange(
+        &mut self,
+        stream: StreamId,
+        exchange: Exchange,
+        respond: Respond,
+        out: &mut Outbox<S>,
+    ) {
+        let (by, mut result) = (exchange.by, Exchanged::default());
+        let (mut endings, mut reports) = (Vec::new(), exchange.reports);
+        let (mut unrunnable, mut choices) = (exchange.unrunnable, BTreeMap::new());
+        for (index, (target, items)) in exchange.settlements.into_iter().enumerate() {
+            let ending = items
+                .iter()
+                .enumerate()
+                .filter(|(_, (.., it))| !matches!(it, Settlement::Ack | Settlement::Extend { .. }));
+            endings.push(Vec::from_iter(
+                ending.map(|(item, (id, lease, _))| (item, *id, lease.offset)),
+            ));
+            if !(reports.is_empty() && unrunnable.is_empty())
+                && let Ok(id) = subscriptions::id(&self.queue, &target)
+            {
+                self.push_unrunnable(id, &mut unrunnable);
+                self.push_reports(id, &mut reports);
+            }
+            let then = |is_logged| Then::Exchange(index, is_logged);
+            let logged = self.settle_taken(stream, by.clone(), &target, items, then);
+            result.settled.push(logged.map(|()| Vec::new()));
+        }
+        let (now, mut sources) = (
+            self.timestamper.now(),
+            Vec::with_capacity(exchange.wants.len()),
+        );
+        for want in exchange.wants {
+            match self.resolve_want(stream, &want, now) {
+                Ok((topic, part)) => {
+                    self.queue.note_consumer(part.subscription, &by, now);
+                    let counts_attempts = want.choice == Some(TaskChoice::default());
+                    if let Some(choice) = want.choice {
+                        result.is_unregistered |=
+                            !self.note_worker_take(part.subscription, &choice, now);
+                        choices.extend((!counts_attempts).then_some((part.subscription, choice)));
+                    }
+                    sources.push(Source {
+                        target: want.target,
+                        topic,
+                        part,
+                        counts_attempts,
+                    });
+                }
+                Err(error) => result.taken.push((want.target, Err(error))),
+            }
+        }
+        if !result.taken.is_empty() {
+            // The client must learn of the errors now.
+            sources
+                .iter_mut()
+                .for_each(|source| source.part.taker.until = now);
+        }
+        let open = OpenTake {
+            is_over: sources.is_empty(),
+            sources,
+            budget: exchange.budget,
+            choices,
+            consumer: by.consumer.or(by.token),
+            is_waiting: false,
+            records: result.settled.iter().flatten().count(),
+            endings,
+            result,
+            respond,
+        };
+        self.takes.open.insert(stream, open);
+        self.begin_wait(stream);
+        out.replies.extend(self.takes.finish(stream));
+    }
+
+    fn resolve_want(
+        &self,
+        stream: StreamId,
+        want: &Want,
+        now: Timestamp,
+    ) -> Result<(TopicId, TakePart), WireError> {
+        let topic = topics::id(&self.queue, &want.target.topic)?;
+        let subscription = subscriptions::id(&self.queue, &want.target)?;
+        let (options, config) = (want.options, self.queue.subscription_config(subscription));
+        let taker = Taker {
+            id: stream.0,
+            count: options.count,
+            bytes: options.bytes,
+            kind: options.kind,
+            lease_ms: options
+                .lease_ms
+                .or(config.map(|config| config.lease_ms))
+                .unwrap_or_default(),
+            until: now.plus_ms(options.wait_ms),
+        };
+        self.queue.check_taker(subscription, &taker)?;
+        Ok((
+            topic,
+            TakePart {
+                subscription,
+                taker,
+                running: want.running,
+            },
+        ))
+    }
+
+    /// Hands a take to the queue, unless it is over.
+    fn begin_wait(&mut self, stream: StreamId) {
+        let Some(open) = self
+            .takes
+            .open
+            .get_mut(&stream)
+            .filter(|open| !open.is_over)
+        else {
+            return;
+        };
+        if let Some(Budget { count, suspects }) = open.budget {
+            let parts = open.sources.iter().map(|source| source.part).collect();
+            self.queue.add_worker_take(
+                stream.0,
+                WorkerTake {
+                    count,
+                    suspects,
+                    parts,
+                    choices: open.choices.clone(),
+                },
+            );
+        } else if let [Source { target, part, .. }] = &open.sources[..]
+            && let Err(error) =
+                self.queue
+                    .add_taker(part.subscription, part.taker, self.timestamper.now())
+        {
+            return open.result.taken.push((target.clone(), Err(error)));
+        }
+        (open.is_waiting, self.more_to_dispatch) = (true, true);
+    }
+
+    /// Takes a take out of the queue for good.
+    fn end_wait(&mut self, stream: StreamId) {
+        let Some(open) = self.takes.open.get_mut(&stream) else {
+            return;
+        };
+        (open.is_waiting, open.is_over) = (false, true);
+        match (open.budget, &open.sources[..]) {
+            (None, [source]) => self.queue.cancel_taker(source.part.subscription, stream.0),
+            _ => self.queue.cancel_worker_take(stream.0),
+        };
+    }
+
+    /// Logs leases that dispatch has chosen for a take.
+    pub(in crate::shard) fn propose_take(
+        &mut self,
+        record: &Record<'_>,
+        taker: Taker,
+        out: &mut Outbox<S>,
+    ) {
+        let (Record::Take(take) | Record::WorkerTake(take)) = record else {
+            unreachable!("a take is proposed with its own kind of record");
+        };
+        let stream = StreamId(taker.id);
+        let consumer = self.takes.open.get_mut(&stream).and_then(|open| {
+            (open.is_waiting, open.records) = (false, open.records + 1);
+            open.consumer.clone()
+        });
+        let named = self.queue.named(consumer, record.clone());
+        self.push(
+            &named,
+            Origin::Operation(stream, Then::Take(take.subscription)),
+        );
+        if planted::is(Bug::TakeBeforeSync)
+            && let [range] = take.ranges[..]
+            && range.delivery.0 == 1
+        {
+            let first = TakenMessage {
+                lease: LeaseName {
+                    offset: range.offset,
+                    delivery: range.delivery,
+                },
+                attempt: 1,
+                receives: 1,
+                first_received_at: self.timestamper.now(),
+            };
+            self.taken(stream, take.subscription, Ok(vec![first]), out);
+        }
+    }
+
+    /// Ends the wait of a take. If its records are already being committed, it still gets those messages.
+    pub(in crate::shard) fn cancel_take(&mut self, stream: StreamId, out: &mut Outbox<S>) {
+        self.end_wait(stream);
+        out.replies.extend(self.takes.finish(stream));
+    }
+
+    /// Refuses the takes that are waiting. Nothing is dispatched while the disk is full, so their waits would not end.
+    pub(in crate::shard) fn refuse_waiting_takes(&mut self, out: &mut Outbox<S>) {
+        let waiting = self.takes.open.iter().filter(|(_, open)| open.is_waiting);
+        for stream in Vec::from_iter(waiting.map(|(stream, _)| *stream)) {
+            self.end_wait(stream);
+            let open = self.takes.open.remove(&stream);
+            out.replies
+                .extend(open.map(|open| (stream, (open.respond)(Err(disk_full())))));
+        }
+    }
+
+    /// Responds to a take for which no message became ready.
+    pub(in crate::shard) fn nothing_to_take(&mut self, stream: StreamId, out: &mut Outbox<S>) {
+        self.end_wait(stream);
+        let response = self.takes.finish(stream);
+        match self.replica.is_none() || planted::is(Bug::EmptyTakeNotHeld) {
+            true => out.replies.extend(response),
+            false => self.takes.unconfirmed.extend(response),
+        }
+    }
+
+    /// Ends a take after one of its subscriptions has been deleted.
+    pub(in crate::shard) fn take_deleted(&mut self, stream: StreamId, out: &mut Outbox<S>) {
+        if let Some(open) = self.takes.open.get_mut(&stream) {
+            let text = "the subscription was deleted while this request was waiting for messages";
+            let is_gone = |source: &mut Source| {
+                self.queue
+                    .subscription_config(source.part.subscription)
+                    .is_none()
+            };
+            for source in open.sources.extract_if(.., is_gone) {
+                let error = WireError::new(ErrorCode::UnknownSubscription, text);
+                open.result.taken.push((source.target, Err(error)));
+            }
+        }
+        self.cancel_take(stream, out);
+    }
+
+    /// Notes the outcome of an exchange's settlements for one subscription.
+    pub(in crate::shard) fn exchange_settled(
+        &mut self,
+        stream: StreamId,
+        index: usize,
+        settled: Settled,
+        out: &mut Outbox<S>,
+    ) {
+        if let Some(open) = self.takes.open.get_mut(&stream) {
+            let dead = open.endings[index]
+                .iter()
+                .filter(|(_, id, offset)| self.queue.is_dead_lettered(*id, *offset));
+            open.result
+                .dead
+                .extend(dead.map(|(item, ..)| (index, *item)));
+            open.result.settled[index] = settled;
+            open.records -= 1;
+        }
+        out.replies.extend(self.takes.finish(stream));
+    }
+
+    /// Notes the outcome of one of a take's records.
+    pub(in crate::shard) fn taken(
+        &mut self,
+        stream: StreamId,
+        id: SubscriptionId,
+        taken: Result<Vec<TakenMessage>, WireError>,
+        out: &mut Outbox<S>,
+    ) {
+        let Some(open) = self.takes.open.get_mut(&stream) else {
+            return;
+        };
+        open.records -= 1;
+        if !taken.as_ref().is_ok_and(Vec::is_empty)
+            && let Some(source) = open
+                .sources
+                .iter()
+                .find(|source| source.part.subscription == id)
+        {
+            let queue = &self.queue;
+            let flags = |message: &TakenMessage| {
+                let offset = message.lease.offset;
+                let mut flags = queue.attempt_flags(id, offset);
+                if flags.is_last && source.counts_attempts {
+                    flags.is_last = queue.is_last_without_task(id, offset);
+                }
+                flags
+            };
+            let located = |message: TakenMessage| {
+                (
+                    message,
+                    body_ref(queue, source.topic, message.lease.offset).map(Box::new),
+                )
+            };
+            let config = queue.subscription_config(id);
+            let (mut of_bodies, mut of_offsets) = (queue.id_maker(), queue.id_maker());
+            let ids = |(message, body): &(TakenMessage, Option<Box<BodyRef>>)| {
+                let own = (source.topic, message.lease.offset);
+                let identity = of_offsets.identity(own);
+                match body {
+                    Some(body) => (of_bodies.id((body.topic, body.offset)), identity),
+                    None => (of_offsets.id(own), identity),
+                }
+            };
+            let leased = taken.map(|taken| {
+                let flags = taken.iter().map(flags).collect();
+                let messages = Vec::from_iter(taken.into_iter().map(located));
+                Leased {
+                    flags,
+                    ids: messages.iter().map(ids).collect(),
+                    lease_ms: source.part.taker.lease_ms,
+                    processing_timeout_ms: config.map_or(0, |config| config.processing_timeout_ms),
+                    topic: source.topic,
+                    subscription: id,
+                    messages,
+                }
+            });
+            add_taken(&mut open.result, &source.target, leased);
+        }
+        if open.records == 0 && open.result.taken.is_empty() {
+            // Its messages were finished or leased after they were proposed, so it waits for others.
+            self.begin_wait(stream);
+        }
+        out.replies.extend(self.takes.finish(stream));
+    }
+}
+
+impl Takes {
+    /// Returns the response to a take, if it is complete.
+    fn finish(&mut self, stream: StreamId) -> Option<(StreamId, Output)> {
+        self.open
+            .get(&stream)
+            .filter(|open| !open.is_waiting && open.records == 0)?;
+        let open = self.open.remove(&stream)?;
+        Some((stream, (open.respond)(Ok(open.result))))
+    }
+}
+
+/// Adds one record's leases to those that the take has from the same subscription.
+fn add_taken(result: &mut Exchanged, target: &Target, leased: Result<Leased, WireError>) {
+    match (result.taken.iter_mut().find(|(of, _)| of == target), leased) {
+        (Some((_, Ok(earlier))), Ok(leased)) => {
+            earlier.messages.extend(leased.messages);
+            earlier.flags.extend(leased.flags);
+            earlier.ids.extend(leased.ids);
+        }
+        (Some((_, earlier)), leased) => *earlier = leased,
+        (None, leased) => result.taken.push((target.clone(), leased)),
+    }
+}

@@ -1,0 +1,210 @@
+//! Commits the open group: decides when, appends and syncs it, and applies its records. A full disk blocks it.
+
+use millpond_protocol::{LogIndex, Timestamp};
+use millpond_queue::internal::{Outcome, Record, RecordId};
+use millpond_wal::LogError;
+use millpond_wal::storage::Storage;
+
+use super::group::Pending;
+use crate::clock::Clock;
+use crate::shard::records::applying;
+use crate::shard::respond::Origin;
+use crate::shard::{CommitStats, Fatal, Outbox, Shard, tables};
+
+/// Interval between attempts to commit while the disk is full, in microseconds.
+pub(in crate::shard) const DISK_FULL_RETRY_US: u64 = 20_000;
+/// If no other commit follows within this many microseconds, the last one is confirmed with a commit marker.
+pub const CONFIRM_AFTER_US: u64 = 10_000;
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Returns false while the open group is full and blocked by a full disk. More input would make it too large for
+    /// one log entry.
+    #[must_use]
+    pub fn accepts_input(&self) -> bool {
+        self.blocked_until_us.is_none() || !self.is_group_full()
+    }
+
+    /// Returns whether a full disk is blocking the open group.
+    #[must_use]
+    pub fn is_blocked_on_disk(&self) -> bool {
+        self.blocked_until_us.is_some()
+            || self
+                .replica
+                .as_ref()
+                .is_some_and(|replica| replica.is_disk_full)
+    }
+
+    /// Appends and syncs the open group, applies its records, and puts the responses in `out`.
+    ///
+    /// # Errors
+    /// Every error is fatal, including a full disk. The log is then poisoned and no record of the group has been
+    /// acknowledged.
+    pub fn commit(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
+        if self.pending.is_empty() {
+            return Ok(());
+        }
+        tables::check(&self.queue)?;
+        if self.replica.is_some() {
+            self.propose_group(out);
+            return Ok(());
+        }
+        // 1. Close the group and start an empty one. Applying a record may add follow-up records to the new group.
+        self.add_recovery_hint();
+        let group = std::mem::replace(&mut self.group, self.log.new_group());
+        let (records, bytes, buffer_bytes) = (group.records(), group.bytes(), group.capacity());
+        // 2. Write the group as one log entry and block until it is synced. Input that arrives meanwhile waits in the
+        //    inbox and forms the next group, so groups grow with the load.
+        let before = self.timestamper.clock().boottime_us();
+        let appended = self.log.append_durable(group)?;
+        let after = self.timestamper.clock().boottime_us();
+        let sync_us = after.saturating_sub(before);
+        out.commits.push(CommitStats {
+            records,
+            bytes,
+            buffer_bytes,
+            sync_us,
+        });
+        // 3. Reset the per-group state before `apply_group` can set it again.
+        self.reset_group_flags();
+        self.committed_us = after;
+        self.unconfirmed_since_us = Some(after);
+        // 4. The records are durable, so they may now change the queue and be acknowledged.
+        self.apply_group(&appended, out)?;
+        self.log.set_applied(appended.index);
+        Ok(())
+    }
+
+    /// Returns whether the open group must be committed in this round, regardless of its deadline.
+    pub(in crate::shard) fn is_commit_wanted(&self) -> bool {
+        self.awaited || self.is_group_full() || self.group_work.is_full_of_proposals()
+    }
+
+    /// Commits the open group if a client is waiting for it, it is full, or its deadline has passed. Before that, the
+    /// sessions that resume and a command that waits for its counts take their steps for this round.
+    pub fn commit_if_due(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
+        self.continue_resumes(out);
+        self.continue_counting(out);
+        let is_due = |by_us| self.timestamper.clock().boottime_us() >= by_us;
+        if self.is_commit_wanted() || is_due(self.commit_by_us) {
+            self.commit_if_space(out)?;
+        }
+        Ok(())
+    }
+
+    /// Commits the open group, unless the disk has no space for it.
+    ///
+    /// A full disk is not fatal here, because nothing has been written yet. The group stays open, publishes are refused
+    /// and nothing is delivered until an operator, compaction or the disk reserve frees space.
+    fn commit_if_space(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
+        if self.replica.is_some() {
+            // A member finds out about its disk when it appends the entry.
+            return self.commit(out);
+        }
+        let now = self.timestamper.clock().boottime_us();
+        if self.blocked_until_us.is_some_and(|until| now < until) {
+            return Ok(());
+        }
+        self.add_recovery_hint();
+        match self.log.reserve_for(&self.group) {
+            Err(LogError::DiskFull) => {
+                if self
+                    .blocked_until_us
+                    .replace(now + DISK_FULL_RETRY_US)
+                    .is_none()
+                {
+                    tracing::warn!("the disk is full: nothing is committed until space is freed");
+                    self.refuse_waiting_takes(out);
+                }
+                Ok(())
+            }
+            Err(error) => Err(error.into()),
+            Ok(()) => {
+                if self.blocked_until_us.take().is_some() {
+                    tracing::warn!("disk space is available again: commits resume");
+                    // Report the stall before applying the group, so that sessions and leases that start in it are not
+                    // credited with time from before they existed.
+                    self.detect_stall();
+                }
+                self.commit(out)
+            }
+        }
+    }
+
+    /// Writes a commit marker if no other commit has followed the last one for a while.
+    ///
+    /// Any later entry proves that an earlier one was synced. With the marker, recovery can tell corruption of the last
+    /// commit from a torn write.
+    pub fn confirm_if_due(&mut self) -> Result<(), Fatal> {
+        let now = self.timestamper.clock().boottime_us();
+        if self
+            .unconfirmed_since_us
+            .is_some_and(|since| now.saturating_sub(since) >= CONFIRM_AFTER_US)
+        {
+            self.unconfirmed_since_us = None;
+            match self.log.write_commit_marker() {
+                Err(LogError::DiskFull) => self.unconfirmed_since_us = Some(now),
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the records of a durable group in order, and produces their responses.
+    pub(in crate::shard) fn apply_group(
+        &mut self,
+        appended: &millpond_wal::Appended,
+        out: &mut Outbox<S>,
+    ) -> Result<(), Fatal> {
+        let index = LogIndex(appended.index.0);
+        let pending = std::mem::take(&mut self.pending);
+        for (
+            number,
+            Pending {
+                mut origin,
+                kind,
+                stamp,
+            },
+        ) in pending.into_iter().enumerate()
+        {
+            let place = RecordId {
+                index,
+                record: number as u32,
+            };
+            // Decode from the bytes that were written, exactly as recovery would.
+            let body = appended
+                .record_body(place.record)
+                .ok_or(Fatal::Vanished(place))?;
+            let record = Record::decode(kind, &body)?;
+            if let Origin::Command(command) = &mut origin {
+                // Count here, after the group's earlier records have been applied, so that the counts are exact.
+                let survey = command.survey.take().map(|survey| *survey);
+                command.effects.impact = self.queue.surveyed_impact(&record, survey, stamp);
+            }
+            let outcome = self.apply(place, stamp, &record);
+            tables::check(&self.queue)?;
+            self.index_appended(place, stamp, (kind, &body), &outcome, out);
+            self.respond(origin, outcome, out);
+            self.route_effects(out);
+        }
+        self.queue.forget_expected();
+        self.send_refusals(out);
+        self.start_deferred_acks(out);
+        Ok(())
+    }
+
+    /// Applies a durable record, and counts its work towards the next snapshot, because a restart would repeat it.
+    pub(in crate::shard) fn apply(
+        &mut self,
+        place: RecordId,
+        stamp: Timestamp,
+        record: &Record<'_>,
+    ) -> Outcome {
+        let previous = self.queue.last_timestamp();
+        self.clock_steps.note(previous, (place, stamp), record);
+        let before = self.queue.work();
+        let outcome = applying::apply(&mut self.queue, (place, stamp), record, &mut self.effects);
+        self.maintenance.note_replay(self.queue.work() - before);
+        self.digest_after(place, stamp, record);
+        outcome
+    }
+}

@@ -1,0 +1,31 @@
+//! The view of the shard from which trace spans are built.
+
+use millpond_protocol::Timestamp;
+use millpond_queue::internal::Queue;
+use millpond_wal::storage::Storage;
+
+use crate::clock::Clock;
+use crate::shard::io::AppendedBatch;
+use crate::shard::{Outbox, Shard};
+
+/// The state of the shard at the end of a round.
+pub(crate) struct Round<'a> {
+    pub queue: &'a mut Queue,
+    pub now: Timestamp,
+    pub appended: &'a [AppendedBatch],
+    pub is_follower: bool,
+    /// Whether some records are not applied yet.
+    pub has_pending: bool,
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    pub(crate) fn round<'a>(&'a mut self, out: &'a Outbox<S>) -> Round<'a> {
+        Round {
+            now: self.timestamper.now(),
+            appended: &out.fresh,
+            is_follower: self.is_follower(),
+            has_pending: !self.pending.is_empty(),
+            queue: &mut self.queue,
+        }
+    }
+}

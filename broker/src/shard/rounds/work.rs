@@ -1,0 +1,75 @@
+//! Bounds a commit group by the work of applying it, so that a slow path on one topic holds up the others only briefly.
+//!
+//! Work is counted in table operations (see `Queue::work`). Inputs and proposals each have their own limit, so that
+//! neither can crowd out the other. The record that reaches a limit still joins the group whole.
+
+use millpond_queue::internal::{Record, SqsQueueRecord};
+use millpond_wal::storage::Storage;
+
+use crate::clock::Clock;
+use crate::shard::io::Input;
+use crate::shard::respond::Origin;
+use crate::shard::{LEASE_COMMIT_US, Shard};
+
+/// The expected work of a group's inputs at which it is full, and of its proposals at which it is committed. This many
+/// operations take 1 to 3 ms, which is still more than a sync.
+pub const GROUP_WORK_MAX: u64 = 4_096;
+/// A proposal with this much work is taken to be one step of many, and is committed at once.
+const STEP_WORK_MIN: u64 = 1_024;
+
+/// The expected work of the open group.
+#[derive(Copy, Clone, Debug, Default)]
+pub(in crate::shard) struct GroupWork {
+    pub total: u64,
+    /// The part of `total` that dispatch has proposed.
+    pub proposed: u64,
+}
+
+impl GroupWork {
+    pub fn is_full_of_inputs(self) -> bool {
+        self.total - self.proposed >= GROUP_WORK_MAX
+    }
+
+    pub fn is_full_of_proposals(self) -> bool {
+        self.proposed >= GROUP_WORK_MAX
+    }
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Estimates the work that an input would add to the open group. Returns `None` if that is not known before the
+    /// input is handled.
+    ///
+    /// A publish is expected to cost as much per message as the last one to its topic. That covers delays, keys,
+    /// filters and lanes without reading the batch, but sizes the first group after a change wrongly.
+    pub(crate) fn expected_work<K>(&self, input: &Input<K>) -> Option<u64> {
+        match input {
+            Input::Publish { topic, count, .. } => Some(self.queue.publish_work(*topic, *count)),
+            Input::Append { topic, count, .. } => {
+                Some(self.queue.publish_work(self.queue.topic_id(topic)?, *count))
+            }
+            Input::Settle {
+                session,
+                acks,
+                items,
+                ..
+            } => {
+                let id = self.attached.get(session)?.subscription;
+                Some(self.queue.settle_work(id, acks, items.len() as u64))
+            }
+            Input::Credit { .. } | Input::Renew { .. } | Input::Sent { .. } => Some(0),
+            _ => None,
+        }
+    }
+
+    /// Adds a record that the queue has proposed and no client waits for. If the next step of some longer work waits
+    /// for it, it is committed at once.
+    pub(in crate::shard) fn push_proposed(&mut self, record: &Record<'_>) {
+        let work = self.put(record, Origin::Own);
+        let is_step = match record {
+            Record::RedriveStep { .. } | Record::Bulk(_) => true,
+            Record::Labelled(record) => matches!(**record, SqsQueueRecord::MoveStep { .. }),
+            _ => work >= STEP_WORK_MIN,
+        };
+        self.commit_within(if is_step { 0 } else { LEASE_COMMIT_US });
+    }
+}

@@ -1,0 +1,207 @@
+//! Notices a step of the broker's time, reports it, and keeps the log as it was so that the step can be undone.
+//!
+//! After a reboot only the wall clock says how much time has passed, and a wrong one looks like a long outage. The broker
+//! serves in both cases. But for a while it takes no snapshot and deletes no segment, so its files still hold the state
+//! before the step, and every record since. `undo.rs` goes back to that state.
+//!
+//! A step is a gap before a `Start` record. Every member sees the same gaps, and a restart sees them again in its replay.
+//! A broker that was idle leaves gaps too, so only the part after the time that it knows to have passed counts.
+
+use millpond_api::timestamp::rfc3339;
+use millpond_parse::duration::format_ms;
+use millpond_protocol::Timestamp;
+use millpond_queue::internal::{Record, RecordId};
+use millpond_wal::storage::Storage;
+use serde::{Deserialize, Serialize};
+
+use crate::clock::Clock;
+use crate::finding::{Finding, Kind};
+use crate::shard::Shard;
+use crate::shard::records::applying::Position;
+
+const HOUR_MS: u64 = 3_600_000;
+/// The shortest step that can be undone. A hardware clock in the wrong time zone is off by at least this much.
+const STEP_MIN_MS: u64 = HOUR_MS;
+/// A step of this length is *large*: it is reported even if the machine's clock agrees with it. A weekend is shorter.
+const LARGE_MIN_MS: u64 = 72 * HOUR_MS;
+/// How long a large step and any other are watched, unless the machine's clock is then behind the broker's.
+const LARGE_WATCH_MS: u64 = 24 * HOUR_MS;
+const WATCH_MS: u64 = HOUR_MS;
+/// The broker is ahead of the machine's clock if they differ by more than this.
+const AHEAD_MIN_MS: u64 = 60_000;
+/// The log is kept until this many bytes follow its last snapshot. A restart replays all of them.
+const KEPT_BYTES_MAX: u64 = 1 << 30;
+/// The number of gaps that are remembered. One more replaces the shortest.
+const GAPS_MAX: usize = 16;
+
+/// A jump of the broker's time at a `Start` record.
+#[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockStep {
+    pub position: Position,
+    pub from: Timestamp,
+    pub to: Timestamp,
+}
+
+/// The gaps in the records that this process has replayed or applied.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct ClockSteps {
+    /// Oldest first.
+    gaps: Vec<ClockStep>,
+    /// The time that is known to have passed. Without it, no gap is a step.
+    known_until: Option<Timestamp>,
+    /// The last step for which the log was kept, and the last for which that has ended.
+    kept: Option<Position>,
+    released: Option<Position>,
+}
+
+impl ClockStep {
+    pub fn length_ms(&self) -> u64 {
+        self.to.ms_since(self.from)
+    }
+
+    fn is_large(&self) -> bool {
+        self.length_ms() >= LARGE_MIN_MS
+    }
+
+    fn describe(&self) -> String {
+        format!(
+            "the broker's time stepped forward by {} at a start, from {} to {}",
+            format_ms(self.length_ms()),
+            rfc3339(self.from),
+            rfc3339(self.to)
+        )
+    }
+}
+
+impl ClockSteps {
+    /// Takes note of a record that is about to be applied. `previous` is the timestamp of the one before it.
+    pub fn note(&mut self, previous: Timestamp, at: (RecordId, Timestamp), record: &Record<'_>) {
+        let (id, to) = at;
+        if !matches!(record, Record::Start { .. }) || !is_step(previous, to) {
+            return;
+        }
+        let position = Position {
+            entry: id.index.0,
+            record: id.record,
+        };
+        if self.gaps.len() == GAPS_MAX {
+            let shortest = self.gaps.iter().copied().min_by_key(ClockStep::length_ms);
+            self.gaps.retain(|gap| Some(*gap) != shortest);
+        }
+        self.gaps.push(ClockStep {
+            position,
+            from: previous,
+            to,
+        });
+    }
+
+    /// Returns the steps, oldest first, given the time that is known to have passed.
+    pub fn after(&self, known_until: Timestamp) -> impl Iterator<Item = ClockStep> {
+        let unexplained = self.gaps.iter().map(move |gap| ClockStep {
+            from: gap.from.max(known_until),
+            ..*gap
+        });
+        unexplained.filter(|step| is_step(step.from, step.to))
+    }
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Returns whether the time has stepped since `known_until`, or on a member may do so when a leader begins.
+    pub(crate) fn may_step_after(&self, known_until: Timestamp) -> bool {
+        let last = self.queue.last_timestamp();
+        self.clock_steps.after(known_until).next().is_some()
+            || last.0 > 0 && is_step(last.max(known_until), self.timestamper.peek())
+    }
+
+    /// Returns whether an earlier run's step after `known_until` is over: the recovered log, which ends at `last`, has
+    /// gone beyond that time, and its replay has no such step. That time then says nothing about the gap at this start.
+    pub(crate) fn is_past_step_after(&self, known_until: Timestamp, last: Timestamp) -> bool {
+        let mut steps = self.clock_steps.after(known_until);
+        is_step(known_until, last) && steps.all(|step| step.to > last)
+    }
+
+    /// Makes the shard report the steps after `known_until`, and keep its log for them.
+    pub(crate) fn watch_clock_steps(&mut self, known_until: Timestamp) {
+        self.clock_steps.known_until = Some(known_until);
+    }
+
+    /// Returns whether snapshots and deletions must wait, because they would make a step final.
+    pub(in crate::shard) fn keeps_log_for_clock_step(&mut self) -> bool {
+        let Some(known_until) = self.clock_steps.known_until else {
+            return false;
+        };
+        let steps = self.clock_steps.after(known_until);
+        let Some(newest) = steps.last().filter(|step| self.can_undo(step)) else {
+            return false;
+        };
+        let watched = self.watched_step();
+        let is_kept = self.clock_steps.kept.replace(newest.position) == Some(newest.position);
+        if let Some(step) = watched.filter(|step| !is_kept && step.is_large()) {
+            tracing::warn!("{}", step.describe());
+        }
+        let snapshot = self.log.snapshot_index().unwrap_or_default();
+        let reason = if watched.is_none() {
+            "the machine's clock has kept agreeing with it"
+        } else if self.is_short_of_disk() {
+            "the disk is short of space"
+        } else if self.log.bytes_after(snapshot) >= KEPT_BYTES_MAX || self.queue.wants_snapshot() {
+            "too much has been written since"
+        } else {
+            return true;
+        };
+        tracing::info!(reason, "the last step of the clock can no longer be undone");
+        self.clock_steps.released = Some(newest.position);
+        // Deletions resume, so the files must soon stop offering the state before the step.
+        self.maintenance.snapshot_soon();
+        false
+    }
+
+    /// Reports a large step, and any step that has left the broker ahead of the machine's clock.
+    pub(in crate::shard) fn clock_step_finding(&self) -> Option<Finding> {
+        let step = self.watched_step();
+        let step = step.filter(|step| step.is_large() || self.is_ahead())?;
+        let remedy = match self.can_undo(&step) {
+            true => {
+                "unless the broker really was off for that long, stop it, correct the machine's clock, and run \
+                 `millpond log salvage DIR --undo-clock-step`"
+            }
+            false => {
+                "unless the broker really was off for that long, restore a backup from before the step; see \"The clock \
+                 was wrong\" in docs/operate/troubleshooting.md"
+            }
+        };
+        Some(Kind::ClockStepped.finding(&step.describe(), remedy))
+    }
+
+    /// Returns the longest of the steps that are still in doubt.
+    fn watched_step(&self) -> Option<ClockStep> {
+        let steps = self.clock_steps.after(self.clock_steps.known_until?);
+        let is_watched = |step: &ClockStep| {
+            let watch_ms = match step.is_large() {
+                true => LARGE_WATCH_MS,
+                false => WATCH_MS,
+            };
+            self.timestamper.peek() < step.to.plus_ms(watch_ms) || self.is_ahead()
+        };
+        steps.filter(is_watched).max_by_key(ClockStep::length_ms)
+    }
+
+    fn can_undo(&self, step: &ClockStep) -> bool {
+        let snapshot = self.log.snapshot_index().unwrap_or_default();
+        snapshot.0 < step.position.entry && self.clock_steps.released < Some(step.position)
+    }
+
+    fn is_ahead(&self) -> bool {
+        is_ahead(self.timestamper.peek(), self.timestamper.clock())
+    }
+}
+
+/// Returns whether `time` is clearly later than the wall clock.
+pub(in crate::shard) fn is_ahead(time: Timestamp, clock: &impl Clock) -> bool {
+    time > Timestamp(clock.wall_us()).plus_ms(AHEAD_MIN_MS)
+}
+
+/// The first record of a log follows no time, and so is no step.
+fn is_step(from: Timestamp, to: Timestamp) -> bool {
+    from.0 > 0 && to >= from.plus_ms(STEP_MIN_MS)
+}

@@ -1,0 +1,65 @@
+//! Moves the time of a broker with a manual clock, from one timer to the next.
+//!
+//! Time moves only while the shard has nothing to do at the current time. Every timer therefore fires at its own time
+//! and its records are applied before the next, however the caller divides the span.
+
+use millpond_protocol::Timestamp;
+use millpond_queue::internal::Record;
+use millpond_wal::storage::Storage;
+
+use crate::clock::Clock;
+use crate::shard::Shard;
+
+/// Whether time may pass while consumers hold messages.
+#[derive(Copy, Clone, Debug, PartialEq, Eq)]
+pub enum Handlers {
+    Ignore,
+    Await,
+}
+
+/// The result of one attempt to move the time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TimeStep {
+    /// The time has moved, or the shard has work to do first. Try again after its next round.
+    Working,
+    /// The sorter has to read a backlog first.
+    Sorting,
+    /// The consumers of this topic and subscription have to act first.
+    Awaiting(String, String),
+    /// The limit is reached, and nothing is left to do at that time.
+    Reached,
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Moves a manual time to the next timer, but not beyond `limit`.
+    pub(crate) fn step_time(&mut self, limit: Timestamp, handlers: Handlers) -> TimeStep {
+        let now = self.timestamper.now();
+        let next = self.next_wakeup(now);
+        if !self.pending.is_empty() || next.is_some_and(|next| next <= now) {
+            self.awaited |= !self.pending.is_empty();
+            return TimeStep::Working;
+        }
+        if self.needs_sorting() || self.needs_job_driver() {
+            return TimeStep::Sorting;
+        }
+        if let Some((topic, ranges)) = self.maintenance.postponed_marks.pop() {
+            self.push_unawaited(&Record::LetGo { topic, ranges });
+            return TimeStep::Working;
+        }
+        if handlers == Handlers::Await
+            && let Some((topic, subscription)) = self.queue.awaited_consumers(now)
+        {
+            return TimeStep::Awaiting(topic, subscription);
+        }
+        if now >= limit {
+            return TimeStep::Reached;
+        }
+        let to = next.map_or(limit, |next| next.min(limit));
+        // Clients renew their sessions by the real clock, which has hardly moved.
+        for session in self.attached.keys() {
+            self.queue.renew(*session, to);
+        }
+        self.timestamper.advance_to(to);
+        TimeStep::Working
+    }
+}

@@ -1,0 +1,4 @@
+//! Jumps of the broker's time: the steps of a real clock, and the advances of a manual one.
+
+pub(crate) mod clock_steps;
+pub(crate) mod manual_time;

@@ -85,3 +85,14 @@ pub(crate) fn nullable(mut schema: Json) -> Json {
 
 /// Many tools read numbers as floats, which may round one from here on.
 pub(crate) const FLOAT_EXACT_END: u64 = 1 << 53;
+
+/// Returns the schema of a position in a topic.
+#[cfg(feature = "openapi")]
+pub(crate) fn position() -> Json {
+    json!({
+        "type": ["string", "integer"],
+        "minimum": 0,
+        "examples": ["earliest", "latest", 0, "10m ago"],
+        "description": "`earliest`, `latest`, an offset, or a time such as `2026-01-31T09:30:00Z` or `10m ago`.",
+    })
+}

@@ -4,9 +4,9 @@
 //! compile neither this module nor schemars.
 
 mod operation;
-pub(crate) mod requests;
+mod requests;
 mod routes;
-pub(crate) mod settings;
+mod settings;
 mod values;
 
 use schemars::generate::SchemaSettings;

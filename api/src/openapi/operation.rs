@@ -3,7 +3,8 @@
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
-use super::requests::{self, Described};
+use super::requests;
+use crate::json::request::describe::Described;
 
 /// The operations described so far.
 pub(super) struct Paths<'a> {

@@ -2,12 +2,12 @@
 
 use millpond_protocol::filter::FILTER_CONDITIONS_MAX;
 use schemars::SchemaGenerator;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::grammar::kind::Kind as Basic;
-pub(super) use crate::grammar::schema::nullable;
 use crate::grammar::schema::{choice, number, with};
 use crate::json::request::declare::{Declarations, DeclaringWorker};
+use crate::json::request::describe::{Described, Object, Property};
 use crate::json::request::kinds::*;
 use crate::json::request::registration::{BreakerCodes, RegisterWorker, StatedTask, StatedTasks};
 use crate::json::request::reports::{JsonText, ProgressField, ResultFields, StackField};
@@ -15,30 +15,6 @@ use crate::json::request::tasks::MissingHandler;
 use crate::json::request::worker::{Settlements, SubscriptionName};
 use crate::json::request::{BATCH_MAX, Extend, Nack, NewHeader, Reject, Release};
 use crate::json::{Named, Word};
-
-/// A request that `request!` has declared.
-pub(crate) trait Described {
-    const NAME: &str;
-    const ABOUT: &str;
-
-    fn describe(object: &mut Object<'_>);
-}
-
-/// A kind of field that can describe itself.
-pub(crate) trait Property {
-    /// Adds the field in each of its spellings.
-    fn describe(&self, object: &mut Object<'_>, name: &str, about: &str);
-}
-
-/// The fields of a body, or the parameters of a query string.
-pub(crate) struct Object<'a> {
-    generator: &'a mut SchemaGenerator,
-    is_query: bool,
-    properties: Vec<(String, Value)>,
-    required: Vec<String>,
-    /// Further keywords of the object's schema.
-    pub keywords: Value,
-}
 
 /// Returns the schema of a body.
 pub(super) fn schema<T: Described>(generator: &mut SchemaGenerator, omitted: &[&str]) -> Value {
@@ -210,86 +186,6 @@ fn settlement_forms(generator: &mut SchemaGenerator, family: Family) -> Value {
         &format!("{}Settlement", family.0),
         json!({"oneOf": forms}),
     )
-}
-
-pub(crate) fn position() -> Value {
-    json!({
-        "type": ["string", "integer"],
-        "minimum": 0,
-        "examples": ["earliest", "latest", 0, "10m ago"],
-        "description": "`earliest`, `latest`, an offset, or a time such as `2026-01-31T09:30:00Z` or `10m ago`.",
-    })
-}
-
-impl<'a> Object<'a> {
-    fn of<T: Described>(
-        generator: &'a mut SchemaGenerator,
-        is_query: bool,
-        omitted: &[&str],
-    ) -> Self {
-        let mut object = Self {
-            generator,
-            is_query,
-            properties: Vec::new(),
-            required: Vec::new(),
-            keywords: json!({}),
-        };
-        T::describe(&mut object);
-        object
-            .properties
-            .retain(|(name, _)| !omitted.contains(&name.as_str()));
-        object
-    }
-
-    pub(crate) fn field<T, K: Kind<Value = T> + Property>(
-        &mut self,
-        name: &str,
-        about: &str,
-        kind: &K,
-    ) {
-        kind.describe(self, name, about.trim());
-    }
-
-    /// Adds keywords to the schema of a field. A null removes one.
-    pub(crate) fn extend(&mut self, name: &str, keywords: Value) {
-        let schema = self.property(name);
-        *schema = with(schema.take(), keywords);
-    }
-
-    pub(crate) fn add(&mut self, name: &str, about: &str, mut schema: Value) {
-        if !about.is_empty() {
-            schema["description"] = about.into();
-        }
-        self.properties.push((name.to_owned(), schema));
-    }
-
-    fn property(&mut self, name: &str) -> &mut Value {
-        let found = self.properties.iter_mut().find(|(own, _)| own == name);
-        &mut found.expect("the field's kind has added it").1
-    }
-
-    fn into_schema(self, about: &str) -> Value {
-        let mut schema = json!({"type": "object", "additionalProperties": false});
-        if !about.is_empty() {
-            schema["description"] = about.trim().into();
-        }
-        if !self.required.is_empty() {
-            schema["required"] = self.required.into();
-        }
-        schema = with(schema, self.keywords);
-        let required = schema["required"].as_array().cloned().unwrap_or_default();
-        let property = |(name, one): (String, Value)| match required.contains(&json!(name)) {
-            true => (name, one),
-            false => (name, nullable(one)),
-        };
-        schema["properties"] = self
-            .properties
-            .into_iter()
-            .map(property)
-            .collect::<Map<_, _>>()
-            .into();
-        schema
-    }
 }
 
 impl Property for JsonText {

@@ -37,6 +37,18 @@ pub enum Source {
     Url,
 }
 
+/// A way to read one field.
+pub trait Kind {
+    type Value;
+
+    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError>;
+
+    /// Returns the end of the sentence that refuses a request without this field.
+    fn missing(&self) -> String {
+        "is missing".to_owned()
+    }
+}
+
 /// The fields that have not been taken yet.
 pub struct Fields {
     values: Map<String, Value>,
@@ -247,7 +259,7 @@ mod tests {
     fn a_choice_is_spelled_as_in_a_setting() {
         use millpond_protocol::call::EditAction;
 
-        use crate::json::request::kinds::{Kind, word};
+        use crate::json::request::kinds::word;
         let action = |text| word::<EditAction>().read(&mut fields(json!({"do": text})), "do");
         for text in ["run_now", "run-now", " Run-Now "] {
             assert_eq!(action(text).unwrap(), Some(EditAction::RunNow), "{text}");

@@ -16,6 +16,7 @@ use {
     serde_json::json,
 };
 
+pub use super::fields::Kind;
 use super::{BATCH_MAX, Fields, Request, Source};
 use crate::grammar::kind::{filter, spells};
 use crate::grammar::read::{self, not_valid, whole_number};
@@ -25,18 +26,6 @@ use crate::written::{exact_text, field_number};
 
 /// The longest lease, counted from the take.
 pub const LEASE_MS_MAX: u64 = 12 * 3_600_000;
-
-/// A way to read one field.
-pub trait Kind {
-    type Value;
-
-    fn read(&self, fields: &mut Fields, name: &str) -> Result<Self::Value, WireError>;
-
-    /// Returns the end of the sentence that refuses a request without this field.
-    fn missing(&self) -> String {
-        "is missing".to_owned()
-    }
-}
 
 /// A field that must be given.
 pub struct Required<K>(pub K);
@@ -73,8 +62,8 @@ macro_rules! kinds {
         }
 
         $(#[cfg(feature = "openapi")]
-        impl crate::openapi::requests::Property for $name {
-            fn describe(&self, object: &mut crate::openapi::requests::Object<'_>, name: &str, about: &str) {
+        impl super::describe::Property for $name {
+            fn describe(&self, object: &mut super::describe::Object<'_>, name: &str, about: &str) {
                 let schema: fn(&Self) -> Value = $schema;
                 object.add(name, about, schema(self));
             }
@@ -194,7 +183,7 @@ kinds! {
             (_, Some(offset)) => Ok(StartAt::Offset(Offset(offset))),
             _ => Err("must be \"earliest\", \"latest\", an offset or a time".to_owned()),
         }),
-        schema: |_| crate::openapi::requests::position(),
+        schema: |_| schema::position(),
     }
 }
 

@@ -9,6 +9,8 @@ pub(crate) mod batches;
 mod clock;
 pub(crate) mod coalesce;
 pub(crate) mod declare;
+#[cfg(feature = "openapi")]
+pub(crate) mod describe;
 mod edits;
 mod fields;
 pub(crate) mod find;
@@ -66,11 +68,11 @@ macro_rules! request {
         }
 
         #[cfg(feature = "openapi")]
-        impl $crate::openapi::requests::Described for $name {
+        impl $crate::json::request::describe::Described for $name {
             const NAME: &str = stringify!($name);
             const ABOUT: &str = concat!($($about),*);
 
-            fn describe(object: &mut $crate::openapi::requests::Object<'_>) {
+            fn describe(object: &mut $crate::json::request::describe::Object<'_>) {
                 $(
                     object.field::<$type, _>(stringify!($field), concat!($($doc),*), &$kind);
                     $(object.extend(stringify!($field), serde_json::json!($extra));)?

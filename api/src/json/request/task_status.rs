@@ -76,8 +76,8 @@ impl<T> Kind for TaskLimit<T> {
 }
 
 #[cfg(feature = "openapi")]
-impl<T> crate::openapi::requests::Property for TaskLimit<T> {
-    fn describe(&self, object: &mut crate::openapi::requests::Object<'_>, name: &str, about: &str) {
+impl<T> super::describe::Property for TaskLimit<T> {
+    fn describe(&self, object: &mut super::describe::Object<'_>, name: &str, about: &str) {
         let schema = serde_json::json!({"type": ["string", "number"], "examples": [NONE]});
         object.add(name, about, schema);
     }

@@ -7,5 +7,7 @@ pub(crate) mod ledger;
 pub(super) mod push;
 pub(crate) mod scheduled_jobs;
 pub(super) mod schedules;
+#[cfg(feature = "openapi")]
+mod stored;
 pub(super) mod subscriptions;
 pub(super) mod topics;

@@ -34,7 +34,7 @@ pub struct Subscription<'a> {
     pub dead_letter: &'a str,
     #[cfg_attr(
         feature = "openapi",
-        schemars(with = "crate::openapi::settings::Stored<SubscriptionConfig>")
+        schemars(with = "super::stored::Stored<SubscriptionConfig>")
     )]
     pub config: &'a SubscriptionConfig,
 }
@@ -47,7 +47,7 @@ pub struct SubscriptionDetails<'a> {
     pub subscription: Subscription<'a>,
     #[cfg_attr(
         feature = "openapi",
-        schemars(with = "crate::openapi::settings::Stored<SubscriptionRules>")
+        schemars(with = "super::stored::Stored<SubscriptionRules>")
     )]
     pub rules: &'a SubscriptionRules,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -24,7 +24,7 @@ pub struct Topic<'a> {
     pub created_at: Time,
     #[cfg_attr(
         feature = "openapi",
-        schemars(with = "crate::openapi::settings::Stored<TopicConfig>")
+        schemars(with = "super::stored::Stored<TopicConfig>")
     )]
     pub config: &'a TopicConfig,
 }
@@ -37,7 +37,7 @@ pub struct TopicDetails<'a> {
     pub topic: Topic<'a>,
     #[cfg_attr(
         feature = "openapi",
-        schemars(with = "crate::openapi::settings::Stored<TopicRules>")
+        schemars(with = "super::stored::Stored<TopicRules>")
     )]
     pub rules: &'a TopicRules,
     /// Present if settings may not do what they appear to say.

@@ -270,3 +270,7 @@ pub struct AppendedBatch {
     /// Whether a consumer is likely to read the bodies before the cache evicts them.
     pub is_wanted: bool,
 }
+
+pub(super) fn done(result: Result<Done, WireError>) -> Output {
+    Output::Done(Box::new(result))
+}

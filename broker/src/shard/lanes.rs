@@ -6,8 +6,8 @@ use millpond_protocol::control::SubscriptionView;
 use millpond_queue::internal::{Queue, SortStep};
 use millpond_wal::storage::Storage;
 
+use super::io::done;
 use super::operation::Done;
-use super::requests::operate::done;
 use super::{Outbox, Shard};
 use crate::clock::Clock;
 

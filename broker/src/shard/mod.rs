@@ -11,7 +11,7 @@
 //! The shard knows nothing of sockets or threads and never sleeps. Its caller, `runner::thread` or the simulator,
 //! decides when each step runs.
 //!
-//! - `io` and `operation` define the inputs and outputs.
+//! - `io` and `operation` define the inputs and outputs, and `refusals` the common errors.
 //! - `requests` turns inputs into records, and `respond` turns their outcomes into responses.
 //! - `admin` runs administrative commands, and fires schedules.
 //! - `propose` dispatches deliveries and runs timers, and `lanes` gives the sorter its work.
@@ -29,6 +29,7 @@ pub mod operation;
 mod propose;
 pub(crate) mod records;
 pub(crate) mod recovery;
+mod refusals;
 mod replication;
 pub(crate) mod requests;
 mod respond;

@@ -13,13 +13,23 @@ use super::admin::PendingCommand;
 use super::io::{AppendedBatch, Output, StreamId};
 use super::propose::HeldDeliveries;
 use super::records::messages::RecordMessages;
-use super::requests::operate::Then;
 use super::{Outbox, PendingSeek, Shard};
 use crate::clock::Clock;
 
 /// For a topic without consumers, only this many bytes at the start of the backlog are cached. A new consumer reads
 /// those first.
 const CACHED_BACKLOG_BYTES_MAX: u64 = 1 << 20;
+
+/// The way in which the outcome of an operation's record becomes its result.
+#[derive(Debug)]
+pub(super) enum Then {
+    Report,
+    Take(SubscriptionId),
+    /// For each settlement of the request, whether it is in the record.
+    Settle(Vec<bool>),
+    /// Like `Settle`, for the settlements with this index in an exchange.
+    Exchange(usize, Vec<bool>),
+}
 
 /// The source of a record, with the context needed to respond once it is applied.
 #[derive(Debug)]

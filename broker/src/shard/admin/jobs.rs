@@ -17,9 +17,9 @@ use super::command::StepJob;
 use super::properties::properties;
 use super::{PendingCommand, Plan, Planned, dead_letters, messages, unexpected};
 use crate::clock::Clock;
-use crate::shard::io::StreamId;
+use crate::shard::io::{StreamId, done};
 use crate::shard::operation::Done;
-use crate::shard::requests::operate::{disk_full, done};
+use crate::shard::refusals::disk_full;
 use crate::shard::{Outbox, Shard};
 
 properties! {

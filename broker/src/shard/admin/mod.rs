@@ -38,7 +38,7 @@ use self::command::{AnyReply, Command, Effects, Kind, Mutation, Query, Typed};
 use self::counting::Counts;
 use self::status::StatusScan;
 use super::io::{Output, StreamId};
-use super::requests::input::read_only;
+use super::refusals::read_only;
 use super::respond::Origin;
 use super::{Outbox, Shard};
 use crate::clock::Clock;

@@ -14,8 +14,7 @@ use super::command::{
 };
 use super::properties::{DefaultLink, Need, given, properties};
 use super::{Plan, Planned, subscriptions, topics, unexpected};
-use crate::shard::requests::input::unknown_subscription;
-use crate::shard::requests::operate::disk_full;
+use crate::shard::refusals::{disk_full, unknown_subscription};
 
 properties! {
     // A new queue starts with its default dead-letter topic, even if it is given another at once.

@@ -25,7 +25,7 @@ use super::properties::{DefaultLink, Need, path, properties};
 use super::{Operator, Plan, Planned, declared, messages, push, topics};
 use crate::clock::Clock;
 use crate::outbound::push::Origins;
-use crate::shard::requests::input::unknown_subscription;
+use crate::shard::refusals::unknown_subscription;
 use crate::shard::respond::Origin;
 use crate::shard::{PendingSeek, Shard, lanes};
 

@@ -12,7 +12,7 @@ use millpond_queue::internal::{Queue, Record, Rules};
 use super::command::{CreateTopic, DeleteTopic, ListTopics, TopicDetails, TopicPage, UpdateTopic};
 use super::properties::properties;
 use super::{Plan, Planned, declared, purged};
-use crate::shard::requests::input::unknown_topic;
+use crate::shard::refusals::unknown_topic;
 
 properties! {
     CreateTopic(c) => action("topic.create", &[&c.name], On(Admin, &c.name)).with(settings(&c.change, true));

@@ -11,9 +11,10 @@
 //! 4. The files of removed segments are deleted in paced steps.
 //!
 //! `reclaim` runs steps 2 and 3, and `space` decides what is worth compacting. `room` hastens step 1 when space is short.
+//! `account` counts the space, `history` shortens the history of finished messages, and `drops` logs what limits drop.
 
 pub(crate) mod account;
-pub(super) mod drops;
+mod drops;
 pub(super) mod history;
 mod reclaim;
 mod room;
@@ -24,7 +25,7 @@ use std::io::ErrorKind;
 use std::ops::Range;
 
 use millpond_protocol::{LogIndex, Offset, TopicId};
-use millpond_queue::internal::{RecordId, SnapshotDelta};
+use millpond_queue::internal::{OffsetRun, RecordId, SnapshotDelta};
 use millpond_wal::snapshot::SnapshotError;
 use millpond_wal::storage::{Storage, is_full};
 use millpond_wal::{
@@ -35,7 +36,6 @@ use millpond_wal::{
 use self::reclaim::Packing;
 use self::room::Room;
 use self::space::Space;
-use super::replication::replica::ReclaimRequest;
 use super::{Fatal, Outbox, Shard, tables};
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
@@ -66,6 +66,9 @@ const SCAN_TOPICS_MAX: usize = 2_500;
 const SCAN_PAUSE_US: u64 = 100_000;
 /// Maximum number of offset ranges that one scan marks as reclaimed. Each takes 16 bytes in the log.
 pub(super) const RECLAIM_RUNS_MAX: usize = 4_096;
+
+/// Offsets whose bodies a follower would like to delete. Only the leader can log that.
+pub type ReclaimRequest = (TopicId, Vec<OffsetRun>);
 
 /// After each step of deleting files, deletion pauses for this multiple of the step's duration to leave the disk to
 /// other work.

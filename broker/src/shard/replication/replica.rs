@@ -14,7 +14,7 @@
 //! state. So a response that needs no commit is held back until a majority has confirmed the leader again.
 
 use millpond_protocol::{Timestamp, TopicId};
-use millpond_queue::internal::{OffsetRun, Record};
+use millpond_queue::internal::Record;
 use millpond_wal::storage::Storage;
 use millpond_wal::{Appended, EntryKind, Import, LogError, LogIndex, Payload, RecordId};
 
@@ -24,6 +24,7 @@ use crate::clock::Clock;
 use crate::cluster_state::LEVEL_MAX;
 use crate::planted::{self, Bug};
 use crate::shard::io::{Output, StreamId};
+pub use crate::shard::maintain::ReclaimRequest;
 use crate::shard::maintain::{RECLAIM_RUNS_MAX, place_of};
 use crate::shard::respond::{Origin, rows_of};
 use crate::shard::{CommitStats, Fatal, Outbox, Shard, tables};
@@ -43,9 +44,6 @@ pub enum Proposal {
     /// Check that this member still leads, then call [`Shard::leadership_confirmed`].
     Confirm,
 }
-
-/// Offsets whose bodies a follower would like to delete. Only the leader can log that.
-pub type ReclaimRequest = (TopicId, Vec<OffsetRun>);
 
 /// The part of a shard that exists only in a cluster.
 pub(in crate::shard) struct Replica {

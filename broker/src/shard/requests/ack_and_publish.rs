@@ -13,13 +13,12 @@ use millpond_protocol::{ErrorCode, Offset, SubscriptionId, WireError};
 use millpond_queue::internal::{LeaseKind, PublishingAck, Record, Report};
 use millpond_wal::storage::Storage;
 
-use super::input::read_only;
-use super::operate::{Then, disk_full, done};
 use crate::clock::Clock;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::io::StreamId;
+use crate::shard::io::{StreamId, done};
 use crate::shard::operation::{AckAndPublish, Done, Holder};
-use crate::shard::respond::Origin;
+use crate::shard::refusals::{disk_full, read_only};
+use crate::shard::respond::{Origin, Then};
 use crate::shard::{Outbox, Shard};
 
 /// A request that waits for the next group, with the result of its ack.

@@ -6,11 +6,10 @@ use millpond_queue::internal::{Report, Requester, Settlement};
 use millpond_wal::storage::Storage;
 
 use super::exchange::{Exchange, Exchanged};
-use super::operate::done;
 use crate::clock::Clock;
 use crate::shard::admin::command::{AnyReply, Command};
 use crate::shard::admin::{Operator, Submission};
-use crate::shard::io::{Output, StreamId};
+use crate::shard::io::{Output, StreamId, done};
 use crate::shard::operation::{Done, Target};
 use crate::shard::{Outbox, Shard};
 

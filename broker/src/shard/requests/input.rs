@@ -15,11 +15,10 @@ use crate::clock::Clock;
 use crate::planted::{self, Bug};
 use crate::shard::admin::Submission;
 use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::refusals::{DISK_RETRY_MS, read_only, unknown_subscription, unknown_topic};
 use crate::shard::respond::{Origin, SettlePlan};
 use crate::shard::{Outbox, PUBLISH_COMMIT_US, PendingSeek, Shard};
 
-/// The retry delay sent to producers while the disk is full, in milliseconds.
-pub(in crate::shard) const DISK_RETRY_MS: u32 = 1_000;
 /// Maximum commit delay for acks that no client is waiting for, in microseconds. Most of them then share the sync of
 /// the next publish.
 const ACK_COMMIT_US: u64 = 300;
@@ -615,23 +614,6 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let first = self.queue.identity().map_or(0, |identity| identity.0);
         SessionId(u64::from(epoch) << 32 | u64::from(first.wrapping_add(self.next_session)))
     }
-}
-
-pub(in crate::shard) fn read_only() -> WireError {
-    let text = "the log is corrupt after its last snapshot, so nothing can be written; stop the broker, run `millpond log verify DIR` on its data directory, then `millpond log salvage DIR`";
-    WireError::new(ErrorCode::ReadOnly, text)
-}
-
-pub(in crate::shard) fn unknown_topic(name: &str) -> WireError {
-    let text = format!("there is no topic {name:?}; create it with `millpond topic create {name}`");
-    WireError::new(ErrorCode::UnknownTopic, text)
-}
-
-pub(in crate::shard) fn unknown_subscription(topic: &str, name: &str) -> WireError {
-    let text = format!(
-        "topic {topic:?} has no subscription {name:?}; create it with `millpond subscription create {topic} {name}`"
-    );
-    WireError::new(ErrorCode::UnknownSubscription, text)
 }
 
 fn session_ended() -> WireError {

@@ -5,24 +5,13 @@ use millpond_queue::internal::{Outcome, PublishRecord, Refusal, Requester, Settl
 use millpond_wal::storage::Storage;
 
 use super::exchange::{Exchange, Exchanged, Items};
-use super::input::read_only;
 use crate::clock::Clock;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::io::{Output, StreamId};
+use crate::shard::io::{Output, StreamId, done};
 use crate::shard::operation::{Done, NotSettled, Operation, Stored, Target};
-use crate::shard::respond::Origin;
+use crate::shard::refusals::{disk_full, read_only};
+use crate::shard::respond::{Origin, Then};
 use crate::shard::{Outbox, Shard};
-
-/// The way in which the outcome of an operation's record becomes its result.
-#[derive(Debug)]
-pub(in crate::shard) enum Then {
-    Report,
-    Take(SubscriptionId),
-    /// For each settlement of the request, whether it is in the record.
-    Settle(Vec<bool>),
-    /// Like `Settle`, for the settlements with this index in an exchange.
-    Exchange(usize, Vec<bool>),
-}
 
 impl<S: Storage, C: Clock> Shard<S, C> {
     pub(in crate::shard) fn append(
@@ -233,13 +222,4 @@ fn is_give_back(operation: &Operation) -> bool {
         return false;
     };
     matches!(items.first(), Some((.., Settlement::GiveBack)))
-}
-
-pub(in crate::shard) fn disk_full() -> WireError {
-    let text = "the broker's disk is full, so nothing can be stored; free space, then try again";
-    WireError::new(ErrorCode::DiskLow, text).retry_after(super::input::DISK_RETRY_MS)
-}
-
-pub(in crate::shard) fn done(result: Result<Done, WireError>) -> Output {
-    Output::Done(Box::new(result))
 }

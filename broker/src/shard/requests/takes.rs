@@ -12,15 +12,14 @@ use millpond_queue::internal::{
 use millpond_wal::storage::Storage;
 
 use super::exchange::{Budget, Exchange, Exchanged, Respond, Settled, Want};
-use super::input::read_only;
-use super::operate::{Then, disk_full};
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
 use crate::shard::admin::messages::body_ref;
 use crate::shard::admin::{subscriptions, topics};
 use crate::shard::io::{BodyRef, Output, StreamId};
 use crate::shard::operation::{Leased, Target};
-use crate::shard::respond::Origin;
+use crate::shard::refusals::{disk_full, read_only};
+use crate::shard::respond::{Origin, Then};
 use crate::shard::{Outbox, Shard};
 
 /// The takes that have no response yet. A take's id is that of its stream.

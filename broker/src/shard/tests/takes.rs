@@ -8,9 +8,9 @@ use millpond_protocol::rules::SubscriptionRules;
 use millpond_queue::internal::{LeaseKind, Requester, Rules, Settlement};
 
 use super::*;
+use crate::shard::io::done;
 use crate::shard::operation::{AckAndPublish, Done, Holder, Operation, TakeOptions, Target};
 use crate::shard::requests::exchange::{Budget, Exchange, Exchanged, Items, Want};
-use crate::shard::requests::operate::done;
 
 const NATIVE: LeaseKind = LeaseKind::Native;
 

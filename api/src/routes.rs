@@ -204,20 +204,20 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
 
     "jobs" {
         POST "/topics/{topic}/subscriptions/{subscription}/messages/jobs" [preview, from] body => edits::start_message_job,
-            "startMessageJob": "Start a job that changes all matching messages"
+            "startMessageJob": "Start a bulk action that changes all matching messages"
             .about(JOB).query::<query::Preview>().query::<query::Start>()
             .body_without::<request::NewMessageJob>("NewMessageJob", &["reason"]).ok::<internal::JobStart>();
         POST "/topics/{topic}/delayed/jobs" [preview, from] body => edits::start_message_job,
-            "startDelayedJob": "Start a job that changes all matching delayed messages"
+            "startDelayedJob": "Start a bulk action that changes all matching delayed messages"
             .about(JOB).query::<query::Preview>().query::<query::Start>()
             .body_without::<request::NewMessageJob>("NewDelayedJob", OF_SUBSCRIPTIONS).ok::<internal::JobStart>();
         GET "/jobs" [topic, subscription] => edits::list_jobs,
-            "listJobs": "List the running jobs and the latest finished ones, including all redrives"
+            "listJobs": "List the running bulk actions and the latest finished ones, including all redrives"
             .query::<query::Jobs>().ok::<Vec<internal::Job>>();
         GET "/jobs/{job}" [] => edits::show_job,
-            "showJob": "Show a job's progress" .ok::<internal::Job>();
+            "showJob": "Show a bulk action's progress" .ok::<internal::Job>();
         POST "/jobs/{job}/cancel" [] => edits::cancel_job,
-            "cancelJob": "Stop a job; its changes so far remain" .ok::<internal::Job>();
+            "cancelJob": "Stop a bulk action; its changes so far remain" .ok::<internal::Job>();
     }
 
     "dead letters" {
@@ -229,7 +229,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
         GET "/topics/{topic}/subscriptions/{subscription}/dead/{offset}" [] => dead_letters::show,
             "showDeadLetter": "Show a dead letter" .ok::<internal::DeadLetter>();
         POST "/topics/{topic}/subscriptions/{subscription}/dead/redrive" [] body => dead_letters::redrive,
-            "redrive": "Start a job that returns dead letters"
+            "redrive": "Start a bulk action that returns dead letters"
             .body_without::<internal::NewRedrive>("NewRedrive", OF_MESSAGES).ok::<internal::Redrive>();
         POST "/topics/{topic}/subscriptions/{subscription}/dead/purge" [preview] body => dead_letters::purge,
             "purgeDeadLetters": "Delete dead letters"
@@ -246,7 +246,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             .query::<query::Start>().query_without::<Selection>(&["state"])
             .raw_response(200, "One `DeadLetter` per line.", json!({"application/x-ndjson": {}})).paged();
         POST "/topics/{topic}/subscriptions/{subscription}/dead/jobs" [preview, from] body => edits::start_dead_letter_job,
-            "startDeadLetterJob": "Start a job that redrives or purges all matching dead letters"
+            "startDeadLetterJob": "Start a bulk action that redrives or purges all matching dead letters"
             .about(JOB).query::<query::Preview>().query::<query::Start>()
             .body_without::<internal::NewDeadLetterJob>("NewDeadLetterJob", OF_MESSAGES)
             .ok::<internal::JobStart>();
@@ -254,12 +254,12 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "resendDeadLetter": "Replace a dead letter with an edited copy in its source topic"
             .body::<request::Resend>().ok::<Resent>();
         GET "/redrives" [topic, subscription] => dead_letters::list_jobs,
-            "listRedrives": "List the running redrive jobs and the latest 64 finished ones"
+            "listRedrives": "List the running redrives and the latest 64 finished ones"
             .query::<query::Jobs>().ok::<Vec<internal::ListedRedrive>>();
         GET "/redrives/{job}" [] => dead_letters::show_job,
-            "showRedrive": "Show a redrive job's progress" .ok::<internal::Redrive>();
+            "showRedrive": "Show a redrive's progress" .ok::<internal::Redrive>();
         POST "/redrives/{job}/cancel" [] => dead_letters::cancel_job,
-            "cancelRedrive": "Stop a redrive job" .ok::<internal::Redrive>();
+            "cancelRedrive": "Stop a redrive" .ok::<internal::Redrive>();
     }
 
     "schedules" {
@@ -271,13 +271,13 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "createSchedule": "Create a schedule" .body::<request::NewSchedule>().created::<Created<internal::Schedule>>();
         PATCH "/schedules/{schedule}" [] body => schedules::update,
             "updateSchedule": "Change the settings that are given"
-            .about("Only a different timing moves the next slot.").body::<request::ScheduleSettings>().ok::<internal::Schedule>();
+            .about("Only a different timing moves the next occurrence.").body::<request::ScheduleSettings>().ok::<internal::Schedule>();
         DELETE "/schedules/{schedule}" [] => schedules::delete,
             "deleteSchedule": "Delete a schedule" .ok::<Deleted>();
         POST "/schedules/{schedule}/pause" [] => schedules::pause,
-            "pauseSchedule": "Drop the slots until the schedule is resumed" .ok::<internal::Schedule>();
+            "pauseSchedule": "Drop the occurrences until the schedule is resumed" .ok::<internal::Schedule>();
         POST "/schedules/{schedule}/resume" [] => schedules::resume,
-            "resumeSchedule": "Go on with the first slot from now on" .ok::<internal::Schedule>();
+            "resumeSchedule": "Go on with the first occurrence from now on" .ok::<internal::Schedule>();
         POST "/schedules/{schedule}/run-now" [] => schedules::run_now,
             "runSchedule": "Publish the schedule's message now"
             .about("`last_offset` is the message's offset.").ok::<internal::Schedule>();

@@ -114,7 +114,7 @@ impl Field {
             };
             format!(
                 "does not fire every {step} {unit}s, because {entry} starts again each {period}; use an interval for an \
-                 even rhythm, or write {explicit} for these slots"
+                 even rhythm, or write {explicit} for these times"
             )
         })
     }
@@ -277,7 +277,7 @@ fn fifth_weekday(weekday: &str) -> Option<String> {
     fifths.find(is_alone).map(|day| {
         format!(
             "fires only in the four or five months of a year that have the day {day} five times; write {day}#L for the last \
-             one of each month, or the days 29-31 with +{day} for these slots"
+             one of each month, or the days 29-31 with +{day} for these times"
         )
     })
 }

@@ -502,8 +502,8 @@ def test_a_schedule_is_created_edited_run_paused_and_deleted(tab, broker):
     console.fill("When", "0 9 29 2 *")
     console.fill("Time zone", "Asia/Tokyo")
     console.confirm("Create")
-    expect(console.rows("Next slots")).to_have_count(5)
-    expect(console.rows("Next slots").first).to_contain_text(re.compile("February 29.*9:00:00"))
+    expect(console.rows("Next occurrences")).to_have_count(5)
+    expect(console.rows("Next occurrences").first).to_contain_text(re.compile("February 29.*9:00:00"))
     expect(console.section("Body")).to_contain_text(MARKUP)
 
     console.press("Edit")

@@ -153,7 +153,7 @@ def test_axe_finds_no_fault_on_any_page(demo: dict[str, Any], tab: Tab, scheme: 
         "dead": "By subscription",
         "jobs": "No bulk action",
         "schedules": "stock-check",
-        "schedules/stock-check": "Next slots",
+        "schedules/stock-check": "Next occurrences",
         "cluster": "single broker",
         "tokens": "viewer",
         f"{SUBSCRIPTION}/dead?code=402": "card declined",

@@ -70,7 +70,7 @@ fn path_parameters() -> Map<String, Value> {
         ("topic", name(), json!("orders"), "The topic's name."),
         ("subscription", undotted, json!("billing"), "The subscription's name."),
         ("offset", number(), json!(0), "The message's offset."),
-        ("job", number(), json!(1), "The job's number."),
+        ("job", number(), json!(1), "The bulk action's number."),
         ("token", name(), json!("worker"), "The token's name."),
         ("schedule", name(), json!("report"), "The schedule's name."),
         ("member", text, json!("127.0.0.1:7410"), "The member's ID, client address or peer address."),

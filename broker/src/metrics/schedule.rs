@@ -6,11 +6,11 @@ use super::Sample;
 
 pub(crate) fn of_schedules(totals: ScheduleTotals) -> [Sample; 6] {
     let dropped = |reason, count| {
-        let help = "Slots of schedules for which no message was published";
+        let help = "Occurrences of schedules for which no message was published";
         Sample::counter("schedule_slots_dropped", help, count).with("reason", reason)
     };
-    let blocked = "Schedules whose due slot cannot be published, as when the topic is full";
-    let fired = "Slots of schedules for which a message was published";
+    let blocked = "Schedules whose due occurrence cannot be published, as when the topic is full";
+    let fired = "Occurrences of schedules for which a message was published";
     [
         Sample::gauge("schedules", "Number of schedules", totals.schedules as f64),
         Sample::gauge("schedules_blocked", blocked, totals.blocked as f64),

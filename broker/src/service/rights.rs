@@ -102,7 +102,7 @@ pub(super) async fn check(
         Need::Job(action, job) => match topic_of_job(context, job).await? {
             Some(topic) if limits.allows(action, Some(&topic)) => Ok(()),
             _ => Err(caller.forbidden(&format!(
-                "has no job {job} among the topics on which it has the action {action}"
+                "has no bulk action {job} among the topics on which it has the action {action}"
             ))),
         },
         Need::Publishing(topic) => caller.authorize(Action::Admin, Some(topic)),

@@ -45,7 +45,7 @@ impl Queue {
             let noun = if pool == Pool::Redrives {
                 "redrives"
             } else {
-                "jobs"
+                "bulk actions"
             };
             let message = format!(
                 "the limit of {limit} concurrent {noun} is reached; wait for one or cancel one"

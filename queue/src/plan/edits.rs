@@ -68,7 +68,7 @@ impl Queue {
         let is_dead = matches!(collection, Collection::DeadLetters { .. });
         match (collection, &change) {
             _ if is_dead != edit.action.is_for_dead_letters() => malformed(
-                "redrive and purge apply to the dead letters of a subscription, and run only as jobs",
+                "redrive and purge apply to the dead letters of a subscription, and run only as bulk actions",
             ),
             (Collection::Delayed(_), Change::DeadLetter { .. }) => {
                 malformed("a message is dead-lettered in one subscription; name the subscription")

@@ -211,7 +211,7 @@ impl Queue {
             collection, change, ..
         } = &found.plan;
         if self.waits_for_snapshot(change) {
-            let text = "jobs wait until a snapshot is written";
+            let text = "bulk actions wait until a snapshot is written";
             return Err(WireError::new(ErrorCode::Memory, text));
         }
         let is_passed_over =
@@ -272,6 +272,6 @@ impl Queue {
 }
 
 pub(crate) fn unknown_job(job: u64) -> WireError {
-    let text = format!("there is no job {job}; list the jobs with `millpond job list`");
+    let text = format!("there is no bulk action {job}; list them with `millpond bulk list`");
     WireError::new(ErrorCode::OffsetOutOfRange, text)
 }

@@ -72,7 +72,7 @@ pub struct Resent {
     pub offset: u64,
 }
 
-/// The progress of a redrive job.
+/// The progress of a redrive.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Redrive {
@@ -83,7 +83,7 @@ pub struct Redrive {
     pub cancelled: bool,
 }
 
-/// A redrive job in a list.
+/// A redrive in a list.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct RedriveJob<'a> {

@@ -56,7 +56,7 @@ pub struct EditedMessage {
     pub result: Word<EditResult>,
 }
 
-/// A job and its progress.
+/// A bulk action and its progress.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Job<'a> {
@@ -79,7 +79,7 @@ pub struct Job<'a> {
     pub changed: u64,
     /// Matches that could not be changed, such as leased messages.
     pub skipped: u64,
-    /// The part of the job's range that has been examined.
+    /// The part of the bulk action's range that has been examined.
     #[cfg_attr(feature = "openapi", schemars(range(max = 100)))]
     pub percent: u32,
     /// Present if conditions of the filter may not mean what they appear to say, or the new due time has passed.
@@ -87,11 +87,11 @@ pub struct Job<'a> {
     pub warnings: Vec<String>,
 }
 
-/// The messages that a job would change.
+/// The messages that a bulk action would change.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct JobPreview {
-    /// The number that the job would change.
+    /// The number that the bulk action would change.
     pub matched: u64,
     /// Matches that it could not change, such as leased messages.
     pub skipped: u64,
@@ -107,7 +107,7 @@ pub struct JobPreview {
     pub warnings: Vec<String>,
 }
 
-/// The job that has started, or a preview.
+/// The bulk action that has started, or a preview.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(untagged)]

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::json::JobPreview;
 
-/// A job and its progress.
+/// A bulk action and its progress.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Job<'a> {
@@ -33,7 +33,7 @@ pub struct Job<'a> {
     cancelled: Option<bool>,
 }
 
-/// The progress of a redrive job.
+/// The progress of a redrive.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "openapi", schemars(transform = require_progress))]
@@ -42,7 +42,7 @@ pub struct Redrive<'a> {
     job: Job<'a>,
 }
 
-/// A redrive job in a list.
+/// A redrive in a list.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "openapi", schemars(rename = "RedriveJob"))]
@@ -53,7 +53,7 @@ pub struct ListedRedrive<'a> {
     rate_per_day: Option<u64>,
 }
 
-/// The job that has started, or a preview.
+/// The bulk action that has started, or a preview.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(untagged)]

@@ -67,7 +67,7 @@ request! {
         arguments: EditArguments = inline();
     }
 
-    /// Everything about a job but its action.
+    /// Everything about a bulk action but its action.
     pub struct JobOptions {
         arguments: EditArguments = inline();
         selection: Selection = inline();

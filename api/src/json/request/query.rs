@@ -84,9 +84,9 @@ request! {
     }
 
     pub struct Jobs {
-        /// Only the jobs of this topic.
+        /// Only the bulk actions of this topic.
         topic: Option<String> = Text;
-        /// Only the jobs of subscriptions with this name.
+        /// Only the bulk actions of subscriptions with this name.
         subscription: Option<String> = Text;
     }
 

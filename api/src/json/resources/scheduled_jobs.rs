@@ -15,7 +15,7 @@ pub struct Schedule<'a> {
     pub task: Option<&'a str>,
     /// The message at `last_offset`.
     pub last_job: Option<ScheduledJob<'a>>,
-    /// Why a slot that came now would be dropped as an overlap.
+    /// Why an occurrence that came now would be dropped as an overlap.
     pub overlapping: Option<&'a str>,
 }
 

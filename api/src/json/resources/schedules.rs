@@ -17,16 +17,16 @@ pub struct Schedule<'a> {
     pub missed: Word<MissedSlots>,
     pub overlap: Word<Overlap>,
     pub paused: bool,
-    /// Why the due slot cannot be published.
+    /// Why the due occurrence cannot be published.
     pub blocked: Option<&'a str>,
     /// The parts of the cron expression or its zone that do not do what they appear to say.
     pub warnings: Vec<String>,
     pub created_at: Time,
     /// Null in a pause.
     pub next_at: Option<Time>,
-    /// Up to five slots from `next_at` on. Empty in a list.
+    /// Up to five occurrences from `next_at` on. Empty in a list.
     pub upcoming: Vec<Time>,
-    /// The slot that fired last.
+    /// The occurrence that fired last.
     pub last_slot: Option<Time>,
     pub last_offset: Option<u64>,
     pub fired: u64,
@@ -38,7 +38,7 @@ pub struct Schedule<'a> {
     pub message: Option<ScheduledMessage<'a>>,
 }
 
-/// The slots that published nothing, by cause.
+/// The occurrences that published nothing, by cause.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct DroppedSlots {

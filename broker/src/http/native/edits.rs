@@ -134,7 +134,7 @@ async fn start_job(mut request: ApiRequest, job: BulkEdit) -> Handled {
         }));
     }
     if from != Offset(0) {
-        let problem = "only continues a preview; a job covers all offsets";
+        let problem = "only continues a preview; a bulk action covers all offsets";
         return Err(request.url.invalid("from", problem).into());
     }
     let started = request.run(job).await?;

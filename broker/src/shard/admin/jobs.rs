@@ -67,7 +67,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             purge.effects.impact.removed = count;
             let outcome = if status.state == JobState::Cancelled {
                 let text = format!(
-                    "the purge ran as job {}, which was cancelled after it had removed {count} of the dead letters; purge again to remove the rest",
+                    "the purge ran as bulk action {}, which was cancelled after it had removed {count} of the dead letters; purge again to remove the rest",
                     status.job
                 );
                 Outcome::Error(WireError::new(ErrorCode::NotEmpty, text))
@@ -111,7 +111,7 @@ pub(super) fn show_redrive(queue: &Queue, job: u64) -> Result<JobStatus, WireErr
     found
         .filter(|status| status.edit.action.redrive_target().is_some())
         .ok_or_else(|| {
-            let text = format!("there is no redrive job {job}");
+            let text = format!("there is no redrive {job}");
             WireError::new(ErrorCode::OffsetOutOfRange, text)
         })
 }
@@ -135,7 +135,7 @@ pub(super) fn start_planned<'a>(
             return Ok(Plan::new(record, status));
         }
         if !plan.selection.offsets.is_empty() {
-            let text = "this job needs feature level 3 to select by offset; upgrade every member, and run `millpond cluster upgrade`";
+            let text = "this bulk action needs feature level 3 to select by offset; upgrade every member, and run `millpond cluster upgrade`";
             return Err(WireError::new(ErrorCode::InvalidPolicy, text));
         }
     }
@@ -200,7 +200,7 @@ pub fn plan_job(
     if [job.limit, job.rate_per_hour, job.rate_per_day].contains(&Some(0))
         || job.rate_per_s == Some(0)
     {
-        let text = "a job's limit and rate must be at least 1; leave them out for no limit";
+        let text = "a bulk action's limit and rate must be at least 1; leave them out for no limit";
         return Err(WireError::new(ErrorCode::Malformed, text));
     }
     if job.edit.action == EditAction::RunAgain {
@@ -210,7 +210,7 @@ pub fn plan_job(
     let rate = job_rate(queue, &job)?;
     messages::check_loggable(queue, &job.selection.filter)?;
     if job.selection.error_shape.is_some() && !queue.has_level(Level::Accounting) {
-        let text = "a job that selects by the shape of an error needs feature level 2; upgrade every member, and run \
+        let text = "a bulk action that selects by the shape of an error needs feature level 2; upgrade every member, and run \
                     `millpond cluster upgrade`";
         return Err(WireError::new(ErrorCode::InvalidPolicy, text));
     }
@@ -258,8 +258,7 @@ fn job_rate(queue: &Queue, job: &BulkEdit) -> Result<JobRate, WireError> {
             Err(WireError::new(ErrorCode::InvalidPolicy, text))
         }
         (Some(_), Some(_)) => {
-            let text =
-                "a job has either a rate per second or a rate per hour; give only one of them";
+            let text = "a bulk action has either a rate per second or a rate per hour; give only one of them";
             Err(WireError::new(ErrorCode::Malformed, text))
         }
     }

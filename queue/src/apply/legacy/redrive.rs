@@ -164,6 +164,6 @@ impl Queue {
 fn unknown_redrive() -> Outcome {
     Outcome::error(
         ErrorCode::OffsetOutOfRange,
-        "no redrive job has this number; list the redrives to find it",
+        "no redrive has this number; list the redrives to find it",
     )
 }

@@ -31,7 +31,7 @@ pub async fn drive_jobs(context: Arc<Context>) {
         loop {
             context.cluster.serving().await;
             let Err(error) = drive(&context).await;
-            tracing::debug!(%error, "jobs are paused");
+            tracing::debug!(%error, "bulk actions are paused");
             sleep(RETRY_AFTER).await;
         }
     };
@@ -54,7 +54,7 @@ async fn drive(context: &Context) -> Result<Infallible, WireError> {
         for job in waiting {
             if let Err(error) = step(context, &Ask::new(context).await?, job).await {
                 if let Some(failures) = warnings.count(Instant::now()) {
-                    tracing::warn!(job, %error, failures, "a job's step failed, and will be tried again");
+                    tracing::warn!(job, %error, failures, "a bulk action's step failed, and will be tried again");
                 }
                 has_failed = true;
             }

@@ -11,7 +11,7 @@ import { editor } from "./editor.js";
 /** @import { Content, Schedule } from "../types.js" */
 
 export const MISSED = { latest: "Fire once, for the newest", skip: "Skip those over a minute old" };
-export const OVERLAP = { allow: "Fire anyway", skip: "Skip the slot" };
+export const OVERLAP = { allow: "Fire anyway", skip: "Skip the occurrence" };
 const PRIORITIES = { none: "None", ...Object.fromEntries(Array.from("0123456789", (digit) => [digit, digit])) };
 
 /** @param {string} [topic] */
@@ -41,7 +41,7 @@ export function editSchedule(schedule) {
   const { fields, changes } = editor(schedule.message ?? {});
   openAction({
     title: `Edit ${schedule.name}`,
-    intro: "Only a different timing moves the next slot.",
+    intro: "Only a different timing moves the next occurrence.",
     confirm: "Save",
     fields: [...settingFields(schedule), ...fields.map(shorter)],
     command: (values) => commandFor("update", [schedule.name], values, () => changes(values)),
@@ -57,7 +57,9 @@ export function togglePause({ name, paused }) {
   const [verb, label, done] = paused ? ["resume", "Resume", "Resumed"] : ["pause", "Pause", "Paused"];
   openAction({
     title: `${label} ${name}`,
-    intro: paused ? "It goes on with its first slot from now on." : "Its slots are dropped until it is resumed.",
+    intro: paused
+      ? "It goes on with its first occurrence from now on."
+      : "Its occurrences are dropped until it is resumed.",
     confirm: label,
     command: () => command(`schedule ${verb}`, [name]),
     run: () => call("POST", pathOf("schedules", name, verb)).then(() => `${done} ${name}.`),
@@ -104,7 +106,7 @@ function settingFields(schedule) {
     { name: "when", label: "When", value: when, hint, isRequired: true },
     { name: "zone", label: "Time zone", value: schedule?.time_zone ?? "", placeholder: "UTC", isHalf: true },
     { name: "priority", label: "Priority", value: priority, options: PRIORITIES, isHalf: true },
-    { name: "missed", label: "Missed slots", value: schedule?.missed, options: MISSED, isHalf: true },
+    { name: "missed", label: "Missed occurrences", value: schedule?.missed, options: MISSED, isHalf: true },
     { name: "overlap", label: "While one is unfinished", value: schedule?.overlap, options: OVERLAP, isHalf: true },
   ];
 }

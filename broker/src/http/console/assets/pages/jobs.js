@@ -1,5 +1,4 @@
-// All running jobs, and the latest that have ended. The console calls them bulk actions, because many users call their
-// messages jobs.
+// All running bulk actions, and the latest that have ended. The API calls them jobs.
 
 import { get } from "../lib/api.js";
 import { h } from "../lib/dom.js";

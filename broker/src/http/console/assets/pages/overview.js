@@ -49,7 +49,7 @@ function subscriptions({ totals, subscriptions: rows, matches }) {
     return empty("No subscriptions yet", h("p", {}, "Open a ", link("#/topics", "topic"), " to add one."));
   return empty(
     "No topics yet",
-    h("p", {}, "Create one, or run ", h("code", {}, "millpond demo"), " to explore a broker with a failing workload."),
+    h("p", {}, "Create one, or run ", h("code", {}, "millpond demo"), " to watch tasks survive an outage."),
     offers("admin", "*") && button("New topic", createTopic, "primary"),
   );
 }

@@ -1,4 +1,4 @@
-// The list of schedules, and one schedule with its slots and its message.
+// The list of schedules, and one schedule with its occurrences and its message.
 
 import {
   MISSED,
@@ -91,7 +91,7 @@ export async function schedulePage({ signal }, name) {
     button("Run now", () => runNow(schedule), "primary"),
   ];
   const removal = isAdmin && button("Delete schedule", () => deleteSchedule(schedule), "small.danger");
-  const slots = table(schedule.upcoming, (at) => at, [
+  const upcoming = table(schedule.upcoming, (at) => at, [
     { label: `In ${schedule.time_zone ?? "UTC"}`, kind: "main", cell: (at) => inZone(at, schedule.time_zone) },
     { label: "Your time", kind: "text", cell: (at) => localTime(at) },
     { label: "Due", kind: "number", cell: (at) => time(at) },
@@ -100,7 +100,7 @@ export async function schedulePage({ signal }, name) {
     pageHeader({ trail: [["Schedules", "#/schedules"]], title: name, badges: state(schedule), buttons }),
     schedule.blocked && notice("warn", "Its message cannot be published", h("p", {}, sentence(schedule.blocked))),
     schedule.overlapping &&
-      notice("info", "A slot that came now would be dropped", h("p", {}, sentence(schedule.overlapping))),
+      notice("info", "An occurrence that came now would be dropped", h("p", {}, sentence(schedule.overlapping))),
     schedule.warnings.map((text) => notice("warn", sentence(text))),
     schedule.last_job &&
       card(
@@ -117,7 +117,7 @@ export async function schedulePage({ signal }, name) {
       { label: "Overlapping", value: count(dropped.overlap) },
       { label: "In a pause", value: count(dropped.paused) },
     ]),
-    card("Next slots", { isFlush: true }, schedule.paused ? empty("None while it is paused") : slots),
+    card("Next occurrences", { isFlush: true }, schedule.paused ? empty("None while it is paused") : upcoming),
     card(
       "Settings",
       { tools: removal },
@@ -125,7 +125,7 @@ export async function schedulePage({ signal }, name) {
         ["Topic", link(href(["topics", topic]), topic)],
         ["Task", schedule.task],
         ["When", timing(schedule)],
-        ["Missed slots", MISSED[schedule.missed]],
+        ["Missed occurrences", MISSED[schedule.missed]],
         ["While one is unfinished", OVERLAP[schedule.overlap]],
         ["Key", keyText(message) ? h("code", {}, keyText(message)) : muted("none")],
         ["Priority", String(message.priority ?? "") || muted("none")],

@@ -69,7 +69,7 @@ function stop(job) {
     title: `Stop bulk action ${job.job}`,
     intro: `Its changes so far remain. It has changed at least ${plural(job.changed, "message")}.`,
     confirm: "Stop it",
-    command: () => command("job cancel", [job.job]),
+    command: () => command("bulk cancel", [job.job]),
     run: () => call("POST", pathOf("jobs", job.job, "cancel")).then(() => `Stopped bulk action ${job.job}.`),
   });
 }

@@ -99,7 +99,7 @@ impl Rig {
         let respond = move |result: Result<AnyReply, WireError>| {
             // Most tests do not keep the receiver.
             let _ = sender.send(result.map(AnyReply::into_value::<C>));
-            operate::done(Ok(operation::Done::Nothing))
+            io::done(Ok(operation::Done::Nothing))
         };
         let (stream, command) = (StreamId(0), command.into_command());
         direct::submit(&mut self.shard, stream, command, "", respond, out);

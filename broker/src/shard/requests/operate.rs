@@ -1,13 +1,14 @@
-//! Carries out appends and [operations](crate::shard::operation): turns them into records, and their outcomes into results.
+//! Carries out appends and [operations](crate::shard::operation): turns them into records, and their outcomes
+//! into results.
 
-use millpond_protocol::{ErrorCode, Offset, SubscriptionId, TopicId, WireError};
+use millpond_protocol::{ErrorCode, Offset, TopicId, WireError};
 use millpond_queue::internal::{Outcome, PublishRecord, Refusal, Requester, Settlement};
 use millpond_wal::storage::Storage;
 
 use super::exchange::{Exchange, Exchanged, Items};
 use crate::clock::Clock;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::io::{Output, StreamId, done};
+use crate::shard::io::{StreamId, done};
 use crate::shard::operation::{Done, NotSettled, Operation, Stored, Target};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};

@@ -1,4 +1,4 @@
-//! Checks the layering of four crates, and of the broker's `cluster`, by reading the `crate::` and `super::` paths in
+//! Checks the layering of five crates, and of the broker's `cluster`, by reading the `crate::` and `super::` paths in
 //! their sources. Comments and test code are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,6 +98,16 @@ fn the_service_layer_names_no_transport() {
     let code = &Sources::read("broker").modules["service"];
     for name in ["quinn", "axum", "frame::", "FrameType"] {
         assert!(!code.contains(name), "`service` uses `{name}`");
+    }
+}
+
+#[test]
+fn nothing_imports_the_openapi_generator() {
+    let sources = Sources::read("api");
+    assert!(sources.imports("openapi").contains("json"));
+    for module in sources.modules.keys() {
+        let imports = sources.imports(module);
+        assert!(!imports.contains("openapi"), "`{module}` imports it");
     }
 }
 

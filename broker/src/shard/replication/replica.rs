@@ -13,7 +13,7 @@
 //! A leader may have been replaced without knowing it. It cannot commit then, but it could answer a query from stale
 //! state. So a response that needs no commit is held back until a majority has confirmed the leader again.
 
-use millpond_protocol::{Timestamp};
+use millpond_protocol::Timestamp;
 use millpond_queue::internal::Record;
 use millpond_wal::storage::Storage;
 use millpond_wal::{Appended, EntryKind, Import, LogError, LogIndex, Payload, RecordId};

@@ -6,6 +6,7 @@ import signal
 import sys
 import threading
 import time
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -17,15 +18,18 @@ from celery import chord, group
 from celery.exceptions import ChordError, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.exceptions import TimeoutError as ResultTimeout
 from kombu.exceptions import ContentDisallowed, OperationalError
-from millpond.celery import Unsupported
+from millpond._job import Signal
+from millpond.celery import Unsupported, _starts
 from millpond.celery._broker import Broker as BridgedBroker
+from millpond.celery._envelope import Envelope
 from millpond.celery._node import Node
 from millpond.celery._notices import notices
+from millpond.celery._run import Run
 
 import celery_jobs
 from harness import REPOSITORY, Broker, wait_until
 from http_support import Api
-from sdk_support import Programs, blocks, environment, stored
+from sdk_support import Programs, Proxy, blocks, environment, lose_response, stored
 
 WAIT_S = 60
 RUN = "/v1/topics/celery/subscriptions/run"
@@ -313,6 +317,57 @@ def test_a_job_that_has_never_started_is_not_lost(broker, programs, tmp_path):
     finally:
         os.kill(pid, signal.SIGKILL)
     assert unread.get(WAIT_S) == 3 and own.ended(unread)[0]["failures"] == 0
+
+
+class Deliveries:
+    """Takes one job again and again, in place of a worker that has `rerun_lost_jobs` off."""
+
+    def __init__(self, broker, api):
+        url = api.replace("http", "millpond")
+        site = Site(broker, None, broker_url=url, broker_transport_options={"rerun_lost_jobs": False})
+        self._api, bridged = site.api, BridgedBroker.at([url], {})
+        self._node = Node(site.app, bridged, {"hostname": "", "pool": None})
+        _starts.declare(bridged.app, bridged).send(None)
+        site.api.ok("PUT", "/v1/topics/celery.started/subscriptions/keep", {"filter": ["celery-never"]})
+        site.add.delay()
+        site.api.ok("PUT", RUN, {"from": "earliest"})
+
+    def end(self, outcome):
+        self._settle(self._take(), outcome)
+
+    def start_and_lose(self):
+        """Returns "started", or the error of a job that may not start."""
+        taken = self._take()
+        job = millpond.Job(b"", taken, "celery", "run", Signal(), lambda: None)
+        envelope = Envelope.decode(job.payload, "add", job.id, "celery", self._node.accepted())
+        refusal = Run(self._node, job, envelope)._refusal()
+        self._settle(taken, "release")
+        return refusal.fields["reason"].partition(":")[0] if refusal else "started"
+
+    def _take(self):
+        return self._api.ok("POST", f"{RUN}/take", {"wait": "20s"})["messages"][0]
+
+    def _settle(self, taken, outcome):
+        self._api.ok("POST", f"{RUN}/settle", [{"receipt": taken["receipt"], "outcome": outcome}])
+
+
+def test_a_released_job_starts_once_although_its_start_record_is_resent(broker):
+    with closing(Proxy(broker)) as proxy:
+        job = Deliveries(broker, proxy.url)
+        job.end("release")
+        proxy.faults["batch"] = faults = [lose_response]
+        assert (job.start_and_lose(), faults) == ("started", [])
+        assert job.start_and_lose() == "WorkerLostError"
+
+
+def test_a_released_job_starts_once_whenever_it_is_redriven_or_run_again(broker):
+    job = Deliveries(broker, broker.url)
+    assert job.start_and_lose() == "started"
+    for outcome, command in [("reject", "dead-letters redrive"), *[("ack", "message run-again")] * 2]:
+        job.end(outcome)
+        broker.cli(*command.split(), "celery", "run", "--offset", "0")
+        job.end("release")
+        assert [job.start_and_lose(), job.start_and_lose()] == ["started", "WorkerLostError"]
 
 
 # Revocation

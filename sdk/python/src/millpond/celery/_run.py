@@ -113,18 +113,24 @@ class Run:
             return None
         return self._fail_as_lost() if self._crashes else self._claim_start()
 
-    def _claim_start(self) -> Outcome | None:
+    def _claim_start(self, after: str = "") -> Outcome | None:
         """Returns None if this delivery is the first to start its attempt."""
         job = self._job
         try:
-            was_recorded = _starts.record(self._node.broker, job)
+            other_start = _starts.record(self._node.broker, job, after)
         except Error as error:
             log.warning("cannot record the start of %s, so it waits: %s", self._request.humaninfo(), error)
             return _POSTPONE
-        # This lease may have run out meanwhile, so that a later delivery has made the record.
-        if was_recorded and self._explain().get("deliveries") != job.deliveries:
-            return _POSTPONE
-        if self._is_redelivered and (was_recorded or _starts.may_have_expired(job)):
+        if other_start:
+            past = self._explain()
+            # This lease may have run out meanwhile, so that a later delivery has made the record.
+            if past.get("deliveries") != job.deliveries:
+                return _POSTPONE
+            # A job that is redriven or run again counts its attempts anew, so a record from before that is void.
+            ended_at = past["earlier"][-1]["at"] if past.get("earlier") else ""
+            if ended_at and not after and other_start < datetime.fromisoformat(ended_at):
+                return self._claim_start(after=ended_at)
+        if self._is_redelivered and (other_start or _starts.may_have_expired(job)):
             return self._fail_as_lost()
         return None
 

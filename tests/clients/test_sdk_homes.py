@@ -111,6 +111,18 @@ def test_a_move_without_the_old_home_warns_of_its_schedule_and_still_finds_its_j
 
 
 @EACH_LANGUAGE
+def test_a_worker_warns_once_of_the_run_time_schedules_on_a_former_home(site):
+    for api, name in [(site.new, "a"), (site.old, "b"), (site.old, "c"), (site.old, "d")]:
+        api.ok("PUT", "/v1/topics/imports")
+        schedule = {"topic": "imports", "every": "1h", "paused": name == "b"}
+        api.ok("PUT", f"/v1/schedules/imports.run-time.{name}", schedule)
+    worker = site.work("bulk", NO_SCHEDULE="1")
+    wait_until(lambda: "run-time" in worker.log, 60)
+    found = re.findall(r"run-time schedules on the cluster (\w+), .* \((.*)\)", worker.log)
+    assert found == [("default", "2, such as c")]
+
+
+@EACH_LANGUAGE
 def test_jobs_dead_letters_and_controls_cover_every_home(site):
     worker, dead = site.work("bulk default"), []
     for api, seconds in [(site.old, 1), (site.new, 600), (site.old, 1200)]:

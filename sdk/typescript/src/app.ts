@@ -303,8 +303,12 @@ export class Millpond extends Client {
     }
   }
 
+  #servedQueues(): string[] {
+    return [...this.#workers.values()].map(({ config }) => config.topic.name).filter((name) => this.#queues.has(name));
+  }
+
   #queuesWithoutWorker(): Queue[] {
-    const served = new Set([...this.#workers.values()].map(({ config }) => config.topic.name));
+    const served = new Set(this.#servedQueues());
     return [...this.#queues.values()].filter(({ name }) => !served.has(name));
   }
 
@@ -314,7 +318,8 @@ export class Millpond extends Client {
     const { onStartup, onShutdown } = this.#options;
     if (!this.#startup) {
       this.#scheduleWatch.clear();
-      this.#searches = this.clusters.candidates?.map(lookForStraySchedules) ?? [];
+      const clients = this.clusters.candidates ?? [];
+      this.#searches = clients.map((client) => lookForStraySchedules(client, () => this.#servedQueues()));
       this.#searches.push(lookForUnservedQueues(() => this.#queuesWithoutWorker()));
     }
     const startup = (this.#startup ??= Promise.resolve()

@@ -132,7 +132,8 @@ export function storedName(place: Place, name: string): string {
   );
 }
 
-function prefixOf({ queue }: Place): string {
+/** @internal */
+export function prefixOf({ queue }: Pick<Place, "queue">): string {
   return `${queue}.run-time.`;
 }
 

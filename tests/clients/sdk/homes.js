@@ -13,7 +13,7 @@ const app = new Millpond({
 const queue = app.queue("imports", { cluster, alsoOn, ...(SLOTS && { concurrency: Number(SLOTS) }) });
 /** @type {import("millpond").Task<{ label: string }>} */
 const row = queue.task("row", { maxAttempts: 1, maxInFlight: 99 });
-row.schedule("hourly", { every: "1h", data: { label: "slot" } });
+if (!process.env.NO_SCHEDULE) row.schedule("hourly", { every: "1h", data: { label: "slot" } });
 let running = 0;
 
 /** @type {(event: string, fields: object) => void} */

@@ -40,7 +40,8 @@ def row(label: str) -> str:
     return label
 
 
-row.schedule("hourly", every=3600, arguments={"label": "slot"})
+if "NO_SCHEDULE" not in os.environ:
+    row.schedule("hourly", every=3600, arguments={"label": "slot"})
 queue.on_dead(lambda job: report("dead", id=job.id))
 
 CALLS: dict[str, Callable[[str], object]] = {

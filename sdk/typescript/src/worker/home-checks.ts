@@ -5,6 +5,7 @@ import { clearTimeout, setTimeout } from "../clock.js";
 import { ATTEMPT_TIMEOUT_MS } from "../connection.js";
 import { toMillpondError } from "../errors.js";
 import { listAll } from "../pages.js";
+import { prefixOf } from "../run-time-schedules.js";
 import { snakeCase } from "../settings.js";
 import { Router } from "./router.js";
 import type { Runner } from "./runner.js";
@@ -18,21 +19,26 @@ export function warnOfLimits({ config: { subscription, route }, warn }: Runner, 
   if (names.length > 0) warn(`each of its ${homes} homes applies ${names.join(", ")} separately`);
 }
 
-/** Asks a cluster whether it runs a schedule that the code has only on others. Returns a function that ends this. */
-export function lookForStraySchedules(client: Client): () => void {
-  const [{ clusters }, stopping, checked] = [client, new AbortController(), new Set<string>()];
+/**
+ * Asks a cluster whether it runs a schedule of a queue that the code has only on others. Returns a function that ends
+ * this.
+ */
+export function lookForStraySchedules(client: Client, servedQueues: () => string[]): () => void {
+  const [{ clusters }, stopping] = [client, new AbortController()];
+  const [checkedNames, checkedTopics] = [new Set<string>(), new Set<string>()];
   const look = async () => {
-    const foreign = [...clusters.clients.values()]
+    const schedules = [...clusters.clients.values()]
       .flatMap(({ declared }) => declared.schedules)
-      .filter(
-        ({ name, topic }) => !checked.has(name) && !clusters.homes(topic).some((home) => clusters.isSame(home, client)),
-      );
-    for (const topic of new Set(foreign.map((one) => one.topic))) {
-      const names = foreign.filter((one) => one.topic === topic).map(({ name }) => name);
+      .filter(({ name }) => !checkedNames.has(name));
+    const queues = servedQueues().filter((queue) => !checkedTopics.has(queue));
+    for (const topic of new Set([...schedules.map((one) => one.topic), ...queues])) {
+      if (clusters.homes(topic).some((home) => clusters.isSame(home, client))) continue;
+      const names = schedules.filter((one) => one.topic === topic).map(({ name }) => name);
       const error = await warnOfRunning(client, topic, names, stopping.signal).catch(toMillpondError);
       // A worker needs neither the address of a cluster that it does not serve, nor any right there.
       if (error?.isTemporary || stopping.signal.aborted) break;
-      for (const name of names) checked.add(name);
+      checkedTopics.add(topic);
+      for (const name of names) checkedNames.add(name);
     }
     // The application may add schedules at any time.
     if (!stopping.signal.aborted) timer = setTimeout(() => void look(), RETRY_MS).unref();
@@ -48,9 +54,17 @@ async function warnOfRunning(client: Client, topic: string, names: string[], sig
   const { connection, cluster } = client;
   const [query, options] = [new URLSearchParams({ topic }), { retryMs: 0, timeoutMs: ATTEMPT_TIMEOUT_MS, signal }];
   const listed = listAll<{ name: string; paused: boolean }>(connection, "/v1/schedules", query, options);
+  const [remedy, prefix] = [`add ${cluster} to alsoOn of the queue ${topic}`, prefixOf({ queue: topic })];
+  const undeclared: string[] = [];
   for await (const { name, paused } of listed) {
-    if (paused || !names.includes(name)) continue;
-    const remedy = `add ${cluster} to alsoOn of the queue ${topic}, or run \`millpond schedule delete ${name}\` there`;
-    client.warn(`the schedule ${name} also runs on the cluster ${cluster}; ${remedy}`);
+    if (paused) continue;
+    if (names.includes(name)) {
+      const deletion = `run \`millpond schedule delete ${name}\` there`;
+      client.warn(`the schedule ${name} also runs on the cluster ${cluster}; ${remedy}, or ${deletion}`);
+    } else if (name.startsWith(prefix)) undeclared.push(name.slice(prefix.length));
   }
+  if (undeclared[0] === undefined) return;
+  const problem = `the queue ${topic} has run-time schedules on the cluster ${cluster}, which is not its home`;
+  const found = `${undeclared.length}, such as ${undeclared[0]}`;
+  client.warnOnce(`${problem} (${found}); ${remedy}, then remove each and set it again`);
 }

@@ -98,14 +98,14 @@ def list_schedules(place: Place) -> Iterator[ScheduleRecord]:
 
 def stored_name(place: Place, name: str) -> str:
     """Checks a schedule's name, and returns the broker's."""
-    limit = _NAME_BYTES_MAX - len(_prefix(place))
+    limit = _NAME_BYTES_MAX - len(name_prefix(place.queue))
     if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_.-]+", name) or len(name) > limit:
         raise ValueError(f"a schedule's name has 1 to {limit} letters, digits, '-', '_' and '.', unlike {name!r}")
-    return _prefix(place) + name
+    return name_prefix(place.queue) + name
 
 
-def _prefix(place: Place) -> str:
-    return f"{place.queue}.run-time."
+def name_prefix(queue: str) -> str:
+    return f"{queue}.run-time."
 
 
 def _write(place: Place, stored: str, fields: Fields) -> ScheduleRecord:
@@ -132,7 +132,7 @@ def _write(place: Place, stored: str, fields: Fields) -> ScheduleRecord:
 def _names_on(place: Place, home: Client) -> Iterator[str]:
     with unless_missing():
         for one in list_all(home.transport, "/v1/schedules", urlencode({"topic": place.queue})):
-            if one["name"].startswith(_prefix(place)) and place.task in (None, one.get("task", place.task)):
+            if one["name"].startswith(name_prefix(place.queue)) and place.task in (None, one.get("task", place.task)):
                 yield one["name"]
 
 
@@ -175,7 +175,7 @@ def _is_own(place: Place, found: Fields) -> bool:
 
 def _record(place: Place, home: Client, found: Fields) -> ScheduleRecord:
     return ScheduleRecord(
-        name=found["name"].removeprefix(_prefix(place)),
+        name=found["name"].removeprefix(name_prefix(place.queue)),
         queue=place.queue,
         cluster=home.cluster,
         **content_of(found["message"], place.codec),

@@ -66,8 +66,9 @@ class Worker:
         for cluster in declared.keys() - {spec.topic.cluster for homes in handlers for spec in homes}:
             for name in declared[cluster].schedules:
                 log.warning("the schedule %s is not declared, because no handler is on the cluster %s", name, cluster)
-        warn_of_limits(specs[index] for index in sorted(chosen))
-        look_for_stray_schedules(configs, declared, self._threads, self._stopping)
+        served = [specs[index] for index in sorted(chosen)]
+        warn_of_limits(served)
+        look_for_stray_schedules(configs, declared, served, self._threads, self._stopping)
 
     @property
     def is_stopping(self) -> bool:

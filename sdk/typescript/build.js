@@ -2,7 +2,7 @@
 //
 // The supervisor thread is bundled into a string, so that an application's bundler has no second entry point to find.
 import { execFileSync } from "node:child_process";
-import { readFileSync, rmSync, writeFileSync } from "node:fs";
+import { readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createRequire } from "node:module";
 import process from "node:process";
 
@@ -21,7 +21,8 @@ function writeConstant(module, name, value) {
   writeFileSync(`dist/cjs/${module}.js`, `exports.${name} = ${JSON.stringify(value)};\n`);
 }
 
-writeConstant("version", "VERSION", JSON.parse(readFileSync("package.json", "utf8")).version);
+const manifest = JSON.parse(readFileSync("package.json", "utf8"));
+writeConstant("version", "VERSION", manifest.version);
 const { outputFiles } = buildSync({
   entryPoints: ["dist/esm/supervisor/main.js"],
   bundle: true,
@@ -31,3 +32,18 @@ const { outputFiles } = buildSync({
 });
 writeConstant("worker/supervisor-source", "SUPERVISOR_SOURCE", outputFiles[0].text);
 for (const format of ["esm", "cjs"]) rmSync(`dist/${format}/supervisor`, { recursive: true });
+
+// Node spends more time on finding and linking many ES modules than on their code. The entry points share chunks, so each
+// class still exists once.
+const bundled = buildSync({
+  entryPoints: Object.values(manifest.exports).flatMap((entry) => entry.import ?? []),
+  bundle: true,
+  splitting: true,
+  format: "esm",
+  platform: "node",
+  outdir: "dist/esm",
+  allowOverwrite: true,
+  write: false,
+});
+for (const file of readdirSync("dist/esm", { recursive: true })) if (file.endsWith(".js")) rmSync(`dist/esm/${file}`);
+for (const { path, contents } of bundled.outputFiles) writeFileSync(path, contents);

@@ -514,3 +514,9 @@ def test_the_tracing_example_continues_the_senders_trace(millpond_broker):
         orders.send(1)
     millpond_broker.drain(example["app"])
     assert [(span.name, span.parent.span_id) for span in spans] == [("process orders", checkout.context.span_id)]
+
+
+def test_a_sender_does_not_load_the_worker():
+    code = "import millpond, sys; millpond.App(); print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert "millpond._app" in loaded and not {"millpond._worker.executor", "millpond._worker.worker"} & set(loaded)

@@ -74,6 +74,10 @@ def test_the_package_has_the_workspace_version_and_no_dependency():
     assert (PACKAGE / "LICENSE").read_text() == (REPOSITORY / "LICENSE").read_text()
 
 
+def test_an_import_loads_few_modules():
+    assert 3 <= len(list(PACKAGE.glob("dist/esm/**/*.js"))) < 10
+
+
 def test_the_guide_shows_the_example_files():
     shown = blocks("docs/use/typescript.md", "ts")
     assert sorted(shown) == sorted(path.read_text() for path in EXAMPLES.glob("typescript_*.ts"))

@@ -1,6 +1,7 @@
 """The command `python -m millpond`."""
 
 import argparse
+import gc
 import math
 import re
 import sys
@@ -132,4 +133,6 @@ def _memory_bytes(text: str) -> int:
 
 
 if __name__ == "__main__":
+    # This spares the collector all modules, above all at exit. The supervisor has no objects of the application.
+    gc.freeze()
     sys.exit(main())

@@ -21,7 +21,6 @@ from ._outbox import DEFAULT_TABLE
 from ._settings import SubscriptionSettings, TopicSettings, to_body
 from ._tasks import DEFAULT_QUEUE, Queue, Task, TaskSettings
 from ._topic import Topic
-from ._worker.in_process import work_in_process
 from ._worker.options import DRAIN_TIMEOUT_S, Options, split_patterns
 from ._worker.review import Review
 
@@ -232,6 +231,9 @@ class App:
         `concurrency` overrides the application's. `only` and `exclude` choose handlers by patterns of the form `TOPIC`
         or `TOPIC/SUBSCRIPTION`, in which `*` stands for any text.
         """
+        # Most processes only send, and this is an eighth of the library's import time.
+        from ._worker.in_process import work_in_process
+
         limit = checked_concurrency(concurrency) or self._concurrency
         options = Options(seconds(drain_timeout, "drain_timeout"), limit, split_patterns(only), split_patterns(exclude))
         with self._review() as review:

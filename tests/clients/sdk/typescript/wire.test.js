@@ -11,7 +11,7 @@ import * as tls from "node:tls";
 
 import { Millpond } from "millpond";
 
-import { BODY_BYTES_MAX, HEAD_BYTES_MAX, ResponseParser } from "../../node_modules/millpond/dist/esm/http/parser.js";
+import { BODY_BYTES_MAX, HEAD_BYTES_MAX, ResponseParser } from "../../node_modules/millpond/dist/cjs/http/parser.js";
 import { until } from "./support.js";
 
 /** @import { Socket } from "node:net" */

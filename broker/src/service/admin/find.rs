@@ -10,25 +10,23 @@
 //! The position at which a page ends is its cursor: everything above it has been reported, and nothing at or below it.
 //! The broker therefore keeps nothing between pages, and a client stops a search by not asking again.
 
+mod describe;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use futures_util::future::join_all;
-use millpond_protocol::call::{
-    Explain, Fate, FindMessages, FoundMessage, FoundPage, MessageQuery, Value,
-};
-use millpond_protocol::limits::{FATES_MAX, PAGE_ROWS_MAX, RESPONSE_BYTES_MAX};
+use millpond_protocol::call::{FindMessages, FoundPage, MessageQuery};
+use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::scope::Action;
 use millpond_protocol::{ErrorCode, MessageView, Offset, Timestamp, TopicId, WireError};
 use millpond_queue::internal::{STORED_SLICE_MAX, StoredSlice, Unsearched};
 
-use super::identity::{Job, ids_of};
+use self::describe::{BATCH_MAX, Match, describe, size};
 use super::scan::SCAN_TIME;
 use super::tasks::Handler;
-use super::{PAGE_BYTES, messages, query};
+use super::{PAGE_BYTES, query};
 use crate::bodies::BodyError;
 use crate::bodies::keys::{Fingerprints, MessageKeys};
 use crate::service::Context;
@@ -54,9 +52,6 @@ const SLICE_BYTES_TARGET: usize = 8 << 20;
 /// A page lasts this much longer for each topic that it has begun, because the next page must begin it again.
 const TIME_PER_TOPIC: Duration = Duration::from_millis(2);
 const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
-/// An upper bound on the fields of a page with one match, apart from its bytes and its subscriptions.
-const ROW_BYTES: usize = 512;
-const DELETED: [ErrorCode; 2] = [ErrorCode::UnknownTopic, ErrorCode::UnknownSubscription];
 
 /// The place of a message in the order of a search. Within a topic it rises with the offset.
 ///
@@ -84,8 +79,8 @@ struct Search<'a> {
     topics: BTreeMap<Position, Rest>,
     /// The number of `topics` that have had a slice.
     begun: u32,
-    /// The bodies of the highest matches that are not reported yet. One more than fits the page marks its end.
-    matches: BTreeMap<Position, (TopicId, Offset)>,
+    /// The highest matches that are not reported yet. One more than fits the page marks its end.
+    matches: BTreeMap<Position, Match>,
     bodies: BodyReader<'a>,
     /// The number of bodies that have been tested.
     bodies_read: u64,
@@ -158,8 +153,13 @@ impl<'a> Search<'a> {
                 topic,
                 offset,
             };
-            self.matches
-                .extend((at <= self.from).then_some((at, place)));
+            self.matches.extend((at <= self.from).then_some((
+                at,
+                Match {
+                    body: place,
+                    bytes: run.messages.len(),
+                },
+            )));
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ impl<'a> Search<'a> {
     async fn fill_page(&mut self) -> Result<FoundPage, WireError> {
         let (mut page, mut bytes, mut taken) = (FoundPage::default(), 0, 0);
         let started = Instant::now();
-        while let Some(top) = self.top() {
+        'page: while let Some(top) = self.top() {
             // A page that has not passed its cursor would be asked for again and again.
             let has_advanced = top < self.from;
             let time_max = PAGE_TIME_MAX.min(SCAN_TIME + TIME_PER_TOPIC * self.begun);
@@ -224,14 +224,16 @@ impl<'a> Search<'a> {
                 page.examined += self.search_slice(top, &rest).await?;
                 continue;
             }
-            let found = self.describe(top, self.matches[&top]).await?;
-            bytes += found.as_ref().map_or(0, size);
-            if bytes > PAGE_BYTES && !page.messages.is_empty() {
-                break;
+            let batch = self.next_batch(self.limit - taken);
+            for (at, found) in describe(self.context, &mut self.bodies, &batch).await? {
+                bytes += found.as_ref().map_or(0, size);
+                if bytes > PAGE_BYTES && !page.messages.is_empty() {
+                    break 'page;
+                }
+                self.matches.remove(&at);
+                page.messages.extend(found);
+                taken += 1;
             }
-            self.matches.remove(&top);
-            page.messages.extend(found);
-            taken += 1;
         }
         let unsearched: u64 = self.topics.values().map(|rest| rest.count).sum();
         page.remaining = unsearched + self.matches.len() as u64;
@@ -289,6 +291,10 @@ impl<'a> Search<'a> {
                 true => self.bodies.read(message.body, following).await?,
                 false => None,
             };
+            let found = Match {
+                body: message.body,
+                bytes: run.as_ref().map_or(0, |run| run.messages.len()),
+            };
             let (mut time, mut is_match) = (message.arrived_by, false);
             if let Some(run) = run
                 && let Ok((view, _)) = MessageView::split(&run.messages)
@@ -301,7 +307,7 @@ impl<'a> Search<'a> {
                     time = run.stamp;
                 }
             }
-            tested.push((message, time, is_match));
+            tested.push((message, time, is_match.then_some(found)));
         }
         let read = keys.len();
         self.bodies_read += read as u64;
@@ -309,10 +315,10 @@ impl<'a> Search<'a> {
 
         // Step 2: go back down. Each time also bounds those of all earlier messages.
         let mut at = top;
-        for (message, time, is_match) in tested.into_iter().rev() {
+        for (message, time, found) in tested.into_iter().rev() {
             (at.time, at.offset) = (at.time.min(time), message.offset);
-            if is_match && at <= self.from {
-                self.matches.insert(at, message.body);
+            if let Some(found) = found.filter(|_| at <= self.from) {
+                self.matches.insert(at, found);
             }
         }
         while self.matches.len() > self.limit + 1 {
@@ -334,73 +340,19 @@ impl<'a> Search<'a> {
         Ok(messages.len() as u64)
     }
 
-    /// Returns a match with its state in each subscription, unless it has just been removed.
-    async fn describe(
-        &mut self,
-        at: Position,
-        body: (TopicId, Offset),
-    ) -> Result<Option<FoundMessage>, WireError> {
-        let names = query(self.context, move |queue, _| {
-            Ok(queue
-                .entered_by(at.topic, at.offset)
-                .map(|(topic, mut names)| {
-                    let listed = Vec::from_iter(names.by_ref().take(FATES_MAX).map(str::to_owned));
-                    (topic.to_owned(), listed, names.count() as u32)
-                }))
-        });
-        let names = names.await?;
-        let run = self.bodies.read(body, std::iter::empty()).await?;
-        let Some(((topic, subscriptions, more), run)) = names.zip(run) else {
-            return Ok(None);
-        };
-        let job = Job::of(&run.messages);
-        let fates = subscriptions.into_iter().map(|subscription| {
-            let call = Explain {
-                topic: topic.clone(),
-                subscription,
-                offset: at.offset,
-            };
-            fate(self.context, call, job.as_ref())
-        });
-        let fates = join_all(fates).await.into_iter();
-        let mut found = FoundMessage::default();
-        found.subscriptions = fates
-            .filter_map(Result::transpose)
-            .collect::<Result<_, _>>()?;
-        (found.topic, found.offset, found.more_subscriptions) = (topic, at.offset, more);
-        found.id = ids_of(self.context, vec![body]).await?.collect();
-        // Copied, so that the page does not keep whole records in memory.
-        (found.published_at, found.message) = (run.stamp, Bytes::copy_from_slice(&run.messages));
-        // A message of the maximum size leaves little room in a reply.
-        while size(&found) > RESPONSE_BYTES_MAX && found.subscriptions.pop().is_some() {
-            found.more_subscriptions += 1;
+    /// Returns the highest matches above every waiting topic: the first, and as many more as may fit into a page.
+    fn next_batch(&self, max: usize) -> Vec<(Position, Match)> {
+        let waiting = self.topics.keys().next_back();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (at, found) in self.matches.iter().rev().take(max.min(BATCH_MAX)) {
+            bytes += found.bytes;
+            if !batch.is_empty() && (bytes > PAGE_BYTES || Some(at) <= waiting) {
+                break;
+            }
+            batch.push((*at, *found));
         }
-        Ok(Some(found))
+        batch
     }
-}
-
-/// Explains a message, unless its subscription has just been deleted.
-async fn fate(
-    context: &Context,
-    call: Explain,
-    job: Option<&Job>,
-) -> Result<Option<Fate>, WireError> {
-    let mut fate = Fate::default();
-    fate.subscription.clone_from(&call.subscription);
-    fate.explanation = match messages::explain(context, call.clone()).await {
-        Err(error) if DELETED.contains(&error.code) => return Ok(None),
-        explained => explained?,
-    };
-    if let Some(job) = job {
-        job.correct_attempts(context, call, &mut fate.explanation)
-            .await?;
-    }
-    Ok(Some(fate))
-}
-
-/// Returns an upper bound on the bytes that a match adds to a reply.
-fn size(found: &FoundMessage) -> usize {
-    ROW_BYTES + found.message.len() + found.subscriptions.encode().len()
 }
 
 impl Position {

@@ -4,6 +4,7 @@ use millpond_protocol::call::{Explain, Explanation, task_in};
 use millpond_protocol::control::MessageState;
 use millpond_protocol::limits::FRAME_BYTES_MAX;
 use millpond_protocol::{MessageView, Offset, TopicId, WireError};
+use millpond_queue::internal::Queue;
 
 use super::query;
 use crate::bodies::BodyError;
@@ -43,30 +44,22 @@ impl Job {
     }
 
     /// Gives a finished job its own limit or its task's, in place of the subscription's. In a queue of tasks, that is a cap.
-    pub async fn correct_attempts(
-        &self,
-        context: &Context,
-        of: Explain,
-        explanation: &mut Explanation,
-    ) -> Result<(), WireError> {
+    pub fn correct_attempts(&self, queue: &Queue, of: &Explain, explanation: &mut Explanation) {
         if !matches!(
             explanation.state,
             Some(MessageState::Acked | MessageState::Dead)
         ) {
-            return Ok(());
+            return;
         }
-        let (task, own) = (self.task.clone().unwrap_or_default(), self.max_attempts);
-        let limit = query(context, move |queue, _| {
-            let id = subscriptions::find(queue, &of.topic, &of.subscription).ok();
-            let Some(id) = id.filter(|id| queue.has_tasks(*id)) else {
-                return Ok(own);
-            };
+        let mut limit = self.max_attempts;
+        let id = subscriptions::find(queue, &of.topic, &of.subscription).ok();
+        if let Some(id) = id.filter(|id| queue.has_tasks(*id)) {
+            let task = self.task.as_deref().unwrap_or_default();
             let cap = queue.subscription_config(id).map(|it| it.max_attempts);
-            let capped = own.zip(cap).map(|(own, cap)| own.min(cap));
-            Ok(capped.or_else(|| queue.task_max_attempts(id, &task)))
-        });
-        explanation.max_attempts = limit.await?.unwrap_or(explanation.max_attempts);
-        Ok(())
+            let capped = limit.zip(cap).map(|(own, cap)| own.min(cap));
+            limit = capped.or_else(|| queue.task_max_attempts(id, task));
+        }
+        explanation.max_attempts = limit.unwrap_or(explanation.max_attempts);
     }
 }
 

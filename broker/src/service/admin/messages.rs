@@ -108,12 +108,16 @@ impl Handler for Explain {
     async fn run(self, context: &Context, caller: &Caller) -> Result<Explanation, WireError> {
         let (mut explanation, body) = explain_to(context, caller, self.clone()).await?;
         if let Some(body) = body.filter(|_| explanation.state != Some(MessageState::Gone)) {
-            explanation.id = ids_of(context, vec![body]).await?.next();
-            if let Some(job) = read_job(context, caller, body).await {
-                job.correct_attempts(context, self, &mut explanation)
-                    .await?;
-                explanation.task = job.task;
-            }
+            let job = read_job(context, caller, body).await;
+            let identified = query(context, move |queue, _| {
+                explanation.id = Some(queue.message_id(body).to_string());
+                if let Some(job) = job {
+                    job.correct_attempts(queue, &self, &mut explanation);
+                    explanation.task = job.task;
+                }
+                Ok(explanation)
+            });
+            return identified.await;
         }
         Ok(explanation)
     }
@@ -132,7 +136,11 @@ async fn explain_to(
         .limits()
         .is_none_or(|it| it.allows(Action::Read, Some(&call.topic))))
     .then(|| call.topic.clone());
-    let (mut explanation, body) = explain_as(context, call, Reports::Included).await?;
+    let origins = context.push_origins.clone();
+    let draft = query(context, move |queue, now| {
+        Draft::new(queue, &call, Reports::Included, &origins, now)
+    });
+    let (mut explanation, body) = draft.await?.complete(context).await?;
     if let Some(topic) = denied {
         let has_result = explanation.result.take().is_some() || explanation.result_error.is_some();
         let text =
@@ -141,23 +149,6 @@ async fn explain_to(
         (explanation.progress, explanation.stacks) = (None, Vec::new());
     }
     Ok((explanation, body))
-}
-
-/// Explains a message, for a list.
-pub(super) async fn explain(context: &Context, call: Explain) -> Result<Explanation, WireError> {
-    Ok(explain_as(context, call, Reports::LeftOut).await?.0)
-}
-
-async fn explain_as(
-    context: &Context,
-    call: Explain,
-    reports: Reports,
-) -> Result<Explained, WireError> {
-    let origins = context.push_origins.clone();
-    let draft = query(context, move |queue, now| {
-        Draft::new(queue, &call, reports, &origins, now)
-    });
-    draft.await?.complete(context).await
 }
 
 /// The part of an explanation that the shard knows.

@@ -7,7 +7,8 @@ pub use crate::json::broker::attention::{
 pub use crate::json::broker::space::StatusWithSpace;
 pub use crate::json::manage::jobs::{Edited, Job, JobStart, ListedRedrive, Redrive};
 pub use crate::json::manage::listings::{
-    DeadLetter, FinishedMessage, FinishedPage, FoundMessage, FoundPage, ListedMessage, MessagePage,
+    DeadLetter, FinishedMessage, FinishedPage, FinishedPurged, FoundMessage, FoundPage,
+    ListedMessage, MessagePage,
 };
 pub use crate::json::messages::published::{BatchResult, BatchResults, Published, PublishedBatch};
 pub use crate::json::messages::reports::FullExplanation;
@@ -18,6 +19,7 @@ pub use crate::json::request::batches::{NewBatch, NewBatches};
 pub use crate::json::request::coalesce::{CoalesceOptions, NewMessage, Output};
 pub use crate::json::request::declare::Declare;
 pub use crate::json::request::find::FindById;
+pub use crate::json::request::finished::FinishedFilter;
 pub use crate::json::request::jobs::{DeadLetterFilter, NewDeadLetterJob, NewRedrive, WithRate};
 pub use crate::json::request::lookup::{SoughtMessage, SoughtMessages, StateQuery};
 pub use crate::json::request::registration::{RegisterWorker, RegisteredQueue, StatedTask};

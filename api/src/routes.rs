@@ -141,6 +141,10 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "listFinished": "List the finished messages that the topic retains, newest first"
             .about("A page may be short or empty although more follow.")
             .query::<query::Finished>().query::<internal::OfTask>().query::<query::Limit>().ok::<internal::FinishedPage>();
+        POST "/topics/{topic}/subscriptions/{subscription}/finished/purge" [preview] body => finished::purge,
+            "purgeFinished": "Remove finished messages from the history"
+            .about("One request removes at most 4,096. While `next` is set, repeat it with that as `from`. It needs feature level 4.")
+            .query::<query::Preview>().body::<internal::FinishedFilter>().ok::<internal::FinishedPurged>();
         GET "/topics/{topic}/subscriptions/{subscription}/counts" [] => lookup::counts,
             "countMessages": "Count a subscription's messages by state"
             .about("If the subscription does not exist yet, these are the messages with which it would start.")

@@ -102,7 +102,9 @@ pub use millpond_protocol::call::{
     TaskOutage, TaskPage, TaskProblem, TaskProblemKind, TaskStatus, WorkerPage, WorkerStatus,
 };
 pub use millpond_protocol::call::{Durations, Figures, Stats, StatsPoint, StatsSpan};
-pub use millpond_protocol::call::{EarlierOutcome, FinishedMessage, FinishedPage, MessageOutcome};
+pub use millpond_protocol::call::{
+    EarlierOutcome, FinishedMessage, FinishedPage, FinishedPurged, MessageOutcome, PurgeFinished,
+};
 pub use millpond_protocol::call::{Fate, FoundMessage, FoundPage, MessageQuery};
 pub use millpond_protocol::call::{
     MissedSlots, Overlap, ScheduleDetails, ScheduleSettings, ScheduledJob, ScheduledJobState,

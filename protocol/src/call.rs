@@ -71,7 +71,8 @@ pub use self::health::{
     TOKEN_REFUSED_PREFIX,
 };
 pub use self::history::{
-    EarlierOutcome, FinishedMessage, FinishedPage, ListFinished, MessageOutcome,
+    EarlierOutcome, FinishedMessage, FinishedPage, FinishedPurged, ListFinished, MessageOutcome,
+    PurgeFinished,
 };
 pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
 pub use self::ledger::Ledger;
@@ -235,6 +236,7 @@ methods! {
     30 => FindMessages -> FoundPage, idempotent: true;
     40 => ListKeys -> KeyList, idempotent: true;
     41 => ListFinished -> FinishedPage, idempotent: true;
+    // 42 is `PurgeFinished`.
     50 => CreateSchedule -> ScheduleDetails, idempotent: false;
     51 => UpdateSchedule -> ScheduleDetails, idempotent: false;
     52 => ShowSchedule -> ScheduleDetails, idempotent: true;

@@ -212,6 +212,11 @@ impl Queue {
             Record::Damaged { topic, ranges } => self.damaged(at, *topic, ranges, out),
             Record::LetGo { topic, ranges } => self.reclaim(*topic, ranges),
             Record::ForgetFinished { topic, keep } => self.forget_finished(*topic, *keep),
+            Record::EraseFinished {
+                subscription,
+                offsets,
+                before,
+            } => self.erase_finished(*subscription, offsets, *before),
         }
     }
 }

@@ -21,6 +21,7 @@ pub use crate::limits::{
 };
 pub use crate::maintenance::LiveBodies;
 pub use crate::plan::edits::{Candidate, CandidateRow, Search, Selected, operator_error};
+pub use crate::plan::erase::Erasure;
 pub use crate::plan::jobs::NextStep;
 pub use crate::plan::schedule::{
     Calendar, CronSchedule, SchedulePlan, ScheduleTotals, check_schedule,

@@ -254,6 +254,12 @@ pub enum Record<'a> {
         topic: TopicId,
         keep: u64,
     },
+    /// Erases the history of those of `offsets` that were last finished before `before`. It needs `Level::Tasks`.
+    EraseFinished {
+        subscription: SubscriptionId,
+        offsets: Vec<Offset>,
+        before: Timestamp,
+    },
     /// A publish that has passed admission, so that `apply` does not check the topic's limit. See `Queue::admit`.
     Admitted(PublishRecord<'a>),
     /// A create or update record together with rules. See [`Record::with_rules`].

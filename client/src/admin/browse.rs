@@ -1,9 +1,9 @@
-//! Inspects the messages of a queue subscription without delivering them. Needs protocol version 2.
+//! Inspects the messages of a queue subscription without delivering them, and removes finished ones. Needs protocol version 2.
 
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
-    Explain, Explanation, FinishedPage, ListFinished, ListReady, MessageOutcome, MessageStatus,
-    ReadMessages, ReadyList, ShowMessage,
+    Explain, Explanation, FinishedPage, FinishedPurged, ListFinished, ListReady, MessageOutcome,
+    MessageStatus, PurgeFinished, ReadMessages, ReadyList, ShowMessage,
 };
 use millpond_protocol::control::Response;
 
@@ -102,6 +102,15 @@ impl Client {
             limit,
         })
         .await
+    }
+
+    /// Removes up to 4,096 finished messages from a subscription's history. While the reply has a `next`, repeat the call
+    /// with that as `from`.
+    ///
+    /// # Errors
+    /// The same as [`ready_messages`](Self::ready_messages). It is also refused below feature level 4.
+    pub async fn purge_finished(&self, purge: &PurgeFinished) -> Result<FinishedPurged, Error> {
+        self.call(purge).await
     }
 
     /// Returns the state of one message, with its retry time or its dead-letter reason.

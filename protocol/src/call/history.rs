@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use super::Method;
 use super::explain::{FailedAttempt, WaitReason};
 use super::tasks::task_of;
 use crate::fields::{named, tagged};
@@ -103,5 +104,57 @@ tagged! {
         8 => message: Bytes,
         /// The UUID that consumers see. Empty if the broker is too old to report it.
         9 => id: String,
+    }
+}
+
+tagged! {
+    /// Removes finished messages from a queue subscription's history, by rising offset. One call examines a limited
+    /// number, so repeat it until its reply has no `next`.
+    #[non_exhaustive]
+    pub struct PurgeFinished {
+        1 => topic: String,
+        2 => subscription: String,
+        /// Only the messages with one of these outcomes. At least one is required, and `Dead`, `Purged` and `Dropped`
+        /// are refused.
+        3 => outcomes: Vec<MessageOutcome>,
+        /// Only the jobs of these tasks, at most 1,000. An empty list selects nothing.
+        4 => tasks: Option<Vec<String>>,
+        /// Only the messages that were finished before this time.
+        5 => finished_before: Option<Timestamp>,
+        /// The maximum number of messages to remove.
+        6 => limit: Option<u64>,
+        7 => from: Offset,
+        /// Whether to only count the messages.
+        8 => dry_run: bool,
+    }
+}
+
+impl PurgeFinished {
+    /// Returns a call that selects all messages with these outcomes. Set its other fields to narrow it.
+    #[must_use]
+    pub fn new(topic: &str, subscription: &str, outcomes: &[MessageOutcome]) -> Self {
+        Self {
+            topic: topic.to_owned(),
+            subscription: subscription.to_owned(),
+            outcomes: outcomes.to_vec(),
+            ..Self::default()
+        }
+    }
+}
+
+impl Method for PurgeFinished {
+    const NUMBER: u32 = 42;
+    const IS_IDEMPOTENT: bool = false;
+    type Reply = FinishedPurged;
+}
+
+tagged! {
+    /// The reply to [`PurgeFinished`].
+    #[non_exhaustive]
+    pub struct FinishedPurged {
+        /// The number of messages that this call has removed. It may be 0 although more follow.
+        1 => count: u64,
+        /// The `from` of the next call, unless all messages have been examined.
+        2 => next: Option<Offset>,
     }
 }

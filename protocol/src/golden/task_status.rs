@@ -57,6 +57,12 @@ fn the_calls_about_tasks_have_these_bytes() {
     let show = ShowMessageId { topic: t(), offset: Offset(500) };
     exchange(&mut listing, "Call::ShowMessageId", &show, &MessageIdShown { id: "i".into() });
 
+    let purge = PurgeFinished {
+        topic: t(), subscription: s(), outcomes: vec![MessageOutcome::Acked], tasks: Some(vec![a()]),
+        finished_before: Some(Timestamp(11)), limit: Some(12), from: Offset(500), dry_run: true,
+    };
+    exchange(&mut listing, "Call::PurgeFinished", &purge, &FinishedPurged { count: 13, next: Some(Offset(501)) });
+
     listing.bytes("ListedMessage(id)", &ListedMessage { id: "i".into(), ..Default::default() }.encode());
     listing.bytes("FinishedMessage(id)", &FinishedMessage { id: "i".into(), ..Default::default() }.encode());
     listing.bytes("FoundMessage(id)", &FoundMessage { id: "i".into(), ..Default::default() }.encode());

@@ -86,6 +86,7 @@ impl Queue {
                 let sub = self.subscriptions.get(subscription);
                 expiry_work(sub.map(|it| it.age_floor.max(it.ack_floor)), below.0)
             }
+            Record::EraseFinished { offsets, .. } => each(offsets.len(), SETTLEMENT_WORK),
             Record::RedriveStep { letters, .. } => each(letters.len(), MOVE_WORK),
             Record::Steer(record) => each(record.items().len(), MOVE_WORK),
             Record::Labelled(record) => match &**record {

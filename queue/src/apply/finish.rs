@@ -3,6 +3,7 @@
 
 mod causes;
 mod dead_letters;
+mod erase;
 mod evict;
 mod expire;
 mod forget;

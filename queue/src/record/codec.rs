@@ -64,7 +64,7 @@ kinds! {
     Schedule = 90,
     Declared = 91,
     Bulk = 45,
-    ForgetFinished = 47,
+    ForgetFinished = 47, EraseFinished = 48,
     Digest = 64,
 }
 
@@ -132,6 +132,7 @@ impl<'a> Record<'a> {
             Self::Damaged { .. } => kind::Damaged,
             Self::LetGo { .. } => kind::LetGo,
             Self::ForgetFinished { .. } => kind::ForgetFinished,
+            Self::EraseFinished { .. } => kind::EraseFinished,
             Self::Mark(_) => kind::Mark,
             Self::IdentifiedMark(..) => kind::IdentifiedMark,
         }
@@ -147,6 +148,11 @@ impl<'a> Record<'a> {
             Self::Start { recovery_epoch } => put(recovery_epoch, out),
             Self::TopicCreate { name, config } => put(&(name, config), out),
             Self::ForgetFinished { topic, keep } => put(&(topic, keep), out),
+            Self::EraseFinished {
+                subscription,
+                offsets,
+                before,
+            } => put(&(subscription, offsets, before), out),
             Self::TopicUpdate { topic, patch } => put(&(topic, patch), out),
             Self::TopicPurge { topic } | Self::TopicDelete { topic } => put(topic, out),
             Self::SubscriptionCreate {
@@ -368,6 +374,14 @@ impl<'a> Record<'a> {
             kind::ForgetFinished => {
                 let (topic, keep) = get(kind, bytes)?;
                 Self::ForgetFinished { topic, keep }
+            }
+            kind::EraseFinished => {
+                let (subscription, offsets, before) = get(kind, bytes)?;
+                Self::EraseFinished {
+                    subscription,
+                    offsets,
+                    before,
+                }
             }
             kind::WorkerTake => Self::WorkerTake(checked_take(get(kind, bytes)?)?),
             kind::SettleTaken => Self::SettleTaken(get(kind, bytes)?),

@@ -424,7 +424,7 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
         keep: Keep::DueFrom(Timestamp(9)),
     };
     let (identity, store) = (Identity(5), Identity(6));
-    let golden: [(Record<'_>, u8, &[u8]); 12] = [
+    let golden: [(Record<'_>, u8, &[u8]); 13] = [
         (rewind, 16, &[3, 2, 7, 1, 9]),
         (
             Record::Identity(IdentityRecord { identity, store }),
@@ -443,6 +443,15 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
             },
             47,
             &[3, 9],
+        ),
+        (
+            Record::EraseFinished {
+                subscription,
+                offsets: vec![Offset(7)],
+                before: Timestamp(9),
+            },
+            48,
+            &[3, 1, 7, 9],
         ),
         (Record::WorkerTake(leases), 28, &[3, 1, 100, 1, 7, 4, 2]),
         (sqs_queue(fair), 72, &[7, 3, 0, 0, 0, 0]),

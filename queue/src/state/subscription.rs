@@ -303,6 +303,12 @@ impl Subscription {
         offset >= self.start && !self.foreign.contains(offset)
     }
 
+    /// Returns whether a message is finished and remembered, and is neither dead nor parked.
+    pub fn can_erase(&self, offset: u64, topic: &Topic) -> bool {
+        let is_dead = self.dead.contains(offset) || self.parked.contains(offset);
+        self.is_finished(offset) && self.is_addressed(offset) && topic.remembers(offset) && !is_dead
+    }
+
     /// Returns the unfinished ones among `offsets`, which must exist.
     pub fn unfinished(&self, Range { start, end }: Range<u64>) -> OffsetSet {
         let mut unfinished = OffsetSet::default();

@@ -1,6 +1,7 @@
 //! The ledger, and the rules that keep messages from disappearing.
 
 mod causes;
+mod erased;
 mod filters;
 mod history;
 mod parked;

@@ -116,6 +116,9 @@ impl Queue {
         } else if is_dead {
             explanation.outcome = Some(MessageOutcome::Dead);
             explanation.finished_at = self.dead_letter_of(sub, offset).map(|it| it.dead_at);
+        } else if is_finished && sub.history.erased_at(offset).is_some() {
+            let text = "its history was removed on request";
+            explanation.no_history = Some(reason("not_retained", text, None));
         } else if is_finished {
             let cancelled = self.edits.cancelled(topic.id);
             if sub.keeps_history(topic) && cancelled.is_some_and(|set| set.contains(offset)) {

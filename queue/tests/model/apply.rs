@@ -178,7 +178,7 @@ impl Model {
                 }
             }
             Record::Skip { .. } | Record::Mark(_) | Record::ForgetFinished { .. } => {}
-            Record::Digest(_) | Record::Declared(_) => {}
+            Record::Digest(_) | Record::Declared(_) | Record::EraseFinished { .. } => {}
             Record::WithRules(with) => self.apply_with_rules(with, applied),
             // The model has only the newest rules, and every world begins by raising the level.
             Record::Level(_) => {}

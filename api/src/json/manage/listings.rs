@@ -93,6 +93,18 @@ pub struct DeadLetter<'a> {
     identity: Identity<'a>,
 }
 
+/// One step of the removal of finished messages, or its preview.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct FinishedPurged {
+    /// False for a preview.
+    pub done: bool,
+    /// The messages that this request removes. It may be 0 although more follow.
+    pub purged: u64,
+    /// The `from` of the next request. Null once all messages have been examined.
+    pub next: Option<u64>,
+}
+
 impl<'a> Identity<'a> {
     /// An older broker reports no IDs, for which the command line prints null.
     fn new(id: &'a str, message: &'a [u8]) -> Self {

@@ -14,6 +14,7 @@ pub(crate) mod describe;
 mod edits;
 mod fields;
 pub(crate) mod find;
+pub(crate) mod finished;
 pub(crate) mod jobs;
 pub mod kinds;
 pub(crate) mod lookup;

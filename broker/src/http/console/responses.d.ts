@@ -189,7 +189,7 @@ export interface components {
         };
         /** @description The object that a PUT has created or found. */
         CreatedSchedule: {
-            /** @description Why the due slot cannot be published. */
+            /** @description Why the due occurrence cannot be published. */
             blocked: string | null;
             /** @description False if it already existed with these settings. */
             created: boolean;
@@ -207,7 +207,7 @@ export interface components {
             last_offset: Int | null;
             /**
              * Format: date-time
-             * @description The slot that fired last.
+             * @description The occurrence that fired last.
              */
             last_slot: string | null;
             /** @description Only a GET of the schedule itself has it. */
@@ -222,14 +222,14 @@ export interface components {
              */
             next_at: string | null;
             overlap: components["schemas"]["Overlap"];
-            /** @description Why a slot that came now would be dropped as an overlap. */
+            /** @description Why an occurrence that came now would be dropped as an overlap. */
             overlapping: string | null;
             paused: boolean;
             /** @description The task that its message names in the header `millpond-task`. */
             task: string | null;
             time_zone: string | null;
             topic: string;
-            /** @description Up to five slots from `next_at` on. Empty in a list. */
+            /** @description Up to five occurrences from `next_at` on. Empty in a list. */
             upcoming: string[];
             /** @description The parts of the cron expression or its zone that do not do what they appear to say. */
             warnings: string[];
@@ -463,7 +463,7 @@ export interface components {
         Done: {
             done: boolean;
         };
-        /** @description The slots that published nothing, by cause. */
+        /** @description The occurrences that published nothing, by cause. */
         DroppedSlots: {
             /** Format: uint64 */
             missed: Int;
@@ -677,6 +677,21 @@ export interface components {
             /** @description Null if the subscription keeps a history. */
             no_history: components["schemas"]["NoHistory"] | null;
         };
+        /** @description One step of the removal of finished messages, or its preview. */
+        FinishedPurged: {
+            /** @description False for a preview. */
+            done: boolean;
+            /**
+             * Format: uint64
+             * @description The `from` of the next request. Null once all messages have been examined.
+             */
+            next: Int | null;
+            /**
+             * Format: uint64
+             * @description The messages that this request removes. It may be 0 although more follow.
+             */
+            purged: Int;
+        };
         /** @description A stored message, finished or not. */
         FoundMessage: {
             /** @description The exact headers, if a name is repeated or itself ends in `_base64`. */
@@ -751,7 +766,7 @@ export interface components {
             /** Format: uint64 */
             valid_ms: Int;
         };
-        /** @description A job and its progress. */
+        /** @description A bulk action and its progress. */
         Job: {
             action: components["schemas"]["EditAction"];
             /** @description For a redrive: whether it was stopped. */
@@ -781,7 +796,7 @@ export interface components {
             offsets: Int[];
             /**
              * Format: uint32
-             * @description The part of the job's range that has been examined.
+             * @description The part of the bulk action's range that has been examined.
              */
             percent: number;
             /**
@@ -814,11 +829,11 @@ export interface components {
             /** @description Present if conditions of the filter may not mean what they appear to say, or the new due time has passed. */
             warnings?: string[];
         };
-        /** @description The messages that a job would change. */
+        /** @description The messages that a bulk action would change. */
         JobPreview: {
             /**
              * Format: uint64
-             * @description The number that the job would change.
+             * @description The number that the bulk action would change.
              */
             matched: Int;
             /**
@@ -839,7 +854,7 @@ export interface components {
             /** @description Present if conditions of the filter may not mean what they appear to say, or the new due time has passed. */
             warnings?: string[];
         };
-        /** @description The job that has started, or a preview. */
+        /** @description The bulk action that has started, or a preview. */
         JobStart: components["schemas"]["Job"] | components["schemas"]["JobPreview"];
         /** @enum {string} */
         JobState: "running" | "finished" | "cancelled";
@@ -1394,7 +1409,7 @@ export interface components {
             /** Format: uint64 */
             offset: Int;
         };
-        /** @description The progress of a redrive job. */
+        /** @description The progress of a redrive. */
         Redrive: {
             action: components["schemas"]["EditAction"];
             /** @description For a redrive: whether it was stopped. */
@@ -1424,7 +1439,7 @@ export interface components {
             offsets: Int[];
             /**
              * Format: uint32
-             * @description The part of the job's range that has been examined.
+             * @description The part of the bulk action's range that has been examined.
              */
             percent: number;
             /**
@@ -1457,7 +1472,7 @@ export interface components {
             /** @description Present if conditions of the filter may not mean what they appear to say, or the new due time has passed. */
             warnings?: string[];
         };
-        /** @description A redrive job in a list. */
+        /** @description A redrive in a list. */
         RedriveJob: {
             cancelled: boolean;
             /** Format: uint64 */
@@ -1558,7 +1573,7 @@ export interface components {
         };
         /** @description A schedule and its figures. */
         Schedule: {
-            /** @description Why the due slot cannot be published. */
+            /** @description Why the due occurrence cannot be published. */
             blocked: string | null;
             /** Format: date-time */
             created_at: string;
@@ -1574,7 +1589,7 @@ export interface components {
             last_offset: Int | null;
             /**
              * Format: date-time
-             * @description The slot that fired last.
+             * @description The occurrence that fired last.
              */
             last_slot: string | null;
             /** @description Only a GET of the schedule itself has it. */
@@ -1589,14 +1604,14 @@ export interface components {
              */
             next_at: string | null;
             overlap: components["schemas"]["Overlap"];
-            /** @description Why a slot that came now would be dropped as an overlap. */
+            /** @description Why an occurrence that came now would be dropped as an overlap. */
             overlapping: string | null;
             paused: boolean;
             /** @description The task that its message names in the header `millpond-task`. */
             task: string | null;
             time_zone: string | null;
             topic: string;
-            /** @description Up to five slots from `next_at` on. Empty in a list. */
+            /** @description Up to five occurrences from `next_at` on. Empty in a list. */
             upcoming: string[];
             /** @description The parts of the cron expression or its zone that do not do what they appear to say. */
             warnings: string[];
@@ -2875,6 +2890,7 @@ export type Failing = components['schemas']['Failing'];
 export type Fate = components['schemas']['Fate'];
 export type FinishedMessage = components['schemas']['FinishedMessage'];
 export type FinishedPage = components['schemas']['FinishedPage'];
+export type FinishedPurged = components['schemas']['FinishedPurged'];
 export type FoundMessage = components['schemas']['FoundMessage'];
 export type FoundPage = components['schemas']['FoundPage'];
 export type Handover = components['schemas']['Handover'];

@@ -1,10 +1,10 @@
-//! Lists the finished messages of a subscription.
+//! Lists and removes the finished messages of a subscription.
 
 use std::time::{Duration, Instant};
 
-use millpond_api::internal::{FinishedPage, OfTask};
+use millpond_api::internal::{FinishedFilter, FinishedPage, FinishedPurged, OfTask};
 use millpond_api::json::request::query;
-use millpond_protocol::call::{self, ListFinished};
+use millpond_protocol::call::{self, ListFinished, MessageOutcome, PurgeFinished};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{Offset, WireError};
 
@@ -56,4 +56,20 @@ async fn of_task(
         }
         call.before = page.next;
     }
+}
+
+pub(super) async fn purge(mut request: ApiRequest) -> Handled {
+    let (topic, subscription) = request.names();
+    let filter: FinishedFilter = request.read()?;
+    // The queue refuses an unknown outcome, and names the valid ones.
+    let outcome = |name: &String| MessageOutcome::from_name(name).unwrap_or_default();
+    let outcomes = Vec::from_iter(filter.outcomes.iter().map(outcome));
+    let mut call = PurgeFinished::new(&topic, &subscription, &outcomes);
+    (call.tasks, call.finished_before) = (filter.tasks, filter.finished_before);
+    (call.limit, call.from) = (filter.limit, Offset(filter.from));
+    call.dry_run = request.query::<query::Preview>()?.preview;
+    let done = !call.dry_run;
+    let step = request.run(call).await?.value;
+    let (purged, next) = (step.count, step.next.map(|offset| offset.0));
+    ok(&FinishedPurged { done, purged, next })
 }

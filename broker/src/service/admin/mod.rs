@@ -14,6 +14,7 @@
 
 mod backups;
 mod dead_letters;
+mod erase;
 mod find;
 mod finished;
 mod health;

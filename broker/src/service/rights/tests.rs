@@ -193,6 +193,8 @@ fn numbered_calls() -> Vec<(WireRequest, Allowed)> {
     calls.extend([(of(&control), ADMIN), (of(&dead), READ), (of(&id), SEE)]);
     let replay = millpond_protocol::call::Replay::new(&t(), &s(), millpond_protocol::StartAt::Earliest);
     calls.push((of(&replay), ADMIN));
+    let purge = millpond_protocol::call::PurgeFinished::new(&t(), &s(), &[millpond_protocol::call::MessageOutcome::Acked]);
+    calls.push((of(&purge), ADMIN));
     calls
 }
 

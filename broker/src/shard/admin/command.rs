@@ -15,7 +15,9 @@ use millpond_protocol::control::{
 };
 use millpond_protocol::rules::{SubscriptionRules, TopicRules};
 use millpond_protocol::{Offset, StartAt, SubscriptionConfig, TopicId};
-use millpond_queue::internal::{Keep, MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord};
+use millpond_queue::internal::{
+    Erasure, Keep, MoveView, QueueChange, QueueInfo, QueueRules, TaskRecord,
+};
 
 use super::declared::DeclaredPart;
 pub use crate::shard::operation::Target;
@@ -135,6 +137,8 @@ commands! { $
         ControlTask -> TaskStatus, by NUMBER;
 
         EditMessages -> Edited, in AnyCall;
+        /// The logged part of `PurgeFinished`.
+        EraseFinished { erasure: Erasure } -> FinishedPurged;
         BulkEdit -> JobStatus;
         CancelJob -> JobStatus;
         /// Logs a step whose messages the job driver has tested. It counts the matches in `excluded` as skipped.
@@ -217,6 +221,7 @@ commands! { $
         ListMessages -> MessagePage, in AnyCall;
         Explain -> Explanation, in AnyCall;
         ListFinished -> FinishedPage, in AnyCall;
+        PurgeFinished -> FinishedPurged, by NUMBER;
         ListKeys -> KeyList, in AnyCall;
         CountMatches -> MatchCount, in AnyCall;
         CountTasks -> TaskCounts, by NUMBER;

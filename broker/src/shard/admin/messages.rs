@@ -4,16 +4,16 @@ use std::borrow::Cow;
 
 use millpond_api::timestamp::rfc3339;
 use millpond_protocol::call::{
-    Edit, EditMessages, Edited, ListReady, MessageIdShown, MessageStatus, ReadMessages, ReadyList,
-    ShowMessage, ShowMessageId,
+    Edit, EditMessages, Edited, FinishedPurged, ListReady, MessageIdShown, MessageStatus,
+    ReadMessages, ReadyList, ShowMessage, ShowMessageId,
 };
 use millpond_protocol::filter::Filter;
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, SubscriptionMode, Timestamp, TopicId, WireError};
-use millpond_queue::internal::{Change, Collection, Level, Outcome, Queue};
+use millpond_queue::internal::{Change, Collection, Erasure, Level, Outcome, Queue, Record};
 
 use super::properties::properties;
-use super::{Plan, Planned, dead_letters, subscriptions, topics, unexpected};
+use super::{Plan, Planned, dead_letters, purged, subscriptions, topics, unexpected};
 use crate::shard::io::{BodyRef, PeekPage};
 
 properties! {
@@ -21,6 +21,7 @@ properties! {
         let detail = json!({"offsets": c.offsets, "at": c.edit.at.map(rfc3339), "delay_ms": c.edit.delay_ms});
         Properties { is_action: !c.dry_run, ..edit(&c.edit, &c.topic, &c.subscription).with(detail) }
     };
+    EraseFinished(_) => action("message.purge_finished", &[], Unlimited);
     ListReady(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic));
     ShowMessage(c) => query("subscription.browse", &[&c.topic, &c.subscription], Messages(&c.topic));
     ShowMessageId(c) => query("topic.show", &[&c.topic], See(&c.topic));
@@ -56,6 +57,20 @@ pub(super) fn show(
     queue
         .message_status(id, show.offset, now)
         .ok_or_else(not_a_queue)
+}
+
+pub(super) fn erase<'a>(erasure: &Erasure) -> Plan<'a, FinishedPurged> {
+    let record = Record::EraseFinished {
+        subscription: erasure.subscription,
+        offsets: erasure.offsets.clone(),
+        before: erasure.before,
+    };
+    let next = erasure.next;
+    Plan::new(record, move |queue, now, outcome| {
+        let mut reply = FinishedPurged::default();
+        (reply.count, reply.next) = (purged(queue, now, outcome)?, next);
+        Ok(reply)
+    })
 }
 
 /// Selects the offsets of one page of a peek.

@@ -215,6 +215,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::RetirePushSecret(c) => push::change_secrets(queue, (&c.topic, &c.subscription), retire_secret)?.of(c),
             M::ControlTask(c) => tasks::control(queue, c)?.of(c),
             M::EditMessages(c) => messages::edit(queue, c, name, now)?.of(c),
+            M::EraseFinished(c) => messages::erase(&c.erasure).of(c),
             M::BulkEdit(c) => jobs::start(queue, c, name, now)?.of(c),
             M::CancelJob(c) => jobs::cancel(queue, c.job)?.of(c),
             M::StepJob(c) => jobs::step(queue, c, is_disk_full, now)?.of(c),

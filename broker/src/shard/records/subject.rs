@@ -95,6 +95,7 @@ fn target<'a>(record: &'a Record<'_>) -> Option<Target<'a>> {
         | Record::SubscriptionResume { subscription }
         | Record::SubscriptionSeek { subscription, .. }
         | Record::SubscriptionRewind { subscription, .. }
+        | Record::EraseFinished { subscription, .. }
         | Record::SubscriptionDelete { subscription }
         | Record::SessionOpen { subscription, .. }
         | Record::Lease { subscription, .. }

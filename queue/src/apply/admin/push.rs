@@ -93,7 +93,15 @@ impl Queue {
             .filter(|_| sub.rules.is_push() && self.has_level(Level::Causes))?;
         let endings = sub.history.endings(offset, topic);
         let ending = endings.iter().rfind(|it| it.cause != Cause::DeadLettered);
-        ending.map(|ending| ending.at)
+        // A tombstone stands for the endings that were erased.
+        let tombstone = || {
+            sub.history
+                .retained
+                .endings(offset)
+                .into_iter()
+                .find(|it| it.is_tombstone())
+        };
+        ending.cloned().or_else(tombstone).map(|ending| ending.at)
     }
 
     /// Refuses changes that mention a push rule while a member may be too old to decode them. Call this before logging.

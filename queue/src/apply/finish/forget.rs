@@ -43,12 +43,7 @@ impl Queue {
             let mut forgotten = OffsetSet::default();
             forgotten.insert_within(&oldest.offsets, start..end);
             if let Some(topic) = self.topics.get_mut(&id) {
-                topic.finished.remove_all(&forgotten);
-                if end > topic.first {
-                    // The scans for what can be reclaimed out of order have passed over them.
-                    topic.handled_scanned = topic.handled_scanned.min(start);
-                    topic.dead_letters_scanned = topic.dead_letters_scanned.min(start);
-                }
+                topic.forget(&forgotten, start..end);
             }
             for offset in passed.into_iter().filter(|at| forgotten.contains(*at)) {
                 self.release_rows(id, offset);

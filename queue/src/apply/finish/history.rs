@@ -1,7 +1,7 @@
 //! Writes the history of finished messages, and drops it when their topic no longer remembers them.
 //!
-//! No other rule reads the history, so it changes no outcome. Dropping is put off: removing messages only marks their
-//! subscriptions, and each log entry then drops a bounded number of rows.
+//! Dropping is put off: removing messages only marks their subscriptions, and each log entry then drops a bounded number
+//! of rows. No rule reads the rows that await this.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -22,7 +22,7 @@ impl Queue {
             EditResult::Unfinished
         } else if is_dead {
             EditResult::Dead
-        } else if !topic.remembers(offset) {
+        } else if !topic.remembers(offset) || sub.history.erased_at(offset).is_some() {
             EditResult::NotRetained
         } else if !self.has_room_to_return(topic, offset, &mut Usage::default()) {
             EditResult::NoRoom

@@ -98,6 +98,20 @@ impl History {
             + self.reports.drop_history(offsets)
     }
 
+    /// Removes the rows of finished messages. If `topic` still has them, it leaves a tombstone, which distinguishes them
+    /// from messages whose history was never recorded.
+    pub fn erase(&mut self, offsets: Range<u64>, topic: &Topic, at: Timestamp) {
+        // Nothing would ever drop a row that has only forgotten messages.
+        let is_needed = |part: &Range<u64>| topic.next_remembered(part.start) < part.end;
+        self.retained.remove(offsets.clone(), is_needed);
+        if is_needed(&offsets) {
+            self.retained
+                .add_first(offsets.clone(), &Ending::tombstone(at));
+        }
+        self.attempts.remove_range(offsets.clone());
+        self.reports.drop_history(offsets);
+    }
+
     pub fn clear(&mut self) {
         self.retained.rows.clear();
         self.removed.rows.clear();
@@ -132,8 +146,22 @@ impl History {
             endings.extend(self.retained.endings(offset));
         }
         endings.sort_by_key(|ending| ending.at);
+        if let Some(tombstone) = endings.iter().rposition(Ending::is_tombstone) {
+            endings.drain(..=tombstone);
+        }
         endings.drain(..endings.len().saturating_sub(EARLIER_OUTCOMES_MAX + 1));
         endings
+    }
+
+    /// Returns when a message's history was erased, unless it has ended again since.
+    pub fn erased_at(&self, offset: u64) -> Option<Timestamp> {
+        let last = self.retained.endings(offset).pop();
+        last.filter(Ending::is_tombstone).map(|ending| ending.at)
+    }
+
+    /// Returns whether an ending after `at` has removed a message from its topic.
+    pub fn was_removed_after(&self, offset: u64, at: Timestamp) -> bool {
+        self.removed.endings(offset).iter().any(|it| it.at > at)
     }
 
     pub fn attempts(&self, offset: u64, topic: &Topic) -> Option<Attempts> {

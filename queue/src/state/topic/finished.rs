@@ -145,6 +145,16 @@ impl Topic {
         }
     }
 
+    /// Stops remembering some finished messages, all of which lie `within` a range.
+    pub fn forget(&mut self, offsets: &OffsetSet, within: Range<u64>) {
+        self.finished.remove_all(offsets);
+        if within.end > self.first {
+            // The scans for what can be reclaimed out of order have passed over them.
+            self.handled_scanned = self.handled_scanned.min(within.start);
+            self.dead_letters_scanned = self.dead_letters_scanned.min(within.start);
+        }
+    }
+
     /// Returns for how long a finished message keeps its history, which is 0 if it has none.
     pub fn history_ms(&self) -> u64 {
         let own_ms = self.rules.history_ms.unwrap_or(0);

@@ -11,7 +11,7 @@ pub(super) const HOUR_MS: u64 = 3_600_000;
 const ACKED: &str = "acked by consumer-1";
 
 impl Case {
-    fn with_history() -> Self {
+    pub(super) fn with_history() -> Self {
         let mut case = Self::new();
         case.set_history(HOUR_MS);
         case

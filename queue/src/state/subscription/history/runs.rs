@@ -40,6 +40,18 @@ pub struct Runs {
     newest_edges: BTreeSet<u64>,
 }
 
+impl Ending {
+    /// Returns the tombstone that replaces the endings of an erased message. No real ending has its cause.
+    pub fn tombstone(at: Timestamp) -> Self {
+        let (cause, by) = (Cause::NotAddressed, Arc::default());
+        Self { cause, at, by }
+    }
+
+    pub fn is_tombstone(&self) -> bool {
+        self.cause == Cause::NotAddressed
+    }
+}
+
 impl Runs {
     pub fn new(id: TableId, store: &Store) -> Self {
         Self {
@@ -81,6 +93,24 @@ impl Runs {
         self.put_joined(offsets, run);
     }
 
+    /// Removes all endings of some messages. The other parts of their runs stay if `is_needed` accepts them.
+    pub fn remove(&mut self, offsets: Range<u64>, is_needed: impl Fn(&Range<u64>) -> bool) {
+        let mut at = offsets.start;
+        while at < offsets.end {
+            let next = self.next(at).filter(|(span, _)| span.start < offsets.end);
+            let Some((span, run)) = next.map(|(span, run)| (span, run.into_owned())) else {
+                return;
+            };
+            self.rows.delete(span.end - 1);
+            for part in [span.start..offsets.start, offsets.end..span.end] {
+                if !part.is_empty() && is_needed(&part) {
+                    self.put(part, run.clone());
+                }
+            }
+            at = span.end;
+        }
+    }
+
     /// Stores a run that has just ended, together with its equal neighbors. The rows therefore do not depend on how a
     /// record groups its messages, which follows the runs of leases and can differ between members.
     fn put_joined(&mut self, mut offsets: Range<u64>, run: Run) {
@@ -113,6 +143,12 @@ impl Runs {
     pub fn endings(&self, offset: u64) -> Vec<Ending> {
         let run = self.next(offset).filter(|(span, _)| span.start <= offset);
         run.map_or_else(Vec::new, |(_, run)| run.endings().cloned().collect())
+    }
+
+    /// Returns the offsets from `start` on and the latest ending of each run, lowest first.
+    pub fn ascending(&self, start: u64) -> impl Iterator<Item = (Range<u64>, Ending)> {
+        let runs = self.rows.range(start..);
+        runs.map(move |(key, run)| (run.span(key).start.max(start)..key + 1, run.last.clone()))
     }
 
     /// Returns the offsets and the latest cause of each run below `end`, highest first.

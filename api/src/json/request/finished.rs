@@ -1,0 +1,26 @@
+//! The request that removes finished messages.
+
+use millpond_protocol::Timestamp;
+
+use super::kinds::*;
+use super::request;
+
+request! {
+    /// A message must meet all the conditions that are given.
+    pub struct FinishedFilter where {"examples": [{"outcomes": ["acked", "cancelled"], "tasks": ["export"]}]} {
+        /// Only the messages with one of these outcomes.
+        outcomes: Vec<String> = Required(Texts), where {
+            "items": {"type": "string", "enum": ["acked", "cancelled", "replaced", "expired", "skipped", "filtered"]},
+            "minItems": 1,
+            "maxItems": 6
+        };
+        /// Only the jobs of these tasks. An empty list selects nothing.
+        tasks: Option<Vec<String>> = Texts, where {"maxItems": 1000};
+        /// Only the messages that were finished before this time.
+        finished_before: Option<Timestamp> = Instant;
+        /// The maximum number of messages that this request removes, lowest offsets first.
+        limit: Option<u64> = AtLeast(1);
+        /// The `next` of the previous response.
+        from: u64 = Or(AtLeast(0), 0);
+    }
+}

@@ -1,0 +1,62 @@
+//! Erases the history of selected finished messages before its time is over.
+//!
+//! The messages stay finished. The ledger, the claims of their keys, and the sets that tell a seek what to replay are
+//! kept apart from the history, and do not change.
+
+use millpond_protocol::{Offset, SubscriptionId, Timestamp};
+
+use crate::apply::unknown_subscription;
+use crate::effect::Outcome;
+use crate::limits::STEP_ROWS_MAX;
+use crate::queue::Queue;
+use crate::state::offsets::set::OffsetSet;
+use crate::state::volatile::timers::Timer;
+
+impl Queue {
+    /// Applies an `EraseFinished` record. It spares a message that has run again since it was selected.
+    pub(in crate::apply) fn erase_finished(
+        &mut self,
+        id: SubscriptionId,
+        offsets: &[Offset],
+        before: Timestamp,
+    ) -> Outcome {
+        if let Err(error) = self.check_erasure_level() {
+            return Outcome::Error(error);
+        }
+        let Some((sub, topic)) = self.subscription_and_topic(id) else {
+            return unknown_subscription();
+        };
+        let is_selected = |offset: &u64| {
+            let last = sub.history.endings(*offset, topic).pop();
+            last.is_some_and(|ending| ending.at < before) && sub.can_erase(*offset, topic)
+        };
+        let offsets = offsets.iter().take(STEP_ROWS_MAX).map(|offset| offset.0);
+        let (mut erased, mut freed) = (OffsetSet::default(), OffsetSet::default());
+        erased.extend(offsets.filter(is_selected));
+
+        // The history of another subscription may need the bodies. A copy stays too, as its original's ID leads to it.
+        if self
+            .subscriptions_of(topic)
+            .all(|other| other.id == id || !other.is_queue())
+        {
+            freed.extend(erased.iter().filter(|at| topic.aliases.get(*at).is_none()));
+        }
+        let topic = topic.id;
+        if let Some(state) = self.topics.get_mut(&topic)
+            && let Some(sub) = self.subscriptions.get_mut(&id)
+        {
+            if !freed.is_empty() {
+                state.forget(&freed, freed.bounds());
+            }
+            for run in erased.runs() {
+                sub.history.erase(run, state, self.last);
+            }
+        }
+        for offset in freed.iter() {
+            self.release_rows(topic, offset);
+        }
+        self.scheduler.timers.arm(Timer::Topic(topic), self.last);
+        let count = erased.len();
+        Outcome::Purged { count }
+    }
+}

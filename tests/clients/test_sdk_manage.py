@@ -92,7 +92,7 @@ def test_each_call_works_with_the_token_that_the_guide_lists(secured):
     assert seen.handle(jobs[4].id).record() == next(seen.jobs())
     assert seen.is_paused() and list(seen.schedules()) == [seen.get_schedule("s")]
     changes = [seen.resume, partial(seen.remove_jobs, state="dead"), seen.handle(jobs[0].id).retry]
-    for change in [*changes, partial(seen.remove_schedule, "s")]:
+    for change in [*changes, partial(seen.remove_schedule, "s"), partial(seen.remove_jobs, state="cancelled")]:
         with pytest.raises(millpond.Refused, match="admin"):
             change()
 
@@ -101,6 +101,7 @@ def test_each_call_works_with_the_token_that_the_guide_lists(secured):
     assert (a.redrive(limit=1), a.remove_jobs(state="dead")) == (1, 1)
     queue.resume()
     assert numbers(seen.jobs()) == [4, 2, 0]
+    assert jobs[4].cancel() and a.remove_jobs(state="cancelled") == 1
 
 
 def test_listings_counts_and_handles_agree_on_every_state(app, millpond_broker):
@@ -133,6 +134,14 @@ def test_listings_counts_and_handles_agree_on_every_state(app, millpond_broker):
     assert numbers(queue.jobs(state=["dead", "delayed"], skip=2)) == [6, 10]
     assert (b.count_jobs(), b.count_jobs(limit=2), queue.count_jobs(task=[])) == (5, 2, 0)
     assert queue.counts_by_task()[a.name] == millpond.TaskCounts(ready=1, running=1, delayed=1, dead=1)
+
+    counts = queue.counts_by_task()
+    assert queue.remove_jobs(state=["succeeded", "cancelled", "removed"]) == 3
+    assert (numbers(queue.jobs()), queue.counts_by_task()) == ([10, 8, 7, 6, -5, -4, 2], counts)
+    assert (done.status().state, done.record()) == ("forgotten", None)
+    assert a.options(key="k", idempotency_key="i", headers={"tenant": "x"}).send(1).id == done.id
+    app.request("POST", f"{RUN}/seek", {"to": "earliest"})
+    assert numbers(queue.jobs()) == [10, 8, 7, 6, -5, -4, 2]
 
 
 def test_a_listing_goes_on_over_pages_large_results_and_unfit_arguments(app, millpond_broker):
@@ -182,12 +191,29 @@ def test_only_the_selected_dead_jobs_are_removed(app, run):
         task.send_many([task.message(-1), task.message(-2)])
     run()
     remove, hour = partial(app.queue("tasks").remove_jobs, state="dead"), timedelta(hours=1)
-    for name, wrong in {"task": "", "limit": -1, "finished_before": datetime.now(), "state": "succeeded"}.items():
+    for name, wrong in {"task": "", "limit": -1, "finished_before": datetime.now(), "state": "ready"}.items():
         with pytest.raises((TypeError, ValueError), match=name):
             remove(**{name: wrong})
     assert remove(task=[]) == remove(limit=0) == remove(finished_before=datetime.now(UTC) - hour) == 0
     assert (remove(task="b", finished_before=datetime.now(UTC) + hour), remove(limit=1)) == (2, 1)
     assert [job.task for job in app.queue("tasks").jobs()] == ["a"]
+
+
+def test_only_the_selected_jobs_leave_the_history(app, run):
+    a, b, queue = doubling(app, "a"), doubling(app, "b"), app.queue("tasks")
+    remove, hour = partial(queue.remove_jobs, state="succeeded"), timedelta(hours=1)
+    assert remove() == 0
+    a.send_many(a.message(n) for n in (1, 2, -3))
+    b.send_many(b.message(n) for n in (4, 5))
+    run()
+    assert a.options(delay=60).send(6).cancel()
+    a.send(7)
+    assert remove(task=[]) == remove(state=[]) == remove(limit=0) == remove(task="c") == 0
+    assert remove(finished_before=datetime.now(UTC) - hour) == 0
+    assert remove(task=["b", "c"], limit=1, finished_before=datetime.now(UTC) + hour) == 1
+    assert numbers(queue.jobs()) == [7, 6, 5, -3, 2, 1]
+    assert a.remove_jobs(state=["succeeded", "cancelled", "dead"]) == 4
+    assert numbers(queue.jobs()) == [7, 5]
 
 
 def test_a_run_time_schedule_is_replaced_as_a_whole(app, run):

@@ -35,7 +35,7 @@ export interface Row extends RowJson {
 export const PAGE_MAX = 1000;
 const [PAGE_MIN, PAGE_DEFAULT] = [20, 200];
 const BATCH_CHARACTERS_MAX = 4 << 20;
-const OUTCOMES: Partial<Record<ListedState, string[]>> = {
+export const OUTCOMES: Partial<Record<ListedState, string[]>> = {
   succeeded: ["acked"],
   cancelled: ["cancelled"],
   removed: ["replaced", "expired", "skipped", "filtered"],
@@ -67,10 +67,10 @@ export function homesOf({ client, queue }: Place): Client[] {
 }
 
 /** @internal An older broker's listings have no IDs. */
-export async function checkListsJobs(homes: Client[]): Promise<void> {
+export async function checkListsJobs(homes: Client[], purpose = "list or count jobs by task"): Promise<void> {
   for (const home of homes) {
     if (home.recording || (await apiLevel(home.connection)) >= TASKS_API_LEVEL) continue;
-    const problem = "the broker cannot list or count jobs by task; upgrade it to Millpond 0.4.0 or later";
+    const problem = `the broker cannot ${purpose}; upgrade it to Millpond 0.4.0 or later`;
     throw new MillpondError(problem, { class: "version" });
   }
 }

@@ -1,24 +1,80 @@
-// Removes the selected dead jobs.
+// Removes the selected finished jobs.
 
+import type { Client } from "./client.js";
 import { subscriptionPath } from "./declare.js";
 import { purge } from "./job-edits.js";
-import { homesOf, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
-import type { Selected } from "./job-selection.js";
+import { checkListsJobs, homesOf, isMissingQueue, OUTCOMES, PAGE_MAX, type Place, rowsOf } from "./job-list.js";
+import type { ListedState, Selected } from "./job-selection.js";
 
-/** @internal It names each dead letter by its offset, so no broker can remove one that was not selected. */
-export async function removeDead(place: Place, { tasks, limit }: Selected, beforeMs: number): Promise<number> {
-  const path = subscriptionPath(place.queue, place.subscription);
+export type FinishedState = "succeeded" | "cancelled" | "removed" | "dead";
+
+interface Removal extends Selected {
+  before: Date | undefined;
+}
+
+/** @internal */
+export async function removeJobs(place: Place, selected: Selected, before: Date | undefined): Promise<number> {
+  const { states, limit } = selected;
+  if (!states?.every((state) => state === "dead" || state in OUTCOMES)) {
+    const finished = "succeeded, cancelled, removed, dead";
+    throw new RangeError(`state must be one or more of ${finished}; cancel an unfinished job first`);
+  }
+  if (before !== undefined && Object.prototype.toString.call(before) !== "[object Date]")
+    throw new TypeError(`finishedBefore must be a Date, not ${String(before)}`);
+  if (place.client.recording) return removeRecorded(place, { ...selected, before });
+  const outcomes = states.flatMap((state) => OUTCOMES[state] ?? []);
+  if (outcomes.length > 0) await checkListsJobs(homesOf(place), "remove finished jobs other than dead ones");
   let removed = 0;
+  const rest = () => ({ ...selected, before, limit: limit - removed });
   for (const home of homesOf(place)) {
-    if (removed >= limit) break;
-    const offsets: number[] = [];
-    for await (const { id, offset, dead_at = "" } of rowsOf(place, home, "dead", tasks)) {
-      if (Date.parse(dead_at) >= beforeMs) continue;
-      if (home.recording) removed += Number((await home.recording.edit(id, { action: "purge" })) === "changed");
-      else if (offsets.push(offset) === PAGE_MAX) removed += await purge(home, path, { offsets: offsets.splice(0) });
-      if (removed + offsets.length >= limit) break;
-    }
-    if (offsets.length > 0) removed += await purge(home, path, { offsets });
+    // The history goes first, because a cluster that is not upgraded yet refuses only that.
+    if (outcomes.length > 0) removed += await purgeHistory(place, home, outcomes, rest());
+    if (states.includes("dead") && removed < limit) removed += await purgeDead(place, home, rest());
   }
   return removed;
+}
+
+async function purgeHistory(place: Place, home: Client, outcomes: string[], { tasks, before, limit }: Removal) {
+  type Step = { purged: number; next: number | null };
+  const path = `${subscriptionPath(place.queue, place.subscription)}/finished/purge`;
+  let removed = 0;
+  try {
+    for (let from: number | null = 0; from !== null && removed < limit;) {
+      const left = Math.min(limit - removed, Number.MAX_SAFE_INTEGER);
+      const body = { outcomes, tasks, finished_before: before?.toISOString(), limit: left };
+      const step: Step = await home.connection.change("POST", path, { ...body, from }, { expects: "purged" });
+      [removed, from] = [removed + step.purged, step.next];
+    }
+  } catch (error) {
+    if (!isMissingQueue(error)) throw error;
+  }
+  return removed;
+}
+
+/** It names each dead letter by its offset, so no broker can remove one that was not selected. */
+async function purgeDead(place: Place, home: Client, removal: Removal) {
+  const [path, offsets] = [subscriptionPath(place.queue, place.subscription), [] as number[]];
+  let removed = 0;
+  for await (const { offset } of oldRows(place, home, "dead", removal)) {
+    if (offsets.push(offset) === PAGE_MAX) removed += await purge(home, path, { offsets: offsets.splice(0) });
+    if (removed + offsets.length >= removal.limit) break;
+  }
+  return offsets.length > 0 ? removed + (await purge(home, path, { offsets })) : removed;
+}
+
+async function removeRecorded(place: Place, removal: Removal) {
+  const ids: string[] = [];
+  for (const state of removal.states ?? []) {
+    for await (const { id } of oldRows(place, place.client, state, removal)) ids.push(id);
+  }
+  let removed = 0;
+  for (const id of ids.reverse().slice(0, removal.limit))
+    removed += Number((await place.client.recording?.edit(id, { action: "purge" })) === "changed");
+  return removed;
+}
+
+/** Yields the dead jobs that ended before a time. A recorder gives every finished job a `dead_at`. */
+async function* oldRows(place: Place, home: Client, state: ListedState, { tasks, before }: Removal) {
+  for await (const row of rowsOf(place, home, state, tasks))
+    if (!before || Date.parse(row.dead_at ?? "") < before.getTime()) yield row;
 }

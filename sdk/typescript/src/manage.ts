@@ -5,7 +5,7 @@ import { change } from "./homes.js";
 import { countByTask, countJobs, type TaskCounts } from "./job-counts.js";
 import { homesOf, isMissingQueue, listJobs, type Place } from "./job-list.js";
 import type { JobRecord } from "./job-record.js";
-import { removeDead } from "./job-removal.js";
+import { type FinishedState, removeJobs } from "./job-removal.js";
 import { checkSelection, type JobSelection, select, type TaskSelection } from "./job-selection.js";
 import {
   getSchedule,
@@ -21,8 +21,8 @@ export interface ListOptions extends JobSelection {
 }
 
 export interface RemoveOptions {
-  /** The other finished jobs go when the queue's history ends. */
-  state: "dead";
+  /** One state or several. An empty list selects nothing. */
+  state: FinishedState | readonly FinishedState[];
   finishedBefore?: Date | undefined;
   limit?: number | undefined;
 }
@@ -45,17 +45,10 @@ export abstract class ManagedJobs<T, Further = unknown> {
     return countJobs(this.place, select("countJobs", selection ?? {}, ["state", "limit"], this.place.task));
   }
 
-  /** Removes dead jobs for good, and resolves with their number. */
+  /** Removes finished jobs for good, and resolves with their number. */
   async removeJobs(selection: RemoveOptions & Further): Promise<number> {
     const selected = select("removeJobs", selection, ["state", "finishedBefore", "limit"], this.place.task);
-    if (selected.states?.join() !== "dead") {
-      const others = "other finished jobs go when the queue's history ends, which its topic's setting history decides";
-      throw new RangeError(`removeJobs needs state: "dead"; ${others}`);
-    }
-    const { finishedBefore } = selection;
-    if (finishedBefore !== undefined && Object.prototype.toString.call(finishedBefore) !== "[object Date]")
-      throw new TypeError(`finishedBefore must be a Date, not ${String(finishedBefore)}`);
-    return removeDead(this.place, selected, finishedBefore?.getTime() ?? Infinity);
+    return removeJobs(this.place, selected, selection.finishedBefore);
   }
 
   /** Lists the schedules from `setSchedule` by name. The declared ones are not among them. */

@@ -140,7 +140,8 @@ for (const kind of ["broker", "recorder"]) {
       { limit: NaN },
       { finishedBefore: 5 },
       { finishedBefore: new Date(NaN) },
-      { state: "succeeded" },
+      { state: "ready" },
+      { state: undefined },
     ])
       await assert.rejects(queue.removeJobs({ state, .../** @type {object} */ (wrong) }), /TypeError|RangeError/);
     await assert.rejects(queue.pause(/** @type {never} */ ({ task: "a" })), TypeError);
@@ -152,6 +153,24 @@ for (const kind of ["broker", "recorder"]) {
       (await collect(queue.jobs())).map(({ task }) => task),
       ["a"],
     );
+  });
+
+  test(`only the selected jobs leave the history of a ${kind}`, async (t) => {
+    const { app, queue, run } = await start(t);
+    const [a, b] = [doubling(app, "a"), doubling(app, "b")];
+    const remove = (selection = {}) => queue.removeJobs({ state: "succeeded", ...selection });
+    assert.equal(await remove(), 0);
+    await a.sendMany([{ n: 1 }, { n: 2 }, { n: -3 }]);
+    await b.sendMany([{ n: 4 }, { n: 5 }]);
+    await run();
+    await (await a.send({ n: 6 }, { delay: "1m" })).cancel();
+    await a.send({ n: 7 });
+    for (const none of [{ task: [] }, { state: [] }, { limit: 0 }, { task: "c" }, { finishedBefore: new Date(0) }])
+      assert.equal(await remove(none), 0);
+    assert.equal(await remove({ task: ["b", "c"], limit: 1, finishedBefore: new Date(Date.now() + 3_600_000) }), 1);
+    assert.deepEqual(await numbers(queue.jobs()), [7, 6, 5, -3, 2, 1]);
+    assert.equal(await a.removeJobs({ state: ["succeeded", "cancelled", "dead"] }), 4);
+    assert.deepEqual(await numbers(queue.jobs()), [7, 5]);
   });
 
   test(`a run-time schedule is replaced as a whole on a ${kind}`, async (t) => {

@@ -10,7 +10,7 @@ from .._client import Client
 from .._job_record import JobRecord
 from .counts import TaskCounts, count_by_task, count_jobs
 from .listing import get, list_jobs
-from .removal import remove_dead
+from .removal import FinishedStates, remove_jobs
 from .schedules import ScheduleRecord, get_schedule, list_schedules, remove_schedule, switch_schedule
 from .selection import Names, Place, States, select, unless_missing
 
@@ -51,24 +51,18 @@ class ManagedJobs:
     def remove_jobs(
         self,
         *,
-        state: Literal["dead"],
+        state: FinishedStates,
         task: Names = None,
         finished_before: datetime | None = None,
         limit: int | None = None,
     ) -> int:
-        """Removes dead jobs for good, and returns their number."""
-        selection = select(place := self._place(), task, state, limit)
-        if selection.states != ["dead"]:
-            others = "other finished jobs go when the queue's history ends, which its topic's setting history decides"
-            raise ValueError(f'remove_jobs needs state="dead"; {others}')
-        if finished_before is not None and not (isinstance(finished_before, datetime) and finished_before.tzinfo):
-            raise TypeError(f"finished_before must be a datetime with a time zone, not {finished_before!r}")
-        return remove_dead(place, selection, finished_before)
+        """Removes finished jobs for good, and returns their number."""
+        return remove_jobs(place := self._place(), select(place, task, state, limit), finished_before)
 
     async def aremove_jobs(
         self,
         *,
-        state: Literal["dead"],
+        state: FinishedStates,
         task: Names = None,
         finished_before: datetime | None = None,
         limit: int | None = None,

@@ -22,7 +22,7 @@ from .selection import Place, Selection, Tasks, task_filter, unless_missing
 PAGE_MAX = 1000
 _PAGE_MIN, _PAGE_DEFAULT = 20, 200
 _BATCH_CHARACTERS_MAX = 4 << 20
-_OUTCOMES = {
+OUTCOMES = {
     "succeeded": ["acked"],
     "cancelled": ["cancelled"],
     "removed": ["replaced", "expired", "skipped", "filtered"],
@@ -42,11 +42,11 @@ def list_jobs(place: Place, selection: Selection) -> Iterator[JobRecord]:
     return islice(_records(place, selection), selection.limit)
 
 
-def check_lists_jobs(place: Place) -> None:
+def check_lists_jobs(place: Place, purpose: str = "list or count jobs by task") -> None:
     """An older broker's listings have no IDs."""
     for home in place.clients:
         if not home.recording and get(home, "/v1/whoami", {}, "allow").get("api_level", 1) < TASKS_API_LEVEL:
-            raise Error(f"this broker cannot list or count jobs by task; {UPGRADE}")
+            raise Error(f"this broker cannot {purpose}; {UPGRADE}")
 
 
 def rows_of(place: Place, home: Client, state: str | None, tasks: Tasks, size: int = PAGE_MAX) -> Iterator[Row]:
@@ -90,7 +90,7 @@ def _records(place: Place, selection: Selection) -> Iterator[JobRecord]:
     states: Iterable[str | None] = selection.states or (None,)
     for state in states:
         lists = [rows_of(place, home, state, selection.tasks, size) for home in place.clients]
-        rows = iter(heapq.merge(*lists, key=Row.time, reverse=state is None or state in _OUTCOMES))
+        rows = iter(heapq.merge(*lists, key=Row.time, reverse=state is None or state in OUTCOMES))
         skip -= sum(1 for _ in islice(rows, skip))
         for row, summary in _with_summaries(place, rows, wanted):
             if _is_still(summary["state"], state):
@@ -109,12 +109,12 @@ def _in_state(place: Place, home: Client, state: str, tasks: Tasks, size: int) -
     path, query = place.spec.path, _query(tasks, size)
     if state == "dead":
         return list_all(home.transport, f"{path}/dead", urlencode(query))
-    if state not in _OUTCOMES:
+    if state not in OUTCOMES:
         return paged(home, f"{path}/messages", query | {"state": "leased" if state == "running" else state})
     if tasks:
         # This route selects only one task.
         query = {"limit": PAGE_MAX} if tasks[1:] else {"limit": size, "task": tasks[0]}
-    lists = (paged(home, f"{path}/finished", query | {"outcome": one}, cursor="before") for one in _OUTCOMES[state])
+    lists = (paged(home, f"{path}/finished", query | {"outcome": one}, cursor="before") for one in OUTCOMES[state])
     return heapq.merge(*lists, key=lambda fields: -fields["offset"])
 
 

@@ -159,7 +159,7 @@ async fn dispatch(command: RequestCommand, global: &GlobalArgs) -> Result<(), Fa
         RequestCommand::Task(command) => task::run(command, &client, global).await,
         RequestCommand::DeadLetters(command) => dead_letters::run(command, &client, format).await,
         RequestCommand::Message(command) => message::run(command, &client, format).await,
-        RequestCommand::Job(command) => bulk::run(command, &client, format).await,
+        RequestCommand::Bulk(command) => bulk::run(command, &client, format).await,
         RequestCommand::Schedule(command) => schedule::run(command, &client, format).await,
         RequestCommand::Peek(args) => peek::run(&args, &client, format).await,
         RequestCommand::Token(command) => token::run(command, &client, format).await,

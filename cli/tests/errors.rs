@@ -111,6 +111,7 @@ fn the_system_roots_are_trusted_on_request_or_without_any_other_ca() {
         let refused = status(&stranger, options);
         assert_eq!(refused.code, code, "{refused:?}");
         assert!(refused.err.contains("system's root CAs"), "{refused:?}");
+        assert_eq!(refused.err.matches("; pass ").count(), 1, "{refused:?}");
     }
 }
 
@@ -125,6 +126,7 @@ fn the_connect_timeout_can_be_set() {
             silent.code == 3 && silent.err.contains("within 150ms"),
             "{silent:?}"
         );
+        assert!(silent.err.contains("--server https://"), "{silent:?}");
     }
     assert_eq!(broker.run("status --connect-timeout 0s").code, 2);
 }

@@ -280,7 +280,7 @@ def test_daily_deployments_of_a_rate_per_day_deliver_exactly_that_rate(api, manu
 def test_a_bulk_action_takes_a_rate_per_day(api, manual):
     api.publish("a", "b", "c")
     job = api.ok("POST", f"{BILLING}/messages/jobs", {"action": "dead_letter", "rate": "3/day"})
-    assert (job["rate_per_day"], "3/d" in manual.run("job", "show", str(job["job"])).stdout) == (3, True)
+    assert (job["rate_per_day"], "3/d" in manual.run("bulk", "show", str(job["job"])).stdout) == (3, True)
     wait_until(lambda: api.ok("GET", BILLING)["dead"] == 1)
     assert manual.cli("dead-letters", "redrive", "orders", "billing", "--all", "--rate", "47/d")["rate_per_day"] == 47
 

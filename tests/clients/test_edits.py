@@ -59,9 +59,9 @@ def test_a_job_survives_a_kill(broker):
     job = api.ok("POST", f"{BILLING}/messages/jobs", {"action": "cancel", "filter": ["odd=1"], "rate_per_s": 25})
     broker.kill()
     broker.start()
-    assert broker.cli("job", "wait", str(job["job"]))["changed"] == 50
+    assert broker.cli("bulk", "wait", str(job["job"]))["changed"] == 50
     assert offsets(api, f"{BILLING}/messages") == list(range(0, 100, 2))
-    assert api.ok("GET", "/v1/jobs?topic=orders") == broker.cli("job", "list")
+    assert api.ok("GET", "/v1/jobs?topic=orders") == broker.cli("bulk", "list")
 
 
 def test_bad_selections_and_edits_are_refused(broker):

@@ -1,4 +1,4 @@
-//! Counts, confirms, starts and follows a job that changes many messages or dead letters.
+//! Counts, confirms, starts and follows a bulk action that changes many messages or dead letters.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use crate::failure::Failure;
 use crate::output::progress;
 use crate::output::{self, Format};
 
-/// How often a command that waits asks for the job's progress.
+/// How often a command that waits asks for the bulk action's progress.
 const JOB_POLL: Duration = Duration::from_millis(100);
 
-/// How far a command takes its job.
+/// How far a command takes its bulk action.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Extent {
     DryRun,
@@ -36,7 +36,7 @@ impl Extent {
     }
 }
 
-/// Runs a job or its dry run, and prints the result. On a terminal, it asks before messages are lost, or lose their due
+/// Runs a bulk action or its dry run, and prints the result. On a terminal, it asks before messages are lost, or lose their due
 /// times to one in the past.
 pub async fn run(
     client: &Client,
@@ -136,25 +136,25 @@ pub fn no_room(topic: &str, count: &MatchCount) -> String {
     )
 }
 
-/// Follows a job until it ends, and prints its result. Fails if it did not change every match.
+/// Follows a bulk action until it ends, and prints its result. Fails if it did not change every match.
 pub async fn wait(client: &Client, status: JobStatus, format: Format) -> Result<(), Failure> {
     let status = follow(client, status, format).await?;
     print(&status, format)?;
     check_complete(&status)
 }
 
-/// Fails if a job that has ended did not change every match.
+/// Fails if a bulk action that has ended did not change every match.
 pub fn check_complete(status: &JobStatus) -> Result<(), Failure> {
     match status.state {
         JobState::Finished => fail_if_skipped(status.edit.action, status.skipped),
         _ => Err(Failure::PartlyChanged(format!(
-            "job {} was cancelled",
+            "bulk action {} was cancelled",
             status.job
         ))),
     }
 }
 
-/// Updates a job's progress. Older brokers report the total of a redrive only by the request of protocol 1.
+/// Updates a bulk action's progress. Older brokers report the total of a redrive only by the request of protocol 1.
 async fn refresh(client: &Client, status: JobStatus) -> Result<JobStatus, Error> {
     let is_redrive = status.edit.action.redrive_target().is_some();
     let known = match client.job_status(status.job).await {
@@ -182,7 +182,7 @@ pub async fn of_redrive(client: &Client, view: &RedriveView, mut known: JobStatu
     known
 }
 
-/// Shows a job's progress until it ends.
+/// Shows a bulk action's progress until it ends.
 pub async fn follow(
     client: &Client,
     mut status: JobStatus,
@@ -197,7 +197,7 @@ pub async fn follow(
             ..
         } = status;
         progress.set_message(format!(
-            "job {job}: {changed} changed (Ctrl-C leaves it running)"
+            "bulk action {job}: {changed} changed (Ctrl-C leaves it running)"
         ));
         progress.set_position(percent.into());
         tokio::time::sleep(JOB_POLL).await;
@@ -210,17 +210,20 @@ pub async fn follow(
     Ok(status)
 }
 
-/// Prints what stopping a job would do. `object` is the JSON form of the job.
+/// Prints what stopping a bulk action would do. `object` is the JSON form of the bulk action.
 pub fn print_stop(status: &JobStatus, object: Value, format: Format) -> Result<(), Failure> {
     let (job, done) = (status.job, describe(status.edit.action, status.changed).1);
     let action = match status.state {
-        JobState::Running => format!("stop job {job} at {}%: so far, it {done}", status.percent),
-        _ => format!("change nothing, because job {job} has already ended"),
+        JobState::Running => format!(
+            "stop bulk action {job} at {}%: so far, it {done}",
+            status.percent
+        ),
+        _ => format!("change nothing, because bulk action {job} has already ended"),
     };
     output::dry_run(format, &action, object)
 }
 
-/// Prints a job's progress in one line.
+/// Prints a bulk action's progress in one line.
 pub fn print(status: &JobStatus, format: Format) -> Result<(), Failure> {
     let (job, action) = (status.job, status.edit.action);
     if format == Format::Json {
@@ -236,16 +239,19 @@ pub fn print(status: &JobStatus, format: Format) -> Result<(), Failure> {
     let (changed, total) = (status.changed, status.redrive_view().total);
     output::line(match status.state {
         JobState::Running if is_redrive && total > 0 => {
-            format!("redriving {total} dead letters (job {job}, {changed} done)")
+            format!("redriving {total} dead letters (bulk action {job}, {changed} done)")
         }
         JobState::Finished if is_redrive => format!(
             "redrove {changed} of {total} dead letters{}",
             skipped(action, status.skipped)
         ),
         JobState::Running => {
-            format!("job {job} is running; follow it with `millpond job wait {job}`")
+            format!("bulk action {job} is running; follow it with `millpond bulk wait {job}`")
         }
-        JobState::Cancelled => format!("job {job} was stopped at {}%: it {done}", status.percent),
+        JobState::Cancelled => format!(
+            "bulk action {job} was stopped at {}%: it {done}",
+            status.percent
+        ),
         _ => done,
     })
 }
@@ -276,7 +282,7 @@ pub fn place(topic: &str, subscription: Option<&str>) -> String {
     subscription.map_or_else(|| topic.to_owned(), |name| format!("{topic}/{name}"))
 }
 
-/// Counts a job's matches, and shows the progress.
+/// Counts a bulk action's matches, and shows the progress.
 pub async fn count(client: &Client, job: &BulkEdit, format: Format) -> Result<MatchCount, Failure> {
     let progress = progress::spinner(format, "counting");
     let show =

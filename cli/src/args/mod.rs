@@ -19,7 +19,7 @@ pub trait Kinds {
     fn offsets(self) -> Self;
     /// Makes this a whole number of messages per second.
     fn per_second(self) -> Self;
-    /// Makes this the rate of a job, whose value is per day.
+    /// Makes this the rate of a bulk action, whose value is per day.
     fn per_day(self) -> Self;
     /// Makes this a setting that is on or off. [`spelling`] adds the forms `--no-NAME` and `--NAME false`.
     fn switch(self) -> Self;
@@ -68,16 +68,16 @@ pub struct DryRunArgs {
 
 #[derive(Copy, Clone, Debug, Args)]
 pub struct WaitArgs {
-    /// Wait until the job has finished. This is the default, except for a redrive.
+    /// Wait until the bulk action has finished. This is the default, except for a redrive.
     #[arg(short, long)]
     wait: bool,
-    /// Return once the job has started.
+    /// Return once the bulk action has started.
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
 }
 
 impl WaitArgs {
-    /// Returns whether to wait for the job, or `None` if the command's default applies.
+    /// Returns whether to wait for the bulk action, or `None` if the command's default applies.
     #[must_use]
     pub fn choice(self) -> Option<bool> {
         (self.wait || self.no_wait).then_some(self.wait)

@@ -1,4 +1,4 @@
-//! `millpond job`: lists, follows and stops the jobs that change many messages or dead letters.
+//! `millpond bulk`: lists, follows and stops bulk actions, which change many messages or dead letters.
 
 use clap::Subcommand;
 use millpond_api::internal::Job;
@@ -15,40 +15,43 @@ use crate::output::{self, Column, Format};
 use crate::values::{rate, text, timestamp};
 
 #[derive(Debug, Subcommand)]
-pub enum JobCommand {
-    /// List the running jobs and the latest finished ones, including redrives.
+pub enum BulkCommand {
+    /// List the running bulk actions and the latest finished ones, including redrives.
     #[command(mut_arg("limit", |arg| arg.help("List only the newest N [default: all]")))]
     List {
-        /// Only the jobs for this topic.
+        /// Only the bulk actions for this topic.
         topic: Option<String>,
-        /// Only the jobs for this subscription.
+        /// Only the bulk actions for this subscription.
         subscription: Option<String>,
         #[command(flatten)]
         limit: LimitArgs,
     },
-    /// Show a job's conditions and progress.
+    /// Show a bulk action's conditions and progress.
     Show {
-        /// The job number, as `list` prints it.
+        /// The bulk action's number, as `list` prints it.
+        #[arg(value_name = "NUMBER")]
         job: u64,
     },
-    /// Wait until a job has ended, and print its result.
+    /// Wait until a bulk action has ended, and print its result.
     Wait {
-        /// The job number, as `list` prints it.
+        /// The bulk action's number, as `list` prints it.
+        #[arg(value_name = "NUMBER")]
         job: u64,
     },
-    /// Stop a job. Its changes so far remain.
+    /// Stop a bulk action. Its changes so far remain.
     Cancel {
-        /// The job number, as `list` prints it.
+        /// The bulk action's number, as `list` prints it.
+        #[arg(value_name = "NUMBER")]
         job: u64,
         #[command(flatten)]
         preview: DryRunArgs,
     },
 }
 
-/// Runs a `job` subcommand.
-pub async fn run(command: JobCommand, client: &Client, format: Format) -> Result<(), Failure> {
+/// Runs a `bulk` subcommand.
+pub async fn run(command: BulkCommand, client: &Client, format: Format) -> Result<(), Failure> {
     match command {
-        JobCommand::List {
+        BulkCommand::List {
             topic,
             subscription,
             limit,
@@ -56,7 +59,7 @@ pub async fn run(command: JobCommand, client: &Client, format: Format) -> Result
             let jobs = client
                 .jobs(topic.as_deref(), subscription.as_deref())
                 .await?;
-            // Jobs outlive their topic and subscription, so a name is checked only if it matches none.
+            // Bulk actions outlive their topic and subscription, so a name is checked only if it matches none.
             match (jobs.is_empty(), &topic, &subscription) {
                 (true, Some(topic), Some(name)) => drop(client.subscription(topic, name).await?),
                 (true, Some(topic), None) => drop(client.topic(topic).await?),
@@ -65,20 +68,22 @@ pub async fn run(command: JobCommand, client: &Client, format: Format) -> Result
             let jobs = limit.newest(&jobs);
             match format {
                 Format::Json => output::json_list(jobs.iter().map(Job::from)),
-                Format::Human => output::table(&COLUMNS, jobs.iter().map(row), "no jobs"),
+                Format::Human => output::table(&COLUMNS, jobs.iter().map(row), "no bulk actions"),
             }
         }
-        JobCommand::Show { job } => show(&client.job_status(job).await?, format),
-        JobCommand::Wait { job } => bulk::wait(client, client.job_status(job).await?, format).await,
-        JobCommand::Cancel { job, preview } if preview.dry_run => {
+        BulkCommand::Show { job } => show(&client.job_status(job).await?, format),
+        BulkCommand::Wait { job } => {
+            bulk::wait(client, client.job_status(job).await?, format).await
+        }
+        BulkCommand::Cancel { job, preview } if preview.dry_run => {
             client.dry_run(&CancelJob { job }).await?;
             let status = client.job_status(job).await?;
             bulk::print_stop(&status, json::value(&Job::from(&status)), format)
         }
-        JobCommand::Cancel { job, .. } => {
+        BulkCommand::Cancel { job, .. } => {
             let status = client.cancel_job(job).await?;
             if !matches!(status.state, JobState::Running | JobState::Cancelled) {
-                output::warn(format, format!("job {job} had already ended"));
+                output::warn(format, format!("bulk action {job} had already ended"));
             }
             bulk::print(&status, format)
         }
@@ -90,7 +95,7 @@ fn show(job: &JobStatus, format: Format) -> Result<(), Failure> {
         return output::json(&Job::from(job));
     }
     let names = [
-        "job", "target", "action", "state", "examined", "changed", "skipped",
+        "number", "target", "action", "state", "examined", "changed", "skipped",
     ];
     let mut fields: Vec<_> = names.into_iter().zip(row(job)).collect();
     fields.push(("selection", conditions(job, 8 << 10)));
@@ -101,7 +106,7 @@ fn show(job: &JobStatus, format: Format) -> Result<(), Failure> {
 }
 
 const COLUMNS: [Column; 8] = [
-    Column::Right("JOB"),
+    Column::Right("NUMBER"),
     Column::Left("TARGET"),
     Column::Left("ACTION"),
     Column::Left("STATE"),

@@ -12,7 +12,7 @@ use crate::args::{is_switch, verbs};
 #[rustfmt::skip]
 const HARMLESS: &[&str] = &[
     // These only read.
-    "list", "show", "keys", "groups", "export", "jobs", "explain", "wait", "peek", "sqs", "status", "doctor", "verify",
+    "list", "show", "keys", "groups", "export", "redrives", "explain", "wait", "peek", "sqs", "status", "doctor", "verify",
     "dump", "completions", "find", "finished", "stats", "schema", "tasks", "running", "workers",
     // These only add, or are undone by another command.
     "serve", "send", "create", "new", "invite", "restore", "man", "pause", "resume", "transfer", "schedule update",
@@ -149,7 +149,7 @@ fn a_shared_idea_has_one_name_one_letter_and_one_grammar() {
                 assert!(accepts(arg, value), "{path} --{name} {value}");
             }
         }
-        let is_listing = ["list", "jobs", "keys", "dump"].contains(&command.get_name());
+        let is_listing = ["list", "redrives", "keys", "dump"].contains(&command.get_name());
         assert!(
             !is_listing || has(&command, "limit"),
             "{path} needs --limit"
@@ -164,7 +164,7 @@ fn a_shared_idea_has_one_name_one_letter_and_one_grammar() {
         // The outbox's commands are single statements in a database.
         assert!(
             !has(&command, "all") || has(&command, "wait") || path.starts_with("outbox"),
-            "{path} starts a job"
+            "{path} starts a bulk action"
         );
         assert!(
             !has(&command, "delay") || has(&command, "at"),
@@ -232,8 +232,8 @@ fn every_verb_has_its_synonyms() {
         }
     }
     assert_eq!(
-        meaning("job info 1").unwrap(),
-        meaning("job show 1").unwrap()
+        meaning("bulk info 1").unwrap(),
+        meaning("bulk show 1").unwrap()
     );
 }
 

@@ -40,6 +40,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use crate::admin::doubts;
 use crate::args::{spelling, verbs};
 use crate::global::GlobalArgs;
+use crate::output::Format;
 
 /// Millpond, a durable message queue with retries: the broker and its client commands.
 #[derive(Debug, Parser)]
@@ -52,7 +53,7 @@ pub struct Cli {
     // The names of a subscription that stands where the command takes only a topic.
     #[arg(skip)]
     pub misplaced: Option<(String, String)>,
-    // Warnings about the values of options.
+    // Warnings about the command line.
     #[arg(skip)]
     pub warnings: Vec<String>,
 }
@@ -106,9 +107,11 @@ pub enum RequestCommand {
     /// Find and explain messages, list finished ones, and cancel, reschedule or rerun them.
     #[command(subcommand)]
     Message(message::MessageCommand),
-    /// Follow and stop the jobs that change many messages or dead letters.
-    #[command(subcommand)]
-    Job(bulk::JobCommand),
+    /// Follow and stop bulk actions, which change many messages or dead letters.
+    ///
+    /// For the jobs of your tasks, see `millpond task` and `millpond message`.
+    #[command(subcommand, alias = "job")]
+    Bulk(bulk::BulkCommand),
     /// Publish messages at the times of a cron expression, or at an interval.
     #[command(subcommand)]
     Schedule(schedule::ScheduleCommand),
@@ -133,6 +136,11 @@ pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli
         matches.value_source("server") == Some(ValueSource::DefaultValue);
     cli.misplaced = spelling::misplaced_subscription(&matches);
     cli.warnings = doubts::of_options(&command, &matches);
+    // clap does not report which alias was typed.
+    let is_old_name = matches.subcommand_name() == Some("bulk") && !words.contains(&"bulk".into());
+    if is_old_name && cli.global.output == Format::Human {
+        cli.warnings.push(JOB_IS_BULK.to_owned());
+    }
     Ok(cli)
 }
 
@@ -140,6 +148,9 @@ pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli
 fn definition() -> clap::Command {
     verbs::with_synonyms(Cli::command())
 }
+
+const JOB_IS_BULK: &str = "`millpond job` is the old name of `millpond bulk`, and covers only bulk actions; for the jobs of \
+                           your tasks, use `millpond task list`, `millpond task running` or `millpond message find`";
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -163,7 +174,6 @@ Values:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::Format;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {
         super::parse(std::iter::once("millpond").chain(line.split(' ')))

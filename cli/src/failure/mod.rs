@@ -39,7 +39,7 @@ pub enum Failure {
     )]
     NoCa(PathBuf),
     #[error(
-        "no CA certificate at {}, so the system's roots were tried: {error}; pass the broker's CA with --ca FILE, or its data directory with --data DIR", path.display()
+        "no CA certificate at {}, so the system's roots were tried: {}; pass the broker's CA with --ca FILE, or its data directory with --data DIR", path.display(), without_ca_advice(error)
     )]
     SystemRoots { path: PathBuf, error: Error },
     #[error("cannot read {}: {error}", path.display())]
@@ -81,7 +81,7 @@ pub enum Failure {
     #[error("not all were changed: {0}")]
     PartlyChanged(String),
     #[error(
-        "job {job} has started, but its progress cannot be read: {cause}; follow it with `millpond job wait {job}`"
+        "bulk action {job} has started, but its progress cannot be read: {cause}; follow it with `millpond bulk wait {job}`"
     )]
     JobUnwatched { job: u64, cause: Error },
     #[error(
@@ -265,11 +265,21 @@ impl Failure {
     }
 }
 
-const fn advice(error: &Error) -> &'static str {
+fn advice(error: &Error) -> &'static str {
     match error {
         Error::Ambiguous => "; check whether it took effect before you retry",
+        Error::Connect(cause) if cause.contains("UDP port") => {
+            " (a TCP tunnel cannot carry UDP: forward the API's port, and use --server https://HOST:7480)"
+        }
         _ => "",
     }
+}
+
+/// Returns a TLS error without the client's advice on which CA to pass, for a message that names the flags instead.
+fn without_ca_advice(error: &Error) -> String {
+    let mut text = error.to_string();
+    text.truncate(text.find("; pass the ca.pem").unwrap_or(text.len()));
+    text
 }
 
 /// A permanent failure.

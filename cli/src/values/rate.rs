@@ -1,4 +1,4 @@
-//! Formats the rate of a job.
+//! Formats the rate of a bulk action.
 
 /// Formats a rate that is given in one of three units. Returns `None` for no limit.
 #[must_use]

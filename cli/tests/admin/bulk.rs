@@ -17,7 +17,7 @@ fn every_redrive_prints_the_same_fields() {
             &job,
             &json!({"total": 1, "done": 1, "changed": 1, "finished": true, "state": "finished"}),
         );
-        assert_eq!(broker.json(&format!("job show {}", job["job"])), job);
+        assert_eq!(broker.json(&format!("bulk show {}", job["job"])), job);
         Vec::from_iter(job.as_object().unwrap().keys().cloned())
     };
     let fields = redrive("--limit 1 --rate 120/min");

@@ -116,21 +116,35 @@ fn updates_report_the_messages_that_they_drop_or_dead_letter() {
 }
 
 #[test]
-fn redrive_jobs_are_listed_with_their_progress() {
+fn redrives_are_listed_with_their_progress_under_new_and_old_names() {
     let broker = with_backlog();
     broker.good("subscription create orders idle --from latest");
-    assert_eq!(broker.good("dead-letters jobs").out, "no redrive jobs\n");
+    assert_eq!(broker.good("dead-letters redrives").out, "no redrives\n");
     dead_letter(&broker, 2);
     broker.good("topic update orders --max-messages 5");
     broker.good("dead-letters redrive orders work -a -r 500 -w");
-    let jobs = broker.json("dead-letters jobs orders work");
+    let jobs = broker.json("dead-letters redrives orders work");
     let job = json!({"job": 1, "topic": "orders", "subscription": "work", "state": "finished", "done": 2, "total": 2, "rate_per_s": 500});
     assert_has(&jobs[0], &job);
-    assert!(broker.good("dead-letters jobs").out.contains("orders/work"));
-    assert_eq!(broker.json("dead-letters jobs orders idle"), json!([]));
-    assert_eq!(broker.run("dead-letters jobs odrers").code, 1);
-    let late = broker.good("job cancel 1").err;
-    assert!(late.contains("job 1 had already ended"), "{late}");
+    assert!(
+        broker
+            .good("dead-letters redrives")
+            .out
+            .contains("orders/work")
+    );
+    assert_eq!(broker.json("dead-letters redrives orders idle"), json!([]));
+    assert_eq!(broker.run("dead-letters redrives odrers").code, 1);
+    let late = broker.good("bulk cancel 1").err;
+    assert!(late.contains("bulk action 1 had already ended"), "{late}");
+
+    assert_eq!(broker.json("dead-letters jobs orders/work"), jobs);
+    let (old, new) = (
+        broker.good("job list orders/work"),
+        broker.good("bulk list"),
+    );
+    assert_eq!((&old.out, &*new.err), (&new.out, ""));
+    assert!(old.err.contains("`millpond task list`"), "{old:?}");
+    assert_eq!(broker.good("job list -o json").err, "");
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn state(broker: &Broker) -> String {
         "message list orders/work",
         "dead-letters list orders/work",
         "token list",
-        "job list",
+        "bulk list",
     ];
     listings.map(|line| broker.run(line).out).concat()
 }
@@ -127,7 +127,7 @@ fn a_dry_run_fails_where_the_real_run_fails() {
         "dead-letters cancel 99",
         "message cancel orders/missing --all",
         "message cancel orders/work --offset 99",
-        "job cancel 99",
+        "bulk cancel 99",
         "schedule delete missing",
         "token revoke missing",
         "cluster remove missing",
@@ -140,7 +140,7 @@ fn a_dry_run_fails_where_the_real_run_fails() {
         "dead-letters purge orders/work --all",
         "dead-letters resend orders/work 0",
         &format!("dead-letters cancel {job}"),
-        &format!("job cancel {job}"),
+        &format!("bulk cancel {job}"),
         "message cancel orders/work --offset 5",
         "schedule delete report",
         "token revoke ci",
@@ -169,13 +169,16 @@ fn a_dry_run_of_a_cancellation_leaves_the_job_running() {
     broker.good("topic update orders --max-messages none");
     let job =
         broker.json("dead-letters redrive orders/work --all --rate 1 --no-wait")["job"].take();
-    for command in ["job", "dead-letters"] {
+    for command in ["bulk", "dead-letters"] {
         let said = broker
             .good(&format!("{command} cancel {job} --dry-run"))
             .out;
-        assert!(said.starts_with(&format!("would stop job {job}")), "{said}");
+        assert!(
+            said.starts_with(&format!("would stop bulk action {job}")),
+            "{said}"
+        );
     }
-    assert_eq!(broker.json(&format!("job info {job}"))["state"], "running");
+    assert_eq!(broker.json(&format!("bulk info {job}"))["state"], "running");
 }
 
 #[test]

@@ -250,7 +250,7 @@ async fn jobs_tokens_and_schedules_take_values_as_people_write_them() {
         "[topics.t.schedules.nightly]\ncron = '0 22-2 * * Monday, WED'\ntz = 'America/New York'";
     assert_eq!(rig.broker.json(&rig.file(declared))["changes"], json!([]));
     assert_eq!(
-        rig.broker.json(&format!("job show {}", slow["job"]))["changed"],
+        rig.broker.json(&format!("bulk show {}", slow["job"]))["changed"],
         1
     );
 

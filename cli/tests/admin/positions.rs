@@ -64,7 +64,7 @@ fn dead_letters_are_resent_by_a_list_of_offsets_and_purged_without_waiting() {
             .ends_with(&[(5, "new".into()), (6, "new".into())])
     );
     let job = broker.json("dead-letters purge orders/work --all --no-wait")["job"].take();
-    assert_eq!(broker.json(&format!("job wait {job}"))["changed"], 2);
+    assert_eq!(broker.json(&format!("bulk wait {job}"))["changed"], 2);
 }
 
 #[test]
@@ -76,7 +76,7 @@ fn a_limit_keeps_the_first_topics_and_the_newest_jobs() {
     assert_eq!(topics[0]["name"], "orders");
     broker.good("message cancel orders/work --all -n 1");
     let newest = broker.json("message cancel orders/work --all -n 1")["job"].take();
-    let jobs = broker.json("job ls --limit 1");
+    let jobs = broker.json("bulk ls --limit 1");
     assert_eq!(jobs.as_array().unwrap().len(), 1);
     assert_eq!(jobs[0]["job"], newest);
 }

@@ -50,19 +50,21 @@ pub enum DeadLettersCommand {
     Redrive(redrive::RedriveArgs),
     /// Replace dead letters with edited copies at the end of their topic.
     Resend(resend::ResendArgs),
-    /// List the running redrive jobs and the latest 64 finished ones.
+    /// List the running redrives and the latest 64 finished ones.
     #[command(mut_arg("limit", |arg| arg.help("List only the newest N [default: all]")))]
-    Jobs {
-        /// Only the jobs for this topic.
+    #[command(alias = "jobs")]
+    Redrives {
+        /// Only the redrives for this topic.
         topic: Option<String>,
-        /// Only the jobs for this subscription.
+        /// Only the redrives for this subscription.
         subscription: Option<String>,
         #[command(flatten)]
         limit: LimitArgs,
     },
     /// Stop a redrive. Dead letters that were already redriven are not affected.
     Cancel {
-        /// The job number, as `redrive` and `jobs` print it.
+        /// The redrive's number, as `redrive` and `redrives` print it.
+        #[arg(value_name = "NUMBER")]
         job: u64,
         #[command(flatten)]
         preview: DryRunArgs,
@@ -156,7 +158,7 @@ pub async fn run(
             }
         }
         DeadLettersCommand::Redrive(args) => redrive::run(client, args, format).await,
-        DeadLettersCommand::Jobs {
+        DeadLettersCommand::Redrives {
             topic,
             subscription,
             limit,

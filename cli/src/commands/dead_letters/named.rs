@@ -6,7 +6,7 @@ use millpond_protocol::control::DeadFilter;
 use super::search::find;
 use crate::failure::Failure;
 
-/// Returns the filter of a job that selects by offset, and at most by reason besides.
+/// Returns the filter of a bulk action that selects by offset, and at most by reason besides.
 pub fn filter(job: &BulkEdit) -> Option<DeadFilter> {
     let filter = job.selection.to_dead_filter(job.limit);
     filter.filter(|filter| !filter.offsets.is_empty())
@@ -35,7 +35,7 @@ pub async fn preview(client: &Client, job: &BulkEdit) -> Result<Vec<EditResult>,
     Ok(results.filter(|one| *one != EditResult::Finished).collect())
 }
 
-/// Sums up the results of [`preview`] for a job with this limit.
+/// Sums up the results of [`preview`] for a bulk action with this limit.
 pub fn count(results: &[EditResult], limit: Option<u64>) -> MatchCount {
     let changed = results.iter().filter(|one| **one == EditResult::Changed);
     let (all, changed) = (results.len() as u64, changed.count() as u64);

@@ -62,7 +62,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
         status = bulk::follow(client, status, format).await?;
     }
     bulk::print(&status, format)?;
-    // Without waiting, assume that the job redrives everything that it counted, apart from named ones that are handled.
+    // Without waiting, assume that the redrive redrives everything that it counted, apart from named ones that are handled.
     let done = match waits {
         true => status.changed,
         false => status.total.min(unhandled.unwrap_or(u64::MAX)),
@@ -72,7 +72,7 @@ pub async fn run(client: &Client, args: RedriveArgs, format: Format) -> Result<(
     match status.state {
         _ if done < total => Err(Failure::NotRedriven { done, total }),
         JobState::Cancelled => Err(Failure::PartlyChanged(format!(
-            "job {} was cancelled",
+            "bulk action {} was cancelled",
             status.job
         ))),
         _ => Ok(()),
@@ -98,7 +98,7 @@ pub async fn cancel(
     bulk::print(&bulk::of_redrive(client, &view, known).await, format)
 }
 
-/// Starts the job, if possible by the request that brokers of every release understand.
+/// Starts the redrive, if possible by the request that brokers of every release understand.
 async fn start(client: &Client, job: &BulkEdit) -> Result<JobStatus, Failure> {
     let plain = job.selection.to_dead_filter(job.limit);
     let (Some(filter), Some(name), None) = (plain, &job.subscription, job.rate_per_hour) else {
@@ -114,7 +114,7 @@ async fn start(client: &Client, job: &BulkEdit) -> Result<JobStatus, Failure> {
     Ok(bulk::of_redrive(client, &view, known).await)
 }
 
-/// Warns of the dead letters that the job will skip. If it names them, returns how many have not been handled.
+/// Warns of the dead letters that the redrive will skip. If it names them, returns how many have not been handled.
 async fn warn_of_skipping(client: &Client, job: &BulkEdit, format: Format) -> Option<u64> {
     if named::filter(job).is_none() {
         bulk::warn_of_skipping(client, job, format).await;

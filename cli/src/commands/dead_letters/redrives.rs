@@ -1,4 +1,4 @@
-//! `millpond dead-letters jobs`: lists redrive jobs.
+//! `millpond dead-letters redrives`: lists redrives.
 
 use millpond_api::internal::ListedRedrive;
 use millpond_api::json;
@@ -9,7 +9,7 @@ use crate::failure::Failure;
 use crate::output::{self, Column, Format};
 use crate::values::rate;
 
-/// Prints the running jobs and the latest finished ones, oldest first.
+/// Prints the running redrives and the latest finished ones, oldest first.
 pub async fn list(
     client: &Client,
     topic: Option<&str>,
@@ -18,7 +18,7 @@ pub async fn list(
     format: Format,
 ) -> Result<(), Failure> {
     let jobs = client.redrive_jobs(topic, subscription).await?;
-    // Jobs outlive their topic and subscription, so a name is checked only if it matches none.
+    // Redrives outlive their topic and subscription, so a name is checked only if it matches none.
     match (jobs.is_empty(), topic, subscription) {
         (true, Some(topic), Some(name)) => drop(client.subscription(topic, name).await?),
         (true, Some(topic), None) => drop(client.topic(topic).await?),
@@ -29,7 +29,7 @@ pub async fn list(
         return output::json_list(jobs.iter().map(ListedRedrive::from));
     }
     let columns = [
-        Column::Right("JOB"),
+        Column::Right("NUMBER"),
         Column::Left("SUBSCRIPTION"),
         Column::Left("TARGET"),
         Column::Left("STATE"),
@@ -37,7 +37,7 @@ pub async fn list(
         Column::Right("TOTAL"),
         Column::Right("RATE"),
     ];
-    output::table(&columns, jobs.iter().map(row), "no redrive jobs")
+    output::table(&columns, jobs.iter().map(row), "no redrives")
 }
 
 fn row(job: &RedriveJob) -> Vec<String> {

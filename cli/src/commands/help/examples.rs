@@ -115,11 +115,11 @@ pub const ALL: &[(&str, &[&str])] = &[
     ("message dead-letter", &[
         "millpond message dead-letter orders billing --offset 42",
     ]),
-    ("job", &["millpond job list", "millpond job cancel 3"]),
-    ("job list", &["millpond job list", "millpond job list orders billing"]),
-    ("job show", &["millpond job show 3"]),
-    ("job wait", &["millpond job wait 3"]),
-    ("job cancel", &["millpond job cancel 3"]),
+    ("bulk", &["millpond bulk list", "millpond bulk cancel 3"]),
+    ("bulk list", &["millpond bulk list", "millpond bulk list orders billing"]),
+    ("bulk show", &["millpond bulk show 3"]),
+    ("bulk wait", &["millpond bulk wait 3"]),
+    ("bulk cancel", &["millpond bulk cancel 3"]),
     ("message finished", &[
         "millpond message finished orders billing -n 20",
         "# See which messages were cancelled, and by which token",
@@ -256,12 +256,12 @@ pub const ALL: &[(&str, &[&str])] = &[
         "# Retry only those that timed out",
         "millpond dead-letters redrive orders billing --error-contains 'timed out'",
     ]),
-    ("dead-letters jobs", &[
-        "millpond dead-letters jobs",
-        "millpond dead-letters jobs orders billing",
+    ("dead-letters redrives", &[
+        "millpond dead-letters redrives",
+        "millpond dead-letters redrives orders billing",
     ]),
     ("dead-letters cancel", &[
-        "# Stop redrive job 3",
+        "# Stop redrive 3",
         "millpond dead-letters cancel 3",
     ]),
     ("dead-letters purge", &[
@@ -352,6 +352,8 @@ pub const ALL: &[(&str, &[&str])] = &[
     ]),
     ("demo", &[
         "millpond demo",
+        "# Leave more time to look around during the outage",
+        "millpond demo --outage 5m",
         "# Three brokers, with the console on a fixed port",
         "millpond demo --cluster --port 9400",
     ]),

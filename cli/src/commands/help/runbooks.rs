@@ -6,7 +6,7 @@ const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate");
 /// A value for each placeholder that does not parse as it is.
 const PLACEHOLDERS: &[(&str, &str)] = &[
     ("OFFSET", "7"),
-    ("JOB", "7"),
+    ("NUMBER", "7"),
     ("N", "7"),
     ("INDEX", "7"),
     ("URL", "file:///backups"),

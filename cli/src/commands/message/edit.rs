@@ -21,7 +21,7 @@ pub struct EditArgs {
     #[arg(long, offsets())]
     #[arg(conflicts_with_all = CONDITIONS.into_iter().chain(["state", "limit", "rate"]))]
     offset: Vec<u64>,
-    /// Change every message that matches the conditions, as a job in the broker.
+    /// Change every message that matches the conditions, as a bulk action in the broker.
     #[arg(short, long)]
     all: bool,
     #[command(flatten)]

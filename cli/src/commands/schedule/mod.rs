@@ -39,19 +39,19 @@ pub enum ScheduleCommand {
         #[arg(long)]
         if_not_exists: bool,
     },
-    /// List the schedules with their next slots.
+    /// List the schedules with their next occurrences.
     List {
         /// Only the schedules of this topic.
         topic: Option<String>,
         #[command(flatten)]
         limit: LimitArgs,
     },
-    /// Show a schedule's settings, its counts and its next five slots.
+    /// Show a schedule's settings, its counts and its next five occurrences.
     Show {
         /// The schedule's name.
         name: String,
     },
-    /// Change the settings that are given. Only a different timing moves the next slot.
+    /// Change the settings that are given. Only a different timing moves the next occurrence.
     Update {
         /// The schedule's name.
         name: String,
@@ -64,17 +64,17 @@ pub enum ScheduleCommand {
         #[arg(long, conflicts_with = "headers")]
         no_headers: bool,
     },
-    /// Drop the schedule's slots until it is resumed.
+    /// Drop the schedule's occurrences until it is resumed.
     Pause {
         /// The schedule's name.
         name: String,
     },
-    /// Go on with the first slot from now on.
+    /// Go on with the first occurrence from now on.
     Resume {
         /// The schedule's name.
         name: String,
     },
-    /// Publish the schedule's message now, even if it is paused. No slot is used up.
+    /// Publish the schedule's message now, even if it is paused. No occurrence is used up.
     RunNow {
         /// The schedule's name.
         name: String,

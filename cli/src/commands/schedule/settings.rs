@@ -30,11 +30,11 @@ pub struct SettingsArgs {
     /// Fire at this interval, of at least 1s, counted from now.
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_ms, conflicts_with = "cron")]
     every: Option<u64>,
-    /// After downtime or a full topic, `latest` fires once, for the newest slot. `skip` does so only if that slot is at
+    /// After downtime or a full topic, `latest` fires once, for the newest occurrence. `skip` does so only if that occurrence is at
     /// most a minute old [default: latest].
     #[arg(long, value_name = "POLICY", value_parser = PossibleValuesParser::new(["latest", "skip"]))]
     missed: Option<String>,
-    /// `skip` drops a slot while the schedule's last message is unfinished [default: allow].
+    /// `skip` drops an occurrence while the schedule's last message is unfinished [default: allow].
     #[arg(long, value_name = "POLICY", value_parser = PossibleValuesParser::new(["allow", "skip"]))]
     overlap: Option<String>,
     /// Read the payload from this file, or from standard input for `-`. The message may have 64 KiB.

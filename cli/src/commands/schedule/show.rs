@@ -1,4 +1,4 @@
-//! Prints schedules. People see the slots of a cron expression in its own time zone.
+//! Prints schedules. People see the occurrences of a cron expression in its own time zone.
 
 use millpond_api::internal::Schedule;
 use millpond_api::json;
@@ -30,7 +30,7 @@ pub fn list(all: &[ScheduleDetails], format: Format) -> Result<(), Failure> {
             timing(one),
             state(one).to_owned(),
             one.next_at
-                .map_or_else(|| "-".to_owned(), |at| slot(one, at)),
+                .map_or_else(|| "-".to_owned(), |at| occurrence(one, at)),
             one.fired.to_string(),
             (one.dropped_missed + one.dropped_overlap + one.dropped_paused).to_string(),
             last_job(one).unwrap_or_else(|| "-".to_owned()),
@@ -58,8 +58,8 @@ pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
     let skipping = one.overlapping.as_ref().map(|it| short(it.as_bytes()));
     fields.extend(skipping.map(|reason| ("skips while", reason)));
     let names = std::iter::once("next").chain(std::iter::repeat(""));
-    fields.extend(names.zip(one.upcoming.iter().map(|at| slot(one, *at))));
-    fields.extend(one.last_slot.map(|at| ("last fired", slot(one, at))));
+    fields.extend(names.zip(one.upcoming.iter().map(|at| occurrence(one, *at))));
+    fields.extend(one.last_slot.map(|at| ("last fired", occurrence(one, at))));
     fields.extend(one.last_offset.map(|at| ("last offset", at.to_string())));
     fields.extend(last_job(one).map(|text| ("last job", text)));
     if let Some(job) = &one.last_job {
@@ -94,7 +94,7 @@ pub fn one(one: &ScheduleDetails, format: Format) -> Result<(), Failure> {
     output::fields(&fields)
 }
 
-/// Reports a change, and the slot that follows from it.
+/// Reports a change, and the occurrence that follows from it.
 pub fn changed(one: &ScheduleDetails, verb: &str, format: Format) -> Result<(), Failure> {
     warn(one, format);
     if format == Format::Json {
@@ -106,7 +106,7 @@ pub fn changed(one: &ScheduleDetails, verb: &str, format: Format) -> Result<(), 
     }
     let next = one
         .next_at
-        .map(|at| format!("; its next slot is {}", slot(one, at)));
+        .map(|at| format!("; its next occurrence is {}", occurrence(one, at)));
     output::line(format!(
         "{verb} schedule {}{}",
         one.name,
@@ -146,11 +146,11 @@ pub fn state(one: &ScheduleDetails) -> &'static str {
 /// Returns the state of the last job, with the time at which it ended or else was published.
 pub fn last_job(one: &ScheduleDetails) -> Option<String> {
     let job = one.last_job.as_ref()?;
-    let at = job.at.map(|at| format!(" ({})", slot(one, at)));
+    let at = job.at.map(|at| format!(" ({})", occurrence(one, at)));
     Some(format!("{}{}", job.state.as_str(), at.unwrap_or_default()))
 }
 
-pub fn slot(one: &ScheduleDetails, at: Timestamp) -> String {
+pub fn occurrence(one: &ScheduleDetails, at: Timestamp) -> String {
     let local = || {
         let zone = millpond_api::timestamp::time_zone(one.time_zone.as_ref()?).ok()?;
         let at = jiff::Timestamp::from_microsecond(at.0.try_into().ok()?).ok()?;

@@ -6,7 +6,7 @@ use millpond_client::{Client, Error, Overlap, ScheduleDetails, TaskStatus};
 use serde_json::Value;
 
 use super::words;
-use crate::commands::schedule::show::{last_job, slot, state, timing};
+use crate::commands::schedule::show::{last_job, occurrence, state, timing};
 use crate::failure::Failure;
 use crate::output::{self, Column, Format};
 
@@ -76,7 +76,7 @@ fn row(schedule: &ScheduleDetails) -> Vec<String> {
         schedule.name.clone(),
         timing(schedule),
         state(schedule).to_owned(),
-        known(schedule.next_at.map(|at| slot(schedule, at))),
+        known(schedule.next_at.map(|at| occurrence(schedule, at))),
         known(last_job(schedule)),
         words::error_line(error.unwrap_or_default()),
     ]

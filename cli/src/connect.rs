@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use millpond_client::limits::{CA_IN_DATA_DIRECTORY, CONNECT_TIMEOUT};
 use millpond_client::{Client, ClientBuilder, Error};
 
-pub use self::http::is_http;
+pub use self::http::{is_http, unused_tls};
 use crate::failure::Failure;
 use crate::global::{DEFAULT_DATA, DEFAULT_SERVER, GlobalArgs};
 use crate::output;

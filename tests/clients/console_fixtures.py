@@ -38,8 +38,8 @@ def tab(browser: Browser) -> Iterator[Callable[..., Console]]:
 
 @pytest.fixture
 def demo(tmp_path: Path) -> Iterator[dict[str, Any]]:
-    """A running `millpond demo`, as the JSON that it prints. `site` is added for `tab`."""
-    command = [os.environ["MILLPOND_BINARY"], "demo", "--output", "json"]
+    """A running `millpond demo --topics`, as the JSON that it prints. `site` is added for `tab`."""
+    command = [os.environ["MILLPOND_BINARY"], "demo", "--topics", "--output", "json"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"TMPDIR": str(tmp_path)}) as process:
         try:
             assert process.stdout is not None

@@ -72,6 +72,13 @@ pub fn is_loopback(url: &Url) -> bool {
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
+/// Returns the TLS settings for plain HTTP. Without any, reqwest would load the system's roots, which may be missing.
+pub fn unused_tls() -> ClientConfig {
+    ClientConfig::builder()
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth()
+}
+
 /// Connects through the first of `urls` that serves. `tls_name` replaces their hosts in the check of the certificate.
 pub async fn connect(
     builder: ClientBuilder,
@@ -140,10 +147,7 @@ impl ApiListener {
             })?;
         }
         let tls = match is_plain(url) {
-            // Unused, but reqwest would otherwise load the system's roots, which may be missing.
-            true => ClientConfig::builder()
-                .with_root_certificates(RootCertStore::empty())
-                .with_no_client_auth(),
+            true => unused_tls(),
             false => https_config(builder, named.host_str().unwrap_or_default())?,
         };
         let mut client = reqwest::Client::builder()

@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
+use std::sync::mpsc;
 
 use serde_json::Value;
 
@@ -87,8 +88,43 @@ impl Demo {
 }
 
 #[test]
-fn the_demo_shows_each_kind_of_trouble_and_leaves_nothing_behind() {
-    let demo = Demo::start(&[]);
+fn the_demo_narrates_an_outage_that_costs_no_attempt() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = millpond();
+    command
+        .args(["demo", "--outage", "2s"])
+        .env("TMPDIR", dir.path());
+    let mut running = Running::start(command);
+    // A story that is stuck must fail the test, and not hang it.
+    let (pid, (_alive, ended)) = (running.child.id(), mpsc::channel::<()>());
+    std::thread::spawn(move || {
+        if ended.recv_timeout(WAIT_MAX * 6) == Err(mpsc::RecvTimeoutError::Timeout) {
+            signal(pid, "INT");
+        }
+    });
+    let lines = std::iter::from_fn(|| running.line());
+    let mut story = lines
+        .skip_while(|line| !line.contains("The bank will go down"))
+        .skip(1);
+    for expected in [
+        "The bank is down",
+        "has noticed the outage",
+        "the other tasks have finished",
+        "the other tasks have finished",
+        "the other tasks have finished",
+        "The bank is back",
+        "succeeded, with 0 attempts spent and 0 dead letters",
+    ] {
+        let line = story.next().unwrap();
+        assert!(line.contains(expected), "{line}");
+    }
+    signal(pid, "INT");
+    assert_eq!(running.end().0, 0);
+}
+
+#[test]
+fn the_demo_of_topics_shows_each_kind_of_trouble_and_leaves_nothing_behind() {
+    let demo = Demo::start(&["--topics"]);
     let viewer = text(&demo.ready["read_only_token"]);
     assert_eq!(demo.status("GET", "/", ""), 200);
     assert_eq!(demo.status("GET", "/v1/topics", &viewer), 200);
@@ -129,6 +165,13 @@ fn the_demo_runs_on_a_cluster() {
             status => Err(format!("the status is {status}")),
         }
     });
-    demo.wait_for_view("orders billing", |view| view["dead"] != 0);
+    demo.wait_for("dead-letters list tasks run", |out| out.contains("A-10003"));
+    demo.wait_for("task retry sync_contact", |_| true);
+    demo.wait_for("message find --key A-10003", |out| {
+        out.contains(r#""redrives":1,"state":"acked""#)
+    });
+    let find = format!("message find --key {}", text(&demo.ready["key"]));
+    demo.wait_for(&find, |out| out.contains("502 Bad Gateway"));
+    demo.wait_for("task workers", |out| out.contains("render_invoice"));
     demo.interrupt();
 }

@@ -1,9 +1,12 @@
 //! `millpond demo`: runs a temporary broker or cluster on loopback, with a workload that keeps failing in typical ways.
 
+mod tasks;
 mod topics;
+mod workload;
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use clap::Args;
 use millpond_broker::{BrokerBuilder, tls};
@@ -11,19 +14,20 @@ use millpond_client::{Client, TokenOptions};
 use serde_json::json;
 use tempfile::TempDir;
 
+use self::workload::{RETRIED_ORDER, Workload};
 use crate::commands::cluster::{Directory, LocalCluster, PORT_MAX};
 use crate::connect;
 use crate::failure::Failure;
 use crate::global::GlobalArgs;
 use crate::output::{self, Format};
 use crate::process::signal::Signals;
-use crate::values::text;
+use crate::values::{duration, text};
 
-/// Run a temporary broker with a small failing workload, to explore in the web console.
+/// Run a temporary broker with an application of tasks, and watch one task survive an outage.
 ///
-/// An imaginary shop keeps publishing orders, emails and webhooks. Some are delayed, some are retried, and some become
-/// dead letters. One subscription has an open circuit breaker, and one has no consumer. The broker listens only on
-/// loopback. Ctrl-C stops it and deletes its data. A second Ctrl-C exits at once and leaves its directory behind.
+/// An imaginary shop runs eight tasks on one queue. Its bank goes down and comes back, which you can follow in the
+/// terminal and in the web console. The broker listens only on loopback. Ctrl-C stops it and deletes its data. A second
+/// Ctrl-C exits at once and leaves its directory behind.
 #[derive(Debug, Args)]
 pub struct DemoArgs {
     /// The console's TCP port. With --cluster, the members use the 23 ports from this one on [default: a free one].
@@ -32,19 +36,25 @@ pub struct DemoArgs {
     /// Run a cluster of three brokers instead of one.
     #[arg(long)]
     cluster: bool,
+    /// How long each outage lasts, and each pause between two outages. From 1s to 30m.
+    #[arg(long, value_name = "DURATION", default_value = "45s", value_parser = parse_outage)]
+    outage: Duration,
+    /// Show topics and subscriptions instead of tasks, with ordered keys, delays, a rate limit and a schedule.
+    #[arg(long, conflicts_with = "outage")]
+    topics: bool,
 }
 
 /// Starts the demo, prints how to reach it, and runs until a stop signal.
 pub async fn run(args: &DemoArgs, global: &GlobalArgs) -> Result<(), Failure> {
     let mut signals = Signals::listen()?;
     match args.cluster {
-        true => Box::pin(on_cluster(args.port, global, &mut signals)).await,
-        false => Box::pin(on_one_broker(args.port, global, &mut signals)).await,
+        true => Box::pin(on_cluster(args, global, &mut signals)).await,
+        false => Box::pin(on_one_broker(args, global, &mut signals)).await,
     }
 }
 
 async fn on_one_broker(
-    port: Option<u16>,
+    args: &DemoArgs,
     global: &GlobalArgs,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
@@ -60,7 +70,7 @@ async fn on_one_broker(
     let mut builder = BrokerBuilder::load(Some(&file))?;
     let config = builder.config_mut();
     (config.data, config.listen, config.http) = (data.clone(), loopback(0), None);
-    builder.api_mut().listen = Some(loopback(port.unwrap_or(0)));
+    builder.api_mut().listen = Some(loopback(args.port.unwrap_or(0)));
     let broker = Box::pin(builder.start()).await?;
     let global = GlobalArgs {
         server: broker.url(),
@@ -72,7 +82,7 @@ async fn on_one_broker(
     };
     let api = broker.api_url().unwrap_or_default();
     let result = tokio::select! {
-        result = Box::pin(show(&global, &api, directory.path())) => result,
+        result = Box::pin(show(args, &global, &api, directory.path())) => result,
         error = broker.failed() => Err(error.into()),
         _ = signals.requested() => Ok(()),
     };
@@ -81,15 +91,16 @@ async fn on_one_broker(
 }
 
 async fn on_cluster(
-    port: Option<u16>,
+    args: &DemoArgs,
     global: &GlobalArgs,
     signals: &mut Signals,
 ) -> Result<(), Failure> {
-    let mut cluster = LocalCluster::temporary(Directory::temporary(PREFIX, port)?, CONFIG, global)?;
+    let mut cluster =
+        LocalCluster::temporary(Directory::temporary(PREFIX, args.port)?, CONFIG, global)?;
     let running = async {
         cluster.start().await?;
         let api = format!("http://{}", cluster.brokers[0].slot.api);
-        show(&cluster.global, &api, cluster.directory.path()).await
+        show(args, &cluster.global, &api, cluster.directory.path()).await
     };
     let result = tokio::select! {
         result = Box::pin(running) => result,
@@ -100,10 +111,35 @@ async fn on_cluster(
 }
 
 /// Fills the broker, prints how to reach it, and keeps the workload going. Returns only on a failure.
-async fn show(global: &GlobalArgs, api: &str, directory: &Path) -> Result<(), Failure> {
+async fn show(
+    args: &DemoArgs,
+    global: &GlobalArgs,
+    api: &str,
+    directory: &Path,
+) -> Result<(), Failure> {
     let client = connect::connect(global).await?;
     let viewer = read_only_token(&client).await?;
-    let _running = topics::open(&client, global.output).await?;
+    let mut workload = Workload::new(global.output);
+    if args.topics {
+        topics::open(&client, &mut workload).await?;
+        introduce(global, api, directory, &viewer, (topics::TOUR, "status"))?;
+    } else {
+        let token = global.token.as_deref().unwrap_or_default();
+        let story = tasks::open(&client, api, token, &mut workload).await?;
+        introduce(global, api, directory, &viewer, (tasks::TOUR, "task list"))?;
+        workload.spawn("bank", story.run(args.outage, global.output));
+    }
+    std::future::pending().await
+}
+
+/// Prints how to reach the demo, what to look at, and a command to try.
+fn introduce(
+    global: &GlobalArgs,
+    api: &str,
+    directory: &Path,
+    viewer: &str,
+    (tour, command): (&str, &str),
+) -> Result<(), Failure> {
     let (server, console) = (&global.server, format!("{api}/"));
     let ca = global.ca.as_deref().unwrap_or(Path::new(""));
     let token = global.token.as_deref().unwrap_or_default();
@@ -112,32 +148,38 @@ async fn show(global: &GlobalArgs, api: &str, directory: &Path) -> Result<(), Fa
             "console": console,
             "token": token,
             "read_only_token": viewer,
-            "key": topics::RETRIED_ORDER,
+            "key": RETRIED_ORDER,
             "server": server,
             "ca": ca.display().to_string(),
             "data": directory.display().to_string(),
             "pid": std::process::id(),
-        }))?;
+        }))
     } else {
         output::line(format!(
             "The demo is running. Open the console:\n  {console}\n\n\
              Log in with one of these tokens:\n  full rights  {token}\n  read-only    {viewer}\n\n\
+             Things to look at:\n{tour}\n\n\
              What happened to order {key}? Type that key into the console's search box.\n\n\
-             Other things to look at:\n{}\n\n\
              To use the command line or a library, run this in another shell:\n  \
-             export MILLPOND_SERVER={server} MILLPOND_API={api} MILLPOND_CA={} MILLPOND_TOKEN={token}\n  millpond message find --key {key}\n  millpond status\n\n\
-             Ctrl-C stops the demo and deletes its data.",
-            topics::TOUR,
+             export MILLPOND_SERVER={server} MILLPOND_API={api} MILLPOND_CA={} MILLPOND_TOKEN={token}\n  millpond message find --key {key}\n  millpond {command}\n\n\
+             Ctrl-C stops the demo and deletes its data.\n",
             text::shell_word(ca),
-            key = topics::RETRIED_ORDER,
-        ))?;
+            key = RETRIED_ORDER,
+        ))
     }
-    std::future::pending().await
 }
 
 async fn read_only_token(client: &Client) -> Result<String, Failure> {
     let options = TokenOptions::new().allow("read:*".parse().expect("the scope is valid"));
     Ok(client.new_token_with("viewer", options).await?.token)
+}
+
+/// Parses the length of an outage. In a longer one, the queue would reach its limit and drop waiting jobs.
+fn parse_outage(text: &str) -> Result<Duration, String> {
+    match duration::parse_ms(text).map_err(|error| error.to_string())? {
+        ms @ 1_000..=1_800_000 => Ok(Duration::from_millis(ms)),
+        _ => Err("the duration must be from 1s to 30m".to_owned()),
+    }
 }
 
 const PREFIX: &str = "millpond-demo-";

@@ -1,21 +1,19 @@
-//! The demo's workload: the topics, producers and workers of an imaginary shop.
+//! The workload of `--topics`: the topics, producers and workers of an imaginary shop.
 //!
-//! A message's fate depends only on its number, so every run looks alike. Every topic has a limit and drops its oldest
-//! messages there, so the demo can run for days. A redriven message succeeds, as if its problem had been fixed.
+//! A message's fate depends only on its number, so every run looks alike. A redriven message succeeds, as if its
+//! problem had been fixed.
 
 use std::time::Duration;
 
 use millpond_client::{
-    Backoff, Client, Error, HandlerError, Job, Message, Offset, OnLimit, Producer,
-    ScheduleSettings, StartAt, SubscriptionConfig, SubscriptionMode, SubscriptionRules,
-    TopicConfig, TopicRules,
+    Backoff, Client, Error, HandlerError, Job, Message, Offset, ScheduleSettings, StartAt,
+    SubscriptionConfig, SubscriptionMode, SubscriptionRules, TopicRules,
 };
 use millpond_protocol::name::default_dead_letter;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::output::{self, Format};
+use super::workload::{RETENTION_MS, Workload, labelled, limited, order_id, publish};
 
 /// The situations that the demo shows, one subscription per line.
 pub const TOUR: &str = "  \
@@ -25,9 +23,6 @@ pub const TOUR: &str = "  \
   emails/sender      delayed reminders, and a rate limit
   webhooks/delivery  order by key: failing partners wait for retries, and the others go on
   stock-check        a schedule that publishes to reports/builder";
-
-/// The key of an order that `orders/billing` fails twice, and finishes within the demo's first seconds.
-pub const RETRIED_ORDER: &str = "A-10005";
 
 /// A topic and its producer.
 struct Feed {
@@ -49,17 +44,8 @@ struct Service {
 
 type Handler = fn(&Job) -> Result<(), HandlerError>;
 
-/// Creates the topics, publishes a first backlog, and starts the clients. They run until the result is dropped.
-pub async fn open(client: &Client, format: Format) -> Result<JoinSet<()>, Error> {
-    let mut tasks = JoinSet::new();
-    let mut spawn = |what: String, task: futures_util::future::BoxFuture<'static, _>| {
-        tasks.spawn(async move {
-            // A visitor may delete a topic or a subscription. The rest of the demo goes on.
-            if let Err::<(), Error>(error) = task.await {
-                output::warn(format, format!("the demo's {what} has stopped: {error}"));
-            }
-        });
-    };
+/// Creates the topics, publishes a first backlog, and starts the clients.
+pub async fn open(client: &Client, workload: &mut Workload) -> Result<(), Error> {
     for feed in &FEEDS {
         let rules = TopicRules::new().description(feed.description);
         client
@@ -94,14 +80,11 @@ pub async fn open(client: &Client, format: Format) -> Result<JoinSet<()>, Error>
             .await?;
         if is_stream {
             let what = format!("consumer of {topic}/{name}");
-            spawn(what, Box::pin(read(client.clone(), topic, name)));
+            workload.spawn(what, read(client.clone(), topic, name));
         } else if let Some(handler) = handler {
             for number in 1..=WORKERS {
                 let worker = work(client.clone(), (topic, name), number, handler);
-                spawn(
-                    format!("worker {number} of {topic}/{name}"),
-                    Box::pin(worker),
-                );
+                workload.spawn(format!("worker {number} of {topic}/{name}"), worker);
             }
         }
     }
@@ -111,21 +94,12 @@ pub async fn open(client: &Client, format: Format) -> Result<JoinSet<()>, Error>
             drop(producer.enqueue((feed.message)(number)).await?);
         }
         producer.flush().await?;
-        spawn(
+        workload.spawn(
             format!("producer of {}", feed.topic),
-            Box::pin(publish(producer, feed)),
+            publish(producer, feed.message, BACKLOG, feed.pause),
         );
     }
-    Ok(tasks)
-}
-
-fn limited(retention_ms: u64) -> TopicConfig {
-    TopicConfig {
-        retention_ms,
-        max_messages: Some(TOPIC_MESSAGES_MAX),
-        on_limit: OnLimit::Drop,
-        ..TopicConfig::default()
-    }
+    Ok(())
 }
 
 fn services() -> [Service; 7] {
@@ -203,18 +177,6 @@ fn services() -> [Service; 7] {
             handler: Some(|_| Ok(())),
         },
     ]
-}
-
-async fn publish(producer: Producer, feed: &'static Feed) -> Result<(), Error> {
-    for number in BACKLOG.. {
-        // Vary the pause from half to one and a half, so that the charts are not flat.
-        sleep(feed.pause.mul_f64(0.5 + (number * 37 % 100) as f64 / 100.0)).await;
-        match producer.send((feed.message)(number)).await {
-            Err(error) if !error.is_retriable() && error != Error::Ambiguous => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(())
 }
 
 async fn work(
@@ -330,12 +292,6 @@ fn call_webhook(job: &Job) -> Result<(), HandlerError> {
     }
 }
 
-fn labelled(payload: String, key: String) -> Message {
-    Message::new(payload)
-        .key(key)
-        .header("content-type", "application/json")
-}
-
 /// Returns the number in a payload. A visitor's own JSON message has none, and counts as number 0, which succeeds.
 fn number_of(job: &Job) -> Result<u64, HandlerError> {
     Ok(job.json::<Value>()?["number"].as_u64().unwrap_or(0))
@@ -344,10 +300,6 @@ fn number_of(job: &Job) -> Result<u64, HandlerError> {
 /// A redrive resets the attempts but not the delivery number, and these workers release nothing.
 fn is_redriven(job: &Job) -> bool {
     job.delivery() > job.attempt()
-}
-
-fn order_id(number: u64) -> String {
-    format!("A-{}", number.saturating_add(10_000))
 }
 
 fn customer(number: u64) -> String {
@@ -384,8 +336,6 @@ const PRODUCTS: [(&str, u64); 5] = [
 ];
 /// The messages that each topic gets at once, so that there is something to see from the start.
 const BACKLOG: u64 = 120;
-const TOPIC_MESSAGES_MAX: u64 = 20_000;
-const RETENTION_MS: u64 = 86_400_000;
 /// The number of workers of each subscription that has any.
 const WORKERS: u32 = 2;
 /// The error code that opens the warehouse's circuit breaker.

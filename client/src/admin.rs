@@ -244,12 +244,12 @@ impl Client {
         expect_response!(self, request, Response::Redrive(view) => view)
     }
 
-    /// Returns the progress of a redrive job.
+    /// Returns the progress of a redrive.
     pub async fn redrive_status(&self, job: u64) -> Result<RedriveView, Error> {
         expect_response!(self, Request::RedriveShow { job }, Response::Redrive(view) => view)
     }
 
-    /// Cancels a redrive job. Each of its dead letters is then either still dead or fully redriven.
+    /// Cancels a redrive. Each of its dead letters is then either still dead or fully redriven.
     pub async fn cancel_redrive(&self, job: u64) -> Result<RedriveView, Error> {
         expect_response!(self, Request::RedriveCancel { job }, Response::Redrive(view) => view)
     }

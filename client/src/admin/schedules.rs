@@ -50,7 +50,7 @@ impl Client {
         self.store_schedule(&call).await.inspect(log_warnings)
     }
 
-    /// Changes the settings that are given, and keeps the others. Only a different timing moves the next slot.
+    /// Changes the settings that are given, and keeps the others. Only a different timing moves the next occurrence.
     ///
     /// # Errors
     /// `Rejected` with `OffsetOutOfRange` if there is no such schedule, and otherwise as for a new schedule.
@@ -64,7 +64,7 @@ impl Client {
         self.store_schedule(&call).await.inspect(log_warnings)
     }
 
-    /// Pauses a schedule. Its slots are dropped until it is resumed.
+    /// Pauses a schedule. Its occurrences are dropped until it is resumed.
     ///
     /// # Errors
     /// As [`schedule`](Self::schedule).
@@ -73,7 +73,7 @@ impl Client {
             .await
     }
 
-    /// Resumes a schedule with its first slot from now on.
+    /// Resumes a schedule with its first occurrence from now on.
     ///
     /// # Errors
     /// As [`schedule`](Self::schedule).
@@ -101,7 +101,7 @@ impl Client {
         self.call(&DeleteSchedule { schedule }).await.map(drop)
     }
 
-    /// Returns a schedule with its message and its next five slots.
+    /// Returns a schedule with its message and its next five occurrences.
     ///
     /// # Errors
     /// `Rejected` with `OffsetOutOfRange` if there is no such schedule, or with `Unauthorized` if the token's scopes do

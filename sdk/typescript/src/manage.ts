@@ -62,12 +62,12 @@ export abstract class ManagedJobs<T, Further = unknown> {
     return getSchedule(this.place, name);
   }
 
-  /** Drops the slots of a schedule from `setSchedule`. Resolves with false if there is none. */
+  /** Drops the occurrences of a schedule from `setSchedule`. Resolves with false if there is none. */
   pauseSchedule(name: string): Promise<boolean> {
     return switchSchedule(this.place, name, { paused: true });
   }
 
-  /** Lets it go on with its next slot. Resolves with false if there is none. */
+  /** Lets it go on with its next occurrence. Resolves with false if there is none. */
   resumeSchedule(name: string): Promise<boolean> {
     return switchSchedule(this.place, name, { paused: false });
   }

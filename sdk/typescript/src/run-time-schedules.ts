@@ -24,7 +24,7 @@ export interface ScheduleRecord<T = unknown> extends Pick<
   missed: "latest" | "skip";
   overlap: "allow" | "skip";
   priority: number | undefined;
-  /** The next slot, unless the schedule is off. */
+  /** The next occurrence, unless the schedule is off. */
   nextAt: Date | undefined;
   lastJobId: string | undefined;
 }

@@ -18,9 +18,9 @@ export interface Timing {
 export interface ScheduleSettings<T> extends Timing {
   /** The data of each job. Default: `{}`. */
   data?: T | undefined;
-  /** Whether the newest slot that the broker has missed still runs. Default: `"latest"`, which it does. */
+  /** Whether the newest occurrence that the broker has missed still runs. Default: `"latest"`, which it does. */
   missed?: "latest" | "skip" | undefined;
-  /** Whether a slot runs while an earlier job is unfinished. Default: `"allow"`. */
+  /** Whether an occurrence runs while an earlier job is unfinished. Default: `"allow"`. */
   overlap?: "allow" | "skip" | undefined;
   headers?: Readonly<Record<string, string>> | undefined;
   key?: string | undefined;

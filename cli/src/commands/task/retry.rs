@@ -146,7 +146,7 @@ async fn start(client: &Client, edits: &[BulkEdit]) -> Result<Vec<JobStatus>, Fa
             (Err(error), None) => return Err(error.into()),
             (Err(error), Some(first)) => {
                 return Err(Failure::PartlyChanged(format!(
-                    "job {} runs the waiting retries, but the redrive has failed: {error}",
+                    "bulk action {} runs the waiting retries, but the redrive has failed: {error}",
                     first.job
                 )));
             }

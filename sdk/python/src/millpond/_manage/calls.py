@@ -89,7 +89,7 @@ class ManagedJobs:
         return await asyncio.to_thread(self.get_schedule, name)
 
     def pause_schedule(self, name: str) -> bool:
-        """Drops the slots of a schedule from `set_schedule`, and returns whether it exists."""
+        """Drops the occurrences of a schedule from `set_schedule`, and returns whether it exists."""
         return switch_schedule(self._place(), name, paused=True)
 
     async def apause_schedule(self, name: str) -> bool:
@@ -97,7 +97,7 @@ class ManagedJobs:
         return await asyncio.to_thread(self.pause_schedule, name)
 
     def resume_schedule(self, name: str) -> bool:
-        """Lets a paused schedule go on with its next slot, and returns whether it exists."""
+        """Lets a paused schedule go on with its next occurrence, and returns whether it exists."""
         return switch_schedule(self._place(), name, paused=False)
 
     async def aresume_schedule(self, name: str) -> bool:

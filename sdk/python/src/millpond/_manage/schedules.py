@@ -48,7 +48,7 @@ class ScheduleRecord:
     overlap: Literal["allow", "skip"]
     priority: int | None
     next_at: datetime | None
-    """The next slot, unless the schedule is off."""
+    """The next occurrence, unless the schedule is off."""
     last_job_id: str | None
 
 

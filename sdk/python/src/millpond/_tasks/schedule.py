@@ -24,9 +24,9 @@ class Timing(TypedDict, total=False):
 
 class ScheduleSettings(Timing, total=False):
     missed: Literal["latest", "skip"]
-    """Whether the newest slot that the broker has missed still runs. Default: "latest", which it does."""
+    """Whether the newest occurrence that the broker has missed still runs. Default: "latest", which it does."""
     overlap: Literal["allow", "skip"]
-    """Whether a slot runs while an earlier job is unfinished. Default: "allow"."""
+    """Whether an occurrence runs while an earlier job is unfinished. Default: "allow"."""
     headers: Mapping[str, str]
     key: str
     priority: int

@@ -17,6 +17,8 @@ pytest_plugins = ["postgres_support", "push_support"]
 for name in list(os.environ):
     if name != "MILLPOND_BINARY" and (name.startswith(("AWS_", "MILLPOND_", "PG")) or name.lower().endswith("_proxy")):
         del os.environ[name]
+# The tests make their own certificates, and every Node process would take 0.1 s to read the machine's.
+os.environ.pop("NODE_EXTRA_CA_CERTS", None)
 os.environ.update(
     AWS_ACCESS_KEY_ID="test",
     AWS_SECRET_ACCESS_KEY="test",

@@ -48,7 +48,8 @@ def await_counts(api: Api, **expected: Any) -> None:
 @contextmanager
 def chromium() -> Iterator[Browser]:
     """Starts the system's Chromium. It resolves no host name, so it can reach only the addresses that tests give it."""
-    path = shutil.which("chromium")
+    # The headless shell has the same engine, but does not draw the browser's own interface for each tab.
+    path = shutil.which("chromium-headless-shell") or shutil.which("chromium")
     assert path, "these tests need chromium on the PATH"
     expect.set_options(timeout=TIMEOUT_MS)
     flags = ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server"]

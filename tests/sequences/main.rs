@@ -86,7 +86,32 @@ const USUAL_STEPS_EVERY: u64 = 3;
 
 #[tokio::test]
 async fn random_sequences_do_what_the_manual_says() {
-    let sequences = chosen_sequences();
+    let mut waiting = chosen_sequences();
+    // Fewer sequences, or those of one feature, do not reach every state.
+    let must_reach_all =
+        waiting.len() >= Feature::pairs().len() && var("MILLPOND_SEQUENCES_WITH").is_err();
+    // Without a number, the run ends once it has tried every pair of features and reached every state.
+    let mut batch = match must_reach_all && var("MILLPOND_SEQUENCES").is_err() {
+        true => sequence::take_all_pairs(&mut waiting),
+        false => std::mem::take(&mut waiting),
+    };
+    let mut passed = Vec::new();
+    loop {
+        let (more, failed) = run(batch).await;
+        passed.extend(more);
+        let gaps = coverage_gaps(&passed);
+        let report = runner::report(failed, number("MILLPOND_SEQUENCES_SHRINK", 3)).await;
+        assert!(report.is_empty(), "{report}");
+        if gaps.is_empty() || !must_reach_all {
+            return;
+        }
+        assert!(!waiting.is_empty(), "{gaps:#?}");
+        batch = waiting.split_off(waiting.len().saturating_sub(WORLD_SIZE));
+    }
+}
+
+/// Runs sequences, and returns the verdicts of those that pass and of those that fail.
+async fn run(sequences: Vec<Sequence>) -> (Vec<Verdict>, Vec<Verdict>) {
     let total = sequences.len();
     let (usual, small): (Vec<_>, Vec<_>) = sequences
         .into_iter()
@@ -121,13 +146,7 @@ async fn random_sequences_do_what_the_manual_says() {
             failed.len()
         );
     }
-    let gaps = coverage_gaps(&passed);
-    let report = runner::report(failed, number("MILLPOND_SEQUENCES_SHRINK", 3)).await;
-    assert!(report.is_empty(), "{report}");
-    // Fewer sequences, or those of one feature, do not reach every state.
-    if total >= Feature::pairs().len() && var("MILLPOND_SEQUENCES_WITH").is_err() {
-        assert!(gaps.is_empty(), "{gaps:#?}");
-    }
+    (passed, failed)
 }
 
 fn chosen_sequences() -> Vec<Sequence> {

@@ -3,6 +3,7 @@
 //! The operations come in rounds, between which ten seconds pass. Each has dice of its own, so it does much the same when
 //! others are removed.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use anyhow::{Context, Result};
@@ -33,6 +34,19 @@ pub fn stop_at(step: usize) -> Option<Stop> {
         47 => Some(Stop::Graceful),
         _ => None,
     }
+}
+
+/// Removes and returns a few sequences that together have every pair of features that any of them has.
+pub fn take_all_pairs(sequences: &mut Vec<Sequence>) -> Vec<Sequence> {
+    let mut missing = BTreeSet::from_iter(sequences.iter().flat_map(Sequence::pairs));
+    let mut taken = Vec::new();
+    while !missing.is_empty() {
+        sequences.sort_by_cached_key(|it| it.pairs().intersection(&missing).count());
+        let best = sequences.pop().expect("a sequence has the missing pair");
+        missing = &missing - &best.pairs();
+        taken.push(best);
+    }
+    taken
 }
 
 impl Sequence {
@@ -87,6 +101,12 @@ impl Sequence {
             sequence.steps.retain(|(step, _)| kept.contains(step));
         }
         Ok(sequence)
+    }
+
+    fn pairs(&self) -> BTreeSet<[Feature; 2]> {
+        let features = || self.features.iter().copied();
+        let all = features().flat_map(|a| features().map(move |b| [a, b]));
+        all.filter(|[a, b]| a < b).collect()
     }
 
     pub fn size(&self) -> usize {

@@ -18,9 +18,9 @@ use crate::{Options, run};
 
 /// A bug must be caught within this many worlds.
 const WORLDS_MAX: u64 = 4_000;
-/// Number of worlds in the control run.
-const CONTROL_WORLDS: u64 = 400;
-const CLUSTER_CONTROL_WORLDS: u64 = 50;
+/// Number of worlds in the control run. The long runs of `.ci/simulate` have the same build and begin with the same seeds.
+const CONTROL_WORLDS: u64 = 40;
+const CLUSTER_CONTROL_WORLDS: u64 = 5;
 const SEEDS_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/catching_seeds.txt");
 
 #[derive(Copy, Clone, Debug)]

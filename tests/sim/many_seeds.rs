@@ -1,4 +1,4 @@
-//! Runs many seeds on all cores: a few in `.ci/randomized`, thousands in `.ci/run`, and 100,000 or more in `.ci/soak`.
+//! Runs many seeds on all cores: a few in `.ci/randomized`, hundreds in `.ci/run`, and 100,000 or more in `.ci/soak`.
 //!
 //! The seeds are consecutive from a fixed first one, so a failure reproduces on every machine. Only a soak run is
 //! limited by time instead of by count.
@@ -27,6 +27,8 @@ const CLUSTER_WORLDS: u64 = 10;
 const HISTORIES_PER_CLUSTER_WORLD: u64 = 5;
 /// Number of worlds of each topology that are chosen for their takes, unless `MILLPOND_SIM_WORLDS` overrides it.
 const TAKE_WORLDS: u64 = 3;
+/// A long run of fewer worlds goes on until every rare event has happened, but only up to this many.
+const SEARCHED_WORLDS_MAX: u64 = 2_000;
 /// The long run stops after this many failures.
 const FAILURES_MAX: usize = 5;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
@@ -112,6 +114,10 @@ impl Totals {
         assert!(seeds.is_empty(), "seeds failed: {seeds:?}");
     }
 
+    fn awaits_a_rare_event(&self) -> bool {
+        self.worlds() < SEARCHED_WORLDS_MAX && !self.stats.missing(self.topology).is_empty()
+    }
+
     fn assert_everything_happened(&self) {
         let missing = self.stats.missing(self.topology);
         assert!(
@@ -194,7 +200,7 @@ fn many_histories_break_no_invariant() {
                     || (counts.histories >= histories && counts.crash_recoveries >= recoveries)
             }
         };
-        is_enough || totals.failed.len() >= FAILURES_MAX
+        (is_enough && !totals.awaits_a_rare_event()) || totals.failed.len() >= FAILURES_MAX
     });
     totals.print();
     println!("durability: sim_seconds {}", start.elapsed().as_secs());
@@ -230,7 +236,7 @@ fn many_cluster_histories_break_no_invariant() {
     let first = env_number("MILLPOND_SIM_FIRST").unwrap_or(0);
     let totals = run_many(Topology::Cluster, first, |totals| {
         let is_enough = soak.map_or(totals.worlds() >= worlds, |soak| start.elapsed() >= soak);
-        is_enough || totals.failed.len() >= FAILURES_MAX
+        (is_enough && !totals.awaits_a_rare_event()) || totals.failed.len() >= FAILURES_MAX
     });
     totals.print();
     println!(

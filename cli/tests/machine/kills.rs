@@ -1,20 +1,19 @@
 //! Kills the broker with SIGKILL at random times under load.
 
-use crate::machine::repeat;
 use crate::machine::world::World;
+use crate::machine::{repeat, scaled};
 
-/// The number of kills per world, and of worlds by default. A soak run repeats the worlds.
+/// The number of kills in each world of a soak run.
 const KILLS: u64 = 50;
-const WORLDS: u64 = 1;
 
 #[test]
 #[ignore = "needs root and a dedicated machine; .ci/machine runs it"]
 fn repeated_kills_lose_and_duplicate_nothing_acknowledged() {
     let mut kills = 0;
-    repeat(WORLDS, |seed| {
+    repeat(1, |seed| {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut world = World::new(dir.path().join("data"), seed);
-        for _ in 0..KILLS {
+        for _ in 0..scaled(KILLS) {
             world.load_for_a_while();
             world.kill();
             kills += 1;

@@ -46,6 +46,11 @@ fn soak_seconds() -> Option<u64> {
     number_from("MILLPOND_MACHINE_SECONDS")
 }
 
+/// Returns how often a world has a fault that it has `in_soak` times in a soak run.
+fn scaled(in_soak: u64) -> u64 {
+    soak_seconds().map_or(in_soak / 3, |_| in_soak)
+}
+
 fn number_from(variable: &str) -> Option<u64> {
     let number = std::env::var(variable).ok()?.parse();
     Some(number.unwrap_or_else(|error| panic!("{variable} must be a number: {error}")))

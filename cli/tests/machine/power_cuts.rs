@@ -1,12 +1,11 @@
 //! Cuts the power of an ext4 file system under load.
 
 use crate::machine::disk::LoopDisk;
-use crate::machine::repeat;
 use crate::machine::world::World;
+use crate::machine::{repeat, scaled};
 
-/// The number of power cuts per world, and of worlds by default. A soak run repeats the worlds.
+/// The number of power cuts in each world of a soak run.
 const CUTS: u64 = 100;
-const WORLDS: u64 = 1;
 /// After one in this many cuts the broker is not killed, and must notice the failure itself.
 const NOTICED_EVERY: u64 = 10;
 /// Twice the data that one world writes.
@@ -16,10 +15,10 @@ const DISK_MIB: u64 = 512;
 #[ignore = "needs root and a dedicated machine; .ci/machine runs it"]
 fn power_cuts_lose_and_duplicate_nothing_acknowledged() {
     let mut cuts = 0;
-    repeat(WORLDS, |seed| {
+    repeat(1, |seed| {
         let mut disk = LoopDisk::new(DISK_MIB);
         let mut world = World::new(disk.path().join("data"), seed);
-        for cut in 0..CUTS {
+        for cut in 0..scaled(CUTS) {
             world.load_for_a_while();
             disk.cut();
             if cut % NOTICED_EVERY == 0 {

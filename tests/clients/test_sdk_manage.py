@@ -216,6 +216,17 @@ def test_only_the_selected_jobs_leave_the_history(app, run):
     assert numbers(queue.jobs()) == [7, 5]
 
 
+def test_a_limit_removes_the_oldest_jobs_first_and_dead_ones_last(app, run):
+    a = doubling(app, "a")
+    a.send_many(a.message(n) for n in (-1, 2))
+    run()
+    assert a.options(delay=60).send(3).cancel()
+    a.send(4)
+    run()
+    assert a.remove_jobs(state=["succeeded", "dead", "cancelled"], limit=2) == 2
+    assert numbers(a.jobs()) == [4, -1]
+
+
 def test_a_run_time_schedule_is_replaced_as_a_whole(app, run):
     a, b = doubling(app, "a"), doubling(app, "b")
     extras = {"time_zone": "Asia/Tokyo", "key": "k", "priority": 9, "overlap": "skip", "enabled": False}

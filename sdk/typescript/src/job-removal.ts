@@ -23,12 +23,14 @@ export async function removeJobs(place: Place, selected: Selected, before: Date 
     throw new TypeError(`finishedBefore must be a Date, not ${String(before)}`);
   if (place.client.recording) return removeRecorded(place, { ...selected, before });
   const outcomes = states.flatMap((state) => OUTCOMES[state] ?? []);
-  if (outcomes.length > 0) await checkListsJobs(homesOf(place), "remove finished jobs other than dead ones");
   let removed = 0;
   const rest = () => ({ ...selected, before, limit: limit - removed });
+  // The history goes first, because a cluster that is not upgraded yet refuses only that.
+  if (outcomes.length > 0) {
+    await checkListsJobs(homesOf(place), "remove finished jobs other than dead ones");
+    for (const home of homesOf(place)) removed += await purgeHistory(place, home, outcomes, rest());
+  }
   for (const home of homesOf(place)) {
-    // The history goes first, because a cluster that is not upgraded yet refuses only that.
-    if (outcomes.length > 0) removed += await purgeHistory(place, home, outcomes, rest());
     if (states.includes("dead") && removed < limit) removed += await purgeDead(place, home, rest());
   }
   return removed;
@@ -63,12 +65,15 @@ async function purgeDead(place: Place, home: Client, removal: Removal) {
 }
 
 async function removeRecorded(place: Place, removal: Removal) {
-  const ids: string[] = [];
+  const isDead = new Map<string, boolean>();
   for (const state of removal.states ?? []) {
-    for await (const { id } of oldRows(place, place.client, state, removal)) ids.push(id);
+    for await (const { id } of oldRows(place, place.client, state, removal)) isDead.set(id, state === "dead");
   }
+  const ids: string[] = [];
+  for await (const { id } of rowsOf(place, place.client, undefined, removal.tasks)) if (isDead.has(id)) ids.push(id);
+  ids.reverse().sort((a, b) => Number(isDead.get(a)) - Number(isDead.get(b)));
   let removed = 0;
-  for (const id of ids.reverse().slice(0, removal.limit))
+  for (const id of ids.slice(0, removal.limit))
     removed += Number((await place.client.recording?.edit(id, { action: "purge" })) === "changed");
   return removed;
 }

@@ -173,6 +173,18 @@ for (const kind of ["broker", "recorder"]) {
     assert.deepEqual(await numbers(queue.jobs()), [7, 5]);
   });
 
+  test(`a limit removes the oldest jobs of a ${kind} first, and dead ones last`, async (t) => {
+    const { app, run } = await start(t);
+    const a = doubling(app, "a");
+    await a.sendMany([{ n: -1 }, { n: 2 }]);
+    await run();
+    await (await a.send({ n: 3 }, { delay: "1m" })).cancel();
+    await a.send({ n: 4 });
+    await run();
+    assert.equal(await a.removeJobs({ state: ["succeeded", "dead", "cancelled"], limit: 2 }), 2);
+    assert.deepEqual(await numbers(a.jobs()), [4, -1]);
+  });
+
   test(`a run-time schedule is replaced as a whole on a ${kind}`, async (t) => {
     const { app, queue } = await start(t);
     const [a, b] = [doubling(app, "a"), app.task("b")];

@@ -24,20 +24,18 @@ def remove_jobs(place: Place, selection: Selection, before: datetime | None) -> 
         raise TypeError(f"finished_before must be a datetime with a time zone, not {before!r}")
     outcomes = [outcome for state in states for outcome in OUTCOMES.get(state, ())]
     if recording := place.homes.first.recording:
-        rows = (
-            row for state in states for row in reversed([*_old(place, place.homes.first, state, selection, before)])
-        )
-        return sum(
-            recording._edit(row["id"], {"action": "purge"}) == "changed" for row in islice(rows, selection.limit)
-        )
+        old = {row["id"]: state for state in states for row in _old(place, place.homes.first, state, selection, before)}
+        ids = [row["id"] for row in reversed(recording._rows(place.queue)) if row["id"] in old]
+        ids.sort(key=lambda id: old[id] == "dead")
+        return sum(recording._edit(id, {"action": "purge"}) == "changed" for id in ids[: selection.limit])
+    left = selection.limit
+    # The history goes first, because a cluster that is not upgraded yet refuses only that.
     if outcomes:
         check_lists_jobs(place, "remove finished jobs other than dead ones")
-    left = selection.limit
-    for home in place.clients:
-        # The history goes first, because a cluster that is not upgraded yet refuses only that.
-        if outcomes:
+        for home in place.clients:
             left -= _purge_history(place, home, outcomes, selection._replace(limit=left), before)
-        if "dead" in states:
+    if "dead" in states:
+        for home in place.clients:
             # Each dead letter is named by its offset, so no broker can remove one that was not selected.
             chosen = islice(_old(place, home, "dead", selection, before), left)
             while offsets := [one["offset"] for one in islice(chosen, PAGE_MAX)]:

@@ -17,12 +17,14 @@ pub async fn check(user: &User) -> Result<()> {
         let Some(key) = user.book.message(offset)["idempotency_key"].as_str() else {
             continue;
         };
+        let mut erased = user.book.messages.iter().filter(|it| it.was_erased);
+        let is_erased = erased.any(|it| it.message["idempotency_key"] == key);
         let key = String::from_iter(key.bytes().map(|byte| format!("%{byte:02x}")));
         let by_key = format!("{route}&topic={topic}&idempotency_key={key}");
         let found: Value = user.api.get(&by_key).await?;
         let Some(id) = found["id"].as_str() else {
             ensure!(
-                !keeps_keys,
+                !keeps_keys || is_erased,
                 "a key does not find a message that has a history: offset {offset}"
             );
             continue;

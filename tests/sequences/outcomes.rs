@@ -50,10 +50,10 @@ struct Attempt {
 }
 
 #[derive(Debug, PartialEq, Deserialize)]
-struct Finished {
-    offset: u64,
-    outcome: String,
-    finished_at: String,
+pub struct Finished {
+    pub offset: u64,
+    pub outcome: String,
+    pub finished_at: String,
 }
 
 /// Checks every message of every subscription, once all are drained. Without a history all must say the same, so one
@@ -80,8 +80,7 @@ pub async fn check(user: &mut User) -> Result<()> {
     }
     let first = count(&user.read_topic().await?, "first_offset")?;
     for account in &user.book.accounts {
-        let path = format!("{}/finished?limit=1000", account.path);
-        let listed = user.api.get::<Messages<Finished>>(&path).await?.messages;
+        let listed = list(user, account).await?;
         let mut expected = Vec::new();
         let has_entered = |offset: &u64| account.exits_of(*offset).next().is_some();
         for offset in (0..user.book.end()).rev().filter(has_entered) {
@@ -112,6 +111,12 @@ pub async fn check(user: &mut User) -> Result<()> {
     Ok(())
 }
 
+/// Lists a subscription's finished messages, highest offset first.
+pub async fn list(user: &User, account: &Account) -> Result<Vec<Finished>> {
+    let path = format!("{}/finished?limit=1000", account.path);
+    Ok(user.api.get::<Messages<Finished>>(&path).await?.messages)
+}
+
 async fn explain(user: &User, account: &Account, offset: u64) -> Result<Explanation> {
     let path = format!("{}/messages/{offset}/explain", account.path);
     user.api.get(&path).await
@@ -124,10 +129,8 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
         .chain(&found.outcome)
         .map(|it| cause_of(it))
         .collect::<Result<_>>()?;
-    let (exits, is_cut) = (
-        Vec::from_iter(account.exits_of(offset)),
-        outcomes.len() == OUTCOMES_KEPT,
-    );
+    let (exits, reported) = account.history_of(offset);
+    let is_cut = outcomes.len() == OUTCOMES_KEPT;
     ensure!(
         correspond(&outcomes, &exits, is_cut),
         "a message has other outcomes than were seen: {outcomes:?}, not {exits:?}"
@@ -145,8 +148,6 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
         consumer => consumer == CONSUMER,
     });
     let errors = Vec::from_iter(attempts.map(|attempt| &attempt.error));
-    let reported = account.errors.iter().filter(|(at, _)| *at == offset);
-    let reported = Vec::from_iter(reported.map(|(_, error)| error));
     // A breaker does not count the failures of an outage.
     let are_right = match account.has_breaker() || account.tasks.excused.contains(&offset) {
         true => errors.iter().all(|error| reported.contains(error)),
@@ -174,7 +175,7 @@ fn check_retained(user: &User, account: &Account, offset: u64, found: &Explanati
 
 /// Checks a message that the topic has removed. It keeps its outcome if that removed it, or if it has a dead letter.
 fn check_removed(account: &Account, offset: u64, found: &Explanation) -> Result<()> {
-    let exits = Vec::from_iter(account.exits_of(offset));
+    let (exits, _) = account.history_of(offset);
     let Some(last) = exits
         .iter()
         .rfind(|exit| exit.is_certain)

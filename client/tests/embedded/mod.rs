@@ -3,6 +3,7 @@
 mod examples;
 mod flow;
 mod handlers;
+mod history;
 mod setup;
 
 use std::time::Duration;

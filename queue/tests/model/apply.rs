@@ -178,7 +178,7 @@ impl Model {
                 }
             }
             Record::Skip { .. } | Record::Mark(_) | Record::ForgetFinished { .. } => {}
-            Record::Digest(_) | Record::Declared(_) | Record::EraseFinished { .. } => {}
+            Record::Digest(_) | Record::Declared(_) => {}
             Record::WithRules(with) => self.apply_with_rules(with, applied),
             // The model has only the newest rules, and every world begins by raising the level.
             Record::Level(_) => {}
@@ -186,6 +186,7 @@ impl Model {
             | Record::Identity(_)
             | Record::IdentifiedMark(..)
             | Record::Reports(_)
+            | Record::EraseFinished { .. }
             | Record::Operator { .. }
             | Record::Named(_) => {
                 unreachable!("the model generates none")

@@ -35,6 +35,8 @@ pub struct Account {
     pub(super) exits_audited: usize,
     /// The offset and the error of each nack and reject, in order.
     pub errors: Vec<(u64, String)>,
+    /// For each message whose history was removed on request, the lengths of `exits` and `errors` at that time.
+    pub erased: BTreeMap<u64, (usize, usize)>,
     /// Under a rate per key, the times of each key's deliveries.
     pub deliveries: BTreeMap<String, Vec<u64>>,
     /// The result of each ack that had one, by the index of its exit.
@@ -178,6 +180,11 @@ impl Account {
         (debt.due_s, debt.is_rescheduled) = (Some(due_s), true);
     }
 
+    pub fn erase_history(&mut self, offset: u64) {
+        let lengths = (self.exits.len(), self.errors.len());
+        self.erased.insert(offset, lengths);
+    }
+
     pub fn note_death(&mut self, offset: u64) {
         if !std::mem::replace(&mut self.debt(offset).is_dead, true) {
             self.note_exit(offset, vec![Cause::DeadLettered], true);
@@ -210,6 +217,14 @@ impl Account {
     /// Returns each time that a message has left, oldest first.
     pub fn exits_of(&self, offset: u64) -> impl Iterator<Item = &Exit> {
         self.exits.iter().filter(move |exit| exit.offset == offset)
+    }
+
+    /// Returns a message's exits and errors since its history was last removed, oldest first.
+    pub fn history_of(&self, offset: u64) -> (Vec<&Exit>, Vec<&String>) {
+        let (exits, errors) = self.erased.get(&offset).copied().unwrap_or_default();
+        let exits = self.exits[exits..].iter().filter(|it| it.offset == offset);
+        let errors = self.errors[errors..].iter().filter(|it| it.0 == offset);
+        (exits.collect(), errors.map(|(_, error)| error).collect())
     }
 
     /// Returns whether it owes a message that no consumer has had since it entered.

@@ -52,6 +52,8 @@ pub struct Sent {
     pub custody: Custody,
     /// Its delay was cancelled, or it was replaced, for all present and future subscriptions.
     pub is_cancelled: bool,
+    /// It was removed from the history of some subscription, which may be gone now.
+    pub was_erased: bool,
 }
 
 /// Whether the topic has to keep a message even if no subscription waits for it.
@@ -106,6 +108,7 @@ impl Book {
             due_s,
             custody,
             is_cancelled: false,
+            was_erased: false,
         });
         self.note_peak();
         offset

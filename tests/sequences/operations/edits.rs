@@ -122,14 +122,15 @@ pub async fn run_again(user: &mut User) -> Result<bool> {
     let mut has_changed = false;
     for (offset, result) in edit(user, user.route("/messages/edit"), request).await? {
         let (book, account) = (&user.book, user.account());
+        let (exits, _) = account.history_of(offset);
+        let has_ended = exits.iter().any(|exit| exit.is_certain);
+        let may_be_erased = account.erased.contains_key(&offset) && !has_ended;
         let is_right = match (account.debts.get(&offset), result.as_str()) {
             (Some(debt), result) => result == if debt.is_dead { "dead" } else { "unfinished" },
-            (None, "changed") => true,
+            (None, "changed") => !may_be_erased || !exits.is_empty(),
             (None, "no_room") => book.is_full(),
             (None, "not_found") => !account.exits_of(offset).any(|exit| exit.is_certain),
-            (None, "not_retained") if book.remembers_all() => {
-                !account.exits_of(offset).any(|exit| exit.is_certain)
-            }
+            (None, "not_retained") if book.remembers_all() || may_be_erased => !has_ended,
             (None, "not_retained") => offset < book.first || !book.is_surely_stored(offset),
             _ => false,
         };

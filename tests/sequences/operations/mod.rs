@@ -8,6 +8,7 @@ pub mod coalesce;
 pub mod dead_letters;
 mod deploy;
 mod edits;
+mod finished;
 pub mod lifecycle;
 pub mod overlap;
 mod queries;
@@ -47,6 +48,7 @@ named_enum! {
         Seek,
         Replay,
         Purge,
+        PurgeFinished,
         Cancel,
         DeadLetter,
         Reschedule,
@@ -94,6 +96,7 @@ impl Operation {
             RedriveToTopic | Resend | RunAgain | DeadLetter | Query => 3,
             UpdateTopic | Pause | PurgeDeadLetters | Purge | Race => 2,
             ReplaceTopic => 1,
+            PurgeFinished => with(Feature::History, 10).max(with(Feature::Results, 4)),
             ReadDeadLetters => with(Feature::DeadLetterReader, 8),
             ReplaceReader => with(Feature::DeadLetterReader, 3),
             SteerSchedule => with(Feature::Schedule, 3),
@@ -142,6 +145,7 @@ impl Operation {
             Seek => resets::seek(user).await,
             Replay => resets::replay(user).await,
             Purge => resets::purge(user).await,
+            PurgeFinished => finished::purge(user).await,
             Cancel => edits::cancel(user).await,
             DeadLetter => edits::dead_letter(user).await,
             Reschedule => edits::reschedule(user).await,

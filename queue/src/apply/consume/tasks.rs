@@ -40,6 +40,7 @@ impl Queue {
                     is_last: self.is_last_attempt(sub, offset),
                     retrying: sub.tasks().map_or(0, |it| it.row(id).jobs.retrying),
                     failing: sub.tasks().map_or(0, |it| failing_jobs(it, id)),
+                    last_success_at: sub.tasks().and_then(|it| it.row(id).last_success_at),
                 }))
             }
             FailureKind::Nack | FailureKind::ProcessingTimeout => Some(sub.ordinary_class()),

@@ -69,6 +69,10 @@ const POSTPONED_MIN: Duration = Duration::from_secs(1);
 const POSTPONED_FACTOR: f64 = 60.0;
 /// While healthy messages fail too, a retry is futile from this blame on.
 const FUTILE_BLAME: f64 = 0.1;
+/// Of the messages that fail among successes, one in this many has a first retry that is never postponed.
+const SAMPLE_EVERY: u64 = 4;
+/// The multiplier of Fibonacci hashing.
+const SCATTER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// A 504 that comes sooner than this is no proxy's timeout.
 const GATEWAY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// A failure is forgotten if no other follows it in this time, which is above the longest wait between two probes.
@@ -361,6 +365,9 @@ impl Controller {
                 ..*report
             };
             self.endpoint.failed(&report, suspect, situation);
+        } else if report.signal != Signal::Refused {
+            let pace = &mut self.endpoint.tentative;
+            pace.tenant_failed(report.ticket.started, situation.floor, now);
         }
         if report.signal == Signal::TimedOut {
             self.learn_from_timeout(&report.ticket, now);
@@ -449,6 +456,10 @@ impl Controller {
             self.futile_retries = self.futile_retries.saturating_add(1);
         }
         if self.flakiness.is_flaky(now) && suspect.blame < FUTILE_BLAME {
+            return decision;
+        }
+        // If all retries waited behind those of a bad batch, none could show that healthy messages fail too.
+        if suspect.is_sample() && self.endpoint.has_overtaken(&suspect.first) {
             return decision;
         }
         // A message that may be healthy must not wait for long. A false alarm suggests that it is one of a bad batch.
@@ -555,10 +566,15 @@ impl Suspect {
         }
     }
 
+    fn is_sample(&self) -> bool {
+        let draw = self.first.offset.wrapping_mul(SCATTER) >> 40;
+        self.failures == 1 && draw.is_multiple_of(SAMPLE_EVERY)
+    }
+
     /// Returns the wait of a deferral. Jitter keeps it from meeting the same phase of a limiter's period each time.
     fn wait(&self, seed: u64) -> Duration {
-        let seed = (self.first.offset ^ seed << 24 ^ u64::from(self.failures) << 48)
-            .wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let seed =
+            (self.first.offset ^ seed << 24 ^ u64::from(self.failures) << 48).wrapping_mul(SCATTER);
         let jitter = (seed >> 56) as f64 / 512.0;
         let doubled = DEFERRAL_MIN * (1 << (self.failures - 1).min(16));
         DEFERRAL_MAX.min(doubled).mul_f64(1.0 - jitter)

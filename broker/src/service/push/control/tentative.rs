@@ -127,18 +127,12 @@ impl TentativePace {
         let steps = self.failures_in_a_row.saturating_sub(BRAKE_FROM);
         self.pace.set_brake(BRAKE_STEP * steps / patience);
         self.rest = self.rest.saturating_sub(1);
-        if let Some(check) = self.check.as_mut().filter(|it| it.includes(started)) {
-            check.failures_left -= 1;
-            self.check.take_if(|check| check.failures_left == 0);
-            return;
-        }
-        let (accepted_at, gap) = self.accepted;
-        if self.is_slowed() && self.pace.is_starved(now) && now > accepted_at + gap * 2 + floor * 16
-        {
-            self.undo();
-        } else if is_overload && self.rest == 0 {
-            self.slow(floor, now);
-        }
+        self.weigh_failure(started, is_overload, floor, now);
+    }
+
+    /// Notes a failure for which only its tenant slows down. Without these, a check would expect too many successes.
+    pub fn tenant_failed(&mut self, started: Instant, floor: Duration, now: Instant) {
+        self.weigh_failure(started, false, floor, now);
     }
 
     /// Returns the pace, unless a check suspends it.
@@ -151,13 +145,41 @@ impl TentativePace {
         self.pace.is_slowed()
     }
 
+    fn weigh_failure(
+        &mut self,
+        started: Instant,
+        is_overload: bool,
+        floor: Duration,
+        now: Instant,
+    ) {
+        if let Some(check) = self.check.as_mut().filter(|it| it.includes(started)) {
+            check.failures_left -= 1;
+            self.check.take_if(|check| check.failures_left == 0);
+            return;
+        }
+        let (accepted_at, gap) = self.accepted;
+        if self.is_slowed() && self.pace.is_starved(now) && now > accepted_at + gap * 2 + floor * 16
+        {
+            self.undo();
+        } else if is_overload && self.rest == 0 {
+            self.slow(floor, now);
+        }
+        if self.is_slowed() {
+            self.count_failure(now);
+        }
+    }
+
     fn slow(&mut self, floor: Duration, now: Instant) {
         if !self.is_slowed() {
             (self.succeeded, self.failed, self.checked_interval) = (0, 0, floor);
             (self.slowed_at, self.first_gap, self.gain) = (now, None, Gain::default());
         }
-        self.gain.failed();
         self.pace.refused(floor, now);
+    }
+
+    /// Counts a failure at the slower pace, and begins a check if one is due.
+    fn count_failure(&mut self, now: Instant) {
+        self.gain.failed();
         self.failed = self.failed.saturating_add(1);
         let interval = self.pace.interval();
         let is_due = self.failed >= self.check_every || interval >= self.checked_interval * 2;

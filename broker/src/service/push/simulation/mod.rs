@@ -305,3 +305,23 @@ fn the_retries_of_fair_keys_do_not_keep_meeting_a_dead_server() {
 fn a_dead_server_beside_a_limiter_does_not_keep_slowing_push() {
     check_all([check::<Push>(&Receiver::generate(5107), 1.0)].into_iter());
 }
+
+#[test]
+fn dead_servers_do_not_keep_the_pace_of_fair_keys_slow() {
+    check_all([check::<Push>(&Receiver::generate(9075), 1.0)].into_iter());
+}
+
+#[test]
+fn a_bad_batch_does_not_hide_that_a_server_hangs() {
+    check_all([check::<Push>(&Receiver::generate(9087), 1.0)].into_iter());
+}
+
+#[test]
+fn probes_find_the_healthy_jobs_among_bad_ones_at_a_flaky_service() {
+    check_all([check::<Task>(&Receiver::generate(9099), 1.0)].into_iter());
+}
+
+#[test]
+fn a_task_that_overloads_its_service_keeps_half_of_its_rate() {
+    check_all([check::<Task>(&Receiver::generate(9019), 1.0)].into_iter());
+}

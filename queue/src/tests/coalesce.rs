@@ -93,7 +93,7 @@ impl Rig {
     }
 
     /// Takes messages without waiting. As in the broker, a take whose leases are all refused tries again.
-    fn take_granted(&mut self, sub: SubscriptionId, count: u32) -> Vec<LeaseName> {
+    pub(super) fn take_granted(&mut self, sub: SubscriptionId, count: u32) -> Vec<LeaseName> {
         for _ in 0..1_000 {
             let logged = self.log.len();
             self.queue

@@ -52,7 +52,7 @@ pub struct Debt {
     pub is_excluded: bool,
     /// The topic may have reclaimed it before it was replayed. The next audit tells.
     pub(super) is_optional: bool,
-    /// A seek has replayed an earlier message of its ordered key since its last delivery.
+    /// Since its last delivery, a seek has replayed an earlier message of its ordered key, or any if it has a coalesce key.
     pub(super) is_overtaken: bool,
     pub(super) was_delivered: bool,
     /// Since its delivery, a newer message with its coalesce key has succeeded.

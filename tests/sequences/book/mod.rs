@@ -150,8 +150,11 @@ impl Book {
                 let key = &sent.message["key"];
                 let has_order =
                     account.is_ordered() && key.as_str().is_some_and(|it| !it.is_empty());
-                for (at, later) in account.debts.range_mut(offset + 1..).filter(|_| has_order) {
-                    later.is_overtaken |= self.messages[*at as usize].message["key"] == *key;
+                for (at, later) in account.debts.range_mut(offset + 1..) {
+                    let other = &self.messages[*at as usize].message;
+                    let is_update = other["coalesce_key"].is_string()
+                        || other["copied_coalesce_key"].is_string();
+                    later.is_overtaken |= has_order && other["key"] == *key || is_update;
                 }
             }
         }
@@ -179,12 +182,16 @@ impl Book {
     /// Records that a message was acknowledged ahead of a replay of its key, and so has to run again after that.
     fn replay_overtaken(&mut self, index: usize, offset: u64) {
         let sent = &self.messages[offset as usize];
+        let key = &sent.message["key"];
+        let has_order =
+            self.accounts[index].is_ordered() && key.as_str().is_some_and(|it| !it.is_empty());
         let is_replayed = |(at, debt): (&u64, &Debt)| {
             let is_waiting = !debt.is_dead && !debt.is_optional && !debt.is_excluded;
             is_waiting
                 && debt.returned.is_none()
                 && !debt.was_delivered
-                && self.message(*at)["key"] == sent.message["key"]
+                && (has_order && self.message(*at)["key"] == *key
+                    || self.siblings(offset).any(|it| it == *at))
         };
         let is_certain = self.accounts[index].debts.range(..offset).any(is_replayed)
             && !self.has_expiry(index)

@@ -19,7 +19,7 @@ impl Queue {
     /// Marks the messages that a seek to `target` may overtake. Call it before anything is replayed.
     pub(super) fn mark_overtaken(&mut self, id: SubscriptionId, target: u64) -> Option<()> {
         let (sub, topic) = self.subscription_and_topic(id)?;
-        if !self.has_level(Level::Tasks) || !sub.orders_replays() {
+        if !self.has_level(Level::Tasks) || !sub.orders_replays() && sub.siblings.is_empty() {
             return None;
         }
         let end = topic.next;
@@ -28,7 +28,11 @@ impl Queue {
         let mut candidates = finished.iter().enumerate();
         let (_, first) =
             candidates.find(|(nth, at)| *nth == DEAD_PASSED_MAX || !sub.dead.contains(*at))?;
-        self.subscriptions.get_mut(&id)?.mark_overtaken(first..end);
+        let sub = self.subscriptions.get_mut(&id)?;
+        if sub.orders_replays() {
+            sub.mark_overtaken(first..end);
+        }
+        sub.mark_running_siblings(first..end);
         Some(())
     }
 
@@ -39,10 +43,12 @@ impl Queue {
         offsets: Range<u64>,
     ) -> Vec<(u64, Option<Member>)> {
         let sub = self.subscriptions.get(&id);
-        let Some(sub) = sub.filter(|sub| !sub.overtaken.is_empty() && sub.orders_replays()) else {
+        let Some(sub) = sub.filter(|sub| !sub.overtaken.is_empty()) else {
             return Vec::new();
         };
-        let overtaken = offsets.filter(|offset| sub.overtaken.contains(*offset));
+        let overtaken = offsets.filter(|at| {
+            sub.overtaken.contains(*at) && (sub.orders_replays() || sub.siblings.contains(*at))
+        });
         let member = |offset| sub.lanes.as_ref()?.members.get(offset);
         overtaken.map(|offset| (offset, member(offset))).collect()
     }

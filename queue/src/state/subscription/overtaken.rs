@@ -6,6 +6,8 @@
 //!
 //! A seek does not know the keys of the messages that it replays. So where keys decide, it marks all later messages, and
 //! sorting unmarks those that are not overtaken. Invariant: a marked message is unfinished, and has had no lease since.
+//!
+//! A running job with a coalesce key is marked in every queue, so that a replayed update does not overwrite its work.
 
 use std::ops::Range;
 
@@ -35,6 +37,15 @@ impl Subscription {
         self.overtaken.insert_all(&marked, start);
     }
 
+    /// Marks the running jobs with a coalesce key among `offsets`.
+    pub fn mark_running_siblings(&mut self, Range { start, end }: Range<u64>) {
+        let mut marked = OffsetSet::default();
+        for run in self.leases.between(start, end) {
+            marked.extend(self.siblings.offsets(run.first..run.end));
+        }
+        self.overtaken.insert_all(&marked, start);
+    }
+
     /// Unmarks messages that are leased anew or finished.
     pub fn unmark_overtaken(&mut self, offsets: Range<u64>) {
         if !self.overtaken.is_empty() {
@@ -49,13 +60,16 @@ impl Subscription {
         let is_in_progress =
             self.is_in_progress(offset) || !self.is_ordered() && self.retries.contains(offset);
         let is_overtaken = is_marked
+            && self.orders_replays()
             && is_in_progress
             && (self.is_serial() || self.follows_replayed_member(offset));
         let frees_key = match is_in_progress {
             true => is_overtaken && self.holder_of(offset).is_some_and(|(at, _)| at == offset),
             false => self.precedes_take(offset),
         };
-        if is_marked && !is_overtaken {
+        let is_running_sibling =
+            || self.siblings.contains(offset) && self.leases.get(offset).is_some();
+        if is_marked && !is_overtaken && !is_running_sibling() {
             self.overtaken.remove(offset);
         }
         if let Some(lanes) = self.lanes.as_mut().filter(|_| frees_key) {

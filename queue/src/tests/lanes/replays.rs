@@ -49,6 +49,13 @@ impl Lanes {
         lanes
     }
 
+    fn send_update(&mut self) {
+        let update = message("a").with_coalesce_key("k");
+        self.rig
+            .append_keyed(self.topic, std::slice::from_ref(&update));
+        self.published.push(update);
+    }
+
     fn sort_all(&mut self) {
         while self.rig.queue.has_unsorted() {
             let record = self.sort_record();
@@ -88,31 +95,60 @@ fn a_retry_follows_the_replay_with_its_attempts_and_its_due_time() {
 
 #[test]
 fn a_job_that_has_taken_over_a_backoff_follows_the_replay() {
-    let send_update = |lanes: &mut Lanes| {
-        let update = message("a").with_coalesce_key("k");
-        lanes
-            .rig
-            .append_keyed(lanes.topic, std::slice::from_ref(&update));
-        lanes.published.push(update);
-    };
     for kind in kinds() {
         for seeks_first in [true, false] {
             let mut lanes = Lanes::running_third(Level::NEWEST, kind.clone());
             lanes.ack(2);
-            send_update(&mut lanes);
+            lanes.send_update();
             assert_eq!(lanes.get(1), [3], "{kind:?}");
             lanes.nack(3);
             if seeks_first {
                 lanes.seek();
                 lanes.sort_all();
-                send_update(&mut lanes);
+                lanes.send_update();
             } else {
-                send_update(&mut lanes);
+                lanes.send_update();
                 lanes.seek();
             }
             lanes.rig.wait(1_001);
             let all = [(0, 1), (1, 1), (2, 1), (4, 1)];
             assert_eq!(lanes.work(), all, "{kind:?} {seeks_first}");
+        }
+    }
+}
+
+#[test]
+fn a_running_update_runs_again_after_the_replayed_ones_even_without_an_order() {
+    let tasks = |order| SubscriptionRules::new().task_order(order);
+    for rules in [
+        SubscriptionRules::new(),
+        tasks(TaskOrder::Fair),
+        tasks(TaskOrder::Sent),
+    ] {
+        for has_free_slot in [true, false] {
+            let config = TopicConfig {
+                retention_ms: 3_600_000,
+                ..TopicConfig::default()
+            };
+            let mut lanes = Lanes::with(config, &[], rules.clone());
+            lanes.send_update();
+            assert_eq!(lanes.get(1), [0]);
+            lanes.ack(0);
+            lanes.send_update();
+            assert_eq!(lanes.get(1), [1]);
+            lanes.seek();
+            if has_free_slot {
+                lanes.sort_all();
+                assert_eq!(lanes.rig.take_granted(lanes.sub, 2), []);
+            }
+            lanes.ack(1);
+            lanes.sort_all();
+            let mut runs = Vec::new();
+            while let [lease] = lanes.rig.take_granted(lanes.sub, 2)[..] {
+                lanes.rig.act(lanes.sub, lease, Action::Ack).unwrap();
+                runs.push(lease.offset.0);
+            }
+            assert_eq!(runs, [0, 1], "{rules:?} {has_free_slot}");
         }
     }
 }

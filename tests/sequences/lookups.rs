@@ -17,8 +17,11 @@ pub async fn check(user: &User) -> Result<()> {
         let Some(key) = user.book.message(offset)["idempotency_key"].as_str() else {
             continue;
         };
-        let mut erased = user.book.messages.iter().filter(|it| it.was_erased);
-        let is_erased = erased.any(|it| it.message["idempotency_key"] == key);
+        let holder =
+            (0..user.book.end()).rfind(|at| user.book.message(*at)["idempotency_key"] == key);
+        let is_erased = holder.is_some_and(|at| {
+            user.book.messages[at as usize].was_erased || account.erased.contains_key(&at)
+        });
         let key = String::from_iter(key.bytes().map(|byte| format!("%{byte:02x}")));
         let by_key = format!("{route}&topic={topic}&idempotency_key={key}");
         let found: Value = user.api.get(&by_key).await?;

@@ -52,8 +52,11 @@ pub struct Debt {
     pub is_excluded: bool,
     /// The topic may have reclaimed it before it was replayed. The next audit tells.
     pub(super) is_optional: bool,
-    /// Since its last delivery, a seek has replayed an earlier message of its ordered key, or any if it has a coalesce key.
+    /// A seek has replayed an earlier message of its ordered key since its last delivery.
     pub(super) is_overtaken: bool,
+    /// It has a coalesce key, and since its last delivery a seek may have replayed an earlier message, or surely has.
+    pub(super) may_rerun: bool,
+    pub(super) must_rerun: bool,
     pub(super) was_delivered: bool,
     /// Since its delivery, a newer message with its coalesce key has succeeded.
     pub(super) is_outdated: bool,

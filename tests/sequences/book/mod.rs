@@ -52,7 +52,7 @@ pub struct Sent {
     pub custody: Custody,
     /// Its delay was cancelled, or it was replaced, for all present and future subscriptions.
     pub is_cancelled: bool,
-    /// It was removed from the history of some subscription, which may be gone now.
+    /// It was removed from the history of the only subscription, which may be gone now.
     pub was_erased: bool,
 }
 
@@ -154,7 +154,10 @@ impl Book {
                     let other = &self.messages[*at as usize].message;
                     let is_update = other["coalesce_key"].is_string()
                         || other["copied_coalesce_key"].is_string();
-                    later.is_overtaken |= has_order && other["key"] == *key || is_update;
+                    later.is_overtaken |= has_order && other["key"] == *key;
+                    later.may_rerun |= is_update;
+                    later.must_rerun |=
+                        is_update && is_certain && account.held.iter().any(|it| it.offset == *at);
                 }
             }
         }
@@ -171,8 +174,8 @@ impl Book {
         if cause == Cause::Acked {
             self.note_success(index, offset, debt.run);
             self.outdate_siblings(index, offset);
-            if debt.is_overtaken {
-                self.replay_overtaken(index, offset);
+            if debt.is_overtaken || debt.may_rerun {
+                self.replay_overtaken(index, offset, &debt);
             }
         }
         self.messages[offset as usize].custody = Custody::Handled;
@@ -180,20 +183,17 @@ impl Book {
     }
 
     /// Records that a message was acknowledged ahead of a replay of its key, and so has to run again after that.
-    fn replay_overtaken(&mut self, index: usize, offset: u64) {
+    fn replay_overtaken(&mut self, index: usize, offset: u64, acked: &Debt) {
         let sent = &self.messages[offset as usize];
-        let key = &sent.message["key"];
-        let has_order =
-            self.accounts[index].is_ordered() && key.as_str().is_some_and(|it| !it.is_empty());
         let is_replayed = |(at, debt): (&u64, &Debt)| {
             let is_waiting = !debt.is_dead && !debt.is_optional && !debt.is_excluded;
             is_waiting
                 && debt.returned.is_none()
                 && !debt.was_delivered
-                && (has_order && self.message(*at)["key"] == *key
-                    || self.siblings(offset).any(|it| it == *at))
+                && self.message(*at)["key"] == sent.message["key"]
         };
-        let is_certain = self.accounts[index].debts.range(..offset).any(is_replayed)
+        let mut earlier = self.accounts[index].debts.range(..offset);
+        let is_certain = (acked.must_rerun || acked.is_overtaken && earlier.any(is_replayed))
             && !self.has_expiry(index)
             && sent.message["ttl_ms"].is_null();
         let debt = self.accounts[index].owe(offset, &sent.message, sent.due_s);
@@ -382,7 +382,7 @@ impl Book {
         }
         let debt = self.accounts[index].debt(offset);
         (debt.was_delivered, debt.may_hold_key) = (true, true);
-        debt.is_overtaken = false;
+        (debt.is_overtaken, debt.may_rerun, debt.must_rerun) = (false, false, false);
         Ok(())
     }
 

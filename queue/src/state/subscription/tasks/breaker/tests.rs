@@ -113,3 +113,24 @@ fn a_limiter_that_refuses_most_of_a_crowd_costs_no_attempt() {
         }
     }
 }
+
+#[test]
+fn a_job_that_has_failed_for_the_breakers_limit_gets_every_strike() {
+    for (failing_ms, strikes) in [(0, 0), (RULES.max_ms, 1)] {
+        let mut crowd = Crowd::new();
+        crowd.succeed(failing_ms + 1);
+        crowd.succeed(1_000);
+        crowd.breaker.survived.set(SURVIVED_MAX, crowd.now);
+        for offset in 0..JOBS {
+            crowd.fail(offset, 1);
+        }
+        assert_eq!(crowd.marks[JOBS as usize - 1].unwrap().strikes, strikes);
+    }
+}
+
+#[test]
+fn probes_that_cost_attempts_back_off() {
+    let mut crowd = Crowd::new();
+    let waits = [RULES.max_ms, 1].map(|took_ms| crowd.wait_after_probe_ms(took_ms));
+    assert_eq!(waits, [10_000, 20_000]);
+}

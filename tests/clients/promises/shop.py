@@ -106,7 +106,10 @@ class Shop:
 
         def is_settled() -> bool:
             held, shown = self.service.held, self.api.ok("GET", self.path)
-            return shown["in_flight"] == held and (shown["runnable"] == 0 or awaits_probe())
+            if shown["in_flight"] != held:
+                return False
+            # Leasing a probe sets the time of the next one, so the leases are counted again after that time is read.
+            return not shown["runnable"] or (awaits_probe() and self.api.ok("GET", self.path)["in_flight"] == held)
 
         def awaits_probe() -> bool:
             """An open breaker's probe counts as runnable before it is due."""

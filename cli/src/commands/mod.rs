@@ -130,7 +130,8 @@ pub enum RequestCommand {
 pub fn parse(words: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Cli, clap::Error> {
     let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     let mut command = help::command();
-    let matches = spelling::matches(&mut command, &words)?;
+    let matches = spelling::matches(&mut command, &words)
+        .map_err(|error| help::full(&error, &words).unwrap_or(error))?;
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     cli.global.is_server_default =
         matches.value_source("server") == Some(ValueSource::DefaultValue);

@@ -71,9 +71,6 @@ const CLEAN_UP: &[&str] = &["topic purge t", "subscription delete t s", "topic d
 fn everything_that_scripts_saw_in_the_release_is_still_there() {
     let mut facts = Facts::new();
     add_help(&[], &mut facts);
-    // The help no longer lists these names.
-    add_help(&["job"], &mut facts);
-    add_help(&["dead-letters", "jobs"], &mut facts);
     let broker = Broker::with(CONFIG);
     add_runs(&broker, SCRIPT, &mut facts);
     add_http(&broker, &mut facts);

@@ -7,6 +7,9 @@ mod reference;
 #[cfg(test)]
 mod runbooks;
 
+use std::ffi::OsString;
+
+use clap::error::ErrorKind;
 use clap::{Arg, Command};
 
 use crate::args::{is_switch, spelling};
@@ -17,6 +20,27 @@ use crate::output::terminal::Screen;
 #[must_use]
 pub fn command() -> Command {
     with_help(definition(), "").term_width(width(Screen::detect()))
+}
+
+/// Returns the response to `--help`. Unlike `-h`, completions and man pages, it lists the older names of commands, which
+/// someone may have found in a script.
+pub fn full(shown: &clap::Error, words: &[OsString]) -> Option<clap::Error> {
+    if shown.kind() != ErrorKind::DisplayHelp || !words.contains(&"--help".into()) {
+        return None;
+    }
+    let mut command = with_older_name(command(), "bulk", "job")
+        .mut_subcommand("dead-letters", |it| with_older_name(it, "redrives", "jobs"));
+    spelling::matches(&mut command, words).err()
+}
+
+/// Turns the only alias of a subcommand into an entry of its own, at the end of the list.
+fn with_older_name(parent: Command, name: &str, older: &'static str) -> Command {
+    let parent = parent.mut_subcommand(name, |it| it.alias(None));
+    let entry = parent.find_subcommand(name).cloned().map(|it| {
+        let about = format!("The older name of `{name}`");
+        it.name(older).about(about).display_order(usize::MAX)
+    });
+    parent.subcommands(entry)
 }
 
 fn width(screen: Screen) -> usize {

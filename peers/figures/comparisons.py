@@ -50,13 +50,14 @@ def requests(report: Any) -> Comparison:
 
 def workers(report: Any) -> list[Comparison]:
     """Returns a comparison for each library. The peers' Redis syncs once a second."""
+    return [
+        _worker_pair(f"{pair['millpond']['system'].split()[-1]} worker", pair, peer_syncs=False)
+        for pair in report["comparisons"]
+    ]
 
-    def row(result: Any, *, syncs: bool) -> Row:
-        return Row(result["system"], syncs, [Spread.of(result["jobs_per_s"]), Spread.of(result["memory_mib"])])
 
-    measures = [Measure("jobs a second", "higher"), Measure("worker's memory, MiB", "lower")]
-    pairs = [(row(pair["millpond"], syncs=True), row(pair["peer"], syncs=False)) for pair in report["comparisons"]]
-    return [Comparison(f"{own.name.split()[-1]} worker", measures, own, [peer]) for own, peer in pairs]
+def celery(report: Any) -> Comparison:
+    return _worker_pair("Celery application", report["comparisons"][0], peer_syncs=True)
 
 
 def recovery(report: Any) -> list[Comparison]:
@@ -94,6 +95,14 @@ def gaps(report: Any, peers: Iterable[str], subject: str) -> list[str]:
                 f"As {subject}, {name} failed in {failed} of its measurements. Its figures come from the others."
             )
     return sentences
+
+
+def _worker_pair(title: str, pair: Any, *, peer_syncs: bool) -> Comparison:
+    def row(result: Any, *, syncs: bool) -> Row:
+        return Row(result["system"], syncs, [Spread.of(result["jobs_per_s"]), Spread.of(result["memory_mib"])])
+
+    measures = [Measure("jobs a second", "higher"), Measure("worker's memory, MiB", "lower")]
+    return Comparison(title, measures, row(pair["millpond"], syncs=True), [row(pair["peer"], syncs=peer_syncs)])
 
 
 def _name(report: Any, server: str) -> str:

@@ -34,11 +34,12 @@ def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[P
     reports = {name: part["report"] for name, part in measured.items()}
     requests = comparisons.requests(reports["requests"])
     workers, recovery = comparisons.workers(reports["workers"]), comparisons.recovery(reports["workers"])
+    celery = comparisons.celery(reports["celery"])
     retries = comparisons.servers("retries", reports["servers"], comparisons.RETRIES)
     batches = comparisons.servers("batches", reports["servers"], comparisons.RATES)
     latency = comparisons.servers("a steady load", reports["servers"], comparisons.LATENCY)
     clusters = comparisons.servers("clusters", reports["clusters"], comparisons.RATES)
-    compared = [requests, *workers, *recovery, retries, batches, latency, clusters]
+    compared = [requests, *workers, *recovery, celery, retries, batches, latency, clusters]
     headlines = [
         _headline("one job per request, jobs a second", requests, 0),
         _headline("one job per request, server CPU per job in µs", requests, 1),
@@ -51,6 +52,7 @@ def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[P
         "workers": side_by_side(*workers),
         # Both libraries have the same peer, which is listed once.
         "recovery": side_by_side(*(replace(one, peers=[]) for one in recovery[:-1]), recovery[-1]),
+        "celery": side_by_side(celery),
         "retries": side_by_side(retries),
         "batches": side_by_side(batches),
         "latency": side_by_side(latency),

@@ -49,6 +49,7 @@ def measured(redis_per_s: float = 500) -> dict[str, Any]:
         for system, rate in [("Millpond, TypeScript", 1000), ("BullMQ", 250), ("Redis streams", 500)]
     ]
     own = {"system": "Millpond, Python", "jobs_per_s": [3, 9, 4], "memory_mib": [60]}
+    celery = {"system": "Celery", "jobs_per_s": [2], "memory_mib": [400]}
     waits = [("Millpond, Python", 1), ("Millpond, TypeScript", 1), ("BullMQ", 2)]
     rates = {("millpond", "strict"): 1000.0, ("redis", "strict"): 100.0, ("redis", "default"): redis_per_s}
     member = {"under_load_mib": None, "during_catch_up_mib": 70}
@@ -65,10 +66,11 @@ def measured(redis_per_s: float = 500) -> dict[str, Any]:
     reports = {
         "requests": {"loads": loads, "syncs_to_delivery": 1, "kept_bytes_per_job": {"directory": 600}},
         "workers": {
-            "comparisons": [{"millpond": own, "peer": {"system": "Celery", "jobs_per_s": [2], "memory_mib": [400]}}],
+            "comparisons": [{"millpond": own, "peer": celery}],
             "recovery": [{"system": name, "median_wait_ms": ms, "longest_wait_ms": ms} for name, ms in waits],
             "idle": [{"workers": 200, "connections": 200, "core_percent": 0.5}],
         },
+        "celery": {"comparisons": [{"millpond": {**own, "system": "Celery on Millpond"}, "peer": celery}]},
         "servers": servers({**rates, ("postgres", "strict"): 200, ("beanstalkd", "strict"): 300}),
         "clusters": {**servers({("millpond", "strict"): 1000, ("rabbitmq", "strict"): 100}), "cluster": cluster},
         "rates": {"floors": lines[:1], "scenarios": lines[1:]},
@@ -104,6 +106,15 @@ def test_a_table_has_medians_and_ranges_and_omits_a_server_without_the_workload(
         "| **Millpond** | yes | 1,000 (500-2,000) | 1,000 (500-2,000) | 1,000 (500-2,000) |",
         "| PostgreSQL 1.2.3 | yes | 200 (100-400) | 5,000 (2,500-10,000) | 5,000 (2,500-10,000) |",
         "| beanstalkd 1.2.3 | yes | 300 (150-600) | 3,330 (1,670-6,670) | 3,330 (1,670-6,670) |",
+    ]
+
+
+def test_only_the_celery_application_is_compared_with_a_synced_redis() -> None:
+    found = [row for row in rows(render(measured())[pages.PAGE], "One job per request") if "Celery" in row]
+    assert found == [
+        "| Celery | no | 2 | 400 |",
+        "| **Celery on Millpond** | yes | 4 (3-9) | 60 |",
+        "| Celery | yes | 2 | 400 |",
     ]
 
 

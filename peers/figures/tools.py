@@ -22,6 +22,8 @@ NATS = "2.15.1"
 NATS_DIRECTORY = TOOLS / f"nats-{NATS}"
 # The name of each compiled bench's target.
 BUILDS = {"load": "load", "peers": "millpond-peers"}
+# The load bench can embed a broker, but a run measures the given binary. Optimizing these would double the build.
+UNMEASURED_CRATES = ["millpond-broker", "millpond-queue", "openraft"]
 
 
 def prepare(parts: list[Part], profile: str, without: Collection[str], results: Path) -> dict[str, Path]:
@@ -65,6 +67,7 @@ def _build(profile: str, results: Path) -> None:
     targets = ["--bench", BUILDS["load"], "--bin", BUILDS["peers"]]
     # Cargo always builds a bench target to unwind. Unless the program does too, every dependency is compiled twice.
     settings = ["--profile", profile, "--config", f"profile.{profile}.panic='unwind'"]
+    settings += [f"--config=profile.{profile}.package.{crate}.opt-level=0" for crate in UNMEASURED_CRATES]
     output = _succeed(
         "cargo", "build", "--locked", *packages, *targets, *settings, "--message-format=json-render-diagnostics"
     )

@@ -55,7 +55,7 @@ PARTS = [
     Part(
         "workers", "workers", 3, "--application", "--rounds 3 --jobs 10000", "--rounds 1 --jobs 1000 --idle-workers 2"
     ),
-    Part("celery", "workers", 1.5, "--celery", "--rounds 3 --jobs 10000", "--rounds 1 --jobs 1000"),
+    Part("celery", "workers", 2, "--celery", "--rounds 3 --jobs 20000", "--rounds 1 --jobs 1000"),
     # RabbitMQ is measured only as a cluster. Here it would be restarted 36 times, which takes about five minutes.
     Part("servers", "peers", 9, "--quick", "--rounds 3", "--rounds 1", ("redis", "nats", "beanstalkd", "postgres")),
     Part(

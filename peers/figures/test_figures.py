@@ -157,7 +157,7 @@ def test_the_readme_names_the_profile_and_a_missing_peer_and_calls_none_the_best
 def test_only_the_figures_of_the_readme_change() -> None:
     before, after = (ROOT / pages.README).read_text(), render(measured())[pages.README]
     assert "| one job per request, server CPU per job in µs | 100 | 200 (Redis streams) |" in after
-    assert "key order, 20 times" in after
+    assert "key order, takes 20 times" in after
     assert pages.render(CONTEXT, measured(), after)[pages.README] == after
     blank = "- [](performance.md#the-cost-of-features)\n", "\n"
     assert pages.update_readme(after, *blank) == pages.update_readme(before, *blank)

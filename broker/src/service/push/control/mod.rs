@@ -468,16 +468,16 @@ impl Controller {
             true => suspect.blame.max(CLEAR_BLAME),
             false => suspect.blame,
         };
-        let longest = DEFERRAL_MAX.mul_f64(POSTPONED_FACTOR.powf(blame.min(BLAME_MAX)));
+        let mut longest = DEFERRAL_MAX.mul_f64(POSTPONED_FACTOR.powf(blame.min(BLAME_MAX)));
+        let gap = self.futile_gap(&report.ticket, now);
+        // A quick failure need not wait behind slow ones. Near the limit, there may be more suspects than are remembered.
+        let failing = self.suspects.len() + 1;
+        if failing < SUSPECTS_MAX / 2 {
+            longest = longest.min(gap * failing as u32);
+        }
         let wait = self.futile_until.saturating_duration_since(now);
         if wait < longest && decision != Decision::Outage {
-            let took = (now - report.ticket.started) / self.window.limit() as u32;
-            let cost = took.max(self.endpoint.asked.interval());
-            let share = match now > self.unsuspected_at + DEFERRAL_MAX {
-                true => FUTILE_SHARE_IDLE,
-                false => FUTILE_SHARE,
-            };
-            self.futile_until = now + wait + cost.div_f64(share);
+            self.futile_until = now + wait + gap;
         }
         match (decision, wait.min(longest)) {
             (_, wait) if wait < POSTPONED_MIN => decision,
@@ -485,6 +485,16 @@ impl Controller {
             (Decision::Defer(least), wait) => Decision::Defer(wait.max(least)),
             _ => decision,
         }
+    }
+
+    /// Returns the time between two requests like this one at which they use the share of futile retries.
+    fn futile_gap(&self, ticket: &Ticket, now: Instant) -> Duration {
+        let took = (now - ticket.started) / self.window.limit() as u32;
+        let share = match now > self.unsuspected_at + DEFERRAL_MAX {
+            true => FUTILE_SHARE_IDLE,
+            false => FUTILE_SHARE,
+        };
+        took.max(self.endpoint.asked.interval()).div_f64(share)
     }
 
     /// Returns whether a message has long failed with no success to blame it, and too few other failures to excuse it.

@@ -325,3 +325,13 @@ fn probes_find_the_healthy_jobs_among_bad_ones_at_a_flaky_service() {
 fn a_task_that_overloads_its_service_keeps_half_of_its_rate() {
     check_all([check::<Task>(&Receiver::generate(9019), 1.0)].into_iter());
 }
+
+#[test]
+fn quick_failures_do_not_wait_behind_requests_that_hung() {
+    check_all([check::<Push>(&Receiver::generate(30273), 1.0)].into_iter());
+}
+
+#[test]
+fn hanging_jobs_do_not_fill_the_workers_at_a_flaky_service() {
+    check_all([check::<Task>(&Receiver::generate(42), 2.0)].into_iter());
+}

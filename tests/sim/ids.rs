@@ -11,7 +11,7 @@ use millpond_queue::internal::Queue;
 
 use crate::history::ReceiptUse;
 use crate::observe::{self, SimShard};
-use crate::operations::CallNote;
+use crate::operations::{CallNote, OpenCall};
 use crate::oracle::{Invariant, Violation};
 use crate::world::World;
 
@@ -44,24 +44,26 @@ pub fn result_of(lease: LeaseName) -> String {
 
 impl World {
     /// Notes the IDs in a response, and the result that its request has stored.
-    pub(crate) fn note_jobs(&mut self, shard: &SimShard, note: &CallNote, done: &Done) {
+    pub(crate) fn note_jobs(&mut self, shard: &SimShard, call: &OpenCall, done: &Done) {
         let queue = shard.engine();
-        match (note, done) {
+        let ids = || {
+            call.ids
+                .get()
+                .expect("a result with messages has their IDs")
+        };
+        match (&call.note, done) {
             (
                 _,
                 Done::Appended {
-                    topic,
-                    messages,
-                    ids,
-                    ..
+                    topic, messages, ..
                 },
             ) => {
-                for (message, id) in messages.iter().zip(ids) {
+                for (message, id) in messages.iter().zip(ids()) {
                     self.jobs.note_id(queue, (*topic, message.offset), *id);
                 }
             }
             (_, Done::Taken(Some(leased))) => {
-                for ((message, body), (id, _)) in leased.messages.iter().zip(&leased.ids) {
+                for ((message, body), id) in leased.messages.iter().zip(ids()) {
                     let own = (leased.topic, message.lease.offset);
                     let place = body.as_ref().map_or(own, |body| (body.topic, body.offset));
                     self.jobs.note_id(queue, place, *id);

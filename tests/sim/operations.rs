@@ -1,6 +1,8 @@
 //! The broker's side of the requests that need no session. It does the work of the service layer: a take whose client
 //! has gone is cancelled, and its messages are given back. Requests and results are recorded in the history.
 
+use std::sync::{Arc, OnceLock};
+
 use bytes::Bytes;
 use millpond_broker::shard::io::{Input, Output, StreamId};
 use millpond_broker::shard::operation::{
@@ -8,6 +10,7 @@ use millpond_broker::shard::operation::{
 };
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::control::{LeaseName, RejectKind};
+use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{Offset, SubscriptionId};
 use millpond_queue::internal::{LeaseKind, Settlement};
 
@@ -58,7 +61,9 @@ pub enum CallNote {
 /// A call that the shard has received and not yet responded to.
 #[derive(Debug)]
 pub struct OpenCall {
-    note: CallNote,
+    pub note: CallNote,
+    /// The IDs of the messages in its result.
+    pub ids: Arc<OnceLock<Vec<MessageId>>>,
     asked_at: u64,
     is_cancelled: bool,
 }
@@ -171,6 +176,7 @@ impl World {
         });
         let open = OpenCall {
             note,
+            ids: Arc::default(),
             asked_at: at,
             is_cancelled: false,
         };
@@ -229,7 +235,7 @@ impl World {
         });
         match (self.machine.calls.remove(&stream), &**result) {
             (Some(call), Ok(done)) => {
-                self.note_jobs(shard, &call.note, done);
+                self.note_jobs(shard, &call, done);
                 // If power was lost while reading the bodies, nothing is sent.
                 let Some(event) = self.event_of(shard, stream, call, done) else {
                     return;

@@ -1,7 +1,9 @@
 //! Administrative commands on their way to the shard, and the responses that they get.
 
+use std::collections::BTreeMap;
+
 use millpond_broker::internal::command::{AnyReply, Command, Redrive, Target, Typed};
-use millpond_broker::internal::{settle_with_report, submit};
+use millpond_broker::internal::{input_with_ids, settle_with_report, submit};
 use millpond_broker::shard::Outbox;
 use millpond_broker::shard::io::{Input, Output, ShardResponse, StreamId};
 use millpond_protocol::call::{BulkEdit, EditAction, Selection, Value};
@@ -12,6 +14,7 @@ use millpond_queue::internal::{Report, Settlement};
 use crate::disk::Disk;
 use crate::ids::result_of;
 use crate::observe::SimShard;
+use crate::operations::OpenCall;
 
 /// A command, and the form of its response.
 #[derive(Debug)]
@@ -60,9 +63,25 @@ impl Request {
 }
 
 impl ShardInput {
-    pub fn pass_to(self, shard: &mut SimShard, out: &mut Outbox<Disk>) {
+    pub fn pass_to(
+        self,
+        shard: &mut SimShard,
+        calls: &BTreeMap<StreamId, OpenCall>,
+        out: &mut Outbox<Disk>,
+    ) {
         match self {
-            Self::Input(input) => shard.input(*input, out),
+            Self::Input(input) => {
+                let call = match &*input {
+                    Input::Append { stream, .. } | Input::Operation { stream, .. } => {
+                        calls.get(stream)
+                    }
+                    _ => None,
+                };
+                match call {
+                    Some(call) => input_with_ids(shard, *input, call.ids.clone(), out),
+                    None => shard.input(*input, out),
+                }
+            }
             Self::AckWithResult(stream, target, id, lease) => {
                 let (ack, result) = (
                     (id, lease, Settlement::Ack),

@@ -535,7 +535,7 @@ impl World {
             match message {
                 InboxEntry::Input(input, note) => {
                     self.record_input(note, shard);
-                    input.pass_to(shard, &mut self.machine.out);
+                    input.pass_to(shard, &self.machine.calls, &mut self.machine.out);
                 }
                 InboxEntry::JobDone(failed, done) => {
                     if failed {

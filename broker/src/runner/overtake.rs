@@ -39,7 +39,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 self.received.extend(self.messages.try_recv());
             }
             let input = match self.received.get(at) {
-                Some(Message::Input(input) | Message::Ask(.., Question::Input(input))) => input,
+                Some(Message::Input(input) | Message::Ask(.., Question::Input(input, _))) => input,
                 Some(Message::Ask(..)) => {
                     at += 1;
                     continue;

@@ -34,7 +34,7 @@ use crate::runner::tokens::{TokenMirror, TokenTable};
 use crate::runner::view::ShardView;
 use crate::runner::waiters::Waiters;
 use crate::shard::admin::Submission;
-use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::io::{IdSlot, Input, Output, StreamId};
 use crate::shard::operation::AckAndPublish;
 use crate::shard::requests::exchange::{Exchange, Respond};
 use crate::shard::{Fatal, GROUP_RECORDS_MAX, Job, JobResult, Outbox, Shard};
@@ -76,7 +76,8 @@ pub enum Message {
     reason = "a slot of the inbox must hold an input anyway"
 )]
 pub enum Question {
-    Input(Input<Option<Permit>>),
+    /// An input, and for an append the place for its IDs.
+    Input(Input<Option<Permit>>, Option<IdSlot>),
     /// A take and settlements.
     Exchange(Box<Exchange>, Respond),
     /// An ack-and-publish request, with the result of its ack, if any.
@@ -108,7 +109,10 @@ impl Message {
             Self::Input(Input::Publish { messages, .. })
             | Self::Ask(
                 ..,
-                Question::Input(Input::Append { messages, .. } | Input::Publish { messages, .. }),
+                Question::Input(
+                    Input::Append { messages, .. } | Input::Publish { messages, .. },
+                    _,
+                ),
             ) => messages.len() + PUBLISH_OVERHEAD_BYTES,
             Self::Ask(.., Question::AckAndPublish(request, _)) => {
                 request.messages.len() + PUBLISH_OVERHEAD_BYTES
@@ -579,7 +583,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 self.router.add_once(stream, reply);
                 let (shard, out) = (&mut self.shard, &mut self.out);
                 match question {
-                    Question::Input(input) => shard.input(input, out),
+                    Question::Input(input, ids) => shard.input_with_ids(input, ids, out),
                     Question::Exchange(exchange, respond) => {
                         shard.exchange(stream, *exchange, respond, out)
                     }

@@ -12,7 +12,7 @@ use crate::cluster_state::Serving;
 use crate::memory::Permit;
 use crate::runner::thread::{Message, Question};
 use crate::shard::admin::Submission;
-use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::io::{IdSlot, Input, Output, StreamId};
 use crate::shard::operation::{AckAndPublish, Done, Operation};
 use crate::shard::requests::exchange::{Exchange, Exchanged};
 
@@ -36,11 +36,16 @@ impl<'a> Ask<'a> {
 
     pub async fn operate(&self, operation: Operation) -> Result<Done, WireError> {
         let (stream, operation) = (self.stream, Box::new(operation));
-        self.send(Input::Operation { stream, operation }).await
+        self.send(Input::Operation { stream, operation }, None)
+            .await
     }
 
-    pub async fn send(&self, input: Input<Option<Permit>>) -> Result<Done, WireError> {
-        done(self.ask(Question::Input(input)).await?)
+    pub async fn send(
+        &self,
+        input: Input<Option<Permit>>,
+        ids: Option<IdSlot>,
+    ) -> Result<Done, WireError> {
+        done(self.ask(Question::Input(input, ids)).await?)
     }
 
     pub async fn ack_and_publish(

@@ -30,7 +30,7 @@ pub async fn open(
     let ask = Ask::new(context).await?;
     let stream = ask.stream;
     match ask
-        .ask(Question::Input(Input::OpenProducer { stream, open }))
+        .ask(Question::Input(Input::OpenProducer { stream, open }, None))
         .await?
     {
         Output::ProducerOpened {
@@ -95,7 +95,7 @@ pub async fn publish(
         messages: batch.messages,
         keep: None,
     };
-    match ask.ask(Question::Input(input)).await? {
+    match ask.ask(Question::Input(input, None)).await? {
         Output::Published { rows, .. } => Ok(rows),
         Output::PublishRefused { error, .. } => Err(error),
         _ => Err(outcome_unknown()),

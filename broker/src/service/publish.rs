@@ -11,7 +11,7 @@ use super::ask::{Ask, unexpected};
 use super::auth::{Action, Caller};
 use super::message_id::MessageId;
 use crate::memory::charged;
-use crate::shard::io::Input;
+use crate::shard::io::{IdSlot, Input};
 use crate::shard::operation::{Done, Stored};
 
 /// A durable batch.
@@ -51,10 +51,10 @@ pub async fn publish(
         messages: charged(encoded.freeze(), permits),
         keep: None,
     };
-    match ask.send(input).await? {
-        Done::Appended {
-            messages, ids, at, ..
-        } => Ok(Published { messages, at, ids }),
+    let slot = IdSlot::default();
+    let done = ask.send(input, Some(slot.clone())).await?;
+    match (done, slot.get().cloned()) {
+        (Done::Appended { messages, at, .. }, Some(ids)) => Ok(Published { messages, at, ids }),
         other => Err(unexpected(&other)),
     }
 }

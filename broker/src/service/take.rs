@@ -33,10 +33,10 @@ use super::message_id::MessageId;
 use crate::cluster_state::Serving;
 use crate::memory::Permit;
 use crate::shard::io::Input;
-use crate::shard::operation::{Leased, Operation};
+use crate::shard::operation::Operation;
 pub use crate::shard::operation::{NotSettled, TakeOptions, Target};
 pub(crate) use crate::shard::requests::exchange::{Budget, Want};
-use crate::shard::requests::exchange::{Exchange, Exchanged};
+use crate::shard::requests::exchange::{Exchange, Exchanged, Granted};
 
 /// The memory for one more subscription of a waiting take, apart from its names.
 const WANT_BYTES: usize = 320;
@@ -297,7 +297,7 @@ async fn lease(
     mut request: Request,
     turn: &Turn<'_>,
     reply: &mut Reply,
-) -> Result<(Serving, Response, PerSubscription<Leased>), WireError> {
+) -> Result<(Serving, Response, PerSubscription<Granted>), WireError> {
     if turn.is_repeat {
         // After an empty response, the worker would report the first one's messages as received.
         let text = "a take with this sequence has already arrived; send the next one";
@@ -381,7 +381,7 @@ async fn read_all(
     context: &Context,
     caller: &Caller,
     serving: &Serving,
-    leased: &PerSubscription<Leased>,
+    leased: &PerSubscription<Granted>,
 ) -> PerSubscription<Taken> {
     let (mut all, mut bytes) = (Vec::with_capacity(leased.len()), 0);
     for (target, leased) in leased {
@@ -403,12 +403,14 @@ async fn read_all(
 
 /// Divides the leases into those whose messages were read, and the rest.
 fn split_leases(
-    leased: &PerSubscription<Leased>,
+    leased: &PerSubscription<Granted>,
     taken: &PerSubscription<Taken>,
 ) -> (Vec<Leases>, Vec<Leases>) {
     let (mut read, mut unread) = (Vec::new(), Vec::new());
     for (index, (target, leased)) in leased.iter().enumerate() {
-        let Ok(leased) = leased else { continue };
+        let Ok(Granted { leased, .. }) = leased else {
+            continue;
+        };
         // The messages are in the order of their leases.
         let taken = taken.get(index).and_then(|(_, taken)| taken.as_ref().ok());
         let mut messages = taken

@@ -1,11 +1,14 @@
 //! The shard's inputs and outputs. They are plain data without runtime types, so that a deterministic simulation can
 //! drive the shard.
 
+use std::sync::{Arc, OnceLock};
+
 use bytes::Bytes;
 use millpond_protocol::control::{
     ConsumerNotice, ConsumerOpened, OpenConsumer, OpenProducer, Response, SettleItem,
 };
 use millpond_protocol::hot::{AckRow, AckRun, Behind, ConsumerCredit};
+use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{
     Delivery, Epoch, ErrorCode, Offset, ProducerHandle, ProducerKey, Sequence, SessionId,
     Timestamp, TopicId, WireError,
@@ -144,6 +147,10 @@ pub enum Input<K> {
         stream: StreamId,
     },
 }
+
+/// Receives the IDs of the messages in an input's result, because `Done` is public and closed. No client may learn them
+/// before that result arrives.
+pub(crate) type IdSlot = Arc<OnceLock<Vec<MessageId>>>;
 
 /// A message from the shard to one stream.
 #[derive(Debug)]

@@ -7,11 +7,10 @@ use bytes::Bytes;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::control::{LeaseName, MessageState, SessionResume};
 use millpond_protocol::hot::{AckKind, AckRow};
-use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 use millpond_queue::internal::{
-    AttemptFlags, Identity, LeaseKind, MoveView, QueueChange, QueueInfo, QueueRules, Requester,
-    Settlement, SortStep, TakenMessage,
+    AttemptFlags, LeaseKind, MoveView, QueueChange, QueueInfo, QueueRules, Requester, Settlement,
+    SortStep, TakenMessage,
 };
 
 use super::io::BodyRef;
@@ -120,8 +119,6 @@ pub enum Done {
         topic: TopicId,
         /// One entry for each message of the batch.
         messages: Vec<Stored>,
-        /// Their IDs. A repeat has that of the message that it repeats.
-        ids: Vec<MessageId>,
         at: Timestamp,
     },
     /// `None` if no message became ready in time, or the take was cancelled.
@@ -164,8 +161,6 @@ pub struct Leased {
     pub messages: Vec<(TakenMessage, Option<Box<BodyRef>>)>,
     /// One entry for each message.
     pub flags: Vec<AttemptFlags>,
-    /// Each message's ID, and the identity under which it got its offset in this topic.
-    pub ids: Vec<(MessageId, Identity)>,
     pub lease_ms: u64,
     pub processing_timeout_ms: u64,
 }

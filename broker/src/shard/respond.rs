@@ -10,7 +10,7 @@ use millpond_wal::Row;
 use millpond_wal::storage::Storage;
 
 use super::admin::PendingCommand;
-use super::io::{AppendedBatch, Output, StreamId};
+use super::io::{AppendedBatch, IdSlot, Output, StreamId};
 use super::propose::HeldDeliveries;
 use super::records::messages::RecordMessages;
 use super::{Outbox, PendingSeek, Shard};
@@ -24,6 +24,8 @@ const CACHED_BACKLOG_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug)]
 pub(super) enum Then {
     Report,
+    /// Like `Report`, for an append whose sender wants the IDs.
+    Identify(IdSlot),
     Take(SubscriptionId),
     /// For each settlement of the request, whether it is in the record.
     Settle(Vec<bool>),

@@ -19,6 +19,7 @@ use crate::service::dead_letter::FailureReader;
 use crate::service::take::receipt;
 use crate::shard::io::Input;
 use crate::shard::operation::Leased;
+use crate::shard::requests::exchange::Granted;
 use crate::trace::Sending;
 
 /// The bytes read ahead at once. Most takes need one read.
@@ -40,7 +41,7 @@ pub(in crate::service) async fn read(
     context: &Context,
     caller: &Caller,
     serving: &Serving,
-    leased: &Leased,
+    Granted { leased, ids }: &Granted,
     earlier_bytes: usize,
 ) -> Result<Taken, WireError> {
     let mut reader = Reader {
@@ -55,7 +56,7 @@ pub(in crate::service) async fn read(
     let (mut taken, mut total) = (Taken::default(), earlier_bytes);
     for (index, (message, reference)) in leased.messages.iter().enumerate() {
         let offset = message.lease.offset;
-        let ((topic, _), (id, identity)) = (places[index], leased.ids[index]);
+        let ((topic, _), (id, identity)) = (places[index], ids[index]);
         let letter = reference.as_ref().and_then(|body| body.letter.as_ref());
         let extra_bytes = letter.map_or(0, |_| EXTRA_BYTES_MAX);
         let is_first = total == 0;

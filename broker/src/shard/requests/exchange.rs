@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 
 use millpond_protocol::control::LeaseName;
+use millpond_protocol::message_id::MessageId;
 use millpond_protocol::{SubscriptionId, WireError};
-use millpond_queue::internal::{Requester, Settlement, TaskChoice};
+use millpond_queue::internal::{Identity, Requester, Settlement, TaskChoice};
 
 use super::registration::Unrunnable;
 use super::reports::Reports;
@@ -56,9 +57,17 @@ pub(crate) struct Exchanged {
     /// The settlements whose messages are now dead letters, by their two indexes in `settled`.
     pub dead: BTreeSet<(usize, usize)>,
     /// The subscriptions that have leased messages or failed, each once.
-    pub taken: Vec<(Target, Result<Leased, WireError>)>,
+    pub taken: Vec<(Target, Result<Granted, WireError>)>,
     /// A queue of tasks does not know the registration that the take names.
     pub is_unregistered: bool,
+}
+
+/// The messages that one subscription has leased. `Leased` is public and closed, so it cannot hold their IDs.
+#[derive(Debug)]
+pub(crate) struct Granted {
+    pub leased: Leased,
+    /// Each message's ID, and the identity under which it got its offset in this topic.
+    pub ids: Vec<(MessageId, Identity)>,
 }
 
 impl Exchange {
@@ -82,7 +91,11 @@ impl Exchange {
 
 impl Exchanged {
     /// Returns the result of a take from one subscription.
-    pub fn into_leased(mut self) -> Result<Option<Leased>, WireError> {
-        self.taken.pop().map(|(_, leased)| leased).transpose()
+    pub fn into_granted(mut self) -> Result<Option<Granted>, WireError> {
+        self.taken.pop().map(|(_, granted)| granted).transpose()
+    }
+
+    pub fn into_leased(self) -> Result<Option<Leased>, WireError> {
+        Ok(self.into_granted()?.map(|granted| granted.leased))
     }
 }

@@ -14,7 +14,7 @@ use millpond_wal::storage::Storage;
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
 use crate::shard::admin::Submission;
-use crate::shard::io::{Input, Output, StreamId};
+use crate::shard::io::{IdSlot, Input, Output, StreamId};
 use crate::shard::refusals::{DISK_RETRY_MS, read_only, unknown_subscription, unknown_topic};
 use crate::shard::respond::{Origin, SettlePlan};
 use crate::shard::{Outbox, PUBLISH_COMMIT_US, PendingSeek, Shard};
@@ -39,13 +39,23 @@ pub(in crate::shard) struct RefusedPublish {
 impl<S: Storage, C: Clock> Shard<S, C> {
     /// Handles one input. Its response is produced either now or by the commit that includes its record.
     pub fn input<K>(&mut self, input: Input<K>, out: &mut Outbox<S>) {
+        self.input_with_ids(input, None, out);
+    }
+
+    /// Like [`Self::input`]. An append that succeeds also fills `ids`.
+    pub(crate) fn input_with_ids<K>(
+        &mut self,
+        input: Input<K>,
+        ids: Option<IdSlot>,
+        out: &mut Outbox<S>,
+    ) {
         // A follower's input comes from connections that are being closed. It only checks the tokens of new ones, to
         // decide whether they may be told the leader's address.
         if self.is_follower() && !matches!(input, Input::Authenticate { .. }) {
             return;
         }
         let responses = out.replies.len();
-        self.handle(input, out);
+        self.handle(input, ids, out);
         self.note_local_responses(responses, out);
     }
 
@@ -65,7 +75,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
     }
 
-    fn handle<K>(&mut self, input: Input<K>, out: &mut Outbox<S>) {
+    fn handle<K>(&mut self, input: Input<K>, ids: Option<IdSlot>, out: &mut Outbox<S>) {
         match input {
             Input::Publish {
                 stream,
@@ -201,7 +211,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 count,
                 messages,
                 keep: _,
-            } => self.append(stream, &topic, count, &messages, out),
+            } => self.append(stream, &topic, count, &messages, ids, out),
             Input::Operation { stream, operation } => self.operate(stream, *operation, out),
             Input::CancelTake { stream } => self.cancel_take(stream, out),
         }

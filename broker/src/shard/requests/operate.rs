@@ -8,7 +8,7 @@ use millpond_wal::storage::Storage;
 use super::exchange::{Exchange, Exchanged, Items};
 use crate::clock::Clock;
 use crate::shard::admin::{subscriptions, topics};
-use crate::shard::io::{StreamId, done};
+use crate::shard::io::{IdSlot, StreamId, done};
 use crate::shard::operation::{Done, NotSettled, Operation, Stored, Target};
 use crate::shard::refusals::{disk_full, read_only};
 use crate::shard::respond::{Origin, Then};
@@ -21,6 +21,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         topic: &str,
         count: u32,
         messages: &[u8],
+        ids: Option<IdSlot>,
         out: &mut Outbox<S>,
     ) {
         let admitted = self.refuse_writes().map_or(Ok(()), Err).and_then(|()| {
@@ -31,8 +32,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 false => self.queue.admit_append(publish),
             }
         });
+        let then = ids.map_or(Then::Report, Then::Identify);
         match admitted {
-            Ok(record) => self.push(&record, Origin::Operation(stream, Then::Report)),
+            Ok(record) => self.push(&record, Origin::Operation(stream, then)),
             Err(error) => out.replies.push((stream, done(Err(error)))),
         }
     }
@@ -164,7 +166,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 Ok(Done::Settled(results(is_logged, refused)))
             }
             (
-                _,
+                then,
                 Outcome::Published {
                     appended: Some(run),
                     ..
@@ -175,10 +177,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     offset: Offset(offset),
                     is_repeat: false,
                 });
-                Ok(self.appended(run.topic, messages.collect()))
+                Ok(self.appended(then, run.topic, messages.collect()))
             }
-            (_, Outcome::Keyed { topic, rows, .. }) => {
-                Ok(self.appended(topic, Stored::all(&rows).collect()))
+            (then, Outcome::Keyed { topic, rows, .. }) => {
+                Ok(self.appended(then, topic, Stored::all(&rows).collect()))
             }
             (_, Outcome::Step { result, .. }) => Ok(Done::Step(result)),
             _ => Ok(Done::Nothing),
@@ -186,12 +188,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out.replies.push((stream, done(result)));
     }
 
-    fn appended(&self, topic: TopicId, messages: Vec<Stored>) -> Done {
-        let mut maker = self.queue.id_maker();
-        let ids = messages.iter().map(|it| maker.id((topic, it.offset)));
+    fn appended(&self, then: Then, topic: TopicId, messages: Vec<Stored>) -> Done {
+        if let Then::Identify(slot) = then {
+            let mut maker = self.queue.id_maker();
+            let ids = messages.iter().map(|it| maker.id((topic, it.offset)));
+            slot.get_or_init(|| ids.collect());
+        }
         Done::Appended {
             topic,
-            ids: ids.collect(),
             messages,
             at: self.queue.last_timestamp(),
         }

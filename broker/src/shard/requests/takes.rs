@@ -11,7 +11,7 @@ use millpond_queue::internal::{
 };
 use millpond_wal::storage::Storage;
 
-use super::exchange::{Budget, Exchange, Exchanged, Respond, Settled, Want};
+use super::exchange::{Budget, Exchange, Exchanged, Granted, Respond, Settled, Want};
 use crate::clock::Clock;
 use crate::planted::{self, Bug};
 use crate::shard::admin::messages::body_ref;
@@ -372,20 +372,21 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     None => (of_offsets.id(own), identity),
                 }
             };
-            let leased = taken.map(|taken| {
+            let granted = taken.map(|taken| {
                 let flags = taken.iter().map(flags).collect();
                 let messages = Vec::from_iter(taken.into_iter().map(located));
-                Leased {
+                let ids = messages.iter().map(ids).collect();
+                let leased = Leased {
                     flags,
-                    ids: messages.iter().map(ids).collect(),
                     lease_ms: source.part.taker.lease_ms,
                     processing_timeout_ms: config.map_or(0, |config| config.processing_timeout_ms),
                     topic: source.topic,
                     subscription: id,
                     messages,
-                }
+                };
+                Granted { leased, ids }
             });
-            add_taken(&mut open.result, &source.target, leased);
+            add_taken(&mut open.result, &source.target, granted);
         }
         if open.records == 0 && open.result.taken.is_empty() {
             // Its messages were finished or leased after they were proposed, so it waits for others.
@@ -407,14 +408,15 @@ impl Takes {
 }
 
 /// Adds one record's leases to those that the take has from the same subscription.
-fn add_taken(result: &mut Exchanged, target: &Target, leased: Result<Leased, WireError>) {
-    match (result.taken.iter_mut().find(|(of, _)| of == target), leased) {
-        (Some((_, Ok(earlier))), Ok(leased)) => {
-            earlier.messages.extend(leased.messages);
-            earlier.flags.extend(leased.flags);
-            earlier.ids.extend(leased.ids);
+fn add_taken(result: &mut Exchanged, target: &Target, granted: Result<Granted, WireError>) {
+    let earlier = result.taken.iter_mut().find(|(of, _)| of == target);
+    match (earlier, granted) {
+        (Some((_, Ok(earlier))), Ok(Granted { leased, ids })) => {
+            earlier.leased.messages.extend(leased.messages);
+            earlier.leased.flags.extend(leased.flags);
+            earlier.ids.extend(ids);
         }
-        (Some((_, earlier)), leased) => *earlier = leased,
-        (None, leased) => result.taken.push((target.clone(), leased)),
+        (Some((_, earlier)), granted) => *earlier = granted,
+        (None, granted) => result.taken.push((target.clone(), granted)),
     }
 }

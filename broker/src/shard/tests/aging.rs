@@ -5,6 +5,7 @@ use millpond_queue::internal::{LeaseKind, Level, Report, Settlement};
 
 use super::*;
 use crate::bodies::read_log;
+use crate::shard::io::IdSlot;
 use crate::shard::operation::{Done, Operation, TakeOptions};
 
 const DAY_US: u64 = 86_400 * SECOND_US;
@@ -94,8 +95,8 @@ impl Rig {
         };
         let operation = Box::new(Operation::Take(target.clone(), options));
         let mut out = Outbox::default();
-        self.shard
-            .input(Input::<()>::Operation { stream, operation }, &mut out);
+        let (take, ids) = (Input::Operation { stream, operation }, IdSlot::default());
+        direct::input_with_ids(&mut self.shard, take, ids.clone(), &mut out);
         self.shard.dispatch(&mut out);
         let taken = |(_, output)| match output {
             Output::Done(result) => match *result {
@@ -113,7 +114,7 @@ impl Rig {
         let (report, mut out) = (Report::Result(result), Outbox::default());
         direct::settle_with_report(&mut self.shard, stream, target, ack, report, &mut out);
         self.commit_twice(out);
-        leased.ids[0].0
+        ids.get().unwrap()[0]
     }
 
     fn result_of(&self, id: MessageId) -> Option<String> {

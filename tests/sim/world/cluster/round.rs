@@ -136,7 +136,7 @@ impl World {
                 }
                 self.record_input(note, shard);
             }
-            input.pass_to(shard, &mut self.machine.out);
+            input.pass_to(shard, &self.machine.calls, &mut self.machine.out);
             if shard.is_group_full() {
                 break;
             }

@@ -68,7 +68,7 @@ PARTS = [
         ("nats", "rabbitmq"),
     ),
     Part("rates", "load", 1, f"--quick --only {RATES}", "--rounds 3", "--rounds 1"),
-    Part("costs", "load", 2, "--quick", f"--rounds 3 --only {COSTS}", "--rounds 1 --only cost_retries"),
+    Part("costs", "load", 4, "--quick", f"--rounds 3 --only {COSTS}", "--rounds 1 --only cost_retries"),
     Part(
         "outage", "load", 1, "--rounds 1 --only outage_retries", "--outage-messages 10000000", "--outage-messages 1000"
     ),

@@ -140,6 +140,9 @@ def run_tests(directory, chosen, excluded, **env):
     command = ["env", "--unset=RELEASED_BINARY", "python", "-m", "pytest", "--tb=short"]
     # No library test uses this plugin, which is slow to import.
     command += ["-p", "no:schemathesis"]
+    if RELEASED_BINARY:
+        # They spend most of their time waiting.
+        command += ["--numprocesses", "5", "--dist", "worksteal"]
     print(run(directory, *command, "-k", selection, *targets, **env))
 
 
@@ -250,6 +253,9 @@ def test_the_released_libraries_work_with_the_broker(release, tests, tmp_path):
     venv.create(tmp_path / "venv", symlinks=True)
     packages = Path(sysconfig.get_path("purelib"))
     (tmp_path / "venv" / packages.relative_to(sys.prefix) / "released.pth").write_text(f"{python}\n{packages}\n")
+    # The installed command would check against today's library.
+    (mypy := tmp_path / "venv/bin/mypy").write_text('#!/bin/sh\nexec python -m mypy --cache-dir /dev/null "$@"\n')
+    mypy.chmod(0o755)
     path = f"{tmp_path / 'venv/bin'}:{os.environ['PATH']}"
     assert str(python) in run(tests, "python", "-c", "import millpond; print(millpond.__file__)", PATH=path)
     run_tests(tests, present(release, SCENARIOS), [], PATH=path)

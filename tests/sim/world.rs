@@ -535,7 +535,8 @@ impl World {
             match message {
                 InboxEntry::Input(input, note) => {
                     self.record_input(note, shard);
-                    input.pass_to(shard, &self.machine.calls, &mut self.machine.out);
+                    let machine = &mut *self.machine;
+                    input.pass_to(shard, &machine.calls, &mut machine.out);
                 }
                 InboxEntry::JobDone(failed, done) => {
                     if failed {

@@ -136,7 +136,8 @@ impl World {
                 }
                 self.record_input(note, shard);
             }
-            input.pass_to(shard, &self.machine.calls, &mut self.machine.out);
+            let machine = &mut *self.machine;
+            input.pass_to(shard, &machine.calls, &mut machine.out);
             if shard.is_group_full() {
                 break;
             }

@@ -177,10 +177,7 @@ impl<S: Storage> Default for ReplicaWork<S> {
 impl<S: Storage, C: Clock> EventLoop<S, C> {
     /// Runs rounds as a cluster member, until a stop is requested or every handle is dropped.
     pub(super) fn run_replica(&mut self) -> Result<Option<StopReply>, Fatal> {
-        loop {
-            if !self.wait_as_replica() {
-                return Ok(None);
-            }
+        while self.wait_as_replica() {
             // 1. Serve the consensus layer. This may complete the proposal in flight.
             self.exchange_status();
             let was_waiting = self.shard.is_waiting();
@@ -190,8 +187,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             self.install_if_ready()?;
             self.copy_tokens();
             if self.stop.is_some() {
-                self.shard.step_down();
-                return Ok(self.stop.take());
+                break;
             }
             // 2. Serve clients, as a single broker does between two syncs. A follower only discards its input.
             if !self.shard.is_waiting() {
@@ -211,6 +207,9 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
             self.flush();
             self.shard.confirm_if_due()?;
         }
+        // Closing commits the open group, which a leader cannot do alone.
+        self.shard.step_down();
+        Ok(self.stop.take())
     }
 
     /// Handles a request at once, or queues it for the rest of the round.

@@ -9,6 +9,7 @@ use crate::clock::ManualClock;
 use crate::finding::Finding;
 use crate::shard::ShardOptions;
 use crate::shard::admin::command::{CreateTopic, Typed};
+use crate::shard::member::{Addresses, ClusterId, MemberId, MemberState};
 use crate::shard::operation::Done;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -155,6 +156,21 @@ fn a_round_ends_even_if_the_inputs_add_no_records() {
     );
     event_loop.drain_inbox();
     assert!(event_loop.is_idle());
+}
+
+#[test]
+fn a_leader_closes_its_log_when_its_handles_are_dropped_during_a_proposal() {
+    let (mut event_loop, inbox) = event_loop();
+    let state = MemberState::new(ClusterId(1), MemberId(1), Addresses::default());
+    event_loop.shard.found_cluster(state).unwrap();
+    event_loop.shard.lead(1);
+    assert!(event_loop.shard.is_waiting());
+    drop(inbox);
+    assert!(event_loop.run().unwrap().is_none());
+
+    let (reply, mut closed) = oneshot::channel();
+    event_loop.close(Some(reply));
+    closed.try_recv().unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -177,15 +177,20 @@ impl SmallDisk {
         self.dir.path().to_owned()
     }
 
-    /// Fills the file system until at most `left` bytes are free.
-    pub fn fill(&self, left: u64) {
+    /// Takes all free space.
+    pub fn fill(&self) {
+        self.fill_while(|| true);
+    }
+
+    /// Takes one block after another, as long as `goes_on` returns true and there is space.
+    pub fn fill_while(&self, goes_on: impl Fn() -> bool) {
         let mut filler = OpenOptions::new()
             .append(true)
             .create(true)
             .open(self.filler())
             .expect("the filler");
         let chunk = [1; 4096];
-        while self.free_bytes() > left && filler.write_all(&chunk).is_ok() {}
+        while goes_on() && filler.write_all(&chunk).is_ok() {}
     }
 
     /// Frees the space that `fill` used.

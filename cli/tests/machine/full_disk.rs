@@ -1,13 +1,14 @@
 //! Checks the broker's behaviour on a real full disk, and on a read-only one.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use millpond_client::{
-    Backoff, Client, Message, Nack, StartAt, Subscription, SubscriptionConfig, TopicConfig,
+    Backoff, Client, Error, Message, Nack, StartAt, Subscription, SubscriptionConfig, TopicConfig,
 };
 use millpond_drill::internal::Exit;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::common::wait;
 use crate::machine::broker::Launch;
@@ -31,10 +32,11 @@ fn a_full_disk_stops_publishing_and_the_broker_recovers_once_there_is_space() {
     world.load(Duration::ZERO);
     world.with_client(async |client| create_backlog(&client).await);
 
-    disk.fill(NEARLY_FULL_BYTES);
+    fill_until_reserve_is_released(&disk);
     wait_for_refusal(&world);
     assert_eq!(world.get("/healthz").0, 200);
-    assert_eq!(world.get("/ready").0, 200, "the reserve is still available");
+    let (status, reasons) = world.get("/ready");
+    assert_eq!(status, 200, "the reserve is still available: {reasons}");
     let died = world.with_client(async |client| finish_half(&client).await);
     assert!(died > 0, "retries and dead letters at the hard limit");
     world.with_client(async |client| client.delete_topic("scrap", true).await.expect("deletion"));
@@ -45,9 +47,20 @@ fn a_full_disk_stops_publishing_and_the_broker_recovers_once_there_is_space() {
     let output = world.wait_for_ready(503);
     assert!(output.contains("disk"), "{output}");
     assert_eq!(world.get("/healthz").0, 200);
-    let leased = world.with_client(async |client| count_deliveries(&client).await);
-    assert_eq!(leased, 0, "leases without a reserve");
+    let leased = world.with_client(async |client| {
+        tokio::select! {
+            leased = count_deliveries(&client) => leased,
+            never = keep_full(&disk) => match never {},
+        }
+    });
     let reasons = world.wait_for_ready(503);
+    match leased {
+        // Opening a consumer needs a commit, and on rare occasions the filler has left the log no segment for one.
+        Err(Error::Timeout { .. }) => {
+            assert!(reasons.contains("nothing is committed"), "{reasons}")
+        }
+        _ => assert_eq!(leased.expect("a consumer"), 0, "leases without a reserve"),
+    }
     assert_eq!(reasons.matches("disk is full").count(), 1, "{reasons}");
     assert_eq!(reasons.lines().count(), 1, "{reasons}");
 
@@ -58,10 +71,13 @@ fn a_full_disk_stops_publishing_and_the_broker_recovers_once_there_is_space() {
     assert!(output.contains("disk"), "{output}");
     assert_eq!(world.get("/healthz").0, 200);
 
+    // One topic of the load retains everything, so it would fill the disk again if the backlog took long.
+    world.pause_publishing();
     disk.free();
     world.wait_for_ready(200);
     let left = world.with_client(async |client| finish_rest(&client).await);
     assert_eq!(left, BACKLOG - BACKLOG / 2, "the whole backlog survived");
+    world.resume_publishing();
     world.load(Duration::from_millis(200));
     world.finish_and_check();
 }
@@ -79,7 +95,7 @@ fn a_broker_that_cannot_write_prints_one_error_and_loses_nothing() {
     assert_single_error(&ended, "cannot be written");
     disk.remount("rw");
 
-    disk.fill(0);
+    disk.fill();
     let scratch = tempfile::tempdir().expect("a temporary directory");
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let fresh = Launch::single(disk.path().join("fresh"), any_port, scratch.path());
@@ -124,6 +140,18 @@ async fn create_backlog(client: &Client) {
         }
         producer.flush().await.expect("all of them");
     }
+}
+
+/// Nearly fills the disk, but takes none of the space that the reserve frees meanwhile.
+fn fill_until_reserve_is_released(disk: &SmallDisk) {
+    let reserve = disk.path().join("data/reserve");
+    wait::until(TIMEOUT, || {
+        disk.fill_while(|| disk.free_bytes() > NEARLY_FULL_BYTES && reserve.exists());
+        match reserve.exists() {
+            true => Err("the broker still holds its reserve".to_owned()),
+            false => Ok(()),
+        }
+    });
 }
 
 /// Sends until it is refused.
@@ -176,19 +204,26 @@ fn fill_up(disk: &SmallDisk, world: &World) {
         if world.get("/ready").0 == 200 || disk.free_bytes() > 0 {
             changed_at = Instant::now();
         }
-        disk.fill(0);
+        disk.fill();
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-async fn open(client: &Client) -> Subscription {
-    let opened = client.subscribe("pile", "slow").prefetch(16).open().await;
-    opened.expect("a consumer")
+/// Takes whatever space the broker frees.
+async fn keep_full(disk: &SmallDisk) -> Infallible {
+    loop {
+        disk.fill();
+        sleep(Duration::from_millis(5)).await;
+    }
+}
+
+async fn open(client: &Client) -> Result<Subscription, Error> {
+    client.subscribe("pile", "slow").prefetch(16).open().await
 }
 
 /// Finishes half of the backlog, failing every fifth message twice. Returns the number of dead letters.
 async fn finish_half(client: &Client) -> u64 {
-    let mut subscription = open(client).await;
+    let mut subscription = open(client).await.expect("a consumer");
     let (mut done, mut died) = (0, 0);
     while done < BACKLOG / 2 {
         let next = timeout(TIMEOUT, subscription.next()).await;
@@ -213,19 +248,19 @@ async fn finish_half(client: &Client) -> u64 {
 }
 
 /// Counts deliveries until none arrives for a second.
-async fn count_deliveries(client: &Client) -> usize {
-    let mut subscription = open(client).await;
+async fn count_deliveries(client: &Client) -> Result<usize, Error> {
+    let mut subscription = open(client).await?;
     let mut handed = 0;
-    while let Ok(Some(Ok(delivery))) = timeout(Duration::from_secs(1), subscription.next()).await {
+    while let Ok(next) = timeout(Duration::from_secs(1), subscription.next()).await {
+        drop(next.expect("open").expect("a delivery"));
         handed += 1;
-        drop(delivery);
     }
-    handed
+    Ok(handed)
 }
 
 /// Acknowledges the remaining messages and returns their number.
 async fn finish_rest(client: &Client) -> usize {
-    let mut subscription = open(client).await;
+    let mut subscription = open(client).await.expect("a consumer");
     let mut done = 0;
     while let Ok(next) = timeout(Duration::from_secs(12), subscription.next()).await {
         let delivery = next.expect("open").expect("a delivery");

@@ -85,6 +85,15 @@ impl World {
         self.load(more);
     }
 
+    /// Stops the producers from sending new messages until `resume_publishing`.
+    pub fn pause_publishing(&mut self) {
+        self.load.pause_publishing();
+    }
+
+    pub fn resume_publishing(&mut self) {
+        self.load.resume_publishing();
+    }
+
     /// Kills the broker with SIGKILL.
     pub fn kill(&mut self) -> Exit {
         let process = self.process.take().expect("a running broker");

@@ -33,6 +33,19 @@ fn a_full_disk_refuses_a_publish_at_once() {
 }
 
 #[test]
+fn a_new_consumer_gets_nothing_while_the_reserve_is_used_up() {
+    let mut rig = Rig::new();
+    rig.publish();
+    rig.shard.set_admission(true, true);
+    let (stream, ConsumerOpened { session, .. }) = rig.consume(None);
+    assert_eq!(rig.grant(session, stream), 0);
+    assert_eq!(rig.shard.engine().leases_held(), 0);
+    rig.shard.set_admission(true, false);
+    rig.round();
+    assert_eq!(rig.shard.engine().leases_held(), 1);
+}
+
+#[test]
 fn a_full_disk_refuses_the_takes_that_are_waiting() {
     let mut rig = Rig::new();
     rig.consume(None);

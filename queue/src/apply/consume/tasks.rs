@@ -39,7 +39,7 @@ impl Queue {
                     started_at: ended.run.logged_start().unwrap_or(now),
                     is_last: self.is_last_attempt(sub, offset),
                     retrying: sub.tasks().map_or(0, |it| it.row(id).jobs.retrying),
-                    failing: sub.tasks().map_or(0, |it| failing_jobs(it, id)),
+                    failing: sub.tasks().map_or(0, |it| it.row(id).marked),
                     last_success_at: sub.tasks().and_then(|it| it.row(id).last_success_at),
                 }))
             }
@@ -115,15 +115,6 @@ impl Subscription {
     }
 }
 
-/// Returns an upper bound of a task's unfinished jobs that have a mark. Marks are counted only for the whole queue.
-fn failing_jobs(tasks: &Tasks, id: TaskId) -> u64 {
-    let jobs = &tasks.row(id).jobs;
-    tasks
-        .marks
-        .len()
-        .min(jobs.ready + jobs.running + jobs.retrying)
-}
-
 fn judge(
     tasks: &mut Tasks,
     (id, offset): (TaskId, u64),
@@ -136,7 +127,7 @@ fn judge(
     let is_new = breaker.is_new_to_streak(mark);
     let charge = breaker.fail((offset, &mut mark), class, rules, now);
     if let Some(mark) = mark {
-        tasks.marks.insert(offset, mark);
+        tasks.set_mark(id, offset, mark);
     }
     if is_new && matches!(class, FailureClass::Counted { .. }) {
         let failing = &mut tasks.stored_mut().failing;

@@ -4,7 +4,7 @@
 //! rules about keys, each task has lanes of its own, so dispatch passes a held task at no cost. With them, the lanes
 //! belong to the keys, and a job of a held task is *set aside* when dispatch reaches it. Invariants:
 //!
-//! - A row's counts are those of its members, and of its entries in `dead`.
+//! - A row's counts are those of its members, and of its entries in `dead` and `marks`.
 //! - `aside` has exactly the members at an aside stage, and `marks` only members.
 //! - A row that a member or a dead letter refers to is never reused.
 
@@ -164,11 +164,19 @@ impl Tasks {
         if let Some(key) = aside(after) {
             self.aside.insert_new(key, offset);
         }
-        if after.is_none() && !self.marks.is_empty() {
-            self.marks.remove(offset);
+        let loses_mark =
+            after.is_none() && !self.marks.is_empty() && self.marks.remove(offset).is_some();
+        let task = self.row_mut(member.task());
+        task.marked = task.marked.saturating_sub(loses_mark.into());
+        task.note_stage(offset, before, after);
+    }
+
+    /// Sets the mark of a member whose task is `id`.
+    pub fn set_mark(&mut self, id: TaskId, offset: u64, mark: Mark) {
+        if !self.marks.contains(offset) {
+            self.row_mut(id).marked += 1;
         }
-        self.row_mut(member.task())
-            .note_stage(offset, before, after);
+        self.marks.insert(offset, mark);
     }
 
     /// Forgets all members, because they are about to be sorted again.
@@ -238,9 +246,11 @@ impl Tasks {
     /// Panics if an invariant is violated.
     pub fn check(&self, members: impl Iterator<Item = (u64, Member)>) {
         let mut expected = vec![Task::default(); self.stored.rows.len()];
-        let (mut aside, mut marked) = (0, 0);
+        let mut aside = 0;
         for (offset, member) in members {
-            expected[usize::from(member.task().0)].note_stage(offset, None, Some(member.stage()));
+            let task = &mut expected[usize::from(member.task().0)];
+            task.note_stage(offset, None, Some(member.stage()));
+            task.marked += u64::from(self.marks.contains(offset));
             if let Some(key) = AsideKey::of(offset, member, member.stage()) {
                 assert_eq!(
                     self.aside.get(key).as_deref(),
@@ -249,14 +259,15 @@ impl Tasks {
                 );
                 aside += 1;
             }
-            marked += u64::from(self.marks.contains(offset));
         }
         for (_, id) in self.dead.range(..) {
             expected[*id as usize].dead += 1;
         }
+        let marked: u64 = expected.iter().map(|task| task.marked).sum();
         assert_eq!((aside, marked), (self.aside.len(), self.marks.len()));
         for ((_, task), expected) in self.rows().zip(expected) {
             assert_eq!((task.jobs, task.dead), (expected.jobs, expected.dead));
+            assert_eq!(task.marked, expected.marked);
         }
     }
 

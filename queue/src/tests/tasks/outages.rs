@@ -143,6 +143,41 @@ fn a_few_bad_jobs_die_and_hold_up_none() {
     }
 }
 
+/// Returns a shop in which the task `sync` is paused with this many failed jobs.
+fn shop_with_failed_jobs(rules: SubscriptionRules, count: u64) -> Shop {
+    let mut shop = Shop::on(Rig::large(), rules);
+    let policy = TaskPolicy {
+        breaker_codes: vec![DOWN],
+        ..attempts(1)
+    };
+    shop.register("w", 100, &[("call", policy.clone()), ("sync", policy)]);
+    for key in 0..count {
+        shop.send(&format!("sync:s{key}"));
+    }
+    let taken = shop.take(100);
+    assert_eq!(taken.len() as u64, count);
+    for offset in taken {
+        shop.fail(offset, DOWN);
+    }
+    shop.pause("sync", true);
+    shop
+}
+
+#[test]
+fn the_failed_jobs_of_another_task_change_nothing_for_a_bad_job() {
+    for layout in layouts() {
+        let [alone, beside] = [0, 40].map(|others| {
+            let mut shop = shop_with_failed_jobs(layout.clone(), others);
+            let jobs = |at| String::from_iter((0..64).map(|nth| format!("call:{} ", at + nth)));
+            let results = shop.work(&with_bad([others]), 6_000, jobs);
+            shop.rig.check_replay();
+            let failures = results.calls - results.done_at.len() as u64;
+            (failures, results.dead.len())
+        });
+        assert_eq!((alone, beside), ((3, 1), (3, 1)), "failures and deaths");
+    }
+}
+
 #[test]
 fn a_bad_job_dies_among_slow_ones() {
     let (mut shop, mut running, mut runs) = (shop(rules(), 3), Vec::new(), 0);

@@ -24,6 +24,8 @@ pub struct Task {
     pub full_at_ns: u64,
     pub breaker: Breaker,
     pub jobs: JobCounts,
+    /// The number of its unfinished jobs with a failure that the breaker has counted.
+    pub marked: u64,
     pub dead: u64,
     /// When it was last named by a job, a worker's changed policy or an operator.
     pub active_at: Timestamp,
@@ -97,7 +99,7 @@ impl Task {
     }
 
     pub(super) fn forget_members(&mut self) {
-        self.jobs = JobCounts::default();
+        (self.jobs, self.marked) = (JobCounts::default(), 0);
         self.breaker.end_probe(|_| true);
     }
 

@@ -1,6 +1,8 @@
 //! Validates published batches, and publishes for clients that have no producer. The shard trusts its input, so every
 //! API must validate a batch before submitting it.
 
+use std::sync::Arc;
+
 use bytes::BytesMut;
 use millpond_protocol::limits::{BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX};
 use millpond_protocol::message::{MessageError, MessageView};
@@ -53,7 +55,7 @@ pub async fn publish(
     };
     let slot = IdSlot::default();
     let done = ask.send(input, Some(slot.clone())).await?;
-    match (done, slot.get().cloned()) {
+    match (done, Arc::unwrap_or_clone(slot).into_inner()) {
         (Done::Appended { messages, at, .. }, Some(ids)) => Ok(Published { messages, at, ids }),
         other => Err(unexpected(&other)),
     }

@@ -5,12 +5,12 @@ use millpond_protocol::{SubscriptionId, WireError};
 use millpond_queue::internal::{Report, Requester, Settlement};
 use millpond_wal::storage::Storage;
 
-use super::exchange::{Exchange, Exchanged, Granted};
+use super::exchange::{Exchange, Exchanged};
 use crate::clock::Clock;
 use crate::shard::admin::command::{AnyReply, Command};
 use crate::shard::admin::{Operator, Submission};
 use crate::shard::io::{IdSlot, Input, Output, StreamId, done};
-use crate::shard::operation::{Done, Operation, Target};
+use crate::shard::operation::{Done, Target};
 use crate::shard::{Outbox, Shard};
 
 /// Handles a command of the named operator, like an input. `respond` turns its result into its one output.
@@ -58,26 +58,12 @@ pub fn settle_with_report<S: Storage, C: Clock>(
     shard.exchange(stream, exchange, Box::new(respond), out);
 }
 
-/// Handles an input. If it is an append or an [`Operation::Take`], `slot` gets the IDs that a client would.
+/// Handles an input. If it is an append or a take, `slot` gets the IDs that a client would.
 pub fn input_with_ids<S: Storage, C: Clock>(
     shard: &mut Shard<S, C>,
     input: Input<()>,
     slot: IdSlot,
     out: &mut Outbox<S>,
 ) {
-    if let Input::Operation { stream, operation } = &input
-        && let Operation::Take(target, options) = &**operation
-    {
-        let take = Exchange::take(Requester::default(), target.clone(), *options);
-        let split = move |Granted { leased, ids }| {
-            slot.get_or_init(|| ids.into_iter().map(|(id, _)| id).collect());
-            leased
-        };
-        let respond = |result: Result<Exchanged, WireError>| {
-            let granted = result.and_then(Exchanged::into_granted);
-            done(granted.map(|granted| Done::Taken(granted.map(split))))
-        };
-        return shard.exchange(*stream, take, Box::new(respond), out);
-    }
     shard.input_with_ids(input, Some(slot), out);
 }

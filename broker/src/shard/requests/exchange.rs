@@ -9,8 +9,8 @@ use millpond_queue::internal::{Identity, Requester, Settlement, TaskChoice};
 
 use super::registration::Unrunnable;
 use super::reports::Reports;
-use crate::shard::io::Output;
-use crate::shard::operation::{Leased, NotSettled, TakeOptions, Target};
+use crate::shard::io::{IdSlot, Output};
+use crate::shard::operation::{Done, Leased, NotSettled, TakeOptions, Target};
 
 /// Settlements, each with the id of the subscription that granted its lease.
 pub(crate) type Items = Vec<(SubscriptionId, LeaseName, Settlement)>;
@@ -95,7 +95,12 @@ impl Exchanged {
         self.taken.pop().map(|(_, granted)| granted).transpose()
     }
 
-    pub fn into_leased(self) -> Result<Option<Leased>, WireError> {
-        Ok(self.into_granted()?.map(|granted| granted.leased))
+    /// Returns the same as the result of an operation, and puts the messages' IDs into `slot`.
+    pub fn into_taken(self, slot: Option<IdSlot>) -> Result<Done, WireError> {
+        let granted = self.into_granted()?;
+        if let Some((slot, granted)) = slot.zip(granted.as_ref()) {
+            slot.get_or_init(|| granted.ids.iter().map(|(id, _)| *id).collect());
+        }
+        Ok(Done::Taken(granted.map(|granted| granted.leased)))
     }
 }

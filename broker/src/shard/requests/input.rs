@@ -42,7 +42,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.input_with_ids(input, None, out);
     }
 
-    /// Like [`Self::input`]. An append that succeeds also fills `ids`.
+    /// Like [`Self::input`]. An append or a take that succeeds also fills `ids`.
     pub(crate) fn input_with_ids<K>(
         &mut self,
         input: Input<K>,
@@ -212,7 +212,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 messages,
                 keep: _,
             } => self.append(stream, &topic, count, &messages, ids, out),
-            Input::Operation { stream, operation } => self.operate(stream, *operation, out),
+            Input::Operation { stream, operation } => self.operate(stream, *operation, ids, out),
             Input::CancelTake { stream } => self.cancel_take(stream, out),
         }
     }

@@ -43,9 +43,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         operation: Operation,
+        ids: Option<IdSlot>,
         out: &mut Outbox<S>,
     ) {
-        if let Some(result) = self.start_operation(stream, operation, out).transpose() {
+        let started = self.start_operation(stream, operation, ids, out);
+        if let Some(result) = started.transpose() {
             out.replies.push((stream, done(result)));
         }
     }
@@ -55,6 +57,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         &mut self,
         stream: StreamId,
         operation: Operation,
+        ids: Option<IdSlot>,
         out: &mut Outbox<S>,
     ) -> Result<Option<Done>, WireError> {
         match operation {
@@ -81,10 +84,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Operation::Take(target, options) => self.start_take(
                 stream,
                 Exchange::take(Requester::default(), target, options),
+                ids,
                 out,
             ),
             Operation::TakeAs(by, target, options) => {
-                self.start_take(stream, Exchange::take(by, target, options), out)
+                self.start_take(stream, Exchange::take(by, target, options), ids, out)
             }
             Operation::Settle(target, items) => {
                 self.settle_taken(stream, Requester::default(), &target, items, Then::Settle)?
@@ -113,10 +117,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(None)
     }
 
-    fn start_take(&mut self, stream: StreamId, take: Exchange, out: &mut Outbox<S>) {
-        let respond = |result: Result<Exchanged, _>| {
-            done(result.and_then(Exchanged::into_leased).map(Done::Taken))
-        };
+    fn start_take(
+        &mut self,
+        stream: StreamId,
+        take: Exchange,
+        ids: Option<IdSlot>,
+        out: &mut Outbox<S>,
+    ) {
+        let respond = |result: Result<Exchanged, _>| done(result.and_then(|it| it.into_taken(ids)));
         self.start_exchange(stream, take, Box::new(respond), out);
     }
 

@@ -154,9 +154,8 @@ impl Jobs {
                 suspects: 1,
             }),
         };
-        let respond = |result: Result<Exchanged, _>| {
-            done(result.and_then(Exchanged::into_leased).map(Done::Taken))
-        };
+        let respond =
+            |result: Result<Exchanged, _>| done(result.and_then(|it| it.into_taken(None)));
         let stream = self.stream();
         let shard = &mut self.rig.shard;
         shard.exchange(stream, exchange, Box::new(respond), &mut self.out);

@@ -38,18 +38,16 @@ impl Book {
                 account.debts.contains_key(&new) || account.exits_of(new).next().is_some();
             has_entered && self.honors(index, new, self.message(old), old) || has_succeeded(new)
         };
-        // A resent dead letter keeps its coalesce key, so a newer success outdates it too.
-        let mut original = self.message(old).clone();
-        original["coalesce_key"] = original["copied_coalesce_key"].clone();
+        // A resent dead letter keeps its coalesce key, so it can be either job when a success outdates an older one.
+        let older = with_copied_key(self.message(old));
         let has_run = account.debts.get(&old).is_none_or(|it| it.was_delivered);
-        let outdates_copy = |new| {
-            let newer = self.message(new);
-            let has_place = !account.has_key_rules() || newer["key"] == original["key"];
-            are_siblings(&original, newer) && has_succeeded(new) && (has_run || has_place)
+        let outdates = |new| {
+            let newer = with_copied_key(self.message(new));
+            are_siblings(&older, &newer) && has_succeeded(new) && has_run
         };
         !account.holds(old)
             && (self.siblings(old).filter(|new| *new > old).any(stands_in)
-                || (old + 1..self.end()).any(outdates_copy))
+                || (old + 1..self.end()).any(outdates))
     }
 
     /// Returns whether a job that has not started may have taken over this due time from one that it has replaced.
@@ -95,4 +93,13 @@ fn are_siblings(one: &Value, other: &Value) -> bool {
     one["coalesce_key"].is_string()
         && one["coalesce_key"] == other["coalesce_key"]
         && one["headers"][TASK_HEADER] == other["headers"][TASK_HEADER]
+}
+
+/// Returns a message with the coalesce key of the dead letter that it is a copy of, if any.
+fn with_copied_key(message: &Value) -> Value {
+    let mut message = message.clone();
+    if message["copied_coalesce_key"].is_string() {
+        message["coalesce_key"] = message["copied_coalesce_key"].clone();
+    }
+    message
 }

@@ -27,12 +27,15 @@ async fn stop_handler(user: &User, offset: u64) -> Result<()> {
     let account = user.account();
     let mut held = account.held.iter().filter(|_| account.worker.is_some());
     if let Some(lease) = held.find(|it| it.offset == offset && it.last_attempt.is_some()) {
-        let request = json!([{"receipt": lease.receipt, "outcome": "give_back"}]);
-        let response: Value = user.api.post(&user.route("/settle"), &request).await?;
-        ensure!(
-            response["settled"] == 0,
-            "a cancelled job still has its lease: {response}"
-        );
+        // The refused extension is how a worker learns of the cancellation. Giving back needs no lease.
+        for (outcome, settled) in [("extend", 0), ("give_back", 1)] {
+            let request = json!([{"receipt": lease.receipt, "outcome": outcome}]);
+            let response: Value = user.api.post(&user.route("/settle"), &request).await?;
+            ensure!(
+                response["settled"] == settled,
+                "`{outcome}` has the wrong result for a cancelled job: {response}"
+            );
+        }
     }
     Ok(())
 }

@@ -223,20 +223,20 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
     }
 
     "jobs" {
-        POST "/topics/{topic}/subscriptions/{subscription}/messages/jobs" [preview, from] body => edits::start_message_job,
+        POST "/topics/{topic}/subscriptions/{subscription}/messages/jobs" [preview, from] body => edits::start_on_messages,
             "startMessageJob": "Start a bulk action that changes all matching messages"
             .about(JOB).query::<query::Preview>().query::<query::Start>()
             .body_without::<internal::NewMessageJob>("NewMessageJob", &["reason"]).ok::<internal::JobStart>();
-        POST "/topics/{topic}/delayed/jobs" [preview, from] body => edits::start_message_job,
+        POST "/topics/{topic}/delayed/jobs" [preview, from] body => edits::start_on_messages,
             "startDelayedJob": "Start a bulk action that changes all matching delayed messages"
             .about(JOB).query::<query::Preview>().query::<query::Start>()
             .body_without::<request::NewMessageJob>("NewDelayedJob", OF_SUBSCRIPTIONS).ok::<internal::JobStart>();
-        GET "/jobs" [topic, subscription] => edits::list_jobs,
+        GET "/jobs" [topic, subscription] => edits::list_bulk_actions,
             "listJobs": "List the running bulk actions and the latest finished ones, including all redrives"
             .query::<query::Jobs>().ok::<Vec<internal::Job>>();
-        GET "/jobs/{job}" [] => edits::show_job,
+        GET "/jobs/{job}" [] => edits::show_bulk_action,
             "showJob": "Show a bulk action's progress" .ok::<internal::Job>();
-        POST "/jobs/{job}/cancel" [] => edits::cancel_job,
+        POST "/jobs/{job}/cancel" [] => edits::cancel_bulk_action,
             "cancelJob": "Stop a bulk action; its changes so far remain" .ok::<internal::Job>();
     }
 
@@ -265,7 +265,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "exportDeadLetters": "Export dead letters as JSON lines, in pages of up to 1,000"
             .query::<query::Start>().query_without::<Selection>(&["state"]).query::<internal::Period>()
             .raw_response(200, "One `DeadLetter` per line.", json!({"application/x-ndjson": {}})).paged();
-        POST "/topics/{topic}/subscriptions/{subscription}/dead/jobs" [preview, from] body => edits::start_dead_letter_job,
+        POST "/topics/{topic}/subscriptions/{subscription}/dead/jobs" [preview, from] body => edits::start_on_dead_letters,
             "startDeadLetterJob": "Start a bulk action that redrives or purges all matching dead letters"
             .about(JOB).query::<query::Preview>().query::<query::Start>()
             .body_without::<internal::NewDeadLetterJob>("NewDeadLetterJob", OF_MESSAGES)
@@ -273,12 +273,12 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
         POST "/topics/{topic}/subscriptions/{subscription}/dead/{offset}/resend" [] body => dead_letters::resend,
             "resendDeadLetter": "Replace a dead letter with an edited copy in its source topic"
             .body::<request::Resend>().ok::<Resent>();
-        GET "/redrives" [topic, subscription] => dead_letters::list_jobs,
+        GET "/redrives" [topic, subscription] => dead_letters::list_redrives,
             "listRedrives": "List the running redrives and the latest 64 finished ones"
             .query::<query::Jobs>().ok::<Vec<internal::ListedRedrive>>();
-        GET "/redrives/{job}" [] => dead_letters::show_job,
+        GET "/redrives/{job}" [] => dead_letters::show_redrive,
             "showRedrive": "Show a redrive's progress" .ok::<internal::Redrive>();
-        POST "/redrives/{job}/cancel" [] => dead_letters::cancel_job,
+        POST "/redrives/{job}/cancel" [] => dead_letters::cancel_redrive,
             "cancelRedrive": "Stop a redrive" .ok::<internal::Redrive>();
     }
 

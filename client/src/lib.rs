@@ -119,12 +119,12 @@ pub use millpond_protocol::call::FailureCause;
 pub use millpond_protocol::call::SavedValueSummary;
 pub use millpond_protocol::call::{AlertRequest, AlertsTested};
 pub use millpond_protocol::call::{
-    BreakerStatus, BulkEdit, ClusterView, CreatedToken, DeadLetterDetails, DeadLetterGroup, Edit,
-    EditAction, EditResult, EditedMessage, Explanation, FailedAttempt, Impact, Invitation,
-    JobState, JobStatus, KeyList, KeyStatus, LaneCounts, Ledger, ListedMessage, MatchCount,
-    MemberView, MessagePage, MessageStatus, OutageFailures, PendingState, ReadyList, ReadyMessage,
-    RedriveJob, Replacement, Selection, SqsKeyPair, TaskCount, TokenDetails, TokenLimits,
-    WaitReason,
+    BreakerStatus, BulkActionState as JobState, BulkActionStatus as JobStatus, BulkEdit,
+    ClusterView, CreatedToken, DeadLetterDetails, DeadLetterGroup, Edit, EditAction, EditResult,
+    EditedMessage, Explanation, FailedAttempt, Impact, Invitation, KeyList, KeyStatus, LaneCounts,
+    Ledger, ListedMessage, MatchCount, MemberView, MessagePage, MessageStatus, OutageFailures,
+    PendingState, ReadyList, ReadyMessage, RedriveStatus as RedriveJob, Replacement, Selection,
+    SqsKeyPair, TaskCount, TokenDetails, TokenLimits, WaitReason,
 };
 pub use millpond_protocol::call::{
     BrokerFigures, Finding, HealthReport, HistorySize, LogSpace, Severity,

@@ -371,11 +371,11 @@ fn record_values(messages: &[u8]) -> Vec<Record<'_>> {
             target: RedriveTarget::Subscription,
         },
         Record::RedriveStep {
-            job: 1,
+            bulk_action: 1,
             letters: vec![Offset(0)],
             next: Offset(1),
         },
-        Record::RedriveCancel { job: 1 },
+        Record::RedriveCancel { bulk_action: 1 },
         Record::DeadPurge {
             topic: TopicId(2),
             source_topic: "t",

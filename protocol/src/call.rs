@@ -65,9 +65,9 @@ pub use self::dead_letters::{
 };
 pub use self::dry_run::DryRun;
 pub use self::edits::{
-    BulkEdit, CancelJob, CountMatches, Edit, EditAction, EditMessages, EditResult, Edited,
-    EditedMessage, JobList, JobState, JobStatus, ListJobs, ListMessages, ListedMessage, MatchCount,
-    MessagePage, ShowJob,
+    BulkActionList, BulkActionState, BulkActionStatus, BulkEdit, CancelBulkAction, CountMatches,
+    Edit, EditAction, EditMessages, EditResult, Edited, EditedMessage, ListBulkActions,
+    ListMessages, ListedMessage, MatchCount, MessagePage, ShowBulkAction,
 };
 pub use self::error_shape::error_shape;
 pub use self::explain::{
@@ -122,6 +122,13 @@ pub use self::worker::{
     DeclareSettings, FinishJob, JOB_DELIVERIES_HEADER, JOB_ID_HEADER, JOB_LAST_ATTEMPT_HEADER,
     JOB_RECEIPT_HEADER, JobSettlement, JsonReply, LookUpMessages, NoReply, OpenJobs, OutputTopic,
     RegisterWorker, SESSION_JOBS_MAX, SettleJobs, worker_arguments,
+};
+// The released names. Three of them also name their calls, in `Call` and in the protocol's specification.
+#[doc(hidden)]
+pub use self::{
+    BulkActionList as JobList, BulkActionState as JobState, BulkActionStatus as JobStatus,
+    CancelBulkAction as CancelJob, ListBulkActions as ListJobs, RedriveStatus as RedriveJob,
+    ShowBulkAction as ShowJob,
 };
 use crate::control::{RedriveTarget, Request, Response};
 use crate::error::{ErrorCode, WireError};
@@ -247,11 +254,11 @@ methods! {
     17 => Explain -> Explanation, idempotent: true;
     18 => ListMessages -> MessagePage, idempotent: true;
     19 => EditMessages -> Edited, idempotent: false;
-    20 => BulkEdit -> JobStatus, idempotent: false;
+    20 => BulkEdit -> BulkActionStatus, idempotent: false;
     21 => CountMatches -> MatchCount, idempotent: true;
-    22 => ListJobs -> JobList, idempotent: true;
-    23 => ShowJob -> JobStatus, idempotent: true;
-    24 => CancelJob -> JobStatus, idempotent: true;
+    22 => ListJobs -> BulkActionList, idempotent: true;
+    23 => ShowJob -> BulkActionStatus, idempotent: true;
+    24 => CancelJob -> BulkActionStatus, idempotent: true;
     25 => FindDeadLetters -> DeadLettersFound, idempotent: true;
     26 => GroupDeadLetters -> DeadLetterGroups, idempotent: true;
     27 => ResendDeadLetter -> Resent, idempotent: false;
@@ -355,11 +362,11 @@ tagged! {
 }
 
 tagged! {
-    /// Lists the running redrive jobs and the latest finished ones.
+    /// Lists the running redrives and the latest finished ones.
     pub struct ListRedrives {
-        /// Only the jobs for dead letters from this topic.
+        /// Only the redrives of dead letters from this topic.
         1 => topic: Option<String>,
-        /// Only the jobs for dead letters from subscriptions with this name.
+        /// Only the redrives of dead letters from subscriptions with this name.
         2 => subscription: Option<String>,
     }
 }
@@ -368,15 +375,15 @@ tagged! {
     /// The reply to [`ListRedrives`].
     pub struct RedriveList {
         /// Oldest first.
-        1 => jobs: Vec<RedriveJob>,
+        1 => jobs: Vec<RedriveStatus>,
     }
 }
 
 tagged! {
-    /// A redrive job and its progress.
+    /// A redrive and its progress.
     #[non_exhaustive]
-    pub struct RedriveJob {
-        /// The number by which the job is queried and cancelled.
+    pub struct RedriveStatus {
+        /// The number by which the redrive is queried and cancelled.
         1 => job: u64,
         /// The topic in which the messages failed.
         2 => topic: String,
@@ -386,7 +393,7 @@ tagged! {
         5 => rate_per_s: Option<u32>,
         6 => total: u64,
         7 => done: u64,
-        /// Also true for a cancelled job.
+        /// Also true for a cancelled redrive.
         8 => finished: bool,
         9 => cancelled: bool,
         /// The rate if it is not a whole number per second.

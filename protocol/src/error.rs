@@ -120,7 +120,7 @@ codes! {
     Malformed = 48, RequestFatal;
     /// The operation does not apply to the subscription's mode (queue or stream).
     WrongMode = 49, RequestFatal;
-    /// An offset or time lies beyond the topic, or a job or a schedule does not exist.
+    /// An offset or time lies beyond the topic, or a bulk action or a schedule does not exist.
     OffsetOutOfRange = 50, RequestFatal;
     /// A producer sent more than its credit allowed.
     CreditOverrun = 51, RequestFatal;

@@ -3,15 +3,15 @@
 //! Recovery runs these rules again on old logs, so a released rule must never change. A rule that replaces one applies
 //! only from a new [`Level`](crate::Level) on.
 //!
-//! The rules are in `publish`, `consume`, `admin`, `jobs` and `groups`. Every message is finished through `finish`, which enters its
-//! cause in the ledgers and the history. `legacy` has the rules that only old records need.
+//! The rules are in `publish`, `consume`, `admin`, `bulk_actions` and `groups`. Every message is finished through
+//! `finish`, which enters its cause in the ledgers and the history. `legacy` has the rules that only old records need.
 
 pub(crate) mod admin;
+mod bulk_actions;
 pub(crate) mod consume;
 mod finish;
 pub(crate) mod gap_recovery;
 mod groups;
-mod jobs;
 mod legacy;
 mod publish;
 
@@ -196,10 +196,12 @@ impl Queue {
                 (*rate_per_s, *target),
                 None,
             ),
-            Record::RedriveStep { job, letters, next } => {
-                self.redrive_step(at, *job, letters, *next, out)
-            }
-            Record::RedriveCancel { job } => self.redrive_cancel(*job),
+            Record::RedriveStep {
+                bulk_action,
+                letters,
+                next,
+            } => self.redrive_step(at, *bulk_action, letters, *next, out),
+            Record::RedriveCancel { bulk_action } => self.redrive_cancel(*bulk_action),
             Record::DeadPurge {
                 topic,
                 source_topic,

@@ -13,7 +13,7 @@ pub(crate) mod renamed;
 pub(crate) mod tests;
 
 pub use edits::{
-    BulkOperation, BulkRecord, Change, EditRecord, JobPlan, JobRate, NextStep, Search,
+    BulkActionPlan, BulkActionRate, BulkOperation, BulkRecord, Change, EditRecord, NextStep, Search,
 };
 pub use outputs::{Effect, Outcome, Proposal, SchedulePlan, Survey, Taker};
 pub use queue::Queue;

@@ -1,10 +1,11 @@
-//! Proposes the work that is due: deliveries, expirations, trims and the steps of jobs.
+//! Proposes the work that is due: deliveries, expirations, trims and the steps of bulk actions.
 //!
 //! Dispatch changes only volatile state, such as credit, start times, deadlines and timers. Durable state changes when
 //! a proposal's record is applied. Until then the proposal is kept in an overlay, so that nothing is proposed twice.
 //! The cost is proportional to the work proposed, because idle subscriptions are never visited. One call ends
 //! once it has done and proposed a round's worth of work.
 
+mod bulk_actions;
 mod claims;
 mod credit;
 mod ending;
@@ -12,7 +13,6 @@ mod expect;
 mod forget;
 mod groups;
 mod handled;
-mod jobs;
 mod legacy;
 mod limit;
 mod ready;
@@ -32,8 +32,8 @@ use crate::effect::Proposal;
 use crate::limits::{DISPATCH_WORK_MAX, QUANTUM, RANGE_COST, TIMED_BYTES_TARGET, TIMERS_FIRED_MAX};
 use crate::queue::Queue;
 
-/// The least work that a job's step counts for. Its search may examine many messages that have no table row.
-const JOB_STEP_WORK_MIN: u64 = DISPATCH_WORK_MAX / 8;
+/// The least work that a bulk action's step counts for. Its search may examine many messages that have no table row.
+const BULK_ACTION_STEP_WORK_MIN: u64 = DISPATCH_WORK_MAX / 8;
 
 impl Queue {
     /// Appends proposals for the work that is due at `now`, including about `budget` deliveries at most. Returns true
@@ -87,20 +87,20 @@ impl Queue {
         // Step 3: serve the workers' new takes. They come now, so that they pass no consumer that was waiting.
         self.start_worker_takes(now, budget, out);
 
-        // Step 4: give the due jobs a step each, and then the groups. They come last, because a message that a step cancels or postpones must
-        // not be delivered by a lease that is logged after it.
-        self.wake_sorted_jobs();
+        // Step 4: give the due bulk actions a step each, and then the groups. They come last, because a message that a
+        // step cancels or postpones must not be delivered by a lease that is logged after it.
+        self.wake_sorted_bulk_actions();
         let mut work = 0;
         while bytes < TIMED_BYTES_TARGET
             && work < DISPATCH_WORK_MAX
-            && let Some(key) = self.scheduler.due_jobs.pop_front()
+            && let Some(key) = self.scheduler.due_bulk_actions.pop_front()
         {
             let (before, work_before) = (out.len(), self.work());
             out.extend(self.propose_step(key, now));
             bytes += out[before..].iter().map(Proposal::bytes).sum::<usize>();
             work += self
                 .work_since(work_before, &out[before..])
-                .max(JOB_STEP_WORK_MIN);
+                .max(BULK_ACTION_STEP_WORK_MIN);
         }
         out.extend(self.propose_group_step());
         self.next_wakeup(now).is_some_and(|at| at <= now)
@@ -112,7 +112,7 @@ impl Queue {
     pub fn next_wakeup(&self, now: Timestamp) -> Option<Timestamp> {
         let has_new_takes = !self.scheduler.worker_takes.new.is_empty();
         let can_deliver = !self.scheduler.runnable.is_empty() && !self.is_held();
-        if has_new_takes || can_deliver || !self.scheduler.due_jobs.is_empty() {
+        if has_new_takes || can_deliver || !self.scheduler.due_bulk_actions.is_empty() {
             return Some(now);
         }
         self.scheduler.timers.next()

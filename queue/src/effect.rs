@@ -2,7 +2,7 @@
 //! printed.
 
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
-use millpond_protocol::call::{EditedMessage, JobStatus};
+use millpond_protocol::call::{BulkActionStatus, EditedMessage};
 use millpond_protocol::control::{LeaseName, LostReason, MessageState, RedriveView};
 use millpond_protocol::hot::AckRow;
 use millpond_protocol::limits::{CONSUMER_NAME_BYTES_MAX, HISTORY_MAX, MAX_IN_FLIGHT_MAX};
@@ -85,7 +85,7 @@ pub enum Outcome {
     Taken(Vec<TakenMessage>),
     Move(MoveView),
     Edited(Vec<EditedMessage>),
-    Job(Box<JobStatus>),
+    BulkAction(Box<BulkActionStatus>),
     /// The offset of a dead letter's edited copy.
     Resent(Offset),
     /// The operation with this ID has more steps to take. See [`BulkRecord`](crate::internal::BulkRecord).
@@ -276,7 +276,7 @@ impl Proposal {
 
 fn step_bytes(step: &EditRecord) -> usize {
     let skipped = match step {
-        EditRecord::JobStepSkipping { expiring, .. } => expiring.len(),
+        EditRecord::BulkActionStepSkipping { expiring, .. } => expiring.len(),
         _ => 0,
     };
     let failures = step.items().iter().flat_map(|item| &item.history);

@@ -22,9 +22,9 @@ pub use crate::limits::{
     WORKER_ALIVE_MS,
 };
 pub use crate::maintenance::{LiveBodies, SpentSearch};
+pub use crate::plan::bulk_actions::NextStep;
 pub use crate::plan::edits::{Candidate, CandidateRow, Search, Selected, operator_error};
 pub use crate::plan::erase::Erasure;
-pub use crate::plan::jobs::NextStep;
 pub use crate::plan::schedule::{
     Calendar, CronSchedule, SchedulePlan, ScheduleTotals, SilentSchedule, check_schedule,
 };
@@ -35,8 +35,8 @@ pub use crate::queue::Queue;
 pub use crate::record::{
     AckAndPublishRecord, AckOutput, ClaimRecord, KeyCheck, KeyedPublish, PublishingAck,
 };
+pub use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection, EditItem, EditRecord};
 pub use crate::record::{BulkOperation, BulkRecord, CountedRedrive, EndedLeases, LetterCounts};
-pub use crate::record::{Change, Collection, EditItem, EditRecord, JobPlan, JobRate};
 pub use crate::record::{
     DeadLetterLink, LeaseKind, QueueChange, QueueRules, Rules, SettleTakenRecord, Settlement,
     SqsQueueRecord, TakeRecord, TakenSettlement, TimedOutRecord, WithRules,

@@ -47,9 +47,9 @@ mod view;
 #[doc(hidden)]
 pub use compat::renamed::*;
 pub use compat::{
-    BulkOperation, BulkRecord, Change, EditRecord, Effect, Expired, JobPlan, JobRate, LaneRecord,
-    NamedRecord, NextStep, Outcome, Proposal, Queue, Record, SchedulePlan, Search, Survey, Taker,
-    WithRules,
+    BulkActionPlan, BulkActionRate, BulkOperation, BulkRecord, Change, EditRecord, Effect, Expired,
+    LaneRecord, NamedRecord, NextStep, Outcome, Proposal, Queue, Record, SchedulePlan, Search,
+    Survey, Taker, WithRules,
 };
 #[doc(inline)]
 pub use internal::{

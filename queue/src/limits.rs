@@ -189,8 +189,8 @@ pub(crate) const ACK_RESULTS_KEPT_MAX: u64 = if cfg!(test) { 8 } else { 65_536 }
 pub(crate) const CANCELLED_LEASES_MAX: u64 = if cfg!(test) { 8 } else { 65_536 };
 /// The pause between the steps of a sweep, in milliseconds. It allows two million claims per second.
 pub(crate) const SWEEP_PAUSE_MS: u64 = 2;
-/// Maximum number of messages that one step of a job changes.
-pub(crate) const JOB_STEP_MAX: usize = 256;
+/// Maximum number of messages that one step of a bulk action changes.
+pub(crate) const BULK_ACTION_STEP_MAX: usize = 256;
 /// Maximum number of rows that one step of a redrive or move task examines below `Level::Causes`.
 pub(crate) const REDRIVE_SCAN_MAX: usize = 4_096;
 
@@ -221,7 +221,7 @@ pub(crate) const TASK_SLICE_WORK_MAX: u64 = 16_384;
 pub(crate) const FINISHED_SCAN_MAX: usize = 4_096;
 /// The length to which an attempt's error text is cut in the state, in bytes.
 pub(crate) const ERROR_BYTES_MAX: usize = 256;
-/// How long a job or an expiry waits before it checks again whether the tables are still full, in milliseconds.
+/// How long a bulk action or an expiry waits before it checks again whether the tables are still full, in milliseconds.
 pub(crate) const TABLES_FULL_RETRY_MS: u64 = 50;
 
 /// Maximum number of subscriptions that run the parts of one group, with those of nested groups. Its row names each.

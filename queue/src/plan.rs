@@ -3,10 +3,10 @@
 //! These are the records of schedules, of operators' edits and bulk actions, of the steps of large seeks, purges and
 //! deletions, of sorting, and of the policies of tasks. The broker's `calendar` supplies cron expressions and time zones.
 
+pub(crate) mod bulk_actions;
 pub(crate) mod edits;
 pub(crate) mod erase;
 pub(crate) mod groups;
-pub(crate) mod jobs;
 mod reset;
 pub(crate) mod schedule;
 pub(crate) mod seek;

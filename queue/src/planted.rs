@@ -63,7 +63,7 @@ pub enum Bug {
     FlowNotInSnapshot,
     /// A message that is rescheduled in one subscription is due at once.
     RescheduleIgnored,
-    /// A restart forgets the running jobs of edits.
+    /// A restart forgets the running bulk actions that edit messages.
     RestartForgetsJobs,
     /// A key's claim never holds.
     ClaimIgnored,

@@ -12,14 +12,14 @@ use crate::ids::RecordId;
 use crate::level::Level;
 use crate::limits::Options;
 use crate::record::{Declared, DeclaredObject, SlotCounts};
+use crate::state::bulk_actions::edits::Edits;
+use crate::state::bulk_actions::reset::Resets;
+use crate::state::bulk_actions::table::BulkActions;
 use crate::state::dedup::Producers;
 use crate::state::dirty::Dirty;
 use crate::state::groups::Groups;
 use crate::state::history::SharedHistory;
 use crate::state::identities::Identities;
-use crate::state::jobs::edits::Edits;
-use crate::state::jobs::reset::Resets;
-use crate::state::jobs::table::Jobs;
 use crate::state::pins::Pins;
 use crate::state::session::Session;
 use crate::state::subscription::Subscription;
@@ -61,7 +61,7 @@ pub struct Queue {
     pub(crate) fair_from: SubscriptionId,
     pub(crate) sessions: BTreeMap<SessionId, Session>,
     pub(crate) producers: Producers,
-    pub(crate) jobs: Jobs,
+    pub(crate) bulk_actions: BulkActions,
     pub(crate) edits: Edits,
     pub(crate) resets: Resets,
     pub(crate) groups: Groups,
@@ -121,12 +121,12 @@ pub(crate) struct Scheduler {
     pub registered_with: BTreeSet<SubscriptionId>,
     pub expected: Expected,
     pub finishes: Finishes,
-    /// The jobs whose next step is due, in turn.
-    pub due_jobs: VecDeque<u64>,
-    /// The jobs whose due step waits for the owner of the log to read messages.
-    pub jobs_to_read: BTreeSet<u64>,
-    /// The jobs whose due step waits until their messages are sorted.
-    pub jobs_behind_sorting: BTreeSet<u64>,
+    /// The bulk actions whose next step is due, in turn.
+    pub due_bulk_actions: VecDeque<u64>,
+    /// The bulk actions whose due step waits for the owner of the log to read messages.
+    pub bulk_actions_to_read: BTreeSet<u64>,
+    /// The bulk actions whose due step waits until their messages are sorted.
+    pub bulk_actions_behind_sorting: BTreeSet<u64>,
     /// No topic takes a step of its sweep for expired claims before this time.
     pub sweep_paused_until: Timestamp,
     pub schedules: ScheduleWork,
@@ -175,7 +175,7 @@ impl Queue {
             fair_from: SubscriptionId::default(),
             sessions: BTreeMap::new(),
             producers: Producers::default(),
-            jobs: Jobs::default(),
+            bulk_actions: BulkActions::default(),
             edits: Edits::default(),
             resets: Resets::new(),
             groups: Groups::new(&store),

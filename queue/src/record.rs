@@ -38,7 +38,7 @@ pub use codec::{RecordError, kind, kind_name};
 pub use declared::{Declared, DeclaredObject, DeclaredRecord, DeclaredSetting};
 pub use digest::{DigestItem, DigestOwner, DigestPosition, DigestRecord};
 pub(crate) use edits::tagged_fields;
-pub use edits::{Change, Collection, EditItem, EditRecord, JobPlan, JobRate};
+pub use edits::{BulkActionPlan, BulkActionRate, Change, Collection, EditItem, EditRecord};
 pub use expired::{Expired, Overdue};
 pub use failure::{FailureHistory, FailureKind, HistoryItem, SettleEntry};
 pub use groups::{GroupId, GroupRecord, GroupsRecord, Member, NOT_STORED, Parent, Rights, Wait};
@@ -193,7 +193,7 @@ pub enum Record<'a> {
         topic: TopicId,
         first: Offset,
     },
-    /// Starts a job that redrives the dead letters of (`source_topic`, `subscription`) stored in `topic`.
+    /// Starts a bulk action that redrives the dead letters of (`source_topic`, `subscription`) stored in `topic`.
     Redrive {
         /// The dead-letter topic.
         topic: TopicId,
@@ -203,14 +203,14 @@ pub enum Record<'a> {
         rate_per_s: Option<u32>,
         target: RedriveTarget,
     },
-    /// Redrives a job's next dead letters, and records the offset at which the job continues.
+    /// Redrives a bulk action's next dead letters, and records the offset at which it continues.
     RedriveStep {
-        job: u64,
+        bulk_action: u64,
         letters: Vec<Offset>,
         next: Offset,
     },
     RedriveCancel {
-        job: u64,
+        bulk_action: u64,
     },
     /// Removes the dead letters of (`source_topic`, `subscription`) stored in `topic`.
     DeadPurge {

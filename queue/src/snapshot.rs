@@ -71,8 +71,8 @@ const FORMAT_MIN: u32 = 1;
 const QUEUE_CHUNKS: [u64; 10] = [
     dirty::META,
     dirty::TOKENS,
-    dirty::JOBS,
-    dirty::EDIT_JOBS,
+    dirty::LEGACY_REDRIVES,
+    dirty::BULK_ACTIONS,
     dirty::CANCELLED,
     dirty::RESETS,
     dirty::EXPIRY_RESCANS,
@@ -105,7 +105,7 @@ struct MetaChunk {
     next_topic: u32,
     next_subscription: u32,
     next_producer: u64,
-    next_job: u64,
+    next_bulk_action: u64,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -311,13 +311,15 @@ impl Queue {
                 None => encode(&self.meta_chunk()),
             },
             (0, dirty::TOKENS) => tokens::encode_tokens(&self.tokens),
-            (0, dirty::EDIT_JOBS) if self.has_level(Level::Causes) => {
-                match self.jobs.resumption_times() {
-                    times if times.is_empty() => encode_list(self.jobs.stored()),
-                    times => encode(&(Vec::from_iter(self.jobs.stored()), times)),
+            (0, dirty::BULK_ACTIONS) if self.has_level(Level::Causes) => {
+                match self.bulk_actions.resumption_times() {
+                    times if times.is_empty() => encode_list(self.bulk_actions.stored()),
+                    times => encode(&(Vec::from_iter(self.bulk_actions.stored()), times)),
                 }
             }
-            (0, dirty::EDIT_JOBS) => encode_unless_empty(self.jobs.all.is_empty(), &self.jobs.all),
+            (0, dirty::BULK_ACTIONS) => {
+                encode_unless_empty(self.bulk_actions.all.is_empty(), &self.bulk_actions.all)
+            }
             (0, dirty::CANCELLED) => encode_list(self.edits.cancelled_chunks()),
             (0, dirty::RESETS) => encode_unless_empty(self.resets.is_empty(), &self.resets),
             (0, dirty::EXPIRY_RESCANS) => {
@@ -326,7 +328,10 @@ impl Queue {
             (0, dirty::DECLARED) => encode_list(self.declared.iter()),
             (0, dirty::FAIR_FROM) => encode_unless_empty(self.fair_from.0 == 0, &self.fair_from),
             (0, dirty::IDENTITIES) => encode(self.identities.head.as_ref()?),
-            (0, _) => encode_unless_empty(self.jobs.legacy.is_empty(), &self.jobs.legacy),
+            (0, _) => encode_unless_empty(
+                self.bulk_actions.legacy.is_empty(),
+                &self.bulk_actions.legacy,
+            ),
             (1, _) if part == 1 => {
                 let floor = self.topics.get(&topic)?.sqs_floor;
                 encode_unless_empty(floor == 0, &floor)
@@ -393,7 +398,7 @@ impl Queue {
             next_topic: self.next_topic,
             next_subscription: self.next_subscription,
             next_producer: self.next_producer,
-            next_job: self.jobs.next,
+            next_bulk_action: self.bulk_actions.next,
         }
     }
 

@@ -1,16 +1,16 @@
 //! The data structures that make up the state. Each maintains its own invariants. Rules that involve several of them
 //! belong in `apply/`.
 //!
-//! They are grouped by owner: `topic`, `subscription`, `session`, `dead_letter`, `groups` and `jobs`. `volatile` has the counters,
-//! the timers and the journal, and `identities` keeps the IDs of messages apart.
+//! They are grouped by owner: `topic`, `subscription`, `session`, `dead_letter`, `groups` and `bulk_actions`.
+//! `volatile` has the counters, the timers and the journal, and `identities` keeps the IDs of messages apart.
 
+pub mod bulk_actions;
 pub mod dead_letter;
 pub mod dedup;
 pub mod dirty;
 pub mod groups;
 pub mod history;
 pub mod identities;
-pub mod jobs;
 pub mod offsets;
 pub mod pins;
 pub mod session;

@@ -6,6 +6,7 @@
 mod activity;
 mod backlog;
 mod browse;
+mod bulk_actions;
 mod dead_letters;
 mod explain;
 mod flow;
@@ -13,7 +14,6 @@ mod groups;
 mod history;
 mod ids;
 mod impact;
-mod jobs;
 mod journal;
 mod lanes;
 mod ledger;

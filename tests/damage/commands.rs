@@ -50,7 +50,8 @@ pub fn rewind(topic: &str) -> SeekSubscription {
 /// Returns a redrive of up to `limit` dead letters to their subscription.
 pub fn redrive(at: &Target, limit: Option<u64>) -> Redrive {
     let action = EditAction::redrive_to(RedriveTarget::Subscription);
-    let mut job = BulkEdit::new(&at.topic, Some(&at.subscription), action, Selection::all());
-    job.limit = limit;
-    Redrive { job }
+    let mut bulk_action =
+        BulkEdit::new(&at.topic, Some(&at.subscription), action, Selection::all());
+    bulk_action.limit = limit;
+    Redrive { bulk_action }
 }

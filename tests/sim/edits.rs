@@ -55,7 +55,7 @@ impl World {
         };
         let now = shard.now();
         let queue = shard.engine();
-        let running: Vec<_> = queue.jobs_to_read().collect();
+        let running: Vec<_> = queue.bulk_actions_to_read().collect();
         if running.is_empty() {
             return;
         }
@@ -95,21 +95,23 @@ impl World {
                 &call.offsets,
                 at,
             )),
-            EditNote::Step { job, offsets } => shard.engine().job_status(*job).ok().map(|status| {
-                changed_before = Some(status.changed);
-                for other in &mut self.machine.edits {
-                    if matches!(other.note, EditNote::Step { job: of, .. } if of == *job) {
-                        (other.changed_before, changed_before) = (None, None);
+            EditNote::Step { job, offsets } => {
+                shard.engine().bulk_action_status(*job).ok().map(|status| {
+                    changed_before = Some(status.changed);
+                    for other in &mut self.machine.edits {
+                        if matches!(other.note, EditNote::Step { job: of, .. } if of == *job) {
+                            (other.changed_before, changed_before) = (None, None);
+                        }
                     }
-                }
-                self.edit_of(
-                    &status.topic,
-                    status.subscription.as_deref(),
-                    &status.edit,
-                    offsets,
-                    at,
-                )
-            }),
+                    self.edit_of(
+                        &status.topic,
+                        status.subscription.as_deref(),
+                        &status.edit,
+                        offsets,
+                        at,
+                    )
+                })
+            }
         };
         if let Some(edit) = edit {
             self.record(Event::EditTaken { id, edit });
@@ -141,7 +143,7 @@ impl World {
             (EditNote::Step { job, offsets }, Output::Done(result)) if result.is_ok() => {
                 let status = shard
                     .engine()
-                    .job_status(job)
+                    .bulk_action_status(job)
                     .expect("the job has just had a step");
                 self.record_job(&status);
                 // A step's result names no offsets, so they are known only if it changed them all.
@@ -180,7 +182,10 @@ impl World {
     /// Records the progress of every job that the broker knows.
     pub(crate) fn record_jobs(&mut self, shard: &SimShard) {
         if self.plan.has_operator {
-            for status in shard.engine().list_jobs(&call::ListJobs::default()) {
+            for status in shard
+                .engine()
+                .list_bulk_actions(&call::ListBulkActions::default())
+            {
                 if !status.edit.action.is_for_dead_letters() {
                     self.record_job(&status);
                 }

@@ -58,9 +58,10 @@ impl Request {
     /// Returns a request to redrive all dead letters of a subscription.
     pub fn redrive(at: &Target, rate_per_s: Option<u32>) -> Box<Self> {
         let action = EditAction::redrive_to(RedriveTarget::Subscription);
-        let mut job = BulkEdit::new(&at.topic, Some(&at.subscription), action, Selection::all());
-        job.rate_per_s = rate_per_s;
-        Self::new(Redrive { job })
+        let mut bulk_action =
+            BulkEdit::new(&at.topic, Some(&at.subscription), action, Selection::all());
+        bulk_action.rate_per_s = rate_per_s;
+        Self::new(Redrive { bulk_action })
     }
 
     pub fn submit(self, shard: &mut SimShard, stream: StreamId, id: u64, out: &mut Outbox<Disk>) {

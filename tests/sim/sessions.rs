@@ -490,7 +490,10 @@ fn admin(plan: &Plan, command: &Command) -> Option<Admin> {
             sub: sub_named(&seek.at.topic, &seek.at.subscription)?,
         },
         Mutation::Redrive(redrive) => Admin::Redrive {
-            sub: sub_named(&redrive.job.topic, redrive.job.subscription.as_ref()?)?,
+            sub: sub_named(
+                &redrive.bulk_action.topic,
+                redrive.bulk_action.subscription.as_ref()?,
+            )?,
         },
         // Moving dead letters back is a redrive.
         Mutation::StartMove(_) => Admin::Redrive { sub: 0 },

@@ -188,8 +188,8 @@ pub(crate) mod tests {
             log.set_applied(index);
             *base += u64::from(count);
         }
-        while let Some(job) = log.seal_job() {
-            log.install_sealed(job.run().unwrap()).unwrap();
+        while let Some(work) = log.seal_job() {
+            log.install_sealed(work.run().unwrap()).unwrap();
         }
         log
     }
@@ -237,8 +237,8 @@ pub(crate) mod tests {
         let mut log = log((0..40).map(|_| (TOPIC, 50)));
         let row = log.reader().find(TOPIC.0, 0).unwrap().unwrap();
         for _ in 0..2 {
-            let job = log.snapshot_job(log.applied(), Vec::new(), Vec::new());
-            log.install_snapshot(job.unwrap().run().unwrap()).unwrap();
+            let work = log.snapshot_job(log.applied(), Vec::new(), Vec::new());
+            log.install_snapshot(work.unwrap().run().unwrap()).unwrap();
         }
         log.remove_segments(&[log.segments()[0].id]).unwrap();
         let read = read_record(&log.reader(), &row, usize::MAX).map(drop);

@@ -129,8 +129,8 @@ impl Backlog {
                 });
             }
             log.set_applied(index);
-            while let Some(job) = log.seal_job() {
-                log.install_sealed(job.run().unwrap()).unwrap();
+            while let Some(work) = log.seal_job() {
+                log.install_sealed(work.run().unwrap()).unwrap();
             }
         }
         *storage.1.lock() = PageCache::default();
@@ -142,16 +142,16 @@ impl Backlog {
     fn pack(&mut self) {
         let log = &mut self.log;
         for _ in 0..2 {
-            let job = log.snapshot_job(log.applied(), Vec::new(), Vec::new());
-            log.install_snapshot(job.unwrap().run().unwrap()).unwrap();
+            let work = log.snapshot_job(log.applied(), Vec::new(), Vec::new());
+            log.install_snapshot(work.unwrap().run().unwrap()).unwrap();
         }
         let all = |topic| (topic, Vec::from_iter(std::iter::once(0..self.depth)));
         let kept = Kept {
             offsets: (0..TOPICS).map(all).collect(),
             ..Kept::default()
         };
-        let job = log.pack_job(log.segments()[0].id, 1, kept, u64::MAX);
-        let outcome = log.install_packed(job.unwrap().run().unwrap()).unwrap();
+        let work = log.pack_job(log.segments()[0].id, 1, kept, u64::MAX);
+        let outcome = log.install_packed(work.unwrap().run().unwrap()).unwrap();
         assert!(matches!(outcome, PackOutcome::Packed { .. }));
         *self.cache.lock() = PageCache::default();
     }

@@ -178,8 +178,8 @@ impl BrokerBuilder {
         Ok(self)
     }
 
-    /// Overrides the tables' share of the memory, for tests. A few kilobytes make seeks, purges and jobs take steps of a
-    /// few messages.
+    /// Overrides the tables' share of the memory, for tests. A few kilobytes make seeks, purges and bulk actions take
+    /// steps of a few messages.
     #[doc(hidden)]
     pub fn table_bytes(mut self, bytes: u64) -> Self {
         self.table_bytes = Some(bytes);

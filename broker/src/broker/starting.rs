@@ -228,7 +228,9 @@ impl Broker {
         tasks.spawn(health.clone().watch_findings());
         health.set_stage(Stage::Serving);
         tasks.spawn(accept(context.clone(), endpoint.clone()));
-        tasks.spawn(crate::service::admin::jobs::drive_jobs(context.clone()));
+        tasks.spawn(crate::service::admin::bulk_actions::drive_bulk_actions(
+            context.clone(),
+        ));
         tasks.spawn(crate::service::sorter::sort_backlogs(context.clone()));
         tasks.spawn(crate::service::stats::keep(context.clone()));
         tasks.spawn(crate::service::backup::watch(

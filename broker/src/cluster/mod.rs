@@ -10,7 +10,7 @@
 //!
 //! Each row imports only from the rows below it.
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `server`, `admin` | handle the requests of other members, and those of the service layer |
 //! | `forming` | founds a cluster, and admits, promotes and removes its members |

@@ -1,7 +1,7 @@
 //! The inputs by which earlier releases administered a shard. They were public, so each still works, as a command.
 
 use bytes::Bytes;
-use millpond_protocol::call::{BulkEdit, Call, CancelJob, EditMessages, TokenLimits, Value};
+use millpond_protocol::call::{BulkEdit, Call, CancelBulkAction, EditMessages, TokenLimits, Value};
 use millpond_protocol::control::{RedriveTarget, Request, Response};
 use millpond_protocol::{Offset, StartAt, TopicId, WireError};
 use millpond_queue::internal::{DeadPage, Queue, QueueRules, StartPosition};
@@ -40,9 +40,9 @@ pub enum ResolvedRequest {
         hash: [u8; 32],
         limits: TokenLimits,
     },
-    /// A listing of topics or redrive jobs, or the status, with only the rows that these limits allow.
+    /// A listing of topics or redrives, or the status, with only the rows that these limits allow.
     Within(Box<Self>, TokenLimits),
-    /// An operator's change to messages, dead letters or jobs. Its response is a call's reply.
+    /// An operator's change to messages, dead letters or bulk actions. Its response is a call's reply.
     Steer(Box<EditRequest>),
 }
 
@@ -138,7 +138,7 @@ fn convert(request: ResolvedRequest, operator: &mut Operator) -> WireRequest {
             (call, operator.name) = match *edit {
                 EditRequest::Edit { call, operator } => (Call::EditMessages(call), operator),
                 EditRequest::StartJob { call, operator } => (Call::BulkEdit(call), operator),
-                EditRequest::CancelJob(job) => (Call::CancelJob(CancelJob { job }), String::new()),
+                EditRequest::CancelJob(job) => (Call::CancelJob(CancelBulkAction { job }), String::new()),
                 EditRequest::Resend { letter, target, message } => {
                     let store = StoreCopy { letter, target, message };
                     return custom(store, |result| WireResponse::Reply(result.map(|resent| resent.encode().into())));

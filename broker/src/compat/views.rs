@@ -25,7 +25,7 @@ conversions! {
     dead_letter_group: call::DeadLetterGroup => DeadLetterGroup,
     explanation: call::Explanation => Explanation,
     invitation: call::Invitation => Invitation,
-    job: call::JobStatus => Job,
+    job: call::BulkActionStatus => Job,
     key_status: call::KeyStatus => Key,
     lanes: call::LaneCounts => Lanes,
     ledger: call::Ledger => Ledger,
@@ -34,7 +34,7 @@ conversions! {
     member: call::MemberView => Member,
     peeked: control::PeekedMessage => PeekedMessage,
     redrive: control::RedriveView => Redrive,
-    redrive_job: call::RedriveJob => RedriveJob,
+    redrive_job: call::RedriveStatus => RedriveJob,
     schedule: call::ScheduleDetails => Schedule,
     selection: call::Selection => Conditions,
     sqs_key_pair: call::SqsKeyPair => SqsKeyPair,
@@ -79,8 +79,8 @@ pub fn edited(messages: &[call::EditedMessage], done: bool) -> Value {
     value(&json::Edited::new(messages, done))
 }
 
-pub const fn redrive_state(job: &call::RedriveJob) -> &'static str {
-    json::redrive_state(job).as_str()
+pub const fn redrive_state(status: &call::RedriveStatus) -> &'static str {
+    json::redrive_state(status).as_str()
 }
 
 pub fn with_rules(mut object: Value, rules: &impl Serialize) -> Value {

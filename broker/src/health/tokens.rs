@@ -1,7 +1,7 @@
 //! Decides which tokens must be replaced before they expire.
 //!
 //! A token counts until it is revoked. Neither a newer token with the same scopes nor a lack of recent use shows that no
-//! client needs it: that one may be another application's, a job may be monthly, and a restart forgets all use.
+//! client needs it: that one may be another application's, it may run monthly, and a restart forgets all use.
 
 use millpond_parse::duration::format_ms;
 use millpond_protocol::Timestamp;
@@ -15,7 +15,7 @@ const DAY_MS: u64 = 86_400_000;
 const SHORT_LIFETIME_MS: u64 = 7 * DAY_MS;
 /// The warning comes in the last quarter of a token's lifetime, but no earlier than this.
 const NOTICE_MS_MAX: u64 = 30 * DAY_MS;
-/// An expired token counts as in use for this long, which covers a daily job.
+/// An expired token counts as in use for this long, which covers a client that runs daily.
 const IN_USE_MS: u64 = DAY_MS + 60 * MINUTE_MS;
 
 /// The outlook for the tokens that clients depend on.
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_newer_token_hides_no_expiry() {
-        // Its use is unknown after a restart, and a weekly job leaves long gaps.
+        // Its use is unknown after a restart, and a weekly client leaves long gaps.
         for used in [None, Some(79), Some(82)] {
             let rows = [(0, 90, used), (80, 170, None)];
             assert!(problem(85, &rows).is_some(), "{used:?}");

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::cluster_state::Routing;
 
-/// The two jobs of the continuous backup, which fail independently.
+/// The two activities of the continuous backup, which fail independently.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum BackupStep {
     Write,

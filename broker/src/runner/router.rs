@@ -1,4 +1,4 @@
-//! Distributes the shard's outbox: responses to their streams, new bodies to the cache, and jobs to the maintenance
+//! Distributes the shard's outbox: responses to their streams, new bodies to the cache, and work items to the maintenance
 //! thread.
 
 use std::collections::HashMap;
@@ -24,17 +24,17 @@ pub struct Router<S: Storage> {
     once: HashMap<StreamId, oneshot::Sender<Output>>,
     cache: Arc<Cache>,
     metrics: Arc<BrokerMetrics>,
-    jobs: Sender<Job<S>>,
+    work_items: Sender<Job<S>>,
 }
 
 impl<S: Storage> Router<S> {
-    pub fn new(cache: Arc<Cache>, metrics: Arc<BrokerMetrics>, jobs: Sender<Job<S>>) -> Self {
+    pub fn new(cache: Arc<Cache>, metrics: Arc<BrokerMetrics>, work_items: Sender<Job<S>>) -> Self {
         Self {
             streams: HashMap::new(),
             once: HashMap::new(),
             cache,
             metrics,
-            jobs,
+            work_items,
         }
     }
 
@@ -69,8 +69,8 @@ impl<S: Storage> Router<S> {
         for name in out.revoked.drain(..) {
             self.revoke(&name);
         }
-        for job in out.jobs.drain(..) {
-            if self.jobs.try_send(job).is_err() {
+        for work in out.jobs.drain(..) {
+            if self.work_items.try_send(work).is_err() {
                 tracing::error!("the maintenance thread has ended; space is no longer reclaimed");
             }
         }

@@ -1,12 +1,12 @@
 //! The shard thread, which owns the shard and runs its event loop, and the maintenance thread, which runs its slow
-//! jobs. All output goes through `Router`.
+//! work items. All output goes through `Router`.
 //!
 //! Each round takes input until the group is full, commits it, sends the responses and dispatches new deliveries (see
 //! `EventLoop::run`). The shard thread writes to the log itself, which saves two thread hops per commit compared with a
 //! separate log thread. Input that arrives during a sync accumulates in the inbox and forms the next group.
 //!
 //! There are two channels. The inbox carries client input in order, and stops being read while a full group is blocked
-//! on a full disk. Control messages have their own channel, so that health checks, job results and shutdown still work
+//! on a full disk. Control messages have their own channel, so that health checks, maintenance results and shutdown still work
 //! then.
 
 use std::collections::VecDeque;
@@ -52,8 +52,8 @@ const RECEIVE_BATCH_MAX: usize = 64;
 const ROUND_MESSAGES_MAX: usize = GROUP_RECORDS_MAX;
 /// An upper estimate of the bytes that a publish record adds to a group beyond its messages.
 const PUBLISH_OVERHEAD_BYTES: usize = 128;
-/// Capacity of the job queue. The shard starts at most one job of each kind.
-const JOBS_MAX: usize = 8;
+/// Capacity of the maintenance queue. The shard starts at most one work item of each kind.
+const WORK_ITEMS_MAX: usize = 8;
 /// Capacity of the control channel. Each slot takes about 30 bytes, allocated at startup.
 const CONTROL_MESSAGES_MAX: usize = 64;
 /// Delay before a sender retries a full channel.
@@ -88,7 +88,7 @@ pub enum Question {
 
 /// An out-of-band message. These are handled at the start of every round, even while the inbox is blocked.
 pub enum ControlMessage<S: Storage> {
-    JobDone(Box<JobResult<S>>),
+    WorkDone(Box<JobResult<S>>),
     SetAdmission {
         disk_low: bool,
         no_leases: bool,
@@ -306,13 +306,13 @@ impl<S: Storage> ShardThread<S> {
     ) -> std::io::Result<Self> {
         let (inbox, messages) = bounded(INBOX_MAX);
         let (controls, control_receiver) = bounded(CONTROL_MESSAGES_MAX);
-        let (jobs, job_receiver) = bounded::<Job<S>>(JOBS_MAX);
+        let (work_items, work_receiver) = bounded::<Job<S>>(WORK_ITEMS_MAX);
         let (report_failure, failed) = watch::channel(None);
         let mut event_loop = EventLoop {
             shard,
             messages,
             controls: control_receiver,
-            router: Router::new(cache, metrics, jobs),
+            router: Router::new(cache, metrics, work_items),
             received: VecDeque::with_capacity(RECEIVE_BATCH_MAX),
             out: Outbox::default(),
             stop: None,
@@ -352,9 +352,9 @@ impl<S: Storage> ShardThread<S> {
         let maintenance = std::thread::Builder::new()
             .name("millpond-maint".to_owned())
             .spawn(move || {
-                for job in job_receiver {
+                for work in work_receiver {
                     if done
-                        .send(ControlMessage::JobDone(Box::new(job.run())))
+                        .send(ControlMessage::WorkDone(Box::new(work.run())))
                         .is_err()
                     {
                         return;
@@ -541,7 +541,7 @@ impl<S: Storage, C: Clock> EventLoop<S, C> {
                 break;
             };
             match message {
-                ControlMessage::JobDone(done) => self.shard.job_done(*done)?,
+                ControlMessage::WorkDone(done) => self.shard.job_done(*done)?,
                 ControlMessage::SetAdmission {
                     disk_low,
                     no_leases,

@@ -139,11 +139,11 @@ async fn capture(
     let (reply, response) = oneshot::channel();
     let sent = context.shard.control(ControlMessage::Capture(reply)).await;
     sent.map_err(|_| stopped())?;
-    let (job, time) = response.await.map_err(|_| stopped())?;
-    let job = job.map_err(|error| unreadable(&error))?;
+    let (capturing, time) = response.await.map_err(|_| stopped())?;
+    let capturing = capturing.map_err(|error| unreadable(&error))?;
     let keys_in = call.with_keys.then(|| tls::directory(&context.config.data));
     let (capture, plan) = on_disk(move || {
-        let capture = job.run()?;
+        let capture = capturing.run()?;
         let mut keys = Vec::new();
         for name in KEY_FILES {
             let bytes = keys_in

@@ -4,13 +4,13 @@
 //! does the work that must not run on the shard thread: validation, memory accounting, reading bodies, and generating
 //! secrets. The rules about messages themselves live in `millpond_queue`.
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `ack_and_publish` | acknowledges a message and publishes others atomically |
 //! | `alerts` | posts problems to a webhook, and sends a heartbeat |
 //! | `audit` | writes the audit log |
 //! | `auth` | checks a token or an SQS access key and its scopes, and watches for its revocation |
-//! | `admin` | runs administrative commands, and drives the jobs that edit messages |
+//! | `admin` | runs administrative commands, and drives the bulk actions that edit messages |
 //! | `body_reader` | reads the bodies of a series of messages |
 //! | `backup` | holds the captures of the log that backups read |
 //! | `cluster` | decides whether this broker serves, and passes on the cluster's commands |

@@ -100,12 +100,12 @@ pub(super) async fn check(
             let chosen = unless_default((topic, name), dead_letter.as_deref());
             chosen.map_or(Ok(()), |chosen| caller.authorize(action, Some(chosen)))
         }
-        Need::Job(action, _) if limits.allows(action, None) => Ok(()),
-        // An unknown job is denied too: it might be created before the request reaches the shard.
-        Need::Job(action, job) => match topic_of_job(context, job).await? {
+        Need::BulkAction(action, _) if limits.allows(action, None) => Ok(()),
+        // An unknown bulk action is denied too: it might be created before the request reaches the shard.
+        Need::BulkAction(action, bulk_action) => match topic_of_bulk_action(context, bulk_action).await? {
             Some(topic) if limits.allows(action, Some(&topic)) => Ok(()),
             _ => Err(caller.forbidden(&format!(
-                "has no bulk action {job} among the topics on which it has the action {action}"
+                "has no bulk action {bulk_action} among the topics on which it has the action {action}"
             ))),
         },
         Need::Publishing(topic) => caller.authorize(Action::Admin, Some(topic)),
@@ -254,10 +254,13 @@ async fn dead_letter_topic(
     Ok(found.await?)
 }
 
-async fn topic_of_job(context: &Context, number: u64) -> Result<Option<String>, ServiceError> {
+async fn topic_of_bulk_action(
+    context: &Context,
+    number: u64,
+) -> Result<Option<String>, ServiceError> {
     let found = context
         .shard
-        .inspect(move |shard| Some(shard.engine().job_status(number).ok()?.topic));
+        .inspect(move |shard| Some(shard.engine().bulk_action_status(number).ok()?.topic));
     Ok(found.await?)
 }
 

@@ -46,8 +46,8 @@ use millpond_queue::internal::{Effect, Proposal, Queue, Record, RecordId};
 use millpond_wal::storage::Storage;
 use millpond_wal::{Group, Log};
 
+use self::admin::bulk_actions::BulkActionWaiters;
 use self::admin::counting::Counting;
-use self::admin::jobs::JobWaiters;
 use self::io::{AppendedBatch, Output, StreamId};
 use self::maintain::history;
 pub use self::maintain::{Job, JobResult};
@@ -186,7 +186,7 @@ pub struct Shard<S: Storage, C: Clock> {
     /// Ack-and-publish requests that wait for the open group to be applied. Each holds a memory permit, which bounds
     /// their number.
     deferred_acks: Vec<ack_and_publish::Deferred>,
-    job_waiters: JobWaiters,
+    bulk_action_waiters: BulkActionWaiters,
     /// The requests whose seek, purge or deletion has more steps to take, by its ID.
     reset_waiters: BTreeMap<Timestamp, Origin>,
     /// The commands that wait for their counts, oldest first.

@@ -68,9 +68,9 @@ pub enum Operation {
     },
     CancelMove(Target, u64),
     ListMoves(Target),
-    /// Waits until a job needs messages to be read. Only one stream may wait at a time.
+    /// Waits until a bulk action needs messages to be read. Only one stream may wait at a time.
     AwaitJob,
-    /// Changes a job's next matches, and makes it continue at `next`.
+    /// Changes a bulk action's next matches, and makes it continue at `next`.
     JobStep {
         job: u64,
         offsets: Vec<Offset>,

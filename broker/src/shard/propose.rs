@@ -56,7 +56,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.group_work.proposed += self.group_work.total - work_before;
         self.log_lost_consumers(&lost);
         self.wake_sorter(out);
-        self.wake_job_driver(out);
+        self.wake_bulk_action_driver(out);
     }
 
     /// Logs one line per subscription whose consumers were lost while processing a message.

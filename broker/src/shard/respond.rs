@@ -161,8 +161,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Sends the response for one applied record.
     pub(super) fn respond(&mut self, origin: Origin, outcome: Outcome, out: &mut Outbox<S>) {
-        if let Outcome::Job(status) = &outcome {
-            self.job_changed(status, out);
+        if let Outcome::BulkAction(status) = &outcome {
+            self.bulk_action_changed(status, out);
         }
         match (origin, outcome) {
             (Origin::Own, Outcome::Continues(_)) => {}

@@ -353,8 +353,8 @@ fn billing_target() -> Target {
 /// Returns a command to redrive all dead letters of `billing`.
 fn redrive(target: RedriveTarget) -> command::Redrive {
     let action = EditAction::redrive_to(target);
-    let job = BulkEdit::new("orders", Some("billing"), action, Selection::all());
-    command::Redrive { job }
+    let bulk_action = BulkEdit::new("orders", Some("billing"), action, Selection::all());
+    command::Redrive { bulk_action }
 }
 
 fn deliveries(out: &Outbox<SimStorage>) -> usize {

@@ -52,11 +52,11 @@ impl Method for DryRun {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::call::{CancelJob, Value};
+    use crate::call::{CancelBulkAction, Value};
 
     #[test]
     fn a_dry_run_has_stable_bytes() {
-        let of_call = DryRun::of_call(&CancelJob { job: 7 }).encode();
+        let of_call = DryRun::of_call(&CancelBulkAction { job: 7 }).encode();
         assert_eq!(of_call, [2, 2, 1, 24, 3, 5, 4, 1, 1, 1, 7]);
         let of_request = DryRun::of_request(Request::Ping).encode();
         assert_eq!(of_request, [1, 1, 3, 1, 1, 0]);

@@ -1,4 +1,4 @@
-//! Calls that list unfinished messages and change them, by offset or as a job.
+//! Calls that list unfinished messages and change them, by offset or as a bulk action.
 //!
 //! A call without a subscription concerns the topic's delayed messages that are not due yet.
 
@@ -67,8 +67,8 @@ named! {
 }
 
 named! {
-    /// The state of a job.
-    pub enum JobState {
+    /// The state of a bulk action.
+    pub enum BulkActionState {
         /// It has more to examine.
         Running = "running",
         /// It has reached the end of its range, or its limit.
@@ -169,7 +169,7 @@ tagged! {
 }
 
 tagged! {
-    /// A change to every matching message or dead letter. As a call, it starts a job that covers the offsets which
+    /// A change to every matching message or dead letter. As a call, it starts a bulk action that covers the offsets which
     /// exist at that moment.
     #[non_exhaustive]
     pub struct BulkEdit {
@@ -188,7 +188,7 @@ tagged! {
 }
 
 tagged! {
-    /// Counts the matches of a job from an offset on, without starting it. Its limit is not applied.
+    /// Counts the matches of a bulk action from an offset on, without starting it. Its limit is not applied.
     pub struct CountMatches {
         1 => job: BulkEdit,
         2 => from: Offset,
@@ -199,7 +199,7 @@ tagged! {
     /// The reply to [`CountMatches`].
     #[non_exhaustive]
     pub struct MatchCount {
-        /// The number that the job would change.
+        /// The number that the bulk action would change.
         1 => matched: u64,
         /// Matches that it could not change: messages that are leased or would expire before their new due time, and dead
         /// letters that have been handled, or whose destination is deleted or full.
@@ -207,53 +207,53 @@ tagged! {
         /// Where to continue counting, unless the end is reached.
         3 => next: Option<Offset>,
         /// For a redrive that its topic's limit may cut short, about how many dead letters fit. `matched` is at most this,
-        /// and so is the sum of `matched` that the job would reach over all parts of the count.
+        /// and so is the sum of `matched` that the bulk action would reach over all parts of the count.
         4 => room: Option<u64>,
     }
 }
 
 tagged! {
-    /// Lists the running jobs and the latest finished ones, including all redrives.
-    pub struct ListJobs {
+    /// Lists the running bulk actions and the latest finished ones, including all redrives.
+    pub struct ListBulkActions {
         1 => topic: Option<String>,
         2 => subscription: Option<String>,
     }
 }
 
 tagged! {
-    /// The reply to [`ListJobs`].
-    pub struct JobList {
+    /// The reply to [`ListBulkActions`].
+    pub struct BulkActionList {
         /// Oldest first.
-        1 => jobs: Vec<JobStatus>,
+        1 => jobs: Vec<BulkActionStatus>,
     }
 }
 
 tagged! {
-    /// Asks for a job's progress.
-    pub struct ShowJob {
+    /// Asks for a bulk action's progress.
+    pub struct ShowBulkAction {
         1 => job: u64,
     }
 }
 
 tagged! {
-    /// Stops a job.
-    pub struct CancelJob {
+    /// Stops a bulk action.
+    pub struct CancelBulkAction {
         1 => job: u64,
     }
 }
 
 tagged! {
-    /// A job and its progress.
+    /// A bulk action and its progress.
     #[non_exhaustive]
-    pub struct JobStatus {
-        /// The number by which the job is queried and cancelled.
+    pub struct BulkActionStatus {
+        /// The number by which the bulk action is queried and cancelled.
         1 => job: u64,
         2 => topic: String,
         3 => subscription: Option<String>,
         4 => edit: Edit,
         5 => selection: Selection,
         6 => rate_per_s: Option<u32>,
-        7 => state: JobState,
+        7 => state: BulkActionState,
         8 => changed: u64,
         /// Matches that could not be changed. See [`MatchCount::skipped`].
         9 => skipped: u64,
@@ -261,8 +261,8 @@ tagged! {
         10 => percent: u32,
         /// The rate if it is not a whole number per second.
         11 => rate_per_hour: Option<u64>,
-        /// The matches known so far, up to the job's limit. A redrive counts them at its start, except those that only
-        /// reading the log can find. Brokers before 0.3 report 0.
+        /// The matches known so far, up to the bulk action's limit. A redrive counts them at its start, except those
+        /// that only reading the log can find. Brokers before 0.3 report 0.
         12 => total: u64,
         /// The rate if it is not a whole number per hour. `rate_per_hour` is then approximate.
         13 => rate_per_day: Option<u64>,
@@ -296,7 +296,7 @@ impl EditAction {
     }
 }
 
-impl JobStatus {
+impl BulkActionStatus {
     /// Returns the progress as the redrives of protocol 1 report it.
     #[must_use]
     pub fn redrive_view(&self) -> RedriveView {
@@ -304,8 +304,8 @@ impl JobStatus {
             job: self.job,
             total: self.total.max(self.changed),
             done: self.changed,
-            finished: self.state != JobState::Running,
-            cancelled: self.state == JobState::Cancelled,
+            finished: self.state != BulkActionState::Running,
+            cancelled: self.state == BulkActionState::Cancelled,
         }
     }
 }
@@ -375,7 +375,7 @@ impl BulkEdit {
         }
     }
 
-    /// Stops the job after this many changes.
+    /// Stops the bulk action after this many changes.
     #[must_use]
     pub fn limit(mut self, limit: u64) -> Self {
         self.limit = Some(limit);

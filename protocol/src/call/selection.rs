@@ -47,7 +47,7 @@ tagged! {
         7 => search: Option<String>,
         /// An error text or a [shape](super::error_shape). The last failure's text must have the same shape.
         8 => error_shape: Option<String>,
-        /// Only these offsets, at most 1,000. Empty matches every offset. A job that has them needs feature level 3.
+        /// Only these offsets, at most 1,000. Empty matches every offset. A bulk action that has them needs feature level 3.
         9 => offsets: Vec<Offset>,
         /// Only the unfinished jobs whose first outage error was at least this many milliseconds ago. A bulk action that
         /// has it needs feature level 5.

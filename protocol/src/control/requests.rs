@@ -118,7 +118,7 @@ pub enum Request {
         name: String,
     },
     Status,
-    /// Returns the progress of a redrive job.
+    /// Returns the progress of a redrive.
     RedriveShow {
         job: u64,
     },
@@ -213,7 +213,7 @@ pub enum Response {
         next: Offset,
         more: bool,
     },
-    /// The progress of a redrive job.
+    /// The progress of a redrive.
     Redrive(RedriveView),
     Purged {
         count: u64,
@@ -327,7 +327,7 @@ pub struct HistoryView {
     pub code: u32,
 }
 
-/// The progress of a redrive job, in dead letters.
+/// The progress of a redrive, in dead letters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RedriveView {
     pub job: u64,

@@ -19,11 +19,13 @@ pub(super) fn convert<A: Convert<B>, B>(value: &A) -> B {
 /// Defines a released type, and converts it field by field in both directions.
 ///
 /// An enum names the fields of its tuple variants, and `else` gives the functions for values without a counterpart.
+/// After a variant, `=> VARIANT { FIELDS }` gives the engine's names if they differ, with the fields in the same order.
 /// After a struct, `added { FIELD: VALUE }` lists the fields that only the engine has; other values of those do not
 /// convert.
 macro_rules! released {
     ($(#[$meta:meta])* pub enum $name:ident $(<$life:lifetime>)? {$(
-        $variant:ident $(($($item:ident: $item_type:ty),+))? $({$($field:ident: $type:ty),+ $(,)?})?,
+        $variant:ident $(($($item:ident: $item_type:ty),+))? $({$($field:ident: $type:ty),+ $(,)?})?
+        $(=> $renamed:ident $({$($renamed_field:ident),+})?)?,
     )+} $(else { $(to_engine: $to:expr,)? from_engine: $from:expr })?) => {
         $(#[$meta])*
         pub enum $name $(<$life>)? {$(
@@ -31,11 +33,13 @@ macro_rules! released {
         )+}
 
         released!(@impl $($life)?, $name $(<$life>)? => internal::$name $(<$life>)?, |source| match source {$(
-            Self::$variant $(($($item),+))? $({$($field),+})? => Some(internal::$name::$variant
-                $(($(Convert::convert($item)?),+))? $({$($field: Convert::convert($field)?),+})?),
+            Self::$variant $(($($item),+))? $({$($field),+})? => Some(released!(@engine $name::$variant
+                $(($({Convert::convert($item)?}),+))? $({$($field: {Convert::convert($field)?}),+})?
+                $(=> $renamed $({$($renamed_field),+})?)?)),
         )+} $($(, $to)?)?);
         released!(@impl $($life)?, internal::$name $(<$life>)? => $name $(<$life>)?, |source| match source {
-            $(Self::$variant $(($($item),+))? $({$($field),+})? => Some($name::$variant
+            $(released!(@engine $name::$variant $(($($item),+))? $({$($field: $field),+})?
+                $(=> $renamed $({$($renamed_field),+})?)?) => Some($name::$variant
                 $(($(Convert::convert($item)?),+))? $({$($field: Convert::convert($field)?),+})?),)+
             #[allow(unreachable_patterns, reason = "the engine may have no newer variant yet")]
             _ => None,
@@ -56,6 +60,12 @@ macro_rules! released {
             $($(PartialEq::eq(&source.$added, &$value).then_some(())?;)+)?
             Some($name { $($field: Convert::convert(&source.$field)?),+ })
         });
+    };
+    // The engine's variant, as a pattern or an expression.
+    (@engine $name:ident::$variant:ident $($content:tt)?) => { internal::$name::$variant $($content)? };
+    (@engine $name:ident::$variant:ident $items:tt => $renamed:ident) => { internal::$name::$renamed $items };
+    (@engine $name:ident::$variant:ident {$($field:ident: $value:tt),+} => $renamed:ident {$($renamed_field:ident),+}) => {
+        internal::$name::$renamed {$($renamed_field: $value),+}
     };
     (@impl $($life:lifetime)?, $from:ty => $to:ty, $exact:expr $(, $fallback:expr)?) => {
         impl<$($life)?> Convert<$to> for $from {

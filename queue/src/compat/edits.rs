@@ -17,11 +17,12 @@ released! {
     #[expect(clippy::large_enum_variant, reason = "a released type cannot change")]
     pub enum EditRecord {
         Edit { collection: Collection, change: Change, items: Vec<EditItem> },
-        StartJob(value: JobPlan),
-        JobStep { job: u64, items: Vec<EditItem>, next: Offset },
-        CancelJob { job: u64 },
+        StartJob(value: BulkActionPlan) => StartBulkAction,
+        JobStep { job: u64, items: Vec<EditItem>, next: Offset } => BulkActionStep { bulk_action, items, next },
+        CancelJob { job: u64 } => CancelBulkAction { bulk_action },
         Resent { topic: TopicId, letter: (TopicId, Offset), target: RedriveTarget },
-        JobStepSkipping { job: u64, items: Vec<EditItem>, expiring: Vec<Offset>, next: Offset },
+        JobStepSkipping { job: u64, items: Vec<EditItem>, expiring: Vec<Offset>, next: Offset }
+            => BulkActionStepSkipping { bulk_action, items, expiring, next },
     }
 }
 
@@ -54,9 +55,9 @@ released! {
 }
 
 released! {
-    /// The fixed part of a job.
+    /// The fixed part of a bulk action.
     #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    pub struct JobPlan {
+    pub struct BulkActionPlan {
         pub topic: String,
         pub subscription: Option<String>,
         pub collection: Collection,
@@ -64,21 +65,21 @@ released! {
         #[serde(with = "tagged_fields")]
         pub selection: Selection,
         pub limit: Option<u64>,
-        pub rate: JobRate,
+        pub rate: BulkActionRate,
     }
 }
 
 released! {
-    /// The limit on a job's changes.
+    /// The limit on a bulk action's changes.
     #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    pub enum JobRate {
+    pub enum BulkActionRate {
         Unlimited,
         PerSecond(value: u32),
         PerHour(value: u64),
     }
 }
 
-impl JobRate {
+impl BulkActionRate {
     /// Returns the limit per hour.
     #[must_use]
     pub fn per_hour(self) -> Option<u64> {
@@ -91,7 +92,7 @@ impl JobRate {
 }
 
 released! {
-    /// The work that a running job has next.
+    /// The work that a running bulk action has next.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct NextStep {
         pub search: Search,

@@ -1,7 +1,7 @@
 //! The outcomes, effects, proposals and plans of version 0.2.0.
 
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
-use millpond_protocol::call::{EditedMessage, JobStatus};
+use millpond_protocol::call::{BulkActionStatus, EditedMessage};
 use millpond_protocol::control::{LeaseName, LostReason, RedriveView};
 use millpond_protocol::hot::AckRow;
 use millpond_protocol::policy::SubscriptionMode;
@@ -41,7 +41,7 @@ released! {
         Taken(value: Vec<TakenMessage>),
         Move(value: MoveView),
         Edited(value: Vec<EditedMessage>),
-        Job(value: Box<JobStatus>),
+        Job(value: Box<BulkActionStatus>) => BulkAction,
         Resent(value: Offset),
         Continues(value: Timestamp),
         Completed(first: Timestamp, second: Box<Self>),

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
 use millpond_protocol::call::{
-    BreakerStatus, CreateSchedule, Edit, EditedMessage, Explanation, FinishedPage, Impact,
-    JobStatus, Ledger, ListJobs, ListRedrives, MessageStatus, ReadyList, RedriveJob,
-    ScheduleDetails, ScheduleName, SchedulePage, ScheduleSettings, ScheduledMessage,
+    BreakerStatus, BulkActionStatus, CreateSchedule, Edit, EditedMessage, Explanation,
+    FinishedPage, Impact, Ledger, ListBulkActions, ListRedrives, MessageStatus, ReadyList,
+    RedriveStatus, ScheduleDetails, ScheduleName, SchedulePage, ScheduleSettings, ScheduledMessage,
     UpdateSchedule,
 };
 use millpond_protocol::control::{
@@ -173,7 +173,7 @@ forward! {
     fn body_of(topic: TopicId, offset: Offset) -> (TopicId, Offset);
     fn breaker_status(id: SubscriptionId) -> Option<BreakerStatus>;
     fn bulk_step(id: Timestamp) -> Option<Record<'static>> => map(internal::Record::released);
-    fn cancel_redrive_record(job: u64) -> Record<'static> => released();
+    fn cancel_redrive_record(bulk_action: u64) -> Record<'static> => released();
     fn check_invariants();
     fn check_publish(publish: &PublishRecord<'_>) -> Result<(), WireError>;
     fn check_push_level(changes: &SubscriptionRules) -> Result<(), WireError>;
@@ -222,7 +222,7 @@ forward! {
     fn is_recovering_gap() -> bool;
     fn is_superseded(topic: TopicId, name: &str, resume: ProducerResume) -> bool;
     fn is_token_of(session: SessionId, token: u64) -> Option<bool>;
-    fn job_status(job: u64) -> Result<JobStatus, WireError>;
+    fn bulk_action_status(bulk_action: u64) -> Result<BulkActionStatus, WireError>;
     fn keys(id: SubscriptionId, from: u64, only_blocked: bool, max: usize, now: Timestamp) -> Option<KeyPage>;
     fn known_ack_result(ack: PublishingAck, count: u32, now: Timestamp) -> Option<AckAndPublishResult>;
     fn labels(id: SubscriptionId) -> Option<Arc<Labels>>;
@@ -233,7 +233,7 @@ forward! {
     fn leases_held() -> u64;
     fn ledger(id: SubscriptionId) -> Option<Ledger>;
     fn level() -> u32;
-    fn list_jobs(filter: &ListJobs) -> Vec<JobStatus>;
+    fn list_bulk_actions(filter: &ListBulkActions) -> Vec<BulkActionStatus>;
     fn live_between(topic: TopicId, first: Offset, end: Offset) -> u64;
     fn message_status(id: SubscriptionId, offset: Offset, now: Timestamp) -> Option<MessageStatus>;
     fn moves(id: SubscriptionId) -> Vec<MoveView>;
@@ -241,7 +241,7 @@ forward! {
     fn named<'a>(consumer: Option<String>, record: Record<'a> = convert(&record)) -> Record<'a> => released();
     fn names_of_subscription(id: SubscriptionId) -> Option<(Arc<str>, Arc<str>)>;
     fn next_firing() -> Option<Timestamp>;
-    fn next_step(job: u64) -> Option<NextStep> => and_then(|step| step.convert());
+    fn next_step(bulk_action: u64) -> Option<NextStep> => and_then(|step| step.convert());
     fn next_wakeup(now: Timestamp) -> Option<Timestamp>;
     fn offsets_of(collection: &Collection) -> Range<u64>;
     fn operator_record<'a>(
@@ -260,15 +260,15 @@ forward! {
     fn record_is_pinned(record_id: RecordId) -> bool;
     fn recovery_epoch() -> u32;
     fn recovery_hint(touched: &[(TopicId, ProducerKey)]) -> Record<'_> => released();
-    fn redrive_jobs(filter: &ListRedrives) -> Vec<RedriveJob>;
+    fn list_redrives(filter: &ListRedrives) -> Vec<RedriveStatus>;
     fn redrive_room(dead: TopicId, offsets: &[Offset], target: RedriveTarget) -> Option<u64>;
-    fn redrive_view(job: u64) -> Option<RedriveView>;
+    fn redrive_view(bulk_action: u64) -> Option<RedriveView>;
     fn redriven_run(topic: TopicId, from: Offset, limit: u32) -> u64;
     fn reference_at(topic: TopicId, time: Timestamp) -> Option<Offset>;
     fn resend_destination(
         dead: TopicId, offset: Offset, target: RedriveTarget,
     ) -> Result<(TopicId, SubscriptionId), WireError>;
-    fn running_jobs() -> impl Iterator<Item = u64>;
+    fn running_bulk_actions() -> impl Iterator<Item = u64>;
     fn schedule<C: Calendar>(target: &ScheduleName, now: Timestamp) -> Result<ScheduleDetails, WireError>;
     fn schedule_message(name: &str) -> Result<ScheduledMessage, WireError>;
     fn schedule_topic(name: &str) -> Option<&str>;
@@ -285,7 +285,7 @@ forward! {
     ) -> Record<'static> => released();
     fn settle_work(id: SubscriptionId, acks: &[AckRun], items: u64) -> u64;
     fn step_record(
-        job: u64, offsets: &[Offset], next: Offset, now: Timestamp,
+        bulk_action: u64, offsets: &[Offset], next: Offset, now: Timestamp,
     ) -> Result<Record<'static>, WireError> => map(internal::Record::released);
     fn stepped_purge(
         record: &Record<'_> = &convert(record),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use millpond_protocol::ack_and_publish::AckAndPublishResult;
+use millpond_protocol::call::{BulkActionStatus, ListBulkActions, ListRedrives, RedriveStatus};
 use millpond_protocol::control::ProducerResume;
 use millpond_protocol::hot::AckRun;
 use millpond_protocol::{
@@ -15,11 +16,11 @@ use crate::{
 
 #[doc(hidden)]
 pub use crate::{
-    AckAndPublishRecord as StepRecord, AckOutput as StepOutput, DeadLetter as Letter,
-    DeliveryRange as Handout, EditRecord as SteerRecord, FailureHistory as Story,
-    LONG_BROKER_STALL_MS as HANDLERS_AWAY_MS, ProducerHint as ProducerMark,
-    PublishingAck as StepAck, RecordId as Place, RecoveryHint as Mark,
-    SqsQueueRecord as LabelledRecord, TopicHint as TopicMark,
+    AckAndPublishRecord as StepRecord, AckOutput as StepOutput, BulkActionPlan as JobPlan,
+    BulkActionRate as JobRate, DeadLetter as Letter, DeliveryRange as Handout,
+    EditRecord as SteerRecord, FailureHistory as Story, LONG_BROKER_STALL_MS as HANDLERS_AWAY_MS,
+    ProducerHint as ProducerMark, PublishingAck as StepAck, RecordId as Place,
+    RecoveryHint as Mark, SqsQueueRecord as LabelledRecord, TopicHint as TopicMark,
 };
 
 impl Queue {
@@ -120,6 +121,26 @@ impl Queue {
     #[doc(hidden)]
     pub fn tell_snapshot(&mut self, max: usize) -> Option<SnapshotDelta> {
         self.continue_snapshot(max)
+    }
+
+    #[doc(hidden)]
+    pub fn job_status(&self, job: u64) -> Result<BulkActionStatus, WireError> {
+        self.bulk_action_status(job)
+    }
+
+    #[doc(hidden)]
+    pub fn list_jobs(&self, filter: &ListBulkActions) -> Vec<BulkActionStatus> {
+        self.list_bulk_actions(filter)
+    }
+
+    #[doc(hidden)]
+    pub fn redrive_jobs(&self, filter: &ListRedrives) -> Vec<RedriveStatus> {
+        self.list_redrives(filter)
+    }
+
+    #[doc(hidden)]
+    pub fn running_jobs(&self) -> impl Iterator<Item = u64> {
+        self.running_bulk_actions()
     }
 }
 

@@ -5,34 +5,42 @@ use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 use crate::effect::Proposal;
 use crate::limits::REDRIVE_SCAN_MAX;
 use crate::queue::Queue;
-use crate::record::{JobRate, Record, SqsQueueRecord};
+use crate::record::{BulkActionRate, Record, SqsQueueRecord};
+use crate::state::bulk_actions::action::BulkActionPace;
 use crate::state::dead_letter::DeadLetterMatcher;
-use crate::state::jobs::job::JobPace;
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Proposes a redrive job's next step. A job has at most one step pending.
+    /// Proposes a redrive's next step. A redrive has at most one step pending.
     pub(super) fn on_redrive_timer(&mut self, key: u64, now: Timestamp, out: &mut Vec<Proposal>) {
-        let Some(job) = self.jobs.legacy.get(&key) else {
+        let Some(redrive) = self.bulk_actions.legacy.get(&key) else {
             return;
         };
-        if job.finished || job.pace.proposed {
+        if redrive.finished || redrive.pace.proposed {
             return;
         }
-        if job.pace.not_before > now {
+        if redrive.pace.not_before > now {
             self.scheduler
                 .timers
-                .arm(Timer::Job(key), job.pace.not_before);
+                .arm(Timer::BulkAction(key), redrive.pace.not_before);
             return;
         }
-        let rate = JobRate::per_second(job.rate_per_s);
-        let max = JobPace::step_max(rate);
-        let max = max.min((job.total - job.done).try_into().unwrap_or(usize::MAX));
-        let mut next = job.end;
+        let rate = BulkActionRate::per_second(redrive.rate_per_s);
+        let max = BulkActionPace::step_max(rate);
+        let max = max.min(
+            (redrive.total - redrive.done)
+                .try_into()
+                .unwrap_or(usize::MAX),
+        );
+        let mut next = redrive.end;
         let mut letters = Vec::new();
-        if let Some(topic) = self.topics.get(&job.topic) {
-            let matcher = DeadLetterMatcher::new(&job.source_topic, &job.subscription, &job.filter);
-            let remaining = topic.dead_letters.range(job.next..job.end);
+        if let Some(topic) = self.topics.get(&redrive.topic) {
+            let matcher = DeadLetterMatcher::new(
+                &redrive.source_topic,
+                &redrive.subscription,
+                &redrive.filter,
+            );
+            let remaining = topic.dead_letters.range(redrive.next..redrive.end);
             for (scanned, (offset, letter)) in remaining.enumerate() {
                 if letters.len() == max || scanned == REDRIVE_SCAN_MAX {
                     next = offset;
@@ -43,13 +51,13 @@ impl Queue {
                 }
             }
         }
-        let Some(job) = self.jobs.legacy.get_mut(&key) else {
+        let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
             return;
         };
-        job.pace.begin(now);
-        job.pace.charge(letters.len(), rate);
+        redrive.pace.begin(now);
+        redrive.pace.charge(letters.len(), rate);
         out.push(Proposal::Log(Record::RedriveStep {
-            job: key,
+            bulk_action: key,
             letters,
             next: Offset(next),
         }));
@@ -74,8 +82,8 @@ impl Queue {
                 .timers
                 .arm(Timer::Move(id), task.pace.not_before);
         }
-        let rate = JobRate::per_second(task.view.rate_per_s);
-        let max = JobPace::step_max(rate);
+        let rate = BulkActionRate::per_second(task.view.rate_per_s);
+        let max = BulkActionPace::step_max(rate);
         let mut offsets = Vec::new();
         let (mut at, end) = (task.next, task.end);
         for _ in 0..REDRIVE_SCAN_MAX {

@@ -22,8 +22,10 @@ use crate::state::volatile::timers::Timer;
 impl Queue {
     pub(super) fn on_timer(&mut self, timer: Timer, now: Timestamp, out: &mut Vec<Proposal>) {
         match timer {
-            Timer::Job(key) if self.jobs.all.contains_key(&key) => self.on_job_timer(key, now),
-            Timer::Job(_) | Timer::Move(_) if self.store.is_full() => {
+            Timer::BulkAction(key) if self.bulk_actions.all.contains_key(&key) => {
+                self.on_bulk_action_timer(key, now)
+            }
+            Timer::BulkAction(_) | Timer::Move(_) if self.store.is_full() => {
                 self.scheduler.timers.arm(timer, after_snapshot(now))
             }
             Timer::Subscription(id) => {
@@ -35,7 +37,7 @@ impl Queue {
                 self.recall_if_due(id, now, out);
                 self.on_session_timer(id, now, out);
             }
-            Timer::Job(key) => self.on_redrive_timer(key, now, out),
+            Timer::BulkAction(key) => self.on_redrive_timer(key, now, out),
             Timer::Reset(id) => self.on_reset_timer(id, now, out),
             Timer::Groups => self.on_groups_timer(now),
             Timer::Producers => self.on_producers_timer(now, out),

@@ -1,6 +1,6 @@
 //! The read-only side of operators' edits: checks requests, predicts results, and builds the records.
 //!
-//! `apply/jobs/edits.rs` has the rules, and `plan/jobs.rs` plans the edits of many messages.
+//! `apply/bulk_actions/edits.rs` has the rules, and `plan/bulk_actions.rs` plans the edits of many messages.
 
 mod delayed;
 mod expiry;

@@ -26,7 +26,7 @@ impl Queue {
             Record::Redrive { .. } | Record::Bulk(BulkRecord::Redrive(_)) => true,
             Record::Steer(edit) => match &**edit {
                 EditRecord::Edit { change, .. } => cascade_of(change).is_some(),
-                EditRecord::StartJob(plan) | EditRecord::StartCounted(plan, _) => {
+                EditRecord::StartBulkAction(plan) | EditRecord::StartCounted(plan, _) => {
                     cascade_of(&plan.change).is_some()
                 }
                 _ => false,

@@ -13,7 +13,7 @@ use crate::plan::seek::Seek;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
 use crate::record::{BulkOperation, BulkRecord, Record};
-use crate::state::jobs::reset::{Action, Progress};
+use crate::state::bulk_actions::reset::{Action, Progress};
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;

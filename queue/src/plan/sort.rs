@@ -1,7 +1,7 @@
 //! Finds the lane of a message, and prepares the records that sort a backlog.
 //!
 //! `apply` sorts a publish from the record's own bytes if nothing before it is unsorted. Every other message must be
-//! read from the log, which is the caller's job. The subscriptions of a topic that need the same messages share a step,
+//! read from the log, which the caller does. The subscriptions of a topic that need the same messages share a step,
 //! so that those are read once.
 
 use std::collections::BTreeMap;

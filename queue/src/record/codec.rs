@@ -242,8 +242,12 @@ impl<'a> Record<'a> {
                 ),
                 out,
             ),
-            Self::RedriveStep { job, letters, next } => put(&(job, letters, next), out),
-            Self::RedriveCancel { job } => put(job, out),
+            Self::RedriveStep {
+                bulk_action,
+                letters,
+                next,
+            } => put(&(bulk_action, letters, next), out),
+            Self::RedriveCancel { bulk_action } => put(bulk_action, out),
             Self::DeadPurge {
                 topic,
                 source_topic,
@@ -425,12 +429,16 @@ impl<'a> Record<'a> {
                 }
             }
             kind::RedriveStep => {
-                let (job, letters, next) = get(kind, bytes)?;
-                Self::RedriveStep { job, letters, next }
+                let (bulk_action, letters, next) = get(kind, bytes)?;
+                Self::RedriveStep {
+                    bulk_action,
+                    letters,
+                    next,
+                }
             }
             kind::RedriveCancel => {
-                let job = get(kind, bytes)?;
-                Self::RedriveCancel { job }
+                let bulk_action = get(kind, bytes)?;
+                Self::RedriveCancel { bulk_action }
             }
             kind::DeadPurge => {
                 let (topic, source_topic, subscription, filter) = get(kind, bytes)?;

@@ -1,4 +1,4 @@
-//! The records by which an operator changes messages and dead letters, by offset or as a job.
+//! The records by which an operator changes messages and dead letters, by offset or as a bulk action.
 //!
 //! Variants are only ever appended. A record names at most `EDIT_OFFSETS_MAX` offsets, and `apply` checks each again.
 
@@ -17,16 +17,16 @@ pub enum EditRecord {
         change: Change,
         items: Vec<EditItem>,
     },
-    /// Starts a job over the offsets that its collection has now.
-    StartJob(JobPlan),
-    /// Changes a job's next matches, and records the offset at which it continues.
-    JobStep {
-        job: u64,
+    /// Starts a bulk action over the offsets that its collection has now.
+    StartBulkAction(BulkActionPlan),
+    /// Changes a bulk action's next matches, and records the offset at which it continues.
+    BulkActionStep {
+        bulk_action: u64,
         items: Vec<EditItem>,
         next: Offset,
     },
-    /// Stops a job, which may also be one that `Record::Redrive` started.
-    CancelJob { job: u64 },
+    /// Stops a bulk action, which may also be one that `Record::Redrive` started.
+    CancelBulkAction { bulk_action: u64 },
     /// Declares that the last message of `topic` is the edited copy of a dead letter. It must directly follow the
     /// `Append` of that message in the same log entry, which makes the two atomic.
     Resent {
@@ -34,16 +34,16 @@ pub enum EditRecord {
         letter: (TopicId, Offset),
         target: RedriveTarget,
     },
-    /// A `JobStep` that also counts the matches in `expiring` as skipped: they would expire before their new due
+    /// A `BulkActionStep` that also counts the matches in `expiring` as skipped: they would expire before their new due
     /// time, have been handled, or would reach no subscription. It needs `Level::Accounting`.
-    JobStepSkipping {
-        job: u64,
+    BulkActionStepSkipping {
+        bulk_action: u64,
         items: Vec<EditItem>,
         expiring: Vec<Offset>,
         next: Offset,
     },
-    /// A `StartJob` for a redrive whose dead letters were counted beforehand. It needs `Level::Causes`.
-    StartCounted(JobPlan, LetterCounts),
+    /// A `StartBulkAction` for a redrive whose dead letters were counted beforehand. It needs `Level::Causes`.
+    StartCounted(BulkActionPlan, LetterCounts),
     /// Declares that the next message of its topic is for this subscription alone, so that no other sorts it. It must
     /// directly precede the `Append` and the `Resent` of that copy in the same log entry. It needs `Level::Tasks`.
     AddressNext(SubscriptionId),
@@ -93,10 +93,10 @@ pub struct EditItem {
     pub history: Vec<HistoryItem>,
 }
 
-/// The fixed part of a job.
+/// The fixed part of a bulk action.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobPlan {
-    /// The names under which the job is listed, also after they are deleted.
+pub struct BulkActionPlan {
+    /// The names under which the bulk action is listed, also after they are deleted.
     pub topic: String,
     pub subscription: Option<String>,
     pub collection: Collection,
@@ -104,12 +104,12 @@ pub struct JobPlan {
     #[serde(with = "tagged_fields")]
     pub selection: Selection,
     pub limit: Option<u64>,
-    pub rate: JobRate,
+    pub rate: BulkActionRate,
 }
 
-/// The limit on a job's changes. The first two variants have the bytes of the `Option<u32>` of earlier data formats.
+/// The limit on a bulk action's changes. The first two variants have the bytes of the `Option<u32>` of earlier data formats.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JobRate {
+pub enum BulkActionRate {
     Unlimited,
     PerSecond(u32),
     /// It needs `Level::Accounting`.
@@ -118,14 +118,14 @@ pub enum JobRate {
     PerDay(u64),
 }
 
-impl JobPlan {
+impl BulkActionPlan {
     /// Returns the plan that changes a subscription's dead letters, which are stored in the topic `dead`.
     pub(crate) fn for_dead_letters(
         dead: TopicId,
         (topic, subscription): (&str, &str),
         filter: &DeadFilter,
         change: Change,
-        rate: JobRate,
+        rate: BulkActionRate,
     ) -> Self {
         Self {
             topic: topic.to_owned(),
@@ -159,7 +159,7 @@ impl JobPlan {
     }
 }
 
-impl JobRate {
+impl BulkActionRate {
     /// Converts the rate of a record in which 0 means no limit.
     pub(crate) fn per_second(rate: Option<u32>) -> Self {
         rate.filter(|rate| *rate > 0)
@@ -177,7 +177,7 @@ impl JobRate {
         }
     }
 
-    /// Returns the fields `rate_per_s`, `rate_per_hour` and `rate_per_day` of a job's views.
+    /// Returns the fields `rate_per_s`, `rate_per_hour` and `rate_per_day` of a bulk action's views.
     pub(crate) fn fields(self) -> (Option<u32>, Option<u64>, Option<u64>) {
         match self {
             Self::Unlimited => (None, None, None),
@@ -194,8 +194,8 @@ impl EditRecord {
     pub fn items(&self) -> &[EditItem] {
         match self {
             Self::Edit { items, .. }
-            | Self::JobStep { items, .. }
-            | Self::JobStepSkipping { items, .. } => items,
+            | Self::BulkActionStep { items, .. }
+            | Self::BulkActionStepSkipping { items, .. } => items,
             _ => &[],
         }
     }

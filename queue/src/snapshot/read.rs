@@ -22,9 +22,9 @@ use crate::planted::tasks::TaskBug;
 use crate::queue::Queue;
 use crate::record::LeaseKind;
 use crate::snapshot::RestoreError;
+use crate::state::bulk_actions::reset::Action;
 use crate::state::dedup::Producer;
 use crate::state::dirty::{self, SETS_SHIFT};
-use crate::state::jobs::reset::Action;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::session::{Live, Session};
 use crate::state::subscription::Subscription;
@@ -112,7 +112,7 @@ impl Queue {
         self.next_topic = meta.next_topic;
         self.next_subscription = meta.next_subscription;
         self.next_producer = meta.next_producer;
-        self.jobs.next = meta.next_job;
+        self.bulk_actions.next = meta.next_bulk_action;
         Ok(format)
     }
 
@@ -124,11 +124,13 @@ impl Queue {
         let (topic, sub) = (TopicId(entity), SubscriptionId(entity));
         match (id >> 60, id) {
             (0, dirty::TOKENS) => self.tokens = super::tokens::decode_tokens(id, bytes)?,
-            (0, dirty::EDIT_JOBS) if self.has_level(Level::Causes) => {
-                let alone = decode(id, bytes).map(|jobs| (jobs, Default::default()));
-                self.jobs.restore(alone.or_else(|_| decode(id, bytes))?)
+            (0, dirty::BULK_ACTIONS) if self.has_level(Level::Causes) => {
+                let alone =
+                    decode(id, bytes).map(|bulk_actions| (bulk_actions, Default::default()));
+                self.bulk_actions
+                    .restore(alone.or_else(|_| decode(id, bytes))?)
             }
-            (0, dirty::EDIT_JOBS) => self.jobs.all = decode(id, bytes)?,
+            (0, dirty::BULK_ACTIONS) => self.bulk_actions.all = decode(id, bytes)?,
             (0, dirty::CANCELLED) => {
                 let is_valid = self.edits.restore_cancelled(decode(id, bytes)?);
                 is_valid.then_some(()).ok_or(INVALID_SET)?;
@@ -142,7 +144,7 @@ impl Queue {
             }
             (0, dirty::FAIR_FROM) => self.fair_from = decode(id, bytes)?,
             (0, dirty::IDENTITIES) => self.identities.head = Some(decode(id, bytes)?),
-            (0, _) => self.jobs.legacy = decode(id, bytes)?,
+            (0, _) => self.bulk_actions.legacy = decode(id, bytes)?,
             (1, _) if id == dirty::sqs_floor(topic, 0) => {
                 self.topics.get_mut(&topic).ok_or(ORPHAN)?.sqs_floor = decode(id, bytes)?;
             }

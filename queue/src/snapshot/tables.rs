@@ -70,7 +70,7 @@ impl Queue {
     }
 
     /// Returns whether the pages that wait to be written take all the memory they may. Until a snapshot is installed,
-    /// first deliveries, jobs and expiry wait, and the caller should refuse publishes.
+    /// first deliveries, bulk actions and expiry wait, and the caller should refuse publishes.
     #[must_use]
     pub fn are_tables_full(&self) -> bool {
         self.store.is_full()

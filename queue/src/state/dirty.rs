@@ -69,8 +69,8 @@ impl Dirty {
 
 pub const META: u64 = 0;
 pub const TOKENS: u64 = 1;
-pub const JOBS: u64 = 2;
-pub const EDIT_JOBS: u64 = 3;
+pub const LEGACY_REDRIVES: u64 = 2;
+pub const BULK_ACTIONS: u64 = 3;
 pub const CANCELLED: u64 = 4;
 pub const RESETS: u64 = 5;
 pub const EXPIRY_RESCANS: u64 = 6;

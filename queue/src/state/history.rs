@@ -35,7 +35,7 @@ owns_tables!(SharedHistory: operators, stale, stale_blocks);
 pub enum Task {
     /// The record after an `Operator` record.
     NextRecord,
-    Job(u64),
+    BulkAction(u64),
     /// A seek or a purge that takes steps.
     Reset(Timestamp),
 }
@@ -112,9 +112,9 @@ impl Task {
         match record {
             Record::Bulk(BulkRecord::Step { id, .. }) => Self::Reset(*id),
             Record::Steer(edit) => match **edit {
-                EditRecord::JobStep { job, .. }
-                | EditRecord::JobStepSkipping { job, .. }
-                | EditRecord::CancelJob { job } => Self::Job(job),
+                EditRecord::BulkActionStep { bulk_action, .. }
+                | EditRecord::BulkActionStepSkipping { bulk_action, .. }
+                | EditRecord::CancelBulkAction { bulk_action } => Self::BulkAction(bulk_action),
                 _ => Self::NextRecord,
             },
             _ => Self::NextRecord,
@@ -124,7 +124,7 @@ impl Task {
     pub fn key(self) -> u128 {
         match self {
             Self::NextRecord => 0,
-            Self::Job(job) => join(1, job),
+            Self::BulkAction(bulk_action) => join(1, bulk_action),
             Self::Reset(id) => join(2, id.0),
         }
     }

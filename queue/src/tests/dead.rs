@@ -1,6 +1,6 @@
 //! Dead letters: creating, finding, redriving and purging them.
 
-mod redrive_jobs;
+mod redrives;
 
 mod handled;
 

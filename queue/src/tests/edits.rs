@@ -1,15 +1,17 @@
-//! Operators' edits of messages and dead letters, by offset and as jobs.
+//! Operators' edits of messages and dead letters, by offset and as bulk actions.
 
 mod engine;
 
 use millpond_protocol::SubscriptionMode;
 use millpond_protocol::call::{
-    Edit, EditAction, EditResult, JobState, JobStatus, PendingState, Selection,
+    BulkActionState, BulkActionStatus, Edit, EditAction, EditResult, PendingState, Selection,
 };
 use millpond_protocol::control::{DeadFilter, DeadReason, RedriveTarget};
 
 use super::*;
-use crate::internal::{CandidateRow, Change, Collection, EditRecord, JobPlan, JobRate, Search};
+use crate::internal::{
+    BulkActionPlan, BulkActionRate, CandidateRow, Change, Collection, EditRecord, Search,
+};
 use EditResult::{Changed, Finished, Leased, NotDelayed, NotFound};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -74,27 +76,27 @@ impl Rig {
         preview.iter().map(|edited| edited.result).collect()
     }
 
-    fn job_record(&mut self, record: impl Into<Record<'static>>) -> JobStatus {
+    fn bulk_action_record(&mut self, record: impl Into<Record<'static>>) -> BulkActionStatus {
         match self.apply(&record.into()) {
-            Outcome::Job(status) => *status,
+            Outcome::BulkAction(status) => *status,
             other => panic!("{other:?}"),
         }
     }
 
-    fn next_step_record(&self, job: u64) -> Option<Record<'static>> {
-        let step = self.queue.next_step(job)?;
+    fn next_step_record(&self, bulk_action: u64) -> Option<Record<'static>> {
+        let step = self.queue.next_step(bulk_action)?;
         let found = self.queue.select(&step.search, step.offsets_max, self.now);
         let offsets: Vec<_> = found.candidates.iter().map(|one| one.offset).collect();
         self.queue
-            .step_record(job, &offsets, found.next, self.now)
+            .step_record(bulk_action, &offsets, found.next, self.now)
             .ok()
     }
 
-    fn finish_job(&mut self, job: u64) -> JobStatus {
-        while let Some(step) = self.next_step_record(job) {
-            self.job_record(step);
+    fn finish_bulk_action(&mut self, bulk_action: u64) -> BulkActionStatus {
+        while let Some(step) = self.next_step_record(bulk_action) {
+            self.bulk_action_record(step);
         }
-        self.queue.job_status(job).unwrap()
+        self.queue.bulk_action_status(bulk_action).unwrap()
     }
 
     pub(super) fn listed(
@@ -141,15 +143,15 @@ impl Rig {
     }
 }
 
-fn plan(collection: &Collection, change: Change, selection: Selection) -> JobPlan {
-    JobPlan {
+fn plan(collection: &Collection, change: Change, selection: Selection) -> BulkActionPlan {
+    BulkActionPlan {
         topic: "t".into(),
         subscription: Some("s".into()),
         collection: collection.clone(),
         change,
         selection,
         limit: None,
-        rate: JobRate::Unlimited,
+        rate: BulkActionRate::Unlimited,
     }
 }
 
@@ -365,7 +367,7 @@ fn an_operators_dead_letter_keeps_the_history_and_counts_no_attempt() {
 }
 
 #[test]
-fn a_job_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
+fn a_bulk_action_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
     let mut rig = Rig::new();
     let topic = rig.topic("t");
     let sub = rig.sub(topic, "s");
@@ -377,29 +379,31 @@ fn a_job_resumes_from_a_snapshot_and_ends_where_the_topic_did() {
         Change::Cancel,
         Selection::all(),
     );
-    let job = rig.job_record(EditRecord::StartJob(cancel)).job;
+    let bulk_action = rig
+        .bulk_action_record(EditRecord::StartBulkAction(cancel))
+        .job;
     rig.publish(topic, 5);
-    let step = rig.next_step_record(job).unwrap();
-    let status = rig.job_record(step.clone());
+    let step = rig.next_step_record(bulk_action).unwrap();
+    let status = rig.bulk_action_record(step.clone());
     assert_eq!(
         (status.state, status.changed, status.skipped, status.percent),
-        (JobState::Running, 255, 1, 42)
+        (BulkActionState::Running, 255, 1, 42)
     );
     assert_eq!(
-        rig.job_record(step),
+        rig.bulk_action_record(step),
         status,
         "a repeated step changes nothing"
     );
     rig.queue = Queue::restore(Options::default(), rig.queue.chunks().into_iter()).unwrap();
-    let status = rig.finish_job(job);
+    let status = rig.finish_bulk_action(bulk_action);
     assert_eq!(
         (status.state, status.changed, rig.view(sub).backlog),
-        (JobState::Finished, 599, 6)
+        (BulkActionState::Finished, 599, 6)
     );
 }
 
 #[test]
-fn a_step_skips_a_message_that_no_longer_matches_and_a_cancelled_job_changes_nothing() {
+fn a_step_skips_a_message_that_no_longer_matches_and_a_cancelled_bulk_action_changes_nothing() {
     let mut rig = Rig::new();
     let (sub, all) = one_of_each(&mut rig);
     let retrying = plan(
@@ -407,46 +411,51 @@ fn a_step_skips_a_message_that_no_longer_matches_and_a_cancelled_job_changes_not
         Change::Cancel,
         Selection::all().state(PendingState::Retrying),
     );
-    let job = rig.job_record(EditRecord::StartJob(retrying)).job;
-    let step = rig.next_step_record(job).unwrap();
+    let bulk_action = rig
+        .bulk_action_record(EditRecord::StartBulkAction(retrying))
+        .job;
+    let step = rig.next_step_record(bulk_action).unwrap();
     rig.edit(&all, Change::RunNow, &[0]);
-    let status = rig.job_record(step);
+    let status = rig.bulk_action_record(step);
     assert_eq!((status.changed, status.skipped), (0, 1));
 
-    let job = rig
-        .job_record(EditRecord::StartJob(plan(
+    let bulk_action = rig
+        .bulk_action_record(EditRecord::StartBulkAction(plan(
             &all,
             Change::Cancel,
             Selection::all(),
         )))
         .job;
-    let step = rig.next_step_record(job).unwrap();
-    rig.job_record(EditRecord::CancelJob { job });
+    let step = rig.next_step_record(bulk_action).unwrap();
+    rig.bulk_action_record(EditRecord::CancelBulkAction { bulk_action });
     assert_eq!(
-        (rig.job_record(step).state, rig.view(sub).backlog),
-        (JobState::Cancelled, 4)
+        (rig.bulk_action_record(step).state, rig.view(sub).backlog),
+        (BulkActionState::Cancelled, 4)
     );
 }
 
 #[test]
-fn running_and_finished_jobs_are_limited() {
+fn running_and_finished_bulk_actions_are_limited() {
     let mut rig = Rig::new();
     let (_, all) = one_of_each(&mut rig);
-    let start = Record::from(EditRecord::StartJob(plan(
+    let start = Record::from(EditRecord::StartBulkAction(plan(
         &all,
         Change::RunNow,
         Selection::all(),
     )));
     for _ in 0..64 {
-        rig.job_record(start.clone());
+        rig.bulk_action_record(start.clone());
     }
     assert_eq!(code(&rig.apply(&start)), Some(ErrorCode::LimitReached));
-    for job in 2..=70 {
-        rig.job_record(EditRecord::CancelJob { job });
-        rig.job_record(start.clone());
+    for bulk_action in 2..=70 {
+        rig.bulk_action_record(EditRecord::CancelBulkAction { bulk_action });
+        rig.bulk_action_record(start.clone());
     }
-    assert_eq!(rig.finish_job(1).state, JobState::Finished);
-    assert_eq!(rig.queue.list_jobs(&Default::default()).len(), 63 + 64);
+    assert_eq!(rig.finish_bulk_action(1).state, BulkActionState::Finished);
+    assert_eq!(
+        rig.queue.list_bulk_actions(&Default::default()).len(),
+        63 + 64
+    );
 }
 
 #[test]
@@ -458,14 +467,23 @@ fn dead_letters_are_redriven_up_to_a_limit_and_purged_in_steps() {
         Change::Redrive(RedriveTarget::Subscription),
         Selection::all(),
     );
-    let job = rig
-        .job_record(EditRecord::StartJob(JobPlan {
+    let bulk_action = rig
+        .bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
             limit: Some(3),
             ..redrive
         }))
         .job;
-    assert_eq!((rig.finish_job(job).changed, rig.view(sub).ready), (3, 3));
-    assert_eq!(rig.queue.redrive_view(job).map(|view| view.done), Some(3));
+    assert_eq!(
+        (
+            rig.finish_bulk_action(bulk_action).changed,
+            rig.view(sub).ready
+        ),
+        (3, 3)
+    );
+    assert_eq!(
+        rig.queue.redrive_view(bulk_action).map(|view| view.done),
+        Some(3)
+    );
 
     let purge = Record::DeadPurge {
         topic: rig.queue.dead_topic("t", "s").unwrap(),
@@ -473,8 +491,16 @@ fn dead_letters_are_redriven_up_to_a_limit_and_purged_in_steps() {
         subscription: "s",
         filter: DeadFilter::default(),
     };
-    let job = rig.job_record(rig.queue.stepped_purge(&purge).unwrap()).job;
-    assert_eq!((rig.finish_job(job).changed, rig.view(sub).dead), (297, 0));
+    let bulk_action = rig
+        .bulk_action_record(rig.queue.stepped_purge(&purge).unwrap())
+        .job;
+    assert_eq!(
+        (
+            rig.finish_bulk_action(bulk_action).changed,
+            rig.view(sub).dead
+        ),
+        (297, 0)
+    );
     assert_eq!(rig.queue.stepped_purge(&purge), None);
 }
 
@@ -512,7 +538,7 @@ fn an_edited_copy_reaches_only_the_failed_subscription_and_only_once() {
 }
 
 #[test]
-fn a_job_leaves_the_messages_that_would_expire_before_their_new_time() {
+fn a_bulk_action_leaves_the_messages_that_would_expire_before_their_new_time() {
     // The first level has no record that could count them.
     for (level, skipped) in [(Level::First, 0), (Level::Accounting, 1)] {
         let mut rig = Rig::at(level);
@@ -525,10 +551,12 @@ fn a_job_leaves_the_messages_that_would_expire_before_their_new_time() {
         rig.publish_messages(topic, &[Message::new("x"), short_lived]);
         let later = Change::Reschedule(rig.now.plus_ms(HOUR_MS));
         let plan = plan(&Collection::Subscription(sub), later, Selection::all());
-        let job = rig.job_record(EditRecord::StartJob(plan)).job;
-        let step = rig.next_step_record(job).unwrap();
-        rig.job_record(step.clone());
-        let status = rig.job_record(step);
+        let bulk_action = rig
+            .bulk_action_record(EditRecord::StartBulkAction(plan))
+            .job;
+        let step = rig.next_step_record(bulk_action).unwrap();
+        rig.bulk_action_record(step.clone());
+        let status = rig.bulk_action_record(step);
         assert_eq!((status.changed, status.skipped), (1, skipped));
         rig.consumer(sub, 1, 10);
         assert_eq!(rig.offsets(), [1]);
@@ -554,8 +582,10 @@ fn handled_dead_letters_count_as_skipped_from_the_second_level_on() {
         });
         assert!(matches!(plain, Outcome::Redrive(view) if view.total == 1 + skipped));
         let plan = plan(&letters, Change::Redrive(target), Selection::all());
-        let job = rig.job_record(EditRecord::StartJob(plan)).job;
-        let status = rig.finish_job(job);
+        let bulk_action = rig
+            .bulk_action_record(EditRecord::StartBulkAction(plan))
+            .job;
+        let status = rig.finish_bulk_action(bulk_action);
         assert_eq!((status.changed, status.skipped), (1, skipped));
     }
 }
@@ -582,8 +612,8 @@ fn a_handled_dead_letter_is_not_resent() {
 fn plain_purges_have_slots_of_their_own() {
     let mut rig = Rig::new();
     let (_, _, dead) = rig.with_dead_letters(20);
-    let paced = Record::from(EditRecord::StartJob(JobPlan {
-        rate: JobRate::PerSecond(1),
+    let paced = Record::from(EditRecord::StartBulkAction(BulkActionPlan {
+        rate: BulkActionRate::PerSecond(1),
         ..plan(&dead, Change::Purge, Selection::all())
     }));
     let request = Record::DeadPurge {
@@ -594,11 +624,11 @@ fn plain_purges_have_slots_of_their_own() {
     };
     for start in [paced, rig.queue.stepped_purge(&request).unwrap()] {
         for _ in 0..64 {
-            rig.job_record(start.clone());
+            rig.bulk_action_record(start.clone());
         }
         assert_eq!(code(&rig.apply(&start)), Some(ErrorCode::LimitReached));
     }
-    assert_eq!(rig.finish_job(128).changed, 20);
+    assert_eq!(rig.finish_bulk_action(128).changed, 20);
 }
 
 #[test]
@@ -672,9 +702,9 @@ fn edit_records_have_these_bytes() {
         source_topic: "t".into(),
         subscription: "s".into(),
     };
-    let start = JobPlan {
+    let start = BulkActionPlan {
         limit: Some(8),
-        rate: JobRate::PerSecond(9),
+        rate: BulkActionRate::PerSecond(9),
         ..plan(&dead, Change::Purge, Selection::all().code(6))
     };
     let edit = |collection, change| EditRecord::Edit {
@@ -695,22 +725,22 @@ fn edit_records_have_these_bytes() {
             b"\0\x01\x03\x03\x03ops\x01\x07\0",
         ),
         (
-            EditRecord::StartJob(start),
+            EditRecord::StartBulkAction(start),
             b"\x01\x01t\x01\x01s\x02\x02\x01t\x01s\x05\x06\x01\x03\x03\x01\x01\x06\x01\x08\x01\x09",
         ),
         (
-            EditRecord::JobStep {
-                job: 4,
+            EditRecord::BulkActionStep {
+                bulk_action: 4,
                 items: items(),
                 next: Offset(8),
             },
             &[2, 4, 1, 7, 0, 8],
         ),
-        (EditRecord::CancelJob { job: 4 }, &[3, 4]),
+        (EditRecord::CancelBulkAction { bulk_action: 4 }, &[3, 4]),
         (EditRecord::AddressNext(SubscriptionId(4)), &[7, 4]),
         (
-            EditRecord::JobStepSkipping {
-                job: 4,
+            EditRecord::BulkActionStepSkipping {
+                bulk_action: 4,
                 items: items(),
                 expiring: vec![Offset(6)],
                 next: Offset(8),
@@ -731,17 +761,18 @@ fn edit_records_have_these_bytes() {
     }
 }
 
-/// The checked-in snapshot has a running job and a cancelled message. Its bytes are part of data format 7.
+/// The checked-in snapshot has a running bulk action and a cancelled message. Its bytes are part of data format 7.
 #[test]
-fn a_stored_job_and_a_stored_cancellation_are_restored() {
+fn a_stored_bulk_action_and_a_stored_cancellation_are_restored() {
     let mut rig = Rig::at(Level::First);
     let topic = rig.topic("t");
     rig.sub(topic, "s");
     rig.publish_delayed(topic, 3);
     let delayed = Collection::Delayed(topic);
     rig.edit(&delayed, Change::Cancel, &[1]);
-    let job = EditRecord::StartJob(plan(&delayed, Change::RunNow, Selection::default()));
-    rig.job_record(job);
+    let bulk_action =
+        EditRecord::StartBulkAction(plan(&delayed, Change::RunNow, Selection::default()));
+    rig.bulk_action_record(bulk_action);
     let line = |(id, bytes): &(u64, Bytes)| {
         let hex: Vec<_> = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         format!("{id:016x} {}\n", hex.concat())
@@ -750,7 +781,7 @@ fn a_stored_job_and_a_stored_cancellation_are_restored() {
     let text: String = chunks.iter().map(line).collect();
     assert_eq!(text, include_str!("snapshot/edits.txt"));
     let restored = Queue::restore(Options::default(), chunks.into_iter()).unwrap();
-    assert_eq!(restored.running_jobs().count(), 1);
+    assert_eq!(restored.running_bulk_actions().count(), 1);
     assert_eq!(restored.topic_view(topic).unwrap().delayed, 2);
 }
 

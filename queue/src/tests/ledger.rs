@@ -104,9 +104,9 @@ impl Case {
     }
 
     fn redrive(&mut self, target: RedriveTarget) -> RedriveView {
-        let job = dead::redrive(&mut self.rig, DeadFilter::default(), None, target);
+        let bulk_action = dead::redrive(&mut self.rig, DeadFilter::default(), None, target);
         self.settle_down();
-        self.rig.queue.redrive_view(job).unwrap()
+        self.rig.queue.redrive_view(bulk_action).unwrap()
     }
 
     fn set_rules(&mut self, rules: SubscriptionRules) {

@@ -28,11 +28,11 @@ fn a_producer_that_the_original_opened_later_cannot_resume_a_new_one() {
 }
 
 #[test]
-fn a_job_gets_no_id_that_the_original_may_have_given_out() {
+fn a_bulk_action_gets_no_id_that_the_original_may_have_given_out() {
     for (level, is_skipped) in [(Level::First, false), (Level::Accounting, true)] {
         let mut rig = Rig::at(level);
         rig.apply(&Record::Restored);
-        assert_eq!(rig.queue.jobs.next > 1_000_000, is_skipped);
+        assert_eq!(rig.queue.bulk_actions.next > 1_000_000, is_skipped);
     }
 }
 

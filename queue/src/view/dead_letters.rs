@@ -119,7 +119,7 @@ impl Queue {
         if !gone.contains(&true) {
             return false;
         }
-        // Of very many dead letters none is read. If some source is left, the job skips the others' dead letters.
+        // Of very many dead letters none is read. If some source is left, the bulk action skips the others' dead letters.
         if filter.offsets.is_empty() && dead.dead_letters.len() > DEAD_SCAN_MAX as u64 {
             return !gone.contains(&false);
         }
@@ -150,10 +150,10 @@ impl Queue {
             StartPosition::Latest => return None,
             StartPosition::At(offset) => offset.0,
         };
-        let is_redriven = self.jobs.legacy.values().any(|job| {
-            job.pace.proposed
-                && job.target == RedriveTarget::Subscription
-                && (&job.source_topic, &job.subscription) == (&topic.name, &sub.name)
+        let is_redriven = self.bulk_actions.legacy.values().any(|redrive| {
+            redrive.pace.proposed
+                && redrive.target == RedriveTarget::Subscription
+                && (&redrive.source_topic, &redrive.subscription) == (&topic.name, &sub.name)
         });
         let is_redriven = is_redriven || self.is_redriving(&topic.name, &sub.name);
         let dead = sub.dead.first_in(from..).filter(|_| is_redriven);

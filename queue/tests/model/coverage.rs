@@ -90,12 +90,12 @@ rules! {
     EditOfLeased,
     /// A message was edited between the proposal of its lease and that record.
     EditOvertakesLease,
-    /// A message stopped matching between its selection and the job's step.
+    /// A message stopped matching between its selection and the bulk action's step.
     LeftSelection,
     StepRepeated,
-    JobLimited,
-    JobCancelled,
-    JobFinishedAfterRestart,
-    RedrivenByJob,
-    PurgedByJob,
+    BulkActionLimited,
+    BulkActionCancelled,
+    BulkActionFinishedAfterRestart,
+    RedrivenByBulkAction,
+    PurgedByBulkAction,
 }

@@ -47,10 +47,10 @@ impl Model {
                     return;
                 }
                 let Outcome::Redrive(view) = applied.outcome else {
-                    panic!("a redrive must return its job: {:?}", applied.outcome);
+                    panic!("a redrive must return its view: {:?}", applied.outcome);
                 };
                 assert_eq!((view.total, view.done), (total, 0), "{view:?}");
-                let job = Job {
+                let redrive = Redrive {
                     dead: *topic,
                     source: (*source_topic).to_owned(),
                     sub: (*subscription).to_owned(),
@@ -65,9 +65,9 @@ impl Model {
                 if !view.finished {
                     assert!(
                         self.ids.insert(4 << 56 | view.job),
-                        "a redrive job number was used twice"
+                        "a redrive's number was used twice"
                     );
-                    self.jobs.insert(view.job, job);
+                    self.redrives.insert(view.job, redrive);
                 } else {
                     assert!(
                         total == 0 || are_handled,
@@ -76,11 +76,11 @@ impl Model {
                 }
             }
 
-            Record::RedriveCancel { job } => {
-                if let Some(job) = self.jobs.get_mut(job) {
+            Record::RedriveCancel { bulk_action } => {
+                if let Some(redrive) = self.redrives.get_mut(bulk_action) {
                     assert_eq!(applied.code(), None);
-                    job.cancelled |= !job.letters.is_empty();
-                    job.letters.clear();
+                    redrive.cancelled |= !redrive.letters.is_empty();
+                    redrive.letters.clear();
                 }
             }
             Record::DeadPurge {
@@ -155,19 +155,20 @@ impl Model {
 
     pub fn redrive_step(
         &mut self,
-        job: u64,
+        redrive: u64,
         letters: &[Offset],
         next: Offset,
         applied: &Applied<'_>,
     ) {
-        let Some(known) = self.jobs.get(&job).cloned() else {
+        let Some(known) = self.redrives.get(&redrive).cloned() else {
             return;
         };
         let source = self.topic_named(&known.source);
         let sub = source.and_then(|source| self.sub_named(source, &known.sub));
         for at in letters {
             // The dead letter may have been handled since the step was proposed.
-            if !self.jobs[&job].letters.contains(&at.0) || self.is_handled(known.dead, at.0) {
+            if !self.redrives[&redrive].letters.contains(&at.0) || self.is_handled(known.dead, at.0)
+            {
                 continue;
             }
             let goes_to = match known.target {
@@ -178,11 +179,15 @@ impl Model {
             if !goes_to || !self.can_arrive(known.dead, at.0, known.target) {
                 continue;
             }
-            self.jobs.get_mut(&job).unwrap().letters.remove(&at.0);
+            self.redrives
+                .get_mut(&redrive)
+                .unwrap()
+                .letters
+                .remove(&at.0);
             let Some(letter) = self.take_letter(known.dead, at.0, applied) else {
                 continue;
             };
-            let state = self.jobs.get_mut(&job).unwrap();
+            let state = self.redrives.get_mut(&redrive).unwrap();
             state.done += 1;
             if state.done == state.total {
                 state.letters.clear();
@@ -194,8 +199,8 @@ impl Model {
                 _ => unreachable!("checked above"),
             }
         }
-        // The job never revisits offsets below `next`.
-        let state = self.jobs.get_mut(&job).unwrap();
+        // The redrive never revisits offsets below `next`.
+        let state = self.redrives.get_mut(&redrive).unwrap();
         state.letters = state.letters.split_off(&next.0);
     }
 

@@ -1,11 +1,13 @@
-//! The operations of an operator who edits messages and runs jobs, the properties for them, and the cases that have
+//! The operations of an operator who edits messages and runs bulk actions, the properties for them, and the cases that have
 //! broken those.
 
-use millpond_protocol::call::{JobState, PendingState, Selection};
+use millpond_protocol::call::{BulkActionState, PendingState, Selection};
 use millpond_protocol::control::{DeadReason, RedriveTarget};
 use millpond_protocol::policy::SubscriptionMode;
 use millpond_protocol::{Offset, Timestamp};
-use millpond_queue::internal::{Change, Collection, EditRecord, JobPlan, JobRate, Outcome, Record};
+use millpond_queue::internal::{
+    BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, Outcome, Record,
+};
 use proptest::prelude::*;
 
 use crate::ops::{Kind, Op, pick};
@@ -16,9 +18,9 @@ use crate::{Profile, ops, run};
 
 const EDITING: Profile = &[
     (14, Kind::Edit),
-    (12, Kind::JobStep),
-    (6, Kind::StartJob),
-    (1, Kind::CancelJob),
+    (12, Kind::BulkActionStep),
+    (6, Kind::StartBulkAction),
+    (1, Kind::CancelBulkAction),
     (8, Kind::Append),
     (6, Kind::Delay),
     (8, Kind::Turn),
@@ -54,15 +56,15 @@ impl World {
     pub fn step_editing(&mut self, kind: Kind, a: u8, b: u8, c: u8) {
         match kind {
             Kind::Edit => self.edit(a, b, c),
-            Kind::StartJob => self.start_job(a, b, c),
-            Kind::JobStep => {
-                let Some(job) = pick(&self.running_jobs(), a) else {
+            Kind::StartBulkAction => self.start_bulk_action(a, b, c),
+            Kind::BulkActionStep => {
+                let Some(bulk_action) = pick(&self.running_bulk_actions(), a) else {
                     return;
                 };
                 // A step that waits among the proposals can be overtaken, proposed again, or lost in a restart.
-                let step = self.next_step(job, 1 + usize::from(b % 4));
+                let step = self.next_step(bulk_action, 1 + usize::from(b % 4));
                 if b >= 64 {
-                    self.overtake(job, b);
+                    self.overtake(bulk_action, b);
                 }
                 if !c.is_multiple_of(3) {
                     self.commit(&step);
@@ -73,36 +75,39 @@ impl World {
                 }
             }
             _ => {
-                let jobs: Vec<_> = self.model.edit_jobs.keys().copied().collect();
-                if let Some(job) = pick(&jobs, a) {
-                    self.commit(&EditRecord::CancelJob { job }.into());
+                let numbers: Vec<_> = self.model.bulk_actions.keys().copied().collect();
+                if let Some(bulk_action) = pick(&numbers, a) {
+                    self.commit(&EditRecord::CancelBulkAction { bulk_action }.into());
                 }
             }
         }
     }
 
-    /// Runs every job to its end.
-    pub fn finish_jobs(&mut self) {
-        for job in self.running_jobs() {
-            while self.model.edit_jobs[&job].state() == JobState::Running {
-                let step = self.next_step(job, 1_000);
+    /// Runs every bulk action to its end.
+    pub fn finish_bulk_actions(&mut self) {
+        for bulk_action in self.running_bulk_actions() {
+            while self.model.bulk_actions[&bulk_action].state() == BulkActionState::Running {
+                let step = self.next_step(bulk_action, 1_000);
                 self.commit(&step);
             }
         }
     }
 
-    pub fn check_jobs(&self) {
-        for (key, job) in &self.model.edit_jobs {
-            let found = self.core.job_status(*key).expect("I15: the job is kept");
+    pub fn check_bulk_actions(&self) {
+        for (key, bulk_action) in &self.model.bulk_actions {
+            let found = self
+                .core
+                .bulk_action_status(*key)
+                .expect("I15: the bulk action is kept");
             assert_eq!(
                 (found.state, found.changed, found.skipped),
-                job.progress(),
-                "{job:?}"
+                bulk_action.progress(),
+                "{bulk_action:?}"
             );
         }
-        let running = self.core.running_jobs();
-        let edits = running.filter(|key| self.model.edit_jobs.contains_key(key));
-        assert!(edits.eq(self.running_jobs()));
+        let running = self.core.running_bulk_actions();
+        let edits = running.filter(|key| self.model.bulk_actions.contains_key(key));
+        assert!(edits.eq(self.running_bulk_actions()));
     }
 
     /// Adopts the core's choice of each jittered due time, on which the result of an edit depends.
@@ -119,9 +124,9 @@ impl World {
         }
     }
 
-    fn running_jobs(&self) -> Vec<u64> {
-        let jobs = self.model.edit_jobs.iter();
-        jobs.filter(|(_, job)| job.state() == JobState::Running)
+    fn running_bulk_actions(&self) -> Vec<u64> {
+        let all = self.model.bulk_actions.iter();
+        all.filter(|(_, bulk_action)| bulk_action.state() == BulkActionState::Running)
             .map(|(key, _)| *key)
             .collect()
     }
@@ -168,10 +173,10 @@ impl World {
         );
     }
 
-    /// Changes the due times of a job's next messages, which may take them out of its selection.
-    fn overtake(&mut self, job: u64, b: u8) {
-        let job = &self.model.edit_jobs[&job];
-        let collection = job.plan.collection.clone();
+    /// Changes the due times of a bulk action's next messages, which may take them out of its selection.
+    fn overtake(&mut self, bulk_action: u64, b: u8) {
+        let bulk_action = &self.model.bulk_actions[&bulk_action];
+        let collection = bulk_action.plan.collection.clone();
         if !matches!(collection, Collection::Subscription(_)) {
             return;
         }
@@ -179,14 +184,14 @@ impl World {
             true => Change::RunNow,
             false => Change::Reschedule(self.now.plus_ms(8_000)),
         };
-        let offsets: Vec<_> = (job.next..job.end).map(Offset).collect();
+        let offsets: Vec<_> = (bulk_action.next..bulk_action.end).map(Offset).collect();
         let record = self
             .core
             .edit_record(collection, change, &offsets, self.now);
         self.commit(&record.unwrap());
     }
 
-    fn start_job(&mut self, a: u8, b: u8, c: u8) {
+    fn start_bulk_action(&mut self, a: u8, b: u8, c: u8) {
         let (mut collection, mut change) = self.choose_change(a, b);
         let all = Selection::all();
         let mut selection = match (c % 8, &collection) {
@@ -216,49 +221,57 @@ impl World {
         if c % 5 == 3 {
             selection.offsets = [3, 0, 3, 2, 99].map(Offset).to_vec();
         }
-        let plan = JobPlan {
+        let plan = BulkActionPlan {
             topic: "orders".to_owned(),
             subscription: None,
             collection,
             change,
             selection,
             limit: (c >= 192).then_some(2),
-            rate: JobRate::Unlimited,
+            rate: BulkActionRate::Unlimited,
         };
-        self.commit(&EditRecord::StartJob(plan).into());
-        // Dispatch ends most jobs in one step, so a short step is repeated before it gets to them.
-        if let Some(job) = self.running_jobs().pop().filter(|_| a.is_multiple_of(3)) {
-            let step = self.next_step(job, 1);
+        self.commit(&EditRecord::StartBulkAction(plan).into());
+        // Dispatch ends most bulk actions in one step, so a short step is repeated before it gets to them.
+        if let Some(bulk_action) = self
+            .running_bulk_actions()
+            .pop()
+            .filter(|_| a.is_multiple_of(3))
+        {
+            let step = self.next_step(bulk_action, 1);
             self.commit(&step);
             self.commit(&step);
         }
     }
 
-    /// Builds a job's next step as the broker does. Checks that it names exactly the matches that it passes.
+    /// Builds a bulk action's next step as the broker does. Checks that it names exactly the matches that it passes.
     fn next_step(&mut self, key: u64, max: usize) -> Record<'static> {
         self.model.stepped_by_hand.insert(key);
         self.adopt_due_times();
-        let (job, step) = (
-            &self.model.edit_jobs[&key],
+        let (bulk_action, step) = (
+            &self.model.bulk_actions[&key],
             self.core.next_step(key).unwrap(),
         );
-        assert_eq!(step.search.offsets, job.next..job.end);
+        assert_eq!(step.search.offsets, bulk_action.next..bulk_action.end);
         let selected = self
             .core
             .select(&step.search, max.min(step.offsets_max), self.now);
         let next = selected.next;
         assert!(
-            job.next < next.0 && next.0 <= job.end,
-            "I15: {job:?} goes on at {next}"
+            bulk_action.next < next.0 && next.0 <= bulk_action.end,
+            "I15: {bulk_action:?} goes on at {next}"
         );
         let offsets: Vec<_> = selected
             .candidates
             .iter()
             .map(|found| found.offset)
             .collect();
-        let matches =
-            (job.next..next.0).filter(|at| self.model.is_candidate(&job.plan, *at, self.now));
-        assert_eq!(offsets, Vec::from_iter(matches.map(Offset)), "{job:?}");
+        let matches = (bulk_action.next..next.0)
+            .filter(|at| self.model.is_candidate(&bulk_action.plan, *at, self.now));
+        assert_eq!(
+            offsets,
+            Vec::from_iter(matches.map(Offset)),
+            "{bulk_action:?}"
+        );
         self.core
             .step_record(key, &offsets, next, self.now)
             .unwrap()
@@ -269,7 +282,7 @@ proptest! {
     #![proptest_config(short_config())]
 
     #[test]
-    fn edits_and_jobs_match_the_model(shape: u8, ops in editing()) {
+    fn edits_and_bulk_actions_match_the_model(shape: u8, ops in editing()) {
         run(SubscriptionMode::Queue, shape, &ops);
     }
 }
@@ -286,7 +299,7 @@ fn the_preview_of_a_seek_does_not_replay_a_message_that_was_cancelled_for_its_to
 }
 
 #[test]
-fn a_job_does_not_select_a_delayed_message_that_has_been_reclaimed() {
+fn a_bulk_action_does_not_select_a_delayed_message_that_has_been_reclaimed() {
     let ops = [
         Op(Kind::Delay, 0, 0, 0),
         Op(Kind::Delay, 0, 0, 0),
@@ -294,7 +307,7 @@ fn a_job_does_not_select_a_delayed_message_that_has_been_reclaimed() {
         Op(Kind::Append, 74, 48, 44),
         Op(Kind::Append, 30, 0, 1),
         Op(Kind::Edit, 0, 103, 24),
-        Op(Kind::StartJob, 162, 33, 129),
+        Op(Kind::StartBulkAction, 162, 33, 129),
         Op(Kind::Reclaim, 108, 144, 206),
     ];
     run(SubscriptionMode::Queue, 0, &ops);

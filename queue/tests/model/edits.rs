@@ -1,20 +1,20 @@
-//! The model's rules for an operator's edits and their jobs (I15).
+//! The model's rules for an operator's edits and their bulk actions (I15).
 
-use millpond_protocol::call::{EditResult, JobState, PendingState};
+use millpond_protocol::call::{BulkActionState, EditResult, PendingState};
 use millpond_protocol::control::{DeadReason, RedriveTarget};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 use millpond_queue::internal::{
-    Change, Collection, EditItem, EditRecord, JobPlan, Outcome, Record,
+    BulkActionPlan, Change, Collection, EditItem, EditRecord, Outcome, Record,
 };
 
 use crate::apply::Applied;
 use crate::coverage::Rule;
 use crate::state::*;
 
-/// A job that changes every match in `next..end`.
+/// A bulk action that changes every match in `next..end`.
 #[derive(Clone, Debug)]
-pub struct EditJob {
-    pub plan: JobPlan,
+pub struct BulkAction {
+    pub plan: BulkActionPlan,
     pub next: u64,
     pub end: u64,
     changed: u64,
@@ -25,19 +25,19 @@ pub struct EditJob {
     started_at: Timestamp,
 }
 
-impl EditJob {
-    pub fn state(&self) -> JobState {
+impl BulkAction {
+    pub fn state(&self) -> BulkActionState {
         match self.next < self.end && !self.is_at_limit() {
-            _ if self.is_cancelled => JobState::Cancelled,
-            true => JobState::Running,
-            false => JobState::Finished,
+            _ if self.is_cancelled => BulkActionState::Cancelled,
+            true => BulkActionState::Running,
+            false => BulkActionState::Finished,
         }
     }
 
     /// Returns its state, and the numbers of changed and of skipped messages.
-    pub fn progress(&self) -> (JobState, u64, u64) {
+    pub fn progress(&self) -> (BulkActionState, u64, u64) {
         let missed = match self.state() {
-            JobState::Finished => self.counted.saturating_sub(self.changed),
+            BulkActionState::Finished => self.counted.saturating_sub(self.changed),
             _ => 0,
         };
         (self.state(), self.changed, self.skipped.max(missed))
@@ -50,11 +50,11 @@ impl EditJob {
 
 impl Model {
     pub fn apply_edits(&mut self, record: &EditRecord, applied: &Applied<'_>) {
-        if let Some((job, offsets, next)) = step_of(record) {
-            if self.jobs.contains_key(&job) {
-                return self.redrive_step(job, &offsets, next, applied);
+        if let Some((bulk_action, offsets, next)) = step_of(record) {
+            if self.redrives.contains_key(&bulk_action) {
+                return self.redrive_step(bulk_action, &offsets, next, applied);
             }
-            if let Some(&(sub, task)) = self.move_jobs.get(&job) {
+            if let Some(&(sub, task)) = self.move_actions.get(&bulk_action) {
                 return self.move_step(sub, task, &offsets, next, applied);
             }
         }
@@ -77,10 +77,10 @@ impl Model {
                 let found: Vec<_> = found.iter().map(|one| (one.offset, one.result)).collect();
                 assert_eq!(found, expected, "{record:?}");
             }
-            (EditRecord::StartJob(plan), Outcome::Job(status)) => {
+            (EditRecord::StartBulkAction(plan), Outcome::BulkAction(status)) => {
                 self.fresh_id(4, status.job);
                 let (next, end) = self.range_of(&plan.collection);
-                let mut job = EditJob {
+                let mut bulk_action = BulkAction {
                     plan: plan.clone(),
                     next,
                     end,
@@ -101,38 +101,49 @@ impl Model {
                         (matches.len() as u64).min(plan.limit.unwrap_or(u64::MAX))
                     );
                     if matches.iter().all(|at| self.is_handled(*topic, *at)) {
-                        (job.next, job.skipped) = (end, status.total);
+                        (bulk_action.next, bulk_action.skipped) = (end, status.total);
                     }
                 }
-                self.edit_jobs.insert(status.job, job);
-            }
-            (EditRecord::JobStep { job, items, next }, Outcome::Job(_)) => {
-                self.job_step(*job, items, *next, applied)
+                self.bulk_actions.insert(status.job, bulk_action);
             }
             (
-                EditRecord::JobStepSkipping {
-                    job: key,
+                EditRecord::BulkActionStep {
+                    bulk_action,
+                    items,
+                    next,
+                },
+                Outcome::BulkAction(_),
+            ) => self.bulk_action_step(*bulk_action, items, *next, applied),
+            (
+                EditRecord::BulkActionStepSkipping {
+                    bulk_action: key,
                     items,
                     expiring,
                     next,
                 },
-                Outcome::Job(_),
+                Outcome::BulkAction(_),
             ) => {
-                let job = self.edit_jobs.get_mut(key).unwrap();
+                let bulk_action = self.bulk_actions.get_mut(key).unwrap();
                 assert!(
-                    matches!(job.plan.change, Change::Reschedule(_) | Change::Redrive(_)),
-                    "{job:?}"
+                    matches!(
+                        bulk_action.plan.change,
+                        Change::Reschedule(_) | Change::Redrive(_)
+                    ),
+                    "{bulk_action:?}"
                 );
-                if job.state() == JobState::Running {
-                    job.skipped += expiring.iter().filter(|at| at.0 >= job.next).count() as u64;
+                if bulk_action.state() == BulkActionState::Running {
+                    bulk_action.skipped += expiring
+                        .iter()
+                        .filter(|at| at.0 >= bulk_action.next)
+                        .count() as u64;
                 }
-                self.job_step(*key, items, *next, applied)
+                self.bulk_action_step(*key, items, *next, applied)
             }
-            (EditRecord::CancelJob { job }, Outcome::Job(_)) => {
-                let job = self.edit_jobs.get_mut(job).unwrap();
-                if job.state() == JobState::Running {
-                    job.is_cancelled = true;
-                    self.reached.insert(Rule::JobCancelled);
+            (EditRecord::CancelBulkAction { bulk_action }, Outcome::BulkAction(_)) => {
+                let bulk_action = self.bulk_actions.get_mut(bulk_action).unwrap();
+                if bulk_action.state() == BulkActionState::Running {
+                    bulk_action.is_cancelled = true;
+                    self.reached.insert(Rule::BulkActionCancelled);
                 }
             }
             (record, outcome) => panic!("{outcome:?} is no outcome of {record:?}"),
@@ -141,24 +152,34 @@ impl Model {
 
     /// Checks that a step which dispatch proposes for an edit names exactly the matches that it passes.
     pub fn check_edit_step(&self, key: u64, step: &EditRecord, now: Timestamp) {
-        let (job, (_, mut offsets, next)) = (&self.edit_jobs[&key], step_of(step).unwrap());
-        assert_eq!(job.state(), JobState::Running);
-        assert!(job.next < next.0 && next.0 <= job.end, "I15: {job:?}");
-        if let EditRecord::JobStepSkipping { expiring, .. } = step {
+        let (bulk_action, (_, mut offsets, next)) =
+            (&self.bulk_actions[&key], step_of(step).unwrap());
+        assert_eq!(bulk_action.state(), BulkActionState::Running);
+        assert!(
+            bulk_action.next < next.0 && next.0 <= bulk_action.end,
+            "I15: {bulk_action:?}"
+        );
+        if let EditRecord::BulkActionStepSkipping { expiring, .. } = step {
             offsets.extend(expiring);
         }
-        for at in job.next..next.0 {
+        for at in bulk_action.next..next.0 {
             // The model does not know a jittered due time yet.
-            let is_jittered = matches!(job.plan.collection, Collection::Subscription(id)
+            let is_jittered = matches!(bulk_action.plan.collection, Collection::Subscription(id)
                 if self.subs.get(&id).is_some_and(|sub| matches!(sub.items[at as usize].state, State::Scheduled { from, to } if from != to)));
-            let is_right = offsets.contains(&Offset(at)) == self.is_candidate(&job.plan, at, now);
-            assert!(is_right || is_jittered, "{at} in {step:?} of {job:?}");
+            let is_right =
+                offsets.contains(&Offset(at)) == self.is_candidate(&bulk_action.plan, at, now);
+            assert!(
+                is_right || is_jittered,
+                "{at} in {step:?} of {bulk_action:?}"
+            );
         }
     }
 
     pub fn has_pending_step(&self, key: u64) -> bool {
         self.pending.iter().any(|record| match record {
-            Record::Steer(step) => step_of(step).is_some_and(|(job, ..)| job == key),
+            Record::Steer(step) => {
+                step_of(step).is_some_and(|(bulk_action, ..)| bulk_action == key)
+            }
             _ => false,
         })
     }
@@ -177,48 +198,56 @@ impl Model {
     }
 
     /// Applies a step, whose messages may have changed since they were selected.
-    fn job_step(&mut self, key: u64, items: &[EditItem], next: Offset, applied: &Applied<'_>) {
-        let mut job = self.edit_jobs[&key].clone();
-        if job.state() != JobState::Running {
+    fn bulk_action_step(
+        &mut self,
+        key: u64,
+        items: &[EditItem],
+        next: Offset,
+        applied: &Applied<'_>,
+    ) {
+        let mut bulk_action = self.bulk_actions[&key].clone();
+        if bulk_action.state() != BulkActionState::Running {
             return;
         }
-        let plan = job.plan.clone();
+        let plan = bulk_action.plan.clone();
         for at in items.iter().map(|item| item.offset.0) {
-            if at < job.next {
+            if at < bulk_action.next {
                 self.reached.insert(Rule::StepRepeated);
                 continue;
             }
-            if job.is_at_limit() {
+            if bulk_action.is_at_limit() {
                 break;
             }
             let is_unfinished = matches!(plan.collection, Collection::Subscription(id)
                 if self.subs.get(&id).is_some_and(|sub| !sub.items[at as usize].is_finished()));
             if is_unfinished && !self.is_selected(&plan, at, applied.stamp) {
-                job.skipped += 1;
+                bulk_action.skipped += 1;
                 self.reached.insert(Rule::LeftSelection);
                 continue;
             }
             match self.edit(&plan.collection, &plan.change, at, applied) {
-                EditResult::Changed => job.changed += 1,
+                EditResult::Changed => bulk_action.changed += 1,
                 EditResult::Leased
                 | EditResult::NotFound
                 | EditResult::NoRoom
-                | EditResult::Handled => job.skipped += 1,
+                | EditResult::Handled => bulk_action.skipped += 1,
                 _ => {}
             }
         }
-        job.next = job.next.max(next.0);
-        if job.is_at_limit() {
-            self.reached.insert(Rule::JobLimited);
+        bulk_action.next = bulk_action.next.max(next.0);
+        if bulk_action.is_at_limit() {
+            self.reached.insert(Rule::BulkActionLimited);
         }
-        if job.started_at < self.started_at && job.state() == JobState::Finished {
-            self.reached.insert(Rule::JobFinishedAfterRestart);
+        if bulk_action.started_at < self.started_at
+            && bulk_action.state() == BulkActionState::Finished
+        {
+            self.reached.insert(Rule::BulkActionFinishedAfterRestart);
         }
-        self.edit_jobs.insert(key, job);
+        self.bulk_actions.insert(key, bulk_action);
     }
 
-    /// Returns whether a job's next step must name this offset.
-    pub fn is_candidate(&self, plan: &JobPlan, at: u64, now: Timestamp) -> bool {
+    /// Returns whether a bulk action's next step must name this offset.
+    pub fn is_candidate(&self, plan: &BulkActionPlan, at: u64, now: Timestamp) -> bool {
         self.is_selected(plan, at, now)
             && match self.edit_result(&plan.collection, &plan.change, at, now) {
                 EditResult::Changed
@@ -230,7 +259,7 @@ impl Model {
             }
     }
 
-    fn is_selected(&self, plan: &JobPlan, at: u64, now: Timestamp) -> bool {
+    fn is_selected(&self, plan: &BulkActionPlan, at: u64, now: Timestamp) -> bool {
         let selection = &plan.selection;
         if !selection.offsets.is_empty() && !selection.offsets.contains(&Offset(at)) {
             return false;
@@ -485,14 +514,14 @@ impl Model {
         let letter = self.take_letter(dead, at, applied).unwrap();
         let Change::Redrive(target) = change else {
             self.counts.purged += 1;
-            return Rule::PurgedByJob;
+            return Rule::PurgedByBulkAction;
         };
         match target {
             RedriveTarget::Subscription => self.revive(letter.sub, &letter, applied),
             RedriveTarget::Topic => self.copy(letter.topic, &letter, applied),
         }
         self.counts.redriven += 1;
-        Rule::RedrivenByJob
+        Rule::RedrivenByBulkAction
     }
 }
 
@@ -504,15 +533,19 @@ fn due_of(change: &Change, now: Timestamp) -> Timestamp {
     }
 }
 
-/// Returns the job, the offsets to change and the next offset of a step.
+/// Returns the bulk action, the offsets to change and the next offset of a step.
 pub fn step_of(record: &EditRecord) -> Option<(u64, Vec<Offset>, Offset)> {
-    let (EditRecord::JobStep { job, next, .. } | EditRecord::JobStepSkipping { job, next, .. }) =
-        record
+    let (EditRecord::BulkActionStep {
+        bulk_action, next, ..
+    }
+    | EditRecord::BulkActionStepSkipping {
+        bulk_action, next, ..
+    }) = record
     else {
         return None;
     };
     Some((
-        *job,
+        *bulk_action,
         record.items().iter().map(|item| item.offset).collect(),
         *next,
     ))

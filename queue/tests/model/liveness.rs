@@ -46,15 +46,19 @@ impl Model {
                 "idle producer {key:?} was not expired: {producer:?}"
             );
         }
-        for (id, job) in self.jobs.iter().filter(|(_, job)| job.rate.is_none()) {
+        for (id, redrive) in self
+            .redrives
+            .iter()
+            .filter(|(_, redrive)| redrive.rate.is_none())
+        {
             let goes = |at: &u64| {
                 let proposed = self.has_pending_step(*id);
-                proposed || !self.can_redrive(job, *at)
+                proposed || !self.can_redrive(redrive, *at)
             };
-            let gone = job.letters.iter().filter(|at| goes(at)).count() as u64;
+            let gone = redrive.letters.iter().filter(|at| goes(at)).count() as u64;
             assert!(
-                gone == job.letters.len() as u64 || gone + job.done >= job.total,
-                "a redrive without a rate limit is unfinished at {now:?}: {job:?}"
+                gone == redrive.letters.len() as u64 || gone + redrive.done >= redrive.total,
+                "a redrive without a rate limit is unfinished at {now:?}: {redrive:?}"
             );
         }
     }
@@ -77,14 +81,14 @@ impl Model {
     }
 
     /// Returns whether an unhandled dead letter is at this offset and its redrive target still exists.
-    pub fn can_redrive(&self, job: &Job, at: u64) -> bool {
-        let topic = self.topics.get(&job.dead);
+    pub fn can_redrive(&self, redrive: &Redrive, at: u64) -> bool {
+        let topic = self.topics.get(&redrive.dead);
         let letter = topic.and_then(|topic| topic.messages[at as usize].letter.as_ref());
-        let has_target = letter.is_some_and(|letter| match job.target {
+        let has_target = letter.is_some_and(|letter| match redrive.target {
             RedriveTarget::Topic => self.topics.contains_key(&letter.topic),
             RedriveTarget::Subscription => self.subs.contains_key(&letter.sub),
         });
-        has_target && !self.is_handled(job.dead, at)
+        has_target && !self.is_handled(redrive.dead, at)
     }
 
     /// Returns the offsets of the messages that are certainly deliverable now.

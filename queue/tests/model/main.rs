@@ -16,7 +16,7 @@
 //! once, and is either in the queue or a dead letter) and I7 (only a seek moves an ack floor or committed offset back).
 //! `taking` adds the properties for clients without a session, which cover I12 (a timed lease holds until its
 //! deadline). `throttling` adds those for the circuit breaker (I13), the rate limit (I14) and `max_retrying`, and
-//! `editing` those for an operator's edits and jobs (I15). In every property, `explain` checks the reasons why
+//! `editing` those for an operator's edits and bulk actions (I15). In every property, `explain` checks the reasons why
 //! messages wait (I16). `claims` has a model of its own, for idempotency keys (I18) and acks that publish (I19).
 //! So have `schedules`, for the slots of schedules (I20), and `draining`, for full topics (I27). `causes` knows which messages may be removed (I25),
 //! and `history` for how long finished ones must be remembered.

@@ -60,13 +60,13 @@ impl Model {
         if task.next == task.end {
             task.view.state = MoveState::Completed;
         }
-        let job = applied
+        let bulk_action = applied
             .core
-            .list_jobs(&Default::default())
+            .list_bulk_actions(&Default::default())
             .pop()
             .unwrap()
             .job;
-        self.move_jobs.insert(job, (id, started.id));
+        self.move_actions.insert(bulk_action, (id, started.id));
         self.fresh_id(5, started.id);
         self.subs.get_mut(&id).unwrap().moves.push(task);
     }
@@ -169,8 +169,14 @@ impl Model {
     }
 
     /// Checks that a step keeps to the task's rate and holds exactly the waiting messages of its range.
-    pub fn check_move_step(&self, job: u64, offsets: &[Offset], next: Offset, now: Timestamp) {
-        let (subscription, task) = &self.move_jobs[&job];
+    pub fn check_move_step(
+        &self,
+        bulk_action: u64,
+        offsets: &[Offset],
+        next: Offset,
+        now: Timestamp,
+    ) {
+        let (subscription, task) = &self.move_actions[&bulk_action];
         let sub = &self.subs[subscription];
         let running = sub.running_move().expect("the task is running");
         assert_eq!(running.view.id, *task);
@@ -196,8 +202,8 @@ impl Model {
     }
 
     fn is_step_pending(&self, number: u64) -> bool {
-        let mut jobs = self.move_jobs.iter();
-        jobs.any(|(job, (_, task))| *task == number && self.has_pending_step(*job))
+        let mut all = self.move_actions.iter();
+        all.any(|(bulk_action, (_, task))| *task == number && self.has_pending_step(*bulk_action))
     }
 
     fn running_move(&mut self, id: SubscriptionId, number: u64) -> Option<&mut Move> {

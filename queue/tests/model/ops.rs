@@ -98,9 +98,9 @@ pub enum Kind {
     /// Appends a message with a delay.
     Delay,
     Edit,
-    StartJob,
-    JobStep,
-    CancelJob,
+    StartBulkAction,
+    BulkActionStep,
+    CancelBulkAction,
 }
 
 pub const TOPICS: [&str; 4] = ["orders", "mails", "orders.work.dead", "spill"];
@@ -211,7 +211,7 @@ impl World {
                 [0, 180][usize::from(b % 2)],
                 1,
             )),
-            Kind::Edit | Kind::StartJob | Kind::JobStep | Kind::CancelJob => {
+            Kind::Edit | Kind::StartBulkAction | Kind::BulkActionStep | Kind::CancelBulkAction => {
                 self.step_editing(kind, a, b, c)
             }
             Kind::Reclaim => self.reclaim(a, b, c),
@@ -700,9 +700,9 @@ impl World {
             return;
         }
         if kind == Kind::RedriveCancel {
-            let jobs: Vec<_> = self.model.jobs.keys().copied().collect();
-            if let Some(job) = pick(&jobs, a) {
-                self.commit(&Record::RedriveCancel { job });
+            let numbers: Vec<_> = self.model.redrives.keys().copied().collect();
+            if let Some(bulk_action) = pick(&numbers, a) {
+                self.commit(&Record::RedriveCancel { bulk_action });
             }
             return;
         }

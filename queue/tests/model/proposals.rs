@@ -275,7 +275,7 @@ impl Model {
                 )
         );
         let has_rival = matches!(record, Record::Steer(step)
-            if step_of(step).is_some_and(|(job, ..)| self.stepped_by_hand.contains(&job)));
+            if step_of(step).is_some_and(|(bulk_action, ..)| self.stepped_by_hand.contains(&bulk_action)));
         assert!(
             again || has_rival || !self.pending.contains(record),
             "proposed twice: {record:?}"
@@ -306,42 +306,45 @@ impl Model {
             Record::ForgetFinished { .. } => {}
             Record::LetGo { topic, ranges } => self.check_reclaim(*topic, ranges, now),
             Record::Steer(step) => match step_of(step).expect("dispatch proposes only steps") {
-                (job, letters, next) if self.jobs.contains_key(&job) => {
-                    self.check_redrive_step(job, &letters, next, now)
+                (bulk_action, letters, next) if self.redrives.contains_key(&bulk_action) => {
+                    self.check_redrive_step(bulk_action, &letters, next, now)
                 }
-                (job, offsets, next) if self.move_jobs.contains_key(&job) => {
-                    self.check_move_step(job, &offsets, next, now)
+                (bulk_action, offsets, next) if self.move_actions.contains_key(&bulk_action) => {
+                    self.check_move_step(bulk_action, &offsets, next, now)
                 }
-                (job, ..) => self.check_edit_step(job, step, now),
+                (bulk_action, ..) => self.check_edit_step(bulk_action, step, now),
             },
             other => panic!("dispatch must not propose {other:?}"),
         }
     }
 
     fn check_redrive_step(&self, id: u64, letters: &[Offset], next: Offset, now: Timestamp) {
-        let job = &self.jobs[&id];
-        assert!(!job.cancelled);
-        assert!(!self.has_pending_step(id), "two steps of {job:?}");
+        let redrive = &self.redrives[&id];
+        assert!(!redrive.cancelled);
+        assert!(!self.has_pending_step(id), "two steps of {redrive:?}");
         for at in letters {
             assert!(
-                job.letters.contains(&at.0),
-                "{at:?} is not a dead letter of {job:?}"
+                redrive.letters.contains(&at.0),
+                "{at:?} is not a dead letter of {redrive:?}"
             );
         }
-        for at in job.letters.range(..next.0) {
+        for at in redrive.letters.range(..next.0) {
             let is_chosen = letters.contains(&Offset(*at));
             assert!(
-                is_chosen || !self.can_redrive(job, *at),
+                is_chosen || !self.can_redrive(redrive, *at),
                 "the redrive skips {at}"
             );
         }
-        if let Some(rate) = job.rate {
-            let time = now.ms_since(job.begun) + 1_000;
+        if let Some(rate) = redrive.rate {
+            let time = now.ms_since(redrive.begun) + 1_000;
             // A restart resets the rate limiter, which allows one extra step.
             let steps = u64::from(self.recovery_epoch);
             let allowed = u64::from(rate) * time.div_ceil(1_000) + steps;
-            let sent = job.done + letters.len() as u64;
-            assert!(sent <= allowed, "{sent} in {time} ms at {rate}/s: {job:?}");
+            let sent = redrive.done + letters.len() as u64;
+            assert!(
+                sent <= allowed,
+                "{sent} in {time} ms at {rate}/s: {redrive:?}"
+            );
         }
     }
 

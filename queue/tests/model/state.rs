@@ -17,7 +17,7 @@ use millpond_queue::internal::{
 };
 
 use crate::coverage::Rule;
-use crate::edits::EditJob;
+use crate::edits::BulkAction;
 use crate::flow::{Breaker, Spending};
 use crate::moves::Move;
 use crate::takers::WaitingTake;
@@ -31,12 +31,12 @@ pub struct Model {
     pub subs: BTreeMap<SubscriptionId, Sub>,
     pub producers: BTreeMap<ProducerKey, Producer>,
     pub sessions: BTreeMap<SessionId, Session>,
-    pub jobs: BTreeMap<u64, Job>,
-    /// The subscription and the task ID of each job that is a move task.
-    pub move_jobs: BTreeMap<u64, (SubscriptionId, u64)>,
-    /// The jobs for which the test has built steps itself, unknown to dispatch.
+    pub redrives: BTreeMap<u64, Redrive>,
+    /// The subscription and the task ID of each bulk action that is a move task.
+    pub move_actions: BTreeMap<u64, (SubscriptionId, u64)>,
+    /// The bulk actions for which the test has built steps itself, unknown to dispatch.
     pub stepped_by_hand: BTreeSet<u64>,
-    pub edit_jobs: BTreeMap<u64, EditJob>,
+    pub bulk_actions: BTreeMap<u64, BulkAction>,
     pub tokens: BTreeMap<String, ([u8; 32], millpond_protocol::call::TokenLimits)>,
     /// Every ID assigned so far, tagged with its kind in the top byte.
     pub ids: BTreeSet<u64>,
@@ -342,7 +342,7 @@ pub struct Session {
 
 /// A redrive in progress.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub struct Redrive {
     pub dead: TopicId,
     pub source: String,
     pub sub: String,

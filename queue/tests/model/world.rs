@@ -363,7 +363,7 @@ impl World {
         self.probe();
         self.check_sizes();
         self.check_explanations();
-        self.check_jobs();
+        self.check_bulk_actions();
         let (core, model) = (&self.core, &self.model);
         for (id, topic) in &model.topics {
             let view = core.topic_view(*id).expect("the topic exists");
@@ -429,14 +429,18 @@ impl World {
         for sub in model.subs.values() {
             self.check_subscription(sub);
         }
-        for (number, job) in &model.jobs {
+        for (number, redrive) in &model.redrives {
             let view = core.redrive_view(*number);
             if let Some(view) = view {
-                assert_eq!((view.total, view.done), (job.total, job.done), "{job:?}");
+                assert_eq!(
+                    (view.total, view.done),
+                    (redrive.total, redrive.done),
+                    "{redrive:?}"
+                );
             } else {
                 assert!(
-                    job.letters.is_empty(),
-                    "an unfinished redrive is missing: {job:?}"
+                    redrive.letters.is_empty(),
+                    "an unfinished redrive is missing: {redrive:?}"
                 );
             }
         }
@@ -537,7 +541,7 @@ impl World {
     /// Checks that nothing is stuck: with one well-behaved consumer per subscription, every message gets finished.
     pub fn drain(&mut self) {
         self.restart();
-        self.finish_jobs();
+        self.finish_bulk_actions();
         let deadlines = self.model.subs.values().flat_map(Sub::deadlines);
         self.now = deadlines.fold(self.now, Timestamp::max);
         for id in self.model.subs.keys().copied().collect::<Vec<_>>() {

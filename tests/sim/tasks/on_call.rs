@@ -144,10 +144,10 @@ fn command_for_groups(tasks: &Tasks, rng: &mut Rng) -> Option<Box<Request>> {
             Request::new(RewindSubscription::replay(target(), from))
         }
         (MessageState::Dead, 9..20) => Request::new(PurgeMatches {
-            job: bulk(EditAction::Purge.into(), letter),
+            bulk_action: bulk(EditAction::Purge.into(), letter),
         }),
         (MessageState::Dead, _) => Request::new(Redrive {
-            job: bulk(EditAction::Redrive.into(), letter),
+            bulk_action: bulk(EditAction::Redrive.into(), letter),
         }),
         (MessageState::Acked, 9..30) => edit_in(at, EditAction::RunAgain, offset),
         (MessageState::Acked, 30..40) => {
@@ -247,7 +247,7 @@ fn edit_in(at: Target, edit: impl Into<Edit>, offset: Offset) -> Box<Request> {
 fn redrive(to: RedriveTarget) -> Box<Request> {
     let (at, action) = (target(), EditAction::redrive_to(to));
     let job = BulkEdit::new(&at.topic, Some(&at.subscription), action, Selection::all());
-    Request::new(Redrive { job })
+    Request::new(Redrive { bulk_action: job })
 }
 
 /// Builds the copy of a dead letter, as the service layer does.

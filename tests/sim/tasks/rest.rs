@@ -27,7 +27,7 @@ pub fn check(witness: &Witness, groups: &Groups, entries: u64) -> Result<(), Fau
     let explain = |queue: &Queue, place| witness.explain_in(queue, place);
     let state_in_copy = |part| witness.part_state(copy, part, groups.state(part));
     // Excuse: later command.
-    let is_quiet = !queue.has_bulk_operations() && queue.running_jobs().next().is_none();
+    let is_quiet = !queue.has_bulk_operations() && queue.running_bulk_actions().next().is_none();
     for (job, group) in &groups.all {
         let (id, all) = ((topic, Offset(*job as u64)), ListParts::new(""));
         // The check of each record notices a group that is forgotten too soon.

@@ -398,9 +398,13 @@ impl Witness {
                 change,
                 items,
             } => (collection.clone(), change.clone(), items),
-            EditRecord::JobStep { job, items, .. }
-            | EditRecord::JobStepSkipping { job, items, .. } => {
-                let search = self.queue.next_step(*job)?.search;
+            EditRecord::BulkActionStep {
+                bulk_action, items, ..
+            }
+            | EditRecord::BulkActionStepSkipping {
+                bulk_action, items, ..
+            } => {
+                let search = self.queue.next_step(*bulk_action)?.search;
                 (search.collection, search.change?, items)
             }
             _ => return None,

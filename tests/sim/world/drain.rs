@@ -72,7 +72,7 @@ impl World {
             Client::Taker(taker) => taker.is_done(),
             Client::Timekeeper(keeper) => keeper.is_done(),
             Client::Tasks(_) => self.tasks.as_ref().is_some_and(|it| it.is_drained()),
-            Client::Operator(_) => shard.engine().running_jobs().next().is_none(),
+            Client::Operator(_) => shard.engine().running_bulk_actions().next().is_none(),
         });
         done && (0..self.plan.subs.len())
             .all(|sub| observe::backlog(shard.engine(), &self.plan, sub) == Some(0))

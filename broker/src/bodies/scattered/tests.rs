@@ -64,8 +64,8 @@ impl Store {
                 stamp: base + 1,
             });
             log.set_applied(index);
-            while let Some(job) = log.seal_job() {
-                log.install_sealed(job.run().unwrap()).unwrap();
+            while let Some(work) = log.seal_job() {
+                log.install_sealed(work.run().unwrap()).unwrap();
             }
         }
         let bodies = Bodies::new(log.reader(), cache_bytes, 1);
@@ -222,11 +222,11 @@ fn reads_follow_a_compacted_record_and_miss_a_removed_one() {
     store.check(&[one(1), one(kept + 1)]).unwrap();
     let log = &mut store.log;
     for _ in 0..2 {
-        let job = log.snapshot_job(log.applied(), Vec::new(), Vec::new());
-        log.install_snapshot(job.unwrap().run().unwrap()).unwrap();
+        let work = log.snapshot_job(log.applied(), Vec::new(), Vec::new());
+        log.install_snapshot(work.unwrap().run().unwrap()).unwrap();
     }
-    let job = log.compact_job(log.segments()[0].id, [], |row| row.base == kept);
-    log.install_compacted(job.unwrap().run().unwrap()).unwrap();
+    let work = log.compact_job(log.segments()[0].id, [], |row| row.base == kept);
+    log.install_compacted(work.unwrap().run().unwrap()).unwrap();
     store.check(&[one(kept + 2), one(kept + 200)]).unwrap();
     assert_eq!(store.check(&[one(2)]), Err(BodyError::Gone(Offset(2))));
 }

@@ -1,6 +1,6 @@
 //! Decides which brokers are members of the cluster, and at which feature level it runs.
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `setup` | founds, joins and recovers a cluster, before the broker starts |
 //! | `seeds` | finds the brokers with which to form a cluster, and admits those that know its secret |

@@ -1,6 +1,6 @@
 //! Decides which member leads, and does the leader's work.
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `election` | decides when this member campaigns, and when it lets another member do so |
 //! | `leadership` | begins and ends leader epochs, and passes the shard's proposals to Raft |

@@ -1,6 +1,6 @@
 //! The checks that every member runs on itself and on the others, with or without a leader.
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `monitor` | publishes routing and health, and purges the log |
 //! | `observer` | collects the facts about this member's health |

@@ -1,7 +1,8 @@
-//! Lists, groups, exports, redrives, resends and purges dead letters, and follows redrive jobs.
+//! Lists, groups, exports, redrives, resends and purges dead letters, and follows redrives.
 
 use millpond_api::internal::{
-    DeadLetter, DeadLetterFilter, Job, ListedRedrive, NewRedrive, Period, Redrive, WithRate,
+    DeadLetter, DeadLetterFilter, Job as BulkAction, ListedRedrive, NewRedrive, Period, Redrive,
+    WithRate,
 };
 use millpond_api::json::request::{self as given, Resend, query};
 use millpond_api::json::{
@@ -16,7 +17,7 @@ use millpond_protocol::call::{
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Offset, WireError};
 
-use super::edits::{job_of, named_offsets};
+use super::edits::{bulk_action_of, named_offsets};
 use super::offload;
 use super::request::ApiRequest;
 use super::response::{Handled, lines, ok, page};
@@ -168,11 +169,13 @@ fn message_bytes(page: &DeadLettersWithIds) -> usize {
 pub(super) async fn redrive(mut request: ApiRequest) -> Handled {
     let WithRate(given, rate) = request.read::<WithRate<NewRedrive>>()?;
     let action = EditAction::redrive_to(given.target.unwrap_or_default());
-    let mut job = job_of(&request, action, given.offsets, given.options, rate)?;
-    given.period.narrow(&mut job.selection);
-    let warnings = job.selection.filter.warnings();
-    let started = request.run(command::Redrive { job }).await?;
-    ok(&Redrive::from(Job::from(&*started).with_warnings(warnings)))
+    let mut bulk_action = bulk_action_of(&request, action, given.offsets, given.options, rate)?;
+    given.period.narrow(&mut bulk_action.selection);
+    let warnings = bulk_action.selection.filter.warnings();
+    let started = request.run(command::Redrive { bulk_action }).await?;
+    ok(&Redrive::from(
+        BulkAction::from(&*started).with_warnings(warnings),
+    ))
 }
 
 pub(super) async fn purge(mut request: ApiRequest) -> Handled {
@@ -188,33 +191,33 @@ pub(super) async fn purge(mut request: ApiRequest) -> Handled {
     let change: Change<DeadLetterPurgeCounts> = match selection.to_dead_filter(limit) {
         Some(filter) => request.change(PurgeDeadLetters { at, filter }).await?,
         None => {
-            let mut job = BulkEdit::new(
+            let mut bulk_action = BulkEdit::new(
                 &at.topic,
                 Some(&at.subscription),
                 EditAction::Purge,
                 selection,
             );
-            job.limit = limit;
-            purge_matches(&mut request, job).await?
+            bulk_action.limit = limit;
+            purge_matches(&mut request, bulk_action).await?
         }
     };
     ok(&change)
 }
 
-/// Runs a purge that needs a job to its end, or for a preview counts all its matches.
+/// Runs a purge that needs a bulk action to its end, or for a preview counts all its matches.
 async fn purge_matches(
     request: &mut ApiRequest,
-    job: BulkEdit,
+    bulk_action: BulkEdit,
 ) -> Result<Change<DeadLetterPurgeCounts>, Refusal> {
     let mut impact = Impact::default();
     if !request.query::<query::Preview>()?.preview {
-        impact.removed = request.run(PurgeMatches { job }).await?.value;
+        impact.removed = request.run(PurgeMatches { bulk_action }).await?.value;
         return Ok(Change::done(&impact));
     }
-    let (mut next, limit) = (Some(Offset(0)), job.limit.unwrap_or(u64::MAX));
+    let (mut next, limit) = (Some(Offset(0)), bulk_action.limit.unwrap_or(u64::MAX));
     while let Some(from) = next.filter(|_| impact.removed < limit) {
         let count = CountMatches {
-            job: job.clone(),
+            job: bulk_action.clone(),
             from,
         };
         let part = request.run(count).await?;
@@ -223,7 +226,7 @@ async fn purge_matches(
     Ok(Change::preview(&impact))
 }
 
-pub(super) async fn list_jobs(mut request: ApiRequest) -> Handled {
+pub(super) async fn list_redrives(mut request: ApiRequest) -> Handled {
     let query::Jobs {
         topic,
         subscription,
@@ -237,14 +240,14 @@ pub(super) async fn list_jobs(mut request: ApiRequest) -> Handled {
     page(list.jobs.iter().map(ListedRedrive::from), None)
 }
 
-pub(super) async fn show_job(mut request: ApiRequest) -> Handled {
-    let job = request.path_number("job")?;
-    let status = request.run(ShowRedrive { job }).await?;
-    ok(&Redrive::from(Job::from(&*status)))
+pub(super) async fn show_redrive(mut request: ApiRequest) -> Handled {
+    let bulk_action = request.path_number("job")?;
+    let status = request.run(ShowRedrive { bulk_action }).await?;
+    ok(&Redrive::from(BulkAction::from(&*status)))
 }
 
-pub(super) async fn cancel_job(mut request: ApiRequest) -> Handled {
-    let job = request.path_number("job")?;
-    let status = request.run(CancelRedrive { job }).await?;
-    ok(&Redrive::from(Job::from(&*status)))
+pub(super) async fn cancel_redrive(mut request: ApiRequest) -> Handled {
+    let bulk_action = request.path_number("job")?;
+    let status = request.run(CancelRedrive { bulk_action }).await?;
+    ok(&Redrive::from(BulkAction::from(&*status)))
 }

@@ -1,16 +1,16 @@
-//! Lists and changes unfinished messages, and starts and follows jobs. A path without a subscription concerns the
+//! Lists and changes unfinished messages, and starts and follows bulk actions. A path without a subscription concerns the
 //! topic's delayed messages.
 
 use millpond_api::internal::{
-    Edited, FailingFor, Job, JobStart, ListedMessage, MessagePage, NewDeadLetterJob, NewMessageJob,
-    Period, WithRate, past_due_warning,
+    Edited, FailingFor, Job as BulkAction, JobStart, ListedMessage, MessagePage, NewDeadLetterJob,
+    NewMessageJob, Period, WithRate, past_due_warning,
 };
 use millpond_api::json::request::{JobOptions, MessageEdit, Selection, query};
 use millpond_api::json::{self, JobPreview};
 use millpond_protocol::Offset;
 use millpond_protocol::call::{
-    BulkEdit, CancelJob, CountMatches, Edit, EditAction, EditMessages, ListJobs, ListMessages,
-    ShowJob,
+    BulkEdit, CancelBulkAction, CountMatches, Edit, EditAction, EditMessages, ListBulkActions,
+    ListMessages, ShowBulkAction,
 };
 
 use super::offload;
@@ -60,47 +60,52 @@ pub(super) async fn edit(mut request: ApiRequest) -> Handled {
     ok(&Edited { results, warnings })
 }
 
-pub(super) async fn start_message_job(mut request: ApiRequest) -> Handled {
+pub(super) async fn start_on_messages(mut request: ApiRequest) -> Handled {
     let WithRate(given, rate) = request.read::<WithRate<NewMessageJob>>()?;
-    let mut job = job_of(&request, given.action, None, given.options, rate)?;
-    job.selection.failing_for_ms = given.failing.failing_for_ms;
-    given.period.narrow(&mut job.selection);
-    start_job(request, job).await
+    let mut bulk_action = bulk_action_of(&request, given.action, None, given.options, rate)?;
+    bulk_action.selection.failing_for_ms = given.failing.failing_for_ms;
+    given.period.narrow(&mut bulk_action.selection);
+    start_bulk_action(request, bulk_action).await
 }
 
-pub(super) async fn start_dead_letter_job(mut request: ApiRequest) -> Handled {
+pub(super) async fn start_on_dead_letters(mut request: ApiRequest) -> Handled {
     let WithRate(given, rate) = request.read::<WithRate<NewDeadLetterJob>>()?;
-    let mut job = job_of(&request, given.action, given.offsets, given.options, rate)?;
-    given.period.narrow(&mut job.selection);
-    start_job(request, job).await
+    let mut bulk_action =
+        bulk_action_of(&request, given.action, given.offsets, given.options, rate)?;
+    given.period.narrow(&mut bulk_action.selection);
+    start_bulk_action(request, bulk_action).await
 }
 
-pub(super) async fn list_jobs(mut request: ApiRequest) -> Handled {
+pub(super) async fn list_bulk_actions(mut request: ApiRequest) -> Handled {
     let query::Jobs {
         topic,
         subscription,
     } = request.query()?;
     let list = request
-        .run(ListJobs {
+        .run(ListBulkActions {
             topic,
             subscription,
         })
         .await?;
-    page(list.jobs.iter().map(Job::from), None)
+    page(list.jobs.iter().map(BulkAction::from), None)
 }
 
-pub(super) async fn show_job(mut request: ApiRequest) -> Handled {
-    let job = request.path_number("job")?;
-    ok(&Job::from(&*request.run(ShowJob { job }).await?))
+pub(super) async fn show_bulk_action(mut request: ApiRequest) -> Handled {
+    let bulk_action = request.path_number("job")?;
+    ok(&BulkAction::from(
+        &*request.run(ShowBulkAction { job: bulk_action }).await?,
+    ))
 }
 
-pub(super) async fn cancel_job(mut request: ApiRequest) -> Handled {
-    let job = request.path_number("job")?;
-    ok(&Job::from(&*request.run(CancelJob { job }).await?))
+pub(super) async fn cancel_bulk_action(mut request: ApiRequest) -> Handled {
+    let bulk_action = request.path_number("job")?;
+    ok(&BulkAction::from(
+        &*request.run(CancelBulkAction { job: bulk_action }).await?,
+    ))
 }
 
-/// Returns the job that a request describes.
-pub(super) fn job_of(
+/// Returns the bulk action that a request describes.
+pub(super) fn bulk_action_of(
     request: &ApiRequest,
     action: EditAction,
     offsets: Option<Vec<Offset>>,
@@ -111,12 +116,12 @@ pub(super) fn job_of(
         options.arguments.edit(action),
         options.selection.try_into()?,
     );
-    let mut job = BulkEdit::new(&request.topic, subscription(request), edit, selection);
-    (job.limit, job.selection.offsets) = (options.limit, named_offsets(offsets)?);
+    let mut bulk_action = BulkEdit::new(&request.topic, subscription(request), edit, selection);
+    (bulk_action.limit, bulk_action.selection.offsets) = (options.limit, named_offsets(offsets)?);
     if let Some(rate) = rate_per_day {
-        job = job.rate_per_day(rate);
+        bulk_action = bulk_action.rate_per_day(rate);
     }
-    Ok(job)
+    Ok(bulk_action)
 }
 
 /// Refuses an empty list of offsets, which to the queue means every offset.
@@ -128,12 +133,17 @@ pub(super) fn named_offsets(offsets: Option<Vec<Offset>>) -> Result<Vec<Offset>,
     Ok(offsets.unwrap_or_default())
 }
 
-async fn start_job(mut request: ApiRequest, job: BulkEdit) -> Handled {
-    let mut warnings = job.selection.filter.warnings();
-    warnings.extend(due_warning(&job.edit));
+async fn start_bulk_action(mut request: ApiRequest, bulk_action: BulkEdit) -> Handled {
+    let mut warnings = bulk_action.selection.filter.warnings();
+    warnings.extend(due_warning(&bulk_action.edit));
     let from = Offset(request.query::<query::Start>()?.from);
     if request.query::<query::Preview>()?.preview {
-        let count = request.run(CountMatches { job, from }).await?;
+        let count = request
+            .run(CountMatches {
+                job: bulk_action,
+                from,
+            })
+            .await?;
         return ok(&JobStart::Preview(JobPreview {
             warnings,
             ..JobPreview::from(&*count)
@@ -143,8 +153,8 @@ async fn start_job(mut request: ApiRequest, job: BulkEdit) -> Handled {
         let problem = "only continues a preview; a bulk action covers all offsets";
         return Err(request.url.invalid("from", problem).into());
     }
-    let started = request.run(job).await?;
-    let started = Job::from(&*started).with_warnings(warnings);
+    let started = request.run(bulk_action).await?;
+    let started = BulkAction::from(&*started).with_warnings(warnings);
     ok(&JobStart::Started(Box::new(started)))
 }
 

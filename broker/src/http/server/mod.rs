@@ -1,6 +1,6 @@
 //! The listener for the HTTP API and the SQS API.
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `admission` | limits the connections, and keeps unauthenticated ones few and short |
 //! | `connection` | runs TLS and HTTP/1.1 on one connection |

@@ -2,7 +2,7 @@
 //!
 //! A queue is the topic of its name with a subscription named `sqs`. A request passes through these modules:
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `auth`, `signature` | verify the signature and find the caller |
 //! | `query`, `form` | convert the Query protocol to the JSON protocol's document |

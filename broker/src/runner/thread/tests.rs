@@ -82,12 +82,12 @@ fn event_loop() -> (EventLoop<SimStorage, ManualClock>, Sender<Message>) {
     let cache = Bodies::new(shard.log().reader(), 0, 1).cache();
     let (inbox, messages) = bounded(ROUND_MESSAGES_MAX + 1);
     let (_controls, controls) = bounded(1);
-    let (jobs, _job_receiver) = bounded(1);
+    let (work_items, _work_receiver) = bounded(1);
     let event_loop = EventLoop {
         shard,
         messages,
         controls,
-        router: Router::new(cache, Arc::new(BrokerMetrics::new()), jobs),
+        router: Router::new(cache, Arc::new(BrokerMetrics::new()), work_items),
         received: VecDeque::new(),
         out: Outbox::default(),
         stop: None,

@@ -13,13 +13,13 @@
 //! [`run`] takes all steps for one command. `session` has several in flight, and `wire` converts those of the wire protocol.
 
 mod backups;
+pub(crate) mod bulk_actions;
 mod dead_letters;
 mod erase;
 mod find;
 mod finished;
 mod health;
 mod identity;
-pub(crate) mod jobs;
 mod keys;
 mod locate;
 pub(crate) mod lookup;

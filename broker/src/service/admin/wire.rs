@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use millpond_api::settings::{SubscriptionChange, TopicChange};
 use millpond_protocol::call::{
-    AnyCall as Call, BulkEdit, Configure, CreateTogether, DecodeError, Describe, Description,
-    DryRun, EditAction, Execute, Executed, Impact, JobStatus, MessagesRead, Method, NewToken,
+    AnyCall as Call, BulkActionStatus, BulkEdit, Configure, CreateTogether, DecodeError, Describe,
+    Description, DryRun, EditAction, Execute, Executed, Impact, MessagesRead, Method, NewToken,
     Preview, PreviewConfigure, Replay, Selection, UnknownTags, Value, has_impact,
 };
 use millpond_protocol::control::{PeekedMessage, Request, Response};
@@ -140,15 +140,15 @@ fn convert_request(request: Request, topic_rules: TopicRules, rules: Subscriptio
         }
         Request::DeadRedrive { topic, subscription, filter, rate_per_s, target } => {
             let selection = Selection::of_dead_filter(&filter);
-            let mut job = BulkEdit::new(&topic, Some(&subscription), EditAction::redrive_to(target), selection);
-            (job.limit, job.rate_per_s) = (filter.limit, rate_per_s.filter(|rate| *rate > 0));
-            convert(Redrive { job }, redrive_progress)
+            let mut bulk_action = BulkEdit::new(&topic, Some(&subscription), EditAction::redrive_to(target), selection);
+            (bulk_action.limit, bulk_action.rate_per_s) = (filter.limit, rate_per_s.filter(|rate| *rate > 0));
+            convert(Redrive { bulk_action }, redrive_progress)
         }
         Request::DeadPurge { topic, subscription, filter } => {
             convert(PurgeDeadLetters { at: at(topic, subscription), filter }, |count| Response::Purged { count })
         }
-        Request::RedriveShow { job } => convert(ShowRedrive { job }, redrive_progress),
-        Request::RedriveCancel { job } => convert(CancelRedrive { job }, redrive_progress),
+        Request::RedriveShow { job: bulk_action } => convert(ShowRedrive { bulk_action }, redrive_progress),
+        Request::RedriveCancel { job: bulk_action } => convert(CancelRedrive { bulk_action }, redrive_progress),
 
         Request::TokenList => convert(ListTokenNames {}, Response::Tokens),
         Request::TokenNew { name } => {
@@ -217,7 +217,7 @@ fn replayed(arguments: &[u8]) -> Result<Converted<Bytes>, WireError> {
     })
 }
 
-fn redrive_progress(status: JobStatus) -> Response {
+fn redrive_progress(status: BulkActionStatus) -> Response {
     Response::Redrive(status.redrive_view())
 }
 
@@ -226,7 +226,7 @@ fn convert_call(mut call: Call) -> Result<Converted<Bytes>, WireError> {
     if let Some(filter) = filter_mut(&mut call) {
         *filter = filter.unwrapped();
     }
-    let job = |status| fields(wrapped(status));
+    let bulk_action = |status| fields(wrapped(status));
     Ok(match_call!(call, same, {
         Call::Preview(Preview { request }) => previewed(carried(request)?),
         Call::Execute(Execute { request }) => executed(carried(request)?),
@@ -236,9 +236,9 @@ fn convert_call(mut call: Call) -> Result<Converted<Bytes>, WireError> {
             convert(ShowSubscription { at: Target { topic, subscription } }, describe_subscription)
         }
         Call::ReadMessages(call) => convert(call, |page| fields(MessagesRead { response: Some(messages(page)) })),
-        Call::BulkEdit(call) => convert(call, job),
-        Call::ShowJob(call) => convert(call, job),
-        Call::CancelJob(call) => convert(call, job),
+        Call::BulkEdit(call) => convert(call, bulk_action),
+        Call::ShowJob(call) => convert(call, bulk_action),
+        Call::CancelJob(call) => convert(call, bulk_action),
         Call::ListJobs(call) => convert(call, |mut list| {
             list.jobs = list.jobs.into_iter().map(wrapped).collect();
             fields(list)
@@ -371,8 +371,8 @@ fn describe_subscription(details: SubscriptionDetails) -> Bytes {
     fields(described)
 }
 
-/// Gives a job's filter the form that every client can decode.
-fn wrapped(mut status: JobStatus) -> JobStatus {
+/// Gives a bulk action's filter the form that every client can decode.
+fn wrapped(mut status: BulkActionStatus) -> BulkActionStatus {
     status.selection.filter = status.selection.filter.wrapped();
     status
 }

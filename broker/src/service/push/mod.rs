@@ -6,7 +6,7 @@
 //!  shard ◀── settler ◀───┘  └────── verdicts ──────┘
 //! ```
 //!
-//! | module | job |
+//! | module | purpose |
 //! |---|---|
 //! | `pusher` | the task of one subscription, which decides when to take, send and give back |
 //! | `intake`, `settler` | lease messages and read them; settle and renew leases in batches |

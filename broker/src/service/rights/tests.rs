@@ -1,13 +1,14 @@
 //! Tries every request and every call with every kind of scope.
 
 use millpond_protocol::call::{
-    AnyCall as Call, BulkEdit, CancelJob, Configure, ControlTask, CountMatches, CreateSchedule,
-    DeleteSchedule, Describe, EditAction, EditMessages, Execute, Explain, FindDeadLetters,
-    FindDeadLettersWithIds, FindMessages, GroupDeadLetterShapes, GroupDeadLetters, ListFinished,
-    ListKeys, ListMessages, ListReady, ListRunning, ListSchedules, ListTasks, ListWorkers,
-    MessageQuery, Method, NewToken, Preview, ReadMessages, ResendDeadLetter, RetirePushSecret,
-    RotatePushSecret, RunSchedule, ScheduleName, ShowJob, ShowLogSpace, ShowMessage, ShowMessageId,
-    ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule, has_impact,
+    AnyCall as Call, BulkEdit, CancelBulkAction, Configure, ControlTask, CountMatches,
+    CreateSchedule, DeleteSchedule, Describe, EditAction, EditMessages, Execute, Explain,
+    FindDeadLetters, FindDeadLettersWithIds, FindMessages, GroupDeadLetterShapes, GroupDeadLetters,
+    ListFinished, ListKeys, ListMessages, ListReady, ListRunning, ListSchedules, ListTasks,
+    ListWorkers, MessageQuery, Method, NewToken, Preview, ReadMessages, ResendDeadLetter,
+    RetirePushSecret, RotatePushSecret, RunSchedule, ScheduleName, ShowBulkAction, ShowLogSpace,
+    ShowMessage, ShowMessageId, ShowPushSecrets, ShowSchedule, ShowStats, UpdateSchedule,
+    has_impact,
 };
 use millpond_protocol::control::Request;
 use millpond_protocol::rules::SubscriptionRules;
@@ -98,7 +99,7 @@ fn requests() -> Vec<(Request, Allowed)> {
         Peek { topic: t(), from: Offset(0), limit: 1 } => READ,
         SubscriptionDelete { topic: t(), name: s() } => ADMIN,
         TopicDelete { name: t(), force: true } => ADMIN,
-        // This job belongs to no topic. The end-to-end tests try jobs that do.
+        // This bulk action belongs to no topic. The end-to-end tests try bulk actions that do.
         RedriveShow { job: u64::MAX } => READ_ALL,
         RedriveCancel { job: u64::MAX } => ADMIN_ALL,
         TokenNew { name: s() } => ADMIN_ALL,
@@ -128,8 +129,8 @@ fn calls() -> Vec<(Call, Allowed)> {
         CountMatches(CountMatches { job: BulkEdit::new("t", None, EditAction::Cancel, any()), from: Offset(0) }) => ADMIN,
         FindMessages(FindMessages { query: MessageQuery::all().topic(t()), ..any() }) => READ,
         ListJobs(any()) => Allowed::Always,
-        ShowJob(ShowJob { job: u64::MAX }) => READ_ALL,
-        CancelJob(CancelJob { job: u64::MAX }) => ADMIN_ALL,
+        ShowJob(ShowBulkAction { job: u64::MAX }) => READ_ALL,
+        CancelJob(CancelBulkAction { job: u64::MAX }) => ADMIN_ALL,
         FindDeadLetters(FindDeadLetters { topic: t(), subscription: s(), ..any() }) => READ,
         GroupDeadLetters(GroupDeadLetters { topic: t(), subscription: s(), ..any() }) => READ,
         ResendDeadLetter(ResendDeadLetter { topic: t(), subscription: s(), ..any() }) => ADMIN,

@@ -139,18 +139,18 @@ commands! { $
         EditMessages -> Edited, in AnyCall;
         /// The logged part of `PurgeFinished`.
         EraseFinished { erasure: Erasure } -> FinishedPurged;
-        BulkEdit -> JobStatus;
-        CancelJob -> JobStatus;
-        /// Logs a step whose messages the job driver has tested. It counts the matches in `excluded` as skipped.
-        StepJob { job: u64, offsets: Vec<Offset>, excluded: Vec<Offset>, next: Offset } -> ();
+        BulkEdit -> BulkActionStatus;
+        CancelBulkAction -> BulkActionStatus;
+        /// Logs a step whose messages the bulk action driver has tested. It counts the matches in `excluded` as skipped.
+        StepBulkAction { bulk_action: u64, offsets: Vec<Offset>, excluded: Vec<Offset>, next: Offset } -> ();
 
         /// A `BulkEdit` that is refused, with advice, if none of its dead letters has a place to return to.
-        Redrive { job: BulkEdit } -> JobStatus;
-        CancelRedrive { job: u64 } -> JobStatus;
+        Redrive { bulk_action: BulkEdit } -> BulkActionStatus;
+        CancelRedrive { bulk_action: u64 } -> BulkActionStatus;
         /// Replies with the number of dead letters that it has removed.
         PurgeDeadLetters { at: Target, filter: DeadFilter } -> u64;
-        /// Likewise, for any selection. It runs as a job, and replies when that has ended.
-        PurgeMatches { job: BulkEdit } -> u64;
+        /// Likewise, for any selection. It runs as a bulk action, and replies when that has ended.
+        PurgeMatches { bulk_action: BulkEdit } -> u64;
         /// The logged part of `ResendDeadLetter`. The message has been verified, and has sequence 1.
         StoreCopy { letter: (TopicId, Offset), target: RedriveTarget, message: Bytes } -> Resent;
 
@@ -197,10 +197,10 @@ commands! { $
         ListReady -> ReadyList, in AnyCall;
         ShowMessage -> MessageStatus, in AnyCall;
         ShowMessageId -> MessageIdShown, by NUMBER;
-        ListJobs -> JobList;
-        ShowJob -> JobStatus;
+        ListBulkActions -> BulkActionList;
+        ShowBulkAction -> BulkActionStatus;
         ListRedrives -> RedriveList, in AnyCall;
-        ShowRedrive { job: u64 } -> JobStatus;
+        ShowRedrive { bulk_action: u64 } -> BulkActionStatus;
         ListSchedules -> SchedulePage, in AnyCall;
         ShowSchedule -> ScheduleDetails, in AnyCall;
         ListTokens -> TokenPage, in AnyCall;

@@ -1,6 +1,6 @@
 //! Selects, redrives, purges and resends dead letters. `service::admin::dead_letters` reads their bodies.
 
-use millpond_protocol::call::{BulkEdit, EditAction, JobStatus, Resent, Selection};
+use millpond_protocol::call::{BulkActionStatus, BulkEdit, EditAction, Resent, Selection};
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
 use millpond_protocol::limits::PAGE_ROWS_MAX;
 use millpond_protocol::{ErrorCode, Timestamp, TopicId, WireError};
@@ -11,14 +11,14 @@ use millpond_wal::storage::Storage;
 
 use super::command::{ListDeadLetters, PurgeDeadLetters, StoreCopy, Target};
 use super::properties::properties;
-use super::{Plan, Planned, jobs, purged, subscriptions, unexpected};
+use super::{Plan, Planned, bulk_actions, purged, subscriptions, unexpected};
 use crate::clock::Clock;
 use crate::shard::Shard;
 use crate::shard::respond::Origin;
 
 properties! {
-    Redrive(c) => bulk_edit(&c.job);
-    PurgeMatches(c) => bulk_edit(&c.job);
+    Redrive(c) => bulk_edit(&c.bulk_action);
+    PurgeMatches(c) => bulk_edit(&c.bulk_action);
     PurgeDeadLetters(c) => action("dead_letters.purge", &path(&c.at), DeadLetters(Admin, &c.at.topic, &c.at.subscription))
         .with(json!({"filter": c.filter})).previews();
     // No API sends this, which would skip the checks of its task.
@@ -44,21 +44,24 @@ pub fn page(queue: &Queue, list: &ListDeadLetters) -> Result<DeadPage, WireError
 
 pub(super) fn redrive<'a>(
     queue: &Queue,
-    job: &'a BulkEdit,
+    bulk_action: &'a BulkEdit,
     now: Timestamp,
-) -> Planned<'a, JobStatus> {
-    // Protocol 1 allows a limit of 0, which other jobs refuse.
-    let mut plan = jobs::plan_job(queue, job.clone().limit(1), "", now)?;
-    plan.limit = job.limit;
-    jobs::start_planned(queue, job, plan)
+) -> Planned<'a, BulkActionStatus> {
+    // Protocol 1 allows a limit of 0, which other bulk actions refuse.
+    let mut plan = bulk_actions::plan_bulk_action(queue, bulk_action.clone().limit(1), "", now)?;
+    plan.limit = bulk_action.limit;
+    bulk_actions::start_planned(queue, bulk_action, plan)
 }
 
 /// Refuses a redrive, and its count, if its dead letters have nowhere to return to.
-pub(super) fn check_destination(queue: &Queue, job: &BulkEdit) -> Result<(), WireError> {
-    let (topic, subscription) = (&*job.topic, job.subscription.as_deref().unwrap_or_default());
+pub(super) fn check_destination(queue: &Queue, bulk_action: &BulkEdit) -> Result<(), WireError> {
+    let (topic, subscription) = (
+        &*bulk_action.topic,
+        bulk_action.subscription.as_deref().unwrap_or_default(),
+    );
     let filter = &DeadFilter {
-        offsets: job.selection.offsets.clone(),
-        reason: job.selection.reason,
+        offsets: bulk_action.selection.offsets.clone(),
+        reason: bulk_action.selection.reason,
         limit: None,
     };
     let dead = dead_topic(queue, topic, subscription)?;
@@ -69,7 +72,7 @@ pub(super) fn check_destination(queue: &Queue, job: &BulkEdit) -> Result<(), Wir
         );
         return Err(WireError::new(ErrorCode::UnknownTopic, text));
     }
-    if job.edit.action == EditAction::Redrive && are_orphans(RedriveTarget::Subscription) {
+    if bulk_action.edit.action == EditAction::Redrive && are_orphans(RedriveTarget::Subscription) {
         let text = format!(
             "the subscription {subscription:?} that these dead letters came from was deleted; redrive them to the topic instead (`--to-topic`)"
         );

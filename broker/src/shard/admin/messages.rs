@@ -155,7 +155,7 @@ pub(super) fn edit<'a>(
     operator: &str,
     now: Timestamp,
 ) -> Planned<'a, Edited> {
-    // Only a job changes dead letters.
+    // Only a bulk action changes dead letters.
     let collection = collection(queue, &edit.topic, edit.subscription.as_deref())?;
     let change = resolve(queue, &collection, edit, operator, now)?;
     let record = queue.edit_record(collection, change, &edit.offsets, now)?;

@@ -7,12 +7,12 @@
 //! Every record here is added with `push`, so no lease is proposed between it and its `apply`. A message that a reply
 //! reports as changed has therefore not been sent to a consumer on the strength of its earlier state.
 
+pub(crate) mod bulk_actions;
 pub(crate) mod command;
 pub(super) mod counting;
 pub(crate) mod dead_letters;
 pub(crate) mod declared;
 mod doubts;
-pub(crate) mod jobs;
 pub(crate) mod messages;
 pub(crate) mod properties;
 pub(crate) mod push;
@@ -91,8 +91,8 @@ pub(super) struct PendingCommand {
     pub effects: Effects,
     /// The rows for the counts, if they were too many to read just before the record is applied.
     pub survey: Option<Box<Survey>>,
-    /// The record starts a job in place of the planned one. The reply waits for the job's end.
-    starts_job: bool,
+    /// The record starts a bulk action in place of the planned one. The reply waits for the bulk action's end.
+    starts_bulk_action: bool,
     /// The token that the record revokes.
     revoked: Option<String>,
     /// The objects whose settings its records change.
@@ -129,21 +129,22 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Kind::Mutation(_) if self.admission.read_only => Err(read_only()),
             Kind::Mutation(mutation) => match self.plan(mutation, operator) {
                 Ok(plan) => {
-                    // A job reports its own count.
-                    let job = match (mutation, &plan.record) {
+                    // A bulk action reports its own count.
+                    let bulk_action = match (mutation, &plan.record) {
                         (Mutation::PurgeMatches(_), Record::Steer(start)) => {
                             Some(Record::Steer(start.clone()))
                         }
                         (_, record) => self.queue.stepped_purge(record),
                     };
-                    return match self.counts(job.as_ref().unwrap_or(&plan.record), surveyed) {
+                    return match self.counts(bulk_action.as_ref().unwrap_or(&plan.record), surveyed)
+                    {
                         Counts::Pending(survey) => {
                             drop(plan);
                             self.await_survey(submission, survey, out)
                         }
                         Counts::Ready(survey) => {
                             let (stream, respond) = (submission.stream, submission.respond);
-                            self.log_plan(plan, job, survey, operator, stream, respond)
+                            self.log_plan(plan, bulk_action, survey, operator, stream, respond)
                         }
                     };
                 }
@@ -178,10 +179,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             Query::ListReady(c) => reply(c, messages::list_ready(queue, c, now)?),
             Query::ShowMessage(c) => reply(c, messages::show(queue, c, now)?),
             Query::ShowMessageId(c) => reply(c, messages::show_id(queue, c)?),
-            Query::ListJobs(c) => reply(c, jobs::list(queue, c, limits)),
-            Query::ShowJob(c) => reply(c, queue.job_status(c.job)?),
-            Query::ListRedrives(c) => reply(c, jobs::list_redrives(queue, c, limits)),
-            Query::ShowRedrive(c) => reply(c, jobs::show_redrive(queue, c.job)?),
+            Query::ListBulkActions(c) => reply(c, bulk_actions::list(queue, c, limits)),
+            Query::ShowBulkAction(c) => reply(c, queue.bulk_action_status(c.job)?),
+            Query::ListRedrives(c) => reply(c, bulk_actions::list_redrives(queue, c, limits)),
+            Query::ShowRedrive(c) => reply(c, bulk_actions::show_redrive(queue, c.bulk_action)?),
             Query::ListSchedules(c) => reply(c, self.list_schedules(c, limits, now)?),
             Query::ShowSchedule(c) => reply(c, self.show_schedule(&c.schedule, now)?),
             Query::ListTokens(c) => reply(c, tokens::list(queue, c.after.as_deref(), now)),
@@ -218,12 +219,12 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             M::ControlTask(c) => tasks::control(queue, c, operator.late_after_ms)?.of(c),
             M::EditMessages(c) => messages::edit(queue, c, name, now)?.of(c),
             M::EraseFinished(c) => messages::erase(&c.erasure).of(c),
-            M::BulkEdit(c) => jobs::start(queue, c, name, now)?.of(c),
-            M::CancelJob(c) => jobs::cancel(queue, c.job)?.of(c),
-            M::StepJob(c) => jobs::step(queue, c, is_disk_full, now)?.of(c),
-            M::Redrive(c) => dead_letters::redrive(queue, &c.job, now)?.of(c),
-            M::CancelRedrive(c) => jobs::cancel_redrive(queue, c.job)?.of(c),
-            M::PurgeMatches(c) => Plan::new(jobs::start(queue, &c.job, name, now)?.record, purged).of(c),
+            M::BulkEdit(c) => bulk_actions::start(queue, c, name, now)?.of(c),
+            M::CancelBulkAction(c) => bulk_actions::cancel(queue, c.job)?.of(c),
+            M::StepBulkAction(c) => bulk_actions::step(queue, c, is_disk_full, now)?.of(c),
+            M::Redrive(c) => dead_letters::redrive(queue, &c.bulk_action, now)?.of(c),
+            M::CancelRedrive(c) => bulk_actions::cancel_redrive(queue, c.bulk_action)?.of(c),
+            M::PurgeMatches(c) => Plan::new(bulk_actions::start(queue, &c.bulk_action, name, now)?.record, purged).of(c),
             M::PurgeDeadLetters(c) => dead_letters::purge(queue, c)?.of(c),
             M::StoreCopy(c) => self.store_copy(c)?.of(c),
             M::CreateSchedule(c) => self.create_schedule(c, now)?.of(c),
@@ -272,11 +273,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(Break(effects))
     }
 
-    /// Logs a plan's record, or the `job` or the other record in steps that takes its place.
+    /// Logs a plan's record, or the `bulk_action` or the other record in steps that takes its place.
     fn log_plan(
         &mut self,
         plan: Plan<'_, AnyReply>,
-        job: Option<Record<'static>>,
+        bulk_action: Option<Record<'static>>,
         survey: Option<Box<Survey>>,
         operator: &Operator,
         stream: StreamId,
@@ -293,7 +294,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                 ..Effects::default()
             },
             survey,
-            starts_job: job.is_some(),
+            starts_bulk_action: bulk_action.is_some(),
             configures: plan
                 .before
                 .iter()
@@ -308,7 +309,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         // Steps take a commit each, for which a disk that is nearly full may have no room.
         let is_disk_short = self.admission.no_leases || self.is_blocked_on_disk();
         let bulk = (!is_disk_short).then(|| self.queue.plan_bulk(&plan.record));
-        let stepped = job.or(redrive).or(bulk.flatten());
+        let stepped = bulk_action.or(redrive).or(bulk.flatten());
         let record = stepped.as_ref().unwrap_or(&plan.record);
         for record in &plan.before {
             self.push(record, Origin::Own);
@@ -333,8 +334,8 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) {
         let result = match outcome {
-            Outcome::Job(status) if pending.starts_job => {
-                return self.await_job(pending, &status, out);
+            Outcome::BulkAction(status) if pending.starts_bulk_action => {
+                return self.await_bulk_action(pending, &status, out);
             }
             Outcome::Error(error) => Err(error),
             outcome => {

@@ -79,8 +79,8 @@ pub enum Need<'a> {
     Move(&'a str, Option<&'a str>),
     /// The action on a topic, and on the topic that holds the dead letters of its subscription.
     DeadLetters(Action, &'a str, &'a str),
-    /// The action on the topic whose messages or dead letters a job changes.
-    Job(Action, u64),
+    /// The action on the topic whose messages or dead letters a bulk action changes.
+    BulkAction(Action, u64),
     /// The action on the topic that `rights::pin_schedule` has found.
     Schedule(Action, &'a ScheduleName),
     /// `admin` on the topic, and no publish rate, which a schedule's messages would escape.
@@ -230,43 +230,43 @@ pub fn edit<'a>(
     }
 }
 
-pub fn bulk_edit(job: &BulkEdit) -> Properties<'_> {
+pub fn bulk_edit(bulk_action: &BulkEdit) -> Properties<'_> {
     let mut detail = json!({
-        "action": job.edit.action.as_str(),
-        "selection": Conditions::from(&job.selection),
-        "at": job.edit.at.map(rfc3339),
-        "delay_ms": job.edit.delay_ms,
-        "limit": job.limit,
-        "rate_per_s": job.rate_per_s,
-        "rate_per_hour": job.rate_per_hour,
+        "action": bulk_action.edit.action.as_str(),
+        "selection": Conditions::from(&bulk_action.selection),
+        "at": bulk_action.edit.at.map(rfc3339),
+        "delay_ms": bulk_action.edit.delay_ms,
+        "limit": bulk_action.limit,
+        "rate_per_s": bulk_action.rate_per_s,
+        "rate_per_hour": bulk_action.rate_per_hour,
     });
-    if let Some(rate) = job.rate_per_day {
+    if let Some(rate) = bulk_action.rate_per_day {
         detail["rate_per_day"] = rate.into();
     }
-    if let Some(ms) = job.selection.failing_for_ms {
+    if let Some(ms) = bulk_action.selection.failing_for_ms {
         detail["selection"]["failing_for_ms"] = ms.into();
     }
     for (name, time) in [
-        ("since", job.selection.since),
-        ("until", job.selection.until),
+        ("since", bulk_action.selection.since),
+        ("until", bulk_action.selection.until),
     ] {
         if let Some(time) = time {
             detail["selection"][name] = rfc3339(time).into();
         }
     }
-    if !job.selection.offsets.is_empty() {
-        detail["selection"]["offsets"] = json!(job.selection.offsets);
+    if !bulk_action.selection.offsets.is_empty() {
+        detail["selection"]["offsets"] = json!(bulk_action.selection.offsets);
     }
-    if let Some(target) = job.edit.action.redrive_target() {
+    if let Some(target) = bulk_action.edit.action.redrive_target() {
         // These are the fields that a plain redrive has always had.
         detail["target"] = json!(target);
-        detail["filter"] = json!(job.selection.to_dead_filter(job.limit));
+        detail["filter"] = json!(bulk_action.selection.to_dead_filter(bulk_action.limit));
     }
     edit(
-        &job.edit,
-        &job.topic,
-        &job.subscription,
-        &job.selection.offsets,
+        &bulk_action.edit,
+        &bulk_action.topic,
+        &bulk_action.subscription,
+        &bulk_action.selection.offsets,
     )
     .with(detail)
 }

@@ -168,7 +168,7 @@ impl Erasure {
         }
     }
 
-    /// Notes the end of any packing job, and when the next may begin. `None` means that it has changed nothing.
+    /// Notes the end of any packing work item, and when the next may begin. `None` means that it has changed nothing.
     pub fn note_packed(&mut self, outcome: Option<PackOutcome>, next_packing_us: u64) {
         if let Some(Stage::Segments(segments)) = self.pass.as_mut().map(|pass| &mut pass.stage) {
             // The pass and the scan take turns.

@@ -1,7 +1,7 @@
 //! Background maintenance: snapshots, sealing and preallocating segments, compaction, and deleting unused segments.
 //!
-//! The slow part of each task is a [`Job`] that runs on the maintenance thread. The shard only plans jobs and installs
-//! their results, between commits. At most one job of each kind runs at a time.
+//! The slow part of each task is a *work item* (a [`Job`]) that runs on the maintenance thread. The shard only plans
+//! work items and installs their results, between commits. At most one work item of each kind runs at a time.
 //!
 //! Disk space is reclaimed in four steps, usually over several rounds:
 //!
@@ -76,7 +76,7 @@ pub type ReclaimRequest = (TopicId, Vec<OffsetRun>);
 /// After each step of deleting files, deletion pauses for this multiple of the step's duration to leave the disk to
 /// other work.
 const UNLINK_PAUSE_FACTOR: u64 = 4;
-/// Maximum length of that pause, in microseconds. The step may have been slow only because it waited for another job.
+/// Maximum length of that pause, in microseconds. The step may have been slow only because it waited for another work item.
 const UNLINK_PAUSE_US_MAX: u64 = 50_000;
 /// Deletion does not pause while more than this many bytes are waiting to be deleted.
 const UNLINKABLE_BYTES_MAX: u64 = 1 << 30;
@@ -104,15 +104,15 @@ pub enum JobResult<S: Storage> {
 }
 
 impl<S: Storage> Job<S> {
-    /// Runs the job. This may block for seconds.
+    /// Runs the work item. This may block for seconds.
     #[must_use]
     pub fn run(self) -> JobResult<S> {
         match self {
-            Self::Snapshot(job) => JobResult::Snapshot(job.run()),
-            Self::Seal(job) => JobResult::Seal(job.run()),
-            Self::Spare(job) => JobResult::Spare(job.run()),
-            Self::Clean(job) => JobResult::Clean(job.run()),
-            Self::Unlink(job) => JobResult::Unlink(job.run()),
+            Self::Snapshot(work) => JobResult::Snapshot(work.run()),
+            Self::Seal(work) => JobResult::Seal(work.run()),
+            Self::Spare(work) => JobResult::Spare(work.run()),
+            Self::Clean(work) => JobResult::Clean(work.run()),
+            Self::Unlink(work) => JobResult::Unlink(work.run()),
         }
     }
 }
@@ -132,7 +132,7 @@ pub(super) struct Maintenance {
     snapshot_running: bool,
     /// The last snapshot failed, so the next waits for its deadline even if the tables want one.
     has_snapshot_failed: bool,
-    /// A snapshot that has begun, but whose write job has not been created yet.
+    /// A snapshot that has begun, but whose work item has not been created yet.
     pending_snapshot: Option<PendingSnapshot>,
     /// The chunks in the running snapshot. If it fails, the next one must write them again.
     snapshot_chunks: Vec<u64>,
@@ -161,7 +161,7 @@ pub(super) struct Maintenance {
     pub(super) postponed_marks: Vec<ReclaimRequest>,
     /// The bodies that each lost segment may have held. They are looked for once, because no later record adds any.
     lost_bodies: BTreeMap<SegmentId, Vec<Bodies>>,
-    /// The kinds of job that last failed on a full disk. They keep being retried, but are logged only once.
+    /// The kinds of work item that last failed on a full disk. They keep being retried, but are logged only once.
     failed_on_full_disk: BTreeSet<&'static str>,
 }
 
@@ -243,7 +243,7 @@ impl Maintenance {
             .clamp(1, max)
     }
 
-    /// Returns a job's output, or `None` if it failed on a full disk. Any other failure is fatal.
+    /// Returns a work item's output, or `None` if it failed on a full disk. Any other failure is fatal.
     fn unless_full<T>(
         &mut self,
         result: Result<T, JobError>,
@@ -266,13 +266,13 @@ impl Maintenance {
 }
 
 impl<S: Storage, C: Clock> Shard<S, C> {
-    /// Plans any maintenance that is due, and puts the jobs in `out`. Cheap when nothing is due.
+    /// Plans any maintenance that is due, and puts the work items in `out`. Cheap when nothing is due.
     pub fn maintain(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         tables::check(&self.queue)?;
         if self.admission.read_only {
             return Ok(());
         }
-        // Every round: advance the pending snapshot, and start the jobs that are cheap to check for.
+        // Every round: advance the pending snapshot, and start the work items that are cheap to check for.
         self.advance_snapshot(out)?;
         let clock_us = self.timestamper.clock().boottime_us();
         self.report_drops_if_due(clock_us);
@@ -297,10 +297,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         };
         self.maintenance.next_us = clock_us + next_us;
         if !self.maintenance.spare_running
-            && let Some(job) = self.log.spare_job()
+            && let Some(work) = self.log.spare_job()
         {
             self.maintenance.spare_running = true;
-            out.jobs.push(Job::Spare(job));
+            out.jobs.push(Job::Spare(work));
         }
         self.reclaim(&segments, to_scan, out)?;
         self.count_recent(to_scan);
@@ -310,10 +310,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
-    /// Installs the result of a job.
+    /// Installs the result of a work item.
     ///
     /// # Errors
-    /// A job that failed on a full disk has changed nothing and is retried. Any other failed write is fatal, because
+    /// A work item that failed on a full disk has changed nothing and is retried. Any other failed write is fatal, because
     /// the state of the disk is then unknown.
     pub fn job_done(&mut self, done: JobResult<S>) -> Result<(), Fatal> {
         match done {
@@ -355,7 +355,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
                     Err(error) => return Err(error.into()),
                 }
             }
-            // While the job was queued, an append sealed the segment, and it was then compacted or removed.
+            // While the work item was queued, an append sealed the segment, and it was then compacted or removed.
             JobResult::Seal(Err(error)) if error.source.kind() == ErrorKind::NotFound => {
                 self.maintenance.seal_running = false;
                 self.seal_later();
@@ -400,10 +400,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
     fn plan_seal(&mut self, clock_us: u64, out: &mut Outbox<S>) {
         if !self.maintenance.seal_running
             && clock_us >= self.maintenance.next_seal_us
-            && let Some(job) = self.log.seal_job()
+            && let Some(work) = self.log.seal_job()
         {
             self.maintenance.seal_running = true;
-            out.jobs.push(Job::Seal(job));
+            out.jobs.push(Job::Seal(work));
         }
     }
 
@@ -419,9 +419,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             true => Pace::AtOnce,
             false => Pace::Step,
         };
-        if let Some(job) = self.log.unlink_job(pace) {
+        if let Some(work) = self.log.unlink_job(pace) {
             self.maintenance.unlink_since_us = Some(clock_us);
-            out.jobs.push(Job::Unlink(job));
+            out.jobs.push(Job::Unlink(work));
         }
     }
 
@@ -479,7 +479,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
 
     /// Begins a snapshot of the current state, unless one is running. [`Self::maintain`] completes it.
     ///
-    /// This also closes the current segment, so that a job can seal the log up to the snapshot's index.
+    /// This also closes the current segment, so that a work item can seal the log up to the snapshot's index.
     pub fn begin_snapshot(&mut self) -> Result<(), Fatal> {
         if self.maintenance.snapshot_running {
             return Ok(());
@@ -521,7 +521,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.maintenance.snapshot_running && self.maintenance.next_seal_us == 0
     }
 
-    /// Returns whether a job has been planned whose result has not been installed.
+    /// Returns whether a work item has been planned whose result has not been installed.
     pub fn has_running_jobs(&self) -> bool {
         let state = &self.maintenance;
         state.snapshot_running && state.pending_snapshot.is_none()
@@ -531,7 +531,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             || state.unlink_since_us.is_some()
     }
 
-    /// Serializes part of the pending snapshot, so that no single round pays for all of it. Creates the write job once
+    /// Serializes part of the pending snapshot, so that no single round pays for all of it. Creates its work item once
     /// serialization is complete and the log is sealed up to the snapshot's index.
     fn advance_snapshot(&mut self, out: &mut Outbox<S>) -> Result<(), Fatal> {
         let Some(pending_snapshot) = &mut self.maintenance.pending_snapshot else {
@@ -556,14 +556,14 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             .map(|(id, bytes)| (ChunkId(id), bytes))
             .collect();
         let removed = removed.into_iter().map(ChunkId).collect();
-        let mut job = self.log.snapshot_job(index, dirty, removed)?;
+        let mut work = self.log.snapshot_job(index, dirty, removed)?;
         if let Some(bytes) = self.maintenance.room.for_snapshot() {
-            job.free_space_within(bytes);
+            work.free_space_within(bytes);
         }
         if self.maintenance.erasure.is_snapshot_erasing() {
-            job.erase();
+            work.erase();
         }
-        out.jobs.push(Job::Snapshot(job));
+        out.jobs.push(Job::Snapshot(work));
         Ok(())
     }
 }
@@ -576,7 +576,7 @@ fn is_disk_full(error: &SnapshotError) -> bool {
     matches!(error, SnapshotError::Io { source, .. } if is_full(source.kind()))
 }
 
-/// Ignores the error for a job whose segment was sealed by an append, or removed, while the job was queued.
+/// Ignores the error for a work item whose segment was sealed by an append, or removed, while the work item was queued.
 fn ignore_obsolete<T>(installed: Result<T, LogError>) -> Result<(), Fatal> {
     match installed {
         Ok(_) | Err(LogError::Outdated(_) | LogError::UnknownSegment(_)) => Ok(()),

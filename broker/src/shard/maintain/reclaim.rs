@@ -24,11 +24,11 @@ const COMPACT_LIVE_PERCENT: u64 = 25;
 /// The assumed size of a record that holds a failure history, with its share of the index.
 const FAILURE_RECORD_BYTES: u64 = 256;
 
-/// A job that packs one segment to shrink it, or several to merge them.
+/// A work item that packs one segment to shrink it, or several to merge them.
 #[derive(Debug)]
 pub(super) struct Packing {
     sources: Vec<SegmentId>,
-    /// The live part of a single source when the job was planned.
+    /// The live part of a single source when the work item was planned.
     live: Option<Live>,
     since_us: u64,
 }
@@ -134,13 +134,13 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) -> Result<(), Fatal> {
         let bytes_max = live.map_or(u64::MAX, |_| shrunk_bytes_max(sources[0].bytes));
-        let job = self.pack_job(sources, live, bytes_max)?;
-        out.jobs.push(Job::Clean(job.into()));
+        let work = self.prepare_packing(sources, live, bytes_max)?;
+        out.jobs.push(Job::Clean(work.into()));
         Ok(())
     }
 
-    /// Creates the job that packs the `sources`, which the caller must run.
-    pub(super) fn pack_job(
+    /// Creates the work item that packs the `sources`, which the caller must run.
+    pub(super) fn prepare_packing(
         &mut self,
         sources: &[SegmentInfo],
         live: Option<Live>,
@@ -160,17 +160,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
         tables::check(&self.queue)?;
         let head = &sources[0];
-        let job = self.log.pack_job(head.id, sources.len(), kept, bytes_max)?;
+        let work = self.log.pack_job(head.id, sources.len(), kept, bytes_max)?;
         self.maintenance.compaction_running = true;
         self.maintenance.packing = Some(Packing {
             sources: sources.iter().map(|source| source.id).collect(),
             live,
             since_us: self.timestamper.clock().boottime_us(),
         });
-        Ok(job)
+        Ok(work)
     }
 
-    /// Installs the result of a job that has compacted or packed segments.
+    /// Installs the result of a work item that has compacted or packed segments.
     pub(super) fn cleaned(&mut self, done: Result<CompactDone<S>, JobError>) -> Result<(), Fatal> {
         let maintenance = &mut self.maintenance;
         maintenance.compaction_running = false;
@@ -192,7 +192,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(())
     }
 
-    /// Installs the result of a packing job, and schedules the search for the next one. Returns any corrupt entries.
+    /// Installs the result of a packing work item, and schedules the search for the next one. Returns any corrupt entries.
     fn packed(
         &mut self,
         packing: &Packing,
@@ -206,7 +206,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             (maintenance.erasure).note_packed(None, maintenance.next_packing_us);
             return Ok(None);
         };
-        // Leave the disk and the maintenance thread to other work for as long as the job took.
+        // Leave the disk and the maintenance thread to other work for as long as the work item took.
         let took_us = clock_us.saturating_sub(packing.since_us);
         let pause_us = match is_urgent {
             true => 0,
@@ -292,9 +292,9 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let planned = self.log.compact_job(segment.id, kept, is_row_live);
         tables::check(queue)?;
         match planned {
-            Ok(job) => {
+            Ok(work) => {
                 self.maintenance.compaction_running = true;
-                out.jobs.push(Job::Clean(job));
+                out.jobs.push(Job::Clean(work));
                 Ok(())
             }
             // Keep a segment that cannot be read, rather than discarding data.

@@ -2,8 +2,8 @@
 //!
 //! Two rules bound both the space and the writes:
 //!
-//! - A segment is *shrunk* when that halves it, so the job writes no more than it frees. The scan's estimate only starts
-//!   the job, which measures exactly and writes nothing if the estimate was too low.
+//! - A segment is *shrunk* when that halves it, so the work item writes no more than it frees. The scan's estimate only starts
+//!   the work item, which measures exactly and writes nothing if the estimate was too low.
 //! - At least four small neighbors are *merged* when none is larger than the others together. A byte therefore moves
 //!   into a file of twice the size, and does so at most log2(largest / smallest) times.
 
@@ -24,8 +24,8 @@ const MERGED_SEGMENTS_MIN: usize = 4;
 const MERGED_SEGMENTS_MAX: usize = 64;
 /// A merge takes up to half a segment's size, or this many bytes if that is more.
 const MERGED_BYTES_MIN: u64 = 512 << 10;
-/// Maximum number of live index rows in a merge, or in a measurement that no estimate has prompted. A job needs about 300
-/// bytes of memory for each.
+/// Maximum number of live index rows in a merge, or in a measurement that no estimate has prompted. A work item needs
+/// about 300 bytes of memory for each.
 const MERGED_ROWS_MAX: u64 = 65_536;
 
 /// An estimate of the live part of a segment.
@@ -118,7 +118,7 @@ impl Live {
 }
 
 impl Space {
-    /// Notes the result of a scan. Returns whether a job should try to shrink the segment.
+    /// Notes the result of a scan. Returns whether a work item should try to shrink the segment.
     pub fn observe(&mut self, segment: &SegmentInfo, live: Live, clock_us: u64) -> bool {
         let tracked = self.segments.entry(segment.id).or_insert_with(|| Tracked {
             bytes: segment.bytes,
@@ -145,7 +145,7 @@ impl Space {
         }
     }
 
-    /// Notes the outcome of a job that has merged `sources`, or has tried to shrink one in which `live` was live.
+    /// Notes the outcome of a work item that has merged `sources`, or has tried to shrink one in which `live` was live.
     pub fn note_packed(
         &mut self,
         sources: &[SegmentId],

@@ -4,8 +4,8 @@ use std::fmt::Write;
 
 use millpond_protocol::{SessionId, SubscriptionId, TopicId};
 use millpond_queue::internal::{
-    BulkOperation, BulkRecord, ClaimRecord, Collection, EditRecord, Expired, JobPlan, LaneRecord,
-    Queue, Record, SqsQueueRecord, kind_name,
+    BulkActionPlan, BulkOperation, BulkRecord, ClaimRecord, Collection, EditRecord, Expired,
+    LaneRecord, Queue, Record, SqsQueueRecord, kind_name,
 };
 use serde::{Deserialize, Serialize};
 
@@ -172,9 +172,8 @@ fn sqs_target(record: &SqsQueueRecord) -> Target<'_> {
 
 fn edit_target(record: &EditRecord) -> Option<Target<'_>> {
     let collection = match record {
-        EditRecord::Edit { collection, .. } | EditRecord::StartJob(JobPlan { collection, .. }) => {
-            collection
-        }
+        EditRecord::Edit { collection, .. }
+        | EditRecord::StartBulkAction(BulkActionPlan { collection, .. }) => collection,
         EditRecord::Resent { topic, .. } => return Some(Target::Topic(*topic)),
         EditRecord::AddressNext(id) => return Some(Target::Subscription(*id)),
         _ => return None,

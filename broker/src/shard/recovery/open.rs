@@ -194,7 +194,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             takes: Default::default(),
             group_acks: Default::default(),
             deferred_acks: Vec::new(),
-            job_waiters: Default::default(),
+            bulk_action_waiters: Default::default(),
             reset_waiters: Default::default(),
             counting: Default::default(),
             closing: Default::default(),

@@ -157,7 +157,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         self.pending_seeks.clear();
         self.takes = Default::default();
         self.deferred_acks.clear();
-        self.job_waiters = Default::default();
+        self.bulk_action_waiters = Default::default();
         self.reset_waiters.clear();
         self.counting.clear();
         self.closing.clear();
@@ -503,14 +503,17 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         }
     }
 
-    /// Replaces the log and the queue with a copy from the leader that ends at `last`. No job may be running.
+    /// Replaces the log and the queue with a copy from the leader that ends at `last`. No work item may be running.
     pub fn install_copy(
         &mut self,
         import: Import<S>,
         last: EntryId,
         membership: (EntryId, Membership),
     ) -> Result<(), Fatal> {
-        assert!(!self.has_running_jobs(), "a job would work on the old log");
+        assert!(
+            !self.has_running_jobs(),
+            "maintenance would use the old log"
+        );
         self.step_down();
         let mut state = self.replica_mut().state.clone();
         state.adopt_copy(last, membership);

@@ -67,10 +67,10 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         out: &mut Outbox<S>,
     ) -> Result<Option<Done>, WireError> {
         match operation {
-            Operation::AwaitJob if self.needs_job_driver() => {
+            Operation::AwaitJob if self.needs_bulk_action_driver() => {
                 return Ok(Some(Done::Nothing));
             }
-            Operation::AwaitJob => self.job_waiters.driver = Some(stream),
+            Operation::AwaitJob => self.bulk_action_waiters.driver = Some(stream),
             // The dispatch that ends this round responds if there is work already.
             Operation::AwaitUnsorted => self.idle_sorter = Some(stream),
             Operation::CreateQueue(..)

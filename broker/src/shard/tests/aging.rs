@@ -131,7 +131,7 @@ impl Rig {
         queue.message_id((queue.topic_id(topic).unwrap(), Offset(offset)))
     }
 
-    /// Runs rounds and their jobs until three seconds pass without a job.
+    /// Runs rounds and their work items until three seconds pass without a work item.
     fn catch_up(&mut self) {
         let mut idle_rounds = 0;
         for _ in 0..500 {
@@ -142,8 +142,8 @@ impl Rig {
             self.shard.commit(&mut out).unwrap();
             let is_idle = out.jobs.is_empty() && !self.shard.is_snapshot_progressing();
             idle_rounds = if is_idle { idle_rounds + 1 } else { 0 };
-            for job in out.jobs {
-                self.shard.job_done(job.run()).unwrap();
+            for work in out.jobs {
+                self.shard.job_done(work.run()).unwrap();
             }
             self.clock.advance_us(SECOND_US);
             if idle_rounds == 3 {

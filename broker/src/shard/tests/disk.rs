@@ -224,8 +224,8 @@ impl Machine {
             let (shard, mut out) = (&mut self.rig.shard, Outbox::default());
             shard.maintain(&mut out).unwrap();
             let is_idle = out.jobs.is_empty() && !shard.is_snapshot_progressing();
-            for job in out.jobs {
-                shard.job_done(job.run()).unwrap();
+            for work in out.jobs {
+                shard.job_done(work.run()).unwrap();
             }
             if shard.is_leading() {
                 shard.purge_for_space().unwrap();

@@ -181,7 +181,7 @@ impl Rig {
         assert_eq!(self.shard.queue.leases_held(), 0);
     }
 
-    /// Runs rounds and their jobs for this many microseconds.
+    /// Runs rounds and their work items for this many microseconds.
     fn work_for(&mut self, us: u64) -> Result<(), Fatal> {
         let until = self.clock.boottime_us() + us;
         while self.clock.boottime_us() < until {
@@ -191,8 +191,8 @@ impl Rig {
             self.shard.maintain(&mut out)?;
             self.shard.confirm_if_due()?;
             let is_idle = out.jobs.is_empty();
-            for job in out.jobs {
-                self.shard.job_done(job.run())?;
+            for work in out.jobs {
+                self.shard.job_done(work.run())?;
             }
             let wait_us = if is_idle {
                 self.shard.wait_us().max(100)

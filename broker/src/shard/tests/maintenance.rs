@@ -11,10 +11,10 @@ fn spare_segments_are_preallocated_back_to_back() {
     loop {
         let mut out = Outbox::default();
         shard.maintain(&mut out).unwrap();
-        let Some(Job::Spare(job)) = out.jobs.pop() else {
+        let Some(Job::Spare(work)) = out.jobs.pop() else {
             break;
         };
-        shard.job_done(JobResult::Spare(job.run())).unwrap();
+        shard.job_done(JobResult::Spare(work.run())).unwrap();
         made += 1;
     }
     assert_eq!(made, 2, "within the same microsecond");
@@ -162,19 +162,19 @@ fn paused_scans_reach_every_segment() {
     );
 }
 
-/// Runs maintenance and its jobs. Returns the number of snapshot jobs.
+/// Runs maintenance and its work items. Returns the number of snapshot work items.
 fn run_maintenance(rig: &mut Rig) -> usize {
     let mut out = Outbox::default();
     rig.shard.maintain(&mut out).unwrap();
     let mut snapshots = 0;
-    for job in out.jobs {
-        snapshots += usize::from(matches!(job, Job::Snapshot(_)));
-        rig.shard.job_done(job.run()).unwrap();
+    for work in out.jobs {
+        snapshots += usize::from(matches!(work, Job::Snapshot(_)));
+        rig.shard.job_done(work.run()).unwrap();
     }
     snapshots
 }
 
-/// Runs maintenance once a second. Returns the number of snapshot jobs.
+/// Runs maintenance once a second. Returns the number of snapshot work items.
 pub(super) fn run_maintenance_for(rig: &mut Rig, seconds: u64) -> usize {
     let each = (0..seconds).map(|_| {
         rig.clock.advance_us(SECOND_US);
@@ -240,7 +240,7 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
     let sealing = |shard: &mut Shard<_, _>| {
         let mut out = Outbox::default();
         shard.maintain(&mut out).unwrap();
-        out.jobs.iter().any(|job| matches!(job, Job::Seal(_)))
+        out.jobs.iter().any(|work| matches!(work, Job::Seal(_)))
     };
     rig.shard.log.roll().unwrap();
     assert!(sealing(&mut rig.shard));
@@ -258,10 +258,10 @@ fn a_segment_that_a_full_disk_keeps_from_being_sealed_is_tried_again_after_a_sec
 }
 
 #[test]
-fn every_job_reports_a_disk_failure_with_its_cause_and_remedy() {
+fn every_work_item_reports_a_disk_failure_with_its_cause_and_remedy() {
     let source = || std::io::Error::other("the cable is pulled");
     let (what, file) = ("write", || "a file".to_owned());
-    let job = || millpond_wal::JobError {
+    let error = || millpond_wal::JobError {
         what,
         file: file(),
         source: source(),
@@ -276,13 +276,13 @@ fn every_job_reports_a_disk_failure_with_its_cause_and_remedy() {
         file: file(),
         source: source(),
     };
-    let jobs = [
-        JobResult::Seal(Err(job())),
-        JobResult::Spare(Err(job())),
-        JobResult::Clean(Err(job())),
+    let results = [
+        JobResult::Seal(Err(error())),
+        JobResult::Spare(Err(error())),
+        JobResult::Clean(Err(error())),
         JobResult::Snapshot(Err(snapshot)),
     ];
-    let failed = jobs.map(|done| Rig::new().shard.job_done(done).unwrap_err());
+    let failed = results.map(|done| Rig::new().shard.job_done(done).unwrap_err());
     for fatal in failed.into_iter().chain([commit.into()]) {
         let text = crate::BrokerError::Fatal(Arc::new(fatal)).to_string();
         let end = "cannot write a file: the cable is pulled; \
@@ -292,7 +292,7 @@ fn every_job_reports_a_disk_failure_with_its_cause_and_remedy() {
 }
 
 #[test]
-fn a_job_that_keeps_failing_on_a_full_disk_is_logged_once() {
+fn a_work_item_that_keeps_failing_on_a_full_disk_is_logged_once() {
     let mut rig = Rig::new();
     let lines = capture_log(|| {
         for _ in 0..3 {
@@ -327,12 +327,12 @@ fn file_deletion_pauses_between_steps() {
         }
         let mut out = Outbox::default();
         rig.shard.maintain(&mut out).unwrap();
-        for job in out.jobs {
-            let is_step = matches!(job, Job::Unlink(_));
+        for work in out.jobs {
+            let is_step = matches!(work, Job::Unlink(_));
             if is_step && let Some(before) = ended.last() {
                 assert_eq!(rig.clock.boottime_us() - before, 4 * STEP_US);
             }
-            let done = job.run();
+            let done = work.run();
             if is_step {
                 rig.clock.advance_us(STEP_US);
                 ended.push(rig.clock.boottime_us());

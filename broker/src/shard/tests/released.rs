@@ -1,7 +1,7 @@
 //! Tests the adapter for the inputs by which programs of earlier releases administer a shard.
 
 use millpond_protocol::call::{
-    Call, Configure, EditMessages, Edited, JobStatus, UnknownTags, Value,
+    BulkActionStatus, Call, Configure, EditMessages, Edited, UnknownTags, Value,
 };
 use millpond_protocol::control::{Request, Response};
 use millpond_protocol::rules::SubscriptionRules;
@@ -101,8 +101,8 @@ fn released_requests_and_operations_run_as_commands() {
     assert_eq!((edited.messages.len(), rig.billing().dead), (1, 1));
     let call = BulkEdit::new("orders", None, EditAction::RunNow, Selection::all());
     let operator = "ann".to_owned();
-    let job: JobStatus = steer(rig, EditRequest::StartJob { call, operator });
-    assert_eq!(job.topic, "orders");
+    let status: BulkActionStatus = steer(rig, EditRequest::StartJob { call, operator });
+    assert_eq!(status.topic, "orders");
 
     let (name, hash) = ("ops".to_owned(), [7; 32]);
     ready(rig, ResolvedRequest::TokenAdd { name, hash }).unwrap();

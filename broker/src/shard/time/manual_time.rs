@@ -70,7 +70,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if self.is_marking_for_erasure() {
             return TimeStep::Working;
         }
-        if self.needs_sorting() || self.needs_job_driver() {
+        if self.needs_sorting() || self.needs_bulk_action_driver() {
             return TimeStep::Sorting;
         }
         if let Some((topic, ranges)) = self.maintenance.postponed_marks.pop() {

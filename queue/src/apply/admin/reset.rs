@@ -20,8 +20,8 @@ use crate::limits::REVOCATIONS_MAX;
 use crate::plan::seek::Seek;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{BulkOperation, BulkRecord, Keep, Record, StartPosition};
+use crate::state::bulk_actions::reset::{Action, Progress, RESETS_MAX, Reset};
 use crate::state::dirty;
-use crate::state::jobs::reset::{Action, Progress, RESETS_MAX, Reset};
 use crate::state::subscription::ledger::Cause;
 use crate::state::volatile::timers::Timer;
 

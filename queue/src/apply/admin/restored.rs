@@ -15,8 +15,8 @@ impl Queue {
         if self.has_level(Level::Accounting) {
             // The original's receipts are refused, so its takes could only time out and count as failed attempts.
             self.recall_timed_leases(at);
-            // A client that waits for one of the original's later jobs, or cancels it, must not find another.
-            self.jobs.next = self.jobs.next.max(at.timestamp.0 / 1_000);
+            // A client that waits for one of the original's later bulk actions, or cancels it, must not find another.
+            self.bulk_actions.next = self.bulk_actions.next.max(at.timestamp.0 / 1_000);
         }
         self.pause_pushes();
         self.dirty.mark(dirty::META);

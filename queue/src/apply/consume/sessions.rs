@@ -22,8 +22,8 @@ use crate::planted::tasks::TaskBug;
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta, Scheduler};
 use crate::record::{EndedLeases, FailureHistory, FailureKind, LeaseKind, LeaseRange, OffsetRun};
+use crate::state::bulk_actions::action::BulkActionPace;
 use crate::state::dirty::{self, Dirty};
-use crate::state::jobs::job::JobPace;
 use crate::state::session::{Live, Session};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lease::LeaseRun;
@@ -69,7 +69,7 @@ impl Queue {
                     .arm(Timer::TimedLeases(sub.id), deadline);
             }
             if let Some(task) = sub.sqs_queue.running_move() {
-                task.pace = JobPace::default();
+                task.pace = BulkActionPace::default();
                 self.scheduler.timers.arm(Timer::Move(sub.id), at.timestamp);
             }
             // Takes that were waiting ended with their clients' connections.
@@ -110,7 +110,7 @@ impl Queue {
                 .timers
                 .arm(Timer::Topic(topic.id), at.timestamp);
         }
-        self.resume_jobs(at.timestamp);
+        self.resume_bulk_actions(at.timestamp);
         self.arm_schedules();
         if !self.groups.is_empty() && !TaskBug::RestartForgetsGroups.is_injected() {
             self.arm_group_timer(at.timestamp);

@@ -12,7 +12,7 @@ use crate::effect::Effect;
 use crate::level::Level;
 use crate::limits::FOREIGN_KEPT_MAX;
 use crate::queue::{Queue, RecordMeta};
-use crate::state::jobs::reset::Action;
+use crate::state::bulk_actions::reset::Action;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::ledger::Cause;

@@ -1,11 +1,11 @@
 //! Finds the operator behind a record, for the history of the messages that it finishes.
 //!
-//! An `Operator` record names the operator of the next record. If that one starts a job or an operation with steps, the
-//! name passes on to each step.
+//! An `Operator` record names the operator of the next record. If that one starts a bulk action or an operation with
+//! steps, the name passes on to each step.
 
 use std::sync::Arc;
 
-use millpond_protocol::call::JobState;
+use millpond_protocol::call::BulkActionState;
 
 use crate::effect::Outcome;
 use crate::level::Level;
@@ -25,7 +25,7 @@ impl Queue {
         let topic = match record {
             Record::Steer(edit) => match &**edit {
                 EditRecord::Edit { collection, .. } => of_collection(collection)?,
-                EditRecord::StartJob(plan) => of_collection(&plan.collection)?,
+                EditRecord::StartBulkAction(plan) => of_collection(&plan.collection)?,
                 _ => return None,
             },
             Record::DeadPurge { topic, .. } => *topic,
@@ -60,8 +60,9 @@ impl Queue {
         let name: Arc<str> = std::mem::take(&mut self.history.operator);
         match outcome {
             Outcome::Continues(id) => self.history.set_operator(Task::Reset(*id), name),
-            Outcome::Job(status) if status.state == JobState::Running => {
-                self.history.set_operator(Task::Job(status.job), name);
+            Outcome::BulkAction(status) if status.state == BulkActionState::Running => {
+                self.history
+                    .set_operator(Task::BulkAction(status.job), name);
             }
             _ => {}
         }

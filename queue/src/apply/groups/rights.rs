@@ -1,7 +1,7 @@
 //! Finds the rights behind a record that cancels or redrives follow-ups, because those decide whether it may reach
 //! their parts.
 //!
-//! A `Rights` record states them for the next record. If that one starts a job, they pass on to each step.
+//! A `Rights` record states them for the next record. If that one starts a bulk action, they pass on to each step.
 
 use crate::effect::Outcome;
 use crate::queue::Queue;
@@ -23,13 +23,20 @@ impl Queue {
         let Some(rights) = self.groups.acting.take() else {
             return;
         };
-        let job = match outcome {
-            Outcome::Job(status) => status.job,
+        let number = match outcome {
+            Outcome::BulkAction(status) => status.job,
             Outcome::Redrive(view) => view.job,
             _ => return,
         };
-        if self.jobs.all.get(&job).is_some_and(|job| job.is_running()) {
-            self.groups.rights.insert(Task::Job(job).key(), rights);
+        if self
+            .bulk_actions
+            .all
+            .get(&number)
+            .is_some_and(|it| it.is_running())
+        {
+            self.groups
+                .rights
+                .insert(Task::BulkAction(number).key(), rights);
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::state::subscription::sqs_queue::{MoveState, MoveTask, MoveView};
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Turns the move tasks into jobs.
+    /// Turns the move tasks into bulk actions.
     pub(in crate::apply) fn upgrade_moves(&mut self) {
         let subs = self.subscriptions.iter_mut();
         let tasks =

@@ -10,21 +10,21 @@ use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
 use crate::record::LetterCounts;
+use crate::state::bulk_actions::action::BulkActionPace;
+use crate::state::bulk_actions::legacy::Redrive;
+use crate::state::bulk_actions::table::{FINISHED_BULK_ACTIONS_MAX, RUNNING_BULK_ACTIONS_MAX};
 use crate::state::dead_letter::DeadLetterMatcher;
 use crate::state::dirty;
-use crate::state::jobs::job::JobPace;
-use crate::state::jobs::legacy::Redrive;
-use crate::state::jobs::table::{FINISHED_JOBS_MAX, RUNNING_JOBS_MAX};
 use crate::state::volatile::timers::Timer;
 
 impl Queue {
-    /// Turns the redrives into jobs, under the same numbers and timers.
+    /// Turns the redrives into bulk actions, under the same numbers and timers.
     pub(in crate::apply) fn upgrade_redrives(&mut self) {
-        for (key, redrive) in std::mem::take(&mut self.jobs.legacy) {
-            self.jobs.all.insert(key, redrive.to_job());
+        for (key, redrive) in std::mem::take(&mut self.bulk_actions.legacy) {
+            self.bulk_actions.all.insert(key, redrive.to_bulk_action());
         }
-        self.dirty.mark(dirty::JOBS);
-        self.dirty.mark(dirty::EDIT_JOBS);
+        self.dirty.mark(dirty::LEGACY_REDRIVES);
+        self.dirty.mark(dirty::BULK_ACTIONS);
     }
 
     pub(in crate::apply) fn legacy_redrive(
@@ -39,9 +39,9 @@ impl Queue {
         let Some(dead) = self.topics.get(&topic) else {
             return unknown_topic();
         };
-        if self.running_redrives() >= RUNNING_JOBS_MAX {
+        if self.running_redrives() >= RUNNING_BULK_ACTIONS_MAX {
             let message = format!(
-                "the limit of {RUNNING_JOBS_MAX} concurrent redrives is reached; wait for one or cancel one"
+                "the limit of {RUNNING_BULK_ACTIONS_MAX} concurrent redrives is reached; wait for one or cancel one"
             );
             return Outcome::error(ErrorCode::LimitReached, message);
         }
@@ -50,12 +50,12 @@ impl Queue {
             matching,
             redrivable,
         } = counts.unwrap_or_else(|| self.count_letters(dead, &matcher));
-        // The part of its total that a job does not redrive is reported as skipped.
+        // The part of its total that a redrive does not return is reported as skipped.
         let total = match self.has_level(Level::Accounting) {
             true => matching,
             false => redrivable,
         };
-        let mut job = Redrive {
+        let mut redrive = Redrive {
             topic,
             source_topic: Arc::from(source_topic),
             subscription: Arc::from(subscription),
@@ -68,16 +68,18 @@ impl Queue {
             done: 0,
             finished: false,
             cancelled: false,
-            pace: JobPace::default(),
+            pace: BulkActionPace::default(),
         };
-        job.finished = job.total == 0 || redrivable == 0;
-        self.jobs.next += 1;
-        let key = self.jobs.next;
-        let view = job.view(key);
-        self.jobs.legacy.insert(key, job);
+        redrive.finished = redrive.total == 0 || redrivable == 0;
+        self.bulk_actions.next += 1;
+        let key = self.bulk_actions.next;
+        let view = redrive.view(key);
+        self.bulk_actions.legacy.insert(key, redrive);
         self.forget_redrives();
-        self.dirty.mark(dirty::JOBS);
-        self.scheduler.timers.arm(Timer::Job(key), at.timestamp);
+        self.dirty.mark(dirty::LEGACY_REDRIVES);
+        self.scheduler
+            .timers
+            .arm(Timer::BulkAction(key), at.timestamp);
         Outcome::Redrive(view)
     }
 
@@ -89,74 +91,84 @@ impl Queue {
         next: Offset,
         out: &mut Vec<Effect>,
     ) -> Outcome {
-        let Some(job) = self.jobs.legacy.get_mut(&key) else {
+        let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
             return unknown_redrive();
         };
-        job.pace.proposed = false;
-        self.dirty.mark(dirty::JOBS);
-        if job.finished {
-            return Outcome::Redrive(job.view(key));
+        redrive.pace.proposed = false;
+        self.dirty.mark(dirty::LEGACY_REDRIVES);
+        if redrive.finished {
+            return Outcome::Redrive(redrive.view(key));
         }
-        let job = job.clone();
-        let matcher = DeadLetterMatcher::new(&job.source_topic, &job.subscription, &job.filter);
+        let redrive = redrive.clone();
+        let matcher = DeadLetterMatcher::new(
+            &redrive.source_topic,
+            &redrive.subscription,
+            &redrive.filter,
+        );
         let mut done = 0;
         for letter in letters {
             // The dead letter may have been handled or removed since the step was proposed.
-            let belongs = self.topics.get(&job.topic).is_some_and(|dead| {
+            let belongs = self.topics.get(&redrive.topic).is_some_and(|dead| {
                 let found = dead.dead_letters.get(letter.0);
                 found.is_some_and(|found| {
                     matcher.matches(letter.0, &found)
                         && self.is_redrivable(dead, letter.0)
-                        && self.can_return(job.topic, letter.0, &found, job.target)
+                        && self.can_return(redrive.topic, letter.0, &found, redrive.target)
                 })
             });
             if belongs {
-                self.return_letter(at, job.topic, letter.0, job.target, out);
+                self.return_letter(at, redrive.topic, letter.0, redrive.target, out);
                 done += 1;
             }
         }
         self.counters.redriven += done;
-        let Some(job) = self.jobs.legacy.get_mut(&key) else {
+        let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
             return unknown_redrive();
         };
-        job.done += done;
-        job.next = next.0.max(job.next);
-        job.finished = job.next >= job.end || job.done >= job.total;
-        let view = job.view(key);
+        redrive.done += done;
+        redrive.next = next.0.max(redrive.next);
+        redrive.finished = redrive.next >= redrive.end || redrive.done >= redrive.total;
+        let view = redrive.view(key);
         self.forget_redrives();
-        self.scheduler.timers.arm(Timer::Job(key), at.timestamp);
+        self.scheduler
+            .timers
+            .arm(Timer::BulkAction(key), at.timestamp);
         Outcome::Redrive(view)
     }
 
     pub(in crate::apply) fn legacy_redrive_cancel(&mut self, key: u64) -> Outcome {
-        let Some(job) = self.jobs.legacy.get_mut(&key) else {
+        let Some(redrive) = self.bulk_actions.legacy.get_mut(&key) else {
             return unknown_redrive();
         };
-        if !job.finished {
-            (job.finished, job.cancelled) = (true, true);
+        if !redrive.finished {
+            (redrive.finished, redrive.cancelled) = (true, true);
         }
-        self.dirty.mark(dirty::JOBS);
-        Outcome::Redrive(job.view(key))
+        self.dirty.mark(dirty::LEGACY_REDRIVES);
+        Outcome::Redrive(redrive.view(key))
     }
 
     fn running_redrives(&self) -> usize {
-        self.jobs
+        self.bulk_actions
             .legacy
             .values()
-            .filter(|job| !job.finished)
+            .filter(|redrive| !redrive.finished)
             .count()
     }
 
-    /// Removes the oldest finished redrives beyond `FINISHED_JOBS_MAX`.
+    /// Removes the oldest finished redrives beyond `FINISHED_BULK_ACTIONS_MAX`.
     fn forget_redrives(&mut self) {
         let finished = self
-            .jobs
+            .bulk_actions
             .legacy
             .iter()
             .rev()
-            .filter(|(_, job)| job.finished);
-        for key in Vec::from_iter(finished.skip(FINISHED_JOBS_MAX).map(|(key, _)| *key)) {
-            self.jobs.legacy.remove(&key);
+            .filter(|(_, redrive)| redrive.finished);
+        for key in Vec::from_iter(
+            finished
+                .skip(FINISHED_BULK_ACTIONS_MAX)
+                .map(|(key, _)| *key),
+        ) {
+            self.bulk_actions.legacy.remove(&key);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Keeps a message from getting a due time that it would not live to see, as admission refuses such a delay.
 //!
-//! An edit by offset is refused as a whole. A job skips such messages.
+//! An edit by offset is refused as a whole. A bulk action skips such messages.
 
 use millpond_protocol::call::EditResult;
 use millpond_protocol::{ErrorCode, Offset, Timestamp, WireError};
@@ -12,10 +12,10 @@ use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
 
 impl Queue {
-    /// Checks a reschedule of these messages. With no offsets it is a job's, which selects its messages later.
+    /// Checks a reschedule of these messages. With no offsets it is a bulk action's, which selects its messages later.
     ///
     /// # Errors
-    /// Fails if one of the messages would expire first, or for a job, if every possible message would.
+    /// Fails if one of the messages would expire first, or for a bulk action, if every possible message would.
     pub fn check_reschedule(
         &self,
         collection: &Collection,

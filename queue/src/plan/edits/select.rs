@@ -11,7 +11,7 @@ use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 
 use crate::limits::DEAD_SCAN_MAX;
 use crate::queue::Queue;
-use crate::record::{Change, Collection, JobPlan};
+use crate::record::{BulkActionPlan, Change, Collection};
 use crate::state::dead_letter::DeadLetter;
 use crate::state::subscription::Subscription;
 use crate::state::topic::Topic;
@@ -150,9 +150,14 @@ impl Queue {
         offsets.filter_map(found).collect()
     }
 
-    /// Returns whether a message that a job has selected is still unfinished, but has changed so that it no longer
+    /// Returns whether a message that a bulk action has selected is still unfinished, but has changed so that it no longer
     /// matches.
-    pub(crate) fn has_left_selection(&self, plan: &JobPlan, offset: u64, now: Timestamp) -> bool {
+    pub(crate) fn has_left_selection(
+        &self,
+        plan: &BulkActionPlan,
+        offset: u64,
+        now: Timestamp,
+    ) -> bool {
         let Collection::Subscription(id) = &plan.collection else {
             return false;
         };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use millpond_protocol::{Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
-use crate::state::jobs::job::{Job, JobPace};
+use crate::state::bulk_actions::action::{BulkAction, BulkActionPace};
 
 /// Text that an API stores with a subscription, by key. The queue's rules never depend on it.
 pub type Labels = BTreeMap<String, String>;
@@ -19,8 +19,8 @@ pub struct SqsQueue {
     pub labels: Arc<Labels>,
     /// When the settings last changed; `None` if they have not since the subscription was created.
     pub changed_at: Option<Timestamp>,
-    /// The latest move tasks, oldest first. Only the last one may be running. From `Level::Causes` on they are jobs, and
-    /// this is empty.
+    /// The latest move tasks, oldest first. Only the last one may be running. From `Level::Causes` on they are bulk
+    /// actions, and this is empty.
     pub moves: Vec<MoveTask>,
 }
 
@@ -34,7 +34,7 @@ pub struct MoveTask {
     pub next: u64,
     pub end: u64,
     #[serde(skip)]
-    pub pace: JobPace,
+    pub pace: BulkActionPace,
 }
 
 /// A move task and its progress.
@@ -62,20 +62,20 @@ pub enum MoveState {
 }
 
 impl MoveView {
-    /// Returns a job as the SQS API shows it, if it is a move task.
-    pub(crate) fn of(job: &Job) -> Option<Self> {
-        let task = job.task.as_ref()?;
+    /// Returns a bulk action as the SQS API shows it, if it is a move task.
+    pub(crate) fn of(action: &BulkAction) -> Option<Self> {
+        let task = action.task.as_ref()?;
         Some(Self {
             id: task.started_at.0,
             destination: task.destination.as_ref().map(|(_, name)| name.clone()),
-            rate_per_s: job.plan.rate.fields().0,
+            rate_per_s: action.plan.rate.fields().0,
             started_at: task.started_at,
-            total: job.counted,
-            moved: job.changed,
+            total: action.counted,
+            moved: action.changed,
             state: match &task.failure {
                 Some(reason) => MoveState::Failed(reason.clone()),
-                None if job.is_cancelled => MoveState::Cancelled,
-                None if job.is_running() => MoveState::Running,
+                None if action.is_cancelled => MoveState::Cancelled,
+                None if action.is_running() => MoveState::Running,
                 None => MoveState::Completed,
             },
         })

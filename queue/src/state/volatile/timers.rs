@@ -12,8 +12,8 @@ pub enum Timer {
     Topic(TopicId),
     /// The session's deadline or grace period, a processing timeout, `hold_max` or a recall check.
     Session(SessionId),
-    /// The next step of a job.
-    Job(u64),
+    /// The next step of a bulk action.
+    BulkAction(u64),
     /// A producer has been idle too long.
     Producers,
     /// The next step of removing a topic's expired claims.

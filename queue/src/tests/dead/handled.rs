@@ -62,16 +62,19 @@ fn a_handled_dead_letter_is_not_redriven_while_an_earlier_one_waits() {
     rig.nack(handler, 2, 0, 1);
     rig.ack(handler, 2, 1, 1);
     let target = RedriveTarget::Subscription;
-    let job = redrive(&mut rig, DeadFilter::default(), None, target);
+    let bulk_action = redrive(&mut rig, DeadFilter::default(), None, target);
     let proposed = rig.dispatch();
     rig.ack(handler, 2, 2, 1);
     for proposal in proposed {
         rig.enact(&proposal, &mut Vec::new());
     }
     assert_eq!(rig.offsets(), [0, 4], "the first and the last letter");
-    let view = rig.queue.redrive_view(job).unwrap();
+    let view = rig.queue.redrive_view(bulk_action).unwrap();
     assert_eq!((view.total, view.done, view.finished), (4, 2, true));
-    assert_eq!(rig.queue.job_status(job).unwrap().skipped, 2);
+    assert_eq!(
+        rig.queue.bulk_action_status(bulk_action).unwrap().skipped,
+        2
+    );
 }
 
 #[test]

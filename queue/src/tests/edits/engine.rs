@@ -1,4 +1,4 @@
-//! The job engine: the steps that dispatch proposes, those that need the log, and jobs that run while the level is raised.
+//! Bulk actions: the steps that dispatch proposes, those that need the log, and actions that run while the level is raised.
 
 use super::*;
 use crate::internal::{MoveState, SqsQueueRecord};
@@ -17,8 +17,8 @@ fn a_redrive_takes_offsets_a_failure_and_a_slow_rate_together() {
     let mut rig = Rig::new();
     let (_, sub, dead) = rig.with_dead_letters(5);
     let selection = Selection::all().code(0).offsets([4, 1, 1, 9].map(Offset));
-    let rate = JobRate::PerHour(60);
-    let started = rig.job_record(EditRecord::StartJob(JobPlan {
+    let rate = BulkActionRate::PerHour(60);
+    let started = rig.bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
         rate,
         ..plan(&dead, REDRIVE, selection)
     }));
@@ -26,17 +26,17 @@ fn a_redrive_takes_offsets_a_failure_and_a_slow_rate_together() {
     rig.run_for(59_000);
     assert_eq!(rig.view(sub).ready, 1);
     rig.run_for(2_000);
-    assert_eq!(rig.queue.running_jobs().count(), 0);
+    assert_eq!(rig.queue.running_bulk_actions().count(), 0);
     rig.consumer(sub, 1, 10);
     assert_eq!(rig.offsets(), [1, 4]);
 }
 
 #[test]
-fn a_restart_does_not_speed_up_a_slow_job() {
+fn a_restart_does_not_speed_up_a_slow_bulk_action() {
     let mut rig = Rig::new();
     let (_, sub, dead) = rig.with_dead_letters(9);
-    rig.job_record(EditRecord::StartJob(JobPlan {
-        rate: JobRate::PerDay(3),
+    rig.bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
+        rate: BulkActionRate::PerDay(3),
         ..plan(&dead, REDRIVE, Selection::all())
     }));
     for hours in 1..=23 {
@@ -57,10 +57,12 @@ fn a_step_is_proposed_after_the_leases_of_its_round() {
         Change::Cancel,
         Selection::all(),
     );
-    let job = rig.job_record(EditRecord::StartJob(cancel)).job;
+    let bulk_action = rig
+        .bulk_action_record(EditRecord::StartBulkAction(cancel))
+        .job;
     rig.consumer(sub, 1, 2);
     assert_eq!(rig.offsets(), [0, 1]);
-    let status = rig.queue.job_status(job).unwrap();
+    let status = rig.queue.bulk_action_status(bulk_action).unwrap();
     assert_eq!((status.changed, status.skipped), (3, 2));
 }
 
@@ -68,38 +70,38 @@ fn a_step_is_proposed_after_the_leases_of_its_round() {
 fn a_step_that_tests_contents_waits_for_the_owner_of_the_log_and_keeps_its_rate() {
     let mut rig = Rig::new();
     let (_, sub, dead) = rig.with_dead_letters(2);
-    let (rate, selection) = (JobRate::PerSecond(1), Selection::all().search("x"));
-    let job = rig
-        .job_record(EditRecord::StartJob(JobPlan {
+    let (rate, selection) = (BulkActionRate::PerSecond(1), Selection::all().search("x"));
+    let bulk_action = rig
+        .bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
             rate,
             ..plan(&dead, REDRIVE, selection)
         }))
         .job;
     rig.run();
-    assert!(rig.queue.jobs_to_read().eq([job]) && rig.view(sub).dead == 2);
-    rig.job_record(rig.next_step_record(job).unwrap());
+    assert!(rig.queue.bulk_actions_to_read().eq([bulk_action]) && rig.view(sub).dead == 2);
+    rig.bulk_action_record(rig.next_step_record(bulk_action).unwrap());
     rig.run_for(900);
-    assert_eq!(rig.queue.jobs_to_read().count(), 0);
+    assert_eq!(rig.queue.bulk_actions_to_read().count(), 0);
     rig.run_for(200);
-    assert!(rig.queue.jobs_to_read().eq([job]));
+    assert!(rig.queue.bulk_actions_to_read().eq([bulk_action]));
 }
 
 #[test]
 fn a_redrive_by_failure_is_counted_before_its_record_is_applied() {
     let mut rig = Rig::new();
     let (_, _, dead) = rig.with_dead_letters(50);
-    let start = EditRecord::StartJob(plan(&dead, REDRIVE, Selection::all().code(0))).into();
+    let start = EditRecord::StartBulkAction(plan(&dead, REDRIVE, Selection::all().code(0))).into();
     let mut survey = rig.queue.survey(&start).unwrap();
     while !survey.is_complete() {
         rig.queue.continue_survey(&mut survey, 7, rig.now);
     }
-    let started = rig.job_record(survey.counted_redrive(&start).unwrap());
+    let started = rig.bulk_action_record(survey.counted_redrive(&start).unwrap());
     rig.reload();
-    assert_eq!(rig.queue.job_status(started.job).unwrap().total, 50);
+    assert_eq!(rig.queue.bulk_action_status(started.job).unwrap().total, 50);
 }
 
 #[test]
-fn jobs_of_every_kind_finish_after_the_level_is_raised() {
+fn bulk_actions_of_every_kind_finish_after_the_level_is_raised() {
     for (has_steps_under_way, restarts) in [(false, false), (true, false), (false, true)] {
         let mut rig = Rig::at(Level::Accounting);
         let (topic, sub, _) = rig.with_dead_letters(20);
@@ -132,8 +134,8 @@ fn jobs_of_every_kind_finish_after_the_level_is_raised() {
             Change::Cancel,
             Selection::all(),
         );
-        rig.job_record(EditRecord::StartJob(JobPlan {
-            rate: JobRate::PerSecond(10),
+        rig.bulk_action_record(EditRecord::StartBulkAction(BulkActionPlan {
+            rate: BulkActionRate::PerSecond(10),
             ..cancel
         }));
         rig.run_for(450);
@@ -148,18 +150,22 @@ fn jobs_of_every_kind_finish_after_the_level_is_raised() {
             rig.reload();
         }
         assert_eq!(
-            (views(&rig.queue), rig.queue.running_jobs().count()),
+            (views(&rig.queue), rig.queue.running_bulk_actions().count()),
             (before, 3)
         );
         for proposal in under_way.iter().flatten() {
             rig.enact(proposal, &mut Vec::new());
         }
         rig.run_for(3_000);
-        let jobs = rig.queue.list_jobs(&Default::default());
-        let results = Vec::from_iter(jobs.iter().map(|job| (job.state, job.changed)));
+        let bulk_actions = rig.queue.list_bulk_actions(&Default::default());
+        let results = Vec::from_iter(
+            bulk_actions
+                .iter()
+                .map(|bulk_action| (bulk_action.state, bulk_action.changed)),
+        );
         assert_eq!(
             results,
-            [15, 20, 20].map(|count| (JobState::Finished, count))
+            [15, 20, 20].map(|count| (BulkActionState::Finished, count))
         );
         assert_eq!(rig.queue.moves(moved)[0].state, MoveState::Completed);
         assert_eq!((rig.view(sub).ready, rig.view(sub).dead), (35, 5));

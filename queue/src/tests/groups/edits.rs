@@ -1,32 +1,34 @@
 //! Operators' commands on follow-ups and parts: none starts a follow-up early, and some reach its parts.
 
-use millpond_protocol::call::{JobStatus, MessageOutcome, Selection};
+use millpond_protocol::call::{BulkActionStatus, MessageOutcome, Selection};
 use millpond_protocol::control::DeadFilter;
 
 use super::*;
-use crate::internal::{EditRecord, JobPlan, JobRate};
+use crate::internal::{BulkActionPlan, BulkActionRate, EditRecord};
 use EditResult::{Changed, NotDelayed, PartsForbidden, WaitsForParts};
 
 const TO_TOPIC: Change = Change::Redrive(RedriveTarget::Topic);
 
 impl Flows {
     /// Runs a bulk action over all jobs of a queue, with a restart before its first step.
-    fn edit_all(&mut self, line: Line, change: Change, limits: &TokenLimits) -> JobStatus {
-        let plan = JobPlan {
+    fn edit_all(&mut self, line: Line, change: Change, limits: &TokenLimits) -> BulkActionStatus {
+        let plan = BulkActionPlan {
             topic: line.name.to_owned(),
             subscription: Some("run".to_owned()),
             collection: Collection::Subscription(line.sub),
             change,
             selection: Selection::all(),
             limit: None,
-            rate: JobRate::Unlimited,
+            rate: BulkActionRate::Unlimited,
         };
-        let Outcome::Job(job) = self.operate(&EditRecord::StartJob(plan).into(), limits) else {
+        let Outcome::BulkAction(status) =
+            self.operate(&EditRecord::StartBulkAction(plan).into(), limits)
+        else {
             panic!("the bulk action was refused");
         };
         self.rig.restart_from_snapshot();
         self.settle();
-        self.rig.queue.job_status(job.job).unwrap()
+        self.rig.queue.bulk_action_status(status.job).unwrap()
     }
 
     fn redrive_all(&mut self, line: Line, limits: &TokenLimits) {
@@ -54,8 +56,8 @@ fn no_new_due_time_starts_a_waiting_follow_up() {
         let delayed = Collection::Delayed(home.topic);
         assert_eq!(flows.edit_in(delayed, change, 0), NotDelayed);
     }
-    let job = flows.edit_all(home, Change::RunNow, &TokenLimits::default());
-    assert_eq!((job.changed, job.skipped), (1, 1));
+    let status = flows.edit_all(home, Change::RunNow, &TokenLimits::default());
+    assert_eq!((status.changed, status.skipped), (1, 1));
     assert_eq!(flows.work_off(home, &[]), [1]);
 }
 
@@ -282,8 +284,8 @@ fn a_cancel_needs_the_right_to_every_topic_that_it_reaches() {
     };
     assert_eq!(results[0].result, PartsForbidden);
 
-    let job = flows.edit_all(home, Change::Cancel, &limited);
-    assert_eq!((job.changed, job.skipped), (2, 2));
+    let status = flows.edit_all(home, Change::Cancel, &limited);
+    assert_eq!((status.changed, status.skipped), (2, 2));
     assert!(flows.is_waiting(home, 0) && flows.rig.view(work.sub).backlog == 1);
     flows.edit_all(home, Change::Cancel, &full);
     assert_eq!(flows.rig.view(work.sub).backlog, 0);

@@ -3,7 +3,7 @@
 use millpond_protocol::call::{Explanation, MessageOutcome, Selection};
 
 use super::*;
-use crate::internal::{EditRecord, FinishedWindow, JobPlan, JobRate, OffsetRun};
+use crate::internal::{BulkActionPlan, BulkActionRate, EditRecord, FinishedWindow, OffsetRun};
 use crate::limits::{EARLIER_OUTCOMES_MAX, FAILURES_KEPT_MAX, REMOVED_RUNS_MAX, STEP_ROWS_MAX};
 use crate::tests::snapshot::tables::Disk;
 
@@ -311,21 +311,22 @@ fn the_history_goes_when_its_messages_are_trimmed_or_reclaimed_behind_a_stuck_on
 }
 
 #[test]
-fn the_operator_of_a_job_is_named_by_each_of_its_steps_and_by_nothing_else() {
+fn the_operator_of_a_bulk_action_is_named_by_each_of_its_steps_and_by_nothing_else() {
     let mut case = Case::retaining();
     case.publish("aaa");
     let collection = Collection::Subscription(case.sub);
-    let plan = JobPlan {
+    let plan = BulkActionPlan {
         topic: "t".into(),
         subscription: Some("s".into()),
         collection: collection.clone(),
         change: Change::Cancel,
         selection: Selection::all(),
         limit: None,
-        rate: JobRate::Unlimited,
+        rate: BulkActionRate::Unlimited,
     };
-    let Outcome::Job(status) = case.by_operator(&EditRecord::StartJob(plan).into()) else {
-        panic!("the job was refused");
+    let Outcome::BulkAction(status) = case.by_operator(&EditRecord::StartBulkAction(plan).into())
+    else {
+        panic!("the bulk action was refused");
     };
     case.rig.edit(&collection, Change::Cancel, &[1]);
     for offset in [Offset(0), Offset(2)] {

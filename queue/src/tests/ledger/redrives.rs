@@ -27,8 +27,11 @@ fn a_dead_letter_without_room_stays_dead() {
                     .redrive_room(case.dead_topic(), sample, target);
                 assert_eq!(room, Some(3));
             }
-            let job = case.redrive(target);
-            assert_eq!((job.done, job.total, job.finished), (3, 8, true));
+            let redrive = case.redrive(target);
+            assert_eq!(
+                (redrive.done, redrive.total, redrive.finished),
+                (3, 8, true)
+            );
             assert_eq!(case.backlog_and_dead(), (4, 5), "{on_limit:?} {target:?}");
             case.consume(4, None);
             assert_eq!(case.redrive(target).done, 4);

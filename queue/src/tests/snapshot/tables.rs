@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use super::*;
-use crate::internal::{Change, Collection, EditRecord, JobPlan, JobRate, PageSource};
+use crate::internal::{BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, PageSource};
 
 /// The chunks of the installed snapshot.
 #[derive(Clone, Default)]
@@ -144,7 +144,7 @@ fn expiry_waits_while_the_tables_are_full() {
 }
 
 #[test]
-fn jobs_wait_while_the_tables_are_full() {
+fn bulk_actions_wait_while_the_tables_are_full() {
     let (mut rig, sub) = with_full_tables(plain());
     let dead = Collection::DeadLetters {
         topic: rig.queue.topic_id("other").unwrap(),
@@ -156,20 +156,20 @@ fn jobs_wait_while_the_tables_are_full() {
         (Collection::Subscription(sub), Change::Cancel),
         (Collection::Subscription(sub), Change::RunNow),
     ] {
-        let plan = JobPlan {
+        let plan = BulkActionPlan {
             topic: "t".into(),
             subscription: Some("s".into()),
             collection,
             change,
             selection: Default::default(),
             limit: None,
-            rate: JobRate::Unlimited,
+            rate: BulkActionRate::Unlimited,
         };
-        rig.apply(&EditRecord::StartJob(plan).into());
+        rig.apply(&EditRecord::StartBulkAction(plan).into());
     }
     let refusals = |rig: &Rig| {
-        let step = |job| rig.queue.step_record(job, &[], Offset(0), rig.now);
-        [1, 2, 3].map(|job| step(job).err().map(|error| error.code))
+        let step = |bulk_action| rig.queue.step_record(bulk_action, &[], Offset(0), rig.now);
+        [1, 2, 3].map(|bulk_action| step(bulk_action).err().map(|error| error.code))
     };
     assert_eq!(refusals(&rig), [Some(ErrorCode::Memory); 3]);
 

@@ -90,10 +90,10 @@ fn counts_over_many_dead_letters_take_bounded_steps() {
     let redrive = redrive(topic, reason);
     let counted = rig.survey_in_steps(&redrive).counted_redrive(&redrive);
     let before = rig.queue.work();
-    let Outcome::Redrive(job) = rig.apply(&counted.unwrap()) else {
+    let Outcome::Redrive(view) = rig.apply(&counted.unwrap()) else {
         panic!("the redrive was refused");
     };
-    assert!(job.total == MANY && rig.queue.work() - before < 100);
+    assert!(view.total == MANY && rig.queue.work() - before < 100);
     rig.rounds();
     assert_eq!(rig.view(subscription).dead, 0);
 }

@@ -90,7 +90,7 @@ impl Survey {
     #[must_use]
     pub fn counted_redrive(&self, record: &Record<'_>) -> Option<Record<'static>> {
         if let Record::Steer(edit) = record
-            && let EditRecord::StartJob(plan) = &**edit
+            && let EditRecord::StartBulkAction(plan) = &**edit
         {
             return Some(EditRecord::StartCounted(plan.clone(), self.facts.letters).into());
         }
@@ -214,7 +214,7 @@ impl Queue {
                 (needs.topic, needs.letters) = (*topic, Some(letters));
             }
             Record::Steer(edit) if self.has_level(Level::Causes) => {
-                let EditRecord::StartJob(plan) = &**edit else {
+                let EditRecord::StartBulkAction(plan) = &**edit else {
                     return None;
                 };
                 let (dead, topic, subscription) = plan.counted_source()?;

@@ -1,9 +1,9 @@
 //! The stage of erasure that rewrites the segments, one at a time and oldest first.
 //!
-//! A first packing job only reads. It finds whether the segment has anything to drop, and whose errors its live records
-//! hold. The shard checks which of those messages are gone, and a second job writes the new file if it would differ.
+//! A first packing work item only reads. It finds whether the segment has anything to drop, and whose errors its live records
+//! hold. The shard checks which of those messages are gone, and a second work item writes the new file if it would differ.
 //!
-//! Messages that were sent or that failed together share a record. The jobs blank the parts of those that are gone.
+//! Messages that were sent or that failed together share a record. The work items blank the parts of those that are gone.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::shard::{Fatal, Outbox, Shard};
 
 /// The number of failures that one step checks.
 const FAILURES_PER_STEP: usize = 512;
-/// A job may have one live row for this many bytes of the tables' memory, but always `ROWS_MIN`.
+/// A work item may have one live row for this many bytes of the tables' memory, but always `ROWS_MIN`.
 const TABLE_BYTES_PER_ROW: u64 = 256;
 const ROWS_MIN: u64 = 1 << 18;
 
@@ -39,19 +39,19 @@ pub(super) struct Segments {
 
 #[derive(Debug)]
 struct Work {
-    /// The segment and its generation. The scan may replace it between two jobs.
+    /// The segment and its generation. The scan may replace it between two work items.
     file: (SegmentId, u32),
     last: LogIndex,
     blanker: Arc<Blanker>,
-    /// `None` while the job runs.
+    /// `None` while the work item runs.
     outcome: Option<PackOutcome>,
-    /// The failures that the first job has found, as far as their messages are known to be gone.
+    /// The failures that the first work item has found, as far as their messages are known to be gone.
     gone: BTreeSet<Failure>,
 }
 
 #[derive(Debug)]
 enum Blanker {
-    /// For the first job: collects the failures that have a text.
+    /// For the first work item: collects the failures that have a text.
     Surveying(Mutex<Vec<Failure>>),
     /// For the second: blanks the texts of these.
     Blanking(BTreeSet<Failure>),
@@ -83,7 +83,7 @@ impl Segments {
         }
     }
 
-    /// Notes the outcome of a packing job, and returns whether it was this stage's. One that has failed is repeated.
+    /// Notes the outcome of a packing work item, and returns whether it was this stage's. One that has failed is repeated.
     pub fn note_packed(&mut self, outcome: Option<PackOutcome>) -> bool {
         let Some(work) = self.work.take_if(|work| work.outcome.is_none()) else {
             return false;
@@ -102,7 +102,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         clock_us: u64,
         out: &mut Outbox<S>,
     ) -> Result<Step, Fatal> {
-        // 1. Act on the outcome of the last job.
+        // 1. Act on the outcome of the last work item.
         let mut needed_bytes = 0;
         if let Some(work) = &mut segments.work {
             let Some(outcome) = work.outcome else {
@@ -146,16 +146,16 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         if !self.can_spare(needed_bytes) {
             return Ok(Step::Blocked(Obstacle::Space));
         }
-        // 3. Plan it. A job that may write no byte only reads.
+        // 3. Plan it. A work item that may write no byte only reads.
         let (blanker, bytes_max) = match segments.work.take() {
             Some(work) => (Blanker::Blanking(work.gone), u64::MAX),
             None => (Blanker::Surveying(Mutex::default()), 0),
         };
         let blanker = Arc::new(blanker);
         let rows_max = (self.table_bytes / TABLE_BYTES_PER_ROW).max(ROWS_MIN);
-        let mut job = self.pack_job(std::slice::from_ref(segment), None, bytes_max)?;
-        job.erase_with(blanker.clone(), rows_max);
-        out.jobs.push(crate::shard::Job::Clean(job.into()));
+        let mut packing = self.prepare_packing(std::slice::from_ref(segment), None, bytes_max)?;
+        packing.erase_with(blanker.clone(), rows_max);
+        out.jobs.push(crate::shard::Job::Clean(packing.into()));
         segments.work = Some(Work {
             file,
             last: segment.last,
@@ -166,7 +166,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         Ok(Step::After(POLL_US))
     }
 
-    /// Checks some of the failures that a job has found. Returns false if none was left.
+    /// Checks some of the failures that a work item has found. Returns false if none was left.
     fn check_failures(&self, work: &mut Work) -> bool {
         let Blanker::Surveying(found) = &*work.blanker else {
             return false;

@@ -116,7 +116,7 @@ impl<S: Storage, C: Clock> Shard<S, C> {
             .map(|(term, _)| term))
     }
 
-    /// Takes a snapshot at the last entry, running the jobs on this thread.
+    /// Takes a snapshot at the last entry, running the work items on this thread.
     pub(in crate::shard) fn snapshot_now(&mut self, last: LogIndex) -> Result<(), Fatal> {
         if self.log.snapshot_index() == Some(last) {
             return Ok(());
@@ -125,11 +125,11 @@ impl<S: Storage, C: Clock> Shard<S, C> {
         let mut out = Outbox::default();
         while self.is_snapshot_progressing() {
             self.maintain(&mut out)?;
-            for job in std::mem::take(&mut out.jobs) {
-                self.job_done(job.run())?;
+            for work in std::mem::take(&mut out.jobs) {
+                self.job_done(work.run())?;
             }
         }
-        // Any other failure of a job is an error above.
+        // Any other failure of a work item is an error above.
         match self.log.snapshot_index() == Some(last) {
             true => Ok(()),
             false => Err(LogError::DiskFull.into()),

@@ -1,4 +1,4 @@
-//! Converts the records of plain redrives to jobs.
+//! Converts the records of plain redrives to bulk actions.
 
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
 use millpond_protocol::{Offset, TopicId};
@@ -7,7 +7,7 @@ use crate::apply::unknown_topic;
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
-use crate::record::{Change, JobPlan, JobRate, LetterCounts};
+use crate::record::{BulkActionPlan, BulkActionRate, Change, LetterCounts};
 
 impl Queue {
     pub(in crate::apply) fn redrive(
@@ -25,12 +25,15 @@ impl Queue {
         if !self.topics.contains_key(&dead) {
             return unknown_topic();
         }
-        let (change, rate) = (Change::Redrive(target), JobRate::per_second(rate_per_s));
-        let plan = JobPlan::for_dead_letters(dead, names, filter, change, rate);
-        as_redrive(self.start_job(&plan, counts))
+        let (change, rate) = (
+            Change::Redrive(target),
+            BulkActionRate::per_second(rate_per_s),
+        );
+        let plan = BulkActionPlan::for_dead_letters(dead, names, filter, change, rate);
+        as_redrive(self.start_bulk_action(&plan, counts))
     }
 
-    /// Applies a `RedriveStep` record. A step proposed just before the level was raised advances the job.
+    /// Applies a `RedriveStep` record. A step proposed just before the level was raised advances the bulk action.
     pub(in crate::apply) fn redrive_step(
         &mut self,
         at: RecordMeta,
@@ -39,27 +42,29 @@ impl Queue {
         next: Offset,
         out: &mut Vec<Effect>,
     ) -> Outcome {
-        match self.is_redrive_job(key) {
-            true => as_redrive(self.job_step(at, key, letters.iter().copied(), &[], next, out)),
+        match self.is_bulk_redrive(key) {
+            true => {
+                as_redrive(self.bulk_action_step(at, key, letters.iter().copied(), &[], next, out))
+            }
             false => self.legacy_redrive_step(at, key, letters, next, out),
         }
     }
 
     pub(in crate::apply) fn redrive_cancel(&mut self, key: u64) -> Outcome {
-        match self.is_redrive_job(key) {
-            true => as_redrive(self.cancel_job(key)),
+        match self.is_bulk_redrive(key) {
+            true => as_redrive(self.cancel_bulk_action(key)),
             false => self.legacy_redrive_cancel(key),
         }
     }
 
-    fn is_redrive_job(&self, key: u64) -> bool {
+    fn is_bulk_redrive(&self, key: u64) -> bool {
         self.has_level(Level::Causes) && self.redrive_view(key).is_some()
     }
 }
 
 fn as_redrive(outcome: Outcome) -> Outcome {
     match outcome {
-        Outcome::Job(status) => Outcome::Redrive(status.redrive_view()),
+        Outcome::BulkAction(status) => Outcome::Redrive(status.redrive_view()),
         other => other,
     }
 }

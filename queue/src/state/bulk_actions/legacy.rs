@@ -1,4 +1,4 @@
-//! The state of a plain redrive below `Level::Causes`. Raising the level turns it into a [`Job`].
+//! The state of a plain redrive below `Level::Causes`. Raising the level turns it into a [`BulkAction`].
 
 use std::sync::Arc;
 
@@ -6,8 +6,8 @@ use millpond_protocol::TopicId;
 use millpond_protocol::control::{DeadFilter, RedriveTarget, RedriveView};
 use serde::{Deserialize, Serialize};
 
-use super::job::{Job, JobPace};
-use crate::record::{Change, JobPlan, JobRate};
+use super::action::{BulkAction, BulkActionPace};
+use crate::record::{BulkActionPlan, BulkActionRate, Change};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redrive {
@@ -17,7 +17,7 @@ pub struct Redrive {
     pub filter: DeadFilter,
     pub rate_per_s: Option<u32>,
     pub target: RedriveTarget,
-    /// The offset of the next dead letter to examine, and the end of the job's range.
+    /// The offset of the next dead letter to examine, and the end of the redrive's range.
     pub next: u64,
     pub end: u64,
     pub total: u64,
@@ -26,13 +26,13 @@ pub struct Redrive {
     pub cancelled: bool,
     /// Volatile: when the next step may be proposed, and whether one is pending.
     #[serde(skip)]
-    pub pace: JobPace,
+    pub pace: BulkActionPace,
 }
 
 impl Redrive {
-    pub fn view(&self, job: u64) -> RedriveView {
+    pub fn view(&self, number: u64) -> RedriveView {
         RedriveView {
-            job,
+            job: number,
             total: self.total,
             done: self.done,
             finished: self.finished,
@@ -40,20 +40,20 @@ impl Redrive {
         }
     }
 
-    /// Returns the job that goes on where this one is.
-    pub fn to_job(&self) -> Job {
+    /// Returns the bulk action that goes on where this one is.
+    pub fn to_bulk_action(&self) -> BulkAction {
         let names = (&*self.source_topic, &*self.subscription);
         let (change, rate) = (
             Change::Redrive(self.target),
-            JobRate::per_second(self.rate_per_s),
+            BulkActionRate::per_second(self.rate_per_s),
         );
-        let plan = JobPlan::for_dead_letters(self.topic, names, &self.filter, change, rate);
-        let mut job = Job::new(plan, self.next.min(self.end)..self.end);
-        (job.counted, job.changed) = (self.total, self.done);
-        (job.is_cancelled, job.pace) = (self.cancelled, self.pace.clone());
+        let plan = BulkActionPlan::for_dead_letters(self.topic, names, &self.filter, change, rate);
+        let mut action = BulkAction::new(plan, self.next.min(self.end)..self.end);
+        (action.counted, action.changed) = (self.total, self.done);
+        (action.is_cancelled, action.pace) = (self.cancelled, self.pace.clone());
         if self.finished && !self.cancelled {
-            job.skip_rest();
+            action.skip_rest();
         }
-        job
+        action
     }
 }

@@ -1,4 +1,4 @@
-//! Redrive jobs: their targets, rate and filters.
+//! Redrives: their targets, rate and filters.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn a_redriven_message_restarts_in_its_own_subscription_only() {
     let mut rig = Rig::new();
     let (topic, sub) = two_dead(&mut rig);
     let other = rig.sub(topic, "other");
-    let job = redrive(
+    let bulk_action = redrive(
         &mut rig,
         DeadFilter::default(),
         None,
@@ -16,7 +16,7 @@ fn a_redriven_message_restarts_in_its_own_subscription_only() {
     let got = rig.run();
     assert_eq!(got.iter().map(|got| got.offset).collect::<Vec<_>>(), [0, 1]);
     assert!(got.iter().all(|got| (got.attempt, got.delivery) == (1, 2)));
-    let view = rig.queue.redrive_view(job).unwrap();
+    let view = rig.queue.redrive_view(bulk_action).unwrap();
     assert_eq!((view.total, view.done, view.finished), (2, 2, true));
     assert_eq!(rig.dead_letters("t", "s").len(), 0);
     assert_eq!(
@@ -60,7 +60,7 @@ fn a_redrive_keeps_its_pace_and_stops_half_way_without_a_loss() {
     for offset in 0..100 {
         rig.settle(sub, 1, offset, 1, reject());
     }
-    let job = redrive(
+    let bulk_action = redrive(
         &mut rig,
         DeadFilter::default(),
         Some(20),
@@ -72,7 +72,7 @@ fn a_redrive_keeps_its_pace_and_stops_half_way_without_a_loss() {
         "about 20 a second: {}",
         got.len()
     );
-    let Outcome::Redrive(view) = rig.apply(&Record::RedriveCancel { job }) else {
+    let Outcome::Redrive(view) = rig.apply(&Record::RedriveCancel { bulk_action }) else {
         panic!();
     };
     assert!(view.finished && view.cancelled);
@@ -88,9 +88,9 @@ fn a_filter_selects_dead_letters_by_offset_reason_and_limit() {
         reason: Some(DeadReason::MaxAge),
         ..Default::default()
     };
-    let job = redrive(&mut rig, filter, None, RedriveTarget::Subscription);
+    let bulk_action = redrive(&mut rig, filter, None, RedriveTarget::Subscription);
     assert!(
-        rig.queue.redrive_view(job).unwrap().finished,
+        rig.queue.redrive_view(bulk_action).unwrap().finished,
         "there is none"
     );
     let filter = DeadFilter {
@@ -128,10 +128,10 @@ fn filter_offsets_may_be_unordered_and_repeated() {
         offsets: [4, 1, 4, 9, 2].map(Offset).to_vec(),
         ..Default::default()
     };
-    let job = redrive(&mut rig, filter, None, RedriveTarget::Subscription);
-    assert_eq!(rig.queue.redrive_view(job).unwrap().total, 3);
+    let bulk_action = redrive(&mut rig, filter, None, RedriveTarget::Subscription);
+    assert_eq!(rig.queue.redrive_view(bulk_action).unwrap().total, 3);
     assert_eq!(rig.offsets(), [1, 2, 4]);
-    let view = rig.queue.redrive_view(job).unwrap();
+    let view = rig.queue.redrive_view(bulk_action).unwrap();
     assert!((view.finished, view.done) == (true, 3), "{view:?}");
     let purged = rig.apply(&Record::DeadPurge {
         topic: rig.queue.dead_topic("t", "s").unwrap(),

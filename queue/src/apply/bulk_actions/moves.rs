@@ -1,4 +1,4 @@
-//! Converts the records of move tasks, which empty an SQS queue into other topics, to jobs, and moves each message.
+//! Converts the records of move tasks, which empty an SQS queue into other topics, to bulk actions, and moves each message.
 //!
 //! A message leaves its subscription and arrives at its destination within one record. It keeps its body, and so its
 //! identity. Messages that are leased when the task reaches them stay where they are.
@@ -11,9 +11,9 @@ use crate::apply::{unknown_subscription, unknown_topic};
 use crate::effect::{Effect, Outcome};
 use crate::level::Level;
 use crate::queue::{Queue, RecordMeta};
-use crate::record::{Change, Collection, JobPlan, JobRate};
+use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection};
+use crate::state::bulk_actions::action::{BulkAction, BulkActionPace, MoveDetails};
 use crate::state::dirty;
-use crate::state::jobs::job::{Job, JobPace, MoveDetails};
 use crate::state::subscription::ledger::Cause;
 use crate::state::subscription::sqs_queue::{MoveState, MoveTask, MoveView};
 use crate::state::topic::Overrides;
@@ -71,7 +71,7 @@ impl Queue {
             destination,
             next,
             end,
-            pace: JobPace::default(),
+            pace: BulkActionPace::default(),
         };
         match self.has_level(Level::Causes) {
             true => self.add_move(id, task),
@@ -80,7 +80,7 @@ impl Queue {
         Outcome::Move(view)
     }
 
-    /// Stores a move task as a job.
+    /// Stores a move task as a bulk action.
     pub(in crate::apply) fn add_move(&mut self, id: SubscriptionId, task: MoveTask) {
         let Some(sub) = self.subscriptions.get(&id) else {
             return;
@@ -96,7 +96,7 @@ impl Queue {
             .topics
             .get(&sub.topic)
             .map(|topic| topic.name.to_string());
-        let plan = JobPlan {
+        let plan = BulkActionPlan {
             topic: topic.unwrap_or_default(),
             subscription: Some(sub.name.to_string()),
             collection: Collection::Subscription(id),
@@ -105,24 +105,24 @@ impl Queue {
             ),
             selection: Selection::all(),
             limit: None,
-            rate: JobRate::per_second(view.rate_per_s),
+            rate: BulkActionRate::per_second(view.rate_per_s),
         };
-        let mut job = Job::new(plan, next.min(end)..end);
-        (job.counted, job.changed, job.pace) = (view.total, view.moved, pace);
-        job.task = Some(MoveDetails {
+        let mut action = BulkAction::new(plan, next.min(end)..end);
+        (action.counted, action.changed, action.pace) = (view.total, view.moved, pace);
+        action.task = Some(MoveDetails {
             started_at: view.started_at,
             destination: destination.zip(view.destination),
             failure: None,
         });
         match view.state {
             MoveState::Running | MoveState::Completed => {}
-            MoveState::Cancelled => job.is_cancelled = true,
-            MoveState::Failed(reason) => job.fail_move(&reason),
+            MoveState::Cancelled => action.is_cancelled = true,
+            MoveState::Failed(reason) => action.fail_move(&reason),
         }
-        self.add_job(job);
+        self.add_bulk_action(action);
     }
 
-    /// Applies a `MoveStep` record. A step proposed just before the level was raised advances the task's job.
+    /// Applies a `MoveStep` record. A step proposed just before the level was raised advances the task's bulk action.
     pub(in crate::apply) fn move_step(
         &mut self,
         at: RecordMeta,
@@ -131,10 +131,10 @@ impl Queue {
         next: Offset,
         out: &mut Vec<Effect>,
     ) -> Outcome {
-        let Some(key) = self.job_of_move(id, task) else {
+        let Some(key) = self.bulk_action_of_move(id, task) else {
             return self.legacy_move_step(at, (id, task), offsets, next, out);
         };
-        self.job_step(at, key, offsets.iter().copied(), &[], next, out);
+        self.bulk_action_step(at, key, offsets.iter().copied(), &[], next, out);
         Outcome::Done
     }
 
@@ -211,10 +211,10 @@ impl Queue {
     }
 
     pub(in crate::apply) fn cancel_move(&mut self, id: SubscriptionId, task: u64) -> Outcome {
-        let view = match self.job_of_move(id, task) {
+        let view = match self.bulk_action_of_move(id, task) {
             Some(key) => {
-                self.cancel_job(key);
-                self.jobs.all.get(&key).and_then(MoveView::of)
+                self.cancel_bulk_action(key);
+                self.bulk_actions.all.get(&key).and_then(MoveView::of)
             }
             None => self.legacy_cancel_move(id, task),
         };
@@ -227,16 +227,16 @@ impl Queue {
 
     /// Forgets the move tasks of a subscription that has been deleted.
     pub(in crate::apply) fn forget_moves(&mut self, id: SubscriptionId) {
-        for key in Vec::from_iter(self.jobs.moves(id).map(|(key, _)| key)) {
-            self.jobs.all.remove(&key);
-            self.scheduler.jobs_to_read.remove(&key);
-            self.dirty.mark(dirty::EDIT_JOBS);
+        for key in Vec::from_iter(self.bulk_actions.moves(id).map(|(key, _)| key)) {
+            self.bulk_actions.all.remove(&key);
+            self.scheduler.bulk_actions_to_read.remove(&key);
+            self.dirty.mark(dirty::BULK_ACTIONS);
         }
     }
 
-    /// Returns the number of a running move task's job.
-    fn job_of_move(&self, id: SubscriptionId, task: u64) -> Option<u64> {
-        let (key, job) = self.jobs.moves(id).next()?;
-        (job.is_running() && job.task.as_ref()?.started_at.0 == task).then_some(key)
+    /// Returns the number of a running move task's bulk action.
+    fn bulk_action_of_move(&self, id: SubscriptionId, task: u64) -> Option<u64> {
+        let (key, action) = self.bulk_actions.moves(id).next()?;
+        (action.is_running() && action.task.as_ref()?.started_at.0 == task).then_some(key)
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the matches of the steps that depend on the bytes of messages, and has the shard log them.
 //!
-//! The driver keeps no state. The queue paces every job, and proposes the other steps by itself.
+//! The driver keeps no state. The queue paces every bulk action, and proposes the other steps by itself.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::memory::Class;
 use crate::service::Context;
-use crate::service::admin::command::StepJob;
+use crate::service::admin::command::StepBulkAction;
 use crate::service::admin::scan::Scan;
 use crate::service::admin::{query, run_own};
 use crate::service::ask::Ask;
@@ -21,11 +21,11 @@ use crate::shard::operation::Operation;
 
 /// The pause after a step that failed, for example because the disk is full.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// The time for which one step searches. Steps run in sequence, so every other job waits this long.
+/// The time for which one step searches. Steps run in sequence, so every other bulk action waits this long.
 const STEP_SCAN_TIME: Duration = Duration::from_millis(20);
 
-/// Drives jobs whenever this broker serves, until it shuts down.
-pub async fn drive_jobs(context: Arc<Context>) {
+/// Drives bulk actions whenever this broker serves, until it shuts down.
+pub async fn drive_bulk_actions(context: Arc<Context>) {
     let mut draining = context.draining.clone();
     let driving = async {
         loop {
@@ -41,20 +41,23 @@ pub async fn drive_jobs(context: Arc<Context>) {
     }
 }
 
-/// Gives each waiting job a step in turn, for one period of serving.
+/// Gives each waiting bulk action a step in turn, for one period of serving.
 async fn drive(context: &Context) -> Result<Infallible, WireError> {
     let mut warnings = Warnings::default();
     loop {
-        let waiting: Vec<_> = query(context, |queue, _| Ok(queue.jobs_to_read().collect())).await?;
+        let waiting: Vec<_> = query(context, |queue, _| {
+            Ok(queue.bulk_actions_to_read().collect())
+        })
+        .await?;
         if waiting.is_empty() {
             let ask = Ask::new(context).await?;
             ask.operate(Operation::AwaitJob).await?;
         }
         let mut has_failed = false;
-        for job in waiting {
-            if let Err(error) = step(context, &Ask::new(context).await?, job).await {
+        for bulk_action in waiting {
+            if let Err(error) = step(context, &Ask::new(context).await?, bulk_action).await {
                 if let Some(failures) = warnings.count(Instant::now()) {
-                    tracing::warn!(job, %error, failures, "a bulk action's step failed, and will be tried again");
+                    tracing::warn!(job = bulk_action, %error, failures, "a bulk action's step failed, and will be tried again");
                 }
                 has_failed = true;
             }
@@ -65,8 +68,8 @@ async fn drive(context: &Context) -> Result<Infallible, WireError> {
     }
 }
 
-async fn step(context: &Context, ask: &Ask<'_>, job: u64) -> Result<(), WireError> {
-    let Some(step) = query(context, move |queue, _| Ok(queue.next_step(job))).await? else {
+async fn step(context: &Context, ask: &Ask<'_>, bulk_action: u64) -> Result<(), WireError> {
+    let Some(step) = query(context, move |queue, _| Ok(queue.next_step(bulk_action))).await? else {
         return Ok(());
     };
     let end = Offset(step.search.offsets.end);
@@ -89,8 +92,8 @@ async fn step(context: &Context, ask: &Ask<'_>, job: u64) -> Result<(), WireErro
     drop((scan, permit));
     run_own(
         ask,
-        StepJob {
-            job,
+        StepBulkAction {
+            bulk_action,
             offsets,
             excluded,
             next,

@@ -1,8 +1,8 @@
-//! Plans the steps of jobs.
+//! Plans the steps of bulk actions.
 //!
 //! Dispatch proposes every step that the state alone decides. This crate cannot read the log, so the other steps wait
-//! in [`Queue::jobs_to_read`] for its owner: [`Queue::next_step`] and [`Queue::select`] name the candidates, the owner
-//! tests their bytes, and [`Queue::step_record`] turns the matches into a record.
+//! in [`Queue::bulk_actions_to_read`] for its owner: [`Queue::next_step`] and [`Queue::select`] name the candidates,
+//! the owner tests their bytes, and [`Queue::step_record`] turns the matches into a record.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{Break, Continue};
@@ -14,16 +14,16 @@ use millpond_protocol::{ErrorCode, Offset, Timestamp, TopicId, WireError};
 
 use super::edits::{Search, Selected};
 use crate::level::Level;
-use crate::limits::JOB_STEP_MAX;
+use crate::limits::BULK_ACTION_STEP_MAX;
 use crate::queue::Queue;
-use crate::record::{Change, Collection, EditRecord, JobPlan, JobRate, Record};
+use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection, EditRecord, Record};
+use crate::state::bulk_actions::action::{BulkAction, BulkActionPace};
 use crate::state::dead_letter::DeadLetter;
-use crate::state::jobs::job::{Job, JobPace};
 
-/// A purge of a dead-letter topic with more dead letters than this runs as a job. Fewer in unit tests.
+/// A purge of a dead-letter topic with more dead letters than this runs as a bulk action. Fewer in unit tests.
 const PURGE_AT_ONCE_MAX: u64 = if cfg!(test) { 10 } else { 10_000 };
 
-/// The work that a running job has next.
+/// The work that a running bulk action has next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NextStep {
     pub search: Search,
@@ -33,7 +33,8 @@ pub struct NextStep {
 }
 
 impl Queue {
-    /// Returns the job that takes the place of a `DeadPurge` record, if that would visit too many dead letters at once.
+    /// Returns the bulk action that takes the place of a `DeadPurge` record, if that would visit too many dead letters
+    /// at once.
     #[must_use]
     pub fn stepped_purge(&self, record: &Record<'_>) -> Option<Record<'static>> {
         let Record::DeadPurge {
@@ -48,58 +49,71 @@ impl Queue {
         let at_once_max = self.store.scaled(PURGE_AT_ONCE_MAX as usize) as u64;
         let is_large = self.topics.get(topic)?.dead_letters.len() > at_once_max;
         let names = (*source_topic, *subscription);
-        let plan =
-            JobPlan::for_dead_letters(*topic, names, filter, Change::Purge, JobRate::Unlimited);
-        (is_large && filter.offsets.is_empty()).then(|| EditRecord::StartJob(plan).into())
+        let plan = BulkActionPlan::for_dead_letters(
+            *topic,
+            names,
+            filter,
+            Change::Purge,
+            BulkActionRate::Unlimited,
+        );
+        (is_large && filter.offsets.is_empty()).then(|| EditRecord::StartBulkAction(plan).into())
     }
 
     /// Returns the record that cancels a redrive, whichever record started it.
     #[must_use]
-    pub fn cancel_redrive_record(&self, job: u64) -> Record<'static> {
-        match self.jobs.all.contains_key(&job) && self.redrive_view(job).is_some() {
-            true => EditRecord::CancelJob { job }.into(),
-            false => Record::RedriveCancel { job },
+    pub fn cancel_redrive_record(&self, bulk_action: u64) -> Record<'static> {
+        match self.bulk_actions.all.contains_key(&bulk_action)
+            && self.redrive_view(bulk_action).is_some()
+        {
+            true => EditRecord::CancelBulkAction { bulk_action }.into(),
+            false => Record::RedriveCancel { bulk_action },
         }
     }
 
-    /// Returns the numbers of the jobs that have a next step.
-    pub fn running_jobs(&self) -> impl Iterator<Item = u64> {
-        self.jobs.running().map(|(key, _)| key)
+    /// Returns the numbers of the bulk actions that have a next step.
+    pub fn running_bulk_actions(&self) -> impl Iterator<Item = u64> {
+        self.bulk_actions.running().map(|(key, _)| key)
     }
 
-    /// Returns the numbers of the jobs whose next step is due, and waits for the owner of the log to propose it.
-    pub fn jobs_to_read(&self) -> impl Iterator<Item = u64> {
-        self.scheduler.jobs_to_read.iter().copied()
+    /// Returns the numbers of the bulk actions whose next step is due, and waits for the owner of the log to propose it.
+    pub fn bulk_actions_to_read(&self) -> impl Iterator<Item = u64> {
+        self.scheduler.bulk_actions_to_read.iter().copied()
     }
 
-    /// Returns a job's next step, or `None` if it has ended.
+    /// Returns a bulk action's next step, or `None` if it has ended.
     #[must_use]
-    pub fn next_step(&self, job: u64) -> Option<NextStep> {
-        let job = self.jobs.all.get(&job).filter(|job| job.is_running())?;
-        let plan = &job.plan;
-        let offsets_max = JobPace::step_max(plan.rate)
-            .min(self.store.scaled(JOB_STEP_MAX))
+    pub fn next_step(&self, bulk_action: u64) -> Option<NextStep> {
+        let bulk_action = self
+            .bulk_actions
+            .all
+            .get(&bulk_action)
+            .filter(|bulk_action| bulk_action.is_running())?;
+        let plan = &bulk_action.plan;
+        let offsets_max = BulkActionPace::step_max(plan.rate)
+            .min(self.store.scaled(BULK_ACTION_STEP_MAX))
             .min(self.affordable_offsets(&plan.collection))
-            .min(job.changes_left().try_into().unwrap_or(usize::MAX));
+            .min(bulk_action.changes_left().try_into().unwrap_or(usize::MAX));
         Some(NextStep {
             search: Search {
                 collection: plan.collection.clone(),
                 selection: plan.selection.clone(),
                 change: Some(plan.change.clone()),
-                offsets: job.next..self.sorted_end(job),
+                offsets: bulk_action.next..self.sorted_end(bulk_action),
             },
             offsets_max,
             rate_per_hour: plan.rate.per_day().map(|rate| (rate / 24).max(1)),
         })
     }
 
-    /// Returns how far a job may go for now. Unsorted messages may not belong to its subscription at all.
-    pub(crate) fn sorted_end(&self, job: &Job) -> u64 {
-        let Collection::Subscription(id) = job.plan.collection else {
-            return job.end;
+    /// Returns how far a bulk action may go for now. Unsorted messages may not belong to its subscription at all.
+    pub(crate) fn sorted_end(&self, bulk_action: &BulkAction) -> u64 {
+        let Collection::Subscription(id) = bulk_action.plan.collection else {
+            return bulk_action.end;
         };
         let frontier = self.subscriptions.get(&id).and_then(|sub| sub.frontier());
-        frontier.map_or(job.end, |frontier| frontier.max(job.next).min(job.end))
+        frontier.map_or(bulk_action.end, |frontier| {
+            frontier.max(bulk_action.next).min(bulk_action.end)
+        })
     }
 
     /// Returns the matches of a step and the offset that follows them, or `None` if they depend on the log.
@@ -156,10 +170,10 @@ impl Queue {
             ) => (Some(*topic), None),
             (Collection::Subscription(id), Some(Change::Redrive(_))) => (
                 self.subscriptions.get(id).map(|sub| sub.topic),
-                self.jobs
+                self.bulk_actions
                     .moves(*id)
                     .next()
-                    .and_then(|(_, job)| job.destination()),
+                    .and_then(|(_, bulk_action)| bulk_action.destination()),
             ),
             _ => return BTreeMap::new(),
         };
@@ -180,18 +194,19 @@ impl Queue {
             .collect()
     }
 
-    /// Returns the record of a job's step, which changes `offsets` and continues at `next`.
+    /// Returns the record of a bulk action's step, which changes `offsets` and continues at `next`.
     ///
     /// # Errors
-    /// Fails if there is no such job, and while the tables are full. Purges and cancels go on after a failed snapshot.
+    /// Fails if there is no such bulk action, and while the tables are full. Purges and cancels go on after a failed
+    /// snapshot.
     pub fn step_record(
         &self,
-        job: u64,
+        bulk_action: u64,
         offsets: &[Offset],
         next: Offset,
         now: Timestamp,
     ) -> Result<Record<'static>, WireError> {
-        self.step_record_skipping(job, offsets, &[], next, now)
+        self.step_record_skipping(bulk_action, offsets, &[], next, now)
     }
 
     /// Like [`Self::step_record`], and counts the matches in `excluded` as skipped.
@@ -200,14 +215,18 @@ impl Queue {
     /// As [`Self::step_record`].
     pub fn step_record_skipping(
         &self,
-        job: u64,
+        bulk_action: u64,
         offsets: &[Offset],
         excluded: &[Offset],
         next: Offset,
         now: Timestamp,
     ) -> Result<Record<'static>, WireError> {
-        let found = self.jobs.all.get(&job).ok_or_else(|| unknown_job(job))?;
-        let JobPlan {
+        let found = self
+            .bulk_actions
+            .all
+            .get(&bulk_action)
+            .ok_or_else(|| unknown_bulk_action(bulk_action))?;
+        let BulkActionPlan {
             collection, change, ..
         } = &found.plan;
         if self.waits_for_snapshot(change) {
@@ -221,9 +240,13 @@ impl Queue {
         skipped.extend(excluded);
         let items = self.edit_items(collection, change, &offsets, now);
         let record = match skipped.is_empty() || !self.has_level(Level::Accounting) {
-            true => EditRecord::JobStep { job, items, next },
-            false => EditRecord::JobStepSkipping {
-                job,
+            true => EditRecord::BulkActionStep {
+                bulk_action,
+                items,
+                next,
+            },
+            false => EditRecord::BulkActionStepSkipping {
+                bulk_action,
                 items,
                 expiring: skipped,
                 next,
@@ -271,7 +294,8 @@ impl Queue {
     }
 }
 
-pub(crate) fn unknown_job(job: u64) -> WireError {
-    let text = format!("there is no bulk action {job}; list them with `millpond bulk list`");
+pub(crate) fn unknown_bulk_action(bulk_action: u64) -> WireError {
+    let text =
+        format!("there is no bulk action {bulk_action}; list them with `millpond bulk list`");
     WireError::new(ErrorCode::OffsetOutOfRange, text)
 }

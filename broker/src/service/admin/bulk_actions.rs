@@ -1,6 +1,6 @@
-//! Counts the matches of a job, and reads the messages that running ones must test (`driver`).
+//! Counts the matches of a bulk action, and reads the messages that running ones must test (`driver`).
 //!
-//! One engine runs all bulk actions, including redrives and SQS move tasks: `jobs` in the queue's `plan`, `dispatch`,
+//! One engine runs all bulk actions, including redrives and SQS move tasks: `bulk_actions` in the queue's `plan`, `dispatch`,
 //! `apply` and `view`. The driver reads the log for the steps that test contents.
 
 mod driver;
@@ -9,13 +9,13 @@ use millpond_protocol::WireError;
 use millpond_protocol::call::{CountMatches, MatchCount};
 use millpond_queue::internal::{Change, Collection, Queue};
 
-pub use self::driver::drive_jobs;
+pub use self::driver::drive_bulk_actions;
 use super::query;
 use super::scan::{Scan, search_from};
 use super::tasks::Handler;
 use crate::service::Context;
 use crate::service::auth::Caller;
-use crate::shard::admin::jobs::plan_job;
+use crate::shard::admin::bulk_actions::plan_bulk_action;
 use crate::shard::admin::properties::properties;
 
 properties! {
@@ -29,7 +29,7 @@ impl Handler for CountMatches {
     async fn run(self, context: &Context, _: &Caller) -> Result<MatchCount, WireError> {
         let limit = self.job.limit.unwrap_or(u64::MAX);
         let search = query(context, move |queue, now| {
-            let plan = plan_job(queue, self.job, "", now)?;
+            let plan = plan_bulk_action(queue, self.job, "", now)?;
             search_from(
                 queue,
                 plan.collection,

@@ -1,20 +1,20 @@
-//! A job: one change to every match of a selection, made in logged steps that survive restarts and failovers.
+//! A bulk action: one change to every match of a selection, made in logged steps that survive restarts and failovers.
 
 use std::ops::Range;
 
-use millpond_protocol::call::{JobState, JobStatus};
+use millpond_protocol::call::{BulkActionState, BulkActionStatus};
 use millpond_protocol::{SubscriptionId, Timestamp, TopicId};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::JOB_STEP_MAX;
-use crate::record::{Change, Collection, JobPlan, JobRate};
+use crate::limits::BULK_ACTION_STEP_MAX;
+use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection};
 
-/// A job that changes every match in `first..end`. Invariant: `first <= next <= end`.
+/// A bulk action that changes every match in `first..end`. Invariant: `first <= next <= end`.
 ///
 /// The serialized fields are those of data format 7. From `Level::Causes` on, a snapshot adds `counted` and `task`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Job {
-    pub plan: JobPlan,
+pub struct BulkAction {
+    pub plan: BulkActionPlan,
     pub first: u64,
     /// The next offset to examine.
     pub next: u64,
@@ -31,7 +31,7 @@ pub struct Job {
     #[serde(skip)]
     pub resumes_at: Option<Timestamp>,
     #[serde(skip)]
-    pub pace: JobPace,
+    pub pace: BulkActionPace,
 }
 
 /// The additional state of an SQS move task, which is a redrive of a subscription's waiting messages.
@@ -45,7 +45,7 @@ pub struct MoveDetails {
     pub failure: Option<String>,
 }
 
-/// The jobs that share the limits on running and remembered jobs.
+/// The bulk actions that share the limits on how many run and how many are remembered.
 #[derive(Copy, Clone, Debug, PartialEq, Eq)]
 pub enum Pool {
     Edits,
@@ -55,13 +55,13 @@ pub enum Pool {
 
 /// Volatile: when the next step may be proposed, and whether one is under way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct JobPace {
+pub struct BulkActionPace {
     pub not_before: Timestamp,
     pub proposed: bool,
 }
 
-impl Job {
-    pub fn new(plan: JobPlan, offsets: Range<u64>) -> Self {
+impl BulkAction {
+    pub fn new(plan: BulkActionPlan, offsets: Range<u64>) -> Self {
         Self {
             plan,
             first: offsets.start,
@@ -73,16 +73,17 @@ impl Job {
             counted: 0,
             task: None,
             resumes_at: None,
-            pace: JobPace::default(),
+            pace: BulkActionPace::default(),
         }
     }
 
-    /// Ends the job, and counts the matches that it has not changed as skipped.
+    /// Ends the bulk action, and counts the matches that it has not changed as skipped.
     pub fn skip_rest(&mut self) {
         (self.next, self.skipped) = (self.end, self.counted.saturating_sub(self.changed));
     }
 
-    /// Ends a move task with this reason. It does nothing to other jobs, which go on after a match that they cannot change.
+    /// Ends a move task with this reason. It does nothing to other bulk actions, which go on after a match that they
+    /// cannot change.
     pub fn fail_move(&mut self, reason: &str) {
         if let Some(task) = &mut self.task {
             task.failure.get_or_insert_with(|| reason.to_owned());
@@ -113,9 +114,9 @@ impl Job {
         Some(self.task.as_ref()?.destination.as_ref()?.0)
     }
 
-    pub fn status(&self, job: u64) -> JobStatus {
-        let mut status = JobStatus::default();
-        status.job = job;
+    pub fn status(&self, number: u64) -> BulkActionStatus {
+        let mut status = BulkActionStatus::default();
+        status.job = number;
         status.topic.clone_from(&self.plan.topic);
         status.subscription.clone_from(&self.plan.subscription);
         status.edit = self.plan.change.edit();
@@ -133,21 +134,22 @@ impl Job {
         };
         let percent = (done.saturating_mul(100) / all.max(1)).min(100) as u32;
         (status.state, status.percent) = match (self.is_running(), self.is_cancelled) {
-            (true, _) => (JobState::Running, percent),
-            (false, true) => (JobState::Cancelled, percent),
-            (false, false) => (JobState::Finished, 100),
+            (true, _) => (BulkActionState::Running, percent),
+            (false, true) => (BulkActionState::Cancelled, percent),
+            (false, false) => (BulkActionState::Finished, 100),
         };
-        if status.state == JobState::Finished {
-            // Some matches may have been removed before the job reached them.
+        if status.state == BulkActionState::Finished {
+            // Some matches may have been removed before the bulk action reached them.
             status.skipped = self.skipped.max(self.counted.saturating_sub(self.changed));
         }
         status
     }
 }
 
-impl JobPace {
-    /// Returns the pace after a startup. The time of the last step may be unknown, so a job with a rate pauses briefly.
-    pub fn resumed(rate: JobRate, now: Timestamp) -> Self {
+impl BulkActionPace {
+    /// Returns the pace after a startup. The time of the last step may be unknown, so a bulk action with a rate pauses
+    /// briefly.
+    pub fn resumed(rate: BulkActionRate, now: Timestamp) -> Self {
         let gap_ms = rate
             .per_day()
             .map_or(0, |rate| (86_400_000 / rate.max(1)).clamp(100, 1_000));
@@ -158,9 +160,9 @@ impl JobPace {
     }
 
     /// Returns the number of messages that one step may change. With a rate, that is a tenth of a second's quota.
-    pub fn step_max(rate: JobRate) -> usize {
+    pub fn step_max(rate: BulkActionRate) -> usize {
         let quota = rate.per_day().map_or(u64::MAX, |rate| rate / 864_000);
-        quota.clamp(1, JOB_STEP_MAX as u64) as usize
+        quota.clamp(1, BULK_ACTION_STEP_MAX as u64) as usize
     }
 
     /// Notes that a step is under way.
@@ -169,12 +171,12 @@ impl JobPace {
     }
 
     /// Delays the next step by the time that `count` changes take at this rate.
-    pub fn charge(&mut self, count: usize, rate: JobRate) {
+    pub fn charge(&mut self, count: usize, rate: BulkActionRate) {
         self.not_before = Self::after(self.not_before, count, rate);
     }
 
     /// Returns when the time is over that `count` changes take at this rate.
-    pub fn after(from: Timestamp, count: usize, rate: JobRate) -> Timestamp {
+    pub fn after(from: Timestamp, count: usize, rate: BulkActionRate) -> Timestamp {
         let us = rate
             .per_day()
             .map_or(0, |rate| count as u64 * 86_400_000_000 / rate.max(1));

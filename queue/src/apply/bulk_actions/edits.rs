@@ -41,30 +41,34 @@ impl Queue {
                 };
                 Outcome::Edited(items.iter().map(edit).collect())
             }
-            EditRecord::StartJob(plan) => self.start_job(plan, None),
-            EditRecord::StartCounted(plan, counts) => self.start_job(plan, Some(*counts)),
-            EditRecord::JobStep { job, items, next } => self.job_step(
+            EditRecord::StartBulkAction(plan) => self.start_bulk_action(plan, None),
+            EditRecord::StartCounted(plan, counts) => self.start_bulk_action(plan, Some(*counts)),
+            EditRecord::BulkActionStep {
+                bulk_action,
+                items,
+                next,
+            } => self.bulk_action_step(
                 at,
-                *job,
+                *bulk_action,
                 items.iter().map(|item| item.offset),
                 &[],
                 *next,
                 out,
             ),
-            EditRecord::JobStepSkipping {
-                job,
+            EditRecord::BulkActionStepSkipping {
+                bulk_action,
                 items,
                 expiring,
                 next,
-            } => self.job_step(
+            } => self.bulk_action_step(
                 at,
-                *job,
+                *bulk_action,
                 items.iter().map(|item| item.offset),
                 expiring,
                 *next,
                 out,
             ),
-            EditRecord::CancelJob { job } => self.cancel_job(*job),
+            EditRecord::CancelBulkAction { bulk_action } => self.cancel_bulk_action(*bulk_action),
             EditRecord::Resent {
                 topic,
                 letter,

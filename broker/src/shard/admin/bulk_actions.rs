@@ -1,0 +1,304 @@
+//! Starts, lists and cancels bulk actions, and responds to the parties that wait for one.
+
+use std::collections::BTreeMap;
+
+use millpond_protocol::call::{
+    BulkActionList, BulkActionState, BulkActionStatus, BulkEdit, EditAction, ListBulkActions,
+    ListRedrives, RedriveList, TokenLimits,
+};
+use millpond_protocol::scope::Action;
+use millpond_protocol::{ErrorCode, Timestamp, WireError};
+use millpond_queue::internal::{
+    BulkActionPlan, BulkActionRate, Collection, EditRecord, Level, Outcome, Queue, Record, Search,
+};
+use millpond_wal::storage::Storage;
+
+use super::command::StepBulkAction;
+use super::properties::properties;
+use super::{PendingCommand, Plan, Planned, dead_letters, messages, unexpected};
+use crate::clock::Clock;
+use crate::shard::io::{StreamId, done};
+use crate::shard::operation::Done;
+use crate::shard::refusals::disk_full;
+use crate::shard::{Outbox, Shard};
+
+properties! {
+    BulkEdit(c) => bulk_edit(c);
+    StepBulkAction(c) => action("job.step", &[&c.bulk_action.to_string()], BulkAction(Admin, c.bulk_action));
+    CancelBulkAction(c) => action("job.cancel", &[&c.job.to_string()], BulkAction(Admin, c.job)).previews();
+    CancelRedrive(c) => action("redrive.cancel", &[&c.bulk_action.to_string()], BulkAction(Admin, c.bulk_action)).previews();
+    ListBulkActions(_) => query("job.list", &[], Nothing).lists();
+    ShowBulkAction(c) => query("job.show", &[&c.job.to_string()], BulkAction(Read, c.job));
+    ListRedrives(_) => query("redrive.list", &[], Nothing);
+    ShowRedrive(c) => query("redrive.show", &[&c.bulk_action.to_string()], BulkAction(Read, c.bulk_action));
+}
+
+/// The parties that wait for bulk actions. Volatile.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct BulkActionWaiters {
+    /// The task that reads messages for bulk actions, while no step needs that.
+    pub driver: Option<StreamId>,
+    /// Purges of dead letters that run as a bulk action, and get their reply when it ends.
+    purges: BTreeMap<u64, PendingCommand>,
+}
+
+impl<S: Storage, C: Clock> Shard<S, C> {
+    /// Responds to the bulk action driver if it is waiting and has work.
+    pub(in crate::shard) fn wake_bulk_action_driver(&mut self, out: &mut Outbox<S>) {
+        if self.needs_bulk_action_driver() {
+            let driver = self.bulk_action_waiters.driver.take();
+            out.replies
+                .extend(driver.map(|stream| (stream, done(Ok(Done::Nothing)))));
+        }
+    }
+
+    pub(in crate::shard) fn needs_bulk_action_driver(&self) -> bool {
+        self.queue.bulk_actions_to_read().next().is_some()
+            && !self.admission.read_only
+            && !self.is_blocked_on_disk()
+    }
+
+    /// Responds to the purge that waits for this bulk action to end, if there is one.
+    pub(in crate::shard) fn bulk_action_changed(
+        &mut self,
+        status: &BulkActionStatus,
+        out: &mut Outbox<S>,
+    ) {
+        if status.state != BulkActionState::Running
+            && let Some(mut purge) = self.bulk_action_waiters.purges.remove(&status.job)
+        {
+            let count = status.changed;
+            purge.effects.impact.removed = count;
+            let outcome = if status.state == BulkActionState::Cancelled {
+                let text = format!(
+                    "the purge ran as bulk action {}, which was cancelled after it had removed {count} of the dead letters; purge again to remove the rest",
+                    status.job
+                );
+                Outcome::Error(WireError::new(ErrorCode::NotEmpty, text))
+            } else {
+                Outcome::Purged { count }
+            };
+            self.finish_command(purge, outcome, out);
+        }
+    }
+
+    /// Holds a purge's reply back until its bulk action has ended.
+    pub(super) fn await_bulk_action(
+        &mut self,
+        purge: PendingCommand,
+        status: &BulkActionStatus,
+        out: &mut Outbox<S>,
+    ) {
+        self.bulk_action_waiters.purges.insert(status.job, purge);
+        self.bulk_action_changed(status, out);
+    }
+}
+
+pub(super) fn list(queue: &Queue, list: &ListBulkActions, limits: &TokenLimits) -> BulkActionList {
+    let mut listed = queue.list_bulk_actions(list);
+    listed.retain(|status| limits.allows(Action::Read, Some(&status.topic)));
+    BulkActionList { jobs: listed }
+}
+
+pub(super) fn list_redrives(
+    queue: &Queue,
+    list: &ListRedrives,
+    limits: &TokenLimits,
+) -> RedriveList {
+    let mut listed = queue.list_redrives(list);
+    listed.retain(|status| limits.allows(Action::Read, Some(&status.topic)));
+    RedriveList { jobs: listed }
+}
+
+pub(super) fn show_redrive(queue: &Queue, bulk_action: u64) -> Result<BulkActionStatus, WireError> {
+    let found = queue.bulk_action_status(bulk_action).ok();
+    found
+        .filter(|status| status.edit.action.redrive_target().is_some())
+        .ok_or_else(|| {
+            let text = format!("there is no redrive {bulk_action}");
+            WireError::new(ErrorCode::OffsetOutOfRange, text)
+        })
+}
+
+pub(super) fn start<'a>(
+    queue: &Queue,
+    bulk_action: &'a BulkEdit,
+    operator: &str,
+    now: Timestamp,
+) -> Planned<'a, BulkActionStatus> {
+    start_planned(
+        queue,
+        bulk_action,
+        plan_bulk_action(queue, bulk_action.clone(), operator, now)?,
+    )
+}
+
+pub(super) fn start_planned<'a>(
+    queue: &Queue,
+    bulk_action: &'a BulkEdit,
+    plan: BulkActionPlan,
+) -> Planned<'a, BulkActionStatus> {
+    if !queue.has_level(Level::Causes) {
+        if let Some(record) = legacy_redrive(bulk_action, &plan) {
+            return Ok(Plan::new(record, status));
+        }
+        if !plan.selection.offsets.is_empty() {
+            let text = "this bulk action needs feature level 3 to select by offset; upgrade every member, and run `millpond cluster upgrade`";
+            return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+        }
+    }
+    Ok(Plan::new(EditRecord::StartBulkAction(plan).into(), status))
+}
+
+/// Returns the record by which older members know a plain redrive. Below `Level::Causes`, only it has offsets and a total.
+fn legacy_redrive<'a>(bulk_action: &'a BulkEdit, plan: &BulkActionPlan) -> Option<Record<'a>> {
+    let slow_rate = bulk_action.rate_per_hour.or(bulk_action.rate_per_day);
+    let (Collection::DeadLetters { topic, .. }, None) = (&plan.collection, slow_rate) else {
+        return None;
+    };
+    Some(Record::Redrive {
+        topic: *topic,
+        source_topic: &bulk_action.topic,
+        subscription: bulk_action.subscription.as_deref()?,
+        filter: bulk_action.selection.to_dead_filter(bulk_action.limit)?,
+        rate_per_s: bulk_action.rate_per_s,
+        target: bulk_action.edit.action.redrive_target()?,
+    })
+}
+
+pub(super) fn step<'a>(
+    queue: &Queue,
+    step: &StepBulkAction,
+    is_disk_full: bool,
+    now: Timestamp,
+) -> Planned<'a, ()> {
+    if is_disk_full {
+        return Err(disk_full());
+    }
+    let record = queue.step_record_skipping(
+        step.bulk_action,
+        &step.offsets,
+        &step.excluded,
+        step.next,
+        now,
+    );
+    record.map(Plan::done)
+}
+
+pub(super) fn cancel<'a>(queue: &Queue, bulk_action: u64) -> Planned<'a, BulkActionStatus> {
+    queue.bulk_action_status(bulk_action)?;
+    Ok(Plan::new(
+        EditRecord::CancelBulkAction { bulk_action }.into(),
+        status,
+    ))
+}
+
+pub(super) fn cancel_redrive<'a>(queue: &Queue, bulk_action: u64) -> Planned<'a, BulkActionStatus> {
+    show_redrive(queue, bulk_action)?;
+    Ok(Plan::new(queue.cancel_redrive_record(bulk_action), status))
+}
+
+fn status(queue: &Queue, _: Timestamp, outcome: Outcome) -> Result<BulkActionStatus, WireError> {
+    match outcome {
+        Outcome::BulkAction(status) => Ok(*status),
+        Outcome::Redrive(view) => queue.bulk_action_status(view.job),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Resolves and checks a bulk action.
+pub fn plan_bulk_action(
+    queue: &Queue,
+    bulk_action: BulkEdit,
+    operator: &str,
+    now: Timestamp,
+) -> Result<BulkActionPlan, WireError> {
+    if [
+        bulk_action.limit,
+        bulk_action.rate_per_hour,
+        bulk_action.rate_per_day,
+    ]
+    .contains(&Some(0))
+        || bulk_action.rate_per_s == Some(0)
+    {
+        let text = "a bulk action's limit and rate must be at least 1; leave them out for no limit";
+        return Err(WireError::new(ErrorCode::Malformed, text));
+    }
+    if bulk_action.edit.action == EditAction::RunAgain {
+        let text = "messages run again by offset; for many, replay the subscription";
+        return Err(WireError::new(ErrorCode::Malformed, text));
+    }
+    let rate = bulk_action_rate(queue, &bulk_action)?;
+    messages::check_loggable(queue, &bulk_action.selection.filter)?;
+    if bulk_action.selection.error_shape.is_some() && !queue.has_level(Level::Accounting) {
+        let text = "a bulk action that selects by the shape of an error needs feature level 2; upgrade every member, and run \
+                    `millpond cluster upgrade`";
+        return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+    }
+    if bulk_action.selection.failing_for_ms.is_some() && !queue.has_level(Level::Outages) {
+        let text = "selecting bulk_actions by how long they have been failing needs feature level 5; upgrade every member, and run \
+                    `millpond cluster upgrade`";
+        return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+    }
+    if bulk_action.selection.tests_time() && !queue.has_level(Level::Outages) {
+        let text = "a bulk action that selects by time needs feature level 5; upgrade every member, and run \
+                    `millpond cluster upgrade`";
+        return Err(WireError::new(ErrorCode::InvalidPolicy, text));
+    }
+    let collection = messages::edited_by(
+        queue,
+        &bulk_action.topic,
+        bulk_action.subscription.as_deref(),
+        &bulk_action.edit,
+    )?;
+    let change = queue.resolve_change(&collection, &bulk_action.edit, operator, now)?;
+    queue.check_reschedule(&collection, &change, &[], now)?;
+    let search = Search {
+        collection,
+        selection: bulk_action.selection.clone(),
+        change: None,
+        offsets: 0..0,
+    };
+    search.check()?;
+    if bulk_action.edit.action.redrive_target().is_some() {
+        dead_letters::check_destination(queue, &bulk_action)?;
+    }
+    Ok(BulkActionPlan {
+        topic: bulk_action.topic,
+        subscription: bulk_action.subscription,
+        collection: search.collection,
+        change,
+        selection: search.selection,
+        limit: bulk_action.limit,
+        rate,
+    })
+}
+
+fn bulk_action_rate(queue: &Queue, bulk_action: &BulkEdit) -> Result<BulkActionRate, WireError> {
+    let per_day = bulk_action
+        .rate_per_day
+        .map(|rate| queue.storable_rate(rate));
+    let per_hour = match per_day.transpose()? {
+        Some(rate) if !rate.is_multiple_of(24) && bulk_action.rate_per_s.is_none() => {
+            return Ok(BulkActionRate::PerDay(rate));
+        }
+        Some(rate) => Some(rate / 24),
+        None => bulk_action.rate_per_hour,
+    };
+    match (bulk_action.rate_per_s, per_hour) {
+        (None, None) => Ok(BulkActionRate::Unlimited),
+        (Some(rate), None) => Ok(BulkActionRate::PerSecond(rate)),
+        (None, Some(rate)) if queue.has_level(Level::Accounting) => {
+            Ok(BulkActionRate::PerHour(rate))
+        }
+        (None, Some(_)) => {
+            let text = "a rate that is not a whole number per second needs feature level 2; upgrade every member, and run \
+                        `millpond cluster upgrade`";
+            Err(WireError::new(ErrorCode::InvalidPolicy, text))
+        }
+        (Some(_), Some(_)) => {
+            let text = "a bulk action has either a rate per second or a rate per hour; give only one of them";
+            Err(WireError::new(ErrorCode::Malformed, text))
+        }
+    }
+}

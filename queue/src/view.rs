@@ -32,6 +32,7 @@ mod tasks;
 mod tokens;
 mod topics;
 mod unfinished;
+mod wait_reason;
 
 pub use self::activity::{Activity, ConsumerInfo};
 pub use self::dead_letters::DeadPage;

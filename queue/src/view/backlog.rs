@@ -1,8 +1,8 @@
-//! Counts delayed messages, and finds a subscription's oldest ready one.
+//! Counts delayed messages and dead letters, and finds a subscription's oldest ready one.
 //!
-//! Both combine sets of offsets that are in memory, at a step for each 4,096 offsets. Rows are read only for the delays
-//! that are over but that no record has ended, for the due times that `DueTimes` has not seen, and for retries that are
-//! older than the last restore.
+//! The queries about delayed and ready messages combine sets of offsets that are in memory, at a step for each 4,096
+//! offsets. Rows are read only for the delays that are over but that no record has ended, for the due times that
+//! `DueTimes` has not seen, and for retries that are older than the last restore.
 
 use std::sync::PoisonError;
 
@@ -201,4 +201,9 @@ fn earliest_ended_delay(
     }
     let mut known = sub.due_times.lock().unwrap_or_else(PoisonError::into_inner);
     known.earliest(&ready, ended, &mut budget.0)
+}
+
+/// Returns the number of a subscription's dead letters, including the parked ones.
+pub(super) fn dead(sub: &Subscription) -> u64 {
+    sub.dead.len() + sub.parked.len()
 }

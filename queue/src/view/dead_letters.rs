@@ -7,6 +7,7 @@ use std::sync::Arc;
 use millpond_protocol::control::{DeadFilter, RedriveTarget};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
+use super::backlog::dead;
 use crate::level::Level;
 use crate::limits::DEAD_SCAN_MAX;
 use crate::queue::Queue;
@@ -250,8 +251,4 @@ impl Queue {
         let offsets = [letter.map(|(at, _)| at), alias];
         offsets.into_iter().flatten().min().map(Offset)
     }
-}
-
-pub(super) fn dead(sub: &Subscription) -> u64 {
-    sub.dead.len() + sub.parked.len()
 }

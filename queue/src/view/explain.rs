@@ -5,6 +5,7 @@ use millpond_protocol::control::MessageState;
 use millpond_protocol::policy::OnLimit;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
+use super::wait_reason::{reason, update_command};
 use crate::limits::TAKER_NAME;
 use crate::planted::{self, Bug};
 use crate::queue::Queue;
@@ -273,19 +274,6 @@ impl Queue {
 fn is_evicted(sub: &Subscription, topic: &Topic, offset: u64) -> bool {
     topic.config.on_limit != OnLimit::RefusePublish
         && (sub.ack_floor..topic.trim_proposed).contains(&offset)
-}
-
-pub(super) fn reason(code: &str, text: impl Into<String>, command: Option<String>) -> WaitReason {
-    let mut reason = WaitReason::default();
-    (reason.code, reason.text, reason.command) = (code.to_owned(), text.into(), command);
-    reason
-}
-
-pub(super) fn update_command(sub: &Subscription, topic: &Topic, option: &str) -> Option<String> {
-    let (topic, name) = (&topic.name, &sub.name);
-    Some(format!(
-        "millpond subscription update {topic} {name} {option}"
-    ))
 }
 
 pub(super) fn failed_attempt(failure: &Failure) -> FailedAttempt {

@@ -11,7 +11,8 @@ use millpond_protocol::control::MessageState;
 use millpond_protocol::limits::{HISTORY_MAX, PAGE_ROWS_MAX};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
-use super::explain::{failed_attempt, reason};
+use super::explain::failed_attempt;
+use super::wait_reason::reason;
 use crate::limits::FINISHED_SCAN_MAX;
 use crate::queue::Queue;
 use crate::state::subscription::Subscription;

@@ -6,7 +6,7 @@ use millpond_protocol::call::WaitReason;
 use millpond_protocol::control::RedriveTarget;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
-use super::explain::{reason, update_command};
+use super::wait_reason::{reason, update_command};
 use crate::limits::KEY_SCAN_MAX;
 use crate::queue::Queue;
 use crate::record::{KeyHash, PRIORITIES, PRIORITY_DEFAULT};

@@ -64,7 +64,7 @@ impl Queue {
         // The dead letters that still exist belong to other messages.
         ledger.dead_lettered = ledger
             .dead_lettered
-            .saturating_sub(super::dead_letters::dead(sub));
+            .saturating_sub(super::backlog::dead(sub));
         let causes = ledger.finished().into_iter();
         let causes = causes.filter(|(_, count)| *count > 0);
         causes.map(|(name, _)| name.to_owned()).collect()

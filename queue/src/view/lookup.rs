@@ -7,7 +7,7 @@ use millpond_protocol::control::MessageState;
 use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
 
 use super::backlog::{ScanBudget, count_not_due};
-use super::explain::reason;
+use super::wait_reason::reason;
 use crate::queue::Queue;
 use crate::state::offsets::set::OffsetSet;
 use crate::state::volatile::finishes::{KEYS_MAX, RUNS_MAX};

@@ -5,8 +5,7 @@ use millpond_protocol::hot::AckRun;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{SessionId, SubscriptionConfig, SubscriptionId, Timestamp, TopicId};
 
-use super::backlog::{ScanBudget, first_due, oldest_ready_ms};
-use super::dead_letters::dead;
+use super::backlog::{ScanBudget, dead, first_due, oldest_ready_ms};
 use super::lanes;
 use crate::queue::Queue;
 use crate::state::subscription::Subscription;

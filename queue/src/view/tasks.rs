@@ -10,8 +10,7 @@ use millpond_protocol::call::{StatsSpan, TaskCount, TaskFailure, TaskStatus};
 use millpond_protocol::{Offset, SubscriptionId, Timestamp};
 
 pub(super) use self::reasons::task_reasons;
-use super::backlog::{ScanBudget, first_undelayed};
-use super::dead_letters::dead;
+use super::backlog::{ScanBudget, dead, first_undelayed};
 use crate::planted::tasks::TaskBug;
 use crate::queue::Queue;
 use crate::state::subscription::Subscription;

@@ -24,6 +24,7 @@ mod push;
 mod registration;
 mod request;
 mod response;
+mod route;
 mod routes;
 mod saved_values;
 mod schedules;
@@ -49,7 +50,8 @@ use self::request::ApiRequest;
 pub(super) use self::request::Received;
 use self::response::{Handled, Reply, refused};
 pub(super) use self::response::{nothing_taken, refuse};
-use self::routes::{ROUTES, Route};
+use self::route::Route;
+use self::routes::ROUTES;
 use super::refusal::Refusal;
 
 const OPENAPI: &str = include_str!("openapi.json");

@@ -13,7 +13,7 @@ use millpond_protocol::{ErrorCode, TraceContext, WireError, name};
 use serde_json::{Map, Value, json};
 
 use super::body::{self, Verbatim};
-use super::routes::Route;
+use super::route::Route;
 use crate::http::permits::RequestPermits;
 use crate::http::refusal::Refusal;
 use crate::service::Context;

@@ -12,9 +12,9 @@ use millpond_api::settings::{Change, Settings, Spelling, resolve};
 use millpond_protocol::{ErrorCode, WireError};
 use serde::Serialize;
 use serde_json::Value;
+use serde_json::ser::Formatter;
 use smallvec::SmallVec;
 
-use super::saved_values::VerbatimJson;
 use crate::http::refusal::Refusal;
 
 pub(super) type Handled = Result<Reply, Refusal>;
@@ -90,6 +90,16 @@ impl Write for Text {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// Writes compact JSON, and takes byte strings to be JSON text already. Parsing that text would lose the order of its
+/// fields and the digits of large numbers.
+struct VerbatimJson;
+
+impl Formatter for VerbatimJson {
+    fn write_byte_array<W: ?Sized + Write>(&mut self, out: &mut W, json: &[u8]) -> io::Result<()> {
+        out.write_all(json)
     }
 }
 

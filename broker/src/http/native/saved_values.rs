@@ -1,6 +1,5 @@
 //! Saved values in the requests that settle, and in the responses to takes.
 
-use std::io::{self, Write};
 use std::sync::Arc;
 
 use millpond_api::internal::SaveField;
@@ -8,7 +7,6 @@ use millpond_api::json::request::{Fields, Outcome, Request};
 use millpond_protocol::call::SavedValue;
 use millpond_protocol::{ErrorCode, WireError};
 use serde::{Serialize, Serializer};
-use serde_json::ser::Formatter;
 
 use super::request::ApiRequest;
 use crate::service::auth::Action;
@@ -56,7 +54,7 @@ pub(super) async fn settle(
     results.collect()
 }
 
-/// The values of a taken job. Only a serializer with [`VerbatimJson`] writes them correctly.
+/// The values of a taken job. Only a serializer with the formatter `VerbatimJson` writes them correctly.
 pub(super) struct TakenValues<'a>(pub &'a [SavedValue]);
 
 impl Serialize for TakenValues<'_> {
@@ -78,14 +76,4 @@ impl Serialize for TakenValues<'_> {
 
 fn verbatim<S: Serializer>(json: &str, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(json.as_bytes())
-}
-
-/// Writes compact JSON, and takes byte strings to be JSON text already. Parsing that text would lose the order of its
-/// fields and the digits of large numbers.
-pub(super) struct VerbatimJson;
-
-impl Formatter for VerbatimJson {
-    fn write_byte_array<W: ?Sized + Write>(&mut self, out: &mut W, json: &[u8]) -> io::Result<()> {
-        out.write_all(json)
-    }
 }

@@ -6,7 +6,7 @@ use millpond_protocol::call::WaitReason;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::tasks::BreakerRules;
 use crate::state::topic::Topic;
-use crate::view::explain::reason;
+use crate::view::wait_reason::reason;
 
 pub(in crate::view) fn task_reasons(
     sub: &Subscription,

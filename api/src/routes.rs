@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Routes are grouped by their tag in the document. Without the word `body`, the body must be empty or `{}`. The handler
-//! is a function in the broker's `http/native/`. The description calls the methods of `openapi/operation.rs`, and may use
+//! is a function below the broker's `http/native/`. The description calls the methods of `openapi/operation.rs`, and may use
 //! the names in `openapi/routes.rs`.
 
 /// Passes the table to the macro `$build`.
@@ -159,7 +159,7 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
             "countMessages": "Count a subscription's messages by state"
             .about("If the subscription does not exist yet, these are the messages with which it would start.")
             .ok::<internal::Counts>();
-        GET "/topics/{topic}/subscriptions/{subscription}/tasks" [dead, filter, from] => tasks::count,
+        GET "/topics/{topic}/subscriptions/{subscription}/tasks" [dead, filter, from] => task_status::count,
             "countTasks": "Count messages by task and state"
             .about("The broker counts for about half a second. While `next` is set, continue from it and add up each task's figures.")
             .query::<query::Start>().query::<internal::TaskQuery>().ok::<internal::TaskCounts>();
@@ -169,19 +169,19 @@ macro_rules! __http_routes { ($build:ident) => { $build! {
     }
 
     "tasks" {
-        GET "/tasks" [topic, subscription, task, span, points, problems, skip, limit] => tasks::list,
+        GET "/tasks" [topic, subscription, task, span, points, problems, skip, limit] => task_status::list,
             "listTasks": "List tasks with their jobs, limits, times and problems"
             .about(TASKS).query::<internal::TaskScope>().query::<internal::TaskOptions>().query::<internal::TaskWindow>()
             .ok::<internal::TaskPage>();
-        POST "/topics/{topic}/subscriptions/{subscription}/tasks/control" [] body => tasks::control,
+        POST "/topics/{topic}/subscriptions/{subscription}/tasks/control" [] body => task_status::control,
             "controlTask": "Pause, resume or limit one task"
             .about("The broker need not know the task yet. The subscription becomes a queue of tasks for good.")
             .body::<internal::TaskControl>().ok::<internal::TaskStatus>();
-        GET "/workers" [topic, subscription, task, lost, skip, limit] => tasks::workers,
+        GET "/workers" [topic, subscription, task, lost, skip, limit] => task_status::workers,
             "listWorkers": "List the live or the lost workers with their versions and tasks"
             .about(TASKS).query::<internal::TaskScope>().query::<internal::WorkerOptions>().query::<internal::TaskWindow>()
             .ok::<internal::WorkerPage>();
-        GET "/running" [topic, subscription, task, limit] => tasks::running,
+        GET "/running" [topic, subscription, task, limit] => task_status::running,
             "listRunning": "List the running jobs, starting with the one that has run longest"
             .about(TASKS).query::<internal::TaskScope>().query::<query::Limit>().ok::<internal::RunningPage>();
     }

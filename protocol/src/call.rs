@@ -6,122 +6,100 @@
 //! To add a field, add a line to its structure. To add a call, define its two structures, implement `Method`, and
 //! give it an entry `by NUMBER` in the broker's `commands!`. Neither needs a new protocol version: a broker
 //! that does not know a method or a field refuses that one call with `ErrorCode::Version`.
+//!
+//! The calls are grouped by subject. Each of `queues`, `messages`, `tasks`, `delivery` and `system` uses only those after it.
 
-mod alerts;
-mod backup;
-mod browse;
-mod cluster;
-mod configure;
-mod dead_letters;
-mod dry_run;
-mod edits;
-mod error_shape;
-mod explain;
-mod failure_cause;
-mod find;
-mod groups;
-mod health;
-mod history;
-mod lanes;
-mod ledger;
-mod message_id;
-mod problems;
-mod push;
-mod replay;
-mod saved_values;
-mod schedule;
-mod selection;
-mod space;
-mod stats;
-mod task_status;
+mod delivery;
+mod messages;
+mod queues;
+mod system;
 mod tasks;
-mod text_search;
-mod token;
-mod worker;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub use self::alerts::{AlertRequest, AlertsTested, TestAlerts};
-pub use self::backup::{
-    BACKUP_READ_BYTES_MAX, BackupBytes, BackupEnded, BackupPart, BackupPlan, BeginBackup,
-    EndBackup, ReadBackup,
+pub use self::delivery::groups::{
+    GroupRole, GroupStarted, JOB_PART_OF_HEADER, JOB_PARTS_HEADER, ListParts, Part, PartCounts,
+    PartFilter, PartOf, PartPage, PartState, StartGroup,
 };
-pub use self::browse::{
+pub use self::delivery::saved_values::{
+    JOB_SAVED_HEADER, ReadSavedValues, SaveValues, SavedValue, SavedValueList, SavedValueSummary,
+};
+pub use self::delivery::worker::{
+    DeclareSettings, FinishJob, JOB_DELIVERIES_HEADER, JOB_ID_HEADER, JOB_LAST_ATTEMPT_HEADER,
+    JOB_RECEIPT_HEADER, JobSettlement, JsonReply, LookUpMessages, NoReply, OpenJobs, OutputTopic,
+    RegisterWorker, SESSION_JOBS_MAX, SettleJobs, worker_arguments,
+};
+pub use self::messages::browse::{
     ListReady, MessageStatus, MessagesRead, ReadMessages, ReadyList, ReadyMessage, ShowMessage,
 };
-pub use self::cluster::{
-    ClusterView, Invitation, InviteMember, MemberView, Members, RemoveMember, ShowCluster,
-    TransferLeader, UpgradeCluster,
-};
-pub use self::configure::{
-    Configure, CreateTogether, DeclaredSetting, Describe, DescribeFully, Described, Description,
-    PreviewConfigure,
-};
-pub use self::dead_letters::{
+pub use self::messages::dead_letters::{
     DeadLetterDetails, DeadLetterGroup, DeadLetterGroups, DeadLettersFound, DeadLettersWithIds,
     FindDeadLetters, FindDeadLettersWithIds, GroupCounter, GroupDeadLetterShapes, GroupDeadLetters,
     Replacement, ResendDeadLetter, Resent,
 };
-pub use self::dry_run::DryRun;
-pub use self::edits::{
+pub use self::messages::edits::{
     BulkActionList, BulkActionState, BulkActionStatus, BulkEdit, CancelBulkAction, CountMatches,
     Edit, EditAction, EditMessages, EditResult, Edited, EditedMessage, ListBulkActions,
     ListMessages, ListedMessage, MatchCount, MessagePage, ShowBulkAction,
 };
-pub use self::error_shape::error_shape;
-pub use self::explain::{
+pub use self::messages::error_shape::error_shape;
+pub use self::messages::explain::{
     BreakerStatus, Explain, Explanation, FailedAttempt, OutageFailures, Stack, WaitReason,
 };
-pub use self::failure_cause::{FailureCause, WORKER_LOST_ERROR};
-pub use self::find::{Fate, FindMessages, FoundMessage, FoundPage, MessageQuery};
-pub use self::groups::{
-    GroupRole, GroupStarted, JOB_PART_OF_HEADER, JOB_PARTS_HEADER, ListParts, Part, PartCounts,
-    PartFilter, PartOf, PartPage, PartState, StartGroup,
-};
-pub use self::health::{
-    BrokerFigures, CheckHealth, Finding, HealthReport, STALLED_PREFIX, Severity,
-    TOKEN_REFUSED_PREFIX,
-};
-pub use self::history::{
+pub use self::messages::failure_cause::{FailureCause, WORKER_LOST_ERROR};
+pub use self::messages::find::{Fate, FindMessages, FoundMessage, FoundPage, MessageQuery};
+pub use self::messages::history::{
     EarlierOutcome, FinishedMessage, FinishedPage, FinishedPurged, ListFinished, ListFinishedJobs,
     MessageOutcome, PurgeFinished,
 };
-pub use self::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
-pub use self::ledger::Ledger;
-pub use self::message_id::{LocateMessage, MessageIdShown, MessageLocation, ShowMessageId};
-pub use self::problems::{ListProblems, ProblemList, QueueProblem};
-pub use self::push::{
+pub use self::messages::message_id::{
+    LocateMessage, MessageIdShown, MessageLocation, ShowMessageId,
+};
+pub use self::messages::selection::{PendingState, Selection};
+pub use self::queues::configure::{
+    Configure, CreateTogether, DeclaredSetting, Describe, DescribeFully, Described, Description,
+    PreviewConfigure,
+};
+pub use self::queues::lanes::{KeyList, KeyStatus, LaneCounts, ListKeys, UNMATCHED_REPORTED_MIN};
+pub use self::queues::ledger::Ledger;
+pub use self::queues::problems::{ListProblems, ProblemList, QueueProblem};
+pub use self::queues::push::{
     PushSecret, PushSecrets, RetirePushSecret, RotatePushSecret, ShowPushSecrets,
 };
-pub use self::replay::Replay;
-pub use self::saved_values::{
-    JOB_SAVED_HEADER, ReadSavedValues, SaveValues, SavedValue, SavedValueList, SavedValueSummary,
+pub use self::queues::replay::Replay;
+pub use self::system::alerts::{AlertRequest, AlertsTested, TestAlerts};
+pub use self::system::backup::{
+    BACKUP_READ_BYTES_MAX, BackupBytes, BackupEnded, BackupPart, BackupPlan, BeginBackup,
+    EndBackup, ReadBackup,
 };
-pub use self::schedule::{
+pub use self::system::cluster::{
+    ClusterView, Invitation, InviteMember, MemberView, Members, RemoveMember, ShowCluster,
+    TransferLeader, UpgradeCluster,
+};
+pub use self::system::dry_run::DryRun;
+pub use self::system::health::{
+    BrokerFigures, CheckHealth, Finding, HealthReport, STALLED_PREFIX, Severity,
+    TOKEN_REFUSED_PREFIX,
+};
+pub use self::system::space::{HistorySize, LogSpace, ShowLogSpace};
+pub use self::system::stats::{Durations, Figures, ShowStats, Stats, StatsPoint, StatsSpan};
+pub use self::system::token::{
+    CreatedToken, ListTokens, NewToken, ShowSqsKey, SqsKeyPair, TokenDetails, TokenLimits,
+    TokenPage,
+};
+pub use self::tasks::schedule::{
     CreateSchedule, DeleteSchedule, ListSchedules, MissedSlots, Overlap, RUN_NOW_HEADER,
     RunSchedule, SCHEDULE_HEADER, SCHEDULED_FOR_HEADER, ScheduleDeleted, ScheduleDetails,
     ScheduleName, SchedulePage, ScheduleSettings, ScheduledJob, ScheduledJobState,
     ScheduledMessage, ShowSchedule, UpdateSchedule,
 };
-pub use self::selection::{PendingState, Selection};
-pub use self::space::{HistorySize, LogSpace, ShowLogSpace};
-pub use self::stats::{Durations, Figures, ShowStats, Stats, StatsPoint, StatsSpan};
-pub use self::task_status::{
-    ControlTask, ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, TaskFailure,
-    TaskOutage, TaskPage, TaskProblem, TaskProblemKind, TaskStatus, WorkerPage, WorkerStatus,
-};
-pub use self::tasks::{
+pub use self::tasks::task_counts::{
     CountTasks, TaskCount, TaskCounter, TaskCounts, task_headers, task_in, task_of, tasks_of_filter,
 };
-pub use self::token::{
-    CreatedToken, ListTokens, NewToken, ShowSqsKey, SqsKeyPair, TokenDetails, TokenLimits,
-    TokenPage,
-};
-pub use self::worker::{
-    DeclareSettings, FinishJob, JOB_DELIVERIES_HEADER, JOB_ID_HEADER, JOB_LAST_ATTEMPT_HEADER,
-    JOB_RECEIPT_HEADER, JobSettlement, JsonReply, LookUpMessages, NoReply, OpenJobs, OutputTopic,
-    RegisterWorker, SESSION_JOBS_MAX, SettleJobs, worker_arguments,
+pub use self::tasks::task_status::{
+    ControlTask, ListRunning, ListTasks, ListWorkers, RunningJob, RunningPage, TaskFailure,
+    TaskOutage, TaskPage, TaskProblem, TaskProblemKind, TaskStatus, WorkerPage, WorkerStatus,
 };
 // The released names. Three of them also name their calls, in `Call` and in the protocol's specification.
 #[doc(hidden)]

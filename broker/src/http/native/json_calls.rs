@@ -4,8 +4,9 @@ use futures_util::future::BoxFuture;
 use millpond_api::json::request::{Fields, Source};
 use millpond_protocol::WireError;
 
-use super::request::ApiRequest;
-use super::{declare, lookup, registration};
+use super::io::request::ApiRequest;
+use super::messages::lookup;
+use super::tasks::{declare, registration};
 use crate::http::permits::RequestPermits;
 use crate::service::json_calls::{JsonBody, JsonCall, JsonRoute};
 

@@ -2,37 +2,17 @@
 //!
 //! `api/src/routes.rs` lists every route. The requests and responses are the types of `millpond_api::json`.
 //! `openapi.json` is generated from both, and `tests/clients/test_openapi.py` checks the real responses against it.
+//!
+//! The handlers are grouped by subject. All of them use `io`, and those in `tasks` also use `delivery`.
 
-mod ack_and_publish;
-mod body;
-mod clock;
-mod cluster;
-mod consume;
-mod dead_letters;
-mod declare;
-mod direct;
-mod edits;
-mod find;
-mod finished;
-mod groups;
+mod delivery;
+mod io;
 pub(super) mod json_calls;
-mod lookup;
-mod offload;
-mod overview;
-mod publish;
-mod push;
-mod registration;
-mod request;
-mod response;
-mod route;
+mod messages;
+mod queues;
 mod routes;
-mod saved_values;
-mod schedules;
-mod subscriptions;
+mod system;
 mod tasks;
-mod tokens;
-mod topics;
-mod worker;
 
 use std::collections::BTreeMap;
 
@@ -46,11 +26,11 @@ use millpond_protocol::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use millpond_protocol::limits::{PAYLOAD_BYTES_MAX, REPLACEMENT_BYTES_MAX};
 use millpond_protocol::{ErrorCode, TraceContext, WireError};
 
-use self::request::ApiRequest;
-pub(super) use self::request::Received;
-use self::response::{Handled, Reply, refused};
-pub(super) use self::response::{nothing_taken, refuse};
-use self::route::Route;
+use self::io::request::ApiRequest;
+pub(super) use self::io::request::Received;
+use self::io::response::{Handled, Reply, refused};
+pub(super) use self::io::response::{nothing_taken, refuse};
+use self::io::route::Route;
 use self::routes::ROUTES;
 use super::refusal::Refusal;
 

@@ -2,7 +2,12 @@
 
 use axum::http::Method;
 
-use super::route::Route;
+use super::delivery::{ack_and_publish, consume, groups, publish, worker};
+use super::io::route::Route;
+use super::messages::{dead_letters, edits, find, finished, lookup};
+use super::queues::{push, subscriptions, topics};
+use super::system::{clock, cluster, overview, tokens};
+use super::tasks::{declare, registration, schedules, task_status};
 
 macro_rules! routes {
     (@has body) => { true };
@@ -16,7 +21,7 @@ macro_rules! routes {
             path: concat!("/v1", $path),
             query: &[$(stringify!($query)),*],
             has_body: routes!(@has $($body)?),
-            handler: |request| Box::pin(super::$module::$handler(request)),
+            handler: |request| Box::pin($module::$handler(request)),
         },)*)*]
     };
 }

@@ -1,4 +1,4 @@
-//! The measurements of a subscription since the broker last collected its statistics (see `view/stats.rs`).
+//! The measurements of a subscription since the broker last collected its statistics (see `view/system/stats.rs`).
 
 use std::ops::Range;
 

@@ -1,0 +1,77 @@
+//! Lists, counts and removes the finished messages of a subscription.
+
+use millpond_api::internal::{
+    FinishedCount, FinishedFilter, FinishedPage, FinishedPurged, OfTask, Period,
+};
+use millpond_api::json::request::query;
+use millpond_protocol::Offset;
+use millpond_protocol::call::{ListFinished, ListFinishedJobs, MessageOutcome, PurgeFinished};
+
+use crate::http::native::io::offload;
+use crate::http::native::io::request::ApiRequest;
+use crate::http::native::io::response::{Handled, ok};
+use crate::http::refusal::Refusal;
+use crate::service::admin::command::CountFinished;
+
+pub(crate) async fn list(mut request: ApiRequest) -> Handled {
+    let (topic, subscription) = request.names();
+    let query::Finished { outcome, before } = request.query()?;
+    let call = ListFinished {
+        topic,
+        subscription,
+        outcome,
+        before: before.map(Offset),
+        limit: request.query::<query::Limit>()?.limit,
+    };
+    let Period { since, until } = request.query()?;
+    let found = match request.query::<OfTask>()?.task {
+        Some(task) => {
+            let mut call = ListFinishedJobs::new(call, task);
+            (call.since, call.until) = (since, until);
+            request.run(call).await?.value
+        }
+        None if since.or(until).is_some() => {
+            let text = "finished messages are selected by time only for one task; add the parameter \"task\"";
+            return Err(Refusal::malformed(text));
+        }
+        None => request.run(call).await?.value,
+    };
+    let bytes = found.messages.iter().map(|one| one.message.len()).sum();
+    let respond = || {
+        let mut page = FinishedPage::from(&found);
+        for message in &mut page.messages {
+            message.common.content.limit_escapes();
+        }
+        ok(&page)
+    };
+    offload::convert(bytes, respond).await
+}
+
+pub(crate) async fn count(mut request: ApiRequest) -> Handled {
+    let of = selection(&mut request)?;
+    let counted = request.run(CountFinished { of }).await?.value;
+    let (count, next) = (counted.count, counted.next.map(|offset| offset.0));
+    ok(&FinishedCount { count, next })
+}
+
+pub(crate) async fn purge(mut request: ApiRequest) -> Handled {
+    let mut call = selection(&mut request)?;
+    call.dry_run = request.query::<query::Preview>()?.preview;
+    let done = !call.dry_run;
+    let step = request.run(call).await?.value;
+    let (purged, next) = (step.count, step.next.map(|offset| offset.0));
+    ok(&FinishedPurged { done, purged, next })
+}
+
+fn selection(request: &mut ApiRequest) -> Result<PurgeFinished, Refusal> {
+    let (topic, subscription) = request.names();
+    let filter: FinishedFilter = request.read()?;
+    // The queue refuses an unknown outcome, and names the valid ones.
+    let outcome = |name: &String| MessageOutcome::from_name(name).unwrap_or_default();
+    let outcomes = Vec::from_iter(filter.outcomes.iter().map(outcome));
+    let mut call = PurgeFinished::new(&topic, &subscription, &outcomes);
+    (call.tasks, call.finished_before) = (filter.tasks, filter.finished_before);
+    (call.finished_since, call.offset) = (filter.finished_since, filter.offset.map(Offset));
+    (call.limit, call.from) = (filter.limit, Offset(filter.from));
+    Ok(call)
+}

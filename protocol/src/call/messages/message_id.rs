@@ -1,0 +1,54 @@
+//! The calls that convert between the ID of a message and its place.
+
+use crate::Offset;
+use crate::call::{Method, tagged};
+
+tagged! {
+    /// Reads the ID of the message that was published at an offset.
+    pub struct ShowMessageId {
+        1 => topic: String,
+        2 => offset: Offset,
+    }
+}
+
+impl Method for ShowMessageId {
+    const NUMBER: u32 = 105;
+    const IS_IDEMPOTENT: bool = true;
+    type Reply = MessageIdShown;
+}
+
+tagged! {
+    /// The reply to [`ShowMessageId`].
+    pub struct MessageIdShown {
+        1 => id: String,
+    }
+}
+
+tagged! {
+    /// Finds the topic and the offset of the message with an ID. The topic need not store it any longer.
+    #[non_exhaustive]
+    pub struct LocateMessage {
+        1 => id: String,
+        /// The subscription to choose if the topic has it.
+        2 => preferred: String,
+    }
+}
+
+impl Method for LocateMessage {
+    const NUMBER: u32 = 126;
+    const IS_IDEMPOTENT: bool = true;
+    type Reply = MessageLocation;
+}
+
+tagged! {
+    /// The reply to [`LocateMessage`].
+    #[non_exhaustive]
+    pub struct MessageLocation {
+        /// `None` if no message has the ID.
+        1 => topic: Option<String>,
+        /// The preferred subscription, or else the first 50 queue subscriptions.
+        2 => subscriptions: Vec<String>,
+        /// For a message that was redriven to its topic, the offset of the copy.
+        3 => offset: Offset,
+    }
+}

@@ -1,0 +1,153 @@
+//! Calls that set and read the [rules](crate::rules) of topics and subscriptions.
+
+use crate::call::{BreakerStatus, Impact, LaneCounts, Ledger, Method, tagged};
+use crate::control::{Request, Response};
+use crate::rules::{SubscriptionRules, TopicRules};
+
+tagged! {
+    /// Creates or updates a topic or a subscription together with its rules, in one atomic step. The reply is
+    /// [`Executed`](crate::call::Executed).
+    pub struct Configure {
+        /// `TopicCreate`, `TopicUpdate`, `SubscriptionCreate` or `SubscriptionUpdate`.
+        1 => request: Option<Request>,
+        /// Must be empty unless the request is about a topic.
+        2 => topic_rules: TopicRules,
+        /// Must be empty unless the request is about a subscription.
+        3 => subscription_rules: SubscriptionRules,
+    }
+}
+
+tagged! {
+    /// Checks an update as [`Configure`] would, counts the messages that it would affect, and changes nothing.
+    ///
+    /// [`Call`](crate::call::Call) cannot gain a variant, so decode this with [`Value::decode`](crate::call::Value::decode).
+    #[non_exhaustive]
+    pub struct PreviewConfigure {
+        /// Its request must be `TopicUpdate` or `SubscriptionUpdate`.
+        1 => update: Configure,
+    }
+}
+
+impl PreviewConfigure {
+    /// Returns the preview of an update.
+    #[must_use]
+    pub const fn of(update: Configure) -> Self {
+        Self { update }
+    }
+}
+
+impl Method for PreviewConfigure {
+    const NUMBER: u32 = 28;
+    const IS_IDEMPOTENT: bool = true;
+    type Reply = Impact;
+}
+
+tagged! {
+    /// Creates subscriptions with nothing in between, so that none misses a message because of another. If one is
+    /// refused, others may exist all the same.
+    ///
+    /// [`Call`](crate::call::Call) cannot gain a variant, so decode this with [`Value::decode`](crate::call::Value::decode).
+    #[non_exhaustive]
+    pub struct CreateTogether {
+        /// From 1 to [`Self::SUBSCRIPTIONS_MAX`], each with a `SubscriptionCreate` request.
+        1 => subscriptions: Vec<Configure>,
+    }
+}
+
+impl CreateTogether {
+    /// The maximum number of subscriptions in one call.
+    pub const SUBSCRIPTIONS_MAX: usize = 256;
+}
+
+impl Method for CreateTogether {
+    const NUMBER: u32 = 31;
+    const IS_IDEMPOTENT: bool = false;
+    type Reply = Impact;
+}
+
+tagged! {
+    /// Reads a topic or a subscription together with its rules.
+    pub struct Describe {
+        1 => topic: String,
+        /// The subscription to describe; `None` describes the topic.
+        2 => subscription: Option<String>,
+    }
+}
+
+tagged! {
+    /// The reply to [`Describe`].
+    pub struct Described {
+        /// The response that `TopicShow` or `SubscriptionShow` would get.
+        1 => response: Option<Response>,
+        2 => topic_rules: TopicRules,
+        /// Empty when a topic is described.
+        3 => subscription_rules: SubscriptionRules,
+        /// Present for a subscription that has a circuit breaker.
+        4 => breaker: Option<BreakerStatus>,
+        /// Present for a subscription that has order by key, fair sharing, priorities or a filter.
+        5 => lanes: Option<LaneCounts>,
+    }
+}
+
+tagged! {
+    /// The same call as [`Describe`], with a reply type that has the later fields too.
+    pub struct DescribeFully {
+        1 => topic: String,
+        2 => subscription: Option<String>,
+    }
+}
+
+impl Method for DescribeFully {
+    const NUMBER: u32 = Describe::NUMBER;
+    const IS_IDEMPOTENT: bool = true;
+    type Reply = Description;
+}
+
+tagged! {
+    /// The reply to [`DescribeFully`]. Its first five fields are those of [`Described`], which cannot gain any.
+    #[non_exhaustive]
+    pub struct Description {
+        1 => response: Option<Response>,
+        2 => topic_rules: TopicRules,
+        3 => subscription_rules: SubscriptionRules,
+        4 => breaker: Option<BreakerStatus>,
+        5 => lanes: Option<LaneCounts>,
+        /// Absent if the broker or its cluster's feature level is too old.
+        6 => ledger: Option<Ledger>,
+        /// For a topic, the unhandled messages that no subscription awaits.
+        7 => unclaimed: u64,
+        /// The settings that an application's code states. A topic also has a row `schedules.NAME` for each such schedule.
+        8 => declared: Vec<DeclaredSetting>,
+        /// For a subscription, the messages that could be delivered now if it had enough consumers.
+        9 => runnable: Option<u64>,
+    }
+}
+
+tagged! {
+    /// A setting that an application's code states.
+    #[non_exhaustive]
+    pub struct DeclaredSetting {
+        1 => name: String,
+        /// The code's value, for people.
+        2 => value: String,
+        /// `in_force`, `overridden` by an operator, or `refused` by the broker.
+        3 => state: String,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::call::Value;
+
+    #[test]
+    fn a_preview_has_the_bytes_of_its_update_under_tag_1() {
+        let update = Configure {
+            subscription_rules: SubscriptionRules::new().drop_expired(true),
+            ..Configure::default()
+        };
+        let inner = update.encode();
+        let expected = [&[1, 1, inner.len() as u8], &inner[..]].concat();
+        assert_eq!(PreviewConfigure::of(update).encode(), expected);
+    }
+}

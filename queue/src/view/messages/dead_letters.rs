@@ -1,0 +1,254 @@
+//! Queries about dead letters and redriven messages.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use millpond_protocol::control::{DeadFilter, RedriveTarget};
+use millpond_protocol::{Offset, SubscriptionId, Timestamp, TopicId};
+
+use crate::level::Level;
+use crate::limits::DEAD_SCAN_MAX;
+use crate::queue::Queue;
+use crate::record::StartPosition;
+use crate::state::dead_letter::{DeadLetter, DeadLetterMatcher};
+use crate::state::subscription::Subscription;
+use crate::state::topic::Topic;
+use crate::view::backlog::dead;
+
+/// A page of dead letters, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeadPage {
+    pub letters: Vec<(Offset, DeadLetter)>,
+    /// The offset at which the next page starts.
+    pub next: Offset,
+    pub more: bool,
+}
+
+impl Queue {
+    /// Returns the number of dead letters of all subscriptions of a topic.
+    #[must_use]
+    pub fn dead_letter_count(&self, topic: TopicId) -> u64 {
+        let topic = self.topics.get(&topic).into_iter();
+        let subs = topic.flat_map(|topic| self.subscriptions_of(topic));
+        subs.map(dead).sum()
+    }
+
+    /// Returns the topic that holds this subscription's dead letters. It also finds those of a deleted subscription,
+    /// unless the subscription was recreated and has dead letters of its own.
+    #[must_use]
+    pub fn dead_topic(&self, topic: &str, subscription: &str) -> Option<TopicId> {
+        // With a dot in the name, the default topic would be that of another topic's subscription.
+        millpond_protocol::name::check_subscription(subscription).ok()?;
+        let name = millpond_protocol::name::default_dead_letter(topic, subscription);
+        let default = self.topic_id(&name);
+        let id = self.topic_id(topic);
+        let id = id.and_then(|topic| self.subscription_id(topic, subscription));
+        let overrides = match id.and_then(|id| self.subscriptions.get(&id)) {
+            Some(sub) if dead(sub) > 0 => return sub.dead_topic,
+            Some(sub) => sub.dead_topic,
+            None => default,
+        };
+        self.topic_of_orphans(topic, subscription, default)
+            .or(overrides)
+    }
+
+    /// Returns a topic that holds dead letters of a deleted subscription. Its default dead-letter topic is searched
+    /// first.
+    fn topic_of_orphans(
+        &self,
+        topic: &str,
+        subscription: &str,
+        default: Option<TopicId>,
+    ) -> Option<TopicId> {
+        let first = default.and_then(|id| self.topics.get(&id));
+        let mut topics = first.into_iter().chain(self.topics.values());
+        let has_them = |dead: &&Topic| {
+            let mut sources = dead.dead_letters.sources_named(topic, subscription);
+            self.may_have_orphans(dead) && sources.next().is_some()
+        };
+        topics.find(has_them).map(|dead| dead.id)
+    }
+
+    /// Returns the names of the topics whose dead letters are in this topic, or are sent to it.
+    #[must_use]
+    pub fn dead_letter_sources(&self, id: TopicId) -> BTreeSet<Arc<str>> {
+        let Some(dead) = self.topics.get(&id) else {
+            return Default::default();
+        };
+        let linked = dead.sources.iter();
+        let linked = linked.filter_map(|id| self.topics.get(&self.subscriptions.get(id)?.topic));
+        let mut names: BTreeSet<_> = linked.map(|topic| topic.name.clone()).collect();
+        if self.may_have_orphans(dead) {
+            names.extend(
+                dead.dead_letters
+                    .sources()
+                    .map(|(_, source)| source.topic.clone()),
+            );
+        }
+        names
+    }
+
+    /// Returns whether the topic has dead letters that none of its source subscriptions accounts for.
+    pub(super) fn may_have_orphans(&self, dead: &Topic) -> bool {
+        let sources = dead.sources.iter();
+        let sources = sources.filter_map(|id| self.subscriptions.get(id));
+        let known: u64 = sources.map(|sub| sub.dead.len()).sum();
+        dead.dead_letters.len() != known
+    }
+
+    /// Returns whether dead letters match the filter but none of them can be redriven, because their source
+    /// subscription or topic was deleted. Recreating it with the same name does not restore the source.
+    #[must_use]
+    pub fn are_orphans(
+        &self,
+        dead: TopicId,
+        topic: &str,
+        subscription: &str,
+        filter: &DeadFilter,
+        target: RedriveTarget,
+    ) -> bool {
+        let Some(dead) = self.topics.get(&dead) else {
+            return false;
+        };
+        let is_gone = |topic, subscription| match target {
+            RedriveTarget::Subscription => !self.subscriptions.contains_key(&subscription),
+            RedriveTarget::Topic => !self.topics.contains_key(&topic),
+        };
+        let sources = dead.dead_letters.sources_named(topic, subscription);
+        let gone = Vec::from_iter(sources.map(|(id, source)| is_gone(source.topic_id, id)));
+        if !gone.contains(&true) {
+            return false;
+        }
+        // Of very many dead letters none is read. If some source is left, the bulk action skips the others' dead letters.
+        if filter.offsets.is_empty() && dead.dead_letters.len() > DEAD_SCAN_MAX as u64 {
+            return !gone.contains(&false);
+        }
+        let matcher = DeadLetterMatcher::new(topic, subscription, filter);
+        let mut letters = matcher.select(&dead.dead_letters).peekable();
+        letters.peek().is_some()
+            && letters.all(|(_, letter)| is_gone(letter.source, letter.subscription_id))
+    }
+
+    /// Returns the topic's first offset if a seek to `start` would drop redriven messages that lie at or after `start`
+    /// but have been trimmed from the topic. While a redrive step is pending, any dead message of the subscription may
+    /// become one of them.
+    ///
+    /// No seek does so from `Level::Causes` on.
+    #[must_use]
+    pub fn seek_would_drop_redriven(
+        &self,
+        id: SubscriptionId,
+        start: StartPosition,
+    ) -> Option<Offset> {
+        let sub = self
+            .subscriptions
+            .get(&id)
+            .filter(|_| !self.has_level(Level::Causes))?;
+        let topic = self.topics.get(&sub.topic)?;
+        let from = match start {
+            StartPosition::Earliest => 0,
+            StartPosition::Latest => return None,
+            StartPosition::At(offset) => offset.0,
+        };
+        let is_redriven = self.bulk_actions.legacy.values().any(|redrive| {
+            redrive.pace.proposed
+                && redrive.target == RedriveTarget::Subscription
+                && (&redrive.source_topic, &redrive.subscription) == (&topic.name, &sub.name)
+        });
+        let is_redriven = is_redriven || self.is_redriving(&topic.name, &sub.name);
+        let dead = sub.dead.first_in(from..).filter(|_| is_redriven);
+        let waiting = sub.reopened.next_present(from).into_iter();
+        let oldest = waiting.chain(dead).min()?;
+        (oldest < topic.first).then_some(Offset(topic.first))
+    }
+
+    /// Checks whether a seek would expire an unfinished redriven message, whose age it counts from the publish again. If
+    /// so, returns the first offset that is young enough.
+    ///
+    /// No seek does so from `Level::Causes` on.
+    #[must_use]
+    pub fn seek_would_expire_redriven(
+        &self,
+        id: SubscriptionId,
+        start: StartPosition,
+        now: Timestamp,
+    ) -> Option<Offset> {
+        let sub = self
+            .subscriptions
+            .get(&id)
+            .filter(|_| !self.has_level(Level::Causes))?;
+        let topic = self.topics.get(&sub.topic)?;
+        let oldest = sub.arrivals.first_from(match start {
+            StartPosition::Earliest => 0,
+            StartPosition::Latest => return None,
+            StartPosition::At(offset) => offset.0,
+        })?;
+        let lifetime_ms = sub.redriven_lifetime_ms(topic)?;
+        let young = topic.index.older_end(now, lifetime_ms, topic.next);
+        (oldest < young).then_some(Offset(young))
+    }
+
+    /// Returns a page of the dead letters of (`topic`, `subscription`) in `dead`, starting at `from`. A page may be
+    /// short or empty although `more` is set.
+    #[must_use]
+    pub fn dead_letters(
+        &self,
+        dead: TopicId,
+        topic: &str,
+        subscription: &str,
+        from: Offset,
+        limit: usize,
+    ) -> DeadPage {
+        let mut page = DeadPage {
+            next: from,
+            ..DeadPage::default()
+        };
+        let Some(dead) = self.topics.get(&dead) else {
+            return page;
+        };
+        for (scanned, (offset, letter)) in dead.dead_letters.range(from.0..).enumerate() {
+            if page.letters.len() == limit || scanned == DEAD_SCAN_MAX {
+                page.next = Offset(offset);
+                page.more = true;
+                return page;
+            }
+            if letter.belongs_to(topic, subscription) {
+                page.letters.push((Offset(offset), letter.into_owned()));
+            }
+        }
+        page.next = Offset(dead.next).max(from);
+        page
+    }
+
+    /// Returns the dead letter at this offset of a dead-letter topic.
+    #[must_use]
+    pub fn dead_letter_at(&self, topic: TopicId, offset: Offset) -> Option<Cow<'_, DeadLetter>> {
+        self.topics.get(&topic)?.dead_letters.get(offset.0)
+    }
+
+    /// Returns the dead letter of a subscription's message.
+    pub(crate) fn dead_letter_of(
+        &self,
+        sub: &Subscription,
+        offset: u64,
+    ) -> Option<Cow<'_, DeadLetter>> {
+        let (dead, at) = *sub.dead.get(offset)?;
+        self.dead_letter_at(dead, at)
+    }
+
+    /// Returns the first dead letter, or message redriven to the topic, that arrived at or after `time`. The log cannot
+    /// find these, because it has no publish record for them in this topic. A redriven message may have arrived up to a
+    /// second before `time`.
+    #[must_use]
+    pub fn reference_at(&self, topic: TopicId, time: Timestamp) -> Option<Offset> {
+        let topic = self.topics.get(&topic)?;
+        let before = Timestamp(time.0.saturating_sub(1));
+        let from = topic.index.older_end(before, 0, topic.next);
+        let mut letters = topic.dead_letters.range(from..);
+        let letter = letters.find(|(_, letter)| letter.dead_at >= time);
+        let alias = topic.aliases.first_in(from..);
+        let offsets = [letter.map(|(at, _)| at), alias];
+        offsets.into_iter().flatten().min().map(Offset)
+    }
+}

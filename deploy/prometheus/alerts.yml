@@ -254,7 +254,7 @@ groups:
       - alert: MillpondSubscriptionFailing
         expr: |
           max by (job, topic, subscription) (
-            millpond_subscription_problem{problem="failing", subscription!="on_dead"}
+            millpond_subscription_problem{problem="failing"}
             and on (job, instance) millpond:serving
           )
         for: 2m
@@ -293,7 +293,7 @@ groups:
       - alert: MillpondNewDeadLetters
         expr: |
           max by (job, topic, subscription) (
-            increase(millpond_subscription_dead_total{subscription!="on_dead"}[15m]) > 0
+            increase(millpond_subscription_dead_total[15m]) > 0
             unless ignoring (task) increase(millpond_task_dead_total[15m]) > 0
             and on (job, instance) millpond:serving
           )
@@ -416,8 +416,8 @@ groups:
         expr: |
           max by (job, topic, subscription, task) (
             (
-              millpond_task_problem{problem="new_dead_letters", subscription!="on_dead"}
-              or increase(millpond_task_dead_total{subscription!="on_dead"}[15m]) > 0
+              millpond_task_problem{problem="new_dead_letters"}
+              or increase(millpond_task_dead_total[15m]) > 0
             )
             and on (job, instance) millpond:serving
           )

@@ -49,19 +49,18 @@ groups:
           )
 
       # Each finished message of a subscription is an event, and is bad if it is a dead letter.
-      # The libraries' hook on_dead rejects every dead letter, to leave it in place.
       - record: millpond:slo_events
         labels: { slo: processing }
         expr: |
           max by (job, topic, subscription) (
-            (rate(millpond_subscription_acked_total[2m]) + rate(millpond_subscription_dead_total{subscription!="on_dead"}[2m]))
+            (rate(millpond_subscription_acked_total[2m]) + rate(millpond_subscription_dead_total[2m]))
             and on (job, instance) millpond:serving
           )
       - record: millpond:slo_bad_events
         labels: { slo: processing }
         expr: |
           max by (job, topic, subscription) (
-            rate(millpond_subscription_dead_total{subscription!="on_dead"}[2m]) and on (job, instance) millpond:serving
+            rate(millpond_subscription_dead_total[2m]) and on (job, instance) millpond:serving
           )
 
       # The share of bad events in a window, as a multiple of the share that the objective allows. At a burn rate of 1,

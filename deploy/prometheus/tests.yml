@@ -338,7 +338,7 @@ tests:
           - { labels: '{alertname="MillpondTaskBacklogOld", task="slow"}', value: 1 }
           - { labels: '{alertname="MillpondTaskNoHandler", task="export"}', value: 1 }
           - { labels: '{alertname="MillpondTaskNewDeadLetters", task="charge"}', value: 1 }
-          - { labels: '{alertname="MillpondSubscriptionFailing"}', value: 1 }
+          - { labels: '{alertname="MillpondSubscriptionFailing"}', value: 2 }
 
   - name: the problems of topics and schedules alert once they have lasted
     interval: 1m

@@ -37,6 +37,10 @@ impl Queue {
             sub.check_saved_values();
             sub.check_siblings();
             assert!(
+                sub.kept_by_hook.iter().all(|at| sub.parked.contains(at)),
+                "a dead letter that a hook has kept is parked"
+            );
+            assert!(
                 sub.history.is_empty() || self.keeps_history(sub.id),
                 "only a topic that is to keep a history has one"
             );

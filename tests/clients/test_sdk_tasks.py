@@ -82,6 +82,7 @@ def test_a_timeout_gets_its_tasks_backoff_and_on_dead_learns_of_a_crash(applicat
     wait_until(lambda: api.send("GET", hook).json().get("floor") == 1, 90)
     wait_until(lambda: {event["task"] for one in workers for event in one.events("dead")} == {"die"})
     assert len(api.ok("GET", f"{mortal}/dead")) == 1
+    assert api.ok("GET", hook)["dead"] == 0
 
 
 def test_both_libraries_store_an_idempotency_key_with_its_task(application, broker):

@@ -1,5 +1,5 @@
 //! The chunks that `Level::Causes` adds: each topic's ledger and recently finished messages, and what a subscription
-//! remembers for and from its seeks.
+//! remembers for and from its seeks. `Level::Outages` adds the dead letters that a hook has kept.
 
 use bytes::Bytes;
 use millpond_protocol::{SubscriptionId, TopicId};
@@ -20,6 +20,7 @@ pub(super) enum CausesChunk {
     Closed(SubscriptionId),
     Foreign(SubscriptionId),
     Overtaken(SubscriptionId),
+    KeptByHook(SubscriptionId),
     Retest(SubscriptionId),
 }
 
@@ -39,6 +40,7 @@ impl CausesChunk {
             (dirty::closed(sub, id), Self::Closed(sub)),
             (dirty::foreign(sub, id), Self::Foreign(sub)),
             (dirty::overtaken(sub, id), Self::Overtaken(sub)),
+            (dirty::kept_by_hook(sub, id), Self::KeptByHook(sub)),
             (dirty::retest(sub, 0), Self::Retest(sub)),
         ];
         kinds
@@ -74,6 +76,8 @@ impl Queue {
                 .take_changed(|part| self.dirty.mark(dirty::foreign(*id, part)));
             sub.overtaken
                 .take_changed(|part| self.dirty.mark(dirty::overtaken(*id, part)));
+            sub.kept_by_hook
+                .take_changed(|part| self.dirty.mark(dirty::kept_by_hook(*id, part)));
         }
     }
 
@@ -115,6 +119,7 @@ impl Queue {
             CausesChunk::Closed(id) => subs.get_mut(&id).map(|sub| &mut sub.closed),
             CausesChunk::Foreign(id) => subs.get_mut(&id).map(|sub| &mut sub.foreign),
             CausesChunk::Overtaken(id) => subs.get_mut(&id).map(|sub| &mut sub.overtaken),
+            CausesChunk::KeptByHook(id) => subs.get_mut(&id).map(|sub| &mut sub.kept_by_hook),
         };
         let is_valid = set
             .ok_or(ORPHAN)?
@@ -139,6 +144,7 @@ impl Queue {
             CausesChunk::Closed(id) => encode_list(sub(id)?.closed.part(chunk)),
             CausesChunk::Foreign(id) => encode_list(sub(id)?.foreign.part(chunk)),
             CausesChunk::Overtaken(id) => encode_list(sub(id)?.overtaken.part(chunk)),
+            CausesChunk::KeptByHook(id) => encode_list(sub(id)?.kept_by_hook.part(chunk)),
             CausesChunk::Retest(id) => encode(sub(id)?.filters.retest.as_ref()?),
         }
     }

@@ -167,6 +167,11 @@ pub fn overtaken(id: SubscriptionId, part: u64) -> u64 {
     sqs_queue(id, 6 * PARTS + part % PARTS)
 }
 
+/// Returns the id of the chunk for a part of a subscription's `kept_by_hook`.
+pub fn kept_by_hook(id: SubscriptionId, part: u64) -> u64 {
+    sqs_queue(id, 7 * PARTS + part % PARTS)
+}
+
 /// Returns the id of the chunk for the head of a topic's ledger, the third part of class 1.
 pub fn topic_ledger(id: TopicId) -> u64 {
     topic(id, 2)

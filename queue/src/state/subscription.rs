@@ -75,6 +75,10 @@ use crate::state::volatile::due_times::DueTimes;
 use crate::state::volatile::tally::Tally;
 use crate::table::{AnyTable, Owner, Store, Table, TableId};
 
+/// The reasons with which the Python and the TypeScript library reject a dead letter after its hook has run, because an ack
+/// would remove it. Released libraries send these texts, and replaying a log depends on them.
+const HOOK_SUCCESS_REASONS: [&str; 2] = ["the hook on_dead has run", "the hook onDead has run"];
+
 #[derive(Debug)]
 pub struct Subscription {
     pub id: SubscriptionId,
@@ -125,6 +129,9 @@ pub struct Subscription {
     /// Messages that failed permanently in a subscription of a dead-letter topic. They are finished but stay in the
     /// topic ("dead in place").
     pub parked: OffsetSet,
+    /// The parked messages that an `on_dead` hook has handled, and has rejected only to keep them. Views and counters do not
+    /// treat them as dead. Empty below `Level::Outages`.
+    pub kept_by_hook: SavedSet,
     /// Finished messages that no seek replays: cancelled, dropped and moved ones, and those whose dead letter is gone.
     pub closed: SavedSet,
     /// Copies that were meant for another subscription, and messages that were spent when this one was created. A seek
@@ -198,6 +205,7 @@ impl Subscription {
             ready_set: OffsetSet::default(),
             reopened: OffsetSet::default(),
             parked: OffsetSet::default(),
+            kept_by_hook: SavedSet::default(),
             closed: SavedSet::default(),
             foreign: SavedSet::default(),
             overtaken: SavedSet::default(),
@@ -419,7 +427,7 @@ impl Subscription {
         }
     }
 
-    /// Returns the ids of the snapshot chunks that hold `closed`, `foreign` and `overtaken`, or have held them.
+    /// Returns the ids of the snapshot chunks that hold its [`SavedSet`]s, or have held them.
     pub fn closed_chunks(&self) -> impl Iterator<Item = u64> {
         let id = self.id;
         let closed = self.closed.parts().map(move |part| dirty::closed(id, part));
@@ -429,7 +437,16 @@ impl Subscription {
             .map(move |part| dirty::foreign(id, part));
         let overtaken = self.overtaken.parts();
         let overtaken = overtaken.map(move |part| dirty::overtaken(id, part));
-        closed.chain(foreign).chain(overtaken)
+        let kept = self.kept_by_hook.parts();
+        let kept = kept.map(move |part| dirty::kept_by_hook(id, part));
+        closed.chain(foreign).chain(overtaken).chain(kept)
+    }
+
+    /// Returns whether a rejection with this reason reports the success of a library's `on_dead` hook.
+    pub fn is_hook_success(&self, reason: &str, level: Level) -> bool {
+        level >= Level::Outages
+            && self.dead_topic.is_none()
+            && HOOK_SUCCESS_REASONS.contains(&reason)
     }
 
     /// Returns the earliest offset that the topic must keep for this subscription.

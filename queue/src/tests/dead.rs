@@ -3,6 +3,7 @@
 mod redrives;
 
 mod handled;
+mod hooks;
 
 use std::time::Instant;
 

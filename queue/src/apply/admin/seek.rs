@@ -195,6 +195,7 @@ impl Subscription {
     fn make_unfinished(&mut self, offsets: &OffsetSet, topic: &Topic, dirty: &mut Dirty) {
         self.done.remove_all(offsets);
         self.parked.remove_all(offsets);
+        self.kept_by_hook.remove_all(offsets);
         self.foreign.remove_all(offsets);
         self.history.note_reopened();
         let Some(first) = offsets.next_present(0).filter(|first| *first < self.cursor) else {

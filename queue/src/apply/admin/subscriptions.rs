@@ -615,6 +615,7 @@ impl Queue {
             }
             set.remove_below(first);
         }
+        sub.kept_by_hook.remove_below(first);
         sub.prune_saved_values(first_parked..first);
         self.finish(id, from..first, cause);
         let Some(sub) = self.subscriptions.get_mut(&id) else {

@@ -239,8 +239,10 @@ impl Queue {
                     ended.consumer,
                     error,
                 );
-                self.counters.failed(FailureKind::Reject, code);
-                sub.counters.failed += 1;
+                if !sub.is_hook_success(ended.error, level) {
+                    self.counters.failed(FailureKind::Reject, code);
+                    sub.counters.failed += 1;
+                }
             }
             LeaseEnd::Release { .. } if planted::is(Bug::ReleaseLost) => return,
             LeaseEnd::Release { suspect, .. } => {

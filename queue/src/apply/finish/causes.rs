@@ -206,11 +206,17 @@ impl Queue {
         }
     }
 
-    /// Parks a message that dies without a dead-letter topic, and has the topic keep it.
+    /// Parks a message that dies without a dead-letter topic, and has the topic keep it. Returns the parked offset.
     ///
     /// The earlier end of a returned message made it handled, and the topic may have removed its offset since. A copy
     /// then takes its place. Below `Level::Tasks`, that copy is unclaimed, and the removed offset is parked.
-    pub(super) fn park(&mut self, at: RecordMeta, id: SubscriptionId, offset: u64, retry: &Retry) {
+    pub(super) fn park(
+        &mut self,
+        at: RecordMeta,
+        id: SubscriptionId,
+        offset: u64,
+        retry: &Retry,
+    ) -> u64 {
         let (sub, parks_copy) = (&self.subscriptions[&id], self.has_level(Level::Tasks));
         let (topic, mut place) = (&self.topics[&sub.topic], offset);
         let (topic_id, has_returned) = (topic.id, sub.arrivals.offsets().contains(offset));
@@ -232,6 +238,7 @@ impl Queue {
                 self.invalidate_usage(topic_id, place..place + 1);
             }
         }
+        place
     }
 
     /// Returns whether a later step of a purge will remove this message. It would not remove a copy.

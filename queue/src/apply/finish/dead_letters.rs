@@ -71,11 +71,19 @@ impl Queue {
             }
             return;
         }
-        *self.counters.dead.entry(reason).or_default() += 1;
-        if location.is_none() {
-            self.park(at, sub_id, offset, &retry);
-        }
+        let parked_at = location
+            .is_none()
+            .then(|| self.park(at, sub_id, offset, &retry));
+        let level = self.rule_level();
         if let Some(sub) = self.subscriptions.get_mut(&sub_id) {
+            let rejection = retry
+                .last_error()
+                .filter(|_| reason == DeadReason::Rejected);
+            let is_kept = rejection.is_some_and(|(_, text)| sub.is_hook_success(text, level));
+            match parked_at.filter(|_| is_kept) {
+                Some(place) => _ = sub.kept_by_hook.insert_range(place..place + 1),
+                None => *self.counters.dead.entry(reason).or_default() += 1,
+            }
             if let Some(location) = location {
                 sub.link_dead_letter(offset, location);
             }
@@ -290,6 +298,7 @@ impl Queue {
             };
             self.dirty.mark_sets(id, offset, offset + 1);
             sub.parked.remove(offset);
+            sub.kept_by_hook.remove(offset);
             sub.prune_saved_values(offset..offset + 1);
             sub.ready_set.remove(offset);
             if let Some(retry) = sub.retries.take(offset) {

@@ -108,6 +108,7 @@ impl Queue {
                     sub.link_dead_letter(offset, location);
                 }
                 sub.parked.remove(offset);
+                sub.kept_by_hook.remove(offset);
                 sub.prune_saved_values(offset..offset + 1);
             }
             self.dirty.mark_sets(id, offset, offset + 1);

@@ -104,7 +104,7 @@ impl Queue {
             ready,
             in_flight,
             scheduled,
-            dead: dead(sub),
+            dead: dead(sub) - sub.kept_by_hook.len(),
             consumers: (sub.sessions.len() + sub.dispatch.taker_names.active(now).count()) as u32,
             oldest_ready_ms: (ready > 0).then(|| oldest_ready_ms(sub, topic, now, budget)),
             next_due: [sub.retries.next_due(now), next_delayed.flatten()]

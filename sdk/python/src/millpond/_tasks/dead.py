@@ -2,6 +2,7 @@
 
 The hook has a subscription of the dead-letter topic, so it also learns of the jobs whose end no worker saw. An ack
 there would remove the dead letter. A reject finishes it for that subscription alone, and changes nothing in it.
+The broker recognizes the reason of that reject, and counts it as a success, so its text must not change.
 """
 
 from collections.abc import Callable, Mapping

@@ -82,9 +82,12 @@ impl Queue {
         if offset < topic.claims.next_at_start && !is_delayed {
             return false;
         }
-        // After a seek, a job that awaits its first delivery may be a replayed one, which has run before.
+        // After a seek, a job that awaits its first delivery may be a replayed one, which has run before. A delayed one
+        // is then listed.
         let may_be_replayed = |sub: &Subscription| {
-            self.has_level(Level::Tasks) && sub.delivery_base > 0 && !is_delayed
+            self.has_level(Level::Tasks)
+                && sub.delivery_base > 0
+                && (!is_delayed || sub.siblings.is_exempt(offset))
         };
         // A stream subscription reads every message at once, and reports that only later.
         let is_waiting = |sub: &Subscription| {

@@ -97,6 +97,9 @@ impl Queue {
         topic.restore_expirations(offsets.clone());
         topic.invalidate_usage(offsets);
         let topic = topic.id;
+        let mut replayed = OffsetSet::default();
+        replayed.insert(offset);
+        self.note_siblings_replayed(id, &replayed);
         for offset in returned.iter() {
             self.close_reopened(topic, offset);
         }

@@ -7,6 +7,7 @@
 //! 4. A success replaces the older jobs that have failed, and those that were due when it started.
 //!
 //! A copy of a job, such as a resent dead letter, is as old as its original's send. It merges only by rule 4.
+//! A replayed job is not replaced before it has run again, even if it is still delayed.
 //!
 //! Dispatch knows none of this. It may propose a lease that these rules refuse, so deliveries wait for their records.
 //! Each step reads a bounded number of siblings. Beyond that bound jobs merge later or not at all, but rule 1 holds.
@@ -20,6 +21,7 @@ use crate::level::Level;
 use crate::planted::tasks::TaskBug;
 use crate::queue::Queue;
 use crate::state::dead_letter::DeadLetter;
+use crate::state::offsets::set::OffsetSet;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lanes::Stage;
 use crate::state::subscription::ledger::Cause;
@@ -99,6 +101,27 @@ impl Queue {
             && let Some(lineage) = sub.lineage(offset, topic)
         {
             sub.siblings.note_lease(offset, lineage, self.last);
+        }
+    }
+
+    /// Lists the replayed jobs that are still delayed, because the end of a delay would list them as new ones.
+    pub(in crate::apply) fn note_siblings_replayed(
+        &mut self,
+        id: SubscriptionId,
+        replayed: &OffsetSet,
+    ) {
+        let Range { start, end } = replayed.bounds();
+        if self.has_level(Level::Outages)
+            && let Some(sub) = self.subscriptions.get_mut(&id).filter(|sub| sub.is_queue())
+            && let Some(topic) = self.topics.get(&sub.topic)
+            && topic.coalesced.next_in(start..end).is_some()
+        {
+            let delayed = topic.delays.offsets(start, end);
+            for offset in delayed.filter(|at| replayed.contains(*at)) {
+                if let Some(lineage) = topic.coalesced.lineage(offset) {
+                    sub.siblings.add_exempt(offset, lineage, self.last);
+                }
+            }
         }
     }
 

@@ -312,7 +312,11 @@ impl Queue {
             true => is_untouched && sub.rules.filter.is_some() || !sub.is_addressed(offset),
             false => {
                 is_awaited = true;
-                sub.awaits_first_delivery(offset) && sub.wants(&new.message) && covers(Some(sub))
+                let is_exempt = self.has_level(Level::Outages) && sub.siblings.is_exempt(offset);
+                sub.awaits_first_delivery(offset)
+                    && !is_exempt
+                    && sub.wants(&new.message)
+                    && covers(Some(sub))
             }
         };
         queues.all(agrees) && is_awaited

@@ -1,7 +1,8 @@
 //! A subscription's unfinished jobs by coalesce key. Those of one key are *siblings*.
 //!
 //! A job is listed from when it is due. If a seek or the subscription's start brings a job in, it is listed only when
-//! a lease first names it, so that those operations need no work for each message. `apply/consume/siblings.rs` has the rules.
+//! a lease first names it, so that those operations need no work for each message. A replay lists only the jobs that are still
+//! delayed. `apply/consume/siblings.rs` has the rules.
 //!
 //! Invariants:
 //!
@@ -163,6 +164,11 @@ impl Siblings {
 
     pub fn contains(&self, offset: u64) -> bool {
         self.jobs.offsets().contains(offset)
+    }
+
+    /// Returns whether a job is listed, and is to run as it is.
+    pub fn is_exempt(&self, offset: u64) -> bool {
+        self.get(offset).is_some_and(|job| !job.may_merge)
     }
 
     pub fn get(&self, offset: u64) -> Option<Sibling> {

@@ -337,6 +337,68 @@ fn a_send_is_no_repeat_of_a_replayed_job() {
     assert_eq!(rig.work_off(sub), [0, 1]);
 }
 
+/// Sends a job, and then `delayed`, which runs early and is replayed within its delay: while it runs, or after its success.
+fn replaying_delayed(
+    level: Level,
+    delayed: Message,
+    is_running: bool,
+) -> (Rig, TopicId, SubscriptionId) {
+    let mut rig = Rig::at(level);
+    let config = TopicConfig {
+        retention_ms: 3_600_000,
+        ..TopicConfig::default()
+    };
+    let topic = rig.topic_with("t", config);
+    let subscription = rig.sub(topic, "s");
+    rig.append_keyed(topic, &[Message::new("other"), delayed]);
+    assert_eq!(rig.work_off(subscription), [0]);
+    rig.edit(
+        &Collection::Subscription(subscription),
+        Change::RunNow,
+        &[1],
+    );
+    let running = rig.take_granted(subscription, 1);
+    assert_eq!(offsets(&running), [1]);
+
+    let to = StartPosition::Earliest;
+    let replay = Record::SubscriptionSeek { subscription, to };
+    if is_running {
+        rig.apply(&replay);
+    }
+    rig.act(subscription, running[0], Action::Ack).unwrap();
+    if !is_running {
+        rig.apply(&replay);
+    }
+    assert_eq!(rig.work_off(subscription), [0]);
+    rig.restart_from_snapshot();
+    (rig, topic, subscription)
+}
+
+#[test]
+fn a_job_that_is_replayed_within_its_delay_is_not_replaced_when_it_is_due() {
+    for (level, runs) in [(Level::NEWEST, &[1, 2][..]), (Level::Tasks, &[2])] {
+        for is_running in [false, true] {
+            let (mut rig, topic, sub) =
+                replaying_delayed(level, unique().delay(5 * SECOND), is_running);
+            rig.run_for(6_000);
+            assert_eq!(rig.send_coalescing(topic, unique()), (2, true));
+            assert_eq!(rig.work_off(sub), runs, "{level:?}, {is_running}");
+        }
+    }
+}
+
+#[test]
+fn a_job_that_is_replayed_within_its_delay_merges_with_no_delayed_send() {
+    for delayed in [unique().delay(5 * SECOND), debounced()] {
+        for (level, runs) in [(Level::NEWEST, 2), (Level::Tasks, 1)] {
+            let (mut rig, topic, sub) = replaying_delayed(level, delayed.clone(), false);
+            rig.send_coalescing(topic, delayed.clone());
+            rig.run_for(6_000);
+            assert_eq!(rig.work_off(sub).len(), runs, "{level:?}");
+        }
+    }
+}
+
 #[test]
 fn a_replayed_job_that_fails_lets_no_update_pass_the_rest_of_the_replay() {
     let (mut rig, topic, sub) = replaying(2);

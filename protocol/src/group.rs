@@ -46,7 +46,7 @@ impl GroupMessage {
     }
 }
 
-/// What a follow-up waits for.
+/// The parts that a follow-up waits for, and the options of that wait.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct After {

@@ -25,7 +25,7 @@ tokio::task_local! {
     static ENCLOSING: (String, usize);
 }
 
-/// What an attempt knows of its job's values.
+/// An attempt's copy of its job's saved values, and the state of its steps.
 #[derive(Default)]
 pub(super) struct Steps {
     /// The JSON text of each value.

@@ -31,7 +31,7 @@ pub enum Place {
     Idle(usize),
 }
 
-/// What one message of a request is to its groups.
+/// The role of one message of a request in its groups.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Role {
     /// Makes it a follow-up.

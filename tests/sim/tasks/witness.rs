@@ -439,7 +439,7 @@ fn is_changed(outcome: &Outcome, job: JobNo) -> bool {
     }
 }
 
-/// Returns the events of a save. One that was stale at its admission has lost its value.
+/// Returns the events of a save. If the save was stale at its admission, its record has no value.
 fn saved(save: &SaveRecord, is_accepted: bool, now: Timestamp) -> Vec<Event> {
     let value = save
         .values

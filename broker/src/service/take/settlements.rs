@@ -23,11 +23,11 @@ use crate::shard::requests::registration::Unrunnable;
 pub type SettleItem = Result<(Arc<Target>, String, Settlement), WireError>;
 
 /// The result of one settlement, with the state `Dead` if it left its message so.
-/// The outer error is for one that did not reach its subscription.
+/// The outer error means that the settlement did not reach its subscription.
 pub type ItemResult = Result<Result<Option<MessageState>, NotSettled>, WireError>;
 
-/// The index of a settlement's group, and its index in that group. One that is in no group has its result instead.
-type Place = Result<(usize, usize), ItemResult>;
+/// The index of a settlement's group and its index in that group, or its result if it belongs to no group.
+type Position = Result<(usize, usize), ItemResult>;
 
 /// Settles one subscription's leases by their receipts, durably, and returns one result for each. Cancel-safe.
 pub async fn settle(
@@ -81,49 +81,52 @@ pub async fn settle(
     }
 }
 
-/// Groups the settlements that the caller may make by their subscriptions, and returns the place of each. `done` has the
+/// Groups the settlements that the caller may make by their subscriptions, and returns the position of each. `done` has the
 /// results of those that have been carried out, by their indexes.
 pub(super) fn group(
     caller: &Caller,
     receipts: &Receipts,
     items: Vec<SettleItem>,
     mut done: BTreeMap<usize, ItemResult>,
-) -> (Vec<(Target, Items)>, Vec<Place>) {
+) -> (Vec<(Target, Items)>, Vec<Position>) {
     let (mut groups, mut indexes) = (Vec::<(Target, Items)>::new(), HashMap::new());
     // Most requests have one subscription.
     let count = items.len();
-    let places = items.into_iter().enumerate().map(|(nth, item)| -> Place {
-        if let Some(result) = done.remove(&nth) {
-            return Err(result);
-        }
-        let (target, text, settlement) = item.map_err(Err)?;
-        caller
-            .authorize(Action::Consume, Some(&target.topic))
-            .map_err(Err)?;
-        let item = decode(receipts, &text, settlement).map_err(Err)?;
-        let index = *indexes
-            .entry(target)
-            .or_insert_with_key(|target: &Arc<Target>| {
-                let capacity = if groups.is_empty() { count } else { 0 };
-                groups.push((Target::clone(target), Vec::with_capacity(capacity)));
-                groups.len() - 1
-            });
-        groups[index].1.push(item);
-        Ok((index, groups[index].1.len() - 1))
-    });
-    let places = places.collect();
-    (groups, places)
+    let positions = items
+        .into_iter()
+        .enumerate()
+        .map(|(nth, item)| -> Position {
+            if let Some(result) = done.remove(&nth) {
+                return Err(result);
+            }
+            let (target, text, settlement) = item.map_err(Err)?;
+            caller
+                .authorize(Action::Consume, Some(&target.topic))
+                .map_err(Err)?;
+            let item = decode(receipts, &text, settlement).map_err(Err)?;
+            let index = *indexes
+                .entry(target)
+                .or_insert_with_key(|target: &Arc<Target>| {
+                    let capacity = if groups.is_empty() { count } else { 0 };
+                    groups.push((Target::clone(target), Vec::with_capacity(capacity)));
+                    groups.len() - 1
+                });
+            groups[index].1.push(item);
+            Ok((index, groups[index].1.len() - 1))
+        });
+    let positions = positions.collect();
+    (groups, positions)
 }
 
 /// Returns the leases of the settlements that have these reports, which name them by their indexes in the request.
 pub(super) fn unrunnable(
     groups: &[(Target, Items)],
-    places: &[Place],
+    positions: &[Position],
     reports: &[(usize, Report)],
 ) -> Unrunnable {
     let mut all = Unrunnable::new();
     for (index, report) in reports {
-        if let Some(Ok((group, item))) = places.get(*index) {
+        if let Some(Ok((group, item))) = positions.get(*index) {
             let (id, lease, _) = groups[*group].1[*item];
             all.entry(id)
                 .or_default()
@@ -135,19 +138,19 @@ pub(super) fn unrunnable(
 
 /// Puts the results of the groups back into the order of the request.
 pub(super) fn in_order(
-    places: Vec<Place>,
+    positions: Vec<Position>,
     settled: &[Settled],
     dead: &BTreeSet<(usize, usize)>,
 ) -> Vec<ItemResult> {
-    let result = |place: Place| -> ItemResult {
-        let (group, index) = match place {
-            Ok(place) => place,
+    let result = |position: Position| -> ItemResult {
+        let (group, index) = match position {
+            Ok(position) => position,
             Err(result) => return result,
         };
         let state = dead.contains(&(group, index)).then_some(MessageState::Dead);
         Ok(settled[group].as_ref().map_err(Clone::clone)?[index].map(|()| state))
     };
-    places.into_iter().map(result).collect()
+    positions.into_iter().map(result).collect()
 }
 
 fn decode(

@@ -12,7 +12,7 @@ use MessageState::{Leased, Ready, Scheduled};
 /// A job, by the index of its queue and its offset.
 type Job = (usize, u64);
 
-/// What the client knows of a group.
+/// The client's record of a group.
 #[derive(Debug, Default)]
 struct Known {
     parts: Vec<Job>,

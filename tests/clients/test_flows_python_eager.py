@@ -244,6 +244,7 @@ def test_a_step_beyond_the_limits_of_a_job_is_refused():
     job = millpond.Job.example(None, saved={str(number): 0 for number in range(1000)})
     with pytest.raises(millpond.Reject, match="1,000 names"):
         job.step("one more", pytest.fail)
+    job = millpond.Job.example(None)
     with pytest.raises(millpond.Reject, match="the limit is 1048576"):
         for number in range(20):
             job.save(str(number), "x" * 60_000)

@@ -184,6 +184,32 @@ def test_the_test_broker_returns_each_value_as_it_was_saved(millpond_broker):
     assert [run.outcome for run in millpond_broker.drain(app, advance=1)] == ["ack"] and runs == [expected] * 2
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("then", ["return", "raise", "step", "save"])
+def test_a_value_that_cannot_be_saved_kills_its_job_whatever_the_task_catches(millpond_broker, is_async, then):
+    app, effects = millpond.App(), []
+
+    def work() -> None:
+        job = millpond.current_job()
+        with suppress(Exception):
+            job.step("ocr", lambda: "x" * 70_000)
+        if then == "raise":
+            raise ConnectionError("worth a retry")
+        if then == "step":
+            job.step("book", lambda: effects.append("booked"))
+        if then == "save":
+            job.save("page", 1)
+
+    async def awork() -> None:
+        work()
+
+    sent = app.task(name="work")(awork if is_async else work).send()
+    assert [run.outcome for run in millpond_broker.drain(app)] == ["reject"]
+    status = sent.status()
+    assert status.state == "dead" and 'the value of "ocr" cannot be saved' in status.error
+    assert effects == [] and not status.saved
+
+
 def test_the_test_broker_stops_a_job_whose_save_is_stale(millpond_broker):
     app, ends = millpond.App(), []
     app.on_settled(lambda job, outcome, error: ends.append(outcome))

@@ -125,7 +125,7 @@ class Handler:
         if isinstance(job, Result):
             return job
         job._on_progress, job._store = progress, store
-        guard, returned = _SignalGuard(signal), None
+        guard, returned = _RunGuard(job), None
         try:
             with ExitStack() as stack:
                 for hook in self._hooks:
@@ -138,8 +138,8 @@ class Handler:
                 _raise_if_error(returned)
                 job.returned = returned
         except _FAILURES as error:
-            return self._failed(job, guard.stopped or error)
-        return self._failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
+            return self._failed(job, guard.error or error)
+        return self._failed(job, guard.error) if guard.error else self._succeeded(job, returned)
 
     async def run_async(
         self,
@@ -170,7 +170,7 @@ class Handler:
         if isinstance(job, Result):
             return job
         job._on_progress, job._store = progress, store
-        guard, returned = _SignalGuard(signal), None
+        guard, returned = _RunGuard(job), None
         try:
             with ExitStack() as stack:
                 for hook in self._hooks:
@@ -190,8 +190,8 @@ class Handler:
                     raise
                 job.returned = returned
         except _FAILURES as error:
-            return self._failed(job, guard.stopped or error)
-        return self._failed(job, guard.stopped) if guard.stopped else self._succeeded(job, returned)
+            return self._failed(job, guard.error or error)
+        return self._failed(job, guard.error) if guard.error else self._succeeded(job, returned)
 
     def _open(self, message: Fields, signal: Signal, extend: Callable[[], None]) -> Job[Any] | Result:
         content, fault = Content(message), None
@@ -263,12 +263,15 @@ class Handler:
         return Result(reject(summarize(error), kind="undecodable"), error)
 
 
-class _SignalGuard:
-    """Surrounds a handler inside its hooks, and raises `Stopped` in place of its result if the job was signalled."""
+class _RunGuard:
+    """Surrounds a handler inside its hooks, and raises the error that decides the run in place of its result.
 
-    def __init__(self, signal: Signal) -> None:
-        self.stopped: Stopped | None = None
-        self._signal = signal
+    That is `Stopped` if the job was signalled, or else the error of a value that was not saved.
+    """
+
+    def __init__(self, job: Job[Any]) -> None:
+        self.error: Exception | None = None
+        self._job = job
 
     def __enter__(self) -> None:
         self._check(None)
@@ -277,9 +280,12 @@ class _SignalGuard:
         self._check(error)
 
     def _check(self, cause: BaseException | None) -> None:
-        if reason := self._signal.reason:
-            self.stopped = Stopped(reason)
-            raise self.stopped from cause
+        if reason := self._job.signal.reason:
+            self.error = Stopped(reason)
+            raise self.error from cause
+        if (refusal := self._job._refused_save) and (cause is None or isinstance(cause, _FAILURES)):
+            self.error = refusal
+            raise refusal
 
 
 def _log_if_fatal(job: Job[Any], text: str, error: BaseException) -> None:

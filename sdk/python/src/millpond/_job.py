@@ -321,6 +321,10 @@ class Job(Content, Generic[T]):
         return self._saved_values.step_of(error) if self._saved_values else None
 
     @property
+    def _refused_save(self) -> Exception | None:
+        return self._saved_values.refusal if self._saved_values else None
+
+    @property
     def _dies_of_failure(self) -> bool:
         return self.last_attempt and MAY_BE_EXCUSED not in self._fields
 

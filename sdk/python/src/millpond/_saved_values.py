@@ -1,6 +1,7 @@
 """The steps and the saved values of one run of a job.
 
 A value is always returned as decoded from its stored form, so a run that skips a step gets what the first run got.
+A value that was not saved is noted here. That decides the run, whatever the handler catches.
 """
 
 import asyncio
@@ -89,6 +90,8 @@ class SavedValues:
         """The end of each call of a step, including its save, and the task of an async one."""
         self._is_ending = False
         self._failures: deque[tuple[BaseException, str]] = deque(maxlen=_FAILURES_MAX)
+        self.refusal: Exception | None = None
+        """The error of the first value that was not saved. No further step or save starts after it."""
 
     def step(self, name: str, function: Callable[[], Any], kind: object) -> Any:
         with self._call(None), self._claim(name, function, kind) as codec:
@@ -197,6 +200,7 @@ class SavedValues:
         codec = _codec_of_result(function) if kind is None else _codec_of(kind)
         self._checked_store()
         self._stop_if_signalled()
+        self._stop_if_refused()
         with self._lock:
             if name in self._steps or name in self._plain:
                 raise _repeated(name)
@@ -228,6 +232,7 @@ class SavedValues:
 
     def _plain_entry(self, name: str, value: object, kind: object) -> Fields:
         _check_name(name)
+        self._stop_if_refused()
         with self._lock:
             if name in self._steps:
                 raise _repeated(name)
@@ -239,29 +244,30 @@ class SavedValues:
             plain = _well_formed(typed_values.field_of(codec.encode({"value": value}), "value"))
         except (TypeError, ValueError) as error:
             remedy = "if its type has a JSON form, state that with type=" + (" or a return annotation" * is_step)
-            raise _unsaveable(name, f"{_WORDS_OF_MESSAGES.sub('', str(error))}; {remedy}") from error
+            raise self._unsaveable(name, f"{_WORDS_OF_MESSAGES.sub('', str(error))}; {remedy}") from error
         try:
             checked(plain, _VALUE_BYTES_MAX)
         except ValueError as error:
-            raise _unsaveable(name, f"{error}; store it elsewhere, and save its key") from error
+            raise self._unsaveable(name, f"{error}; store it elsewhere, and save its key") from error
         with self._lock:
             self._check_room(name, len(to_json(plain)))
         return {"name": name, "value": plain, "step": is_step}
 
     def _check_room(self, name: str, size: int) -> None:
         if name not in self._texts and len(self._texts) >= _NAMES_MAX:
-            raise _unsaveable(name, f"a job may have {_NAMES_MAX:,} names; in a long loop, save a cursor instead")
+            raise self._unsaveable(name, f"a job may have {_NAMES_MAX:,} names; in a long loop, save a cursor instead")
         if (total := sum(map(len, self._texts.values())) - len(self._texts.get(name, b"")) + size) > _TOTAL_BYTES_MAX:
-            raise _unsaveable(name, f"the job's values would have {total} bytes, but the limit is {_TOTAL_BYTES_MAX}")
+            problem = f"the job's values would have {total} bytes, but the limit is {_TOTAL_BYTES_MAX}"
+            raise self._unsaveable(name, problem)
 
     def _conclude(self, entry: Fields, refusal: Refusal | None) -> None:
         if refusal and refusal.effect == "lease_lost":
             self._signal.set("lease_lost")
         self._stop_if_signalled()
         if refusal and refusal.effect == "fails_job":
-            raise _unsaveable(entry["name"], refusal.reason)
+            raise self._unsaveable(entry["name"], refusal.reason)
         if refusal:
-            raise Error(f'the value of "{entry["name"]}" was not saved: {refusal.reason}')
+            raise self._noted(Error(f'the value of "{entry["name"]}" was not saved: {refusal.reason}'))
         with self._lock:
             self._texts[entry["name"]] = to_json(entry["value"])
 
@@ -271,6 +277,17 @@ class SavedValues:
         except (TypeError, ValueError) as error:
             remedy = "accept the old form too, or use a new name"
             raise Error(f'the saved value of "{name}" does not have its type: {error}; {remedy}') from error
+
+    def _unsaveable(self, name: str, problem: str) -> Exception:
+        return self._noted(Reject(f'the value of "{name}" cannot be saved: {problem}'))
+
+    def _noted(self, refusal: Exception) -> Exception:
+        self.refusal = self.refusal or refusal
+        return refusal
+
+    def _stop_if_refused(self) -> None:
+        if self.refusal:
+            raise self.refusal
 
     def _stop_if_signalled(self) -> None:
         if reason := self._signal.reason:
@@ -335,7 +352,3 @@ def _check_name(name: object) -> None:
 def _repeated(name: str) -> Error:
     remedy = 'give each step its own name, in a loop for example f"resize {photo}"'
     return Error(f'this run has already used the name "{name}", so a retry would skip work; {remedy}')
-
-
-def _unsaveable(name: str, problem: str) -> Reject:
-    return Reject(f'the value of "{name}" cannot be saved: {problem}')

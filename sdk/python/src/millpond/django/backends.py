@@ -281,6 +281,8 @@ class _Attempt:
             raise returned
         if reason := self._job.signal.reason:
             raise Stopped(reason)
+        if refusal := self._job._refused_save:
+            raise refusal
         # A value that Django cannot convert does not fail the task, because that would run it again.
         with suppress(TypeError, ValueError):
             return _normalize_json(returned)

@@ -19,7 +19,8 @@ from processes import MeasurementError, Process, clean_environment, free_port, r
 from redis_options import redis_command, redis_name, tls_options
 
 HERE = Path(__file__).resolve().parent
-BUILD = HERE.parents[1] / "target/peers/rust"
+# The script `run` builds it.
+PROGRAM = HERE.parents[1] / "target/peers/rust/release/millpond-rust-peers"
 # The number of clients that the 64 senders have.
 CLIENTS = {"separate": 64, "shared": 1}
 PEERS = ["apalis", "stream"]
@@ -52,8 +53,6 @@ class Ratio:
 
 def main() -> int:
     options = parse_options()
-    build = ["cargo", "build", "--locked", "--release", "--target-dir", str(BUILD)]
-    subprocess.run(build, cwd=HERE, check=True)
     lock = tomllib.loads((HERE / "Cargo.lock").read_text())
     apalis = next(package["version"] for package in lock["package"] if package["name"] == "apalis")
     systems: dict[str, tuple[str, Callable[[argparse.Namespace, int, Path], Round]]] = {
@@ -105,7 +104,7 @@ def on_redis(system: str, options: argparse.Namespace, clients: int, directory: 
         wait_for_start(server, lambda: socket.create_connection((HOST, port)).close())
         variables |= {"SYSTEM": system, "CLIENTS": str(clients), "DURATION_MS": str(1000 * options.seconds)}
         variables |= {"BATCH_SIZE": str(options.apalis_batch), "POLL_INTERVAL_MS": str(options.apalis_poll_ms)}
-        return measure(server, [str(BUILD / "release/millpond-rust-peers")], variables)
+        return measure(server, [str(PROGRAM)], variables)
 
 
 def measure(server: Process, command: list[str], variables: Mapping[str, str]) -> Round:

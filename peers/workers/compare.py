@@ -2,6 +2,7 @@
 
 import argparse
 import json
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -14,7 +15,7 @@ from measure import drain, rate
 from per_request import measure_per_request
 from recovery import Recovery, measure_recovery
 from scaling import measure_scaling
-from systems import System, celery_pair, python_pair, typescript_pair
+from systems import System, celery_systems, python_pair, typescript_pair
 
 JOBS, PER_REQUEST_JOBS, MEMORY_JOBS, CLUSTER_JOBS = 20_000, 50_000, 1_000_000, 200_000
 QUICK_JOBS, PER_REQUEST_JOBS_MIN = 8_000, 1_000
@@ -61,9 +62,8 @@ def main() -> int:
     elif options.per_request:
         report, text = measure_per_request(binary, options.jobs, options.rounds, options.directory)
     elif options.celery:
-        comparisons = [
-            compare(celery_pair(binary), one, options, APPLICATION_KINDS) for one in options.python_concurrency
-        ]
+        systems, numbers = celery_systems(binary), options.python_concurrency
+        comparisons = [one for number in numbers for one in compare(systems, number, options, APPLICATION_KINDS)]
         report, text = {"comparisons": [asdict(one) for one in comparisons]}, comparison_table(comparisons)
     elif options.clusters:
         report, text = measure_scaling(binary, options)
@@ -73,7 +73,7 @@ def main() -> int:
         memory = [measure_memory(system, number, options) for system, number in libraries.values()]
         report, text = {"memory": [asdict(one) for one in memory]}, memory_table(memory)
     else:
-        comparisons = [compare(pair, number, options) for pair, number in cases]
+        comparisons = [one for pair, number in cases for one in compare(pair, number, options)]
         report, text = {"comparisons": [asdict(one) for one in comparisons]}, comparison_table(comparisons)
     print(json.dumps(report) if options.output == "json" else text)
     return 0
@@ -119,7 +119,7 @@ def parse_options() -> argparse.Namespace:
 def measure_application(binary: Path, appendfsync: str, options: argparse.Namespace) -> tuple[dict[str, Any], str]:
     """Returns the results as JSON and as text."""
     pairs = (python, _), (typescript, bullmq) = python_pair(binary, appendfsync), typescript_pair(binary, appendfsync)
-    comparisons = [compare(pair, APPLICATION_SLOTS, options, APPLICATION_KINDS) for pair in pairs]
+    comparisons = [one for pair in pairs for one in compare(pair, APPLICATION_SLOTS, options, APPLICATION_KINDS)]
     recoveries = []
     for system in (python, typescript, bullmq):
         recoveries.append(measure_recovery(system, options.directory))
@@ -137,20 +137,21 @@ def measure_application(binary: Path, appendfsync: str, options: argparse.Namesp
     return report, "\n\n".join([comparison_table(comparisons), recovery_table(recoveries), idle_table(idle)])
 
 
-def compare(pair: tuple[System, System], concurrency: int, options: argparse.Namespace, kinds: int = 1) -> Comparison:
-    """Measures the two systems in turns, so that a busy period of the machine affects both."""
-    ours, theirs = (
-        Throughput(it.name, it.durability, kinds * round(options.jobs * it.job_share / kinds)) for it in pair
-    )
+def compare(
+    systems: Sequence[System], concurrency: int, options: argparse.Namespace, kinds: int = 1
+) -> list[Comparison]:
+    """Compares each system with the last. They run in turns, so that a busy period of the machine affects all."""
+    results = [Throughput(it.name, it.durability, kinds * round(options.jobs * it.job_share / kinds)) for it in systems]
     for number in range(1, options.rounds + 1):
-        for system, result in zip(pair, (ours, theirs), strict=True):
+        for system, result in zip(systems, results, strict=True):
             # The first fifth is the warm-up. In the last tenth, a worker may wait for jobs or hold back acks.
             samples = list(drain(system, result.jobs, kinds, concurrency, options.directory, (2, 9)))
             result.jobs_per_s.append(round(rate(samples), 1))
             result.memory_mib.append(round(samples[-1].memory_mib, 1))
             progress(f"round {number}: {system.name}, {concurrency} at once: {result.jobs_per_s[-1]:,.0f} jobs/s")
-    ratio = median(one / other for one, other in zip(ours.jobs_per_s, theirs.jobs_per_s, strict=True))
-    return Comparison(concurrency, ours, theirs, round(ratio, 2))
+    *ours, peer = results
+    ratios = (median(one / other for one, other in zip(it.jobs_per_s, peer.jobs_per_s, strict=True)) for it in ours)
+    return [Comparison(concurrency, own, peer, round(ratio, 2)) for own, ratio in zip(ours, ratios, strict=True)]
 
 
 def measure_memory(system: System, concurrency: int, options: argparse.Namespace) -> Memory:

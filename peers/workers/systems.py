@@ -74,8 +74,8 @@ def python_pair(binary: Path, appendfsync: str) -> tuple[System, System]:
     )
 
 
-def celery_pair(binary: Path) -> tuple[System, System]:
-    """Returns one Celery application on Millpond, and on a Redis that syncs as Millpond does."""
+def celery_systems(binary: Path) -> tuple[System, System, System]:
+    """Returns one Celery application on Millpond, in each of its two workers, and on a Redis that syncs too."""
 
     @contextmanager
     def serve(directory: Path, _kinds: int) -> Iterator[Server]:
@@ -83,9 +83,11 @@ def celery_pair(binary: Path) -> tuple[System, System]:
             yield replace(server, url=server.url.replace("http:", "millpond:"))
 
     native, peer = python_pair(binary, "always")
-    work = ["millpond.celery" if word == "celery" else word for word in peer.work]
     name = f"Celery {version('celery')} on Millpond"
-    return System(name, native.durability, serve, peer.publish, work, job_share=2 * peer.job_share), peer
+    unchanged = replace(peer, name=f"{name}, Celery's worker", durability=native.durability, serve=serve)
+    work = ["millpond.celery" if word == "celery" else word for word in peer.work]
+    faster = replace(unchanged, name=f"{name}, Millpond's worker", work=work, job_share=2 * peer.job_share)
+    return unchanged, faster, peer
 
 
 def typescript_pair(binary: Path, appendfsync: str) -> tuple[System, System]:
@@ -131,8 +133,9 @@ def _millpond(binary: Path, directory: Path, kinds: int, queue: str | None = Non
 
         create_kinds(server, kinds)
         if queue:
+            # These are the settings of a Celery worker's new queue. Without it, the broker would count no backlog.
             server.call("PUT", f"/v1/topics/{queue}", {"history": "1d"})
-            server.call("PUT", f"/v1/topics/{queue}/subscriptions/run", {"priorities": True, "task_order": "auto"})
+            server.call("PUT", f"/v1/topics/{queue}/subscriptions/run", {"priorities": True, "task_order": "sent"})
         # The broker closes idle connections, and publishing may take long.
         server.http.close()
         yield Server(

@@ -16,7 +16,7 @@ from stack import Version
 ROOT = Path(__file__).resolve().parents[2]
 LIBRARY = "sdk/python/src"
 PARTS = {"outage": goals.outage, "flood": goals.flood, "cpu": goals.cpu, "memory": goals.memory}
-PARTS |= {"storage": goals.storage, "lookups": goals.lookups}
+PARTS |= {"batches": goals.batches, "storage": goals.storage, "lookups": goals.lookups}
 
 
 def main() -> int:
@@ -57,7 +57,7 @@ def parse_options() -> argparse.Namespace:
     add("--release-source", type=Path, metavar="DIR", help="its source, for its library (default: the newest release)")
     add("--only", nargs="+", choices=PARTS, default=list(PARTS), help="the parts to measure (default: all)")
     add("--scale", type=fraction, default=1, metavar="FRACTION", help="shrinks all counts and durations (default: 1)")
-    add("--rounds", type=positive, default=3, metavar="N", help="rounds of cpu and lookups (default: 3)")
+    add("--rounds", type=positive, default=3, metavar="N", help="rounds of cpu, batches and lookups (default: 3)")
     add("--job-ms", type=positive, default=20, metavar="N", help="how long a job of the flood runs (default: 20)")
     add("--directory", type=Path, default=Path(), help="where the brokers store their data (default: target/peers)")
     add("--output", choices=["text", "json"], default="text", help="the format of the results (default: text)")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import cycle, islice
 from statistics import median, quantiles
-from typing import Any
+from typing import Any, Literal
 
 from command import directory_on_disk, progress
 from processes import MeasurementError
@@ -23,6 +23,7 @@ TASKS = 50
 OUTAGE_S, OUTAGE_STEP_S, RECOVERY_S_MAX = 7_200, 5, 3_600
 FLOOD_JOBS, QUIET_JOBS, QUIET_PAUSE_S, WAIT_RATIO_MAX = 1_000_000, 1_000, 0.025, 2
 SINGLE_JOBS, SENDERS, CPU_RATIO_MAX = 10_000, (1, 64), 1.15
+BATCHES, PART_RATIO_MAX = 12, 1.2
 MANY_TASKS, BACKLOG_PER_TASK, BUDGET_MIB = 1_000, 1_000, 192
 STORED_JOBS, JOB_BYTES, BACKUP_RATIO_MAX, PACKING_S = 20_000, 1_024, 1.5, 30
 LOOKUPS, LOOKUP_RATIO_MAX = 20_000, 1.05
@@ -105,6 +106,19 @@ def cpu(options: Namespace) -> Result:
     return Result(rows, {"jobs": jobs, "loads": details})
 
 
+def batches(options: Namespace) -> Result:
+    """Sends the same jobs in batches and as groups, in turns. Each has an idempotency key and returns a result."""
+    count = _scaled(BATCHES, options, least=1)
+    job_us, part_us = [], []
+    for number in range(1, options.rounds + 1):
+        job_us.append(_cpu_us_per_batched_job("batches", count, options))
+        part_us.append(_cpu_us_per_batched_job("groups", count, options))
+        progress(f"batches, round {number}: {job_us[-1]} µs for a job, {part_us[-1]} µs for a part")
+    ratio = _median_ratio(part_us, job_us)
+    row = Row(f"broker CPU per part of a group, over a batched job's {median(job_us):.0f} µs", ratio, PART_RATIO_MAX)
+    return Result([row], {"jobs": count * BATCH, "ratio": ratio, "us_per_job": job_us, "us_per_part": part_us})
+
+
 def memory(options: Namespace) -> Result:
     """Gives each task limits, a long error, a point in each hour of a day and each minute of an hour, and a backlog."""
     steps_s = [3_600] * _scaled(24, options, least=1) + [60] * _scaled(60, options, least=1)
@@ -174,8 +188,8 @@ def _in_turns(options: Namespace, name: str, measure: Callable[[Version], float]
     return current_us, release_us
 
 
-def _median_ratio(current: list[float], release: list[float]) -> float:
-    return round(median(own / other for own, other in zip(current, release, strict=True)), 3)
+def _median_ratio(values: list[float], baseline: list[float]) -> float:
+    return round(median(own / other for own, other in zip(values, baseline, strict=True)), 3)
 
 
 def _cpu_us_per_lookup(version: Version, count: int, options: Namespace) -> float:
@@ -247,15 +261,23 @@ def _quiet_waits_ms(queue: Stack, count: int) -> list[float]:
 
 def _cpu_us_per_job(version: Version, jobs: int, senders: int, options: Namespace) -> float:
     with stack(version, options.directory, TASKS) as queue:
-        queue.send_singly(jobs // 10, senders)
+        queue.send("singly", jobs // 10, senders)
         queue.wait_until_empty()
         began_s = queue.server.process.cpu_s()
-        queue.send_singly(jobs, senders)
+        queue.send("singly", jobs, senders)
         queue.wait_until_empty()
         cpu_s = queue.server.process.cpu_s() - began_s
         if (acked := queue.show()["ledger"]["acked"]) != 1 + jobs // 10 + jobs:
             raise queue.worker.error(f"has acknowledged {acked} jobs instead of {1 + jobs // 10 + jobs}")
     return round(1e6 * cpu_s / jobs, 1)
+
+
+def _cpu_us_per_batched_job(how: Literal["batches", "groups"], count: int, options: Namespace) -> float:
+    with stack(options.current, options.directory, TASKS) as queue:
+        began_s = queue.server.process.cpu_s()
+        queue.send(how, count, BATCH)
+        _wait_for_acks(queue, 1 + count * BATCH)
+        return round(1e6 * (queue.server.process.cpu_s() - began_s) / (count * BATCH), 1)
 
 
 def _observed_memory_mib(queue: Stack) -> float:

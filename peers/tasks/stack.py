@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from broker import Broker, broker
 from command import directory_on_disk
@@ -43,9 +43,9 @@ class Stack:
         for first in range(0, len(jobs), BATCH):
             self.server.call("POST", f"{TOPIC}/messages/batch", jobs[first : first + BATCH])
 
-    def send_singly(self, jobs: int, senders: int) -> None:
-        """Sends jobs of all tasks with the library, one per request."""
-        command = [sys.executable, str(HERE / "task_app.py"), str(jobs), str(senders)]
+    def send(self, how: Literal["singly", "batches", "groups"], *arguments: int) -> None:
+        """Sends jobs with the library, by calling the application's function `send_HOW`."""
+        command = [sys.executable, str(HERE / "task_app.py"), how, *map(str, arguments)]
         with running(command, self.directory / "sender.log", **self.variables) as sender:
             sender.wait_for_success()
         # The broker may have closed the idle connection.

@@ -16,7 +16,7 @@ def draw(comparisons: Iterable[Comparison]) -> str:
     """A bar is a median, and a line is its range. Each comparison has its own scale."""
     shapes, y = [], MARGIN
     for comparison in comparisons:
-        title = f"{comparison.title.capitalize()}: {comparison.measures[0].heading}"
+        title = f"{comparison.title[0].upper()}{comparison.title[1:]}: {comparison.measures[0].heading}"
         shapes.append(f'<text x="{MARGIN}" y="{y + 14}" class="title">{escape(title)}</text>')
         bars = [(row, value) for row in (comparison.own, *comparison.peers) if (value := row.values[0])]
         scale = BAR / max(value.max for _, value in bars)

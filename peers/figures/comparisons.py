@@ -1,7 +1,7 @@
 """Reads the comparisons with the peers from the benches' reports."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from tables import Comparison, Measure, Row, Spread
@@ -41,11 +41,25 @@ def requests(report: Any) -> Comparison:
         (Measure("jobs a second with 3 ms syncs", "higher"), ("3 ms syncs", "separate"), "jobs_per_s"),
         (Measure("jobs a second from one shared client", "higher"), ("real", "shared"), "jobs_per_s"),
     ]
-    own, *peers = (
-        Row(system, True, [Spread.of(one[field] for one in rounds[system, case]) for _, case, field in columns])
-        for system in dict.fromkeys(system for system, _ in rounds)
+    return _single_jobs("one job per request", rounds, columns)
+
+
+def rust(report: Any) -> Comparison:
+    rounds = {(load["name"], load["clients"]): load["rounds"] for load in report["loads"]}
+    columns = [
+        (Measure("jobs a second", "higher"), "separate", "jobs_per_s"),
+        (Measure("server CPU per job, µs", "lower"), "separate", "cpu_us_per_job"),
+        (Measure("jobs a second from one shared client", "higher"), "shared", "jobs_per_s"),
+    ]
+    return _single_jobs("one job per request in Rust", rounds, columns)
+
+
+def groups(report: Any) -> Comparison:
+    own, peer = (
+        Row(system, True, [Spread.of(report["parts"] / seconds for seconds in rounds)])
+        for system, rounds in report["seconds"].items()
     )
-    return Comparison("one job per request", [measure for measure, _, _ in columns], own, peers)
+    return Comparison("a group", [Measure("parts a second", "higher")], own, [peer])
 
 
 def workers(report: Any) -> list[Comparison]:
@@ -56,8 +70,10 @@ def workers(report: Any) -> list[Comparison]:
     ]
 
 
-def celery(report: Any) -> Comparison:
-    return _worker_pair("Celery application", report["comparisons"][0], peer_syncs=True)
+def celery(report: Any) -> list[Comparison]:
+    """Compares Celery's worker on Millpond, and then Millpond's worker, with Celery's on Redis."""
+    titles = ["Celery's worker", "Celery in Millpond's worker"]
+    return [_worker_pair(*named, peer_syncs=True) for named in zip(titles, report["comparisons"], strict=True)]
 
 
 def recovery(report: Any) -> list[Comparison]:
@@ -95,6 +111,17 @@ def gaps(report: Any, peers: Iterable[str], subject: str) -> list[str]:
                 f"As {subject}, {name} failed in {failed} of its measurements. Its figures come from the others."
             )
     return sentences
+
+
+def _single_jobs(
+    title: str, rounds: Mapping[tuple[str, Any], Any], columns: Sequence[tuple[Measure, Any, str]]
+) -> Comparison:
+    """`rounds` is keyed by system and case, with Millpond first. A column names its case and its field."""
+    own, *peers = (
+        Row(system, True, [Spread.of(one[field] for one in rounds[system, case]) for _, case, field in columns])
+        for system in dict.fromkeys(system for system, _ in rounds)
+    )
+    return Comparison(title, [measure for measure, _, _ in columns], own, peers)
 
 
 def _worker_pair(title: str, pair: Any, *, peer_syncs: bool) -> Comparison:

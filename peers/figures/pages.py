@@ -32,37 +32,45 @@ FAULTS = {"kill": "the leader is killed", "stop": "the leader freezes", "transfe
 def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[Path, str]:
     """Returns the text of each of the `WRITTEN` files."""
     reports = {name: part["report"] for name, part in measured.items()}
-    requests = comparisons.requests(reports["requests"])
+    requests, rust = comparisons.requests(reports["requests"]), comparisons.rust(reports["rust"])
     workers, recovery = comparisons.workers(reports["workers"]), comparisons.recovery(reports["workers"])
-    celery = comparisons.celery(reports["celery"])
+    celery, groups = comparisons.celery(reports["celery"]), comparisons.groups(reports["groups"])
     retries = comparisons.servers("retries", reports["servers"], comparisons.RETRIES)
     batches = comparisons.servers("batches", reports["servers"], comparisons.RATES)
     latency = comparisons.servers("a steady load", reports["servers"], comparisons.LATENCY)
     clusters = comparisons.servers("clusters", reports["clusters"], comparisons.RATES)
-    compared = [requests, *workers, *recovery, celery, retries, batches, latency, clusters]
+    compared = [requests, rust, *workers, *recovery, *celery, groups, retries, batches, latency, clusters]
+    group_parts = number(reports["groups"]["parts"])
     headlines = [
-        _headline("one job per request, jobs a second", requests, 0),
-        _headline("one job per request, server CPU per job in µs", requests, 1),
-        _headline("every job fails once, jobs a second", retries, 0),
-        _headline("batches of 1 KiB messages, published a second", batches, 0),
-        _headline("the same with three replicas", clusters, 0),
+        _headline("TypeScript, one job per request", requests, "BullMQ"),
+        _headline("Rust, one job per request", rust, "apalis"),
+        _headline("Celery, in its own worker", celery[0]),
+        _headline("Celery, in Millpond's worker", celery[1]),
+        _headline(f"a group of {group_parts} parts", groups),
+        _headline("the first row, against a bare stream", requests, "Redis"),
+        _headline("every job fails once", retries),
+        _headline("publishing 1 KiB in batches", batches),
+        _headline("the same with three replicas", clusters),
     ]
     values = {
         "requests": side_by_side(requests),
+        "rust": side_by_side(rust),
         "workers": side_by_side(*workers),
-        # Both libraries have the same peer, which is listed once.
-        "recovery": side_by_side(*(replace(one, peers=[]) for one in recovery[:-1]), recovery[-1]),
-        "celery": side_by_side(celery),
+        "recovery": _beside_one_peer(recovery),
+        "celery": _beside_one_peer(celery),
+        "groups": side_by_side(groups),
+        "group_parts": group_parts,
         "retries": side_by_side(retries),
         "batches": side_by_side(batches),
         "latency": side_by_side(latency),
         "clusters": side_by_side(clusters),
-        "headlines": table(["workload", "Millpond", "a peer that also syncs"], headlines),
+        "headlines": table(["jobs a second", "Millpond", "peer"], headlines),
         **_ahead(compared),
         **_context(context, measured),
         **_application(reports["requests"], reports["workers"]),
+        **_task_outage(reports["tasks"]["outage"]),
         **_rates(reports["rates"]),
-        **_costs(reports["costs"]),
+        **_costs(reports["costs"], reports["tasks"]["batches"]),
         **_outage(reports["outage"]),
         **_faults(reports["clusters"]["cluster"]),
         **_outbox_and_push(reports["outbox"], reports["push"]),
@@ -73,7 +81,7 @@ def render(context: Context, measured: Mapping[str, Any], readme: str) -> dict[P
 
     return {
         PAGE: fill("performance.md.in"),
-        CHART: chart.draw([requests, retries, batches]),
+        CHART: chart.draw([requests, rust, retries, batches]),
         README: update_readme(readme, fill("readme-limit.md.in"), fill("readme-section.md.in")),
     }
 
@@ -86,9 +94,16 @@ def update_readme(readme: str, limit: str, section: str) -> str:
     return readme
 
 
-def _headline(name: str, comparison: Comparison, column: int) -> list[str]:
-    best = listed(comparison.ranked(column, syncs=True)[:1])
-    return [name, number(comparison.own_value(column).median), best or "not measured"]
+def _headline(name: str, comparison: Comparison, prefix: str = "") -> list[str]:
+    """Sets the first measure beside that of the strongest synced peer whose name has the prefix, without versions."""
+    ranked = comparison.ranked(0, syncs=True)
+    peers = [(re.sub(r" \d\S*| on Redis.*", "", peer), value) for peer, value in ranked if peer.startswith(prefix)]
+    return [name, number(comparison.own_value(0).median), listed(peers[:1]) or "not measured"]
+
+
+def _beside_one_peer(compared: list[Comparison]) -> str:
+    """Returns one table for comparisons that share their peer, which is listed once."""
+    return side_by_side(*(replace(one, peers=[]) for one in compared[:-1]), compared[-1])
 
 
 def _ahead(compared: list[Comparison]) -> dict[str, str]:
@@ -129,6 +144,10 @@ def _application(requests: Any, workers: Any) -> dict[str, str]:
     }
 
 
+def _task_outage(report: Any) -> dict[str, str]:
+    return {f"task_outage_{name}": number(report[name]) for name in ("minutes", "jobs", "dead", "recovery_s")}
+
+
 def _rates(report: Any) -> dict[str, str]:
     summaries = {line["name"]: line["summary"] for line in report["floors"] + report["scenarios"]}
     rates = {name: str(Spread(**summary["per_second"])) for name, summary in summaries.items()}
@@ -137,14 +156,18 @@ def _rates(report: Any) -> dict[str, str]:
     }
 
 
-def _costs(report: Any) -> dict[str, str]:
+def _costs(report: Any, tasks: Any) -> dict[str, str]:
     costs = report["workloads"]
     ratios = {name: costs[name]["ratio"]["median"] for name in FEATURES if name in costs}
     lines = [[*FEATURES[name], str(Spread(**costs[name]["value"])), number(ratio)] for name, ratio in ratios.items()]
     highest = max(ratios, key=lambda name: ratios[name])
+    plain_us, task_us = costs["cost_retries"]["floor"]["median"], Spread.of(tasks["us_per_job"])
     return {
         "costs": table(["feature", "work", "CPU, µs", "in plain messages"], lines),
-        "plain_us": number(costs["cost_retries"]["floor"]["median"]),
+        "plain_us": number(plain_us),
+        "task_us": str(task_us),
+        "task_cost": number(task_us.median / plain_us),
+        "part_us": str(Spread.of(tasks["us_per_part"])),
         "retry_cost": number(ratios["cost_retries"]),
         "costliest_feature": FEATURES[highest][0],
         "highest_cost": number(ratios[highest]),

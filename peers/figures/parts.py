@@ -24,7 +24,8 @@ class Part:
     peers: tuple[str, ...] = ()
 
     def arguments(self, binary: Path, directory: Path, without: Collection[str], *, is_quick: bool) -> list[str]:
-        arguments = f"--output json {self.options} {self.quick if is_quick else self.full}".split()
+        # The options come first, because the first may select the script's program.
+        arguments = f"{self.options} {self.quick if is_quick else self.full} --output json".split()
         arguments += ["--broker" if self.program == "load" else "--millpond", str(binary)]
         arguments += ["--dir" if self.program in ("load", "peers") else "--directory", str(directory)]
         if self.peers:
@@ -32,10 +33,10 @@ class Part:
         return arguments
 
     def parse(self, status: int, output: str) -> Any:
-        """Returns the report. A peer's failed round does not fail the part, because the page can report it."""
-        if status and not (self.peers and status == 1 and output):
+        """Returns the report. A peer's failed round or a missed goal does not fail the part, as the page shows it."""
+        report = json.loads(output) if status == 0 or (status == 1 and output) else {}
+        if status and not (report and (self.peers or report.get("all_met") is False)):
             raise MeasurementError(f"the bench exited with {status}")
-        report = json.loads(output)
         if self.peers:
             failures = [error for row in report["results"] if row["server"] == "millpond" for error in row["failures"]]
             # A failure outside the workloads starts with the name of its peer or of its measurement.
@@ -50,12 +51,12 @@ class Part:
 RATES = "sync_4k,publish_1k_deep,consume_ack_1k,ack_alone,http_publish,http_take_ack,http_take_ack_single"
 COSTS = "cost_retries,cost_idempotency,cost_fair,cost_order"
 
+# The README's figures come from the parts up to `tasks`.
 PARTS = [
-    Part("requests", "workers", 4, "--per-request", "--rounds 3 --jobs 8000", "--rounds 1 --jobs 1000"),
-    Part(
-        "workers", "workers", 3, "--application", "--rounds 3 --jobs 10000", "--rounds 1 --jobs 1000 --idle-workers 2"
-    ),
-    Part("celery", "workers", 2, "--celery", "--rounds 3 --jobs 20000", "--rounds 1 --jobs 1000"),
+    Part("requests", "workers", 3, "--per-request", "--rounds 3 --jobs 8000", "--rounds 1 --jobs 1000"),
+    Part("rust", "rust", 1.5, "", "--rounds 3 --seconds 3", "--rounds 1 --seconds 1"),
+    Part("celery", "workers", 2, "--celery", "--rounds 3 --jobs 12000", "--rounds 1 --jobs 1000"),
+    Part("groups", "workers", 1, "--groups", "--rounds 3 --parts 10000", "--rounds 1 --parts 100"),
     # RabbitMQ is measured only as a cluster. Here it would be restarted 36 times, which takes about five minutes.
     Part("servers", "peers", 9, "--quick", "--rounds 3", "--rounds 1", ("redis", "nats", "beanstalkd", "postgres")),
     Part(
@@ -68,7 +69,11 @@ PARTS = [
         ("nats", "rabbitmq"),
     ),
     Part("rates", "load", 1, f"--quick --only {RATES}", "--rounds 3", "--rounds 1"),
-    Part("costs", "load", 4, "--quick", f"--rounds 3 --only {COSTS}", "--rounds 1 --only cost_retries"),
+    Part("costs", "load", 2.5, "--quick", f"--rounds 2 --only {COSTS}", "--rounds 1 --only cost_retries"),
+    Part("tasks", "tasks", 1, "--only outage batches", "--rounds 3", "--rounds 1 --scale 0.01"),
+    Part(
+        "workers", "workers", 3, "--application", "--rounds 3 --jobs 10000", "--rounds 1 --jobs 1000 --idle-workers 2"
+    ),
     Part(
         "outage", "load", 1, "--rounds 1 --only outage_retries", "--outage-messages 10000000", "--outage-messages 1000"
     ),

@@ -46,10 +46,20 @@ def measured(redis_per_s: float = 500) -> dict[str, Any]:
             "rounds": [{"jobs_per_s": rate, "cpu_us_per_job": 1e5 / rate}],
         }
         for disk, clients in [("real", "separate"), ("3 ms syncs", "separate"), ("real", "shared")]
-        for system, rate in [("Millpond, TypeScript", 1000), ("BullMQ", 250), ("Redis streams", 500)]
+        for system, rate in [
+            ("Millpond, TypeScript", 1000),
+            ("BullMQ 6.0 on Redis 8.0", 250),
+            ("Redis 8.0 streams", 500),
+        ]
+    ]
+    rust = [
+        {"clients": clients, "name": name, "rounds": [{"jobs_per_s": share * rate, "cpu_us_per_job": 1e5 / rate}]}
+        for clients, share in [("separate", 1), ("shared", 2)]
+        for name, rate in [("Millpond, Rust", 2000), ("apalis 1.0-rc.1 on Redis 8.0", 400), ("Redis 8.0 streams", 800)]
     ]
     own = {"system": "Millpond, Python", "jobs_per_s": [3, 9, 4], "memory_mib": [60]}
     celery = {"system": "Celery", "jobs_per_s": [2], "memory_mib": [400]}
+    celery_workers = [{**own, "system": "Celery's worker", "jobs_per_s": [3]}, {**own, "system": "Millpond's worker"}]
     waits = [("Millpond, Python", 1), ("Millpond, TypeScript", 1), ("BullMQ", 2)]
     rates = {("millpond", "strict"): 1000.0, ("redis", "strict"): 100.0, ("redis", "default"): redis_per_s}
     member = {"under_load_mib": None, "during_catch_up_mib": 70}
@@ -70,7 +80,13 @@ def measured(redis_per_s: float = 500) -> dict[str, Any]:
             "recovery": [{"system": name, "median_wait_ms": ms, "longest_wait_ms": ms} for name, ms in waits],
             "idle": [{"workers": 200, "connections": 200, "core_percent": 0.5}],
         },
-        "celery": {"comparisons": [{"millpond": {**own, "system": "Celery on Millpond"}, "peer": celery}]},
+        "rust": {"loads": rust},
+        "celery": {"comparisons": [{"millpond": worker, "peer": celery} for worker in celery_workers]},
+        "groups": {"parts": 10_000, "seconds": {"Millpond, TypeScript": [1, 2, 4], "BullMQ 6.0 on Redis 8.0": [5]}},
+        "tasks": {
+            "outage": {"minutes": 120.0, "jobs": 1440, "dead": 0, "recovery_s": 15},
+            "batches": {"us_per_job": [40, 50, 55], "us_per_part": [60]},
+        },
         "servers": servers({**rates, ("postgres", "strict"): 200, ("beanstalkd", "strict"): 300}),
         "clusters": {**servers({("millpond", "strict"): 1000, ("rabbitmq", "strict"): 100}), "cluster": cluster},
         "rates": {"floors": lines[:1], "scenarios": lines[1:]},
@@ -113,8 +129,30 @@ def test_only_the_celery_application_is_compared_with_a_synced_redis() -> None:
     found = [row for row in rows(render(measured())[pages.PAGE], "One job per request") if "Celery" in row]
     assert found == [
         "| Celery | no | 2 | 400 |",
-        "| **Celery on Millpond** | yes | 4 (3-9) | 60 |",
+        "| **Celery's worker** | yes | 3 | 60 |",
         "| Celery | yes | 2 | 400 |",
+    ]
+
+
+def test_the_page_has_rust_groups_and_tasks() -> None:
+    page = render(measured())[pages.PAGE]
+    assert "| apalis 1.0-rc.1 on Redis 8.0 | yes | 400 | 250 | 800 |" in rows(page, "One job per request")
+    assert rows(page, "Groups") == [
+        "| **Millpond, TypeScript** | yes | 5,000 (2,500-10,000) |",
+        "| BullMQ 6.0 on Redis 8.0 | yes | 2,000 |",
+    ]
+    assert "It got 1,440 jobs meanwhile" in page
+    assert "it takes the broker 50 (40-55) µs" in page
+
+
+def test_the_readme_compares_job_queues_first_although_a_bare_stream_is_faster() -> None:
+    assert rows(render(measured())[pages.README], "Performance")[:6] == [
+        "| TypeScript, one job per request | 1,000 | 250 (BullMQ) |",
+        "| Rust, one job per request | 2,000 | 400 (apalis) |",
+        "| Celery, in its own worker | 3 | 2 (Celery) |",
+        "| Celery, in Millpond's worker | 4 | 2 (Celery) |",
+        "| a group of 10,000 parts | 5,000 | 2,000 (BullMQ) |",
+        "| the first row, against a bare stream | 1,000 | 500 (Redis streams) |",
     ]
 
 
@@ -125,7 +163,7 @@ def test_a_peer_is_listed_as_ahead_only_where_it_is() -> None:
     assert "| batches: 1 KiB published a second | 1,000 |  | 2,000 (Redis 1.2.3 streams) |" in ahead
     assert "| a steady load: median latency, ms | 1,000 |  | 500 (Redis 1.2.3 streams) |" in ahead
     assert len(ahead) == 6
-    assert "in 6, and a peer that also syncs in 0." in written[pages.README]
+    assert "in 6,\nand a synced one in 0." in written[pages.README]
 
 
 def test_the_page_names_the_peers_that_are_missing_or_failed() -> None:
@@ -142,7 +180,7 @@ def test_the_readme_names_the_profile_and_a_missing_peer_and_calls_none_the_best
     results = measured()
     [section] = pages.README_SECTION.findall(render(results)[pages.README])
     assert "best" not in section
-    assert "the `dist` profile" in section
+    assert "`dist` profile" in section
     assert "NATS was not measured as a single server.\nNATS was not measured as a cluster." in section
 
     nats = servers({("nats", "strict"): 600})
@@ -151,13 +189,13 @@ def test_the_readme_names_the_profile_and_a_missing_peer_and_calls_none_the_best
         results[part]["report"]["versions"] |= nats["versions"]
     [section] = pages.README_SECTION.findall(render(results)[pages.README])
     assert "not measured" not in section
-    assert "| every job fails once, jobs a second | 1,000 | 600 (NATS 1.2.3 JetStream) |" in section
+    assert "| every job fails once | 1,000 | 600 (NATS JetStream) |" in section
 
 
 def test_only_the_figures_of_the_readme_change() -> None:
     before, after = (ROOT / pages.README).read_text(), render(measured())[pages.README]
-    assert "| one job per request, server CPU per job in µs | 100 | 200 (Redis streams) |" in after
-    assert "key order, takes 20 times" in after
+    assert "commit 0123abcd" in after
+    assert "key order\n  20 times, and a task's job, sent in a batch, 50 times." in after
     assert pages.render(CONTEXT, measured(), after)[pages.README] == after
     blank = "- [](performance.md#the-cost-of-features)\n", "\n"
     assert pages.update_readme(after, *blank) == pages.update_readme(before, *blank)
@@ -215,6 +253,19 @@ def test_a_part_fails_with_millpond_but_not_with_a_peer() -> None:
     report["cluster"]["failures"] = ["leader killed: failed: a message is missing"]
     with pytest.raises(MeasurementError, match="a message is missing"):
         part.parse(1, json.dumps(report))
+
+
+def test_a_missed_goal_is_published_but_a_crash_is_not() -> None:
+    part = next(part for part in PARTS if part.name == "groups")
+    assert part.parse(1, '{"all_met": false}') == {"all_met": False}
+    for status, output in [(1, ""), (1, '{"all_met": true}'), (1, "{}"), (2, '{"all_met": false}')]:
+        with pytest.raises(MeasurementError, match=f"exited with {status}"):
+            part.parse(status, output)
+
+
+def test_the_option_that_selects_a_program_comes_first() -> None:
+    part = next(part for part in PARTS if part.name == "groups")
+    assert part.arguments(Path("millpond"), Path("data"), [], is_quick=False)[0] == "--groups"
 
 
 @pytest.mark.parametrize(("value", "text"), [(0.4321, "0.43"), (9.96, "10"), (66.64, "66.6"), (1e7, "10,000,000")])

@@ -35,6 +35,9 @@ def prepare(parts: list[Part], profile: str, without: Collection[str], results: 
     names = sorted({part.program for part in parts})
     if "outbox" in names:
         needed.add("postgres")
+    if "rust" in names:
+        needed.add("redis")
+        _require(["cargo", "openssl"], "install Rust, and Debian's openssl")
     if "workers" in names:
         _require(["node", "npm", "cc", "openssl"], "install Debian's gcc and openssl, and Node 20 or later")
     for peer, provide in PEERS.items():
@@ -79,7 +82,7 @@ def _build(profile: str, results: Path) -> None:
 
 
 def _script(name: str) -> Path:
-    """Calls a bench's script, which installs its packages before it reads its options."""
+    """Calls a bench's script, which installs or builds what it needs before it reads its options."""
     script = ROOT / "peers" / name / "run"
     progress(f"preparing peers/{name}")
     _succeed(str(script), "--help")

@@ -26,7 +26,7 @@ use millpond_protocol::{
 use millpond_queue::internal::{
     DeadLetterLink, Expired, LeaseKind, LeaseRange, OffsetRun, Options, ProducerHint,
     PublishRecord, Queue, QueueChange, Record, RecordId, RecoveryHint, SettleEntry,
-    SettleTakenRecord, Settlement, SqsQueueRecord, StartPosition, TakeRecord, TakenSettlement,
+    SettleTakenRecord, LoggedSettlement, SqsQueueRecord, StartPosition, TakeRecord, TakenSettlement,
     TimedOutRecord, TopicHint,
 };
 
@@ -447,7 +447,7 @@ fn sessionless_records(messages: &[u8]) -> Vec<Record<'_>> {
     };
     let hide = TakenSettlement {
         lease: lease(0),
-        settlement: Settlement::Hide { ms: 0 },
+        settlement: LoggedSettlement::Hide { ms: 0 },
         taken_at: None,
         history: Vec::new(),
     };

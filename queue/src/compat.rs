@@ -9,9 +9,11 @@ mod outputs;
 mod queue;
 mod record;
 pub(crate) mod renamed;
+mod settlement;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use crate::internal::LoggedSettlement as Settlement;
 pub use edits::{
     BulkActionPlan, BulkActionRate, BulkOperation, BulkRecord, Change, EditRecord, NextStep, Search,
 };

@@ -7,7 +7,6 @@ pub use crate::admit::reports::ReportShortage;
 pub use crate::admit::saved_values::SaveRoom;
 pub use crate::apply::admin::lanes::rule_conflict;
 pub use crate::apply::admin::push::{PushSubscription, retire_secret, rotate_secret};
-pub use crate::apply::consume::excuse::Excuse;
 pub use crate::apply::consume::flow::needs_queue_mode;
 pub use crate::apply::gap_recovery::{Loss, LostRun};
 pub use crate::effect::PROPOSED_BYTES_MAX;
@@ -38,11 +37,12 @@ pub use crate::record::{
 pub use crate::record::{BulkActionPlan, BulkActionRate, Change, Collection, EditItem, EditRecord};
 pub use crate::record::{BulkOperation, BulkRecord, CountedRedrive, EndedLeases, LetterCounts};
 pub use crate::record::{
-    DeadLetterLink, LeaseKind, QueueChange, QueueRules, Rules, SettleTakenRecord, Settlement,
-    SqsQueueRecord, TakeRecord, TakenSettlement, TimedOutRecord, WithRules,
+    DeadLetterLink, LeaseKind, QueueChange, QueueRules, Rules, SettleTakenRecord, SqsQueueRecord,
+    TakeRecord, TakenSettlement, TimedOutRecord, WithRules,
 };
 pub use crate::record::{Declared, DeclaredObject, DeclaredRecord, DeclaredSetting};
 pub use crate::record::{DigestPosition, DigestRecord};
+pub use crate::record::{Excuse, LoggedSettlement, Settlement};
 pub use crate::record::{
     Expired, FailureHistory, FailureKind, HistoryItem, Keep, LEASE_FIXED_BYTES, LeaseRange,
     OffsetRun, Overdue, PUBLISH_FIXED_BYTES, ProducerHint, PublishRecord, Record, RecordError,

@@ -49,7 +49,7 @@ pub use compat::renamed::*;
 pub use compat::{
     BulkActionPlan, BulkActionRate, BulkOperation, BulkRecord, Change, EditRecord, Effect, Expired,
     LaneRecord, NamedRecord, NextStep, Outcome, Proposal, Queue, Record, SchedulePlan, Search,
-    Survey, Taker, WithRules,
+    Settlement, Survey, Taker, WithRules,
 };
 #[doc(inline)]
 pub use internal::{
@@ -65,13 +65,12 @@ pub use internal::{
     QueueInfo, QueueRules, ROWS_CHUNK_BYTES_MAX, RecordError, RecordId, RecoveryHint, Refusal,
     Requester, RestoreError, Rules, SESSION_GRACE_MS, SNAPSHOT_FORMAT, STALL_MS, STORED_SLICE_MAX,
     Schedule, ScheduleChange, ScheduleProgress, ScheduleRecord, ScheduleTotals, Selected,
-    SettleEntry, SettleGroup, SettleGroupsRecord, SettleTakenRecord, Settlement, SlotCounts,
-    SnapshotDelta, SortStep, SortedMessage, SqsQueueRecord, StartPosition, StatsSlice, StatsSource,
-    StoredMessage, StoredSlice, SubscriptionCounters, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX,
-    TableUsage, TakeRecord, TakenMessage, TakenSettlement, TakerInfo, TimedOutRecord, Timing,
-    Token, TopicHint, UNENFORCED_PREFIX, Unsearched, Usage, backoff_wait_ms, check_schedule,
-    is_page, kind, needs_queue_mode, operator_error, publish_header, retire_secret, rotate_secret,
-    rule_conflict,
+    SettleEntry, SettleGroup, SettleGroupsRecord, SettleTakenRecord, SlotCounts, SnapshotDelta,
+    SortStep, SortedMessage, SqsQueueRecord, StartPosition, StatsSlice, StatsSource, StoredMessage,
+    StoredSlice, SubscriptionCounters, TAKE_MESSAGES_MAX, TIMED_LEASE_MS_MAX, TableUsage,
+    TakeRecord, TakenMessage, TakenSettlement, TakerInfo, TimedOutRecord, Timing, Token, TopicHint,
+    UNENFORCED_PREFIX, Unsearched, Usage, backoff_wait_ms, check_schedule, is_page, kind,
+    needs_queue_mode, operator_error, publish_header, retire_secret, rotate_secret, rule_conflict,
 };
 
 #[cfg(test)]

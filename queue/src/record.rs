@@ -24,6 +24,7 @@ mod rules;
 mod saved_values;
 mod schedule;
 mod settle_groups;
+mod settlement;
 mod sqs_queue;
 mod steps;
 mod tasks;
@@ -57,6 +58,7 @@ pub use schedule::{
     Schedule, ScheduleChange, ScheduleProgress, ScheduleRecord, SlotCounts, Timing,
 };
 pub use settle_groups::{SettleGroup, SettleGroupsRecord};
+pub use settlement::{Excuse, Settlement};
 pub use sqs_queue::{DeadLetterLink, QueueChange, QueueRules, SqsQueueRecord};
 pub use steps::{BulkOperation, BulkRecord, CountedRedrive, EndedLeases, LetterCounts};
 pub use tasks::{
@@ -64,7 +66,7 @@ pub use tasks::{
     TaskPolicy, TaskRate, TaskRecord,
 };
 pub use timed::{
-    LeaseKind, SettleTakenRecord, Settlement, TakeRecord, TakenSettlement, TimedOutRecord,
+    LeaseKind, LoggedSettlement, SettleTakenRecord, TakeRecord, TakenSettlement, TimedOutRecord,
 };
 
 use millpond_protocol::call::TokenLimits;

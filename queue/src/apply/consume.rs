@@ -1,6 +1,6 @@
 //! The rules for consumers: sessions, leases, settlements and flow control.
 
-pub(crate) mod excuse;
+mod excuse;
 pub(crate) mod flow;
 mod journal;
 pub(super) mod lease_end;

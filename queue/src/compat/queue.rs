@@ -27,6 +27,7 @@ use millpond_protocol::{
 use ref_cast::{RefCastCustom, ref_cast_custom};
 
 use super::convert::{Convert, convert};
+use super::settlement::requested;
 use crate::{
     Activity, Attached, AttemptFlags, Calendar, Change, Collection, ConsumerInfo, Counters,
     CronSchedule, DeadLetter, DeadPage, Effect, FinishedWindow, JournalEntry, KeyPage, Labels,
@@ -281,7 +282,8 @@ forward! {
         subscription: SubscriptionId, session: SessionId, acks: Vec<AckRun>, items: Vec<SettleEntry>,
     ) -> Record<'static> => released();
     fn settle_taken_record(
-        subscription: SubscriptionId, settlements: impl IntoIterator<Item = (LeaseName, Settlement)>,
+        subscription: SubscriptionId,
+        settlements: impl IntoIterator<Item = (LeaseName, Settlement)> = requested(settlements),
     ) -> Record<'static> => released();
     fn settle_work(id: SubscriptionId, acks: &[AckRun], items: u64) -> u64;
     fn step_record(
@@ -356,7 +358,8 @@ forward! {
     fn keep_journal(is_on: bool);
     fn list_leases(id: SessionId, leases: &mut Vec<LeaseName>, now: Timestamp) -> bool;
     fn named_settlements(
-        id: SubscriptionId, by: Requester, settlements: Vec<(LeaseName, Settlement)>, now: Timestamp,
+        id: SubscriptionId, by: Requester,
+        settlements: Vec<(LeaseName, Settlement)> = requested(settlements).collect(), now: Timestamp,
     ) -> Record<'static> => released();
     fn next_breaker_change() -> Option<(SubscriptionId, Vec<SessionId>)>;
     fn note_taker(id: SubscriptionId, by: Requester, now: Timestamp) -> Option<String>;

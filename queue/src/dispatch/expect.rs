@@ -12,7 +12,7 @@ use millpond_protocol::{MessageView, Offset, Sequence, SessionId, SubscriptionId
 use crate::limits::{INCOMING_SORTED_MAX, INCOMING_SORTERS_MAX, TAKE_MESSAGES_MAX};
 use crate::plan::sort::LaneRule;
 use crate::queue::Queue;
-use crate::record::{LeaseKind, PublishRecord, Record, Settlement, views};
+use crate::record::{LeaseKind, LoggedSettlement, PublishRecord, Record, views};
 use crate::state::subscription::Subscription;
 use crate::state::subscription::tasks::TaskId;
 use crate::state::volatile::expected::{Expected, Incoming, Place};
@@ -50,8 +50,8 @@ impl Queue {
             Record::SettleTaken(record) => {
                 for item in &record.items {
                     let kind = match item.settlement {
-                        Settlement::Ack => LeaseKind::Native,
-                        Settlement::Delete => LeaseKind::Visibility,
+                        LoggedSettlement::Ack => LeaseKind::Native,
+                        LoggedSettlement::Delete => LeaseKind::Visibility,
                         _ => continue,
                     };
                     self.expect_ack(record.subscription, kind.holder(), item.lease);

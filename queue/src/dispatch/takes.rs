@@ -13,8 +13,8 @@ use crate::limits::{
 };
 use crate::queue::Queue;
 use crate::record::{
-    FailureHistory, FailureKind, HistoryItem, LeaseKind, NamedRecord, Overdue, Record,
-    SettleTakenRecord, Settlement, TakenSettlement, TimedOutRecord,
+    FailureHistory, FailureKind, HistoryItem, LeaseKind, LoggedSettlement, NamedRecord, Overdue,
+    Record, SettleTakenRecord, Settlement, TakenSettlement, TimedOutRecord,
 };
 use crate::state::subscription::lease::Term;
 use crate::state::subscription::redelivery::{Failure, Retry, history_with};
@@ -170,9 +170,10 @@ impl Queue {
     ) -> Record<'static> {
         let sub = self.subscriptions.get(&subscription);
         let items = settlements.into_iter().map(|(lease, settlement)| {
+            let settlement = LoggedSettlement::from(settlement);
             let failure = match settlement {
-                Settlement::Nack { code, .. } => Some((FailureKind::Nack, code)),
-                Settlement::Reject { code, .. } => Some((FailureKind::Reject, code)),
+                LoggedSettlement::Nack { code, .. } => Some((FailureKind::Nack, code)),
+                LoggedSettlement::Reject { code, .. } => Some((FailureKind::Reject, code)),
                 _ => None,
             };
             let term = self.timed_lease(subscription, lease).map(|(_, term)| term);

@@ -6,7 +6,7 @@ use millpond_protocol::control::Outcome;
 use millpond_protocol::{MessageView, Offset, SubscriptionId};
 
 use super::hot::split_trailer;
-use super::{PUBLISH_FIXED_BYTES, Record, Settlement, kind};
+use super::{LoggedSettlement, PUBLISH_FIXED_BYTES, Record, kind};
 
 /// A message begins with its length, by which readers step over it.
 const LENGTH_BYTES: usize = 4;
@@ -92,8 +92,8 @@ pub fn blank_errors(
         }
         Record::SettleTaken(settled) => {
             for item in &mut settled.items {
-                if let Settlement::Nack { reason, .. } | Settlement::Reject { reason, .. } =
-                    &mut item.settlement
+                if let LoggedSettlement::Nack { reason, .. }
+                | LoggedSettlement::Reject { reason, .. } = &mut item.settlement
                 {
                     let mut offsets = [item.lease.offset].into_iter();
                     visit(settled.subscription, reason, &mut offsets);

@@ -412,7 +412,7 @@ fn the_bytes_of_timed_and_sqs_queue_records_never_change() {
     let take = Record::Take(leases.clone());
     let items = vec![TakenSettlement {
         lease,
-        settlement: Settlement::Hide { ms: 9 },
+        settlement: LoggedSettlement::Hide { ms: 9 },
         taken_at: Some(Timestamp(5)),
         history: Vec::new(),
     }];

@@ -47,9 +47,12 @@ pub struct TakeRecord {
     pub ranges: Vec<LeaseRange>,
 }
 
-/// A client's decision about a message that it has taken.
+/// A client's decision about a message that it has taken, as the log stores it.
+///
+/// The crate's root exports this type as `Settlement`, so it cannot change. Requests use
+/// [`internal::Settlement`](crate::internal::Settlement).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Settlement {
+pub enum LoggedSettlement {
     /// Finishes a message under a native lease.
     Ack,
     /// Fails an attempt under a native lease. The message is retried after `delay_ms` or else the backoff.
@@ -81,7 +84,7 @@ pub enum Settlement {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakenSettlement {
     pub lease: LeaseName,
-    pub settlement: Settlement,
+    pub settlement: LoggedSettlement,
     pub taken_at: Option<Timestamp>,
     pub history: Vec<HistoryItem>,
 }
@@ -91,7 +94,7 @@ impl TakenSettlement {
     #[must_use]
     pub fn as_entry(&self) -> Option<SettleEntry> {
         let outcome = match self.settlement.clone() {
-            Settlement::Nack {
+            LoggedSettlement::Nack {
                 delay_ms,
                 code,
                 reason,
@@ -100,8 +103,10 @@ impl TakenSettlement {
                 code,
                 reason,
             },
-            Settlement::Reject { kind, code, reason } => Outcome::Reject { kind, code, reason },
-            Settlement::Release { delay_ms } => Outcome::Release { delay_ms },
+            LoggedSettlement::Reject { kind, code, reason } => {
+                Outcome::Reject { kind, code, reason }
+            }
+            LoggedSettlement::Release { delay_ms } => Outcome::Release { delay_ms },
             _ => return None,
         };
         Some(SettleEntry {

@@ -4,8 +4,8 @@ use bytes::BytesMut;
 use millpond_protocol::control::{LeaseName, RejectKind};
 use millpond_protocol::{Delivery, ErrorCode, Sequence, SubscriptionId, Timestamp};
 use millpond_queue::internal::{
-    DeadLetterLink, FailureKind, LABEL_BYTES_MAX, LeaseKind, Outcome, PublishRecord, QueueChange,
-    Record, Settlement, SqsQueueRecord, Taker,
+    DeadLetterLink, FailureKind, LABEL_BYTES_MAX, LeaseKind, LoggedSettlement, Outcome,
+    PublishRecord, QueueChange, Record, Settlement, SqsQueueRecord, Taker,
 };
 
 use crate::coverage::Rule;
@@ -183,8 +183,8 @@ impl World {
         };
         for item in &settle.items {
             let failure = match item.settlement {
-                Settlement::Nack { code, .. } => (FailureKind::Nack, code),
-                Settlement::Reject { code, .. } => (FailureKind::Reject, code),
+                LoggedSettlement::Nack { code, .. } => (FailureKind::Nack, code),
+                LoggedSettlement::Reject { code, .. } => (FailureKind::Reject, code),
                 _ => continue,
             };
             if let Some((_, term)) = self.model.timed_lease(id, item.lease) {

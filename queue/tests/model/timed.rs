@@ -3,8 +3,8 @@
 use millpond_protocol::control::{LeaseName, Outcome as SettleOutcome};
 use millpond_protocol::{ErrorCode, SubscriptionId, Timestamp};
 use millpond_queue::internal::{
-    FailureKind, LeaseKind, Outcome, Refusal, SESSION_GRACE_MS, SettleTakenRecord, Settlement,
-    TakeRecord, TakenMessage, TimedOutRecord,
+    FailureKind, LeaseKind, LoggedSettlement, Outcome, Refusal, SESSION_GRACE_MS,
+    SettleTakenRecord, TakeRecord, TakenMessage, TimedOutRecord,
 };
 
 use crate::apply::{Applied, reasons};
@@ -105,10 +105,12 @@ impl Model {
             let refusal = refused.next_if(|refusal| refusal.ordinal == ordinal);
             let (lease, settlement) = (item.lease, &item.settlement);
             let result = match *settlement {
-                Settlement::Extend { lease_ms } => self.extend_taken(id, lease, lease_ms, applied),
-                Settlement::Delete => self.delete(id, lease, refusal, applied),
-                Settlement::Hide { ms } => self.hide(id, lease, ms, refusal, applied),
-                Settlement::GiveBack => self.give_back(id, lease, applied),
+                LoggedSettlement::Extend { lease_ms } => {
+                    self.extend_taken(id, lease, lease_ms, applied)
+                }
+                LoggedSettlement::Delete => self.delete(id, lease, refusal, applied),
+                LoggedSettlement::Hide { ms } => self.hide(id, lease, ms, refusal, applied),
+                LoggedSettlement::GiveBack => self.give_back(id, lease, applied),
                 // The others follow the same rules as a session's settlements.
                 _ => {
                     let (holder, outcome) = (LeaseKind::Native.holder(), outcome_of(settlement));
@@ -378,10 +380,10 @@ impl Term {
 }
 
 /// Returns a native settlement as a session would send it, or `None` for an ack.
-fn outcome_of(settlement: &Settlement) -> Option<SettleOutcome> {
+fn outcome_of(settlement: &LoggedSettlement) -> Option<SettleOutcome> {
     match settlement.clone() {
-        Settlement::Ack => None,
-        Settlement::Nack {
+        LoggedSettlement::Ack => None,
+        LoggedSettlement::Nack {
             delay_ms,
             code,
             reason,
@@ -390,10 +392,10 @@ fn outcome_of(settlement: &Settlement) -> Option<SettleOutcome> {
             code,
             reason,
         }),
-        Settlement::Reject { kind, code, reason } => {
+        LoggedSettlement::Reject { kind, code, reason } => {
             Some(SettleOutcome::Reject { kind, code, reason })
         }
-        Settlement::Release { delay_ms } => Some(SettleOutcome::Release { delay_ms }),
+        LoggedSettlement::Release { delay_ms } => Some(SettleOutcome::Release { delay_ms }),
         other => panic!("a session cannot send {other:?}"),
     }
 }

@@ -14,7 +14,7 @@ use millpond_protocol::control::{LeaseName, MessageState};
 use millpond_protocol::{MessageView, Offset, SubscriptionId, Timestamp, TopicId};
 use millpond_queue::internal::{
     BulkOperation, BulkRecord, Change, Collection, EditRecord, FailureKind, GroupsRecord,
-    JournalEvent, Level, Options, Outcome, Queue, Record, RecordId, SaveRecord, Settlement,
+    JournalEvent, Level, LoggedSettlement, Options, Outcome, Queue, Record, RecordId, SaveRecord,
     TaskView,
 };
 
@@ -208,7 +208,7 @@ impl Witness {
             }
             (Record::SettleTaken(settle), _) => {
                 Vec::from_iter(settle.items.iter().map(|item| match item.settlement {
-                    Settlement::Extend { lease_ms: Some(ms) } => Event::Renewed {
+                    LoggedSettlement::Extend { lease_ms: Some(ms) } => Event::Renewed {
                         lease: item.lease,
                         until: now.plus_ms(ms).0,
                     },
@@ -329,7 +329,7 @@ impl Witness {
                 let acks = settle
                     .items
                     .iter()
-                    .filter(|it| it.settlement == Settlement::Ack);
+                    .filter(|it| it.settlement == LoggedSettlement::Ack);
                 Vec::from_iter(acks.map(|it| it.lease))
             }
             Record::Group(group) => Vec::from_iter(group.ack.map(|ack| ack.lease)),
@@ -478,7 +478,7 @@ fn asked_delay_ms(record: &Record<'_>, lease: LeaseName) -> Option<u64> {
         return None;
     };
     settle.items.iter().find_map(|item| match &item.settlement {
-        Settlement::Nack { reason, .. } if item.lease == lease => reason.parse().ok(),
+        LoggedSettlement::Nack { reason, .. } if item.lease == lease => reason.parse().ok(),
         _ => None,
     })
 }

@@ -169,7 +169,7 @@ impl Rig {
         let items = settlements.into_iter();
         let items = items.map(|(lease, settlement)| TakenSettlement {
             lease,
-            settlement,
+            settlement: settlement.into(),
             taken_at: None,
             history: Vec::new(),
         });

@@ -1,8 +1,7 @@
 //! The failed pushes that are not their message's fault, and so cost no attempt.
 //!
 //! Only the pusher sees the responses that tell a bad message from overload or an outage, so from level 3 on it decides,
-//! and logs its decision with the nack. The released [`Settlement`] cannot gain a variant, so the decision travels in the
-//! upper half of the nack's code, which a push never uses otherwise. It is removed before anything is stored or shown.
+//! and logs its decision with the nack. `record/settlement.rs` describes how the log stores it.
 
 use millpond_protocol::Timestamp;
 use millpond_protocol::push::PUSH_BREAKER_CODES;
@@ -11,7 +10,7 @@ use super::lease_end::{EndedLease, LeaseEnd};
 use crate::level::Level;
 use crate::limits::PUSH_CONSUMER;
 use crate::queue::Queue;
-use crate::record::{FailureKind, Settlement};
+use crate::record::{Excuse, FailureKind};
 use crate::state::dirty;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::flow::{GONE_CODE, OpeningFailure};
@@ -21,43 +20,19 @@ const HELD_KEYS_MAX: usize = 256;
 /// The status of an endpoint that is up, but gets too many requests.
 const REFUSED_CODE: u32 = 429;
 
-/// Why a nack costs no attempt. Records depend on the values.
-#[derive(Copy, Clone, Debug, PartialEq, Eq)]
-pub enum Excuse {
-    /// The endpoint is overloaded, or the cause is not known yet. The message waits for the nack's delay.
-    Deferred = 1,
-    /// The endpoint is down. This opens the breaker.
-    Outage = 2,
-    /// The message was not sent, because its key is being slowed. The key waits for the nack's delay.
-    KeyHeld = 3,
-    /// The endpoint has responded with 410 Gone, and the subscription is about to be paused.
-    Gone = 4,
-}
-
 impl Excuse {
-    /// Returns the settlement by which [`PUSH_CONSUMER`] gives this excuse. It needs [`Level::Causes`].
-    #[must_use]
-    pub fn nack(self, code: u16, reason: String, delay_ms: Option<u64>) -> Settlement {
-        Settlement::Nack {
-            delay_ms,
-            code: (self as u32) << 16 | u32::from(code),
-            reason,
-        }
-    }
-
-    /// Separates the end of a lease from its excuse.
+    /// Separates the end of a lease from its excuse. The code of any other consumer stays whole.
     pub(super) fn split(
         mut ending: LeaseEnd,
         ended: &EndedLease<'_>,
         sub: Option<&Subscription>,
         level: Level,
     ) -> (LeaseEnd, Option<Self>) {
-        let all = [Self::Deferred, Self::Outage, Self::KeyHeld, Self::Gone];
         if let LeaseEnd::Failure { code, .. } = &mut ending
-            && let Some(excuse) = all.into_iter().find(|it| *it as u32 == *code >> 16)
+            && let Some((excuse, own_code)) = Self::decode(*code)
             && sub.is_some_and(|sub| sub.is_pushers(ended, level))
         {
-            *code &= 0xffff;
+            *code = own_code.into();
             return (ending, Some(excuse));
         }
         (ending, None)

@@ -27,14 +27,12 @@ use millpond_protocol::control::LeaseName;
 use millpond_protocol::rules::SubscriptionRules;
 use millpond_protocol::{SubscriptionId, Timestamp};
 
-use super::excuse::Excuse;
 use super::lease_end::{EndedLease, LeaseEnd};
 use crate::level::Level;
 use crate::planted::{self, Bug};
 use crate::policy::mix;
 use crate::queue::{Queue, Scheduler};
-use crate::record::FailureKind;
-use crate::record::KeyHash;
+use crate::record::{Excuse, FailureKind, KeyHash};
 use crate::state::dirty;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::flow::{

@@ -6,13 +6,12 @@ use millpond_protocol::control::{DeadReason, RejectKind};
 use millpond_protocol::error_text::{compared_error, prefix};
 use millpond_protocol::{Delivery, SubscriptionId, Timestamp};
 
-use super::excuse::Excuse;
 use crate::level::Level;
 use crate::limits::ERROR_BYTES_MAX;
 use crate::planted::{self, Bug};
 use crate::policy::{self, FailedAttempt};
 use crate::queue::{Queue, RecordMeta};
-use crate::record::FailureKind;
+use crate::record::{Excuse, FailureKind};
 use crate::state::dirty;
 use crate::state::subscription::Subscription;
 use crate::state::subscription::lease::LeaseRun;

@@ -7,7 +7,7 @@ use millpond_protocol::control::LeaseName;
 
 use crate::level::Level;
 use crate::queue::Queue;
-use crate::record::{Record, Report, ReportsRecord, Settlement, TakenSettlement};
+use crate::record::{LoggedSettlement, Record, Report, ReportsRecord, TakenSettlement};
 use crate::state::subscription::history::JobResult;
 
 /// A report whose settlement is about to be applied, and has not been applied before.
@@ -37,8 +37,8 @@ impl Queue {
     ) -> Option<Reported> {
         match item.settlement {
             _ if self.history.next_reports.items.is_empty() => None,
-            Settlement::Ack => self.reported_with_ack(id, item.lease),
-            Settlement::Nack { .. } | Settlement::Reject { .. } => {
+            LoggedSettlement::Ack => self.reported_with_ack(id, item.lease),
+            LoggedSettlement::Nack { .. } | LoggedSettlement::Reject { .. } => {
                 let reported =
                     self.take_report(id, item.lease, |it| matches!(it, Report::Stack(_)));
                 reported.filter(|it| it.duration_ms.is_some())

@@ -8,7 +8,7 @@ use crate::admit::saved_values::{check_job_limits, check_save_limits};
 use crate::effect::Outcome;
 use crate::limits::TIMED_LEASE_MS_MAX;
 use crate::queue::{Queue, RecordMeta};
-use crate::record::{SaveRecord, SettleTakenRecord, Settlement, TakenSettlement};
+use crate::record::{LoggedSettlement, SaveRecord, SettleTakenRecord, TakenSettlement};
 use crate::state::subscription::Subscription;
 
 impl Queue {
@@ -31,7 +31,7 @@ impl Queue {
             subscription: record.subscription,
             items: vec![TakenSettlement {
                 lease: record.lease,
-                settlement: Settlement::Extend { lease_ms },
+                settlement: LoggedSettlement::Extend { lease_ms },
                 taken_at: None,
                 history: Vec::new(),
             }],

@@ -31,7 +31,7 @@ use crate::limits::{TAKER_NAME, TIMED_LEASE_MS_MAX};
 use crate::planted::{self, Bug};
 use crate::queue::{Queue, RecordMeta};
 use crate::record::{
-    FailureKind, LeaseKind, NamedRecord, SettleTakenRecord, Settlement, TakeRecord,
+    FailureKind, LeaseKind, LoggedSettlement, NamedRecord, SettleTakenRecord, TakeRecord,
     TakenSettlement, TimedOutRecord,
 };
 use crate::state::dirty;
@@ -204,13 +204,15 @@ impl Queue {
             // An excuse sets it again.
             if matches!(
                 item.settlement,
-                Settlement::Ack | Settlement::Nack { .. } | Settlement::Reject { .. }
+                LoggedSettlement::Ack
+                    | LoggedSettlement::Nack { .. }
+                    | LoggedSettlement::Reject { .. }
             ) {
                 sub.dispatch.deferred_code = None;
             }
         }
         match item.settlement {
-            Settlement::Ack => {
+            LoggedSettlement::Ack => {
                 let ack = AckRun {
                     offset: lease.offset,
                     delivery: lease.delivery,
@@ -222,12 +224,14 @@ impl Queue {
                     .pop()
                     .map_or(Ok(()), |refusal| Err(lost(refusal.state)))
             }
-            Settlement::Nack { .. } | Settlement::Reject { .. } | Settlement::Release { .. } => {
+            LoggedSettlement::Nack { .. }
+            | LoggedSettlement::Reject { .. }
+            | LoggedSettlement::Release { .. } => {
                 let entry = item.as_entry().expect("these settlements have an entry");
                 self.settle_item(at, id, holder, (&entry).into())
                     .map_err(lost)
             }
-            Settlement::Extend { lease_ms } => {
+            LoggedSettlement::Extend { lease_ms } => {
                 let current = self.timed_lease(id, lease);
                 let (run, term) = current
                     .filter(|(run, _)| run.session == holder)
@@ -238,9 +242,9 @@ impl Queue {
                 };
                 self.set_deadline(id, run, term, deadline)
             }
-            Settlement::Delete => self.delete(at, id, lease),
-            Settlement::Hide { ms } => self.hide(at, id, lease, ms),
-            Settlement::GiveBack => {
+            LoggedSettlement::Delete => self.delete(at, id, lease),
+            LoggedSettlement::Hide { ms } => self.hide(at, id, lease, ms),
+            LoggedSettlement::GiveBack => {
                 if self.timed_lease(id, lease).is_some() {
                     self.cut_and_end(at, id, lease.offset.0, LeaseEnd::Recall, false);
                 }

@@ -16,7 +16,7 @@ use super::Subscription;
 use super::takes::TakeScope;
 use super::tasks::TaskId;
 use crate::planted::tasks::TaskBug;
-use crate::record::{KeyHash, Settlement};
+use crate::record::{KeyHash, LoggedSettlement};
 use crate::state::topic::Topic;
 use crate::state::topic::coalesced::KeyDigest;
 
@@ -54,11 +54,11 @@ struct Handler {
 
 impl StoppingHandlers {
     /// Notes a settlement. A renewal shows that the handler still runs, and any other that it has stopped.
-    pub fn note(&mut self, lease: LeaseName, settlement: &Settlement, now: Timestamp) {
+    pub fn note(&mut self, lease: LeaseName, settlement: &LoggedSettlement, now: Timestamp) {
         let handler = self.handlers.get_mut(&lease.offset.0);
         if let Some(handler) = handler.filter(|it| it.lease == lease && it.until > now) {
             handler.until = match settlement {
-                Settlement::Extend { lease_ms } => now
+                LoggedSettlement::Extend { lease_ms } => now
                     .plus_ms(lease_ms.unwrap_or(handler.lease_ms))
                     .min(handler.latest),
                 _ => now,
